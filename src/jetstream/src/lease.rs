@@ -70,6 +70,8 @@ struct Lease {
     left: u64,
     /// What the shard has added since its last survey began, which that survey may have missed.
     growth: u64,
+    /// What the pool held according to the last survey, plus what the shard has added since.
+    known: u64,
     /// The largest amount that waits for a renewal, or 0 if none is needed.
     wanted: u64,
     /// What the limit has room for according to a recent survey.
@@ -150,6 +152,7 @@ impl Leases {
         let is_overdrawn = bytes > lease.left;
         lease.left = lease.left.saturating_sub(bytes);
         lease.growth = lease.growth.saturating_add(bytes);
+        lease.known = lease.known.saturating_add(bytes);
         lease.free = lease.free.map(|free| free.saturating_sub(bytes));
         // An early renewal spares a steady publisher the wait.
         if is_overdrawn || lease.growth > lease.share / 2 {
@@ -162,6 +165,7 @@ impl Leases {
         let lease = self.of(terms);
         lease.left = lease.left.saturating_add(bytes).min(lease.share).max(lease.left);
         lease.growth = lease.growth.saturating_sub(bytes);
+        lease.known = lease.known.saturating_sub(bytes);
         lease.free = lease.free.map(|free| free.saturating_add(bytes));
     }
 
@@ -201,10 +205,14 @@ impl Leases {
         due
     }
 
-    /// Applies a survey. The account's waiting streams must then ask again.
-    pub(crate) fn renew(&mut self, pool: Pool, survey: Survey, now: u64, random: u64) {
+    /// Applies a survey, or what the shard already knows if the survey has failed. The account's
+    /// waiting streams must then ask again.
+    pub(crate) fn renew(&mut self, pool: Pool, survey: Option<Survey>, now: u64, random: u64) {
         let Some(lease) = self.leases.get_mut(&pool) else { return };
         let Phase::Surveying { wanted, since } = lease.phase else { return };
+        let stored = lease.known.saturating_sub(lease.growth);
+        let survey = survey.unwrap_or(Survey { stored, claimed: 0 });
+        lease.known = survey.stored.saturating_add(lease.growth);
         let free = lease.max.saturating_sub(survey.stored);
         let unclaimed = free.saturating_sub(survey.claimed);
         let is_contended = wanted <= free && wanted > unclaimed;
@@ -296,7 +304,7 @@ mod tests {
             match shards[own].survey.filter(|_| random.bool()) {
                 Some((survey, SHARDS)) => {
                     shards[own].survey = None;
-                    shards[own].leases.renew(POOL, survey, now, random.u64(..));
+                    shards[own].leases.renew(POOL, Some(survey), now, random.u64(..));
                 }
                 Some((mut survey, other)) => {
                     survey.stored += shards[other].stored;
@@ -324,6 +332,25 @@ mod tests {
             }
         }
         shards.iter().map(|shard| shard.stored).sum()
+    }
+
+    #[test]
+    fn failed_surveys_grant_no_more_than_the_last_one_found_free() {
+        let mut leases = Leases::default();
+        let mut survey = Some(Survey { stored: MAX / 2, claimed: 0 });
+        let mut added = 0;
+        for now in 0..10_000 {
+            if leases.covers(TERMS, 1000) {
+                leases.spend(TERMS, 1000);
+                added += 1000;
+            } else {
+                leases.request(TERMS, 1000);
+            }
+            for pool in leases.poll(now) {
+                leases.renew(pool, survey.take(), now, 0);
+            }
+        }
+        assert!((MAX / 2 - 1000..=MAX / 2 + MAX / LIMIT_PER_SHARES).contains(&added), "{added}");
     }
 
     #[test]

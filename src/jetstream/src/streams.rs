@@ -18,11 +18,10 @@ use routing::router::Delivered;
 use slab::Slab;
 use storage::{Health, Partition};
 
-use super::api::consumers::ConsumerAdvisory;
 use super::backlog::Backlogs;
 use super::bus::{
-    ACK_ID, API_ID, CONSUMER_ID, DIRECT_ID, DISCARDED_ID, Destination, FLOW_ID, MIRROR_GETS,
-    MessageBus, SNAPSHOTS, STREAMS, UPSTREAMS,
+    ACK_ID, API_ID, CONSUMER_ID, DIRECT_ID, DISCARDED_ID, FLOW_ID, MIRROR_GETS, MessageBus,
+    SNAPSHOTS, STREAMS, UPSTREAMS,
 };
 use super::consumer::StreamRef;
 use super::consumer::acks::AckSubject;
@@ -581,11 +580,10 @@ impl Streams {
             return;
         };
         if consumer.on_timer(core, bus, parent, stream_slot) {
-            return self.remove_consumer(stream_slot, slot, bus);
+            return stream.remove_consumer(core, bus, slot);
         }
         if !consumer.is_paused(core.date()) && std::mem::take(&mut consumer.was_paused) {
-            let pause_until = consumer.config.pause_until;
-            stream.send_pause_advisory(core, bus, slot, pause_until);
+            consumer.send_pause_advisory(core, bus, parent, consumer.config.pause_until);
         }
         stream.serve(slot, core, bus);
     }
@@ -610,29 +608,6 @@ impl Streams {
                 stream.consumers[slot].bind(core, bus, stream.account, stream_slot);
             });
         }
-    }
-
-    /// Deletes a consumer, fails its pull requests and removes messages that only it retained.
-    pub(super) fn remove_consumer(&mut self, stream_slot: u32, slot: u32, bus: &mut GatedBus<'_>) {
-        let Self { core, streams, .. } = self;
-        let stream = &mut streams[stream_slot as usize];
-        let Some(mut consumer) = stream.consumers.remove(slot) else { return };
-        core.unbound.remove(stream.account, stream_slot, &consumer);
-        core.timers.cancel(consumer.timer_key(stream_slot));
-        _ = stream.resize_consumer(core, Some(&consumer.config), None);
-        consumer.log_deleted();
-        stream.on_consumer_changed(core, &consumer.config);
-        stream.release_matching(core, std::mem::take(&mut consumer.filters));
-        consumer.subscriptions.drain(..).for_each(|id| bus.unsubscribe(id));
-        for pull in consumer.waiting.drain(..) {
-            let to = Destination::response(stream.account, &pull.reply);
-            core.send_status_when_committed(bus, to, "409 Consumer Deleted", "");
-        }
-        let name = &stream.config.name;
-        let advisory =
-            ConsumerAdvisory { stream: name, consumer: &consumer.name, action: "delete" };
-        let subject = format!("ADVISORY.CONSUMER.DELETED.{name}.{}", consumer.name);
-        core.send_advisory(bus, stream.account, &subject, "advisory.v1.consumer_action", &advisory);
     }
 
     /// Resumes readers. They have their own budget, so that they cannot starve deliveries.

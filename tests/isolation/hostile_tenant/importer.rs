@@ -1,6 +1,7 @@
 //! Property: an account that imports every request which, by the API table, changes no stream,
-//! cannot change, move or stall the exporter's stream, whatever it sends and whichever server is
-//! down. It learns nothing beyond its imports, and the exporter nothing about its clients.
+//! cannot change, move or stall the exporter's streams, whatever it sends and whichever server is
+//! down. It keeps to its own limits on memory and storage. It learns nothing beyond its imports,
+//! and the exporter nothing about its clients.
 //!
 //! The requests come from [`ENDPOINTS`], so a new endpoint is attacked without a change here.
 
@@ -11,6 +12,9 @@ use support::{Broker, Client, Cluster, eventually};
 
 /// The growth of a server's peak memory that an account with limits of 4 MB may cause.
 const MEMORY_GROWTH_MAX: u64 = 200 << 20;
+
+/// Account A's limit on each kind of storage.
+const LIMIT: u64 = 4 << 20;
 
 /// The JetStream endpoints as patterns without `$JS.API.`, and whether the importer gets them.
 fn endpoints() -> impl Iterator<Item = (&'static str, bool)> {
@@ -33,7 +37,7 @@ fn config<'a>(calls: impl Iterator<Item = &'a str>) -> String {
         imports.push(json!({"service": service, "to": format!("b.{call}")}));
     }
     let user = |name: &str| json!([{"user": name, "password": "p"}]);
-    let limits = json!({"max_mem": 4 << 20, "max_file": 4 << 20});
+    let limits = json!({"max_mem": LIMIT, "max_file": LIMIT});
     let accounts = json!({
         "A": {"jetstream": limits, "users": user("a"), "imports": imports},
         "B": {"jetstream": "enabled", "users": user("b"), "exports": exports},
@@ -72,6 +76,35 @@ fn attack(client: &mut Client, peers: &[String]) {
     client.flush();
 }
 
+/// Gives account A a stream on every server, with an info that is far larger than its request.
+fn create_hoard(client: &mut Client) -> Vec<String> {
+    // Each character takes six bytes in a response.
+    let metadata = json!({"key": "<".repeat(120_000)});
+    let names: Vec<_> = (0..12).map(|number| format!("H{number}")).collect();
+    for name in &names {
+        let stream = json!({"name": name, "storage": "memory", "metadata": metadata});
+        client.js_ok(&format!("STREAM.CREATE.{name}"), stream);
+    }
+    names
+}
+
+/// Overfills A's streams, and repeats every request that lists something without reading the
+/// responses. Returns the bytes that are stored.
+fn exhaust(client: &mut Client, hoard: &[String], meanwhile: impl FnOnce()) -> u64 {
+    let payload = "x".repeat(10_000);
+    hoard.iter().cycle().take(1500).for_each(|name| client.publish(name, &payload));
+    for (pattern, _) in endpoints().filter(|(pattern, is_read)| *is_read && !pattern.contains('*'))
+    {
+        (0..32)
+            .for_each(|_| client.publish_with_reply(&format!("$JS.API.{pattern}"), "nobody", ""));
+    }
+    meanwhile();
+    let bytes = |name: &String| {
+        client.js_ok(&format!("STREAM.INFO.{name}"), "")["state"]["bytes"].as_u64().unwrap()
+    };
+    hoard.iter().map(bytes).sum()
+}
+
 /// The parts of B's stream that only B may change.
 fn vault(owner: &mut Client) -> Value {
     let info = owner.js_ok("STREAM.INFO.VAULT", "");
@@ -91,16 +124,31 @@ fn an_importer_changes_only_consumers() {
     let mut owner = cluster.nodes[other].login("b", "p");
     (1..=10).for_each(|seq| owner.store("vault", seq, "precious"));
     let before = vault(&mut owner);
-    let memory = cluster.nodes[other].peak_rss();
+    owner.js_ok("STREAM.CREATE.SHARED", json!({"name": "SHARED", "num_replicas": 3}));
 
     let mut attacker = cluster.nodes[other].login("a", "p");
     attacker.js_ok(
         "STREAM.CREATE.COPY",
         json!({"name": "COPY", "sources": [{"name": "VAULT", "external": external()}]}),
     );
+    let hoard = create_hoard(&mut attacker);
+    let memory: Vec<_> = cluster.nodes.iter().map(Broker::peak_rss).collect();
+    let progress = || (1..=10).for_each(|seq| owner.store("SHARED", seq, "progress"));
+    let stored = exhaust(&mut attacker, &hoard, progress);
+    assert!(stored <= LIMIT + LIMIT / 4, "{stored} bytes");
+    for (node, before) in cluster.nodes.iter().zip(memory) {
+        assert!(node.peak_rss() - before < MEMORY_GROWTH_MAX, "{} bytes", node.peak_rss());
+    }
+
     for is_down in [false, true] {
         if is_down {
             cluster.stop(home);
+            // The catalog is most willing to give up a replica whose server counts as offline.
+            eventually("the server counts as offline", || {
+                let info = owner.js_ok("STREAM.INFO.SHARED", "");
+                let mut replicas = info["cluster"]["replicas"].as_array().into_iter().flatten();
+                replicas.any(|replica| replica["offline"] == true)
+            });
         }
         attack(&mut attacker, &peers);
         if is_down {
@@ -121,7 +169,6 @@ fn an_importer_changes_only_consumers() {
     }
     owner.store("vault", 11, "progress");
     eventually("the source", || attacker.js_ok("STREAM.INFO.COPY", "")["state"]["messages"] == 11);
-    assert!(cluster.nodes[other].peak_rss() - memory < MEMORY_GROWTH_MAX);
 }
 
 #[test]

@@ -6,7 +6,8 @@ use proto::headers;
 use routing::router::Delivered;
 use serde::{Deserialize, Serialize};
 
-use super::{ApiResult, Completion, Request, json_response};
+use super::handle::ConsumerHandle;
+use super::{ApiResult, Request, json_response};
 use crate::bus::Destination;
 use crate::consumer::Consumer;
 use crate::consumer::config::{DeliverPolicy, PriorityPolicy};
@@ -35,52 +36,36 @@ impl Streams {
         request: &Request<'_>,
         bus: &mut GatedBus<'_>,
     ) {
-        let Ok((stream_slot, slot)) = self.consumer_of(request) else { return };
+        let mut handle = self.consumer_handle(request);
+        let Ok((consumer, _, core)) = handle.get() else { return };
         let Some(reply) = &request.message.reply else { return };
         if op == JsOp::ConsumerReset {
-            let result = self.reset_consumer(request, stream_slot, slot, bus);
+            let result = reset(handle, request, bus);
             return self.finish_request(op, request, result, bus);
         }
-        let stream = &mut self.streams[stream_slot as usize];
-        let request = request.message;
-        let (block, body) = request.body.split_at(request.header_len as usize);
-        let is_push = stream.consumers[slot].config.is_push();
-        let rejected = match (is_push, has_level(block, config::LEVEL)) {
+        let block = &request.message.body[..request.message.header_len as usize];
+        let rejected = match (consumer.config.is_push(), has_level(block, config::LEVEL)) {
             (true, _) => "409 Consumer is push based",
             (false, false) => "412 Required Api Level",
-            (false, true) => {
-                return stream.pull(&mut self.core, bus, slot, &body[..body.len() - 2], reply);
-            }
+            (false, true) => return handle.pull(request.body, reply, bus),
         };
-        self.core.send_status(bus, Destination::response(request.account, reply), rejected, "");
+        core.send_status(bus, Destination::response(request.message.account, reply), rejected, "");
     }
+}
 
-    fn reset_consumer(
-        &mut self,
-        request: &Request<'_>,
-        stream_slot: u32,
-        slot: u32,
-        bus: &mut GatedBus<'_>,
-    ) -> ApiResult {
-        let Self { core, streams, .. } = self;
-        let stream = &mut streams[stream_slot as usize];
-        let seq = stream.consumers[slot].check_reset(request.message, &stream.messages)?;
-        let block = &request.message.body[..request.message.header_len as usize];
-        if headers::value(block, b"Nats-Stream-Identity").is_some() {
-            request.identity.replace(stream.identity());
-        }
-        let consumer = &mut stream.consumers[slot];
-        let reset_seq = consumer.reset(seq, core.clocks());
-        consumer.log_state(core);
-        consumer.wake(core, stream_slot);
-        stream.recount(core, slot);
-        if seq > 0 {
-            // It may have skipped messages that only it retained.
-            stream.release_matching(core, stream.consumers[slot].filters.clone());
-        }
-        let completion = Completion::ConsumerReset(slot, reset_seq);
-        self.complete_after_tasks(request, stream_slot, completion, bus)
+fn reset(
+    mut handle: ConsumerHandle<'_>,
+    request: &Request<'_>,
+    bus: &mut GatedBus<'_>,
+) -> ApiResult {
+    let slot = handle.get()?.0.slot;
+    let (stream, _) = handle.stream()?;
+    let seq = stream.consumers[slot].check_reset(request.message, &stream.messages)?;
+    let block = &request.message.body[..request.message.header_len as usize];
+    if headers::value(block, b"Nats-Stream-Identity").is_some() {
+        request.identity.replace(stream.identity());
     }
+    handle.reset(request, seq, bus)
 }
 
 impl Stream {

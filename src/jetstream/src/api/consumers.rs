@@ -8,9 +8,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use storage::Health;
 
+use super::handle::{ConsumerHandle, ReadHandle};
 use super::streams::{INFOS_PER_PAGE, NAMES_PER_PAGE};
-use super::{ApiResult, Completion, Page, PageRequest, Request, json_response};
-use crate::bus::CONSUMER_ID;
+use super::{ApiResult, Page, PageRequest, Request, json_response};
+use crate::bus::{CONSUMER_ID, Destination};
 use crate::consumer::config::{
     AckPolicy, ConsumerConfig, DeliverPolicy, PriorityPolicy, is_group_name,
 };
@@ -30,7 +31,6 @@ use crate::quotas::Resource;
 use crate::stream::Stream;
 use crate::stream::config::{Retention, require_level};
 use crate::stream::filters::OverlapIndex;
-use crate::streams::Streams;
 
 #[derive(Serialize)]
 pub(crate) struct ConsumerInfo<'a> {
@@ -126,6 +126,21 @@ impl Consumer {
             return Cow::Borrowed(of_stream);
         }
         Cow::Owned(serde_json::json!({ "name": of_stream["name"], "leader": of_stream["leader"] }))
+    }
+
+    pub(crate) fn send_pause_advisory(
+        &self,
+        core: &mut Core,
+        bus: &mut GatedBus<'_>,
+        parent: StreamRef<'_>,
+        pause_until: Stamp,
+    ) {
+        let StreamRef { account, name: stream } = parent;
+        let consumer = &*self.name;
+        let paused = pause_until.0 > core.date();
+        let advisory = PauseAdvisory { stream, consumer, paused, pause_until, pause_remaining: 0 };
+        let subject = format!("ADVISORY.CONSUMER.PAUSE.{stream}.{consumer}");
+        core.send_advisory(bus, account, &subject, "advisory.v1.consumer_pause", &advisory);
     }
 
     pub(crate) fn info<'a>(
@@ -226,20 +241,6 @@ impl Stream {
         info
     }
 
-    pub(crate) fn send_pause_advisory(
-        &self,
-        core: &mut Core,
-        bus: &mut GatedBus<'_>,
-        slot: u32,
-        pause_until: Stamp,
-    ) {
-        let (stream, consumer) = (&*self.config.name, &*self.consumers[slot].name);
-        let paused = pause_until.0 > core.date();
-        let advisory = PauseAdvisory { stream, consumer, paused, pause_until, pause_remaining: 0 };
-        let subject = format!("ADVISORY.CONSUMER.PAUSE.{stream}.{consumer}");
-        core.send_advisory(bus, self.account, &subject, "advisory.v1.consumer_pause", &advisory);
-    }
-
     /// Enforces the work queue rules: explicit acks, deliver all, and disjoint filters.
     fn check_work_queue(&self, config: &ConsumerConfig, own: Option<u32>) -> Result<(), ApiError> {
         if self.config.retention != Retention::WorkQueue || config.direct || config.sourcing {
@@ -335,135 +336,64 @@ impl Stream {
         consumer.bind(core, bus, self.account, self.slot);
         consumer.arm(core, self.slot);
     }
-}
 
-impl Streams {
-    pub(crate) fn create_consumer(
+    /// Adds a consumer at its start position, and announces it. Returns its slot.
+    pub(super) fn create_consumer(
         &mut self,
-        request: &Request<'_>,
-        is_durable_form: bool,
+        core: &mut Core,
         bus: &mut GatedBus<'_>,
-    ) -> ApiResult {
-        let body: CreateRequest = json::read_optional_config(request.body, &self.core.options)?;
-        let (action, pedantic) = (body.action, body.pedantic);
-        let mut config = name_consumer(request, body, is_durable_form)?;
-        if config.num_replicas > 1 && !self.core.options.is_replicated {
-            return Err(REPLICAS);
-        }
-        let stream_slot = self.stream_of(request)?;
-        self.prepare_sourcing(request, stream_slot, &mut config)?;
-        let stream = &self.streams[stream_slot as usize];
-        self.core.ledger.limit_consumer(stream.account, &stream.config, &mut config)?;
-        let requested_threshold =
-            config.inactive_threshold.max(stream.config.consumer_limits.inactive_threshold);
-        let name = if config.name.is_empty() { &config.durable_name } else { &config.name };
-        let known = stream.consumers.slot_of(name);
-        if let Some(slot) = known {
-            // Only a pause request changes the pause of an existing consumer.
-            config.pause_until = stream.consumers[slot].config.pause_until;
-        }
-        let mut config = config.check(&stream.config, pedantic)?;
-        // A consumer may keep the count that it had before its stream was scaled.
-        let kept = known.map_or(0, |slot| stream.consumers[slot].config.num_replicas);
-        if stream.config.retention != Retention::Limits
-            && ![0, kept, stream.config.num_replicas].contains(&config.num_replicas)
-        {
-            return Err(CONSUMER_REPLICAS_DIFFER);
-        }
-        if let Some(slot) = known
-            && config.inactive_threshold == 0
-            && stream.consumers[slot].config.durable_name.is_empty()
-        {
-            // An ephemeral consumer that becomes durable keeps its inactivity threshold.
-            config.inactive_threshold = stream.consumers[slot].config.inactive_threshold;
-        }
-        let slot = match known {
-            Some(slot) => {
-                let consumer = &stream.consumers[slot];
-                // For action `create`, a standalone nats-server counts a defaulted threshold as a
-                // different configuration.
-                let is_new = action == Action::Create
-                    && !self.core.options.is_replicated
-                    && requested_threshold == 0
-                    && consumer.config.inactive_threshold > 0;
-                if *consumer.config == config && !is_new {
-                    return json_response(&stream.consumer_info(&self.core, bus, slot));
-                }
-                if action == Action::Create {
-                    return Err(CONSUMER_EXISTS);
-                }
-                // Permissions protect a durable consumer by its name in the subject. Only mirrors
-                // and sources resume theirs without it.
-                let is_durable = !consumer.config.durable_name.is_empty();
-                if request.consumer().is_empty() && is_durable && !consumer.config.sourcing {
-                    return Err(CONSUMER_NAME_IN_USE);
-                }
-                self.update_consumer(stream_slot, slot, config, bus)?;
-                slot
-            }
-            None if action == Action::Update => return Err(CONSUMER_MISSING),
-            None => self.new_consumer(stream_slot, config, request.message.principal, bus)?,
-        };
-        self.complete_after_tasks(request, stream_slot, Completion::ConsumerInfo(slot), bus)
-    }
-
-    fn new_consumer(
-        &mut self,
-        stream_slot: u32,
         config: ConsumerConfig,
         creator: Principal,
-        bus: &mut GatedBus<'_>,
     ) -> Result<u32, ApiError> {
-        let Self { core, streams, .. } = self;
-        let stream = &mut streams[stream_slot as usize];
         let name = if config.name.is_empty() { core.random_name(8) } else { config.name.clone() };
-        let slot = stream.add_consumer(core, &name, config, creator)?;
-        stream.consumers[slot].announcement = Announcement::Due;
-        stream.seek_to_start(core, slot);
-        stream.open_consumer(core, bus, slot);
+        let slot = self.add_consumer(core, &name, config, creator)?;
+        self.consumers[slot].announcement = Announcement::Due;
+        self.seek_to_start(core, slot);
+        self.open_consumer(core, bus, slot);
         let advisory =
-            ConsumerAdvisory { stream: &stream.config.name, consumer: &name, action: "create" };
-        let subject = format!("ADVISORY.CONSUMER.CREATED.{}.{name}", stream.config.name);
-        core.send_advisory(bus, stream.account, &subject, "advisory.v1.consumer_action", &advisory);
-        let consumer = &stream.consumers[slot];
+            ConsumerAdvisory { stream: &self.config.name, consumer: &name, action: "create" };
+        let subject = format!("ADVISORY.CONSUMER.CREATED.{}.{name}", self.config.name);
+        core.send_advisory(bus, self.account, &subject, "advisory.v1.consumer_action", &advisory);
+        let consumer = &self.consumers[slot];
         if consumer.is_paused(core.date()) {
-            stream.send_pause_advisory(core, bus, slot, consumer.config.pause_until);
+            let parent = StreamRef { account: self.account, name: &self.config.name };
+            consumer.send_pause_advisory(core, bus, parent, consumer.config.pause_until);
         }
         Ok(slot)
     }
 
-    fn update_consumer(
+    /// Applies a new configuration to the consumer in `slot`, if the change is allowed.
+    pub(super) fn update_consumer(
         &mut self,
-        stream_slot: u32,
+        core: &mut Core,
+        bus: &mut GatedBus<'_>,
         slot: u32,
         config: ConsumerConfig,
-        bus: &mut GatedBus<'_>,
     ) -> Result<(), ApiError> {
-        let Self { core, streams, .. } = self;
-        let stream = &mut streams[stream_slot as usize];
-        let before = &stream.consumers[slot];
+        let stream_slot = self.slot;
+        let before = &self.consumers[slot];
         config.check_update(&before.config)?;
-        stream.check_work_queue(&config, Some(slot))?;
+        self.check_work_queue(&config, Some(slot))?;
         let changes_subject = config.deliver_subject != before.config.deliver_subject;
-        if changes_subject && before.has_push_interest(&**bus, stream.account) {
+        if changes_subject && before.has_push_interest(&**bus, self.account) {
             // The new leader of a mirror or source replaces one that no longer responds.
-            let parent = StreamRef { account: stream.account, name: &stream.config.name };
-            let consumer = &mut stream.consumers[slot];
+            let parent = StreamRef { account: self.account, name: &self.config.name };
+            let consumer = &mut self.consumers[slot];
             let is_sourcing = config.sourcing && config.flow_control;
             if !(is_sourcing && consumer.is_subscriber_silent(core, bus, parent)) {
                 return Err(CONSUMER_NAME_IN_USE);
             }
         }
-        let before = &stream.consumers[slot];
-        stream.resize_consumer(core, Some(&before.config), Some(&config))?;
-        let (account, is_persisted) = (stream.account, stream.persists(core, &config));
-        let consumer = &mut stream.consumers[slot];
+        let before = &self.consumers[slot];
+        self.resize_consumer(core, Some(&before.config), Some(&config))?;
+        let (account, is_persisted) = (self.account, self.persists(core, &config));
+        let consumer = &mut self.consumers[slot];
         if !consumer.permit.try_resize(config.memory_size()) {
             return Err(ACCOUNT_MAX);
         }
         core.unbound.remove(account, stream_slot, consumer);
-        let old_filters = stream.consumers.configure(slot, config);
-        let consumer = &mut stream.consumers[slot];
+        let old_filters = self.consumers.configure(slot, config);
+        let consumer = &mut self.consumers[slot];
         let is_reset = consumer.config.sourcing;
         if is_reset {
             // Redeliver what the sourcing stream has not acknowledged.
@@ -476,176 +406,251 @@ impl Streams {
         consumer.wake(core, stream_slot);
         if is_persisted {
             // An ordered consumer that was created on a full disk is not persisted yet.
-            let table = &stream.messages;
+            let table = &self.messages;
             consumer.persistence.get_or_insert_with(|| Persistence::new(table, &consumer.name));
         }
         consumer.log_state(core);
-        stream.on_consumer_changed(core, &stream.consumers[slot].config);
+        self.on_consumer_changed(core, &self.consumers[slot].config);
         if is_reset || old_filters.is_some() {
-            stream.recount(core, slot);
+            self.recount(core, slot);
         }
         if let Some(filters) = old_filters {
-            stream.release_matching(core, filters);
+            self.release_matching(core, filters);
         }
         Ok(())
     }
 
-    /// The slots of the stream and the consumer named in the subject.
-    pub(crate) fn consumer_of(&self, request: &Request<'_>) -> Result<(u32, u32), ApiError> {
-        let stream_slot = self.stream_of(request)?;
-        let slot = self.streams[stream_slot as usize].consumers.slot_of(request.consumer());
-        Ok((stream_slot, slot.ok_or(CONSUMER_NOT_FOUND)?))
+    /// Deletes a consumer, fails its pull requests and removes messages that only it retained.
+    pub(crate) fn remove_consumer(&mut self, core: &mut Core, bus: &mut GatedBus<'_>, slot: u32) {
+        let stream_slot = self.slot;
+        let Some(mut consumer) = self.consumers.remove(slot) else { return };
+        core.unbound.remove(self.account, stream_slot, &consumer);
+        core.timers.cancel(consumer.timer_key(stream_slot));
+        _ = self.resize_consumer(core, Some(&consumer.config), None);
+        consumer.log_deleted();
+        self.on_consumer_changed(core, &consumer.config);
+        self.release_matching(core, std::mem::take(&mut consumer.filters));
+        consumer.subscriptions.drain(..).for_each(|id| bus.unsubscribe(id));
+        for pull in consumer.waiting.drain(..) {
+            let to = Destination::response(self.account, &pull.reply);
+            core.send_status_when_committed(bus, to, "409 Consumer Deleted", "");
+        }
+        let name = &self.config.name;
+        let advisory =
+            ConsumerAdvisory { stream: name, consumer: &consumer.name, action: "delete" };
+        let subject = format!("ADVISORY.CONSUMER.DELETED.{name}.{}", consumer.name);
+        core.send_advisory(bus, self.account, &subject, "advisory.v1.consumer_action", &advisory);
     }
+}
 
-    pub(crate) fn consumer_names(&self, request: &Request<'_>) -> ApiResult {
-        #[derive(Serialize)]
-        struct Names<'a> {
-            #[serde(flatten)]
-            page: Page,
-            consumers: Vec<&'a str>,
-        }
-        let params: PageRequest = json::read_optional(request.body)?;
-        let stream = &self.streams[self.stream_of(request)? as usize];
-        let names: Vec<_> = stream.visible_consumers().map(|(name, _)| name).collect();
-        let page = Page::new(names.len(), params.offset, NAMES_PER_PAGE);
-        let consumers = page.of(names);
-        json_response(&Names { page, consumers })
+pub(super) fn create(
+    mut handle: ConsumerHandle<'_>,
+    request: &Request<'_>,
+    is_durable_form: bool,
+    bus: &mut GatedBus<'_>,
+) -> ApiResult {
+    let body: CreateRequest = json::read_optional_config(request.body, &handle.core().options)?;
+    let (action, pedantic) = (body.action, body.pedantic);
+    let mut config = name_consumer(request, body, is_durable_form)?;
+    if config.num_replicas > 1 && !handle.core().options.is_replicated {
+        return Err(REPLICAS);
     }
+    let (stream, core) = handle.stream()?;
+    prepare_sourcing(stream, core, request, &mut config)?;
+    core.ledger.limit_consumer(stream.account, &stream.config, &mut config)?;
+    let requested_threshold =
+        config.inactive_threshold.max(stream.config.consumer_limits.inactive_threshold);
+    let name = if config.name.is_empty() { &config.durable_name } else { &config.name };
+    let known = handle.name(name)?;
+    let (stream, core) = handle.stream()?;
+    if let Some(slot) = known {
+        // Only a pause request changes the pause of an existing consumer.
+        config.pause_until = stream.consumers[slot].config.pause_until;
+    }
+    let mut config = config.check(&stream.config, pedantic)?;
+    // A consumer may keep the count that it had before its stream was scaled.
+    let kept = known.map_or(0, |slot| stream.consumers[slot].config.num_replicas);
+    if stream.config.retention != Retention::Limits
+        && ![0, kept, stream.config.num_replicas].contains(&config.num_replicas)
+    {
+        return Err(CONSUMER_REPLICAS_DIFFER);
+    }
+    if let Some(slot) = known
+        && config.inactive_threshold == 0
+        && stream.consumers[slot].config.durable_name.is_empty()
+    {
+        // An ephemeral consumer that becomes durable keeps its inactivity threshold.
+        config.inactive_threshold = stream.consumers[slot].config.inactive_threshold;
+    }
+    match known {
+        Some(slot) => {
+            let consumer = &stream.consumers[slot];
+            // For action `create`, a standalone nats-server counts a defaulted threshold as a
+            // different configuration.
+            let is_new = action == Action::Create
+                && !core.options.is_replicated
+                && requested_threshold == 0
+                && consumer.config.inactive_threshold > 0;
+            if *consumer.config == config && !is_new {
+                return json_response(&stream.consumer_info(core, bus, slot));
+            }
+            if action == Action::Create {
+                return Err(CONSUMER_EXISTS);
+            }
+            // Permissions protect a durable consumer by its name in the subject. Only mirrors
+            // and sources resume theirs without it.
+            let is_durable = !consumer.config.durable_name.is_empty();
+            if request.consumer().is_empty() && is_durable && !consumer.config.sourcing {
+                return Err(CONSUMER_NAME_IN_USE);
+            }
+            handle.update(config, bus)?;
+        }
+        None if action == Action::Update => return Err(CONSUMER_MISSING),
+        None => handle.create(config, request.message.principal, bus)?,
+    }
+    handle.respond_with_info(request, bus)
+}
 
-    pub(crate) fn consumer_list(&self, request: &Request<'_>, bus: &mut GatedBus<'_>) -> ApiResult {
-        #[derive(Serialize)]
-        struct List<'a> {
-            #[serde(flatten)]
-            page: Page,
-            consumers: Vec<ConsumerInfo<'a>>,
-        }
-        let params: PageRequest = json::read_optional(request.body)?;
-        let stream = &self.streams[self.stream_of(request)? as usize];
-        let slots: Vec<_> = stream.visible_consumers().map(|(_, slot)| slot).collect();
-        let mut page = Page::new(slots.len(), params.offset, INFOS_PER_PAGE);
-        let slots = page.of(slots).into_iter();
-        let consumers = slots.map(|slot| ConsumerInfo {
-            config: (*stream.consumers[slot].config).clone(),
-            ..stream.consumer_info(&self.core, bus, slot)
-        });
-        let consumers = page.fill(consumers, json::encoded_len);
-        json_response(&List { page, consumers })
+pub(super) fn names(mut handle: ReadHandle<'_>, request: &Request<'_>) -> ApiResult {
+    #[derive(Serialize)]
+    struct Names<'a> {
+        #[serde(flatten)]
+        page: Page,
+        consumers: Vec<&'a str>,
     }
+    let params: PageRequest = json::read_optional(request.body)?;
+    let (stream, _) = handle.get()?;
+    let names: Vec<_> = stream.visible_consumers().map(|(name, _)| name).collect();
+    let page = Page::new(names.len(), params.offset, NAMES_PER_PAGE);
+    let consumers = page.of(names);
+    json_response(&Names { page, consumers })
+}
 
-    pub(crate) fn consumer_info(&self, request: &Request<'_>, bus: &mut GatedBus<'_>) -> ApiResult {
-        if !json::is_empty(request.body) {
-            return Err(NOT_EMPTY);
-        }
-        let (stream_slot, slot) = self.consumer_of(request)?;
-        let stream = &self.streams[stream_slot as usize];
-        json_response(&stream.consumer_info(&self.core, bus, slot))
+pub(super) fn list(
+    mut handle: ReadHandle<'_>,
+    request: &Request<'_>,
+    bus: &mut GatedBus<'_>,
+) -> ApiResult {
+    #[derive(Serialize)]
+    struct List<'a> {
+        #[serde(flatten)]
+        page: Page,
+        consumers: Vec<ConsumerInfo<'a>>,
     }
+    let params: PageRequest = json::read_optional(request.body)?;
+    let (stream, core) = handle.get()?;
+    let slots: Vec<_> = stream.visible_consumers().map(|(_, slot)| slot).collect();
+    let mut page = Page::new(slots.len(), params.offset, INFOS_PER_PAGE);
+    let slots = page.of(slots).into_iter();
+    let consumers = slots.map(|slot| ConsumerInfo {
+        config: (*stream.consumers[slot].config).clone(),
+        ..stream.consumer_info(core, bus, slot)
+    });
+    let consumers = page.fill(consumers, json::encoded_len);
+    json_response(&List { page, consumers })
+}
 
-    pub(crate) fn delete_consumer(
-        &mut self,
-        request: &Request<'_>,
-        bus: &mut GatedBus<'_>,
-    ) -> ApiResult {
-        if !json::is_empty(request.body) {
-            return Err(NOT_EMPTY);
-        }
-        let (stream_slot, slot) = self.consumer_of(request)?;
-        self.remove_consumer(stream_slot, slot, bus);
-        self.complete_after_tasks(request, stream_slot, Completion::Success, bus)
+pub(super) fn info(
+    mut handle: ReadHandle<'_>,
+    request: &Request<'_>,
+    bus: &mut GatedBus<'_>,
+) -> ApiResult {
+    if !json::is_empty(request.body) {
+        return Err(NOT_EMPTY);
     }
+    let (stream, core) = handle.get()?;
+    let slot = stream.consumers.slot_of(request.consumer()).ok_or(CONSUMER_NOT_FOUND)?;
+    json_response(&stream.consumer_info(core, bus, slot))
+}
 
-    pub(crate) fn pause_consumer(
-        &mut self,
-        request: &Request<'_>,
-        bus: &mut GatedBus<'_>,
-    ) -> ApiResult {
-        let params: PauseRequest = json::read_optional(request.body)?;
-        let (stream_slot, slot) = self.consumer_of(request)?;
-        let Self { core, streams, .. } = self;
-        let stream = &mut streams[stream_slot as usize];
-        let consumer = &mut stream.consumers[slot];
-        let paused = params.pause_until.0 > core.date();
-        consumer.config.pause_until = if paused { params.pause_until } else { Stamp::default() };
-        consumer.was_paused = paused;
-        let is_level_1 = paused || consumer.config.priority_policy != PriorityPolicy::None;
-        require_level(&mut consumer.config.metadata, u64::from(is_level_1));
-        consumer.wake(core, stream_slot);
-        stream.consumers[slot].log_state(core);
-        stream.on_consumer_changed(core, &stream.consumers[slot].config);
-        let pause_until = params.pause_until;
-        stream.send_pause_advisory(core, bus, slot, pause_until);
-        let pause_remaining = if paused { pause_until.0 - core.date() } else { 0 };
-        json_response(&PauseAdvisory {
-            stream: "",
-            consumer: "",
-            paused,
-            pause_until,
-            pause_remaining,
-        })
+pub(super) fn delete(
+    mut handle: ConsumerHandle<'_>,
+    request: &Request<'_>,
+    bus: &mut GatedBus<'_>,
+) -> ApiResult {
+    if !json::is_empty(request.body) {
+        return Err(NOT_EMPTY);
     }
+    handle.delete(request, bus)
+}
 
-    pub(crate) fn unpin_consumer(
-        &mut self,
-        request: &Request<'_>,
-        bus: &mut GatedBus<'_>,
-    ) -> ApiResult {
-        let params: UnpinRequest = json::read(request.body)?;
-        if params.group.is_empty() {
-            return Err(ApiError::new(400, 10025, "invalid JSON: consumer group not specified"));
-        }
-        if !is_group_name(&params.group) {
-            return Err(GROUP_INVALID);
-        }
-        let (stream_slot, slot) = self.consumer_of(request)?;
-        let stream = &mut self.streams[stream_slot as usize];
-        let parent = StreamRef { account: stream.account, name: &stream.config.name };
-        let consumer = &mut stream.consumers[slot];
-        if !consumer.config.priority_groups.contains(&params.group) {
-            return Err(GROUP_UNKNOWN);
-        }
-        consumer.unpin(&mut self.core, bus, parent, &params.group, "admin");
-        consumer.wake(&mut self.core, stream_slot);
-        Ok(b"{}".to_vec())
-    }
+pub(super) fn pause(
+    mut handle: ConsumerHandle<'_>,
+    request: &Request<'_>,
+    bus: &mut GatedBus<'_>,
+) -> ApiResult {
+    let params: PauseRequest = json::read_optional(request.body)?;
+    let (consumer, parent, core) = handle.get()?;
+    let paused = params.pause_until.0 > core.date();
+    consumer.config.pause_until = if paused { params.pause_until } else { Stamp::default() };
+    consumer.was_paused = paused;
+    let is_level_1 = paused || consumer.config.priority_policy != PriorityPolicy::None;
+    require_level(&mut consumer.config.metadata, u64::from(is_level_1));
+    let pause_until = params.pause_until;
+    consumer.send_pause_advisory(core, bus, parent, pause_until);
+    let pause_remaining = if paused { pause_until.0 - core.date() } else { 0 };
+    handle.wake()?;
+    handle.save()?;
+    json_response(&PauseAdvisory { stream: "", consumer: "", paused, pause_until, pause_remaining })
+}
 
-    /// Adapts the configuration of a sourcing consumer to the stream. Others are left unchanged.
-    fn prepare_sourcing(
-        &mut self,
-        request: &Request<'_>,
-        stream_slot: u32,
-        config: &mut ConsumerConfig,
-    ) -> Result<(), ApiError> {
-        if !config.direct && !config.sourcing {
-            return Ok(());
-        }
-        let stream = &self.streams[stream_slot as usize];
-        let identity = stream.identity();
-        let block = &request.message.body[..request.message.header_len as usize];
-        let expected = headers::value(block, b"Nats-Stream-Identity").unwrap_or_default();
-        if !expected.is_empty() && *expected != *identity.as_bytes() {
-            let text = format!("consumer's stream identity does not match: {identity}");
-            return Err(ApiError::new(400, 10225, text));
-        }
-        request.identity.replace(identity);
-        if !config.direct || !config.sourcing || config.name.is_empty() {
-            return Ok(());
-        }
-        if stream.config.retention == Retention::Limits {
-            // Retries reuse the name, so make it unique.
-            config.name = format!("{}-{}", config.name, self.core.random_name(8));
-            return Ok(());
-        }
-        config.direct = false;
-        config.durable_name.clone_from(&config.name);
-        config.ack_policy = AckPolicy::FlowControl;
-        (config.ack_wait, config.max_deliver, config.inactive_threshold) = (0, 0, 0);
-        if let Some(slot) = stream.consumers.slot_of(&config.name) {
-            // Resume the existing consumer, whose start options are immutable.
-            let before = &stream.consumers[slot].config;
-            config.deliver_policy = before.deliver_policy;
-            config.opt_start_seq = before.opt_start_seq;
-            config.opt_start_time = before.opt_start_time;
-        }
-        Ok(())
+pub(super) fn unpin(
+    mut handle: ConsumerHandle<'_>,
+    request: &Request<'_>,
+    bus: &mut GatedBus<'_>,
+) -> ApiResult {
+    let params: UnpinRequest = json::read(request.body)?;
+    if params.group.is_empty() {
+        return Err(ApiError::new(400, 10025, "invalid JSON: consumer group not specified"));
     }
+    if !is_group_name(&params.group) {
+        return Err(GROUP_INVALID);
+    }
+    let (consumer, parent, core) = handle.get()?;
+    if !consumer.config.priority_groups.contains(&params.group) {
+        return Err(GROUP_UNKNOWN);
+    }
+    consumer.unpin(core, bus, parent, &params.group, "admin");
+    handle.wake()?;
+    Ok(b"{}".to_vec())
+}
+
+/// Adapts the configuration of a sourcing consumer to the stream. Others are left unchanged.
+fn prepare_sourcing(
+    stream: &Stream,
+    core: &mut Core,
+    request: &Request<'_>,
+    config: &mut ConsumerConfig,
+) -> Result<(), ApiError> {
+    if !config.direct && !config.sourcing {
+        return Ok(());
+    }
+    let identity = stream.identity();
+    let block = &request.message.body[..request.message.header_len as usize];
+    let expected = headers::value(block, b"Nats-Stream-Identity").unwrap_or_default();
+    if !expected.is_empty() && *expected != *identity.as_bytes() {
+        let text = format!("consumer's stream identity does not match: {identity}");
+        return Err(ApiError::new(400, 10225, text));
+    }
+    request.identity.replace(identity);
+    if !config.direct || !config.sourcing || config.name.is_empty() {
+        return Ok(());
+    }
+    if stream.config.retention == Retention::Limits {
+        // Retries reuse the name, so make it unique.
+        config.name = format!("{}-{}", config.name, core.random_name(8));
+        return Ok(());
+    }
+    config.direct = false;
+    config.durable_name.clone_from(&config.name);
+    config.ack_policy = AckPolicy::FlowControl;
+    (config.ack_wait, config.max_deliver, config.inactive_threshold) = (0, 0, 0);
+    if let Some(slot) = stream.consumers.slot_of(&config.name) {
+        // Resume the existing consumer, whose start options are immutable.
+        let before = &stream.consumers[slot].config;
+        config.deliver_policy = before.deliver_policy;
+        config.opt_start_seq = before.opt_start_seq;
+        config.opt_start_time = before.opt_start_time;
+    }
+    Ok(())
 }

@@ -9,6 +9,7 @@ use routing::router::Delivered;
 use serde::{Deserialize, Serialize};
 use storage::{Meta, Pending, Scan, Ticket};
 
+use super::handle::{ReadHandle, StreamHandle};
 use super::{ApiResult, Request, json_response, success};
 use crate::bus::{Destination, MIRROR_GETS, MessageBus, PublishOutcome};
 use crate::core::{Core, MESSAGE_VISITS};
@@ -514,7 +515,7 @@ impl Streams {
         let stream = if op == JsOp::DirectGet {
             self.direct_get_target(request.message, request.stream())?
         } else {
-            &self.streams[self.stream_of(request).ok()? as usize]
+            self.stream_named(request.message.account, request.stream())?
         };
         let slot = stream.slot;
         let Ok(selection) = stream.plan(&params) else { return Some(Err(slot)) };
@@ -552,71 +553,6 @@ impl Streams {
             self.operate(None, bus, |streams, bus| {
                 streams.core.send_status(bus, to, "409 Stream Stopped", "");
             });
-        }
-    }
-
-    /// Responds to `STREAM.MSG.GET`, or returns what it has to wait for.
-    pub(super) fn get_message(&mut self, request: &Request<'_>) -> Result<ApiResult, (u32, Wait)> {
-        let checked = json::read::<GetRequest>(request.body).and_then(|params| {
-            let slot = self.stream_of(request)?;
-            if params.is_valid() && params.is_single() {
-                Ok((params, slot))
-            } else {
-                Err(BAD_REQUEST)
-            }
-        });
-        let (params, slot) = match checked {
-            Ok(checked) => checked,
-            Err(error) => return Ok(Err(error)),
-        };
-        let stream = &self.streams[slot as usize];
-        let found =
-            stream.find(&params, request.selected.as_ref()).map_err(|_| (slot, Wait::Disk))?;
-        let Some(meta) = found else { return Ok(Err(NO_MESSAGE)) };
-        // The response waits for the commit, so the message need not be committed yet.
-        if !stream.read_uncommitted_body(&mut self.core, &meta).map_err(|_| (slot, Wait::Disk))? {
-            return Ok(Err(NO_MESSAGE));
-        }
-        let found = LoadedMessage { stored: &meta, body: &self.core.body };
-        let headers = if params.no_hdr { &[][..] } else { found.headers() };
-        Ok(json_response(&GetResponse {
-            message: MessageInfo {
-                subject: &String::from_utf8_lossy(&meta.subject),
-                seq: meta.seq,
-                hdrs: BASE64.encode(headers),
-                data: BASE64.encode(found.payload()),
-                time: Stamp(meta.time),
-            },
-        }))
-    }
-
-    pub(crate) fn delete_message(&mut self, request: &Request<'_>) -> ApiResult {
-        if json::is_empty(request.body) {
-            return Err(BAD_REQUEST);
-        }
-        let params: DeleteRequest = json::read(request.body)?;
-        let stream_slot = self.stream_of(request)?;
-        let stream = &mut self.streams[stream_slot as usize];
-        if stream.config.sealed {
-            return Err(SEALED);
-        }
-        if stream.config.deny_delete {
-            return Err(ApiError::new(500, 10057, "message delete not permitted"));
-        }
-        if params.seq > stream.messages.last_seq() && stream.messages.is_durable() {
-            return Err(ApiError::new(500, 10057, "stream store EOF"));
-        }
-        if params.seq < stream.messages.first_seq().max(1) && stream.messages.is_durable() {
-            return Err(ApiError::new(500, 10057, "no message found"));
-        }
-        let taken = if params.no_erase {
-            stream.take(&mut self.core, params.seq)
-        } else {
-            stream.erase(&mut self.core, params.seq)
-        };
-        match taken {
-            Some(_) => success(),
-            None => Err(ApiError::new(400, 10043, format!("sequence {} not found", params.seq))),
         }
     }
 
@@ -692,5 +628,71 @@ impl Streams {
                 stream.send_get_response(bus, to, &encode_status(status, ""), visible);
             }
         }
+    }
+}
+
+/// Responds to `STREAM.MSG.GET`, or returns what it has to wait for.
+pub(super) fn get(
+    mut handle: ReadHandle<'_>,
+    request: &Request<'_>,
+) -> Result<ApiResult, (u32, Wait)> {
+    let checked = json::read::<GetRequest>(request.body).and_then(|params| {
+        let (stream, core) = handle.get()?;
+        if params.is_valid() && params.is_single() {
+            Ok((params, stream, core))
+        } else {
+            Err(BAD_REQUEST)
+        }
+    });
+    let (params, stream, core) = match checked {
+        Ok(checked) => checked,
+        Err(error) => return Ok(Err(error)),
+    };
+    let slot = stream.slot;
+    let found = stream.find(&params, request.selected.as_ref()).map_err(|_| (slot, Wait::Disk))?;
+    let Some(meta) = found else { return Ok(Err(NO_MESSAGE)) };
+    // The response waits for the commit, so the message need not be committed yet.
+    if !stream.read_uncommitted_body(core, &meta).map_err(|_| (slot, Wait::Disk))? {
+        return Ok(Err(NO_MESSAGE));
+    }
+    let found = LoadedMessage { stored: &meta, body: &core.body };
+    let headers = if params.no_hdr { &[][..] } else { found.headers() };
+    Ok(json_response(&GetResponse {
+        message: MessageInfo {
+            subject: &String::from_utf8_lossy(&meta.subject),
+            seq: meta.seq,
+            hdrs: BASE64.encode(headers),
+            data: BASE64.encode(found.payload()),
+            time: Stamp(meta.time),
+        },
+    }))
+}
+
+pub(super) fn delete(mut handle: StreamHandle<'_>, request: &Request<'_>) -> ApiResult {
+    if json::is_empty(request.body) {
+        return Err(BAD_REQUEST);
+    }
+    let params: DeleteRequest = json::read(request.body)?;
+    let (stream, core) = handle.get()?;
+    if stream.config.sealed {
+        return Err(SEALED);
+    }
+    if stream.config.deny_delete {
+        return Err(ApiError::new(500, 10057, "message delete not permitted"));
+    }
+    if params.seq > stream.messages.last_seq() && stream.messages.is_durable() {
+        return Err(ApiError::new(500, 10057, "stream store EOF"));
+    }
+    if params.seq < stream.messages.first_seq().max(1) && stream.messages.is_durable() {
+        return Err(ApiError::new(500, 10057, "no message found"));
+    }
+    let taken = if params.no_erase {
+        stream.take(core, params.seq)
+    } else {
+        stream.erase(core, params.seq)
+    };
+    match taken {
+        Some(_) => success(),
+        None => Err(ApiError::new(400, 10043, format!("sequence {} not found", params.seq))),
     }
 }

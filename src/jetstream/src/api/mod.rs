@@ -2,21 +2,26 @@
 
 pub(super) mod consumer_requests;
 pub(super) mod consumers;
+pub(super) mod handle;
 pub(super) mod messages;
 pub(super) mod streams;
 
 use std::cell::{Cell, RefCell};
 
-use base::api::{self, Call, JsOp};
+use base::api::{self, Call, JsOp, Object};
 use base::ids::AccountId;
 use proto::headers;
 use routing::router::{ClientDetails, Delivered};
 use serde::Serialize;
 
+use self::handle::{ConsumerHandle, ReadHandle, StreamHandle};
+use super::backup::{restore, snapshot};
 use super::bus::{Destination, MessageBus};
+use super::core::Core;
 use super::error::{API_LEVEL, ApiError, NOT_ENABLED, UNAVAILABLE};
 use super::json::{self, is_default};
 use super::operation::GatedBus;
+use super::stream::Stream;
 use super::stream::bodies::Wait;
 use super::stream::config;
 use super::stream::headers::has_level;
@@ -56,6 +61,31 @@ pub(crate) enum Completion {
     ConsumerReset(u32, u64),
     /// Handle a get request with the selected messages.
     Get,
+}
+
+impl Completion {
+    /// Builds the response, or suspends the request if the stream's tasks have not finished.
+    fn after_tasks(
+        self,
+        stream: &mut Stream,
+        core: &mut Core,
+        request: &Request<'_>,
+        bus: &mut GatedBus<'_>,
+    ) -> ApiResult {
+        if stream.tasks.is_running() {
+            request.suspended.set(Some((stream.slot, self)));
+            return Ok(Vec::new());
+        }
+        match self {
+            Self::Success => success(),
+            Self::Get => unreachable!("a get request is dispatched again"),
+            Self::Purged => streams::complete_purge(stream, core, request),
+            Self::StreamUpdated => streams::describe(stream, core),
+            Self::StreamInfo => streams::complete_info(stream, core, request),
+            Self::ConsumerInfo(slot) => json_response(&stream.consumer_info(core, bus, slot)),
+            Self::ConsumerReset(slot, seq) => stream.reset_response(core, bus, slot, seq),
+        }
+    }
 }
 
 /// A request that waits for the tasks that it has started.
@@ -228,41 +258,17 @@ impl Streams {
     fn on_tenant_request(&mut self, op: JsOp, request: &Request<'_>, bus: &mut GatedBus<'_>) {
         let result = match self.admit(request) {
             Err(error) => Err(error),
-            Ok(()) if op == JsOp::MessageGet => match self.get_message(request) {
-                Ok(result) => result,
-                Err((slot, wait)) => return self.park_request(slot, wait, request.message, bus),
-            },
+            Ok(()) if op == JsOp::MessageGet => {
+                match messages::get(self.read_handle(request), request) {
+                    Ok(result) => result,
+                    Err((slot, wait)) => {
+                        return self.park_request(slot, wait, request.message, bus);
+                    }
+                }
+            }
             Ok(()) => self.call(op, request, bus),
         };
         self.finish_request(op, request, result, bus);
-    }
-
-    /// Builds a response, or suspends the request if the stream's tasks have not finished.
-    pub(crate) fn complete_after_tasks(
-        &mut self,
-        request: &Request<'_>,
-        stream_slot: u32,
-        completion: Completion,
-        bus: &mut GatedBus<'_>,
-    ) -> ApiResult {
-        let stream = &self.streams[stream_slot as usize];
-        if stream.tasks.is_running() {
-            request.suspended.set(Some((stream_slot, completion)));
-            return Ok(Vec::new());
-        }
-        match completion {
-            Completion::Success => success(),
-            Completion::Get => unreachable!("a get request is dispatched again"),
-            Completion::Purged => self.complete_purge(request, stream_slot),
-            Completion::StreamUpdated => self.describe_stream(stream_slot),
-            Completion::StreamInfo => self.stream_info_response(request, stream_slot),
-            Completion::ConsumerInfo(slot) => {
-                json_response(&stream.consumer_info(&self.core, bus, slot))
-            }
-            Completion::ConsumerReset(slot, seq) => {
-                stream.reset_response(&self.core, bus, slot, seq)
-            }
-        }
     }
 
     /// Responds to a request whose tasks have finished.
@@ -275,7 +281,8 @@ impl Streams {
             request.selected = Some(std::mem::take(&mut tasks.selected));
             return self.dispatch(op, &request, bus);
         }
-        let result = self.complete_after_tasks(&request, *stream, *completion, bus);
+        let stream = &mut self.streams[*stream as usize];
+        let result = completion.after_tasks(stream, &mut self.core, &request, bus);
         self.finish_request(op, &request, result, bus);
     }
 
@@ -314,25 +321,16 @@ impl Streams {
         if has_level(block, config::LEVEL) { Ok(()) } else { Err(API_LEVEL) }
     }
 
+    /// Calls a handler with the handle that the API table prescribes. The node decides the requests
+    /// that have no handler here, and does not forward them.
     fn call(&mut self, op: JsOp, request: &Request<'_>, bus: &mut GatedBus<'_>) -> ApiResult {
-        match op {
-            JsOp::StreamCreate => self.confirm_creation(request, bus),
-            JsOp::StreamUpdate => self.confirm_update(request, bus),
-            JsOp::StreamInfo => self.stream_info(request, bus),
-            JsOp::StreamPurge => self.purge_stream(request, bus),
-            JsOp::MessageDelete => self.delete_message(request),
-            JsOp::ConsumerCreate => self.create_consumer(request, false, bus),
-            JsOp::DurableCreate => self.create_consumer(request, true, bus),
-            JsOp::ConsumerNames => self.consumer_names(request),
-            JsOp::ConsumerList => self.consumer_list(request, bus),
-            JsOp::ConsumerInfo => self.consumer_info(request, bus),
-            JsOp::ConsumerDelete => self.delete_consumer(request, bus),
-            JsOp::ConsumerPause => self.pause_consumer(request, bus),
-            JsOp::ConsumerUnpin => self.unpin_consumer(request, bus),
-            JsOp::StreamSnapshot => self.snapshot_stream(request, bus),
-            JsOp::StreamRestore => self.restore_stream(request, bus),
-            // The node decides the other requests, and does not forward them.
-            _ => Err(UNAVAILABLE),
+        match op.changes() {
+            None => read(op, self.read_handle(request), request, bus),
+            Some(Object::Consumer) => {
+                change_consumer(op, self.consumer_handle(request), request, bus)
+            }
+            Some(Object::Stream) => change_stream(op, self.stream_handle(request), request, bus),
+            Some(Object::Cluster) => Err(UNAVAILABLE),
         }
     }
 
@@ -365,6 +363,54 @@ impl Streams {
         };
         let (subject, kind) = ("ADVISORY.API", "advisory.v1.api_audit");
         self.core.send_advisory(bus, message.account, subject, kind, &audit);
+    }
+}
+
+fn read(
+    op: JsOp,
+    handle: ReadHandle<'_>,
+    request: &Request<'_>,
+    bus: &mut GatedBus<'_>,
+) -> ApiResult {
+    match op {
+        JsOp::StreamInfo => streams::info(handle, request, bus),
+        JsOp::StreamSnapshot => snapshot::begin(handle, request, bus),
+        JsOp::ConsumerNames => consumers::names(handle, request),
+        JsOp::ConsumerList => consumers::list(handle, request, bus),
+        JsOp::ConsumerInfo => consumers::info(handle, request, bus),
+        _ => Err(UNAVAILABLE),
+    }
+}
+
+fn change_consumer(
+    op: JsOp,
+    handle: ConsumerHandle<'_>,
+    request: &Request<'_>,
+    bus: &mut GatedBus<'_>,
+) -> ApiResult {
+    match op {
+        JsOp::ConsumerCreate => consumers::create(handle, request, false, bus),
+        JsOp::DurableCreate => consumers::create(handle, request, true, bus),
+        JsOp::ConsumerDelete => consumers::delete(handle, request, bus),
+        JsOp::ConsumerPause => consumers::pause(handle, request, bus),
+        JsOp::ConsumerUnpin => consumers::unpin(handle, request, bus),
+        _ => Err(UNAVAILABLE),
+    }
+}
+
+fn change_stream(
+    op: JsOp,
+    handle: StreamHandle<'_>,
+    request: &Request<'_>,
+    bus: &mut GatedBus<'_>,
+) -> ApiResult {
+    match op {
+        JsOp::StreamCreate => streams::confirm_creation(handle, bus),
+        JsOp::StreamUpdate => streams::confirm_update(handle, request, bus),
+        JsOp::StreamPurge => streams::purge(handle, request, bus),
+        JsOp::StreamRestore => restore::begin(handle, request, bus),
+        JsOp::MessageDelete => messages::delete(handle, request),
+        _ => Err(UNAVAILABLE),
     }
 }
 

@@ -9,13 +9,14 @@ use serde::{Deserialize, Serialize, Serializer};
 use serde_json::{Value, json};
 use storage::{Pending, blocking};
 
+use super::handle::{ReadHandle, StreamHandle};
 use super::messages::DeleteRequest;
 use super::{ApiResult, Completion, Page, Request, json_response};
 use crate::bus::MessageBus;
 use crate::consumer::Consumer;
 use crate::consumer::state::Change;
 use crate::core::Core;
-use crate::error::{ApiError, BAD_REQUEST, SEALED, STREAM_NOT_FOUND};
+use crate::error::{ApiError, BAD_REQUEST, SEALED};
 use crate::json::{self, Stamp, is_default};
 use crate::mirror::upstream::SourceInfo;
 use crate::operation::GatedBus;
@@ -270,42 +271,6 @@ impl Stream {
 }
 
 impl Streams {
-    /// The slot of the stream named in the subject, which this shard must lead.
-    pub(crate) fn stream_of(&self, request: &Request<'_>) -> Result<u32, ApiError> {
-        let slot = self.find(request.message.account, request.stream());
-        slot.filter(|slot| !self.streams[*slot as usize].is_reader).ok_or(STREAM_NOT_FOUND)
-    }
-
-    /// Responds to the request that has created a stream, or to a repetition of it.
-    pub(crate) fn confirm_creation(
-        &mut self,
-        request: &Request<'_>,
-        bus: &mut GatedBus<'_>,
-    ) -> ApiResult {
-        let slot = self.stream_of(request)?;
-        let stream = &mut self.streams[slot as usize];
-        if std::mem::take(&mut stream.is_new) {
-            stream.send_action_advisory(&mut self.core, bus, "CREATED", "create");
-        }
-        json_response(&StreamInfo { did_create: true, domain: "", ..stream.info(&self.core) })
-    }
-
-    /// Responds to the request that has updated a stream.
-    pub(crate) fn confirm_update(
-        &mut self,
-        request: &Request<'_>,
-        bus: &mut GatedBus<'_>,
-    ) -> ApiResult {
-        let slot = self.stream_of(request)?;
-        self.streams[slot as usize].send_action_advisory(&mut self.core, bus, "UPDATED", "modify");
-        self.complete_after_tasks(request, slot, Completion::StreamUpdated, bus)
-    }
-
-    /// The stream's info as a response.
-    pub(crate) fn describe_stream(&self, stream_slot: u32) -> ApiResult {
-        json_response(&self.streams[stream_slot as usize].info(&self.core))
-    }
-
     /// A stream's entry in the response to `STREAM.LIST`.
     pub(crate) fn list_entry(&self, group: u64) -> Option<Vec<u8>> {
         let stream = self.stream(group).filter(|stream| stream.is_complete)?;
@@ -347,83 +312,101 @@ impl Streams {
         }
         Some(detail)
     }
+}
 
-    pub(crate) fn stream_info(
-        &mut self,
-        request: &Request<'_>,
-        bus: &mut GatedBus<'_>,
-    ) -> ApiResult {
-        let params: InfoRequest = json::read_optional(request.body)?;
-        let stream_slot = self.stream_of(request)?;
-        if !params.subjects_filter.is_empty() {
-            let offset = usize::try_from(params.offset).unwrap_or(0);
-            let page = offset..offset.saturating_add(SUBJECTS_PER_PAGE);
-            let stream = &mut self.streams[stream_slot as usize];
-            stream.list_subjects(&mut self.core, params.subjects_filter.as_bytes(), page);
-        }
-        self.complete_after_tasks(request, stream_slot, Completion::StreamInfo, bus)
+/// Responds to the request that has created a stream, or to a repetition of it.
+pub(super) fn confirm_creation(mut handle: StreamHandle<'_>, bus: &mut GatedBus<'_>) -> ApiResult {
+    let (stream, core) = handle.get()?;
+    if std::mem::take(&mut stream.is_new) {
+        stream.send_action_advisory(core, bus, "CREATED", "create");
     }
+    json_response(&StreamInfo { did_create: true, domain: "", ..stream.info(core) })
+}
 
-    pub(super) fn stream_info_response(
-        &mut self,
-        request: &Request<'_>,
-        stream_slot: u32,
-    ) -> ApiResult {
-        let params: InfoRequest = json::read_optional(request.body)?;
-        let listing = std::mem::take(&mut self.streams[stream_slot as usize].tasks.listing);
-        let stream = &self.streams[stream_slot as usize];
-        let mut info = stream.info(&self.core);
-        info.cluster = Some(&stream.view.cluster).filter(|it| !it.is_null());
-        info.alternates = Some(&stream.view.alternates).filter(|it| !it.is_null());
-        let mut page = Page { total: 0, offset: 0, limit: 0 };
-        if params.deleted_details {
-            info.state.deleted = stream.deleted();
-        }
-        if !listing.subjects.is_empty() {
-            page = Page::new(listing.total, params.offset, SUBJECTS_PER_PAGE);
-            let subjects = listing.subjects.into_iter();
-            info.state.subjects = page.fill(subjects, |(name, _)| json::escaped_len(name));
-        }
-        info.page = Some(page);
-        json_response(&info)
+/// Responds to the request that has updated a stream.
+pub(super) fn confirm_update(
+    mut handle: StreamHandle<'_>,
+    request: &Request<'_>,
+    bus: &mut GatedBus<'_>,
+) -> ApiResult {
+    let (stream, core) = handle.get()?;
+    stream.send_action_advisory(core, bus, "UPDATED", "modify");
+    handle.complete(request, Completion::StreamUpdated, bus)
+}
+
+/// The stream's info as a response.
+pub(crate) fn describe(stream: &Stream, core: &Core) -> ApiResult {
+    json_response(&stream.info(core))
+}
+
+pub(super) fn info(
+    mut handle: ReadHandle<'_>,
+    request: &Request<'_>,
+    bus: &mut GatedBus<'_>,
+) -> ApiResult {
+    let params: InfoRequest = json::read_optional(request.body)?;
+    let offset = usize::try_from(params.offset).unwrap_or(0);
+    let page = offset..offset.saturating_add(SUBJECTS_PER_PAGE);
+    handle.respond_with_info(request, &params.subjects_filter, page, bus)
+}
+
+pub(super) fn complete_info(stream: &mut Stream, core: &Core, request: &Request<'_>) -> ApiResult {
+    let params: InfoRequest = json::read_optional(request.body)?;
+    let listing = std::mem::take(&mut stream.tasks.listing);
+    let mut info = stream.info(core);
+    info.cluster = Some(&stream.view.cluster).filter(|it| !it.is_null());
+    info.alternates = Some(&stream.view.alternates).filter(|it| !it.is_null());
+    let mut page = Page { total: 0, offset: 0, limit: 0 };
+    if params.deleted_details {
+        info.state.deleted = stream.deleted();
     }
+    if !listing.subjects.is_empty() {
+        page = Page::new(listing.total, params.offset, SUBJECTS_PER_PAGE);
+        let subjects = listing.subjects.into_iter();
+        info.state.subjects = page.fill(subjects, |(name, _)| json::escaped_len(name));
+    }
+    info.page = Some(page);
+    json_response(&info)
+}
 
-    /// Ends a purge. Consumers whose messages it has all removed move to the end of the stream.
-    pub(super) fn complete_purge(&mut self, request: &Request<'_>, stream_slot: u32) -> ApiResult {
-        let PurgeRequest { filter, .. } = json::read_optional(request.body)?;
-        let stream = &mut self.streams[stream_slot as usize];
-        let (purged, first) = (stream.tasks.purged, stream.messages.last_seq() + 1);
-        if purged > 0 && !filter.is_empty() {
-            for consumer in stream.consumers.iter_mut() {
-                self.core.charge(1 + consumer.filters.len());
-                let is_covered = !consumer.filters.is_empty()
-                    && consumer.filters.iter().all(|it| subject::covers(filter.as_bytes(), it));
-                if is_covered && consumer.is_drained() {
-                    consumer.record(&mut self.core, Change::Purged { first });
-                }
+/// Ends a purge. Consumers whose messages it has all removed move to the end of the stream.
+pub(super) fn complete_purge(
+    stream: &mut Stream,
+    core: &mut Core,
+    request: &Request<'_>,
+) -> ApiResult {
+    let PurgeRequest { filter, .. } = json::read_optional(request.body)?;
+    let purged = stream.tasks.purged;
+    let first = stream.messages.last_seq() + 1;
+    if purged > 0 && !filter.is_empty() {
+        for consumer in stream.consumers.iter_mut() {
+            core.charge(1 + consumer.filters.len());
+            let is_covered = !consumer.filters.is_empty()
+                && consumer.filters.iter().all(|it| subject::covers(filter.as_bytes(), it));
+            if is_covered && consumer.is_drained() {
+                consumer.record(core, Change::Purged { first });
             }
         }
-        json_response(&Purged { success: true, purged })
     }
+    json_response(&Purged { success: true, purged })
+}
 
-    pub(crate) fn purge_stream(
-        &mut self,
-        request: &Request<'_>,
-        bus: &mut GatedBus<'_>,
-    ) -> ApiResult {
-        let params: PurgeRequest = json::read_optional(request.body)?;
-        let stream_slot = self.stream_of(request)?;
-        let stream = &mut self.streams[stream_slot as usize];
-        if stream.config.sealed {
-            return Err(SEALED);
-        }
-        if stream.config.deny_purge {
-            return Err(ApiError::new(500, 10110, "stream purge not permitted"));
-        }
-        if params.seq > 0 && params.keep > 0 {
-            return Err(BAD_REQUEST);
-        }
-        stream.purge(&mut self.core, params.filter.as_bytes(), params.seq, params.keep);
-        self.complete_after_tasks(request, stream_slot, Completion::Purged, bus)
+pub(super) fn purge(
+    mut handle: StreamHandle<'_>,
+    request: &Request<'_>,
+    bus: &mut GatedBus<'_>,
+) -> ApiResult {
+    let params: PurgeRequest = json::read_optional(request.body)?;
+    let (stream, core) = handle.get()?;
+    if stream.config.sealed {
+        return Err(SEALED);
     }
+    if stream.config.deny_purge {
+        return Err(ApiError::new(500, 10110, "stream purge not permitted"));
+    }
+    if params.seq > 0 && params.keep > 0 {
+        return Err(BAD_REQUEST);
+    }
+    stream.purge(core, params.filter.as_bytes(), params.seq, params.keep);
+    handle.complete(request, Completion::Purged, bus)
 }

@@ -17,13 +17,15 @@ use super::archive::{
 };
 use super::snapshot::CompletedAdvisory;
 use super::unpack::{Unpacked, Unpacker};
+use crate::api::handle::StreamHandle;
+use crate::api::streams::describe;
 use crate::api::{ApiResult, Client, Request, encode_response, json_response};
 use crate::bus::RESTORES;
 use crate::consumer::state::Progress;
 use crate::core::{Core, Event, Job, Timer};
 use crate::error::{
     ACCOUNT_MAX, ApiError, INSUFFICIENT, NAME_TAKEN_FOR_RESTORE, NOT_ENABLED, STORAGE_MAX,
-    TOO_MANY_REQUESTS, UNAVAILABLE,
+    TOO_MANY_REQUESTS,
 };
 use crate::jobs::{Jobs, MESSAGE_OVERHEAD, STEP_BYTES, Step};
 use crate::json::{self, Stamp};
@@ -121,31 +123,61 @@ fn failed(text: impl std::fmt::Display) -> ApiError {
     ApiError::new(500, 10062, format!("restore failed: {text:.ERROR_MAX$}"))
 }
 
-impl Streams {
-    pub(crate) fn restore_stream(
-        &mut self,
-        request: &Request<'_>,
-        bus: &mut GatedBus<'_>,
-    ) -> ApiResult {
-        let account = request.message.account;
-        let slot = self.find_any(account, request.stream()).ok_or(UNAVAILABLE)?;
-        let stream = &mut self.streams[slot as usize];
-        if stream.restore_deadline.take().is_none() {
-            return Err(NAME_TAKEN_FOR_RESTORE);
-        }
-        let group = stream.group;
-        let checked = json::read(request.body).and_then(|RestoreRequest { state }| {
-            if !state.is_valid() {
-                return Err(failed("invalid stream state"));
-            }
-            let permit = self.core.quotas.acquire(account, Resource::Restores, 1);
-            Ok((state, permit.ok_or(TOO_MANY_REQUESTS)?))
-        });
-        let (state, permit) =
-            checked.inspect_err(|_| self.core.events.push(Event::RestoreFailed(group)))?;
-        self.begin_restore(request.client(), slot, state, permit, bus)
+pub(crate) fn begin(
+    mut handle: StreamHandle<'_>,
+    request: &Request<'_>,
+    bus: &mut GatedBus<'_>,
+) -> ApiResult {
+    let account = request.message.account;
+    let (stream, core, jobs) = handle.for_restore()?;
+    if stream.restore_deadline.take().is_none() {
+        return Err(NAME_TAKEN_FOR_RESTORE);
     }
+    let group = stream.group;
+    let checked = json::read(request.body).and_then(|RestoreRequest { state }| {
+        if !state.is_valid() {
+            return Err(failed("invalid stream state"));
+        }
+        let permit = core.quotas.acquire(account, Resource::Restores, 1);
+        Ok((state, permit.ok_or(TOO_MANY_REQUESTS)?))
+    });
+    let (state, permit) = checked.inspect_err(|_| core.events.push(Event::RestoreFailed(group)))?;
+    let client = request.client();
+    let name = &stream.config.name;
+    let advisory = RestoreAdvisory { stream: name, client: &client };
+    let subject = format!("ADVISORY.STREAM.RESTORE_CREATE.{name}");
+    core.send_advisory(bus, account, &subject, "advisory.v1.restore_create", &advisory);
+    let entry = jobs.restores.vacant_entry();
+    let slot = u32::try_from(entry.key()).expect("slots fit in u32");
+    let inbox = format!("$JS.SNAPSHOT.RESTORE.{name}.{}", core.random_name(22));
+    let max_payload = bus.max_payload() as usize;
+    entry.insert(Restore {
+        _permit: permit,
+        memory: core.quotas.charge(account, Resource::BackupBytes, 0),
+        inbox: inbox.clone(),
+        max_payload,
+        source_bytes: 0,
+        reconciled: 0,
+        account,
+        stream: stream.slot,
+        client,
+        subscription: bus.subscribe(account, &inbox, None, RESTORES + slot),
+        state,
+        // Servers add headers to the messages that they store.
+        unpacker: Unpacker::new(max_payload + HEADERS_MAX as usize),
+        next_message: None,
+        replies: Vec::new(),
+        is_sent: false,
+        is_read: false,
+        bytes: 0,
+        started: core.date(),
+        last_activity: core.now,
+    });
+    jobs.wake(Job::Restore(slot));
+    json_response(&RestoreResponse { deliver_subject: &inbox })
+}
 
+impl Streams {
     /// Ends the restore of a stream that this shard stops serving.
     pub(crate) fn abort_restore(&mut self, stream_slot: u32, bus: &mut GatedBus<'_>) {
         let found = self.jobs.restores.iter().find(|(_, it)| it.stream == stream_slot);
@@ -153,50 +185,6 @@ impl Streams {
             self.end_restore(slot, Err(failed("the stream's leader has changed")), bus);
             bus.on_catalog_commit(&mut self.streams[stream_slot as usize].commits.after_restore);
         }
-    }
-
-    fn begin_restore(
-        &mut self,
-        client: Client,
-        stream_slot: u32,
-        state: StoredState,
-        permit: Permit,
-        bus: &mut GatedBus<'_>,
-    ) -> ApiResult {
-        let core = &mut self.core;
-        let stream = &mut self.streams[stream_slot as usize];
-        let (account, name) = (stream.account, &stream.config.name);
-        let advisory = RestoreAdvisory { stream: name, client: &client };
-        let subject = format!("ADVISORY.STREAM.RESTORE_CREATE.{name}");
-        core.send_advisory(bus, account, &subject, "advisory.v1.restore_create", &advisory);
-        let entry = self.jobs.restores.vacant_entry();
-        let slot = u32::try_from(entry.key()).expect("slots fit in u32");
-        let inbox = format!("$JS.SNAPSHOT.RESTORE.{name}.{}", core.random_name(22));
-        let max_payload = bus.max_payload() as usize;
-        entry.insert(Restore {
-            _permit: permit,
-            memory: core.quotas.charge(account, Resource::BackupBytes, 0),
-            inbox: inbox.clone(),
-            max_payload,
-            source_bytes: 0,
-            reconciled: 0,
-            account,
-            stream: stream_slot,
-            client,
-            subscription: bus.subscribe(account, &inbox, None, RESTORES + slot),
-            state,
-            // Servers add headers to the messages that they store.
-            unpacker: Unpacker::new(max_payload + HEADERS_MAX as usize),
-            next_message: None,
-            replies: Vec::new(),
-            is_sent: false,
-            is_read: false,
-            bytes: 0,
-            started: core.date(),
-            last_activity: core.now,
-        });
-        self.jobs.wake(Job::Restore(slot));
-        json_response(&RestoreResponse { deliver_subject: &inbox })
     }
 
     /// The restore that a chunk is for. Its slot may have been reused while the chunk was queued.
@@ -290,7 +278,7 @@ impl Streams {
         let response = match result {
             Ok(()) => {
                 self.open_restored(&restore, bus);
-                self.describe_stream(stream_slot)
+                describe(&self.streams[stream_slot as usize], &self.core)
             }
             Err(error) => {
                 let owner = &self.core.accounts.get(account).name;

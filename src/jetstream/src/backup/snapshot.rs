@@ -14,6 +14,7 @@ use transport::Level;
 use transport::s2::Encoder;
 
 use super::archive::{self, ConsumerState, StoredState};
+use crate::api::handle::ReadHandle;
 use crate::api::streams::StreamState;
 use crate::api::{ApiResult, Client, Request, json_response};
 use crate::bus::{Destination, PublishOutcome, SNAPSHOTS};
@@ -121,49 +122,42 @@ const SLOW_BACKOFF: u64 = SECOND / 500;
 const CHUNK_DEFAULT: i64 = 128 << 10;
 const WINDOW_DEFAULT: i64 = 8 << 20;
 
-impl Streams {
-    pub(crate) fn snapshot_stream(
-        &mut self,
-        request: &Request<'_>,
-        bus: &mut GatedBus<'_>,
-    ) -> ApiResult {
-        if json::is_empty(request.body) {
-            return Err(BAD_REQUEST);
-        }
-        let stream_slot = self.stream_of(request)?;
-        let params: SnapshotRequest = json::read(request.body)?;
-        if !subject::is_valid_literal(params.deliver_subject.as_bytes()) {
-            return Err(DELIVER_NOT_VALID);
-        }
-        // The copy of the consumers may overdraw its quota, so that any one stream can be backed
-        // up.
-        let allows = |resource| self.core.quotas.allows(request.message.account, resource, 1);
-        if !allows(Resource::Snapshots) || !allows(Resource::BackupBytes) {
-            return Err(TOO_MANY_REQUESTS);
-        }
-        let stream = &self.streams[stream_slot as usize];
-        let entry = self.jobs.snapshots.vacant_entry();
-        let slot = u32::try_from(entry.key()).expect("slots fit in u32");
-        let client = request.client();
-        let snapshot = Snapshot::new(&mut self.core, bus, slot, stream, &params, client);
-        let advisory = SnapshotAdvisory {
-            stream: &stream.config.name,
-            state: stream.state(),
-            client: &snapshot.client,
-        };
-        let subject = format!("ADVISORY.STREAM.SNAPSHOT_CREATE.{}", stream.config.name);
-        self.core.send_advisory(
-            bus,
-            stream.account,
-            &subject,
-            "advisory.v1.snapshot_create",
-            &advisory,
-        );
-        entry.insert(snapshot);
-        self.jobs.wake(Job::Snapshot(slot));
-        json_response(&SnapshotResponse { config: &stream.config, state: stream.state() })
+pub(crate) fn begin(
+    mut handle: ReadHandle<'_>,
+    request: &Request<'_>,
+    bus: &mut GatedBus<'_>,
+) -> ApiResult {
+    if json::is_empty(request.body) {
+        return Err(BAD_REQUEST);
     }
+    let (stream, core, jobs) = handle.for_snapshot()?;
+    let params: SnapshotRequest = json::read(request.body)?;
+    if !subject::is_valid_literal(params.deliver_subject.as_bytes()) {
+        return Err(DELIVER_NOT_VALID);
+    }
+    // The copy of the consumers may overdraw its quota, so that any one stream can be backed
+    // up.
+    let allows = |resource| core.quotas.allows(request.message.account, resource, 1);
+    if !allows(Resource::Snapshots) || !allows(Resource::BackupBytes) {
+        return Err(TOO_MANY_REQUESTS);
+    }
+    let entry = jobs.snapshots.vacant_entry();
+    let slot = u32::try_from(entry.key()).expect("slots fit in u32");
+    let client = request.client();
+    let snapshot = Snapshot::new(core, bus, slot, stream, &params, client);
+    let advisory = SnapshotAdvisory {
+        stream: &stream.config.name,
+        state: stream.state(),
+        client: &snapshot.client,
+    };
+    let subject = format!("ADVISORY.STREAM.SNAPSHOT_CREATE.{}", stream.config.name);
+    core.send_advisory(bus, stream.account, &subject, "advisory.v1.snapshot_create", &advisory);
+    entry.insert(snapshot);
+    jobs.wake(Job::Snapshot(slot));
+    json_response(&SnapshotResponse { config: &stream.config, state: stream.state() })
+}
 
+impl Streams {
     /// Handles the acknowledgement of a chunk.
     pub(crate) fn on_snapshot_ack(&mut self, slot: u32, message: &Delivered) {
         let Some(snapshot) = self.jobs.snapshots.get_mut(slot as usize) else { return };

@@ -278,3 +278,47 @@ impl MessageBus for Intercept<'_> {
         self.bus.record_trace_event(trace, step);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use auth::permissions::Principal;
+    use replication::{Address, NodeId};
+
+    use super::*;
+    use crate::bus::{API_ID, Destination, publish};
+    use crate::tests::bus::TestBus;
+
+    #[test]
+    fn only_the_account_that_was_asked_can_respond() {
+        let mut responses = Responses::new(&mut Secrets::simulated(1));
+        let mut request = Delivered {
+            subscription: API_ID,
+            account: AccountId::GLOBAL,
+            subject: b"$JS.API.INFO"[..].into(),
+            reply: None,
+            header_len: 0,
+            body: b"\r\n"[..].into(),
+            requester: None,
+            principal: Principal::User,
+            traced: None,
+        };
+        let inbound = Inbound {
+            caller: Caller { address: Address { node: NodeId(1), shard: 0 }, id: 1 },
+            group: None,
+            cluster: String::new(),
+            from_catalog: Value::Null,
+            is_started: true,
+            barrier: None,
+        };
+        responses.register(Time::ZERO, inbound, &mut request);
+        let reply = request.reply.clone().unwrap();
+        let mut bus = TestBus::default();
+        let mut transport = Transport::new(0, "", 0);
+        for (account, is_pending) in [(AccountId::SYSTEM, true), (AccountId::GLOBAL, false)] {
+            let to = Destination::response(account, &reply);
+            publish(&mut responses.intercept(&mut bus), to, None, 0, b"{}\r\n");
+            responses.flush(Time::ZERO, &mut transport);
+            assert_eq!(responses.find(&request).is_some(), is_pending, "{account:?}");
+        }
+    }
+}

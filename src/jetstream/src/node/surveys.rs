@@ -187,9 +187,9 @@ pub(super) fn request(ctx: &mut Context) {
     }
 }
 
-/// Renews a lease. Without a survey, only the servers' periodic reports enforce the limit.
+/// Renews a lease. `reply` is empty if the survey has failed.
 pub(super) fn renew(pool: Pool, reply: &[u8], ctx: &mut Context) {
-    let survey: Survey = serde_json::from_slice(reply).unwrap_or_default();
+    let survey = serde_json::from_slice(reply).ok();
     let Address { node, shard } = ctx.address();
     let now = ctx.now.nanos();
     let random = SipHasher13::new_with_keys(node.0, shard.into()).hash(&now.to_le_bytes());

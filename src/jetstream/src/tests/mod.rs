@@ -1,7 +1,7 @@
 //! Tests of streams and consumers on a simulated disk and clock.
 
 mod alerts;
-mod bus;
+pub(crate) mod bus;
 mod clocks;
 mod consumers;
 mod crashes;

@@ -1,0 +1,240 @@
+//! What an API handler can reach: the one object that the subject of its request names.
+//!
+//! Permissions and imports are written in terms of subjects, so a request must change nothing that
+//! its subject does not name. [`JsOp::changes`](base::api::JsOp::changes) states the kind of object
+//! for each operation, and selects the handle that its handler gets in place of the shard's
+//! [`Streams`]. The fields of a handle are private to this module.
+//!
+//! A handle also exists for an object that does not, because nats-server reports an invalid request
+//! body before a missing stream.
+
+use std::ops::Range;
+
+use auth::permissions::Principal;
+
+use super::{ApiResult, Completion, Request};
+use crate::consumer::config::ConsumerConfig;
+use crate::consumer::{Consumer, StreamRef};
+use crate::core::Core;
+use crate::error::{
+    ApiError, CONSUMER_NAME_IN_USE, CONSUMER_NOT_FOUND, STREAM_NOT_FOUND, UNAVAILABLE,
+};
+use crate::jobs::Jobs;
+use crate::operation::GatedBus;
+use crate::stream::Stream;
+use crate::streams::Streams;
+
+/// Changes one stream, with its messages and consumers.
+pub(crate) struct StreamHandle<'a> {
+    stream: Option<&'a mut Stream>,
+    core: &'a mut Core,
+    jobs: &'a mut Jobs,
+}
+
+/// Reads one stream and its consumers.
+pub(crate) struct ReadHandle<'a>(StreamHandle<'a>);
+
+/// Changes one consumer, and reads its stream.
+pub(crate) struct ConsumerHandle<'a> {
+    parent: StreamHandle<'a>,
+    /// The consumer's slot, if it exists.
+    slot: Option<u32>,
+    /// The subject leaves the consumer's name to the request's body.
+    is_unnamed: bool,
+}
+
+impl Streams {
+    pub(super) fn stream_handle(&mut self, request: &Request<'_>) -> StreamHandle<'_> {
+        let slot = self.find_any(request.message.account, request.stream());
+        let stream = slot.map(|slot| &mut self.streams[slot as usize]);
+        let stream = stream.filter(|stream| !stream.is_reader);
+        StreamHandle { stream, core: &mut self.core, jobs: &mut self.jobs }
+    }
+
+    pub(super) fn read_handle(&mut self, request: &Request<'_>) -> ReadHandle<'_> {
+        ReadHandle(self.stream_handle(request))
+    }
+
+    pub(super) fn consumer_handle(&mut self, request: &Request<'_>) -> ConsumerHandle<'_> {
+        let parent = self.stream_handle(request);
+        let name = request.consumer();
+        let slot = parent.stream().ok().and_then(|stream| stream.consumers.slot_of(name));
+        ConsumerHandle { parent, slot, is_unnamed: name.is_empty() }
+    }
+}
+
+impl StreamHandle<'_> {
+    fn stream(&self) -> Result<&Stream, ApiError> {
+        self.stream.as_deref().filter(|stream| stream.is_complete).ok_or(STREAM_NOT_FOUND)
+    }
+
+    /// The stream, unless it is missing or being restored.
+    pub(crate) fn get(&mut self) -> Result<(&mut Stream, &mut Core), ApiError> {
+        let stream = self.stream.as_deref_mut().filter(|stream| stream.is_complete);
+        Ok((stream.ok_or(STREAM_NOT_FOUND)?, self.core))
+    }
+
+    /// The stream that the catalog has created for a restore.
+    pub(crate) fn for_restore(&mut self) -> Result<(&mut Stream, &mut Core, &mut Jobs), ApiError> {
+        Ok((self.stream.as_deref_mut().ok_or(UNAVAILABLE)?, self.core, self.jobs))
+    }
+
+    /// Responds once the stream's tasks have finished.
+    pub(crate) fn complete(
+        &mut self,
+        request: &Request<'_>,
+        completion: Completion,
+        bus: &mut GatedBus<'_>,
+    ) -> ApiResult {
+        let (stream, core) = self.get()?;
+        completion.after_tasks(stream, core, request, bus)
+    }
+}
+
+impl ReadHandle<'_> {
+    /// The stream, unless it is missing or being restored.
+    pub(crate) fn get(&mut self) -> Result<(&Stream, &mut Core), ApiError> {
+        let (stream, core) = self.0.get()?;
+        Ok((stream, core))
+    }
+
+    /// Like [`get`](Self::get), with the jobs that a snapshot joins.
+    pub(crate) fn for_snapshot(&mut self) -> Result<(&Stream, &mut Core, &mut Jobs), ApiError> {
+        self.0.get()?;
+        let (stream, core, jobs) = self.0.for_restore()?;
+        Ok((stream, core, jobs))
+    }
+
+    /// Responds with the stream's info, and with a page of the subjects that match `filter` unless
+    /// that is empty.
+    pub(crate) fn respond_with_info(
+        &mut self,
+        request: &Request<'_>,
+        filter: &str,
+        page: Range<usize>,
+        bus: &mut GatedBus<'_>,
+    ) -> ApiResult {
+        if !filter.is_empty() {
+            let (stream, core) = self.0.get()?;
+            stream.list_subjects(core, filter.as_bytes(), page);
+        }
+        self.0.complete(request, Completion::StreamInfo, bus)
+    }
+}
+
+impl ConsumerHandle<'_> {
+    pub(crate) fn core(&mut self) -> &mut Core {
+        self.parent.core
+    }
+
+    /// The consumer's stream.
+    pub(crate) fn stream(&mut self) -> Result<(&Stream, &mut Core), ApiError> {
+        let (stream, core) = self.parent.get()?;
+        Ok((stream, core))
+    }
+
+    /// The consumer.
+    pub(crate) fn get(&mut self) -> Result<(&mut Consumer, StreamRef<'_>, &mut Core), ApiError> {
+        let (stream, core, slot) = self.parts()?;
+        let parent = StreamRef { account: stream.account, name: &stream.config.name };
+        Ok((&mut stream.consumers[slot], parent, core))
+    }
+
+    /// Takes the consumer's name from the body of a request to create it. The name selects an
+    /// existing consumer only if it agrees with the subject. Returns that consumer's slot.
+    pub(crate) fn name(&mut self, name: &str) -> Result<Option<u32>, ApiError> {
+        let named = self.parent.stream()?.consumers.slot_of(name);
+        self.slot = named.filter(|_| self.is_unnamed || named == self.slot);
+        Ok(self.slot)
+    }
+
+    /// Creates the consumer.
+    pub(crate) fn create(
+        &mut self,
+        config: ConsumerConfig,
+        creator: Principal,
+        bus: &mut GatedBus<'_>,
+    ) -> Result<(), ApiError> {
+        let (stream, core) = self.parent.get()?;
+        if stream.consumers.slot_of(&config.name).is_some() {
+            return Err(CONSUMER_NAME_IN_USE);
+        }
+        self.slot = Some(stream.create_consumer(core, bus, config, creator)?);
+        Ok(())
+    }
+
+    /// Replaces the consumer's configuration.
+    pub(crate) fn update(
+        &mut self,
+        config: ConsumerConfig,
+        bus: &mut GatedBus<'_>,
+    ) -> Result<(), ApiError> {
+        let (stream, core, slot) = self.parts()?;
+        stream.update_consumer(core, bus, slot, config)
+    }
+
+    /// Records a change of the consumer's configuration that was made through [`get`](Self::get).
+    pub(crate) fn save(&mut self) -> Result<(), ApiError> {
+        let (stream, core, slot) = self.parts()?;
+        stream.consumers[slot].log_state(core);
+        stream.on_consumer_changed(core, &stream.consumers[slot].config);
+        Ok(())
+    }
+
+    /// Lets the consumer deliver what a change has made available.
+    pub(crate) fn wake(&mut self) -> Result<(), ApiError> {
+        let (stream, core, slot) = self.parts()?;
+        stream.consumers[slot].wake(core, stream.slot);
+        Ok(())
+    }
+
+    /// Queues a pull request, or responds with the status that rejects it.
+    pub(crate) fn pull(&mut self, body: &[u8], reply: &[u8], bus: &mut GatedBus<'_>) {
+        if let Ok((stream, core, slot)) = self.parts() {
+            stream.pull(core, bus, slot, body, reply);
+        }
+    }
+
+    /// Moves the consumer to `seq`, or to its ack floor if that is 0, and responds.
+    pub(crate) fn reset(
+        &mut self,
+        request: &Request<'_>,
+        seq: u64,
+        bus: &mut GatedBus<'_>,
+    ) -> ApiResult {
+        let (stream, core, slot) = self.parts()?;
+        let consumer = &mut stream.consumers[slot];
+        let reset_seq = consumer.reset(seq, core.clocks());
+        consumer.log_state(core);
+        consumer.wake(core, stream.slot);
+        stream.recount(core, slot);
+        if seq > 0 {
+            // The consumer may have skipped messages that only it retained.
+            stream.release_matching(core, stream.consumers[slot].filters.clone());
+        }
+        self.parent.complete(request, Completion::ConsumerReset(slot, reset_seq), bus)
+    }
+
+    /// Deletes the consumer, and responds.
+    pub(crate) fn delete(&mut self, request: &Request<'_>, bus: &mut GatedBus<'_>) -> ApiResult {
+        let (stream, core, slot) = self.parts()?;
+        stream.remove_consumer(core, bus, slot);
+        self.slot = None;
+        self.parent.complete(request, Completion::Success, bus)
+    }
+
+    /// Responds with the consumer's info, once its pending messages have been counted.
+    pub(crate) fn respond_with_info(
+        &mut self,
+        request: &Request<'_>,
+        bus: &mut GatedBus<'_>,
+    ) -> ApiResult {
+        let (.., slot) = self.parts()?;
+        self.parent.complete(request, Completion::ConsumerInfo(slot), bus)
+    }
+
+    fn parts(&mut self) -> Result<(&mut Stream, &mut Core, u32), ApiError> {
+        let (stream, core) = self.parent.get()?;
+        Ok((stream, core, self.slot.ok_or(CONSUMER_NOT_FOUND)?))
+    }
+}
