@@ -111,6 +111,7 @@ pub enum JsOp {
     ConsumerDelete,
     ConsumerPause,
     ConsumerUnpin,
+    ConsumerRedrive,
     ConsumerReset,
     ConsumerStepDown,
     ConsumerPeerRemove,
@@ -157,6 +158,7 @@ impl JsOp {
             | Self::ConsumerDelete
             | Self::ConsumerPause
             | Self::ConsumerUnpin
+            | Self::ConsumerRedrive
             | Self::ConsumerReset
             | Self::ConsumerStepDown
             | Self::ConsumerPeerRemove
@@ -247,6 +249,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
     jetstream("$JS.API.CONSUMER.DELETE.*.*", Scope::Tenant, JsOp::ConsumerDelete),
     jetstream("$JS.API.CONSUMER.PAUSE.*.*", Scope::Tenant, JsOp::ConsumerPause),
     jetstream("$JS.API.CONSUMER.UNPIN.*.*", Scope::Tenant, JsOp::ConsumerUnpin),
+    jetstream("$JS.API.CONSUMER.REDRIVE.*.*", Scope::Tenant, JsOp::ConsumerRedrive),
     jetstream("$JS.API.CONSUMER.RESET.*.*", Scope::Tenant, JsOp::ConsumerReset),
     jetstream("$JS.API.CONSUMER.LEADER.STEPDOWN.*.*", Scope::Tenant, JsOp::ConsumerStepDown),
     jetstream("$JS.API.CONSUMER.PEER.REMOVE.*.*", Scope::Tenant, JsOp::ConsumerPeerRemove),

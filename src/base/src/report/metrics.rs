@@ -195,6 +195,17 @@ pub struct ConsumerMetrics {
     pub waiting: u64,
     /// Messages that are not delivered yet.
     pub pending: u64,
+    /// `None` unless the consumer has the option `ringmesh.dead_letter`.
+    pub dead_letters: Option<DeadLetterMetrics>,
+}
+
+/// The dead letters of a consumer.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct DeadLetterMetrics {
+    /// Copies that a stream has confirmed since this server became the leader.
+    pub total: u64,
+    /// Messages that are still waiting after a failed attempt to store their copy.
+    pub blocked: u64,
 }
 
 /// A position of a consumer.

@@ -28,7 +28,7 @@ pub use jetstream::{
     JetStreamAccount, JetStreamProblem, JetStreamReport, JetStreamRequest, MissingAsset,
 };
 pub use metrics::{
-    Children, ConsumerMetrics, ConsumerPosition, FollowerMetrics, LeaderMetrics,
+    Children, ConsumerMetrics, ConsumerPosition, DeadLetterMetrics, FollowerMetrics, LeaderMetrics,
     METRICS_ACCOUNTS_MAX, METRICS_PAGE_WORK, MetricsPage, MetricsRequest, ReplicaHealth,
     ServerMetrics, SourceMetrics, StoreMetrics, StreamMetrics,
 };

@@ -162,7 +162,7 @@ impl Consumer {
             stream_name: stream,
             name: &self.name,
             created: Stamp(self.created),
-            config: self.config.with_server_metadata(),
+            config: self.reported_config(),
             cluster: None,
             delivered: self.delivered,
             ack_floor: self.ack_floor,

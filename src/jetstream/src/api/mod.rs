@@ -503,6 +503,7 @@ pub(crate) fn response_type(op: JsOp) -> &'static str {
         JsOp::ConsumerDelete => "consumer_delete",
         JsOp::ConsumerPause => "consumer_pause",
         JsOp::ConsumerUnpin => "consumer_unpin",
+        JsOp::ConsumerRedrive => "consumer_redrive",
         JsOp::ConsumerStepDown => "consumer_leader_stepdown",
         JsOp::ConsumerPeerRemove => "consumer_remove_peer",
         JsOp::ConsumerPeerEvacuate => "consumer_evacuate_peer",

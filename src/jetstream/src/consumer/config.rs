@@ -6,6 +6,7 @@ use base::duration::show_signed;
 use base::subject::{self, Name};
 use serde::{Deserialize, Serialize};
 
+use super::options::{CONFIRMATION, Options};
 use crate::error::{
     ACK_WAIT_NEGATIVE, ApiError, BACKOFF_LONG, BACKOFF_NEGATIVE, CONSUMER_PATH, CONSUMER_REPLICAS,
     DELIVER_CYCLE, DELIVER_INVALID, DELIVER_WILDCARD, DIRECT_DURABLE, DIRECT_PULL, FILTER_EMPTY,
@@ -212,6 +213,8 @@ impl ConsumerConfig {
         self.check_filters()?;
         self.check_start()?;
         self.check_rest()?;
+        Options::check(&self, stream)?;
+        self.metadata.remove(CONFIRMATION);
         let paused = self.pause_until != Stamp::default();
         let level = if self.ack_policy == AckPolicy::FlowControl {
             4
@@ -565,17 +568,12 @@ impl ConsumerConfig {
             "direct can not be updated"
         } else if self.sourcing != before.sourcing {
             "sourcing can not be updated"
+        } else if Options::of(self).order_by != Options::of(before).order_by {
+            "consumer option ringmesh.order_by can not be updated"
         } else {
             return Ok(());
         };
         Err(ApiError::consumer(text))
-    }
-
-    /// The configuration as reported to clients, with the server's version metadata.
-    pub(crate) fn with_server_metadata(&self) -> Self {
-        let mut shown = self.clone();
-        crate::stream::config::add_dynamic(&mut shown.metadata);
-        shown
     }
 }
 

@@ -8,6 +8,7 @@ pub(super) mod config;
 pub(super) mod deliver;
 pub(super) mod handover;
 pub(super) mod held;
+pub(super) mod options;
 pub(super) mod pacing;
 pub(super) mod persist;
 pub(super) mod pull;
@@ -29,6 +30,7 @@ use self::acks::Terminated;
 use self::config::ConsumerConfig;
 use self::handover::Inboxes;
 use self::held::Window;
+use self::options::Options;
 use self::pacing::Pace;
 use self::persist::Persistence;
 use self::pull::{Pin, Pull};
@@ -66,6 +68,8 @@ pub(crate) struct Consumer {
     pub(crate) id: u32,
     pub(crate) name: Rc<str>,
     pub(crate) config: Box<ConsumerConfig>,
+    /// The parsed form of the `ringmesh.` keys in `config.metadata`.
+    pub(crate) options: Options,
     pub(crate) created: u64,
     /// Subject filters, sorted; empty if it receives everything.
     pub(crate) filters: Vec<Box<[u8]>>,
@@ -164,6 +168,7 @@ impl Consumer {
             id,
             name: name.into(),
             filters: config.filters(),
+            options: Options::of(&config),
             created: core.date(),
             next: 1,
             skipped_from: None,
@@ -209,6 +214,7 @@ impl Consumer {
     fn configure(&mut self, config: ConsumerConfig) {
         self.permit.resize(config.memory_size());
         self.evicted = None;
+        self.options = Options::of(&config);
         let before = std::mem::replace(&mut *self.config, config);
         if before.rate_limit_bps != self.config.rate_limit_bps {
             // The remaining delay was computed for the old rate.

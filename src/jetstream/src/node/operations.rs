@@ -36,6 +36,7 @@ pub(super) const fn route_of(op: JsOp) -> Route {
         | JsOp::ConsumerDelete
         | JsOp::ConsumerPause
         | JsOp::ConsumerUnpin
+        | JsOp::ConsumerRedrive
         | JsOp::ConsumerReset => Route::Stream,
         JsOp::StreamStepDown | JsOp::ConsumerStepDown => Route::StepDown,
         JsOp::AccountInfo

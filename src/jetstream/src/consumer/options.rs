@@ -1,0 +1,218 @@
+//! Ringmesh's own consumer options: the `metadata` keys that begin with `ringmesh.`.
+//!
+//! Metadata is the one part of a configuration that every client passes through unchanged.
+//! nats-server stores such keys and ignores them, so consumer info confirms the active ones under
+//! [`CONFIRMATION`].
+
+use base::{duration, subject};
+
+use super::Consumer;
+use super::config::{AckPolicy, ConsumerConfig, DeliverPolicy, PriorityPolicy, ReplayPolicy};
+use crate::error::ApiError;
+use crate::stream::config::{StreamConfig, add_dynamic};
+
+const PREFIX: &str = "ringmesh.";
+const DEAD_LETTER: &str = "dead_letter";
+const ORDER_BY: &str = "order_by";
+const REDELIVER_ON_DISCONNECT: &str = "redeliver_on_disconnect";
+/// The metadata key that lists the active options in consumer info. It is never stored.
+pub(super) const CONFIRMATION: &str = "_nats.ringmesh";
+
+/// The largest `N` of `prefix:N`.
+const KEY_TOKENS_MAX: u8 = 32;
+/// The longest prefix of dead letters, in bytes.
+const DEAD_LETTER_BYTES_MAX: usize = 255;
+/// The characters of an unknown option's name that its error repeats.
+const QUOTED_CHARS_MAX: usize = 64;
+
+/// The part of a subject that is a message's ordering key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum OrderBy {
+    Subject,
+    /// This many leading tokens. A shorter subject is its own key.
+    Prefix(u8),
+}
+
+/// The options of one consumer.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Options {
+    pub(crate) order_by: Option<OrderBy>,
+    /// The subject prefix of dead letters, without a final dot.
+    pub(crate) dead_letter: Option<Box<str>>,
+    /// The grace period after a worker's disconnect, in nanoseconds; at most `ack_wait`.
+    pub(crate) redeliver_on_disconnect: Option<u64>,
+}
+
+impl Options {
+    /// The options of a stored configuration. One that was imported from nats-server has not been
+    /// validated. If it is invalid, it has no options, as before its import.
+    pub(crate) fn of(config: &ConsumerConfig) -> Self {
+        Self::parse(config).unwrap_or_default()
+    }
+
+    /// Validates the options of a configuration whose defaults have been applied.
+    pub(super) fn check(config: &ConsumerConfig, stream: &StreamConfig) -> Result<(), ApiError> {
+        let Some(prefix) = Self::parse(config)?.dead_letter else { return Ok(()) };
+        let copies = format!("{prefix}.>");
+        let is_captured = |filter: &String| subject::overlap(filter.as_bytes(), copies.as_bytes());
+        if stream.subjects.iter().any(is_captured) {
+            return Err(invalid(DEAD_LETTER, "must not overlap the subjects of its own stream"));
+        }
+        Ok(())
+    }
+
+    fn parse(config: &ConsumerConfig) -> Result<Self, ApiError> {
+        let mut options = Self::default();
+        for (key, value) in &config.metadata {
+            let Some(name) = key.strip_prefix(PREFIX) else { continue };
+            match name {
+                DEAD_LETTER => options.dead_letter = Some(parse_dead_letter(value)?),
+                ORDER_BY => options.order_by = Some(parse_order_by(value, config)?),
+                REDELIVER_ON_DISCONNECT => {
+                    options.redeliver_on_disconnect = Some(parse_grace(value, config)?);
+                }
+                _ => {
+                    let name: String = name.chars().take(QUOTED_CHARS_MAX).collect();
+                    let known = format!("{DEAD_LETTER}, {ORDER_BY} and {REDELIVER_ON_DISCONNECT}");
+                    return Err(invalid(&name, &format!("is unknown; the options are {known}")));
+                }
+            }
+            if config.ack_policy != AckPolicy::Explicit {
+                return Err(invalid(name, "requires ack policy explicit"));
+            }
+        }
+        Ok(options)
+    }
+
+    /// The names of the active options, sorted and separated by commas.
+    fn names(&self) -> String {
+        let all = [
+            (DEAD_LETTER, self.dead_letter.is_some()),
+            (ORDER_BY, self.order_by.is_some()),
+            (REDELIVER_ON_DISCONNECT, self.redeliver_on_disconnect.is_some()),
+        ];
+        let active = all.into_iter().filter_map(|(name, is_set)| is_set.then_some(name));
+        active.collect::<Vec<_>>().join(",")
+    }
+}
+
+impl Consumer {
+    /// The configuration as reported to clients, with the server's version and the active options.
+    pub(crate) fn reported_config(&self) -> ConsumerConfig {
+        let mut shown = (*self.config).clone();
+        add_dynamic(&mut shown.metadata);
+        match self.options.names() {
+            names if names.is_empty() => shown.metadata.remove(CONFIRMATION),
+            names => shown.metadata.insert(CONFIRMATION.into(), names),
+        };
+        shown
+    }
+}
+
+fn invalid(name: &str, problem: &str) -> ApiError {
+    ApiError::consumer(format!("consumer option {PREFIX}{name} {problem}"))
+}
+
+fn parse_order_by(value: &str, config: &ConsumerConfig) -> Result<OrderBy, ApiError> {
+    let digits = value.strip_prefix("prefix:").filter(|digits| !digits.starts_with('+'));
+    let order_by = match digits.map(str::parse) {
+        None if value == "subject" => OrderBy::Subject,
+        Some(Ok(tokens @ 1..=KEY_TOKENS_MAX)) => OrderBy::Prefix(tokens),
+        None | Some(_) => {
+            let problem = format!("must be subject or prefix:N, with N from 1 to {KEY_TOKENS_MAX}");
+            return Err(invalid(ORDER_BY, &problem));
+        }
+    };
+    let conflict = if config.priority_policy != PriorityPolicy::None {
+        "priority groups"
+    } else if config.deliver_policy == DeliverPolicy::LastPerSubject {
+        "deliver policy last per subject"
+    } else if config.replay_policy == ReplayPolicy::Original {
+        "replay policy original"
+    } else if config.max_ack_pending <= 0 {
+        "an unlimited max ack pending"
+    } else {
+        return Ok(order_by);
+    };
+    Err(invalid(ORDER_BY, &format!("can not be used with {conflict}")))
+}
+
+fn parse_dead_letter(value: &str) -> Result<Box<str>, ApiError> {
+    if value.len() > DEAD_LETTER_BYTES_MAX {
+        Err(invalid(DEAD_LETTER, &format!("must not exceed {DEAD_LETTER_BYTES_MAX} bytes")))
+    } else if !subject::is_valid_literal(value.as_bytes()) || value.contains(char::is_control) {
+        Err(invalid(DEAD_LETTER, "must be a subject prefix without wildcards or a final dot"))
+    } else if value.starts_with(['$', '_']) {
+        // Buckets, inboxes and the server's own subjects begin with these.
+        Err(invalid(DEAD_LETTER, "must not begin with '$' or '_'"))
+    } else {
+        Ok(value.into())
+    }
+}
+
+fn parse_grace(value: &str, config: &ConsumerConfig) -> Result<u64, ApiError> {
+    match duration::parse(value) {
+        Ok(nanos) if (0..=config.ack_wait).contains(&nanos) => Ok(nanos.unsigned_abs()),
+        Ok(_) | Err(_) => {
+            let longest = duration::show_signed(config.ack_wait);
+            let problem = format!("must be a duration from 0s to the ack wait of {longest}");
+            Err(invalid(REDELIVER_ON_DISCONNECT, &problem))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    /// Checks a consumer of a stream for `s.>` that has one option and these other fields.
+    fn check(name: &str, value: &str, fields: &Value) -> Result<Options, ApiError> {
+        let mut config =
+            json!({"ack_policy": "explicit", "metadata": {format!("{PREFIX}{name}"): value}});
+        config.as_object_mut().unwrap().extend(fields.as_object().unwrap().clone());
+        let stream = StreamConfig { subjects: vec!["s.>".into()], ..StreamConfig::default() };
+        let config: ConsumerConfig = serde_json::from_value(config).unwrap();
+        Ok(Options::of(&config.check(&stream, false)?))
+    }
+
+    #[test]
+    fn valid_options_are_parsed() {
+        let parsed = |name, value| check(name, value, &json!({})).unwrap();
+        assert_eq!(parsed(ORDER_BY, "subject").order_by, Some(OrderBy::Subject));
+        assert_eq!(parsed(ORDER_BY, "prefix:32").order_by, Some(OrderBy::Prefix(32)));
+        assert_eq!(parsed(DEAD_LETTER, "dead.s").dead_letter.as_deref(), Some("dead.s"));
+        assert_eq!(parsed(REDELIVER_ON_DISCONNECT, "0s").redeliver_on_disconnect, Some(0));
+        assert_eq!(parsed(REDELIVER_ON_DISCONNECT, "30s").names(), REDELIVER_ON_DISCONNECT);
+    }
+
+    #[test]
+    fn invalid_options_are_refused_by_name() {
+        let refused = |name: &str, value: &str, fields: &Value| {
+            let error = check(name, value, fields).expect_err(value);
+            assert_eq!(error.err_code, 10012, "{name} {value} {fields}");
+            assert!(error.description.contains(name), "{}", error.description);
+        };
+        let long = "x".repeat(DEAD_LETTER_BYTES_MAX + 1);
+        let values: [(&str, &[&str]); 4] = [
+            ("orderby", &["subject"]),
+            (ORDER_BY, &["", "Subject", "prefix:", "prefix:0", "prefix:33", "prefix:+1"]),
+            (DEAD_LETTER, &["", "dead.", "dead.*", "a b", "a\0", "$KV.b", "_x", "s", "s.d", &long]),
+            (REDELIVER_ON_DISCONNECT, &["", "soon", "5", "-1s", "31s"]),
+        ];
+        for (name, values) in values {
+            values.iter().for_each(|value| refused(name, value, &json!({})));
+        }
+        refused(DEAD_LETTER, "dead", &json!({"ack_policy": "all"}));
+        for fields in [
+            json!({"ack_policy": "none"}),
+            json!({"priority_policy": "overflow", "priority_groups": ["a"]}),
+            json!({"deliver_policy": "last_per_subject", "filter_subject": "s.>"}),
+            json!({"replay_policy": "original"}),
+            json!({"max_ack_pending": -1}),
+        ] {
+            refused(ORDER_BY, "subject", &fields);
+        }
+    }
+}
