@@ -132,7 +132,7 @@ fn an_importer_changes_only_consumers() {
         json!({"name": "COPY", "sources": [{"name": "VAULT", "external": external()}]}),
     );
     let hoard = create_hoard(&mut attacker);
-    let memory: Vec<_> = cluster.nodes.iter().map(Broker::peak_rss).collect();
+    let memory: Vec<_> = cluster.nodes.iter().map(|node| node.peak_rss()).collect();
     let progress = || (1..=10).for_each(|seq| owner.store("SHARED", seq, "progress"));
     let stored = exhaust(&mut attacker, &hoard, progress);
     assert!(stored <= LIMIT + LIMIT / 4, "{stored} bytes");
