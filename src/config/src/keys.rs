@@ -12,6 +12,7 @@ use serde::de::{self, Deserializer, Visitor};
 use super::accounts::GLOBAL_ACCOUNT;
 use super::io::Io;
 use super::log_format::LogFormat;
+use super::monitoring;
 use super::operator::OperatorKeys;
 use super::options::{BusyPoll, Shards, SubBarrier, WriteTimeout};
 use super::settings::{NAME_HAS_SPACES, Settings, split_host_port};
@@ -74,6 +75,14 @@ impl ConfigReader {
             "https_port" => self.set(node, |s| &mut s.https_port),
             "http_port" | "monitor_port" => self.set(node, |s| &mut s.http_port),
             "http_base_path" => self.set(node, |s| &mut s.http_base_path),
+            "http_users" => {
+                self.settings.monitoring.users =
+                    self.take(monitoring::users(node)).unwrap_or_default();
+            }
+            "metrics_prefix" => {
+                self.settings.monitoring.metrics_prefix =
+                    self.take(monitoring::metrics_prefix(node));
+            }
 
             "debug" => self.set(node, |s| &mut s.debug),
             "trace" => self.set(node, |s| &mut s.trace),

@@ -46,6 +46,7 @@ mod leafnodes;
 mod listen_address;
 mod log_format;
 mod memory;
+mod monitoring;
 mod mqtt;
 mod operator;
 mod options;
@@ -78,6 +79,7 @@ pub use jetstream::JetStreamConfig;
 pub use leafnodes::remotes::{LeafRemote, RemoteCredentials};
 pub use leafnodes::{LeafWriteOptions, LeafnodeOptions, LeafnodeUser};
 pub use log_format::LogFormat;
+pub use monitoring::{HttpUser, MonitoringOptions};
 pub use mqtt::MqttOptions;
 pub use operator::{CheckedAccount, OperatorOptions, ResolvedAccounts};
 pub use options::{

@@ -22,6 +22,7 @@ use super::jetstream::JetStreamConfig;
 use super::leafnodes::remotes::LeafRemote;
 use super::leafnodes::{LeafWriteOptions, LeafnodeOptions};
 use super::log_format::LogFormat;
+use super::monitoring::MonitoringOptions;
 use super::mqtt::MqttOptions;
 use super::operator::OperatorOptions;
 use super::resolver::Resolver;
@@ -98,6 +99,8 @@ pub struct Options {
     pub https_port: Option<u16>,
     /// `http_base_path`, normalised, with a leading slash.
     pub http_base_path: String,
+    /// `http_users` and `metrics_prefix` (Ringmesh only).
+    pub monitoring: MonitoringOptions,
     /// `max_control_line` in bytes.
     pub max_control_line: u32,
     /// `max_payload` in bytes, headers included.
@@ -321,6 +324,7 @@ impl Default for Options {
             http_port: None,
             https_port: None,
             http_base_path: "/".into(),
+            monitoring: MonitoringOptions::default(),
             max_control_line: 4096,
             max_payload: 1 << 20,
             max_pending: 64 << 20,

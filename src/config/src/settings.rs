@@ -18,6 +18,7 @@ use super::io::Io;
 use super::jetstream::JetStreamSettings;
 use super::leafnodes::LeafnodeSettings;
 use super::log_format::LogFormat;
+use super::monitoring::MonitoringOptions;
 use super::mqtt::MqttSettings;
 use super::operator::OperatorSettings;
 use super::options::{
@@ -77,6 +78,7 @@ pub(super) struct Settings {
     pub(super) http_port: Option<i64>,
     pub(super) https_port: Option<i64>,
     pub(super) http_base_path: Option<String>,
+    pub(super) monitoring: MonitoringOptions,
     pub(super) max_control_line: Option<i64>,
     pub(super) max_payload: Option<i64>,
     pub(super) max_pending: Option<i64>,
@@ -263,6 +265,7 @@ impl Settings {
             non_empty(self.http_host.as_ref()).unwrap_or_else(|| options.host.clone());
         options.http_port = optional_port(self.http_port)?;
         options.https_port = optional_port(self.https_port)?;
+        options.monitoring = self.monitoring.clone();
         if let Some(path) = &self.http_base_path {
             options.http_base_path = clean(&format!("/{path}"));
         }

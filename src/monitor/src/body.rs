@@ -189,7 +189,7 @@ impl Renderer for HttpRenderer {
 }
 
 /// Renders a JSON value.
-struct JsonRenderer;
+pub(super) struct JsonRenderer;
 
 impl Renderer for JsonRenderer {
     type Output = Value;

@@ -57,6 +57,8 @@ pub(super) struct Options {
     mqtt_client: String,
     /// Only connections subscribed to this subject. Not available over HTTP.
     filter_subject: String,
+    /// Only connections with this text in a name or address, for the dashboard.
+    search: String,
 }
 
 /// The validated parameters.
@@ -72,6 +74,7 @@ pub(super) struct Params {
     user: String,
     account: String,
     mqtt_client: String,
+    search: String,
     subject: String,
     /// The cids subscribed to `subject`, if it is set.
     subscribers: BTreeSet<u64>,
@@ -124,6 +127,7 @@ impl Params {
             acc: query.text("acc").into(),
             mqtt_client: query.text("mqtt_client").into(),
             filter_subject: String::new(),
+            search: String::new(),
         })
     }
 
@@ -148,6 +152,7 @@ impl Params {
             user: options.user,
             account: options.acc,
             mqtt_client: options.mqtt_client,
+            search: options.search.to_lowercase(),
             subject: options.filter_subject,
             subscribers: BTreeSet::new(),
         })
@@ -161,6 +166,16 @@ impl Params {
         // nats-server does not record the global account for closed connections.
         let is_closed_global = connection.end.is_some() && connection.account == GLOBAL_ACCOUNT;
         connection.account == self.account && !is_closed_global
+    }
+
+    /// Whether the connection passes the search, which `total` reflects too.
+    fn matches_search(&self, connection: &ConnectionReport) -> bool {
+        let ConnectionReport { name, account, authorized_user, mqtt_client, peer, .. } = connection;
+        let has_text = |text: &String| text.to_lowercase().contains(&self.search);
+        self.search.is_empty()
+            || [name, account, authorized_user, mqtt_client].into_iter().any(has_text)
+            || has_text(&format!("{}:{}", peer.ip().to_canonical(), peer.port()))
+            || self.search.parse() == Ok(connection.cid)
     }
 
     /// Whether the connection passes the remaining filters.
@@ -299,7 +314,7 @@ impl Page {
     }
 
     fn push(&mut self, connection: ConnectionReport) {
-        if !self.params.matches_account(&connection) {
+        if !self.params.matches_account(&connection) || !self.params.matches_search(&connection) {
             return;
         }
         self.total += 1;

@@ -42,6 +42,18 @@ impl Params {
             consumer: query.text("consumer").into(),
         })
     }
+
+    /// Whether the request asks only if the server is healthy, and so reveals no names.
+    pub(super) fn is_probe(&self) -> bool {
+        !self.details
+            && [&self.account, &self.stream, &self.consumer].iter().all(|name| name.is_empty())
+    }
+}
+
+/// Renders the HTTP reply to a probe that has not logged in. The error is omitted, because it may
+/// name accounts and streams.
+pub(super) fn anonymous_reply(health: Health) -> HttpReply {
+    reply(&Health { error: None, ..health })
 }
 
 /// Renders the HTTP reply.

@@ -5,6 +5,7 @@
 
 use std::cell::RefCell;
 use std::convert::Infallible;
+use std::net::IpAddr;
 use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
@@ -13,8 +14,8 @@ use base::report::{JetStreamRequest, ReportRequest, ServerDetails, ShardReport};
 use http_body_util::Full;
 use hyper::body::{Bytes, Incoming};
 use hyper::header::{
-    ACCESS_CONTROL_ALLOW_ORIGIN, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HeaderValue, LOCATION,
-    X_CONTENT_TYPE_OPTIONS,
+    ACCESS_CONTROL_ALLOW_ORIGIN, AUTHORIZATION, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HeaderValue,
+    LOCATION, WWW_AUTHENTICATE, X_CONTENT_TYPE_OPTIONS,
 };
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
@@ -30,6 +31,7 @@ use super::accountz::StatsParams;
 use super::body::{Body, HttpRenderer, Params, Renderer};
 use super::lenient::Lenient;
 use super::limiter::{ConnectionLimiter, ConnectionState, Permit};
+use super::login::{Access, Logins};
 use super::metrics::{self, Scrape};
 use super::process::{self, ProcessMeter};
 use super::query::Query;
@@ -82,6 +84,8 @@ pub struct Monitor {
     pub(super) scans: Semaphore,
     requests: RefCell<RequestCounts>,
     meter: RefCell<ProcessMeter>,
+    logins: Logins,
+    pub(super) dashboard: ui::Dashboard,
 }
 
 impl Monitor {
@@ -89,6 +93,8 @@ impl Monitor {
     #[must_use]
     pub fn new(source: Rc<dyn Source>, limits: MonitorLimits) -> Rc<Self> {
         Rc::new(Self {
+            logins: Logins::default(),
+            dashboard: ui::Dashboard::new(source.clocks().wall),
             source,
             limits,
             limiter: ConnectionLimiter::new(limits.connections_max),
@@ -102,9 +108,9 @@ impl Monitor {
     pub async fn serve(self: Rc<Self>, listener: TcpListener) {
         loop {
             match listener.accept().await {
-                Ok((stream, _)) => {
+                Ok((stream, peer)) => {
                     let permit = self.limiter.acquire();
-                    spawn_local(Rc::clone(&self).serve_connection(stream, permit));
+                    spawn_local(Rc::clone(&self).serve_connection(stream, peer.ip(), permit));
                 }
                 // Avoid spinning when out of file descriptors.
                 Err(_) => sleep(ACCEPT_PAUSE).await,
@@ -113,21 +119,24 @@ impl Monitor {
     }
 
     /// Serves one connection, under TLS where that is configured.
-    async fn serve_connection(self: Rc<Self>, stream: TcpStream, permit: Permit) {
-        let Some(tls) = self.source.tls() else { return self.serve_stream(stream, permit).await };
+    async fn serve_connection(self: Rc<Self>, stream: TcpStream, peer: IpAddr, permit: Permit) {
+        let Some(tls) = self.source.tls() else {
+            return self.serve_stream(stream, peer, permit).await;
+        };
         let accepted = tokio_rustls::TlsAcceptor::from(tls).accept(stream);
         let accepted = tokio::select! {
             accepted = timeout(self.limits.header_timeout, accepted) => accepted,
             () = permit.evicted() => return,
         };
         if let Ok(Ok(stream)) = accepted {
-            self.serve_stream(stream, permit).await;
+            self.serve_stream(stream, peer, permit).await;
         }
     }
 
     async fn serve_stream(
         self: Rc<Self>,
         stream: impl AsyncRead + AsyncWrite + Unpin,
+        peer: IpAddr,
         permit: Permit,
     ) {
         let service = service_fn(|request| {
@@ -135,8 +144,16 @@ impl Monitor {
             let monitor = &self;
             let permit = &permit;
             async move {
+                // A connection that waits for its password hash counts as idle, so that those who
+                // guess passwords are evicted before a health probe.
+                let access = monitor.log_in(&request, peer).await;
                 permit.set(ConnectionState::Busy);
-                let response = monitor.respond(&request).await;
+                let response = match access {
+                    Some(Access::Granted) => monitor.respond(&request).await,
+                    Some(Access::Anonymous) => monitor.respond_to_probe(&request).await,
+                    Some(Access::Denied) => unauthorized(),
+                    None => response(unavailable("too many logins are waiting")),
+                };
                 permit.set(ConnectionState::Idle);
                 Ok::<_, Infallible>(response)
             }
@@ -161,7 +178,30 @@ impl Monitor {
         }
     }
 
-    async fn respond(&self, request: &Request<Incoming>) -> Response<Full<Bytes>> {
+    /// Checks the request's credentials; `None` if its password has waited too long to be hashed.
+    async fn log_in(&self, request: &Request<Incoming>, peer: IpAddr) -> Option<Access> {
+        let access = self.logins.check(&*self.source, peer, request.headers().get(AUTHORIZATION));
+        timeout(self.limits.response_timeout, access).await.ok()
+    }
+
+    /// Serves a request that lacks the required login. Only health probes succeed.
+    async fn respond_to_probe(&self, request: &Request<Incoming>) -> Response<Full<Bytes>> {
+        let info = self.source.details();
+        let path = Body::Healthz.path();
+        let query = Query::parse(request.uri().query().unwrap_or(""));
+        match healthz::Params::from_query(&query) {
+            Ok(params)
+                if params.is_probe()
+                    && request.uri().path().strip_prefix(&info.http_base_path) == Some(path) =>
+            {
+                *self.requests.borrow_mut().entry(path).or_default() += 1;
+                response(healthz::anonymous_reply(self.health(&params).await))
+            }
+            _ => unauthorized(),
+        }
+    }
+
+    async fn respond(self: &Rc<Self>, request: &Request<Incoming>) -> Response<Full<Bytes>> {
         let path = request.uri().path();
         if let Some(clean) = normalized(path) {
             return redirect(&clean);
@@ -186,11 +226,16 @@ impl Monitor {
         response(timeout(self.limits.response_timeout, reply).await.unwrap_or_else(|_| timed_out()))
     }
 
-    async fn reply(&self, endpoint: Endpoint, query: &Query, info: &ServerDetails) -> HttpReply {
+    async fn reply(
+        self: &Rc<Self>,
+        endpoint: Endpoint,
+        query: &Query,
+        info: &ServerDetails,
+    ) -> HttpReply {
         let body = match endpoint {
             Endpoint::Index => return index::reply(info),
             Endpoint::Metrics => return self.metrics(info).await,
-            Endpoint::Streams => return ui::streams(&*self.source).await,
+            Endpoint::Survey => return self.survey(query).await,
             Endpoint::Body(body) => body,
         };
         match Params::from_query(body, query, &*self.source) {
@@ -235,6 +280,7 @@ impl Monitor {
                 jetstream: &jetstream,
                 healthy: self.source.readiness_error().is_none(),
                 missing_links: self.source.mesh().map(|mesh| mesh.missing_links()),
+                prefix: self.source.monitoring_options().metrics_prefix,
                 clocks: self.source.clocks(),
             }
             .reply()
@@ -264,8 +310,8 @@ impl Monitor {
 enum Endpoint {
     Index,
     Metrics,
-    /// The dashboard's table of streams.
-    Streams,
+    /// The dashboard's data.
+    Survey,
     Body(Body),
 }
 
@@ -276,7 +322,7 @@ impl Endpoint {
             "/" => Self::Index,
             "" if has_base => Self::Index,
             "/metrics" => Self::Metrics,
-            "/ui/streams" => Self::Streams,
+            "/ui/data" => Self::Survey,
             "/varz" => Self::Body(Body::Varz),
             "/connz" => Self::Body(Body::Connz),
             "/subsz" | "/subscriptionsz" => Self::Body(Body::Subsz),
@@ -299,7 +345,7 @@ impl Endpoint {
         match self {
             Self::Index => "/",
             Self::Metrics => "/metrics",
-            Self::Streams => "/ui/streams",
+            Self::Survey => "/ui/data",
             Self::Body(body) => body.path(),
         }
     }
@@ -352,18 +398,26 @@ fn not_found() -> Response<Full<Bytes>> {
     response
 }
 
+fn unauthorized() -> Response<Full<Bytes>> {
+    let body = "401 a login is required\n".into();
+    let mut response = response(HttpReply { status: 401, kind: ContentType::Text, body });
+    let challenge = HeaderValue::from_static("Basic realm=\"Ringmesh\", charset=\"UTF-8\"");
+    response.headers_mut().insert(WWW_AUTHENTICATE, challenge);
+    response
+}
+
 /// The reply when a shard is unresponsive.
 fn timed_out() -> HttpReply {
-    HttpReply {
-        status: 503,
-        kind: ContentType::Text,
-        body: "the shards did not respond in time".into(),
-    }
+    unavailable("the shards did not respond in time")
+}
+
+fn unavailable(reason: &str) -> HttpReply {
+    HttpReply { status: 503, kind: ContentType::Text, body: reason.into() }
 }
 
 fn response(reply: HttpReply) -> Response<Full<Bytes>> {
     let content_type = match reply.kind {
-        ContentType::Json => "application/json",
+        ContentType::Json | ContentType::PrivateJson => "application/json",
         ContentType::Html => HTML,
         ContentType::Text => TEXT,
         ContentType::Prometheus => "text/plain; version=0.0.4; charset=utf-8",

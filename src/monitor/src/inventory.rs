@@ -1,4 +1,4 @@
-//! A bounded selection of the streams and consumers of a server, for `/metrics` and the dashboard.
+//! A bounded selection of the streams and consumers of a server, for `/metrics`.
 //!
 //! Shards first report all replicas in pages, and then the consumers and sources of those that were
 //! selected. Accounts get equal shares of each limit, so that none can crowd out another.
@@ -37,15 +37,11 @@ const CHILDREN_PER_STREAM_MAX: u64 = 500;
 const LABEL_BYTES_PER_UNIT: usize = 256;
 
 impl Inventory {
-    /// Selects up to `streams_max` streams: within each account, those that are first by `order`.
-    pub(super) async fn collect<K: Ord>(
-        source: &dyn Source,
-        streams_max: usize,
-        order: impl Fn(&StreamMetrics) -> K,
-    ) -> Self {
+    /// Selects up to `streams_max` streams: within each account, the oldest.
+    pub(super) async fn collect(source: &dyn Source, streams_max: usize) -> Self {
         let mut inventory = Self::collect_replicas(source).await;
         let streams = &mut inventory.streams;
-        streams.sort_unstable_by_key(|stream| (order(stream), stream.group));
+        streams.sort_unstable_by_key(|stream| stream.group);
         let costs = streams.iter().map(|stream| (stream.account.as_str(), cost([&stream.name])));
         let mut selected = share(costs, streams_max).into_iter();
         // Prometheus rejects duplicate series, and shards can briefly have two streams of one name.
@@ -59,8 +55,8 @@ impl Inventory {
         inventory
     }
 
-    /// Requests pages until every shard is done.
-    async fn collect_replicas(source: &dyn Source) -> Self {
+    /// Collects all replicas, without their consumers and sources.
+    pub(super) async fn collect_replicas(source: &dyn Source) -> Self {
         let mut inventory = Self::default();
         let mut cursors = Vec::new();
         loop {
@@ -171,7 +167,7 @@ impl Inventory {
     }
 }
 
-fn request(page: MetricsRequest) -> ReportRequest {
+pub(super) fn request(page: MetricsRequest) -> ReportRequest {
     ReportRequest { jetstream_metrics: Some(page), ..ReportRequest::default() }
 }
 
@@ -183,7 +179,10 @@ fn cost<'a>(labels: impl IntoIterator<Item = &'a String>) -> usize {
 
 /// Max-min fair selection among `items`, each an account and a cost. An account gets its first
 /// items, and the next one is always that of the account that has used least of the `budget`.
-fn share<'a>(items: impl Iterator<Item = (&'a str, usize)>, mut budget: usize) -> Vec<bool> {
+pub(super) fn share<'a>(
+    items: impl Iterator<Item = (&'a str, usize)>,
+    mut budget: usize,
+) -> Vec<bool> {
     let mut used = BTreeMap::<_, usize>::new();
     let mut queue = BinaryHeap::new();
     for (index, (account, cost)) in items.enumerate() {

@@ -8,7 +8,8 @@
 //! # Modules
 //!
 //! - `http` is the HTTP server, with `limiter` for its connections and `lenient` for request lines
-//!   that hyper would reject. `query` parses parameters, and `body` dispatches JSON requests.
+//!   that hyper would reject. `login` checks passwords, `query` parses parameters, and `body`
+//!   dispatches JSON requests.
 //! - Each JSON endpoint has a module of its name, such as `varz`, `connz`, `jsz` or `healthz`.
 //!   `metrics` serves Prometheus, `ui` the dashboard and `index` the list of links.
 //! - `gather` scans connections and subscriptions, and `inventory` selects streams and consumers.
@@ -41,6 +42,7 @@ mod latencyz;
 mod leafz;
 mod lenient;
 mod limiter;
+mod login;
 mod mesh;
 mod metrics;
 mod process;
@@ -54,12 +56,14 @@ mod varz;
 
 use std::collections::BTreeMap;
 use std::future::Future;
+use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 
+use auth::HashJob;
 use auth::account::Accounts;
 use base::report::{ReportRequest, ServerDetails, ShardReport};
-use config::AccountOptions;
+use config::{AccountOptions, MonitoringOptions};
 use ring::Clocks;
 
 pub use account_stats::{AccountStats, Traffic};
@@ -96,12 +100,24 @@ pub trait Source: 'static {
     /// The cluster topology, or `None` outside a cluster.
     fn mesh(&self) -> Option<MeshView>;
 
+    /// The current users of the port, and the prefix of its metrics.
+    fn monitoring_options(&self) -> MonitoringOptions;
+
+    /// Verifies the hashed password of a peer at `address`, without blocking this thread.
+    fn verify_password(&self, address: IpAddr, job: HashJob) -> Verification<'_>;
+
+    /// Publishes a message for another server in the system account.
+    fn publish(&self, subject: String, reply: Option<String>, payload: String);
+
     /// Collects a report from every shard, in shard order. Shards that have stopped are omitted.
     fn reports(&self, request: ReportRequest) -> Reports<'_>;
 }
 
 /// The pending result of [`Source::reports`].
 pub type Reports<'a> = Pin<Box<dyn Future<Output = Vec<ShardReport>> + 'a>>;
+
+/// The pending result of [`Source::verify_password`].
+pub type Verification<'a> = Pin<Box<dyn Future<Output = bool> + 'a>>;
 
 /// Request counts by endpoint path.
 type RequestCounts = BTreeMap<&'static str, u64>;
@@ -118,6 +134,8 @@ struct HttpReply {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ContentType {
     Json,
+    /// JSON that pages of other origins must not read.
+    PrivateJson,
     Html,
     Text,
     Prometheus,

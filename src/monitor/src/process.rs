@@ -1,6 +1,7 @@
-//! Process statistics: resident memory, CPU time and core count.
+//! Process statistics: resident memory, CPU time, core count and disk space.
 
 use std::fs;
+use std::path::Path;
 use std::time::Duration;
 
 use ring::Time;
@@ -54,6 +55,21 @@ pub fn resident_bytes() -> u64 {
 #[must_use]
 pub fn cores() -> u64 {
     std::thread::available_parallelism().map_or(1, |cores| cores.get() as u64)
+}
+
+/// The space on a file system.
+pub(super) struct Volume {
+    pub(super) free_bytes: u64,
+    pub(super) size_bytes: u64,
+}
+
+/// The volume of a directory, or of its closest ancestor that exists.
+pub(super) fn volume(directory: &str) -> Option<Volume> {
+    let stats = Path::new(directory).ancestors().find_map(|path| rustix::fs::statvfs(path).ok())?;
+    Some(Volume {
+        free_bytes: stats.f_bavail * stats.f_frsize,
+        size_bytes: stats.f_blocks * stats.f_frsize,
+    })
 }
 
 /// The user and system CPU time of the process.

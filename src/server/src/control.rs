@@ -1,12 +1,14 @@
 //! The control loop: signals, reloads, lame duck mode and monitoring queries.
 
 use std::cell::{Cell, OnceCell, Ref, RefCell};
+use std::net::IpAddr;
 use std::path::Path;
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
+use auth::HashJob;
 use auth::account::Accounts;
 use auth::callout::ServerKeys;
 use auth::jwt::{self, Jwt};
@@ -15,9 +17,11 @@ use base::files::{self, Ports, PortsFile};
 use base::ids::ShardId;
 use base::report::{ReportRequest, ServerDetails};
 use base::secrets::Secrets;
-use config::{AccountOptions, ChangedOption, LeafRemote, Loaded, Options, Reloaded};
+use config::{
+    AccountOptions, ChangedOption, LeafRemote, Loaded, MonitoringOptions, Options, Reloaded,
+};
 use mesh::Event;
-use monitor::{MeshView, Monitor, Reports, Source};
+use monitor::{MeshView, Monitor, Reports, Source, Verification};
 use proto::info::ServerInfo;
 use ring::{Clocks, WallTime};
 use shard::{ShardCommand, ShardEvent};
@@ -34,6 +38,7 @@ use super::cluster::{self, ClusterInfo, Outcome};
 use super::derived::{self, DerivedOptions, Identity};
 use super::gateways::Gateways;
 use super::leaf_remotes::LeafRemotes;
+use super::monitoring::HttpHasher;
 use super::shards::Shards;
 use super::streams::StoreDir;
 use super::system::{self, QueryMessage, SystemEvents};
@@ -57,6 +62,7 @@ pub(super) struct Control {
     pub(super) lookups: Lookups,
     pub(super) logins: LoginTasks,
     monitor: OnceCell<Weak<Monitor>>,
+    http_hasher: HttpHasher,
     shards: RefCell<Shards>,
     files: Files,
     details: Shared<ServerDetails>,
@@ -145,6 +151,7 @@ impl Control {
             gateways: Gateways::default(),
             callouts: Callouts::new(secrets),
             monitor: OnceCell::new(),
+            http_hasher: HttpHasher::new(),
             shards: RefCell::new(shards),
             files,
             details: RefCell::new(Arc::new(details)),
@@ -262,6 +269,7 @@ impl Control {
         let (done, mut lame_duck_done) = mpsc::unbounded_channel();
         self.step_mesh(None);
         self.lookups.subscribe(self);
+        self.subscribe_dashboard();
         self.start_system_events().await;
         tracing::info!("Server is ready");
         on_ready();
@@ -333,6 +341,7 @@ impl Control {
                 let mut deliveries = deliveries.take();
                 self.callouts.take_responses(&mut deliveries);
                 self.lookups.take_responses(&mut deliveries);
+                self.take_dashboard_messages(&mut deliveries);
                 system_account::Event::Deliveries(deliveries)
             }
             ShardEvent::Accounts(accounts) => system_account::Event::Changed(accounts),
@@ -777,6 +786,18 @@ impl Source for Control {
     fn mesh(&self) -> Option<MeshView> {
         let options = &self.loaded.borrow().options;
         self.cluster.as_ref().map(|cluster| cluster.view(options))
+    }
+
+    fn monitoring_options(&self) -> MonitoringOptions {
+        self.loaded.borrow().options.monitoring.clone()
+    }
+
+    fn verify_password(&self, address: IpAddr, job: HashJob) -> Verification<'_> {
+        Box::pin(self.http_hasher.verify(address, job))
+    }
+
+    fn publish(&self, subject: String, reply: Option<String>, payload: String) {
+        self.publish_to_peer(subject, reply, payload);
     }
 
     fn reports(&self, request: ReportRequest) -> Reports<'_> {

@@ -57,6 +57,7 @@ mod leafnodes;
 mod listener;
 mod logging;
 mod logins;
+mod monitoring;
 mod mqtt;
 mod shards;
 pub mod signals;

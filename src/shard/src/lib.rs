@@ -71,7 +71,9 @@ use routing::router::{Delivered, Router};
 
 pub use auth::callout::{CalloutOutcome, CalloutRequest};
 pub use auth::lookup::AccountRequest;
-pub use control::internal_client::{CALLOUT_RESPONSES, InternalCommand, LOOKUP_RESPONSES};
+pub use control::internal_client::{
+    CALLOUT_RESPONSES, DASHBOARD_MESSAGES, InternalCommand, LOOKUP_RESPONSES,
+};
 pub use control::messages::{HashRequest, HashWaiter, ShardCommand, Shared};
 pub use handshake::descriptors::{DescriptorReserve, ReservePolicy};
 pub use handshake::tls::{HandshakeOffload, HandshakeRate, HandshakeStep, HandshakeStepDone};

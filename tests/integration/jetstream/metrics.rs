@@ -133,11 +133,6 @@ fn one_account_cannot_crowd_out_another_or_inflate_the_responses() {
     assert_eq!(counts("jetstream_stream_last_seq"), [499, 1]);
     assert_eq!(counts("jetstream_consumer_num_pending"), [499, 2]);
     assert_eq!(scrape.values("ringmesh_jetstream_metrics_omitted", ""), [0, 11, 21, 0]);
-
-    let dashboard = broker.monitor("/ui/streams");
-    let last = dashboard["streams"].as_array().unwrap().last().unwrap();
-    assert_eq!((&last["name"], &last["consumers"][1]["name"]), (&json!("S"), &json!("1S")));
-    assert!(dashboard.to_string().len() < 32 << 10, "{dashboard}");
 }
 
 #[test]

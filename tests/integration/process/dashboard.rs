@@ -1,19 +1,120 @@
-//! The dashboard at `/ui`.
+//! The dashboard at `/ui`, the login of the monitoring port, and a real Prometheus.
 
+use std::io::{Read as _, Write as _};
 use std::process::Command;
 
-use support::{Kind, root, skipped};
+use serde_json::{Value, json};
+use support::{Broker, Kind, Layout, Listener, Plan, eventually, root, skipped};
 
-#[test]
-fn the_dashboard_shows_stalls_and_missing_routes_in_a_browser() {
-    let is_installed = |name: &&str| Command::new(name).arg("--version").output().is_ok();
-    let Some(chromium) = ["chromium", "google-chrome"].into_iter().find(is_installed) else {
-        return skipped("the dashboard in a browser: Chromium is not installed");
+/// Runs a script of `tests/data/browser` with the first of `programs` that is installed.
+fn run_script(script: &str, programs: &[&str], scene: &str) {
+    let is_installed = |name: &&&str| Command::new(name).arg("--version").output().is_ok();
+    let Some(program) = programs.iter().find(is_installed) else {
+        return skipped(&format!("{script} {scene}: {} is not installed", programs[0]));
     };
-    let script = root().join("tests/data/browser/dashboard.py");
-    let (mut command, home) = (Command::new("python3"), support::cluster_dir());
-    command.env("TMPDIR", home.path());
-    let output = command.arg(script).arg(Kind::DEFAULT.binary()).arg(chromium).output().unwrap();
+    let home = support::cluster_dir();
+    let mut command = Command::new("python3");
+    command.env("TMPDIR", home.path()).arg(root().join("tests/data/browser").join(script));
+    let output = command.arg(Kind::DEFAULT.binary()).args([program, scene]).output().unwrap();
     let text = [output.stdout, output.stderr].concat();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&text));
+}
+
+fn in_browser(scene: &str) {
+    run_script("dashboard.py", &["chromium", "google-chrome"], scene);
+}
+
+#[test]
+fn every_page_shows_a_killed_server_and_its_streams_in_a_browser() {
+    in_browser("failure");
+}
+
+/// The status code and the body of a response.
+fn get(broker: &Broker, path: &str, login: Option<&str>) -> (u16, String) {
+    let encode = |login: &str| data_encoding::BASE64.encode(login.as_bytes());
+    let header = login.map(|login| format!("Authorization: Basic {}\r\n", encode(login)));
+    let mut stream = broker.dial(Listener::Monitor);
+    write!(stream, "GET {path} HTTP/1.0\r\n{}\r\n", header.unwrap_or_default()).unwrap();
+    let mut response = String::new();
+    stream.read_to_string(&mut response).unwrap();
+    let (head, body) = response.split_once("\r\n\r\n").unwrap();
+    (head.split(' ').nth(1).unwrap().parse().unwrap(), body.to_owned())
+}
+
+/// A server's entry in a response of `/ui/data`; null if it has none.
+fn entry(survey: &Value, name: &str) -> Value {
+    let mut servers = survey["servers"].as_array().unwrap().iter();
+    servers.find(|server| server["name"] == name).cloned().unwrap_or_default()
+}
+
+#[test]
+fn one_port_reaches_all_servers_of_a_mixed_cluster_or_of_one_without_a_system_account() {
+    for (other, config) in [(Kind::NatsServer, ""), (Kind::DEFAULT, "no_system_account: true")] {
+        let mut cluster = Plan::new(&Layout(vec![Kind::DEFAULT, other])).top(config).start();
+        let _client = cluster.client_with(1, r#""name":"Needle""#);
+        eventually("the other server lists its client", || {
+            let survey = cluster.nodes[0].monitor("/ui/data?topic=connz&search=needle");
+            entry(&survey, "b")["data"]["connections"][0]["name"] == "Needle"
+        });
+        cluster.kill(1);
+        eventually("the other server is offline", || {
+            entry(&cluster.nodes[0].monitor("/ui/data?topic=varz"), "b")["connected"] == false
+        });
+    }
+}
+
+#[test]
+fn an_open_port_does_not_bypass_the_login_of_another_server() {
+    let plan = Plan::new(&Layout(vec![Kind::DEFAULT; 2]));
+    let mut cluster = plan.start();
+    cluster.reload(1, |node| node.top += "\nhttp_users: [{user: ops, password: secret}]");
+    eventually("the protected server refuses", || {
+        let other = entry(&cluster.nodes[0].monitor("/ui/data?topic=varz"), "b");
+        other["data"].is_null() && other["error"].to_string().contains("requires a login")
+    });
+}
+
+#[test]
+fn only_health_probes_need_no_login_and_a_reload_revokes_a_password() {
+    let config = |password: &str| {
+        let hash = bcrypt::hash(password, 4).unwrap();
+        format!("http_users: [{{user: ops, password: '{hash}'}}, {{user: plain, password: text}}]")
+    };
+    let broker = Broker::new(&config("first"));
+    for path in ["/", "/varz", "/metrics", "/ui", "/ui/data?topic=varz", "/healthz?details=1"] {
+        for login in [None, Some("ops:wrong"), Some("ops:"), Some("x:first"), Some("no colon")] {
+            assert_eq!(get(&broker, path, login).0, 401, "{path} {login:?}");
+        }
+        for login in ["ops:first", "plain:text"] {
+            assert_eq!(get(&broker, path, Some(login)).0, 200, "{path} {login}");
+        }
+    }
+    for path in ["/healthz", "/healthz?js-enabled-only=true"] {
+        assert_eq!(get(&broker, path, None), (200, json!({"status": "ok"}).to_string()));
+    }
+    broker.reload(&config("second"));
+    assert_eq!(get(&broker, "/varz", Some("ops:first")).0, 401);
+    assert_eq!(get(&broker, "/varz", Some("ops:second")).0, 200);
+}
+
+#[test]
+fn the_prefix_replaces_both_of_the_exporters_namespaces() {
+    let broker = Broker::new("metrics_prefix: nats, jetstream { store_dir: {dir} }");
+    let (_, page) = get(&broker, "/metrics", None);
+    for name in ["nats_varz_mem", "nats_server_total_streams", "ringmesh_store_state"] {
+        assert!(page.contains(&format!("\n{name}{{")), "{name}");
+    }
+    assert!(!page.contains("\ngnatsd_") && !page.contains("\njetstream_"));
+}
+
+mod full {
+    #[test]
+    fn the_page_stays_usable_with_1000_streams_and_10000_connections() {
+        super::in_browser("scale");
+    }
+
+    #[test]
+    fn prometheus_evaluates_the_alerts_and_every_query_of_the_grafana_dashboard() {
+        super::run_script("grafana.py", &["prometheus"], "queries");
+    }
 }

@@ -77,8 +77,8 @@ fn metrics_are_valid_after_every_request_and_with_hostile_names() {
     let links = index.split("href=\"./").skip(1).filter_map(|rest| rest.split('"').next());
     let links: Vec<_> = links.collect();
     assert!(links.contains(&"varz") && links.len() > 10, "{index}");
-    let unlisted = ["subscriptionsz", "raftz", "ui", "ui/", "ui/app.js", "ui/streams", "metrics"];
-    let unknown = ["nope", "ui/nope", "ui_streams", "varz/x", "/varz", "a%22%0A%7B", "1-2.3"];
+    let unlisted = ["subscriptionsz", "raftz", "ui", "ui/", "ui/app.js", "ui/data", "metrics"];
+    let unknown = ["nope", "ui/nope", "ui_data", "varz/x", "/varz", "a%22%0A%7B", "1-2.3"];
     for path in links.into_iter().chain(unlisted).chain(unknown) {
         get(&format!("/{path}"));
         get(&format!("/{path}?acc=%22%0A%5C&subs=1&consumers=1"));
@@ -102,5 +102,5 @@ fn metrics_are_valid_after_every_request_and_with_hostile_names() {
         };
         assert!(series.iter().any(is_intact), "no {name} with {label}={value:?}");
     }
-    assert!(series.iter().any(|(name, _)| name == "gnatsd_varz_http_req_stats_ui_streams"));
+    assert!(series.iter().any(|(name, _)| name == "gnatsd_varz_http_req_stats_ui_data"));
 }

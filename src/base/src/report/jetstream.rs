@@ -24,9 +24,10 @@ pub struct JetStreamRequest {
     pub health: bool,
     /// The only account to report; empty for all.
     pub account: String,
-    /// The stream of that account to check; empty for all.
+    /// The stream of that account to check or describe; empty for all.
     pub stream: String,
-    /// A consumer of that stream whose existence is checked; empty for none.
+    /// A consumer of that stream whose existence is checked, and the only one to describe; empty
+    /// to check none and describe all.
     pub consumer: String,
 }
 

@@ -1,5 +1,6 @@
-//! JetStream data for `/metrics`, which shards report in pages.
+//! JetStream data for `/metrics` and the dashboard, which shards report in pages.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use super::JetStreamReport;
@@ -12,6 +13,15 @@ pub enum MetricsRequest {
     Streams(Vec<Option<u64>>),
     /// The consumers and sources of streams: a group, and how many of them at most.
     Children(Vec<(u64, usize)>),
+    /// Consumers of streams: a group, and their positions in the order of their names.
+    Consumers(Vec<(u64, Range<usize>)>),
+    /// The streams of all servers. Only the first shard has the catalog, and responds.
+    Catalog {
+        /// [`MetricsPage::next`] of the previous page; 0 for the first.
+        after: u64,
+    },
+    /// The servers that share JetStream. Only the first shard responds.
+    Members,
 }
 
 /// One page of a shard.
@@ -29,8 +39,27 @@ pub struct MetricsPage {
     pub streams: Vec<StreamMetrics>,
     /// The requested consumers and sources of the streams that the shard leads, by group.
     pub children: Vec<(u64, Children)>,
-    /// The group with which the next page begins; `None` on the last one.
+    /// The requested part of the catalog.
+    pub placements: Vec<Placement>,
+    /// The name of each member, and whether it sends heartbeats.
+    pub members: Vec<(String, bool)>,
+    /// The cursor of the next page; `None` on the last one.
     pub next: Option<u64>,
+}
+
+/// Where the replicas of a stream belong, whether or not their servers run.
+#[derive(Clone, Debug)]
+pub struct Placement {
+    /// The stream's account.
+    pub account: String,
+    /// The stream's name.
+    pub name: String,
+    /// The configured number of replicas.
+    pub replicas: usize,
+    /// Whether the stream is stored in files.
+    pub is_durable: bool,
+    /// The names of the servers that have a replica.
+    pub servers: Vec<String>,
 }
 
 /// Counts problems over all replicas, including those without series of their own.

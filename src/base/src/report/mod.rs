@@ -29,7 +29,7 @@ pub use jetstream::{
 };
 pub use metrics::{
     Children, ConsumerMetrics, ConsumerPosition, DeadLetterMetrics, FollowerMetrics, LeaderMetrics,
-    METRICS_ACCOUNTS_MAX, METRICS_PAGE_WORK, MetricsPage, MetricsRequest, ReplicaHealth,
+    METRICS_ACCOUNTS_MAX, METRICS_PAGE_WORK, MetricsPage, MetricsRequest, Placement, ReplicaHealth,
     ServerMetrics, SourceMetrics, StoreMetrics, StreamMetrics,
 };
 pub use route::{RouteReport, TransportCost, WireCounts};

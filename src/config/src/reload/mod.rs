@@ -126,6 +126,8 @@ pub enum ChangedOption {
     Mqtt,
     /// `leafnodes.remotes`
     LeafRemotes,
+    /// `http_users` or `metrics_prefix`
+    Monitoring,
     /// `pid_file`
     PidFile,
     /// `ports_file_dir`
@@ -302,6 +304,9 @@ impl Changes {
         require_unchanged("HTTPPort", port(old.http_port), port(new.http_port))?;
         require_unchanged("HTTPSPort", port(old.https_port), port(new.https_port))?;
         require_unchanged("HTTPBasePath", &old.http_base_path, &new.http_base_path)?;
+        if old.monitoring != new.monitoring {
+            self.add(O::Monitoring, "Reloaded: http_users and metrics_prefix");
+        }
         let seconds = |options: &Options| options.authorization.timeout.as_secs_f64();
         self.record(O::AuthTimeout, "authorization timeout", seconds(old), seconds(new));
         self.tls(old, new)?;

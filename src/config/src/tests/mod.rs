@@ -12,6 +12,7 @@ mod gateway;
 mod imports;
 mod leafnodes;
 mod mappings;
+mod monitoring;
 mod mqtt;
 mod operator;
 mod tables;

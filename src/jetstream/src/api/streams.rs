@@ -308,7 +308,11 @@ impl Streams {
                 info.cluster = stream.cluster_info(&self.core).map(|it| consumer.cluster_info(it));
                 json!(info)
             };
-            detail["consumer_detail"] = stream.consumers.by_name().map(info).collect();
+            let is_selected = |consumer: &&Consumer| {
+                request.consumer.is_empty() || *consumer.name == *request.consumer
+            };
+            let selected = stream.consumers.by_name().filter(is_selected);
+            detail["consumer_detail"] = selected.map(info).collect();
         }
         Some(detail)
     }

@@ -1,12 +1,14 @@
 //! One shard's part of `/metrics` and the dashboard. A page takes bounded work and reads no messages.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use base::ids::AccountId;
 use base::report::{
     Children, ConsumerMetrics, ConsumerPosition, FollowerMetrics, JetStreamReport,
     JetStreamRequest, LeaderMetrics, METRICS_ACCOUNTS_MAX, METRICS_PAGE_WORK, MetricsPage,
-    MetricsRequest, ReplicaHealth, ServerMetrics, SourceMetrics, StoreMetrics, StreamMetrics,
+    MetricsRequest, Placement, ReplicaHealth, ServerMetrics, SourceMetrics, StoreMetrics,
+    StreamMetrics,
 };
 use replication::{Assignment, GroupId, Role, Status, Unhealthy};
 use storage::Health;
@@ -37,6 +39,11 @@ pub(super) fn page(
             });
             return Some(MetricsPage { children: children.collect(), ..MetricsPage::default() });
         }
+        MetricsRequest::Consumers(ranges) => return Some(consumers_page(ranges, ctx)),
+        MetricsRequest::Catalog { after } => {
+            return (ctx.address().shard == 0).then(|| catalog_page(GroupId(*after), ctx));
+        }
+        MetricsRequest::Members => return (ctx.address().shard == 0).then(|| members_page(ctx)),
     };
     let (mut page, from) = match cursors.get(ctx.address().shard as usize) {
         Some(cursor) => (MetricsPage::default(), (*cursor)?),
@@ -52,6 +59,41 @@ pub(super) fn page(
         work += add_replica(&mut page, assignment, replicas, ctx);
     }
     Some(page)
+}
+
+fn consumers_page(ranges: &[(u64, Range<usize>)], ctx: &Context) -> MetricsPage {
+    let date = ctx.streams.core.date();
+    let children = ranges.iter().filter_map(|(group, range)| {
+        let stream = ctx.streams.stream(*group).filter(|stream| !stream.is_reader)?;
+        let listed = stream.consumers.by_name().filter(|consumer| !consumer.config.direct);
+        let selected = listed.skip(range.start).take(range.len());
+        let consumers = selected.map(|consumer| consumer_metrics(consumer, date)).collect();
+        Some((*group, Children { consumers, sources: Vec::new() }))
+    });
+    MetricsPage { children: children.collect(), ..MetricsPage::default() }
+}
+
+fn catalog_page(after: GroupId, ctx: &Context) -> MetricsPage {
+    let mut page = MetricsPage::default();
+    for assignment in ctx.node.catalog().after(after).take(METRICS_PAGE_WORK) {
+        let nodes = assignment.replicas.iter().map(|replica| replica.member.node);
+        page.placements.push(Placement {
+            account: assignment.namespace.clone(),
+            name: assignment.name.clone(),
+            replicas: assignment.spec.replicas,
+            is_durable: assignment.spec.durable,
+            servers: nodes.filter_map(|node| ctx.node.server_name(node)).map(Into::into).collect(),
+        });
+        page.next = (page.placements.len() == METRICS_PAGE_WORK).then_some(assignment.group.0);
+    }
+    page
+}
+
+fn members_page(ctx: &Context) -> MetricsPage {
+    // A standalone server may be in its own catalog under an earlier name.
+    let others = if ctx.is_clustered() { view::servers(ctx) } else { Vec::new() };
+    let members = others.iter().map(|member| (member.name.to_owned(), !member.offline));
+    MetricsPage { members: members.collect(), ..MetricsPage::default() }
 }
 
 fn first_page(ctx: &mut Context) -> MetricsPage {

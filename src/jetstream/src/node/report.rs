@@ -57,7 +57,8 @@ pub(super) fn report(
         add_totals(&mut report, assignment, replicas, ctx);
         if request.account.is_empty() || request.account == assignment.namespace {
             add_status(&mut report, request, assignment, replicas, ctx);
-            detailed.extend(request.streams.then(|| assignment.clone()));
+            let is_selected = request.stream.is_empty() || request.stream == assignment.name;
+            detailed.extend((request.streams && is_selected).then(|| assignment.clone()));
         }
     }
     for assignment in &detailed {

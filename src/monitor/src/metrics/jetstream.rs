@@ -1,8 +1,6 @@
 //! The JetStream metrics. Those that start with `jetstream_` have the names, types and labels of
 //! prometheus-nats-exporter with `-jsz=all`.
 
-use std::path::Path;
-
 use base::report::{
     ConsumerMetrics, JetStreamReport, LeaderMetrics, ReplicaHealth, SourceMetrics, StoreMetrics,
     StreamMetrics,
@@ -10,15 +8,15 @@ use base::report::{
 
 use super::float;
 use super::text::{Kind, Labels, MetricName, Text};
-use crate::Source;
 use crate::inventory::Inventory;
+use crate::{Source, process};
 
 /// Maximum streams of a server that get series of their own.
 const STREAMS_MAX: usize = 1000;
 
 /// Selects the oldest streams, so that consecutive scrapes have the same series.
 pub(crate) async fn collect(source: &dyn Source) -> Inventory {
-    Inventory::collect(source, STREAMS_MAX, |stream| stream.group).await
+    Inventory::collect(source, STREAMS_MAX).await
 }
 
 impl Inventory {
@@ -133,11 +131,9 @@ impl Inventory {
             ("jetstream_replica_lag_max", "The highest lag of a follower, in entries.", lag_max),
         ];
         // Free space is measured here, because shards measure it only while they write.
-        let mut directories = Path::new(&totals.store_dir).ancestors();
-        if let Some(disk) = directories.find_map(|path| rustix::fs::statvfs(path).ok()) {
-            let [free, size] = [disk.f_bavail, disk.f_blocks].map(|blocks| blocks * disk.f_frsize);
-            rows.push(("store_free_bytes", "Free space on the store's volume.", free));
-            rows.push(("store_size_bytes", "The size of the store's volume.", size));
+        if let Some(volume) = process::volume(&totals.store_dir) {
+            rows.push(("store_free_bytes", "Free space on the store's volume.", volume.free_bytes));
+            rows.push(("store_size_bytes", "The size of the store's volume.", volume.size_bytes));
         }
         let labels = Labels::new(&[("server_name", server_name)]);
         for (name, help, value) in rows {

@@ -42,6 +42,8 @@ pub(super) struct Scrape<'a> {
     pub(super) healthy: bool,
     /// The number of missing routes; `None` outside a cluster.
     pub(super) missing_links: Option<usize>,
+    /// `metrics_prefix`.
+    pub(super) prefix: Option<String>,
     /// The time.
     pub(super) clocks: Clocks,
 }
@@ -49,7 +51,7 @@ pub(super) struct Scrape<'a> {
 impl Scrape<'_> {
     /// Renders all metrics.
     pub(super) fn reply(&self) -> HttpReply {
-        let mut text = Text::with_capacity(TEXT_BYTES);
+        let mut text = Text::new(TEXT_BYTES, self.prefix.clone());
         let subsz =
             Subsz::new(self.server_id.to_owned(), &subsz::merged(self.reports), self.clocks.wall);
         self.endpoint(&mut text, "gnatsd_varz", self.varz);

@@ -62,15 +62,22 @@ pub(super) enum Kind {
 pub(super) struct Text {
     out: String,
     names: BTreeSet<MetricName>,
+    prefix: Option<String>,
 }
 
 impl Text {
-    pub(super) fn with_capacity(bytes: usize) -> Self {
-        Self { out: String::with_capacity(bytes), names: BTreeSet::new() }
+    /// An empty page. Like the exporter's `-prefix`, `prefix` replaces the first word of the names
+    /// that start with `gnatsd_` or `jetstream_`.
+    pub(super) fn new(capacity: usize, prefix: Option<String>) -> Self {
+        Self { out: String::with_capacity(capacity), names: BTreeSet::new(), prefix }
     }
 
     /// Starts a metric. Different texts can yield the same name, and then the first metric wins.
     pub(super) fn family(&mut self, name: MetricName, help: &str, kind: Kind) -> Family<'_> {
+        let name = match (&self.prefix, name.0.split_once('_')) {
+            (Some(prefix), Some(("gnatsd" | "jetstream", rest))) => MetricName::join(prefix, rest),
+            _ => name,
+        };
         let mut out = self.names.insert(name.clone()).then_some(&mut self.out);
         if let Some(out) = &mut out {
             let kind = match kind {
@@ -154,7 +161,7 @@ mod tests {
 
     #[test]
     fn texts_are_escaped_and_repetitions_are_left_out() {
-        let mut text = Text::with_capacity(0);
+        let mut text = Text::new(0, None);
         let labels = Labels::new(&[("k", "\"\\\n")]);
         let mut family = text.gauge(MetricName::new("a/b"), "x\\\ny");
         family.sample(&labels, 1);

@@ -62,6 +62,18 @@ impl Source for FakeServer {
         self.mesh.clone()
     }
 
+    fn monitoring_options(&self) -> config::MonitoringOptions {
+        config::MonitoringOptions::default()
+    }
+
+    fn verify_password(&self, _: std::net::IpAddr, job: auth::HashJob) -> super::Verification<'_> {
+        Box::pin(std::future::ready(job.is_right()))
+    }
+
+    fn publish(&self, subject: String, _: Option<String>, _: String) {
+        panic!("only the dashboard publishes, but {subject} was published");
+    }
+
     fn reports(&self, request: ReportRequest) -> Reports<'_> {
         Box::pin(async move {
             if self.hangs {

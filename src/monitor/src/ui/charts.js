@@ -1,12 +1,16 @@
 // Time series of the last few minutes, and percentiles of an interval.
 
+import { clock, element } from "./view.js";
+
 const SAMPLES_MAX = 300;
 const WINDOW_MIN_SECONDS = 30;
-const HEIGHT = 200;
+// A longer pause between samples, as in a hidden tab, is drawn as a gap.
+const GAP_SECONDS = 15;
+const HEIGHT = 160;
 
-const color = (name) => () => getComputedStyle(document.documentElement).getPropertyValue(name);
+const color = (name, alpha = "") => () => getComputedStyle(document.documentElement).getPropertyValue(name).trim() + alpha;
 
-const LINEAR = { y: { range: (_, __, max) => [0, (max || 1) * 1.1] } };
+const LINEAR = { y: { range: (_, __, max) => [0, (max || 1) * 1.15] }, isFilled: true };
 
 // One outlier must not flatten the median.
 export const LOGARITHMIC = {
@@ -17,59 +21,93 @@ export const LOGARITHMIC = {
   },
 };
 
-export class Chart {
-  constructor(id, labels, format, scale = LINEAR) {
-    const parent = document.getElementById(id);
-    const axis = { stroke: color("--muted"), grid: { stroke: color("--line"), width: 1 }, ticks: { show: false } };
-    const time = (seconds) => new Date(seconds * 1000).toLocaleTimeString([], { hourCycle: "h23" });
-    const series = labels.map((label, index) => ({
-      label,
-      stroke: color(`--series-${index + 1}`),
-      width: 2,
-      points: { show: false },
-      // Without a cursor, the legend shows the latest sample.
-      value: (_, value, column, at) => format((at == null ? this.data[column].at(-1) : value) ?? NaN),
-    }));
-    this.data = [[], ...labels.map(() => [])];
-    const options = {
-      width: parent.clientWidth,
-      height: HEIGHT,
-      cursor: { drag: { x: false } },
-      scales: {
-        x: { range: (_, min, max) => [Math.min(min, max - WINDOW_MIN_SECONDS), max] },
-        y: scale.y,
-      },
-      axes: [
-        { ...axis, size: 28, space: 90, values: (_, ticks) => ticks.map(time) },
-        { ...axis, size: 60, values: (_, ticks) => ticks.map(format), ...scale.axis },
-      ],
-      series: [{ label: "time", value: (_, value) => (value == null ? "now" : time(value)) }, ...series],
-    };
-    this.plot = new uPlot(options, this.data, parent);
-    new ResizeObserver(() => this.plot.setSize({ width: parent.clientWidth, height: HEIGHT })).observe(parent);
-  }
+// The columns of each series by its key. The first column has the times.
+const history = new Map();
+// The options of the charts that the current view has, and the plots that exist, by key.
+const wanted = new Map();
+const plots = new Map();
 
-  // `values` has one number per label, or null for a gap.
-  push(milliseconds, values) {
-    [milliseconds / 1000, ...values].forEach((value, column) => {
-      if (this.data[column].push(value) > SAMPLES_MAX) this.data[column].shift();
-    });
-    this.plot.setData(this.data);
-    this.plot.setLegend({ idx: this.plot.cursor.idx ?? null });
-  }
-
-  clear() {
-    this.data.forEach((column) => (column.length = 0));
-  }
+// Adds a sample to a series, at most about once a second.
+export function record(key, values) {
+  const now = Date.now() / 1000;
+  if (!history.has(key)) history.set(key, [[], ...values.map(() => [])]);
+  const columns = history.get(key);
+  const pause = now - columns[0].at(-1);
+  if (pause < 0.8) return;
+  const push = (row) => row.forEach((value, column) => {
+    if (columns[column].push(Number.isFinite(value) ? value : null) > SAMPLES_MAX) columns[column].shift();
+  });
+  if (pause > GAP_SECONDS) push([now - pause + 1, ...values.map(() => null)]);
+  push([now, ...values]);
 }
 
-// The quantiles of the samples between two histograms, each a list of [upper bound, count].
-export function quantilesBetween(before, after, quantiles) {
-  const earlier = new Map(before);
-  const counts = after.map(([bound, count]) => [bound, count - (earlier.get(bound) ?? 0)]);
+// A placeholder that `drawCharts` fills with the series `key`.
+export function chart(key, labels, format, scale = LINEAR) {
+  wanted.set(key, { labels, format, scale });
+  return element("div", { class: "chart", "data-chart": key });
+}
+
+export function drawCharts() {
+  for (const [key, plot] of plots) {
+    if (plot.root.isConnected) continue;
+    plot.destroy();
+    plots.delete(key);
+  }
+  for (const parent of document.querySelectorAll("[data-chart]")) {
+    const key = parent.dataset.chart;
+    const options = wanted.get(key);
+    if (!plots.has(key)) plots.set(key, create(parent, options));
+    const plot = plots.get(key);
+    if (plot.width !== parent.clientWidth) plot.setSize({ width: parent.clientWidth, height: HEIGHT });
+    const columns = history.get(key);
+    if (columns && columns[0].at(-1) !== plot.data[0].at(-1)) {
+      plot.setData(columns.map((column) => [...column]));
+      plot.setLegend({ idx: plot.cursor.idx ?? null });
+    }
+  }
+  wanted.clear();
+  const expired = Date.now() / 1000 - SAMPLES_MAX;
+  for (const [key, [times]] of history) if (times.at(-1) < expired) history.delete(key);
+}
+
+function create(parent, { labels, format, scale }) {
+  const axis = { stroke: color("--muted"), font: "11px system-ui, sans-serif", grid: { stroke: color("--line"), width: 1 }, ticks: { show: false } };
+  const time = (seconds) => clock(seconds * 1000);
+  const series = labels.map((label, index) => ({
+    label,
+    stroke: color(`--series-${index + 1}`),
+    fill: scale.isFilled ? color(`--series-${index + 1}`, "14") : undefined,
+    width: 1.75,
+    points: { show: false },
+    // Without a cursor, the legend shows the latest sample.
+    value: (plot, value, column, at) => format((at == null ? plot.data?.[column]?.at(-1) : value) ?? NaN),
+  }));
+  const options = {
+    width: parent.clientWidth,
+    height: HEIGHT,
+    cursor: { drag: { x: false }, y: false },
+    scales: { x: { range: (_, min, max) => [Math.min(min, max - WINDOW_MIN_SECONDS), max] }, y: scale.y },
+    axes: [
+      { ...axis, size: 24, space: 90, grid: { show: false }, values: (_, ticks) => ticks.map(time) },
+      { ...axis, size: 56, space: 32, values: (_, ticks) => ticks.map(format), ...scale.axis },
+    ],
+    series: [{ label: "time", value: (_, value) => (value == null ? "now" : time(value)) }, ...series],
+  };
+  return new uPlot(options, [[], ...labels.map(() => [])], parent);
+}
+
+// The quantiles of the samples that were added to histograms. Each pair is a histogram before and
+// after, as a list of [upper bound, count].
+export function quantilesBetween(pairs, quantiles) {
+  const added = new Map();
+  for (const [before, after] of pairs) {
+    for (const [bound, count] of after) added.set(bound, (added.get(bound) ?? 0) + count);
+    for (const [bound, count] of before) added.set(bound, (added.get(bound) ?? 0) - count);
+  }
+  const counts = [...added].sort(([a], [b]) => a - b);
   const total = counts.reduce((sum, [, count]) => sum + count, 0);
   return quantiles.map((quantile) => {
     let seen = 0;
-    return total > 0 ? counts.find(([, count]) => (seen += count) >= quantile * total)[0] : null;
+    return total > 0 ? counts.find(([, count]) => (seen += count) >= quantile * total)[0] : NaN;
   });
 }

@@ -1,22 +1,39 @@
-//! `/ui`: a read-only dashboard that polls the other endpoints.
+//! `/ui`: a read-only dashboard of the whole cluster.
 //!
-//! Its files are embedded, and its content security policy allows no other origin. `uplot/` has
-//! unmodified files from version 1.6.32 of that npm package, so that building needs no npm.
+//! The page polls `/ui/data`, which puts one `Question` to every server and returns their answers
+//! side by side. The page merges them. Nothing is collected, sent or kept while nobody polls.
+//!
+//! - `question` defines what can be asked, and `answer` computes this server's answers.
+//! - `peers` carries questions and answers over the cluster's connections.
+//! - `cache` shares answers between viewers, and keeps a slow server from delaying the others.
+//! - `survey` serves `/ui/data`.
+//!
+//! The page's files are embedded, and its content security policy allows no other origin. `uplot/`
+//! has unmodified files from version 1.6.32 of that npm package, so that building needs no npm.
 
-use std::cmp::Reverse;
+mod answer;
+mod cache;
+mod peers;
+mod question;
+mod survey;
 
-use base::report::{ConsumerMetrics, FollowerMetrics, StreamMetrics};
-use serde_json::{Value, json};
-
-use super::inventory::Inventory;
-use super::{HttpReply, Source};
-
-const STREAMS_MAX: usize = 50;
-const CONSUMERS_PER_STREAM_MAX: usize = 5;
+use ring::WallTime;
 
 /// Forbids inline code and other origins, in case a name that a client chose is not escaped.
 pub(super) const CONTENT_SECURITY_POLICY: &str =
     "default-src 'self'; img-src data:; base-uri 'none'; form-action 'none'";
+
+/// The dashboard's state on a server.
+pub(super) struct Dashboard {
+    cache: cache::Cache,
+    peers: peers::Peers,
+}
+
+impl Dashboard {
+    pub(super) fn new(now: WallTime) -> Self {
+        Self { cache: cache::Cache::default(), peers: peers::Peers::new(now) }
+    }
+}
 
 /// A file of the dashboard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,6 +52,10 @@ impl Asset {
             "/ui/style.css" => (CSS, include_str!("style.css")),
             "/ui/app.js" => (JS, include_str!("app.js")),
             "/ui/charts.js" => (JS, include_str!("charts.js")),
+            "/ui/details.js" => (JS, include_str!("details.js")),
+            "/ui/model.js" => (JS, include_str!("model.js")),
+            "/ui/pages.js" => (JS, include_str!("pages.js")),
+            "/ui/tables.js" => (JS, include_str!("tables.js")),
             "/ui/view.js" => (JS, include_str!("view.js")),
             "/ui/uplot.css" => (CSS, include_str!("uplot/uPlot.min.css")),
             "/ui/uplot.js" => (JS, include_str!("uplot/uPlot.iife.min.js")),
@@ -42,37 +63,4 @@ impl Asset {
         };
         Some(Self { content_type, body })
     }
-}
-
-/// `/ui/streams`: the rows that the page shows. Unlike `/jsz`, its size does not depend on tenants.
-pub(super) async fn streams(source: &dyn Source) -> HttpReply {
-    let inventory = Inventory::collect(source, STREAMS_MAX, |stream| Reverse(stream.bytes)).await;
-    let totals = inventory.totals.as_ref();
-    HttpReply::json(&json!({
-        "totals": totals.map(|totals| json!({ "streams": totals.streams, "consumers": totals.consumers })),
-        "streams": inventory.streams.iter().map(stream_row).collect::<Value>(),
-    }))
-}
-
-fn stream_row(stream: &StreamMetrics) -> Value {
-    let led = stream.led.as_ref();
-    let mut consumers: Vec<_> = led.iter().flat_map(|led| &led.children.consumers).collect();
-    consumers
-        .sort_by_key(|consumer| Reverse(consumer.pending.saturating_add(consumer.ack_pending)));
-    consumers.truncate(CONSUMERS_PER_STREAM_MAX);
-    let consumer = |ConsumerMetrics { name, pending, ack_pending, .. }: &ConsumerMetrics| json!({ "name": name, "lag": pending, "unacked": ack_pending });
-    let follower = |follower: &FollowerMetrics| json!({"name": follower.name, "lag": follower.lag, "offline": follower.is_offline});
-    let behind = led.iter().flat_map(|led| &led.followers).filter(|follower| !follower.is_current);
-    json!({
-        "account": stream.account,
-        "name": stream.name,
-        "messages": stream.messages,
-        "bytes": stream.bytes,
-        "replicas": stream.replicas,
-        "leader": stream.leader,
-        "is_leader": led.is_some(),
-        "behind": behind.map(follower).collect::<Value>(),
-        "consumer_count": stream.consumer_count,
-        "consumers": consumers.into_iter().map(consumer).collect::<Value>(),
-    })
 }

@@ -104,7 +104,7 @@ impl Catalog {
     }
 
     /// The assignments after `cursor`, for work that takes several turns.
-    pub(crate) fn after(&self, cursor: GroupId) -> impl Iterator<Item = &Rc<Assignment>> {
+    pub fn after(&self, cursor: GroupId) -> impl Iterator<Item = &Rc<Assignment>> {
         self.assignments
             .range((Bound::Excluded(cursor), Bound::Unbounded))
             .map(|(_, assignment)| assignment)

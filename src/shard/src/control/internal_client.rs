@@ -140,3 +140,5 @@ impl Engine {
 pub const CALLOUT_RESPONSES: u32 = responses::RESPONSES - 1;
 /// The internal subscription id for responses to account lookups. MQTT has the ids in between.
 pub const LOOKUP_RESPONSES: u32 = responses::RESPONSES - 4;
+/// The internal subscription id for the messages between the dashboards of servers.
+pub const DASHBOARD_MESSAGES: u32 = responses::RESPONSES - 16;

@@ -1,0 +1,149 @@
+// The views of the whole cluster. Each takes the context that `render` in app.js builds.
+
+import { LOGARITHMIC, chart } from "./charts.js";
+import { matches, sum } from "./model.js";
+import {
+  CONNECTION_ORDERS, connectionTable, consumerTable, gatewayTable, graph, incidentTable, leafTable, routeTable, serverTable, serviceTable, streamTable,
+} from "./tables.js";
+import { badge, bytes, card, choices, count, duration, element, empty, exact, href, link, perSecond, plural, tiles, toned } from "./view.js";
+
+const EXCERPT = 5;
+const PROBLEMS_MAX = 6;
+
+export const STAGES = [
+  ["delivery", "Delivery", "From receiving a message to the completion of its send"],
+  ["commit", "Commit", "From a change of a stream to its commit on the leader"],
+  ["fsync", "Fsync", "A write to the log, with its fsync"],
+  ["turn", "Turn", "One iteration of the event loop"],
+];
+
+export const more = (page, params, label = "View all") => element("a", { href: href([page], params) }, label);
+
+// `owner` is a server's name, or empty for the cluster.
+export function trafficCharts(owner, params) {
+  const [stage] = STAGES.find(([stage]) => stage === params.get("stage")) ?? STAGES[0];
+  return [
+    card({ title: "Messages per second", half: true }, chart(`messages ${owner}`, ["in", "out"], count)),
+    card({ title: "Latency", aside: choices("stage", STAGES), half: true }, chart(`${stage} ${owner}`, ["p50", "p99", "p99.9"], duration, LOGARITHMIC)),
+  ];
+}
+
+// Everything that needs an operator's attention, the worst first. Each is a state and a description.
+export function findProblems(cluster, streams) {
+  const problems = cluster.servers.filter((server) => server.state.detail)
+    .map((server) => [server.state, [link(["server", server.name]), ` ${server.state.detail}`]]);
+  for (const label of ["unavailable", "no leader", "degraded"]) {
+    const affected = streams.filter((stream) => stream.state.label === label);
+    if (affected.length === 0) continue;
+    const names = affected.slice(0, 3).map((stream, index) => [index > 0 && ", ", link(["stream", stream.account, stream.name])]);
+    const all = more("streams", { only: "problems" }, plural(affected.length, "stream"));
+    problems.push([affected[0].state, [all, ": ", names.flat(), affected.length > 3 && ", …"]]);
+  }
+  // The routes to an unavailable server would only repeat that it is.
+  const routes = cluster.routes().filter((route) => route.state.tone === "bad" && !cluster.isDown(route.peer));
+  const links = [...routes.map((route) => [route, "Routes", route.peer]), ...cluster.gateways().map((gateway) => [gateway, "Gateway", gateway.cluster])];
+  for (const [{ state, server }, kind, peer] of links.filter(([{ state }]) => state.tone === "bad")) {
+    problems.push([state, [more("network", {}, kind), ` from ${server} to ${peer}`]]);
+  }
+  return problems.sort(([a], [b]) => b.rank - a.rank);
+}
+
+export function problemList(problems) {
+  const item = ([state, description]) => element("li", {}, badge(state), element("span", {}, description));
+  const rest = problems.length > PROBLEMS_MAX && element("li", { class: "muted" }, `and ${problems.length - PROBLEMS_MAX} more`);
+  return problems.length > 0 && element("ul", { id: "problems", class: `${problems[0][0].tone}-frame` }, problems.slice(0, PROBLEMS_MAX).map(item), rest);
+}
+
+export function overview({ cluster, streams, consumerCount, params }) {
+  const { servers } = cluster;
+  const total = (field) => sum(servers, (server) => server[field]);
+  const down = servers.filter((server) => server.state.isDown).length;
+  const impaired = streams.filter((stream) => ["warn", "bad"].includes(stream.state.tone)).length;
+  const [p50, p99] = cluster.latency("delivery");
+  const services = cluster.services();
+  const incidents = cluster.incidents();
+  const leafs = sum(servers, (server) => server.varz?.leafnodes);
+  return [
+    tiles(
+      ["Servers", `${servers.length - down} of ${servers.length}`, down ? toned("bad", `${down} unavailable`) : "all online"],
+      ["Connections", exact(cluster.connectionCount), leafs > 0 ? plural(leafs, "leaf node") : `${count(sum(servers, (server) => server.varz?.slow_consumers))} slow consumers`],
+      ["Messages in", perSecond(count(total("messagesIn"))), perSecond(bytes(total("bytesIn")))],
+      ["Messages out", perSecond(count(total("messagesOut"))), perSecond(bytes(total("bytesOut")))],
+      ["Delivery p99", duration(p99), `median ${duration(p50)}`],
+      cluster.hasJetStream && ["Streams", exact(streams.length), impaired ? toned("warn", `${exact(impaired)} impaired`) : `${bytes(sum(streams, (stream) => stream.bytes) || 0)} stored`],
+    ),
+    card({ id: "servers", title: "Servers" }, serverTable(cluster, servers, {})),
+    trafficCharts("", params),
+    cluster.hasJetStream && [
+      card({ id: "streams", title: "Streams", aside: more("streams"), half: true },
+        streamTable(streams, { limit: EXCERPT, without: ["Account", "Consumers", "Size", "In/s"] })),
+      card({ id: "consumers", title: "Consumers with most lag", aside: more("consumers"), half: true },
+        consumerTable(cluster.consumers({}, consumerCount), { limit: EXCERPT, without: ["Account", "Redelivered", "Waiting pulls", "Last delivery"] })),
+    ],
+    services.length > 0 && card({ id: "services", title: "Services", aside: more("services") }, serviceTable(services, { limit: EXCERPT })),
+    incidents.length > 0 && card({ id: "incidents", title: "Stalls and slow consumers", aside: more("incidents") }, incidentTable(incidents, { limit: EXCERPT })),
+  ];
+}
+
+const filtered = (rows, isKept) => Object.assign(rows.filter(isKept), { isLoading: rows.isLoading, omitted: rows.omitted, failed: rows.failed });
+const noMatch = (search) => (search ? { none: "Nothing matches the search." } : {});
+const matchingServices = (cluster, search) => filtered(cluster.services(), (row) => matches(search, row.subject, row.queue, row.account));
+const matchingLeafs = (cluster, search) => filtered(cluster.leafs(), (row) => matches(search, row.server, row.name, row.account, row.ip));
+
+// If the servers have omitted streams, only they can search all of them.
+function matchingStreams({ cluster, streams, search }) {
+  return streams.omitted > 0 && search ? cluster.streams({ search }) : filtered(streams, (row) => matches(search, row.account, row.name));
+}
+
+export function streams(context) {
+  const onlyProblems = context.params.get("only") === "problems";
+  const rows = filtered(matchingStreams(context), (row) => !onlyProblems || row.state.tone !== "good");
+  const none = !context.cluster.hasJetStream ? { none: "JetStream is not enabled." } : onlyProblems ? { none: "No stream has a problem." } : noMatch(context.search);
+  return card({ id: "streams", title: "Streams", aside: choices("only", [["", "All"], ["problems", "Problems"]]) }, streamTable(rows, none));
+}
+
+export function consumers({ cluster, search, consumerCount }) {
+  return card({ id: "consumers", title: "Consumers" }, consumerTable(cluster.consumers({ search }, consumerCount), noMatch(search)));
+}
+
+export function connections({ cluster, search, params }) {
+  const sort = CONNECTION_ORDERS.find((order) => order === params.get("sort")) ?? CONNECTION_ORDERS[0];
+  const server = params.get("server");
+  const title = server ? `Connections of ${server}` : "Connections";
+  return card({ id: "connections", title, aside: more("incidents", {}, "Stalls and slow consumers") },
+    connectionTable(cluster.connections({ search, sort, server }), noMatch(search)));
+}
+
+export function services({ cluster, search }) {
+  return card({ id: "services", title: "Services" }, serviceTable(matchingServices(cluster, search), noMatch(search)));
+}
+
+export function incidents({ cluster }) {
+  return card({ id: "incidents", title: "Stalls and slow consumers" }, incidentTable(cluster.incidents(), {}));
+}
+
+export function network({ cluster, search }) {
+  const routes = cluster.routes();
+  return [
+    cluster.servers.length > 1 && card({ id: "graph", title: "Topology" }, graph(cluster.servers, routes)),
+    card({ id: "routes", title: "Routes" }, routeTable(filtered(routes, (row) => matches(search, row.server, row.peer)), noMatch(search))),
+    card({ id: "gateways", title: "Gateways" }, gatewayTable(filtered(cluster.gateways(), (row) => matches(search, row.server, row.cluster)), noMatch(search))),
+    card({ id: "leafs", title: "Leaf nodes" }, leafTable(matchingLeafs(cluster, search), noMatch(search))),
+  ];
+}
+
+export function search(context) {
+  const { cluster, search, consumerCount } = context;
+  if (!search) return overview(context);
+  const results = [
+    ["Servers", "", cluster.servers.filter((row) => matches(search, row.name, ...(row.varz?.tags ?? []))), (rows, options) => serverTable(cluster, rows, options)],
+    ["Streams", "streams", matchingStreams(context), streamTable],
+    ["Consumers", "consumers", cluster.consumers({ search }, consumerCount), consumerTable],
+    ["Connections", "connections", cluster.connections({ search, sort: CONNECTION_ORDERS[0] }), connectionTable],
+    ["Services", "services", matchingServices(cluster, search), serviceTable],
+    ["Leaf nodes", "network", matchingLeafs(cluster, search), leafTable],
+  ];
+  const cards = results.filter(([, , rows]) => rows.length > 0).map(([title, page, rows, show]) =>
+    card({ id: page || "servers", title, aside: page && more(page, { q: search }, `View all ${exact(rows.length + (rows.omitted ?? 0))}`) }, show(rows, { limit: 2 * EXCERPT })));
+  return cards.length > 0 ? cards : card({ title: "Search" }, empty(results.some(([, , rows]) => rows.isLoading) ? "Searching…" : "Nothing matches the search."));
+}

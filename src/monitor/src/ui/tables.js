@@ -1,0 +1,202 @@
+// The tables that several views share. `options` are those of `table`, and may have `without`, the
+// titles of columns to leave out.
+
+import {
+  age, badge, bytes, clock, count, duration, element, empty, exact, link, meter, muted, name, note, parseDuration, percent, svg, table, toned,
+} from "./view.js";
+
+const number = (title, id, value, format, more = {}) => ({ title, id, sort: value, cell: (row) => format(value(row)), numeric: true, ...more });
+const text = (title, id, value, more = {}) => ({ title, id, sort: (row) => value(row) ?? "", cell: (row) => name(value(row) ?? ""), ...more });
+const serverColumn = (title, more) => text(title, "server", (row) => row.server, { cell: (row) => link(["server", row.server]), ...more });
+const STATE = { title: "State", id: "state", sort: (row) => row.state.rank, cell: (row) => badge(row.state) };
+const ACCOUNT = text("Account", "account", (row) => row.account ?? "$G", { hide: 2 });
+const alarming = (limit, format) => (value) => (value >= limit ? toned("warn", format(value)) : format(value));
+const backlog = alarming(1 << 20, bytes);
+
+export const clientName = (client) => client.name || client.mqtt_client || `${client.ip}:${client.port}`;
+export const secondsBetween = (from, to) => (Date.parse(to) - Date.parse(from)) / 1000;
+
+function show(columns, rows, options, defaults) {
+  if (rows.length === 0 && rows.isLoading) return empty("Loading…");
+  return [
+    table(columns.filter((column) => !options.without?.includes(column.title)), rows, { ...defaults, ...options }),
+    !options.limit && rows.omitted > 0 && note(`${exact(rows.omitted)} more are not listed. ${defaults.selection ?? ""} Search to find any of them.`),
+    rows.failed?.map((answer) => note(`Nothing from ${answer.name}: ${answer.error}.`)),
+  ];
+}
+
+export function diskMeter({ varz }) {
+  if (varz?.disk) return meter(varz.disk.size - varz.disk.free, varz.disk.size, `${bytes(varz.disk.free)} free`);
+  // nats-server reports only its limit.
+  const { stats, config } = varz?.jetstream ?? {};
+  return config ? meter(stats.storage, config.max_storage, `${bytes(config.max_storage - stats.storage)} free`) : "–";
+}
+
+export const version = ({ varz }) => varz && (varz.ringmesh ? `Ringmesh ${varz.ringmesh}` : `nats-server ${varz.version}`);
+
+export function serverTable(cluster, rows, options) {
+  const isMetaLeader = (server) => server.varz?.jetstream?.meta?.leader === server.name;
+  const tag = (label, title) => element("span", { class: "tag hide-1", title }, label);
+  return show([
+    text("Server", "name", (row) => row.name, {
+      cell: (row) => [link(["server", row.name]), isMetaLeader(row) && tag("meta leader", "Leads JetStream's metadata"), !row.isRingmesh && tag("nats-server")],
+    }),
+    STATE,
+    number("CPU", "cpu", (row) => row.varz?.cpu, percent, { help: "Of one core", cell: ({ varz }) => meter(varz?.cpu, 100 * varz?.cores, percent(varz?.cpu)) }),
+    number("Memory", "memory", (row) => row.varz?.mem, bytes),
+    number("Disk", "disk", (row) => -row.varz?.disk?.free, bytes, { cell: diskMeter, help: "The volume of the store", hide: 1 }),
+    number("Clients", "clients", (row) => row.varz?.connections, exact, { hide: 1 }),
+    number("In/s", "in", (row) => row.messagesIn, count, { hide: 1 }),
+    number("Out/s", "out", (row) => row.messagesOut, count, { hide: 1 }),
+    number("p99", "p99", (row) => cluster.latency("delivery", [row])[1], duration, { help: "Of deliveries, inside the server", hide: 2 }),
+    number("Uptime", "uptime", ({ varz }) => secondsBetween(varz?.start, varz?.now), age, { hide: 2 }),
+  ], rows, options, { none: "Loading…" });
+}
+
+function replicaChips({ members }) {
+  const chip = (member) => {
+    const isFine = member.state.tone === "good" || member.state.tone === "muted";
+    const style = `chip ${member.state.tone} ${member.state.label === "leader" ? "leader" : ""}`;
+    return element("span", { class: style, title: `${member.name}: ${member.state.label}` }, name(member.name), !isFine && ` ${member.state.label}`);
+  };
+  return element("span", { class: "chips" }, members.map(chip));
+}
+
+export function streamTable(rows, options) {
+  return show([
+    text("Stream", "name", (row) => row.name, { cell: (row) => link(["stream", row.account, row.name]) }),
+    ACCOUNT,
+    { ...STATE, sort: (row) => row.state.rank * 2 ** 50 + (row.bytes ?? 0) },
+    { title: "Replicas", cell: replicaChips, help: "The leader is filled" },
+    number("Messages", "messages", (row) => row.messages, count, { hide: 1 }),
+    number("Size", "size", (row) => row.bytes, bytes, { hide: 1 }),
+    number("In/s", "rate", (row) => row.rate, count, { hide: 1 }),
+    number("Consumers", "consumers", (row) => row.consumers, exact, { hide: 2 }),
+  ], rows, options, { sort: "state", none: "No streams." });
+}
+
+export function consumerTable(rows, options) {
+  return show([
+    text("Consumer", "name", (row) => row.name, { cell: (row) => link(["consumer", row.account, row.stream, row.name]) }),
+    text("Stream", "stream", (row) => row.stream, { cell: (row) => link(["stream", row.account, row.stream]) }),
+    ACCOUNT,
+    number("Lag", "lag", (row) => row.pending, count, { help: "Messages that are not delivered yet" }),
+    number("Unacked", "unacked", (row) => row.ack_pending, count, { help: "Delivered, but not acknowledged" }),
+    number("Redelivered", "redelivered", (row) => row.redelivered, alarming(1, count), { hide: 2 }),
+    number("Out/s", "rate", (row) => row.rate, count, { hide: 1 }),
+    number("Waiting pulls", "waiting", (row) => row.waiting, count, { hide: 2 }),
+    number("Last delivery", "idle", (row) => row.idle ?? NaN, (seconds) => (Number.isFinite(seconds) ? `${age(seconds)} ago` : "never"), { hide: 1 }),
+  ], rows, options, { sort: "lag", none: "No consumers.", selection: "Those with the most lag come first." });
+}
+
+// The ids of these columns are the values of `sort` in `/connz`, because the servers select the rows.
+export const CONNECTION_ORDERS = ["msgs_from", "msgs_to", "pending", "subs", "rtt", "idle"];
+
+export function connectionTable(rows, options) {
+  const total = (field, speed) => ({ cell: (row) => [row[speed] > 0 && element("span", { class: "muted hide-1" }, `${count(row[speed])}/s · `), count(row[field])] });
+  return show([
+    { title: "Client", cell: (row) => link(["connection", row.server, row.cid], clientName(row)) },
+    serverColumn("Server", { id: null, hide: 1 }),
+    { ...ACCOUNT, id: null },
+    text("Address", null, (row) => `${row.ip}:${row.port}`, { hide: 2 }),
+    number("Published", "msgs_from", (row) => row.in_msgs, count, total("in_msgs", "published")),
+    number("Received", "msgs_to", (row) => row.out_msgs, count, total("out_msgs", "received")),
+    number("Pending", "pending", (row) => row.pending_bytes, backlog),
+    number("Subs", "subs", (row) => row.subscriptions, count, { hide: 1 }),
+    number("Round trip", "rtt", (row) => parseDuration(row.rtt), duration, { hide: 2 }),
+    number("Idle", "idle", (row) => secondsBetween(row.last_activity, row.now), age, { hide: 2 }),
+  ], rows, options, { sort: "msgs_from", none: "No connections.", selection: "Each server lists its first in this order." });
+}
+
+export function serviceTable(rows, options) {
+  return show([
+    text("Subject", "name", (row) => row.subject),
+    text("Queue group", "queue", (row) => row.queue, { hide: 1 }),
+    ACCOUNT,
+    number("Responses/s", "rate", (row) => row.rate, count, { hide: 1 }),
+    number("Responses", "responses", (row) => row.responses, count, { hide: 2 }),
+    number("Unanswered", "unanswered", (row) => row.unanswered, alarming(1, count)),
+    number("p50", "p50", (row) => row.p50 || NaN, duration, { help: "On the slowest server" }),
+    number("p99", "p99", (row) => row.p99 || NaN, duration, { help: "On the slowest server" }),
+  ], rows, options, { sort: "responses", none: "No queue group has received a request." });
+}
+
+export function incidentTable(rows, options) {
+  const event = ({ type }) => (type === "stall" ? { tone: "warn", label: "stall" } : { tone: "bad", label: type === "shed" ? "shed" : "closed" });
+  const isClient = (row) => !/route|gateway/i.test(row.kind);
+  return show([
+    { title: "Time", id: "time", sort: (row) => Date.parse(row.time), cell: (row) => clock(row.time) },
+    { title: "Event", cell: (row) => badge(event(row)) },
+    { title: "Connection", cell: (row) => (isClient(row) ? link(["connection", row.server, row.cid], clientName(row)) : name(clientName(row))) },
+    serverColumn("Server", { hide: 1 }),
+    text("Bottleneck", "cause", (row) => row.cause, { hide: 1 }),
+    text("Subjects", null, (row) => row.subjects.map((subject) => subject.subject).join(", "), { hide: 2 }),
+    number("Pending", "pending", (row) => row.pending_bytes, bytes, { hide: 1 }),
+  ], rows, options, { sort: "time", none: "None since the servers started." });
+}
+
+export function routeTable(rows, options) {
+  return show([
+    serverColumn("From"),
+    text("To", "peer", (row) => row.peer),
+    STATE,
+    number("Round trip", "rtt", (row) => row.rtt, duration),
+    number("Connections", "connections", (row) => row.connections, exact, { hide: 2 }),
+    number("Sent/s", "sent", (row) => row.sent, count, { hide: 1 }),
+    number("Bytes/s", "bytes", (row) => row.bytesSent, bytes, { hide: 1 }),
+    number("Pending", "pending", (row) => row.pending, backlog, { hide: 1 }),
+    text("Compression", null, (row) => row.compression, { hide: 2 }),
+  ], rows, options, { sort: "state", none: "No routes." });
+}
+
+export function gatewayTable(rows, options) {
+  return show([
+    serverColumn("From"),
+    text("To cluster", "peer", (row) => row.cluster),
+    STATE,
+    number("Round trip", "rtt", (row) => parseDuration(row.connection?.rtt), duration),
+    number("Inbound", "connections", (row) => row.inbound, exact, { hide: 1 }),
+    number("Sent/s", "sent", (row) => row.sent, count, { hide: 1 }),
+    number("Pending", "pending", (row) => row.connection?.pending_bytes, backlog, { hide: 1 }),
+  ], rows, options, { sort: "state", none: "No gateways." });
+}
+
+export function leafTable(rows, options) {
+  return show([
+    serverColumn("Server"),
+    text("Remote", "peer", (row) => row.name, { cell: (row) => [link(["connection", row.server, row.id], clientName(row)), row.is_spoke && muted(" (hub)")] }),
+    { ...ACCOUNT, hide: 1 },
+    text("Address", null, (row) => `${row.ip}:${row.port}`, { hide: 2 }),
+    number("Round trip", "rtt", (row) => parseDuration(row.rtt), duration),
+    number("Subs", "subs", (row) => row.subscriptions, count, { hide: 1 }),
+    number("Received/s", "received", (row) => row.received, count, { hide: 1 }),
+    number("Sent/s", "sent", (row) => row.sent, count, { hide: 1 }),
+  ], rows, options, { sort: "peer", none: "No leaf nodes." });
+}
+
+// Draws the servers on an ellipse, with a line for each pair that has routes or should have them.
+export function graph(servers, routes) {
+  const isSmall = servers.length <= 4;
+  const position = new Map(servers.map((server, index) => {
+    const angle = (2 * Math.PI * index) / servers.length - (servers.length === 2 ? Math.PI / 2 : 0);
+    return [server.name, [220 + 150 * Math.sin(angle), (servers.length === 3 ? 124 : 104) - (servers.length === 3 ? 90 : 70) * Math.cos(angle)]];
+  }));
+  const pairs = new Map();
+  for (const route of routes.filter(({ server, peer }) => position.has(server) && position.has(peer))) {
+    const key = JSON.stringify([route.server, route.peer].sort());
+    if (!(pairs.get(key)?.state.rank >= route.state.rank)) pairs.set(key, route);
+  }
+  const lines = [...pairs.values()].map(({ server, peer, state, rtt }) => {
+    const [[x1, y1], [x2, y2]] = [position.get(server), position.get(peer)];
+    const label = state.tone === "good" ? duration(rtt) : state.label;
+    const text = isSmall && svg("text", { class: "label", x: (x1 + x2) / 2 + (servers.length === 4 ? (x2 - x1) / 6 : 0), y: (y1 + y2) / 2 + 4 }, label);
+    return svg("g", { class: state.tone }, svg("title", {}, `${server} – ${peer}: ${label}`), svg("line", { x1, y1, x2, y2 }), text);
+  });
+  const nodes = servers.map((server) => {
+    const [x, y] = position.get(server.name);
+    const label = server.name.length > 18 ? `${server.name.slice(0, 17)}…` : server.name;
+    const text = servers.length <= 12 && svg("text", { x, y: y + (y < 100 ? -17 : 27) }, label);
+    return svg("g", { class: server.state.tone }, svg("title", {}, `${server.name}: ${server.state.label}`), svg("circle", { cx: x, cy: y, r: 9 }), text);
+  });
+  return svg("svg", { viewBox: "0 0 440 208", role: "img", "aria-label": "The routes between the servers" }, lines, nodes);
+}

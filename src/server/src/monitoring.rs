@@ -1,0 +1,87 @@
+//! What the monitor needs besides reports: messages to other servers, and password hashes.
+
+use std::net::IpAddr;
+use std::rc::Rc;
+
+use auth::HashJob;
+use auth::permissions::Principal;
+use base::ids::AccountId;
+use base::system::Scope;
+use proto::headers;
+use ring::Clocks;
+use routing::router::Delivered;
+use shard::{DASHBOARD_MESSAGES, InternalCommand, ShardCommand};
+use tokio::sync::oneshot;
+use tokio::task::{spawn_blocking, spawn_local};
+
+use super::control::Control;
+use super::fair_queue::FairSlots;
+
+/// Verifies the hashed passwords of the monitoring port, one at a time on a worker thread. Addresses
+/// take turns, and the workers that serve the logins of clients are not involved.
+pub(super) struct HttpHasher(Rc<FairSlots>);
+
+impl HttpHasher {
+    pub(super) fn new() -> Self {
+        Self(FairSlots::new(1))
+    }
+
+    /// Whether the password matches. Dropping the future gives up its place in the queue.
+    pub(super) async fn verify(&self, address: IpAddr, job: HashJob) -> bool {
+        let slot = self.0.acquire(address.into()).await;
+        let (sender, verdict) = oneshot::channel();
+        // A task owns the slot, because the hash continues if the peer disconnects.
+        spawn_local(async move {
+            let started = Clocks::read().now;
+            let is_right = spawn_blocking(move || job.is_right()).await.unwrap_or(false);
+            // The peer may have disconnected.
+            let _ = sender.send(is_right);
+            if !is_right {
+                // The pause limits those who guess to half a core.
+                tokio::time::sleep(Clocks::read().now.since(started)).await;
+            }
+            drop(slot);
+        });
+        verdict.await.unwrap_or(false)
+    }
+}
+
+impl Control {
+    /// Subscribes to the questions and answers of other servers' dashboards, if there can be any.
+    pub(super) fn subscribe_dashboard(&self) {
+        let has_peers = self.options().has_routes() || self.options().has_replicated_jetstream();
+        if let Some(monitor) = self.monitor().filter(|_| has_peers) {
+            self.send_to_first(ShardCommand::Internal(InternalCommand::Subscribe {
+                id: DASHBOARD_MESSAGES,
+                account: AccountId::SYSTEM,
+                subject: monitor.peer_filter().into_bytes().into(),
+                queue: None,
+                scope: Scope::Cluster,
+            }));
+        }
+    }
+
+    /// Removes the dashboard's messages from `messages`, and passes them to the monitor.
+    pub(super) fn take_dashboard_messages(&self, messages: &mut Vec<Delivered>) {
+        let Some(monitor) = self.monitor() else { return };
+        for message in messages.extract_if(.., |message| message.subscription == DASHBOARD_MESSAGES)
+        {
+            let payload = headers::strip(&message.body, message.header_len);
+            monitor.on_peer_message(&message.subject, payload);
+        }
+    }
+
+    /// Publishes in the system account, which routes carry even if no user can log in to it.
+    pub(super) fn publish_to_peer(&self, subject: String, reply: Option<String>, payload: String) {
+        let mut body = payload.into_bytes();
+        body.extend_from_slice(b"\r\n");
+        self.send_to_first(ShardCommand::Internal(InternalCommand::Publish {
+            principal: Principal::Server,
+            account: AccountId::SYSTEM,
+            subject: subject.into_bytes(),
+            reply: reply.map(String::into_bytes),
+            header_len: 0,
+            body,
+        }));
+    }
+}
