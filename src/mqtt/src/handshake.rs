@@ -307,7 +307,9 @@ impl Session {
                 env.node.on_session_started(&self.key(env.account));
                 // A consumer is missing if it has expired, or if the request for it was lost.
                 let creations = consumers_of(&self.record).map(Request::create_consumer).collect();
-                self.reconcile(env, creations);
+                if !base::planted::is("a recorded consumer is taken to exist") {
+                    self.reconcile(env, creations);
+                }
             }
             Handshake::Reconciling { session_present } => self.accept(env, session_present),
             Handshake::Flapping | Handshake::Evicting | Handshake::Loading { .. } => {

@@ -21,7 +21,7 @@ use crate::response::{JobTag, NO_MESSAGE, Stored, WRONG_LAST_SEQUENCE};
 use crate::{Reply, Request};
 
 /// How long a job is repeated.
-const LIFETIME: Duration = Duration::from_secs(600);
+pub(crate) const LIFETIME: Duration = Duration::from_secs(600);
 /// The memory for the jobs of one account. Further jobs get a single attempt.
 const ACCOUNT_BYTES_MAX: usize = 16 << 20;
 /// What a job counts besides its request. This also limits an account to 8,192 jobs.

@@ -10,6 +10,7 @@ use std::ops::Range;
 
 use ring::Time;
 
+use crate::publish::Staging;
 use crate::response::Tag;
 use crate::{Action, Env, Request, Timer};
 
@@ -18,8 +19,14 @@ use crate::{Action, Env, Request, Timer};
 pub(crate) enum Purpose {
     /// Part of what the session's phase waits for.
     Step(Step),
-    /// Storing an inbound message, for its PUBACK or PUBREC.
+    /// Storing an inbound QoS 1 message, for its PUBACK.
     Store,
+    /// Staging an inbound QoS 2 message, for its PUBREC.
+    Stage(Staging),
+    /// Loading the message that has this one's place in the staging stream.
+    CompareStaged(Staging),
+    /// Removing that message, because it is another one.
+    DiscardStaged,
     /// Loading the staged message with this packet id, after PUBREL.
     LoadStaged(u16),
     /// Storing a released message, whose `writes` must all succeed before it is unstaged.

@@ -9,17 +9,23 @@
 //!
 //! If a write gets no response, the connection is closed and the client repeats its packet. The
 //! streams recognize a QoS 2 message that is staged or released twice.
+//!
+//! The first write may still arrive after its repetition has been released, and would then be taken
+//! for the client's next message with that packet id. A message therefore counts as staged twice
+//! only if the contents are equal.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::fmt::Display;
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::ops::Range;
+use std::time::Duration;
 
 use proto::headers;
 use proto::mqtt::{AckKind, Publish, Qos, acknowledge};
 use routing::router::mqtt::QOS_HEADER;
 use serde_json::json;
 
-use crate::jobs::Target;
+use crate::jobs::{LIFETIME, Target};
 use crate::pending::{Purpose, Step};
 use crate::response::NO_MESSAGE;
 use crate::session::{IN_FLIGHT_MAX, Phase};
@@ -52,6 +58,22 @@ struct PendingAck {
     kind: AckKind,
     /// The ids of the requests that store the message, if any.
     writes: Range<u64>,
+}
+
+/// A QoS 2 message whose PUBREC waits for the staging stream.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Staging {
+    packet: u16,
+    /// The id of the latest request for the message, which its [`PendingAck`] waits for.
+    request: u64,
+    digest: u64,
+}
+
+/// Identifies the contents of a staged message, which are not kept in memory.
+fn digest(subject: &[u8], is_retained: bool, payload: &[u8]) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    (subject, is_retained, payload).hash(&mut hasher);
+    hasher.finish()
 }
 
 impl Inbound {
@@ -149,7 +171,10 @@ impl Session {
     pub(crate) fn finish_clearing(&mut self, env: &mut Env<'_>) {
         let is_purged = |(_, purge): &mut (_, Range<u64>)| !self.requests.waits_for(purge);
         for (subject, _) in self.inbound.clearing.extract_if(.., is_purged) {
-            env.node.submit(env.now, env.account, Job::new(Request::tombstone(&subject)));
+            // In a cluster, another server may still repeat an earlier write to the subject. Only
+            // the tombstone tells its job that the subject has been cleared since.
+            let ttl = if env.node.replicas > 1 { LIFETIME } else { Duration::from_secs(1) };
+            env.node.submit(env.now, env.account, Job::new(Request::tombstone(&subject, ttl)));
         }
     }
 
@@ -173,6 +198,7 @@ impl Session {
         // Acknowledgements are ordered, so that of a retransmission waits for the original.
         let is_new = self.inbound.staged.insert(packet.id);
         let writes = self.requests.next_ids(is_new.into());
+        let first_write = writes.start;
         self.inbound.acks.push_back(PendingAck { id: packet.id, kind: AckKind::Received, writes });
         if !is_new {
             return None;
@@ -183,7 +209,9 @@ impl Session {
             headers: vec![(QOS_HEADER, flags.into()), (SUBJECT_HEADER, subject.into())],
             payload: packet.payload.into(),
         };
-        Some(Stage { request, reply: self.requests.begin(env, Purpose::Store, 0) })
+        let digest = digest(subject.as_bytes(), packet.is_retained, packet.payload);
+        let staging = Staging { packet: packet.id, request: first_write, digest };
+        Some(Stage { request, reply: self.requests.begin(env, Purpose::Stage(staging), 0) })
     }
 
     /// Takes the next PUBACK or PUBREC and its packet id, unless its message is not stored yet.
@@ -197,13 +225,52 @@ impl Session {
         self.inbound.acks.pop_front().map(|ack| (ack.kind, ack.id))
     }
 
-    /// Handles a stream's response to an inbound message.
-    pub(crate) fn on_stored(&mut self, env: &mut Env<'_>, reply: &Reply) {
-        if let Some(error) =
-            reply.error.as_ref().filter(|error| error.description != DUPLICATE_QOS2)
-        {
-            self.fail(env, &error.description);
+    /// Handles the staging stream's response to a QoS 2 message.
+    pub(crate) fn on_staged(&mut self, env: &mut Env<'_>, staging: Staging, reply: &Reply) {
+        let Some(error) = &reply.error else { return };
+        if error.description != DUPLICATE_QOS2 {
+            return self.fail(env, &error.description);
         }
+        let request = self.await_next_request(staging);
+        let purpose = Purpose::CompareStaged(Staging { request, ..staging });
+        self.requests.send(env, purpose, self.get_staged(staging.packet));
+    }
+
+    /// Lets the PUBREC go if the staged message is the client's. Otherwise removes that message and
+    /// closes the connection, so that the client repeats its own.
+    pub(crate) fn on_staged_compared(
+        &mut self,
+        env: &mut Env<'_>,
+        staging: Staging,
+        reply: &Reply,
+    ) {
+        let Some(stored) = &reply.message else {
+            return self.fail(env, reply.error.as_ref().map_or("", |error| &error.description));
+        };
+        let block = stored.headers();
+        let header = |name: &str| headers::value(&block, name.as_bytes()).unwrap_or_default();
+        let is_retained = header(QOS_HEADER).ends_with(b"5");
+        if digest(header(SUBJECT_HEADER), is_retained, &stored.payload()) != staging.digest {
+            self.await_next_request(staging);
+            let subject = self.staging_subject(staging.packet);
+            let request = Request::purge("$MQTT_qos2in", &subject, stored.seq);
+            self.requests.send(env, Purpose::DiscardStaged, request);
+        }
+    }
+
+    /// Makes a message's PUBREC wait for the session's next request, and returns that request's id.
+    fn await_next_request(&mut self, staging: Staging) -> u64 {
+        let next = self.requests.next_ids(1);
+        let mut acks = self.inbound.acks.iter_mut();
+        if let Some(ack) = acks.find(|ack| ack.writes.contains(&staging.request)) {
+            ack.writes = next.clone();
+        }
+        next.start
+    }
+
+    fn get_staged(&self, packet: impl Display) -> Request<'static> {
+        let body = json!({ "last_by_subj": self.staging_subject(packet) }).to_string();
+        Request::api("STREAM.MSG.GET.$MQTT_qos2in", body)
     }
 
     /// Handles PUBREL by loading the staged message.
@@ -213,9 +280,7 @@ impl Session {
     }
 
     fn load_staged(&mut self, env: &mut Env<'_>, packet: u16) {
-        let body = json!({ "last_by_subj": self.staging_subject(packet) }).to_string();
-        let request = Request::api("STREAM.MSG.GET.$MQTT_qos2in", body);
-        self.requests.send(env, Purpose::LoadStaged(packet), request);
+        self.requests.send(env, Purpose::LoadStaged(packet), self.get_staged(packet));
     }
 
     pub(crate) fn on_staged_loaded(&mut self, env: &mut Env<'_>, packet: u16, reply: &Reply) {
@@ -273,9 +338,7 @@ impl Session {
     /// Starts to remove what an earlier session has staged, which would make a new message with the
     /// same packet id look like a retransmission.
     pub(crate) fn discard_staged(&mut self, env: &mut Env<'_>) {
-        let body = json!({ "last_by_subj": self.staging_subject('*') }).to_string();
-        let request = Request::api("STREAM.MSG.GET.$MQTT_qos2in", body);
-        self.requests.send(env, Purpose::Step(Step::FindStaged), request);
+        self.requests.send(env, Purpose::Step(Step::FindStaged), self.get_staged('*'));
     }
 
     pub(crate) fn on_staged_found(&mut self, env: &mut Env<'_>, reply: &Reply) {

@@ -109,6 +109,15 @@ impl<'a> Request<'a> {
         Some(Self::Store { subject, headers, payload: packet.payload.into() })
     }
 
+    /// Makes the stream drop a second write with the same `id`. API calls are left unchanged.
+    #[must_use]
+    pub fn with_id(mut self, id: Option<&'a str>) -> Self {
+        if let Self::Store { headers, .. } = &mut self {
+            headers.extend(id.map(|id| ("Nats-Msg-Id", id.into())));
+        }
+        self
+    }
+
     /// Acknowledges a delivery; `None` unless `subject` belongs to a consumer of an MQTT stream.
     #[must_use]
     pub fn ack(account: AccountId, subject: Box<[u8]>) -> Option<Self> {

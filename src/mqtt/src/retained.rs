@@ -108,12 +108,13 @@ impl<'a> Request<'a> {
 
     /// The empty message that follows the purge of a retained one, because a purge does not reach
     /// the streams that source `$MQTT_rmsgs`. A stream that does not allow TTLs rejects it.
-    pub(crate) fn tombstone(subject: &str) -> Self {
+    pub(crate) fn tombstone(subject: &str, ttl: Duration) -> Self {
         // The tombstone must not replace a message that another client has retained since the purge.
         let condition = (EXPECTED_SEQUENCE, "0".into());
+        let ttl = ("Nats-TTL", format!("{}s", ttl.as_secs()).into());
         Self::Store {
             subject: format!("{RETAINED}{subject}"),
-            headers: vec![(FLAGS_HEADER, "-1".into()), ("Nats-TTL", "1s".into()), condition],
+            headers: vec![(FLAGS_HEADER, "-1".into()), ttl, condition],
             payload: Vec::new().into(),
         }
     }

@@ -118,7 +118,9 @@ impl Session {
         let Some(Pending { purpose, .. }) = self.requests.finish(tag) else { return };
         match purpose {
             Purpose::Step(step) => self.on_step(env, step, reply),
-            Purpose::Store => self.on_stored(env, reply),
+            Purpose::Stage(staging) => self.on_staged(env, staging, reply),
+            Purpose::CompareStaged(staging) => self.on_staged_compared(env, staging, reply),
+            Purpose::DiscardStaged => self.fail(env, "a delayed QoS 2 message had the packet id"),
             Purpose::LoadStaged(packet) => self.on_staged_loaded(env, packet, reply),
             Purpose::ReadRetained => self.on_retained(env, reply),
             Purpose::Settle(packet) => release(env, packet),
@@ -137,7 +139,7 @@ impl Session {
             }
             Purpose::Unstage(packet) => self.complete(env, packet),
             Purpose::StorePubrel { packet, ack } => self.on_pubrel_stored(env, packet, &ack),
-            Purpose::ClearRetained => {}
+            Purpose::Store | Purpose::ClearRetained => {}
         }
         self.finish_clearing(env);
     }

@@ -321,6 +321,7 @@ impl Stream {
         self.is_persisted
             && config.is_persisted(core.options.is_replicated)
             && (is_writable || !config.is_ordered())
+            && !(config.is_ordered() && base::planted::is("a step-down drops ordered consumers"))
     }
 
     /// Subscribes to the consumer's request subjects and starts push delivery if there is interest.

@@ -144,6 +144,9 @@ impl Stream {
 
     /// What a consumer's next delivery needs if its message has committed.
     fn needs_of(&self, core: &Core, consumer: &Consumer) -> Needs {
+        if base::planted::is("a delivery waits for no quorum") {
+            return Needs::Order;
+        }
         let is_confirmed =
             self.commits.confirmed_at == Some(core.now) && consumer.sends_before_recording();
         if consumer.is_counted() && consumer.persistence.is_some() && self.awaits_commits(core) {

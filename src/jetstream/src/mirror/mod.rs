@@ -6,7 +6,7 @@
 //!
 //! Sequences are valid only for one identity of the origin, which changes when the origin is
 //! recreated or restarts empty. A source then starts over. A mirror cannot store a sequence twice,
-//! so it stops rather than acknowledge such a message.
+//! so it stops rather than acknowledge or skip such a message.
 //!
 //! Flow control bounds the data in flight, and failed requests are retried with exponential
 //! backoff.
@@ -170,6 +170,7 @@ impl Stream {
         let Some(upstream) = self.upstreams.get_mut(&number) else { return };
         if upstream.is_mirror {
             upstream.seq = last_seq;
+            upstream.rereads = has_other_history(&self.source_tracker, upstream);
         }
         upstream.inbox = format!("$JSC.R.{}", core.random_name(8));
         (upstream.phase, upstream.due) = (Phase::Requested, core.now + REQUEST_TIMEOUT);
@@ -331,6 +332,11 @@ impl Stream {
                 if has_other_history(&self.source_tracker, upstream) {
                     let (account, name) = (&self.account_name, &self.config.name);
                     tracing::warn!("JetStream mirror '{account} > {name}': {SEQUENCES_REUSED}");
+                    // This consumer starts after the reused sequences. A durable one has not
+                    // skipped them, because it resumes from its acknowledgements.
+                    if !upstream.rereads && config.ack_policy != AckPolicy::FlowControl {
+                        return self.request_consumer(core, bus, number);
+                    }
                 }
             } else if let Some(stored) =
                 stored.filter(|stored| stored.identity == upstream.identity)

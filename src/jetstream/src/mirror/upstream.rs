@@ -47,6 +47,8 @@ pub(crate) struct Upstream {
     pub(crate) delivered_seq: u64,
     /// Detects that the origin was recreated, or has restarted empty.
     pub(crate) identity: Box<str>,
+    /// A mirror reads an origin with another identity from its start, to find reused sequences.
+    pub(crate) rereads: bool,
     /// Messages pending at the origin.
     pub(crate) lag: u64,
     /// When the origin last sent anything.
@@ -197,6 +199,7 @@ impl Upstream {
             consumer_seq: 0,
             delivered_seq: 0,
             identity: Box::default(),
+            rereads: false,
             lag: 0,
             last_seen: None,
             error: None,
@@ -418,7 +421,9 @@ impl Upstream {
             format!("{}_{}", self.requested_name, core.random_name(8))
         };
         let source = &self.source;
-        let (deliver_policy, opt_start_seq, opt_start_time) = if self.seq > 0 {
+        let (deliver_policy, opt_start_seq, opt_start_time) = if self.rereads {
+            (DeliverPolicy::All, 0, None)
+        } else if self.seq > 0 {
             (DeliverPolicy::ByStartSequence, self.seq.saturating_add(1), None)
         } else if source.opt_start_seq > 0 {
             (DeliverPolicy::ByStartSequence, source.opt_start_seq, None)

@@ -143,10 +143,10 @@ fn publish_packet(
         pause_if_blocked(engine, slot);
         let user = packet.is_retained.then(|| retaining_user(engine, slot, subject)).flatten();
         let message = Outgoing { account, subject, packet, user: user.as_deref() };
-        if packet.is_retained {
-            retain(engine, message, replies.retain.as_deref());
-        }
         let id = released.map(|released| &*released.message_id);
+        if packet.is_retained {
+            retain(engine, message, replies.retain.as_deref(), id);
+        }
         if let Some(request) = Request::store(subject, packet, id) {
             jetstream::send(engine, account, &request, replies.store.as_deref());
         }
@@ -170,7 +170,7 @@ pub(super) fn publish_will(engine: &mut Engine, account: AccountId, will: &Will)
         publish_certificate(engine, message);
     }
     if will.is_retained {
-        retain(engine, message, None);
+        retain(engine, message, None, None);
     }
     let id = random_message_id(engine);
     if let Some(request) = Request::store(subject, packet, Some(&id)) {
@@ -207,12 +207,14 @@ fn random_message_id(engine: &mut Engine) -> String {
     format!("{:032x}", engine.random.u128(..))
 }
 
-/// Updates a retained message. Without a `reply` subject of a session, that is a job.
-fn retain(engine: &mut Engine, message: Outgoing<'_>, reply: Option<&str>) {
+/// Updates a retained message. Without a `reply` subject of a session, that is a job. With an
+/// `id`, a message that is released again does not replace one that was retained in between.
+fn retain(engine: &mut Engine, message: Outgoing<'_>, reply: Option<&str>, id: Option<&str>) {
     let Outgoing { account, subject, packet, user } = message;
     let origin = Rc::clone(engine.mqtt.node.origin());
     if reply.is_some() {
-        jetstream::send(engine, account, &Request::retain(subject, packet, &origin, user), reply);
+        let request = Request::retain(subject, packet, &origin, user).with_id(id);
+        jetstream::send(engine, account, &request, reply);
     } else {
         let job = Job::retain(subject, packet, &origin, user, engine.wall);
         jetstream::submit(engine, account, job);
@@ -229,7 +231,7 @@ fn is_birth(subject: &str, payload: &[u8]) -> bool {
 /// covers its certificate.
 fn publish_certificate(engine: &mut Engine, birth: Outgoing<'_>) {
     let subject = format!("{}{}", sparkplug::CERTIFICATES, birth.subject);
-    retain(engine, Outgoing { subject: &subject, ..birth }, None);
+    retain(engine, Outgoing { subject: &subject, ..birth }, None, None);
     let mut body = Vec::new();
     let header_len = write_message(&mut body, &[], birth.packet.payload);
     if let Some(plain) = internal_message(birth.account, subject.as_bytes(), None, &body) {
