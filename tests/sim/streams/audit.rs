@@ -41,9 +41,12 @@ pub fn check(world: &mut World, victim: usize) {
         if world.machines.len() > 1 && world.rng.happens(5_000) {
             world.call(index, Request::StepDown);
         }
-        read_back(world, index);
-        eventually(world, |world| probe(world, index));
+        if !world.streams[index].spec.kind.is_derived() {
+            read_back(world, index);
+            eventually(world, |world| probe(world, index));
+        }
     }
+    eventually(world, |world| world.actors.caught_up(world, |_| true));
     eventually(world, |world| {
         let reports = healthy_reports(world)?;
         world.streams.iter().try_for_each(|stream| compare_replicas(stream, &reports))
@@ -104,7 +107,9 @@ pub fn drain_consumers(world: &mut World) {
         }
         consumers.retain(|&(index, consumer)| {
             let info = insist(world, index, &Request::ConsumerInfo(consumer));
-            world.send(index, Request::Pull { consumer, batch: 32 });
+            let is_push = world.streams[index].consumers[consumer].is_push;
+            let pull = Request::Pull { consumer, batch: 32 };
+            world.send(index, if is_push { Request::Listen(consumer) } else { pull });
             info["num_pending"] != 0 || info["num_ack_pending"] != 0
         });
         consumers.is_empty().then_some(()).ok_or_else(|| format!("{consumers:?} do not drain"))
@@ -112,8 +117,16 @@ pub fn drain_consumers(world: &mut World) {
 }
 
 /// Repeats an attempt until it succeeds.
-fn eventually<T>(world: &mut World, mut attempt: impl FnMut(&mut World) -> Result<T, String>) -> T {
-    let deadline = world.now() + RECOVERY_TIMEOUT;
+fn eventually<T>(world: &mut World, attempt: impl FnMut(&mut World) -> Result<T, String>) -> T {
+    within(world, RECOVERY_TIMEOUT, attempt)
+}
+
+pub fn within<T>(
+    world: &mut World,
+    timeout: Duration,
+    mut attempt: impl FnMut(&mut World) -> Result<T, String>,
+) -> T {
+    let deadline = world.now() + timeout;
     loop {
         match attempt(world) {
             Ok(value) => return value,
@@ -134,7 +147,7 @@ pub fn insist(world: &mut World, index: usize, request: &Request) -> Value {
     })
 }
 
-fn healthy_reports(world: &mut World) -> Result<Vec<JetStreamReport>, String> {
+pub fn healthy_reports(world: &mut World) -> Result<Vec<JetStreamReport>, String> {
     let mut reports = Vec::new();
     for server in 0..world.machines.len() {
         let machine = &mut world.machines[server];
@@ -183,9 +196,9 @@ fn read_back(world: &mut World, index: usize) {
 }
 
 /// Checks that a stream accepts a write.
-fn probe(world: &mut World, index: usize) -> Result<(), String> {
+pub fn probe(world: &mut World, index: usize) -> Result<(), String> {
     let call = publish(world, index);
-    world.run_until(TIMEOUT, |world| world.calls[call].outcome.is_some());
+    world.await_response(call);
     match &world.calls[call].outcome {
         Some(Ok(_)) => Ok(()),
         other => Err(format!("a publish to S{index} gets {other:?}")),

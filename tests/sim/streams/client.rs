@@ -10,6 +10,7 @@ use crate::wire::{self, Delivered, ServerOp};
 
 pub struct Client {
     peer: Peer,
+    pub server: usize,
     /// The id of the process that it has connected to.
     pub process: u64,
     inbox: String,
@@ -23,6 +24,12 @@ pub struct Message {
     /// Header lines, each with its line ending.
     pub headers: String,
     pub payload: Vec<u8>,
+}
+
+impl Message {
+    pub fn new(subject: impl Into<String>, payload: impl Into<Vec<u8>>) -> Self {
+        Self { subject: subject.into(), headers: String::new(), payload: payload.into() }
+    }
 }
 
 /// A response to a request, or a delivery to a pull request.
@@ -45,7 +52,7 @@ impl Client {
         let options = r#""verbose":false,"headers":true,"no_responders":true"#;
         let login = format!(r#""user":"{user}","pass":"{user}""#);
         peer.send(format!("CONNECT {{{options},{login}}}\r\nSUB {inbox}.* all\r\n").as_bytes());
-        Some(Self { peer, process, inbox, unread: Vec::new() })
+        Some(Self { peer, server: to.index, process, inbox, unread: Vec::new() })
     }
 
     pub fn is_closed(&self) -> bool {
@@ -55,6 +62,19 @@ impl Client {
     /// Subscribes without a way to read the messages, for the interest alone.
     pub fn subscribe(&self, filter: &str) {
         self.peer.send(format!("SUB {filter} interest\r\n").as_bytes());
+    }
+
+    /// Subscribes to a subject, which a queue group may follow. Its messages carry `number`.
+    pub fn listen(&self, number: usize, subject: &str) {
+        self.peer.send(format!("SUB {subject} {number}\r\n").as_bytes());
+    }
+
+    pub fn unsubscribe(&self, number: usize) {
+        self.peer.send(format!("UNSUB {number}\r\n").as_bytes());
+    }
+
+    pub fn close(self) {
+        self.peer.close();
     }
 
     pub fn request(&self, number: usize, message: &Message) {
@@ -108,9 +128,17 @@ impl Response {
         }
     }
 
+    pub fn header(&self, name: &str) -> Option<&str> {
+        self.headers.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(": "))
+    }
+
+    /// Whether it is a status, or an error of the JetStream API.
+    pub fn is_error(&self) -> bool {
+        super::request::parse(self).0.is_err()
+    }
+
     /// The subject and the sequence of the message that a direct get has found.
     pub fn origin(&self) -> Option<(&str, u64)> {
-        let header = |prefix| self.headers.lines().find_map(|line| line.strip_prefix(prefix));
-        Some((header("Nats-Subject: ")?, header("Nats-Sequence: ")?.parse().unwrap()))
+        Some((self.header("Nats-Subject")?, self.header("Nats-Sequence")?.parse().unwrap()))
     }
 }

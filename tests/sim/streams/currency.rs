@@ -228,7 +228,7 @@ fn a_mirror_without_its_link_leaves_the_gets_to_the_replicas_of_its_origin() {
 }
 
 #[test]
-fn a_stalled_server_gives_up_all_its_leaderships_until_its_disk_returns() {
+pub fn a_stalled_server_gives_up_all_its_leaderships_until_its_disk_returns() {
     let mut cluster = Cluster::start(3, 3);
     let stalled = (0..3).find(|server| cluster.report(*server).leads).unwrap();
     let other = (stalled + 1) % 3;

@@ -10,11 +10,15 @@ use ring::{FileOp, Time};
 use storage::{Directory, Store};
 
 use super::plan::Plan;
-use super::process::{CLIENT_PORT, Process, ROUTE_PORT, Sim};
+use super::process::{CLIENT_PORT, MQTT_PORT, Process, ROUTE_PORT, Sim};
 
 const STORE: &str = "/store";
 
+/// The files of a store.
+pub type StoreCopy = Vec<(PathBuf, Vec<u8>)>;
+
 pub struct Machine {
+    pub index: usize,
     pub name: String,
     pub ip: IpAddr,
     pub disk: SimDisk,
@@ -23,6 +27,8 @@ pub struct Machine {
     /// The process is killed when the disk's mutation count reaches this.
     pub crash_at: Option<u64>,
     pub config: String,
+    /// The contents of its volume, while that is not mounted.
+    unmounted: Option<StoreCopy>,
     shards: usize,
     shards_max: usize,
     rng: Rng,
@@ -49,12 +55,14 @@ impl Machine {
         disk.ignore_syncs(plan.ignores_sync);
         Self {
             config: config(&name, ip, plan),
+            index,
             name,
             ip,
             disk,
             process: None,
             faults: DiskState::default(),
             crash_at: None,
+            unmounted: None,
             shards: rng.between(1, plan.shards_max),
             shards_max: plan.shards_max,
             rng,
@@ -140,6 +148,36 @@ impl Machine {
         self.disk.run(FileOp::SyncDirectory { path: "/".into() });
     }
 
+    /// A snapshot of the volume, which is consistent as after a crash.
+    pub fn copy_store(&self) -> StoreCopy {
+        let files = self.disk.files().into_iter();
+        files.map(|(path, _)| (path.clone(), self.disk.content(&path))).collect()
+    }
+
+    /// Replaces the store of a server that is down. Ends the faults of its disk.
+    pub fn restore_store(&mut self, copy: StoreCopy) {
+        self.disk.set_free_space(None);
+        self.wipe();
+        for (path, bytes) in copy {
+            assert_eq!(self.disk.run(FileOp::Replace { path, bytes }).error(), None);
+        }
+    }
+
+    pub const fn is_mounted(&self) -> bool {
+        self.unmounted.is_none()
+    }
+
+    /// Takes the volume from a server that is down, or returns it. The server meanwhile gets an
+    /// empty directory, which is not seen again.
+    pub fn set_mounted(&mut self, is_mounted: bool) {
+        if !is_mounted && self.is_mounted() {
+            self.unmounted = Some(self.copy_store());
+            self.wipe();
+        } else if let Some(copy) = self.unmounted.take_if(|_| is_mounted) {
+            self.restore_store(copy);
+        }
+    }
+
     /// Flips a bit in a file of this class.
     pub fn flip_bit(&mut self, class: &str) -> Option<PathBuf> {
         let mut files = self.disk.files();
@@ -168,6 +206,7 @@ fn config(name: &str, ip: IpAddr, plan: &Plan) -> String {
         "server_name: {name}
         listen: \"{ip}:{CLIENT_PORT}\"
         jetstream {{ store_dir: \"{STORE}\", max_memory_store: 1GB, max_file_store: 1GB }}
+        mqtt {{ listen: \"{ip}:{MQTT_PORT}\", ack_wait: \"2s\", js_api_timeout: \"2s\" }}
         accounts {{
             APP {{ jetstream: enabled, users: [{{ user: app, password: app }}] }}
             SYS {{ users: [{{ user: sys, password: sys }}] }}

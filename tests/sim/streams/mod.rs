@@ -9,10 +9,13 @@
 
 #![allow(clippy::print_stderr, reason = "a failure names its seed")]
 
+mod actors;
 mod audit;
 mod client;
 mod clocks;
 mod currency;
+mod durability;
+mod episodes;
 mod log;
 mod machine;
 mod model;
@@ -24,13 +27,14 @@ mod scenarios;
 mod workload;
 mod world;
 
+use std::any::Any;
 use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use support::scaled;
 
 use self::nemesis::Fault;
-use self::plan::{PathFilter, Plan};
+use self::plan::{Extra, PathFilter, Plan};
 use self::world::{Coverage, World};
 use crate::cluster::range;
 
@@ -62,7 +66,12 @@ fn ignoring_any_class_of_fsync_is_detected() {
     ];
     for (class, ignores_sync) in classes {
         let faults = vec![Fault::PowerLoss];
-        let plan = |seed| Plan { faults: faults.clone(), ignores_sync, ..Plan::standalone(seed) };
+        let plan = |seed| Plan {
+            faults: faults.clone(),
+            ignores_sync,
+            extra: Extra::None,
+            ..Plan::standalone(seed)
+        };
         let failed = (0..50).find(|seed| try_run(&plan(*seed)).is_err());
         let seed = failed.unwrap_or_else(|| panic!("{class} syncs have no effect"));
         // The missing fsync must be the only reason.
@@ -90,8 +99,10 @@ fn run_seeds(name: &str, usual: Range<u64>, plan: fn(u64) -> Plan) {
 }
 
 fn try_run(plan: &Plan) -> Result<Coverage, String> {
-    catch_unwind(AssertUnwindSafe(|| World::run(plan).1)).map_err(|panic| {
-        let text = panic.downcast_ref::<&str>().map(ToString::to_string);
-        text.or_else(|| panic.downcast_ref::<String>().cloned()).unwrap_or_default()
-    })
+    catch_unwind(AssertUnwindSafe(|| World::run(plan).1)).map_err(|panic| message_of(&*panic))
+}
+
+fn message_of(panic: &(dyn Any + Send)) -> String {
+    let text = panic.downcast_ref::<&str>().map(ToString::to_string);
+    text.or_else(|| panic.downcast_ref::<String>().cloned()).unwrap_or_default()
 }

@@ -41,6 +41,8 @@ pub enum Fault {
     /// A server can only send, or only receive.
     OneWayPartition,
     Wipe,
+    /// The victim starts without its volume, which returns later.
+    AbsentVolume,
     Scale,
     StepDown,
     RemovePeer,
@@ -77,6 +79,7 @@ impl Fault {
         Self::OneWayPartition,
         Self::OneWayPartition,
         Self::Wipe,
+        Self::AbsentVolume,
         Self::Scale,
         Self::Scale,
         Self::StepDown,
@@ -94,6 +97,7 @@ enum Repair {
     Resume,
     Disk,
     Network,
+    Volume,
 }
 
 const FAULTS_PER_ROUND: usize = 7;
@@ -125,7 +129,7 @@ impl Nemesis {
         }
     }
 
-    fn work(&mut self, world: &mut World, actions: usize) {
+    pub fn work(&mut self, world: &mut World, actions: usize) {
         for _ in 0..actions {
             workload::act(world);
             let pause = workload::pause(world);
@@ -141,7 +145,7 @@ impl Nemesis {
         tracing::info!("{:.4?} HEAL", world.elapsed());
         self.repairs.clear();
         for server in 0..world.machines.len() {
-            for repair in [Repair::Network, Repair::Disk, Repair::Resume] {
+            for repair in [Repair::Network, Repair::Disk, Repair::Resume, Repair::Volume] {
                 self.repair(world, server, repair);
             }
             let machine = &mut world.machines[server];
@@ -170,8 +174,13 @@ impl Nemesis {
                 }
                 machine.start(&mut world.sim);
             }
-            Repair::Resume => {
-                machine.process.iter_mut().for_each(|process| process.resume(&mut world.sim))
+            Repair::Resume => world.resume(server),
+            Repair::Volume if machine.is_mounted() => {}
+            Repair::Volume => {
+                world.kill(server, false);
+                world.streams.iter_mut().for_each(|stream| stream.on_casualty(server));
+                world.machines[server].set_mounted(true);
+                world.machines[server].start(&mut world.sim);
             }
             Repair::Disk => {
                 network.set_faults(self.plan.world.faults.clone());
@@ -202,10 +211,7 @@ impl Nemesis {
                     .for_each(|index| self.stop(world, Fault::PowerLoss, index));
             }
             Fault::Pause => {
-                world.machines[server]
-                    .process
-                    .iter_mut()
-                    .for_each(|process| process.pause(&mut world.sim));
+                world.pause(server);
                 self.schedule(world, server, Repair::Resume);
             }
             Fault::ClockJump => {
@@ -234,6 +240,14 @@ impl Nemesis {
                 self.stop(world, Fault::PowerLoss, victim);
                 world.machines[victim].wipe();
                 world.streams.iter_mut().for_each(|stream| stream.on_casualty(victim));
+            }
+            Fault::AbsentVolume => {
+                let victim = self.plan.victim;
+                world.kill(victim, false);
+                world.streams.iter_mut().for_each(|stream| stream.on_casualty(victim));
+                world.machines[victim].set_mounted(false);
+                world.machines[victim].start(&mut world.sim);
+                self.schedule(world, victim, Repair::Volume);
             }
             Fault::CreateStream
             | Fault::DeleteStream
@@ -291,8 +305,9 @@ fn approach(world: &mut World) {
         let delay = random_span(&mut world.rng, Duration::from_millis(50));
         return world.run_for(delay);
     }
-    let streams = workload::live_streams(world).into_iter();
-    let writes: Vec<_> = streams.map(|index| workload::publish(world, index)).collect();
+    let mut streams = workload::live_streams(world);
+    streams.retain(|index| !world.streams[*index].spec.kind.is_derived());
+    let writes: Vec<_> = streams.into_iter().map(|index| workload::publish(world, index)).collect();
     let is_acknowledged = |world: &World, call: usize| {
         matches!(world.calls[call].outcome, Some(Ok(_)))
             && !world.streams[world.calls[call].stream].spec.is_memory

@@ -5,9 +5,19 @@ use std::time::Duration;
 
 use ring::sim::{DiskFaults, Faults, Rng, SimOptions};
 
+use super::episodes::Episode;
 use super::nemesis::Fault;
 
 pub type PathFilter = fn(&Path) -> bool;
+
+/// The workload that runs beside that of the ordinary streams.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Extra {
+    None,
+    Watchers,
+    Copies,
+    Mqtt,
+}
 
 #[derive(Clone, Debug)]
 pub struct Plan {
@@ -17,7 +27,10 @@ pub struct Plan {
     pub shards_max: usize,
     pub rounds: usize,
     pub faults: Vec<Fault>,
-    /// The only server whose data is ever damaged or given up, so that a quorum keeps it.
+    pub extra: Extra,
+    /// What happens after the rounds, on a healthy cluster.
+    pub episode: Option<Episode>,
+    /// The only server whose data the rounds damage or give up, so that a quorum keeps it.
     pub victim: usize,
     /// The files and directories whose syncs have no effect.
     pub ignores_sync: PathFilter,
@@ -40,7 +53,12 @@ impl Plan {
         }
         rng.shuffle(&mut faults);
         faults.truncate(rng.between(2, 7));
+        let extras = [Extra::Watchers, Extra::Copies, Extra::Mqtt];
+        let episodes = [Episode::Outage, Episode::Rollback, Episode::Outage, Episode::Damage];
+        let index = usize::try_from(seed).unwrap();
         Self {
+            extra: extras[index % extras.len()],
+            episode: (servers > 1).then(|| episodes[(index + index / 4) % episodes.len()]),
             world: SimOptions { seed, faults: timing(seed, &mut rng), ..SimOptions::default() },
             servers,
             shards_max: [1, 1, 2, 3][rng.below(if servers == 5 { 3 } else { 4 })],

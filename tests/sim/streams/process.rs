@@ -24,6 +24,7 @@ use storage::Store;
 use crate::cluster::node::{ControlLoop, ShardHandles};
 
 pub const CLIENT_PORT: u16 = 4222;
+pub const MQTT_PORT: u16 = 1883;
 pub const ROUTE_PORT: u16 = 6222;
 
 pub type Sim = Simulation<Thread>;
@@ -246,7 +247,9 @@ fn derive_options(config: &str, id: u64, ip: IpAddr) -> (Arc<EngineOptions>, Opt
 
 fn listen(ring: &SimRing, has_routes: bool) -> Vec<(OwnedSocket, ListenerKind)> {
     let routes = has_routes.then_some((ROUTE_PORT, ListenerKind::Routes));
-    let all = [(CLIENT_PORT, ListenerKind::Clients)].into_iter().chain(routes);
+    let all = [(CLIENT_PORT, ListenerKind::Clients), (MQTT_PORT, ListenerKind::Mqtt)]
+        .into_iter()
+        .chain(routes);
     all.map(|(port, kind)| (ring.listen(SocketAddr::new(ring.ip(), port)).unwrap().0, kind))
         .collect()
 }

@@ -28,6 +28,10 @@ pub enum Request {
         consumer: usize,
         batch: usize,
     },
+    /// A pull request with heartbeats that outlasts most faults.
+    LongPull(usize),
+    /// A subscription to a push consumer.
+    Listen(usize),
     /// In a work queue, it may also be a removal.
     Ack {
         consumer: usize,
@@ -37,6 +41,8 @@ pub enum Request {
     },
     /// A request of the system account, by its subject after `$JS.API.`.
     System(&'static str, Value),
+    /// A request that the model does not follow.
+    Api(String, Value),
 }
 
 /// The body of a response, or its JetStream error code or status code.
@@ -45,6 +51,8 @@ pub type Outcome = Result<Value, u64>;
 const STREAM_NOT_FOUND: u64 = 10059;
 const CONSUMER_NOT_FOUND: u64 = 10014;
 pub const MESSAGE_NOT_FOUND: u64 = 10037;
+/// The status of a direct get that finds nothing.
+pub const NOT_FOUND: u64 = 404;
 const WRONG_LAST_SEQUENCE: u64 = 10071;
 
 const MILLISECOND: u64 = 1_000_000;
@@ -95,6 +103,13 @@ impl Request {
                 let body = json!({ "batch": batch, "expires": 500 * MILLISECOND });
                 on_consumer("MSG.NEXT", *consumer, body)
             }
+            Self::LongPull(consumer) => {
+                let (expires, heartbeat) = (15_000 * MILLISECOND, 2_000 * MILLISECOND);
+                let body = json!({ "batch": 8, "expires": expires, "idle_heartbeat": heartbeat });
+                on_consumer("MSG.NEXT", *consumer, body)
+            }
+            Self::Listen(consumer) => Message::new(deliver_subject(stream, *consumer), ""),
+            Self::Api(subject, body) => api(subject, body),
             Self::Ack { delivery, ack, .. } => acknowledgement(delivery, *ack),
             Self::System(subject, body) => api(subject, body),
         }
@@ -161,6 +176,7 @@ impl Request {
                     stream.keys[write.subject].on_read(span, revision);
                 }
             }
+            (Self::Api(..), _) => {}
             // Requests are sent only once the creation of their stream is confirmed.
             (_, STREAM_NOT_FOUND) => assert!(!stream.is_strict(), "{name} is lost: {self:?}"),
             (Self::ConsumerInfo(index), CONSUMER_NOT_FOUND) => {
@@ -208,10 +224,19 @@ fn config(name: &str, spec: Spec) -> Value {
     }
     match spec.kind {
         Kind::Log => {}
-        Kind::WorkQueue => config["retention"] = json!("workqueue"),
+        Kind::WorkQueue | Kind::Outbox => config["retention"] = json!("workqueue"),
+        Kind::Mirror(origin) => config["mirror"] = json!({ "name": format!("S{origin}") }),
+        Kind::Source(origin) => config["sources"] = json!([{ "name": format!("S{origin}") }]),
         Kind::KeyValue(history) => config["max_msgs_per_subject"] = json!(history),
     }
+    if spec.kind.origin().is_some() {
+        config["subjects"] = json!([]);
+    }
     config
+}
+
+fn deliver_subject(stream: &Stream, consumer: usize) -> String {
+    format!("push.{}.{}", stream.name, stream.consumers[consumer].name)
 }
 
 fn consumer_config(stream: &Stream, index: usize) -> Value {
@@ -222,6 +247,10 @@ fn consumer_config(stream: &Stream, index: usize) -> Value {
         "ack_wait": 1_000 * MILLISECOND,
         "max_ack_pending": 32,
     });
+    if consumer.is_push {
+        config["deliver_subject"] = json!(deliver_subject(stream, index));
+        config["deliver_group"] = json!("workers");
+    }
     if let Some(subject) = consumer.filter {
         config["filter_subject"] = json!(stream.messages.subject(subject));
     }

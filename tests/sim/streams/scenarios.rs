@@ -15,7 +15,7 @@ use super::world::World;
 const MILLISECOND: Duration = Duration::from_millis(1);
 
 /// Three servers with a file stream, its consumer and one message. Also returns the leader.
-fn start() -> (World, usize) {
+pub fn start() -> (World, usize) {
     let mut plan = Plan { servers: 3, shards_max: 1, ..Plan::cluster(0) };
     let disk = DiskFaults { latency_max: MILLISECOND, ..DiskFaults::NONE };
     plan.world.faults = Faults { latency_max: MILLISECOND, disk, ..Faults::NONE };
@@ -40,7 +40,7 @@ fn start() -> (World, usize) {
 }
 
 /// Cuts the leader off, and repeats a request until its successor confirms it.
-fn depose(world: &mut World, leader: usize, request: &Request) {
+pub fn depose(world: &mut World, leader: usize, request: &Request) {
     nemesis::partition(world, Fault::Isolate, leader);
     let first = world.calls.len();
     while !world.calls[first..].iter().any(|call| matches!(call.outcome, Some(Ok(_)))) {

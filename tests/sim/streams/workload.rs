@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use super::actors::{Actors, Exchange, Watcher};
 use super::audit;
 use super::model::{Ack, Consumer, Kind, Phase, Removal, SUBJECTS, Spec, Stream};
-use super::plan::random_span;
+use super::plan::{Extra, random_span};
 use super::request::Request;
 use super::world::{TIMEOUT, World};
 
@@ -14,17 +15,60 @@ const STREAMS: usize = 3;
 const CONCURRENCY_MAX: usize = 8;
 
 /// Replaces the streams that may have lost data, on a healthy cluster.
-pub fn prepare(world: &mut World) {
+pub fn prepare(world: &mut World, extra: Extra) {
     for index in live_streams(world) {
-        if !world.streams[index].is_strict() {
+        let origin = world.streams[index].spec.kind.origin().unwrap_or(index);
+        if !world.streams[index].is_strict() || !world.streams[origin].is_strict() {
             audit::delete(world, index);
         }
     }
+    world.with_actors(Actors::poll);
     while live_streams(world).len() < STREAMS {
         let index = new_stream(world);
         audit::create(world, index);
     }
+    if world.actors.is_empty() {
+        start_actors(world, extra);
+    }
     world.calm_since = Some(world.next_tick());
+}
+
+fn start_actors(world: &mut World, extra: Extra) {
+    let mut watched = live_streams(world);
+    watched
+        .retain(|index| matches!(world.streams[*index].spec.kind, Kind::Log | Kind::KeyValue(_)));
+    match extra {
+        Extra::None => return,
+        Extra::Watchers => {}
+        Extra::Copies => {
+            let mut origins = vec![add_durable(world, Kind::Outbox)];
+            origins.extend(watched.first());
+            let copy = |origin| {
+                let is_mirror = world.rng.happens(5_000);
+                add_durable(
+                    world,
+                    if is_mirror { Kind::Mirror(origin) } else { Kind::Source(origin) },
+                )
+            };
+            watched = origins.into_iter().map(copy).collect();
+        }
+        Extra::Mqtt => return world.actors.mqtt = Some(Exchange::new()),
+    }
+    for index in watched {
+        world.actors.watchers.push(Watcher::new(world, index, Duration::from_secs(1)));
+    }
+}
+
+/// Creates a file stream with as many replicas as possible, up to three.
+pub fn add_durable(world: &mut World, kind: Kind) -> usize {
+    let (index, replicas) = (world.streams.len(), world.machines.len().min(3));
+    let spec = Spec { kind, max_msgs: None, is_memory: false, is_compressed: false, replicas };
+    tracing::info!("S{index} is {spec:?}");
+    let mut stream = Stream::new(format!("S{index}"), spec);
+    world.unreliable.into_iter().for_each(|server| stream.on_unreliable(server));
+    world.streams.push(stream);
+    audit::create(world, index);
+    index
 }
 
 pub fn live_streams(world: &World) -> Vec<usize> {
@@ -58,6 +102,7 @@ pub fn new_stream(world: &mut World) -> usize {
         let filter = rng.happens(5_000).then(|| rng.below(SUBJECTS));
         stream.consumers.push(Consumer::new("B".into(), filter, rng.happens(7_000).then_some(3)));
     }
+    stream.consumers.iter_mut().for_each(|consumer| consumer.is_push = rng.happens(3_000));
     world.unreliable.into_iter().for_each(|server| stream.on_unreliable(server));
     world.streams.push(stream);
     index
@@ -65,12 +110,18 @@ pub fn new_stream(world: &mut World) -> usize {
 
 /// Sends a few requests for one stream, and acknowledges some deliveries.
 pub fn act(world: &mut World) {
+    world.with_actors(Actors::act);
     if let Some(index) = pick_stream(world) {
         for _ in 0..world.rng.between(1, 3) {
             let request = match world.streams[index].spec.kind {
                 Kind::KeyValue(_) if is_congested(world, index) => break,
                 Kind::KeyValue(_) => bucket_request(world, index),
                 Kind::Log | Kind::WorkQueue => stream_request(world, index),
+                Kind::Outbox => {
+                    publish(world, index);
+                    continue;
+                }
+                Kind::Mirror(_) | Kind::Source(_) => break,
             };
             world.send(index, request);
         }
@@ -118,7 +169,7 @@ fn bucket_request(world: &mut World, index: usize) -> Request {
     let (subject, len) = (rng.below(SUBJECTS), rng.below(200));
     let known = messages.stored.iter().rfind(|(_, id)| messages.writes[**id].subject == subject);
     let expected = match rng.below(5) {
-        0 | 1 if rng.happens(2_000) => return Request::DirectGet(subject),
+        0 | 1 if rng.happens(5_000) => return Request::DirectGet(subject),
         0 | 1 => return Request::GetLast(subject),
         2 => None,
         _ => Some(known.map_or(0, |(revision, _)| *revision)),
@@ -137,6 +188,8 @@ fn stream_request(world: &mut World, index: usize) -> Request {
         messages.writes.iter().rposition(|write| write.has_id && write.revealed.is_none());
     match (rng.below(100), unresolved) {
         (0..25, _) if consumers[consumer].created.is_none() => Request::CreateConsumer(consumer),
+        (0..25, _) if consumers[consumer].is_push => Request::Listen(consumer),
+        (0..4, _) => Request::LongPull(consumer),
         (0..25, _) => Request::Pull { consumer, batch: rng.between(1, 6) },
         (25..35, _) => Request::ConsumerInfo(consumer),
         (35..43, _) => Request::Get(seq + rng.below_u64(3)),

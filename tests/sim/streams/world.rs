@@ -6,6 +6,7 @@ use std::time::Duration;
 use ring::Time;
 use ring::sim::{Rng, SimWorld, Simulation};
 
+use super::actors::{Actors, TICK};
 use super::client::{Client, Response};
 use super::machine::Machine;
 use super::model::{Delivery, Span, Stream, Tick};
@@ -33,6 +34,11 @@ pub struct World {
     pub calm_since: Option<Tick>,
     /// A server that may yet find damage or be removed, and then lose even its later replicas.
     pub unreliable: Option<usize>,
+    /// A failed server that clients have left.
+    pub avoided: Option<usize>,
+    pub actors: Actors,
+    /// When the actors next check their timeouts.
+    wake_at: Time,
     pub rng: Rng,
     pub coverage: Coverage,
     /// By server and user.
@@ -53,7 +59,7 @@ pub struct Call {
 impl Call {
     /// Whether a get has returned a message, or that there is none.
     pub const fn has_read(&self) -> bool {
-        matches!(self.outcome, Some(Ok(_) | Err(request::MESSAGE_NOT_FOUND)))
+        matches!(self.outcome, Some(Ok(_) | Err(request::MESSAGE_NOT_FOUND | request::NOT_FOUND)))
     }
 }
 
@@ -76,10 +82,14 @@ impl World {
     pub fn run(plan: &Plan) -> (u64, Coverage) {
         let (mut world, mut nemesis) = (Self::start(plan), Nemesis::new(plan));
         for _ in 0..plan.rounds {
-            workload::prepare(&mut world);
+            workload::prepare(&mut world, plan.extra);
             nemesis.play(&mut world);
             nemesis.heal(&mut world);
             audit::check(&mut world, plan.victim);
+        }
+        if let Some(episode) = plan.episode {
+            workload::prepare(&mut world, plan.extra);
+            episode.play(&mut world, &mut nemesis, plan.victim);
         }
         audit::drain_consumers(&mut world);
         world.streams.iter().for_each(Stream::check_keys);
@@ -110,6 +120,9 @@ impl World {
             skew,
             calm_since,
             unreliable: None,
+            avoided: None,
+            actors: Actors::default(),
+            wake_at: Time::ZERO,
             coverage,
             clients,
             tick: 0,
@@ -142,6 +155,10 @@ impl World {
             if self.now() >= end || is_done(self) {
                 return;
             }
+            if !self.actors.is_empty() && self.wake_at <= self.now() {
+                self.wake_at = self.now() + TICK;
+                self.sim.world().stop_at(self.wake_at);
+            }
             self.sim.step().unwrap();
             for server in 0..self.machines.len() {
                 if self.machines[server].poll_exit(&mut self.sim) {
@@ -150,8 +167,53 @@ impl World {
             }
             self.clients.values_mut().for_each(|client| client.read(&mut responses));
             responses.drain(..).for_each(|response| self.on_response(response));
+            self.with_actors(Actors::poll);
         }
         panic!("a server spins");
+    }
+
+    pub fn with_actors(&mut self, act: impl FnOnce(&mut Actors, &mut Self)) {
+        let mut actors = std::mem::take(&mut self.actors);
+        act(&mut actors, self);
+        self.actors = actors;
+    }
+
+    pub fn pause(&mut self, server: usize) {
+        self.machines[server].process.iter_mut().for_each(|process| process.pause(&mut self.sim));
+    }
+
+    pub fn resume(&mut self, server: usize) {
+        self.machines[server].process.iter_mut().for_each(|process| process.resume(&mut self.sim));
+    }
+
+    /// A random server that is up, and that clients have not left.
+    pub fn pick_server(&mut self) -> Option<usize> {
+        let mut up: Vec<_> = (0..self.machines.len()).collect();
+        up.retain(|server| {
+            self.machines[*server].process.is_some() && self.avoided != Some(*server)
+        });
+        up.get(self.rng.below(up.len())).copied()
+    }
+
+    /// Whether a client keeps its connection to this process of a server.
+    pub fn is_usable(&self, server: usize, process: u64) -> bool {
+        self.machines[server].process.as_ref().is_some_and(|current| current.id == process)
+            && self.avoided != Some(server)
+    }
+
+    /// Replaces an actor's connection if it has failed. Returns whether it has.
+    pub fn reconnect(&mut self, client: &mut Option<Client>) -> bool {
+        let is_open =
+            |open: &Client| self.is_usable(open.server, open.process) && !open.is_closed();
+        if client.as_ref().is_some_and(is_open) {
+            return false;
+        }
+        client.take().into_iter().for_each(Client::close);
+        if let Some(server) = self.pick_server() {
+            let number = self.next_tick();
+            *client = Client::connect(self.sim.world(), &self.machines[server], "app", number);
+        }
+        true
     }
 
     pub fn kill(&mut self, server: usize, loses_power: bool) {
@@ -178,9 +240,7 @@ impl World {
 
     /// Sends a request to any server that is up, and returns its index in `calls`.
     pub fn send(&mut self, stream: usize, request: Request) -> usize {
-        let mut up: Vec<_> = (0..self.machines.len()).collect();
-        up.retain(|server| self.machines[*server].process.is_some());
-        let server = up.get(self.rng.below(up.len())).copied().unwrap_or(0);
+        let server = self.pick_server().unwrap_or(0);
         self.send_to(server, stream, request)
     }
 
@@ -194,7 +254,10 @@ impl World {
         if let Some(client) = self.client(server, user) {
             tracing::info!("{elapsed:.4?} #{number} to n{server}: {name} {request:?}");
             match request {
-                Request::Pull { .. } => client.pull(number, &message),
+                Request::Pull { .. } | Request::LongPull(_) => client.pull(number, &message),
+                Request::Listen(_) => {
+                    client.listen(number, &format!("{} workers", message.subject))
+                }
                 _ => client.request(number, &message),
             }
         }
@@ -205,8 +268,12 @@ impl World {
     /// Sends a request and waits for its response.
     pub fn call(&mut self, stream: usize, request: Request) -> Option<Outcome> {
         let number = self.send(stream, request);
-        self.run_until(TIMEOUT, |world| world.calls[number].outcome.is_some());
+        self.await_response(number);
         self.calls[number].outcome.clone()
+    }
+
+    pub fn await_response(&mut self, call: usize) {
+        self.run_until(TIMEOUT, |world| world.calls[call].outcome.is_some());
     }
 
     /// The connection to a server, which is made or renewed as needed.
@@ -227,18 +294,23 @@ impl World {
             tracing::info!("{elapsed:.4?} #{number} receives {:?}", response.reply);
             return self.on_delivery(span, response);
         }
+        let is_late = self.now() - self.calls[number].sent_at > TIMEOUT;
         let call = &mut self.calls[number];
-        if let (Request::DirectGet(_), Some((subject, seq))) = (&call.request, response.origin()) {
-            // It may be stale, but must have been committed.
-            let span = Span { sent: 0, received };
-            self.streams[call.stream].messages.on_found(span, seq, subject, &response.payload);
-            call.outcome = Some(Ok(serde_json::Value::Null));
-            return self.coverage.count("direct gets");
+        if let Request::DirectGet(subject) = call.request {
+            let stream = &mut self.streams[call.stream];
+            if let Some((found, seq)) = response.origin() {
+                tracing::info!("{elapsed:.4?} #{number} finds {seq}");
+                stream.messages.on_found(span, seq, found, &response.payload);
+                stream.on_direct_get(span, subject, seq, is_late);
+                call.outcome = Some(Ok(serde_json::Value::Null));
+                return self.coverage.count("direct gets");
+            } else if response.status == Some(request::NOT_FOUND) {
+                stream.on_direct_get(span, subject, 0, is_late);
+            }
         }
         let text = String::from_utf8_lossy(&response.payload[..response.payload.len().min(1_000)]);
         tracing::info!("{elapsed:.4?} #{number} receives {:?} {text}", response.status);
         let (outcome, description) = request::parse(&response);
-        let is_late = self.now() - self.calls[number].sent_at > TIMEOUT;
         let Call { stream, request, sent_at, .. } = &self.calls[number];
         let stream = &mut self.streams[*stream];
         match (&outcome, request) {
@@ -262,11 +334,20 @@ impl World {
     fn on_delivery(&mut self, span: Span, response: Response) {
         let clock_max = self.now() + self.skew;
         let Call { stream: index, request, .. } = &self.calls[response.request];
-        let Request::Pull { consumer, .. } = *request else { panic!("{request:?} gets a message") };
-        let (stream, delivery) =
+        let (Request::Pull { consumer, .. }
+        | Request::LongPull(consumer)
+        | Request::Listen(consumer)) = *request
+        else {
+            panic!("{request:?} gets a message")
+        };
+        // A push delivery may have been sent before the subscription that receives it.
+        let span =
+            if matches!(request, Request::Listen(_)) { Span { sent: 0, ..span } } else { span };
+        let (stream, mut delivery) =
             (&mut self.streams[*index], Delivery::new(response.reply.unwrap(), span.sent));
         stream.messages.on_found(span, delivery.seq, &response.subject, &response.payload);
         if stream.is_strict() {
+            delivery.pulled = span.sent.max(stream.messages.write_at(delivery.seq).unwrap().sent);
             stream.consumers[consumer].on_delivery(&delivery, &stream.messages, clock_max);
             self.coverage.count("checked deliveries");
         }

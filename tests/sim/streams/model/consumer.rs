@@ -1,4 +1,4 @@
-//! The state of a durable pull consumer.
+//! The state of a durable consumer.
 //!
 //! A delivery does not wait for its own record, so a crash may repeat it. The record is certain only
 //! once a response has revealed it: the consumer's info, or the confirmation of a NAK or an
@@ -17,12 +17,15 @@ pub struct Consumer {
     pub name: String,
     pub filter: Option<usize>,
     pub max_deliver: Option<u64>,
+    pub is_push: bool,
     /// When its creation was confirmed.
     pub created: Option<Tick>,
     delivered: Watermark,
     consumer_seq: Watermark,
     ack_floor: Watermark,
     messages: BTreeMap<u64, Progress>,
+    /// When each info was requested, and its consumer sequence.
+    infos: Vec<(Tick, u64)>,
 }
 
 /// What is known of one message.
@@ -34,6 +37,8 @@ struct Progress {
     done: Option<Tick>,
     /// The delivery count that is certain to be recorded.
     count: Watermark,
+    /// The counts of the deliveries that had to be recorded before they were sent.
+    received: Vec<u64>,
     /// Acknowledgements without a confirmation, which may still overwrite a NAK delay.
     unconfirmed: u32,
     /// The acknowledgement that was sent when no other was in flight, unless one has followed.
@@ -55,9 +60,9 @@ pub enum Ack {
 pub struct Delivery {
     pub reply: String,
     pub seq: u64,
-    count: u64,
-    consumer_seq: u64,
-    /// When its pull request was sent.
+    pub count: u64,
+    pub consumer_seq: u64,
+    /// A time before the server has decided on it, such as that of its pull request.
     pub pulled: Tick,
 }
 
@@ -89,6 +94,15 @@ impl Consumer {
         let recorded = progress.count.at(*pulled).max((!is_first).into());
         assert!(progress.done.is_none_or(|at| at > *pulled), "{reply} follows a confirmed ack");
         assert!(*count > recorded, "{reply} follows delivery {recorded}");
+        // A push subscription or a long pull precedes everything, so `pulled` proves little. These
+        // checks hold however long a delivery has been on its way.
+        if *count > 1 || self.max_deliver.is_some() {
+            assert!(!progress.received.contains(count), "{reply} repeats a delivery count");
+            progress.received.push(*count);
+            let done = progress.done.unwrap_or(Tick::MAX);
+            let is_later = |(sent, last): &(Tick, u64)| *sent > done && last < consumer_seq;
+            assert!(!self.infos.iter().any(is_later), "{reply} is delivered after its ack");
+        }
         let is_early = progress.delay.is_some_and(|(at, end)| at < *pulled && clock_max < end);
         assert!(!is_early, "{reply} comes before the end of its NAK delay");
     }
@@ -134,6 +148,7 @@ impl Consumer {
             let value = info[pair][field].as_u64().unwrap();
             mark.observe(span, value, format_args!("{name}: {pair}.{field}"));
         }
+        self.infos.push((span.sent, info["delivered"]["consumer_seq"].as_u64().unwrap()));
         // With `max_deliver`, all deliveries of a message may have been lost in transit.
         if self.max_deliver.is_some() {
             return;

@@ -153,7 +153,23 @@ impl Messages {
         }
     }
 
+    /// A get has returned `last` as the last message of a subject.
+    pub fn on_last(&self, span: Span, subject: usize, last: u64) {
+        for (seq, id) in self.stored.range(last + 1..).filter(|_| self.is_strict) {
+            let write = &self.writes[*id];
+            let was_known = write.revealed.is_some_and(|(_, at)| at < span.sent);
+            let is_missed = write.subject == subject && was_known && !self.may_be_removed(*seq);
+            assert!(!is_missed, "{}: a get goes back from {seq} to {last}", self.name);
+        }
+    }
+
     pub fn may_be_removed(&self, seq: u64) -> bool {
+        self.retained.is_some_and(|retained| seq + retained <= self.writes.len() as u64)
+            || self.may_be_deleted(seq)
+    }
+
+    /// Whether a request may have removed a message.
+    pub fn may_be_deleted(&self, seq: u64) -> bool {
         let covers = |(removal, confirmed): &(Removal, Option<Tick>)| match *removal {
             Removal::Message(removed) => removed == seq,
             Removal::Purge { below, subject } => {
@@ -164,8 +180,7 @@ impl Messages {
                     })
             }
         };
-        self.retained.is_some_and(|retained| seq + retained <= self.writes.len() as u64)
-            || self.removals.iter().any(covers)
+        self.removals.iter().any(covers)
     }
 
     pub fn write_at(&self, seq: u64) -> Option<&Write> {

@@ -33,6 +33,25 @@ pub enum Kind {
     WorkQueue,
     /// A bucket with this history depth.
     KeyValue(usize),
+    /// A work queue whose only consumer is a mirror or a source.
+    Outbox,
+    /// A mirror of the stream with this index.
+    Mirror(usize),
+    Source(usize),
+}
+
+impl Kind {
+    pub const fn origin(self) -> Option<usize> {
+        match self {
+            Self::Mirror(origin) | Self::Source(origin) => Some(origin),
+            _ => None,
+        }
+    }
+
+    /// Whether the servers write its messages. An actor checks those.
+    pub const fn is_derived(self) -> bool {
+        self.origin().is_some()
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -72,7 +91,11 @@ pub struct Stream {
 
 impl Stream {
     pub fn new(name: String, spec: Spec) -> Self {
-        let retained = if matches!(spec.kind, Kind::KeyValue(_)) { Some(0) } else { spec.max_msgs };
+        let retained = if matches!(spec.kind, Kind::KeyValue(_) | Kind::Outbox) {
+            Some(0)
+        } else {
+            spec.max_msgs
+        };
         Self {
             messages: Messages::new(&name, retained),
             name,
@@ -117,6 +140,27 @@ impl Stream {
     pub fn on_unreliable(&mut self, server: usize) {
         self.unreliable = Some(server);
         self.on_casualty(server);
+    }
+
+    /// A server has lost data in a way that only a third replica can make up for.
+    pub fn on_majority_at_risk(&mut self, server: usize) {
+        self.on_casualty(server);
+        if self.replicas_min < 3 {
+            self.relax();
+        }
+    }
+
+    pub const fn survives_an_outage(&self) -> bool {
+        self.is_strict() && self.replicas_min >= 3
+    }
+
+    /// Checks a direct get of a subject's last message; 0 means that there is none.
+    pub fn on_direct_get(&mut self, span: Span, subject: usize, seq: u64, is_late: bool) {
+        // The cost of checking a key grows exponentially with its concurrent reads.
+        if matches!(self.spec.kind, Kind::KeyValue(_)) && !is_late {
+            self.keys[subject].on_read(span, seq);
+        }
+        self.messages.on_last(span, subject, seq);
     }
 
     /// Every lost replica has been rebuilt.

@@ -1,0 +1,397 @@
+//! Scenarios for volumes, deposed leaders, watchers, mirrors and MQTT sessions. Most also run with
+//! a planted bug, which they must detect.
+
+use std::panic::catch_unwind;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+use super::actors::{Device, Exchange, Watcher};
+use super::model::{Ack, Consumer, Kind, Spec, Stream};
+use super::nemesis::{self, Fault};
+use super::request::Request;
+use super::scenarios::{depose, start};
+use super::world::World;
+use super::{audit, currency, episodes, workload};
+
+const MILLISECOND: Duration = Duration::from_millis(1);
+const SECOND: Duration = Duration::from_secs(1);
+
+/// Checks that a scenario fails with `bug`, with a message that contains `symptom`.
+#[track_caller]
+pub fn detects(bug: &'static str, symptom: &str, scenario: fn()) {
+    let result = base::planted::with(bug, || catch_unwind(scenario));
+    let message = super::message_of(&*result.expect_err(bug));
+    assert!(message.contains(symptom), "with the bug '{bug}': {message}");
+}
+
+#[cfg(debug_assertions)]
+mod planted {
+    use super::*;
+
+    #[test]
+    fn a_discarded_volume_is_detected() {
+        detects("an absent volume counts as destroyed", "went back", a_returning_volume_wins);
+    }
+
+    #[test]
+    fn a_leader_on_a_hung_disk_is_detected() {
+        let scenario =
+            currency::a_stalled_server_gives_up_all_its_leaderships_until_its_disk_returns;
+        detects("a stalled disk keeps its leaders", "only the unreplicated stream stays", scenario);
+    }
+
+    #[test]
+    fn an_unconfirmed_delivery_is_detected() {
+        let bug = "a delivery waits for no quorum";
+        detects(bug, "after its ack", a_paused_leader_redelivers_to_no_long_pull);
+        detects(bug, "after its ack", a_paused_leader_redelivers_to_no_push_subscriber);
+    }
+
+    #[test]
+    fn a_stale_direct_get_is_detected() {
+        let bug = "a follower reads without its leader";
+        detects(bug, "goes back", a_restarted_follower_does_not_go_back);
+    }
+
+    #[test]
+    fn a_silenced_watcher_is_detected() {
+        let bug = "a step-down drops ordered consumers";
+        detects(bug, "the watcher of S0", a_watcher_continues_at_once_after_a_step_down);
+    }
+
+    #[test]
+    fn a_dead_mqtt_subscription_is_detected() {
+        let bug = "a recorded consumer is taken to exist";
+        detects(bug, "does not arrive", an_mqtt_subscription_survives_a_failover_during_subscribe);
+    }
+}
+
+pub fn add_stream(world: &mut World, kind: Kind, replicas: usize, is_memory: bool) -> usize {
+    let index = world.streams.len();
+    let spec = Spec { kind, max_msgs: None, is_memory, is_compressed: false, replicas };
+    world.streams.push(Stream::new(format!("S{index}"), spec));
+    audit::create(world, index);
+    index
+}
+
+pub fn store(world: &mut World, index: usize, count: usize) {
+    for _ in 0..count {
+        let messages = &mut world.streams[index].messages;
+        messages.new_write(0, 0, &mut world.rng).has_id = true;
+        let request = Request::Publish(messages.writes.len() - 1);
+        audit::insist(world, index, &request);
+    }
+}
+
+pub fn leader_of(world: &mut World, index: usize) -> usize {
+    let info = audit::insist(world, index, &Request::Info);
+    info["cluster"]["leader"].as_str().unwrap()[1..].parse().unwrap()
+}
+
+fn api(world: &mut World, subject: String, body: Value) -> Value {
+    audit::insist(world, 0, &Request::Api(subject, body))
+}
+
+/// Moves the leader of a stream that the model does not have.
+fn lead(world: &mut World, stream: &str, server: usize) {
+    let name = world.machines[server].name.clone();
+    while api(world, format!("STREAM.INFO.{stream}"), Value::Null)["cluster"]["leader"] != name {
+        let body = json!({ "placement": { "preferred": name } });
+        world.call(0, Request::Api(format!("STREAM.LEADER.STEPDOWN.{stream}"), body));
+        world.run_for(300 * MILLISECOND);
+    }
+}
+
+pub fn await_actors(world: &mut World, timeout: Duration) {
+    audit::within(world, timeout, |world| world.actors.caught_up(world, |_| true));
+}
+
+/// Restarts a server with an empty volume, or with its own again.
+fn swap_volume(world: &mut World, server: usize, is_mounted: bool) {
+    world.kill(server, false);
+    world.machines[server].set_mounted(is_mounted);
+    world.machines[server].start(&mut world.sim);
+}
+
+#[test]
+fn a_returning_volume_wins() {
+    let (mut world, _) = start();
+    let index = add_stream(&mut world, Kind::Log, 1, false);
+    store(&mut world, index, 5);
+    let server = leader_of(&mut world, index);
+    for is_mounted in [false, true] {
+        swap_volume(&mut world, server, is_mounted);
+        audit::await_health(&mut world);
+        world.run_for(2 * SECOND);
+    }
+    audit::check(&mut world, server);
+}
+
+#[test]
+fn two_histories_wait_for_the_operator() {
+    let (mut world, _) = start();
+    let index = add_stream(&mut world, Kind::Log, 1, false);
+    store(&mut world, index, 5);
+    let server = leader_of(&mut world, index);
+    world.streams[index].relax();
+    swap_volume(&mut world, server, false);
+    audit::await_health(&mut world);
+    store(&mut world, index, 1);
+    world.run_for(SECOND);
+    swap_volume(&mut world, server, true);
+    world.run_for(5 * SECOND);
+    let problem = audit::healthy_reports(&mut world).err().unwrap();
+    assert!(problem.contains("two histories"), "{problem}");
+    audit::insist(&mut world, index, &Request::RemovePeer(format!("n{server}")));
+    audit::await_health(&mut world);
+    assert_eq!(audit::insist(&mut world, index, &Request::Info)["state"]["messages"], 5);
+}
+
+#[test]
+fn a_majority_of_absent_volumes_loses_nothing() {
+    let (mut world, leader) = start();
+    let (behind, other) = ((leader + 1) % 3, (leader + 2) % 3);
+    world.kill(behind, false);
+    store(&mut world, 0, 5);
+    for is_mounted in [false, true] {
+        swap_volume(&mut world, leader, is_mounted);
+        swap_volume(&mut world, other, is_mounted);
+        world.machines[behind].start(&mut world.sim);
+        world.run_for(8 * SECOND);
+    }
+    audit::check(&mut world, leader);
+}
+
+#[test]
+fn a_majority_serves_beside_a_hung_disk() {
+    let (mut world, leader) = start();
+    world.actors.watchers.push(Watcher::new(&world, 0, SECOND));
+    world.machines[leader].disk.set_stalled(true);
+    for _ in 0..3 {
+        episodes::expect_progress(&mut world);
+        world.run_for(2 * SECOND);
+    }
+    assert_ne!(leader_of(&mut world, 0), leader);
+}
+
+/// The leader has a request that outlasts its pause, during which its successor confirms the ack.
+fn pause_the_leader(is_push: bool) {
+    let (mut world, leader) = start();
+    let mut consumer = Consumer::new("B".into(), None, None);
+    consumer.is_push = is_push;
+    world.streams[0].consumers.push(consumer);
+    audit::insist(&mut world, 0, &Request::CreateConsumer(1));
+    let request = if is_push { Request::Listen(1) } else { Request::LongPull(1) };
+    world.send_to(leader, 0, request);
+    world.run_for(100 * MILLISECOND);
+    let (.., delivery) = world.deliveries.pop_front().unwrap();
+    world.pause(leader);
+    depose(
+        &mut world,
+        leader,
+        &Request::Ack { consumer: 1, delivery, ack: Ack::Done, removal: None },
+    );
+    world.send_to((leader + 1) % 3, 0, Request::ConsumerInfo(1));
+    world.run_for(2 * SECOND);
+    world.resume(leader);
+    world.run_for(SECOND);
+    assert!(world.deliveries.is_empty(), "a message is delivered after its ack");
+}
+
+#[test]
+fn a_paused_leader_redelivers_to_no_long_pull() {
+    pause_the_leader(false);
+}
+
+#[test]
+fn a_paused_leader_redelivers_to_no_push_subscriber() {
+    pause_the_leader(true);
+}
+
+#[test]
+fn a_restarted_follower_does_not_go_back() {
+    let (mut world, leader) = start();
+    let follower = (leader + 1) % 3;
+    world.run_for(SECOND);
+    world.kill(follower, false);
+    store(&mut world, 0, 3);
+    nemesis::partition(&mut world, Fault::Isolate, follower);
+    world.machines[follower].start(&mut world.sim);
+    for _ in 0..16 {
+        world.run_for(500 * MILLISECOND);
+        world.send_to(follower, 0, Request::DirectGet(0));
+    }
+}
+
+#[test]
+fn a_watcher_continues_at_once_after_a_step_down() {
+    let (mut world, _) = start();
+    world.actors.watchers.push(Watcher::new(&world, 0, 5 * SECOND));
+    await_actors(&mut world, SECOND);
+    audit::insist(&mut world, 0, &Request::StepDown);
+    world.run_for(300 * MILLISECOND);
+    store(&mut world, 0, 1);
+    await_actors(&mut world, SECOND);
+}
+
+/// No protocol can tell whether a crashed leader has sent a delivery. With `max_deliver: 1` it is
+/// not repeated, so the message must stay in the stream, and below the ack floor.
+#[test]
+fn a_single_delivery_that_a_crash_interrupts_is_not_repeated_and_not_acknowledged() {
+    for micros in [300, 900, 1_500, 2_100] {
+        let (mut world, leader) = start();
+        world.streams[0].consumers.push(Consumer::new("B".into(), None, Some(1)));
+        audit::insist(&mut world, 0, &Request::CreateConsumer(1));
+        world.send_to(leader, 0, Request::LongPull(1));
+        world.run_for(Duration::from_micros(micros));
+        world.kill(leader, false);
+        audit::insist(&mut world, 0, &Request::Get(1));
+        world.send(0, Request::LongPull(1));
+        world.run_for(2 * SECOND);
+        let info = audit::insist(&mut world, 0, &Request::ConsumerInfo(1));
+        assert!(world.deliveries.len() <= 1);
+        assert_eq!(
+            (&info["delivered"]["stream_seq"], &info["ack_floor"]["stream_seq"]),
+            (&json!(1), &json!(0))
+        );
+    }
+}
+
+#[test]
+fn a_mirror_stops_at_sequences_that_its_origin_has_reused() {
+    let (mut world, _) = start();
+    let origin = add_stream(&mut world, Kind::Log, 1, true);
+    let mirror = add_stream(&mut world, Kind::Mirror(origin), 3, false);
+    world.actors.watchers.push(Watcher::new(&world, mirror, SECOND));
+    store(&mut world, origin, 3);
+    await_actors(&mut world, 5 * SECOND);
+    let server = leader_of(&mut world, origin);
+    world.kill(server, false);
+    audit::await_health(&mut world);
+    store(&mut world, origin, 5);
+    world.run_for(12 * SECOND);
+    let info = audit::insist(&mut world, mirror, &Request::Info);
+    assert_eq!(info["state"]["last_seq"], 3);
+    assert_eq!(info["mirror"]["error"]["err_code"], 10029);
+}
+
+/// Runs until all devices are idle.
+fn settle(world: &mut World, devices: &mut [&mut Device]) {
+    for round in 0.. {
+        assert!(round < 2_000, "an MQTT client keeps waiting");
+        world.run_for(10 * MILLISECOND);
+        devices.iter_mut().for_each(|device| device.poll(world));
+        if round > 20 && devices.iter().all(|device| device.is_idle()) {
+            return;
+        }
+    }
+}
+
+/// A cluster whose MQTT streams are all led by `n0`.
+fn start_mqtt() -> World {
+    let (mut world, _) = start();
+    settle(&mut world, &mut [&mut Device::new("first", None, None)]);
+    for stream in ["sess", "msgs", "rmsgs", "qos2in", "out"] {
+        lead(&mut world, &format!("$MQTT_{stream}"), 0);
+    }
+    world
+}
+
+fn exchange(world: &mut World) -> &mut Exchange {
+    world.actors.mqtt.as_mut().unwrap()
+}
+
+/// Holds what `n1` sends to `n0`, or lets it pass.
+fn delay(world: &World, is_held: bool) {
+    let (from, to) = (world.machines[1].ip, world.machines[0].ip);
+    if is_held {
+        world.sim.world().partition_one_way(from, to)
+    } else {
+        world.sim.world().heal(from, to)
+    }
+}
+
+#[test]
+fn an_mqtt_subscription_survives_a_failover_during_subscribe() {
+    let mut world = start_mqtt();
+    lead(&mut world, "$MQTT_sess", 1);
+    let mut mqtt = Exchange::new();
+    mqtt.subscriber.home = Some(1);
+    let filter = mqtt.subscriber.wanted.take();
+    settle(&mut world, &mut [&mut mqtt.subscriber]);
+    // The record is saved, and the request for the consumer is lost with both servers.
+    world.pause(0);
+    mqtt.subscriber.wanted = filter;
+    mqtt.subscriber.subscribe();
+    world.run_for(200 * MILLISECOND);
+    (0..2).for_each(|server| world.kill(server, false));
+    audit::await_health(&mut world);
+    settle(&mut world, &mut [&mut mqtt.subscriber]);
+    mqtt.publish(1);
+    world.actors.mqtt = Some(mqtt);
+    await_actors(&mut world, 5 * SECOND);
+}
+
+#[test]
+fn a_delayed_qos_2_message_does_not_take_the_place_of_the_next() {
+    let mut world = start_mqtt();
+    let mut mqtt = Exchange::new();
+    mqtt.subscriber.home = Some(0);
+    mqtt.publisher.home = Some(1);
+    world.actors.mqtt = Some(mqtt);
+    await_actors(&mut world, 5 * SECOND);
+    delay(&world, true);
+    exchange(&mut world).publish(2);
+    world.run_for(50 * MILLISECOND);
+    exchange(&mut world).publisher.home = Some(2);
+    exchange(&mut world).publisher.drop_connection();
+    await_actors(&mut world, SECOND);
+    delay(&world, false);
+    world.run_for(2 * SECOND);
+    let staged = api(&mut world, "STREAM.INFO.$MQTT_qos2in".into(), Value::Null);
+    assert_eq!(staged["state"]["messages"], 1, "the first write arrives late");
+    exchange(&mut world).publish(2);
+    await_actors(&mut world, 5 * SECOND);
+}
+
+#[test]
+fn a_repeated_retained_write_does_not_revive_a_cleared_topic() {
+    let mut world = start_mqtt();
+    let mut early = Device::new("early", Some(1), None);
+    let mut late = Device::new("late", Some(2), None);
+    settle(&mut world, &mut [&mut early, &mut late]);
+    // The write is lost with the leader, and its server is too busy to repeat it in time.
+    world.pause(0);
+    early.publish("r", "old", 0, true);
+    world.run_for(50 * MILLISECOND);
+    world.pause(1);
+    world.kill(0, false);
+    world.machines[0].start(&mut world.sim);
+    late.publish("r", "", 1, true);
+    settle(&mut world, &mut [&mut late]);
+    world.run_for(3 * SECOND);
+    world.resume(1);
+    audit::await_health(&mut world);
+    world.run_for(4 * SECOND);
+    let mut reader = Device::new("reader", Some(2), Some("r"));
+    settle(&mut world, &mut [&mut reader]);
+    settle(&mut world, &mut [&mut reader]);
+    assert_eq!(reader.received, [""; 0]);
+}
+
+#[test]
+fn a_source_of_a_work_queue_loses_nothing_when_either_leader_fails() {
+    let (mut world, _) = start();
+    let origin = add_stream(&mut world, Kind::Outbox, 3, false);
+    let copy = add_stream(&mut world, Kind::Source(origin), 3, false);
+    world.actors.watchers.push(Watcher::new(&world, copy, SECOND));
+    for index in [origin, copy] {
+        let leader = leader_of(&mut world, index);
+        (0..5).for_each(|_| _ = workload::publish(&mut world, origin));
+        world.run_for(3 * MILLISECOND);
+        world.kill(leader, true);
+        episodes::expect_progress(&mut world);
+        audit::await_health(&mut world);
+    }
+}
