@@ -209,6 +209,7 @@ fn options() -> EngineOptions {
         work_per_turn: 1_000_000,
         info: InfoTemplate::new(&ServerInfo { headers: true, ..ServerInfo::default() }),
         drop_for_slow: false,
+        balances_queues: true,
         jetstream: None,
         max_closed: 0,
         closes_on_deadline: false,

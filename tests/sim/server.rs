@@ -107,6 +107,7 @@ impl Config {
             work_per_turn: self.work_per_turn,
             info: InfoTemplate::new(&info),
             drop_for_slow: false,
+            balances_queues: true,
             jetstream: None,
             max_closed: 10_000,
             trace: None,

@@ -105,9 +105,15 @@ impl Hist {
     /// one, so latency is never underestimated.
     #[must_use]
     pub fn classic(&self) -> [u64; CLASSIC_BOUNDS_NANOS.len()] {
+        self.cumulative(&CLASSIC_BOUNDS_NANOS)
+    }
+
+    /// Like [`classic`](Self::classic), for other ascending `bounds` in nanoseconds.
+    #[must_use]
+    pub fn cumulative<const N: usize>(&self, bounds: &[u64; N]) -> [u64; N] {
         let mut bucket = 0;
         let mut seen = 0;
-        CLASSIC_BOUNDS_NANOS.map(|bound| {
+        bounds.map(|bound| {
             while bucket < BUCKETS && highest_of(bucket) <= bound {
                 seen += self.buckets[bucket];
                 bucket += 1;

@@ -14,7 +14,7 @@ use super::io::Io;
 use super::log_format::LogFormat;
 use super::monitoring;
 use super::operator::OperatorKeys;
-use super::options::{BusyPoll, Shards, SubBarrier, WriteTimeout};
+use super::options::{BusyPoll, QueueBalance, Shards, SubBarrier, WriteTimeout};
 use super::settings::{NAME_HAS_SPACES, Settings, split_host_port};
 use super::syntax::tree::{ConfigError, Map, Node, Value, ValueKind, in_file_order};
 use super::tls;
@@ -180,6 +180,7 @@ impl ConfigReader {
             "busy_poll" => self.set(node, |s| &mut s.busy_poll),
             "io" => self.set(node, |s| &mut s.io),
             "max_pending_total" => self.set(node, |s| &mut s.max_pending_total),
+            "queue_balance" => self.set(node, |s| &mut s.queue_balance),
             "sub_barrier" => self.set(node, |s| &mut s.sub_barrier),
             "strict_permissions" => self.set(node, |s| &mut s.strict_permissions),
 
@@ -362,6 +363,16 @@ impl<'de> Deserialize<'de> for WriteTimeout {
             "close" => Ok(Self::Close),
             "retry" => Ok(Self::Retry),
             _ => Err(de::Error::custom("write_timeout must be 'default', 'close' or 'retry'")),
+        }
+    }
+}
+
+impl<'de> Deserialize<'de> for QueueBalance {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        match <&str>::deserialize(deserializer)? {
+            "load" => Ok(Self::Load),
+            "random" => Ok(Self::Random),
+            _ => Err(de::Error::custom("queue_balance must be 'load' or 'random'")),
         }
     }
 }

@@ -83,7 +83,8 @@ pub use monitoring::{HttpUser, MonitoringOptions};
 pub use mqtt::MqttOptions;
 pub use operator::{CheckedAccount, OperatorOptions, ResolvedAccounts};
 pub use options::{
-    Advertise, Authorization, BusyPoll, Options, Shards, SubBarrier, User, WriteTimeout,
+    Advertise, Authorization, BusyPoll, Options, QueueBalance, Shards, SubBarrier, User,
+    WriteTimeout,
 };
 pub use reload::{Change, ChangedOption, Reloaded, reload};
 pub use resolver::{AccountDeletion, AccountDirectory, Resolver};

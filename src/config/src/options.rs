@@ -171,6 +171,8 @@ pub struct Options {
     pub io: Io,
     /// `max_pending_total` (Ringmesh only): maximum pending bytes over all connections.
     pub max_pending_total: u64,
+    /// `queue_balance` (Ringmesh only).
+    pub queue_balance: QueueBalance,
     /// `sub_barrier` (Ringmesh only).
     pub sub_barrier: SubBarrier,
     /// `strict_permissions` (Ringmesh only).
@@ -359,6 +361,7 @@ impl Default for Options {
             busy_poll: BusyPoll::Auto,
             io: Io::Auto,
             max_pending_total: MEMORY_BYTES_ASSUMED / PENDING_SHARE,
+            queue_balance: QueueBalance::Load,
             sub_barrier: SubBarrier::Local,
             enforcement: Enforcement::Compatible,
         }
@@ -551,6 +554,25 @@ impl fmt::Display for BusyPoll {
             Self::Always => f.write_str("always"),
             Self::For(time) => f.write_str(&duration::show(*time)),
         }
+    }
+}
+
+/// How the member of a queue group is selected for a request.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum QueueBalance {
+    /// By the members' backlogs and latencies.
+    #[default]
+    Load,
+    /// At random, as nats-server does.
+    Random,
+}
+
+impl fmt::Display for QueueBalance {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Load => "load",
+            Self::Random => "random",
+        })
     }
 }
 

@@ -22,8 +22,8 @@ use super::monitoring::MonitoringOptions;
 use super::mqtt::MqttSettings;
 use super::operator::OperatorSettings;
 use super::options::{
-    Advertise, BusyPoll, DEFAULT_PORT, MEMORY_BYTES_ASSUMED, Options, PENDING_SHARE, Shards,
-    SubBarrier, User, WriteTimeout,
+    Advertise, BusyPoll, DEFAULT_PORT, MEMORY_BYTES_ASSUMED, Options, PENDING_SHARE, QueueBalance,
+    Shards, SubBarrier, User, WriteTimeout,
 };
 use super::syntax::parser::clean;
 use super::tls::TlsOptions;
@@ -102,6 +102,7 @@ pub(super) struct Settings {
     pub(super) busy_poll: Option<BusyPoll>,
     pub(super) io: Option<Io>,
     pub(super) max_pending_total: Option<i64>,
+    pub(super) queue_balance: Option<QueueBalance>,
     pub(super) sub_barrier: Option<SubBarrier>,
     pub(super) strict_permissions: Option<bool>,
 }
@@ -292,6 +293,7 @@ impl Settings {
             options.system_account = name;
         }
         options.no_system_account = self.no_system_account.unwrap_or(false);
+        options.queue_balance = self.queue_balance.unwrap_or_default();
         options.sub_barrier = self.sub_barrier.unwrap_or_default();
         options.allow_non_tls = self.allow_non_tls.unwrap_or(false);
         options.tls = self.tls;

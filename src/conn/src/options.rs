@@ -69,6 +69,8 @@ pub struct EngineOptions {
     pub info: InfoTemplate,
     /// Drop messages for slow consumers instead of stalling publishers (`no_fast_producer_stall`).
     pub drop_for_slow: bool,
+    /// Whether requests to queue groups are balanced by load (`queue_balance`).
+    pub balances_queues: bool,
     /// How many closed connections are kept for monitoring.
     pub max_closed: usize,
     /// Protocol tracing, if enabled.

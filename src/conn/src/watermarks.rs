@@ -85,6 +85,7 @@ impl EngineOptions {
         router.marks = marks(&self.outbound);
         router.route_marks = marks(&self.routes.outbound);
         router.drop_for_slow = self.drop_for_slow;
+        router.balancer.set_enabled(self.balances_queues);
         router.trace = self.trace.is_some();
         router.set_export_deny(&self.routes.export.deny);
         router.has_gateways = self.has_gateways();

@@ -9,7 +9,7 @@ use tokio::time::timeout;
 use super::query::Query;
 use super::{
     HttpReply, Monitor, Source, accountz, connz, format, gatewayz, healthz, jsz, latencyz, leafz,
-    raftz, routez, slowz, subsz,
+    raftz, routez, servicez, slowz, subsz,
 };
 
 /// A monitoring endpoint with a JSON response.
@@ -39,6 +39,8 @@ pub enum Body {
     Healthz,
     /// Internal latency percentiles.
     Latencyz,
+    /// The latency of queue groups.
+    Servicez,
     /// Stalls and slow consumers.
     Slowz,
 }
@@ -59,6 +61,7 @@ impl Body {
             Self::Raftz => "/raftz",
             Self::Healthz => "/healthz",
             Self::Latencyz => "/latencyz",
+            Self::Servicez => "/servicez",
             Self::Slowz => "/slowz",
         }
     }
@@ -79,6 +82,7 @@ pub(super) enum Params {
     Raftz(raftz::Params),
     Healthz(healthz::Params),
     Latencyz { buckets: bool },
+    Servicez,
     Slowz,
 }
 
@@ -108,6 +112,7 @@ impl Params {
             Body::Raftz => Self::Raftz(raftz::Params::from_query(query)),
             Body::Healthz => Self::Healthz(healthz::Params::from_query(query)?),
             Body::Latencyz => Self::Latencyz { buckets: query.boolean("buckets")? },
+            Body::Servicez => Self::Servicez,
             Body::Slowz => Self::Slowz,
         })
     }
@@ -148,6 +153,7 @@ impl Params {
             Body::Raftz => Self::Raftz(parse_options(options)?),
             Body::Healthz => Self::Healthz(parse_options(options)?),
             Body::Latencyz => Self::Latencyz { buckets: false },
+            Body::Servicez => Self::Servicez,
             Body::Slowz => Self::Slowz,
         })
     }
@@ -253,6 +259,7 @@ impl Monitor {
             Params::Latencyz { buckets } => {
                 renderer.render(&latencyz::latencyz(source, buckets).await)
             }
+            Params::Servicez => renderer.render(&servicez::servicez(source).await),
             Params::Slowz => renderer.render(&slowz::slowz(source).await),
         }
     }

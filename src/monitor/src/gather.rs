@@ -71,7 +71,7 @@ pub(super) async fn remote_subscriptions(
 
 /// Requests consecutive slices until all shards are exhausted. `visit` returns the shard's total
 /// number of slots.
-async fn scan(
+pub(super) async fn scan(
     source: &dyn Source,
     request: impl Fn(Slots) -> ReportRequest,
     mut visit: impl FnMut(ShardReport) -> u32,

@@ -264,6 +264,7 @@ impl Monitor {
             ..ReportRequest::default()
         };
         let jetstream = metrics::collect(&*self.source).await;
+        let services = crate::servicez::collect(&*self.source).await;
         let mut reports = self.source.reports(request).await;
         if let Some(first) = reports.first_mut() {
             // The `jetstream` section of `/varz` reuses the totals that were just collected.
@@ -278,6 +279,7 @@ impl Monitor {
                 reports: &reports,
                 accounts: &accounts,
                 jetstream: &jetstream,
+                services: &services,
                 healthy: self.source.readiness_error().is_none(),
                 missing_links: self.source.mesh().map(|mesh| mesh.missing_links()),
                 prefix: self.source.monitoring_options().metrics_prefix,
@@ -335,6 +337,7 @@ impl Endpoint {
             "/raftz" => Self::Body(Body::Raftz),
             "/jsz" => Self::Body(Body::Jsz),
             "/latencyz" => Self::Body(Body::Latencyz),
+            "/servicez" => Self::Body(Body::Servicez),
             "/slowz" => Self::Body(Body::Slowz),
             _ => return None,
         })

@@ -36,6 +36,7 @@ const LINKS: &[(&str, &str)] = &[
     ("gatewayz", "Gateways"),
     ("healthz", "Health Probe"),
     ("latencyz", "Latencies"),
+    ("servicez", "Services"),
     ("slowz", "Slow Consumers"),
     ("metrics", "Metrics"),
 ];

@@ -49,6 +49,7 @@ mod process;
 mod query;
 mod raftz;
 mod routez;
+mod servicez;
 mod slowz;
 mod subsz;
 mod ui;

@@ -294,6 +294,7 @@ pub(super) fn engine(
         work_per_turn: TURN_BUDGET,
         info: InfoTemplate::new(&info),
         drop_for_slow: options.no_fast_producer_stall,
+        balances_queues: options.queue_balance == config::QueueBalance::Load,
         // The limit is divided among the shards.
         max_closed: count(options.max_closed_clients)
             .div_ceil(usize::from(shard_count(options.shards))),

@@ -295,6 +295,7 @@ impl Engine {
             self.serve_waiting();
         }
         self.expire();
+        self.router.balancer.sweep(self.now);
         if !should_yield || self.jetstream_host.is_overdue(self.now) {
             self.run_jetstream();
         }
@@ -333,7 +334,9 @@ impl Engine {
         }
         let deadlines =
             [self.timers.next_deadline(self.clocks()), self.jetstream_host.next_deadline()];
-        let deadlines = deadlines.into_iter().chain([self.mqtt.next_deadline()]);
+        let deadlines = deadlines
+            .into_iter()
+            .chain([self.mqtt.next_deadline(), self.router.balancer.next_sweep()]);
         let timer = deadlines.flatten().min().map_or(LONGEST, |at| at - self.now);
         let is_polling = self.backpressure.is_awaited() || self.holds_much_memory();
         if is_polling { timer.min(scheduling::TICK) } else { timer }

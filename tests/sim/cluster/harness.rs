@@ -389,6 +389,7 @@ impl Cluster {
             info: InfoTemplate::new(&info),
             closes_on_deadline: false,
             drop_for_slow: false,
+            balances_queues: true,
             jetstream: None,
             max_closed: 100,
             trace: None,

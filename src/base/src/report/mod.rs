@@ -20,6 +20,7 @@ mod incident;
 mod jetstream;
 mod metrics;
 mod route;
+mod service;
 mod trace;
 
 pub use gateway::{AccountInterest, GatewayReport, GatewaySettings};
@@ -33,6 +34,7 @@ pub use metrics::{
     ServerMetrics, SourceMetrics, StoreMetrics, StreamMetrics,
 };
 pub use route::{RouteReport, TransportCost, WireCounts};
+pub use service::{SERVICES_MAX, ServiceReport};
 pub use trace::{MessageTrace, Peer, Step};
 
 /// Selects the optional parts of a [`ShardReport`]. Counters, gauges and sublist statistics are
@@ -55,6 +57,8 @@ pub struct ReportRequest {
     pub route_subscriptions: Option<Slots>,
     /// The latency histograms (4 KiB each).
     pub latency: bool,
+    /// Statistics of the services in these slots (4 KiB each).
+    pub services: Option<Slots>,
     /// The latest stalls and slow consumers.
     pub incidents: bool,
     /// Per-account statistics.
@@ -120,6 +124,10 @@ pub struct ShardReport {
     pub route_subscriptions: Vec<SubscriptionReport>,
     /// Latencies by stage, if requested.
     pub latency: Vec<(Stage, Hist)>,
+    /// How many services have statistics; where [`ReportRequest::services`] ends.
+    pub service_slots: u32,
+    /// The reports that [`ReportRequest::services`] selected.
+    pub services: Vec<ServiceReport>,
     /// The latest stalls and slow consumers, oldest first, if requested.
     pub incidents: Vec<Arc<Incident>>,
     /// Accounts that have or had clients, ordered by id, if requested.

@@ -88,6 +88,8 @@ pub enum ChangedOption {
     MaxPayload,
     /// `no_fast_producer_stall`
     NoFastProducerStall,
+    /// `queue_balance`
+    QueueBalance,
     /// `cluster.name`
     ClusterName,
     /// `cluster.advertise`
@@ -323,6 +325,7 @@ impl Changes {
             let line = format!("Reloaded: fast producers will {not}be stalled");
             self.add(O::NoFastProducerStall, line);
         }
+        self.record(O::QueueBalance, "queue_balance", old.queue_balance, new.queue_balance);
 
         self.cluster(old, new)?;
 

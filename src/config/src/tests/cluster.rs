@@ -406,6 +406,14 @@ fn conflicting_cluster_options_are_rejected() {
 }
 
 #[test]
+fn queue_balance_is_load_or_random() {
+    check("queue_balance: random", |o| o.queue_balance, QueueBalance::Random);
+    assert_eq!(options("queue_balance: load"), Ok(Options::default()));
+    let output = "x.conf:1:0: queue_balance must be 'load' or 'random'";
+    assert_eq!(diagnostics("queue_balance: x"), output);
+}
+
+#[test]
 fn sub_barrier_is_local_or_cluster() {
     check("sub_barrier: cluster", |o| o.sub_barrier, SubBarrier::Cluster);
     assert_eq!(options("sub_barrier: local"), Ok(Options::default()));

@@ -606,6 +606,7 @@ fn reload_log_matches_nats_server() {
         ("ping_interval: 30s", "Reloaded: ping_interval = 30s"),
         ("ping_max: 5", "Reloaded: ping_max = 5"),
         ("write_deadline: 90s", "Reloaded: write_deadline = 1m30s"),
+        ("queue_balance: random", "Reloaded: queue_balance = random"),
         ("no_fast_producer_stall: true", "Reloaded: fast producers will not be stalled"),
         ("client_advertise: \"a:1\"", "Reload: client_advertise = a:1"),
         ("pid_file: f", "Reloaded: pid_file = f"),

@@ -5,6 +5,7 @@
 //! metrics start with `ringmesh_`.
 
 mod jetstream;
+mod services;
 mod text;
 
 use std::fmt::Display;
@@ -15,7 +16,7 @@ use serde_json::Value;
 
 pub(super) use self::jetstream::collect;
 use self::text::{Kind, Labels, MetricName, Text};
-use base::report::{RouteReport, ShardReport, Stage};
+use base::report::{RouteReport, ServiceReport, ShardReport, Stage};
 use base::stats::Counters;
 
 use super::account_stats::AccountStats;
@@ -38,6 +39,8 @@ pub(super) struct Scrape<'a> {
     pub(super) accounts: &'a [AccountStats],
     /// The streams and stores.
     pub(super) jetstream: &'a Inventory,
+    /// The queue groups that respond to requests.
+    pub(super) services: &'a [ServiceReport],
     /// Whether clients are served.
     pub(super) healthy: bool,
     /// The number of missing routes; `None` outside a cluster.
@@ -63,6 +66,7 @@ impl Scrape<'_> {
         self.jetstream.write(&mut text, self.server_id, self.server_name);
         self.shards(&mut text);
         self.latencies(&mut text);
+        services::write(&mut text, self.services);
         HttpReply { status: 200, kind: ContentType::Prometheus, body: text.finish() }
     }
 

@@ -118,10 +118,20 @@ impl Family<'_> {
 
     /// Writes a histogram in seconds, unless one with these labels has been written.
     pub(super) fn histogram(&mut self, labels: &Labels, hist: &Hist) {
+        self.histogram_within(labels, hist, &CLASSIC_BOUNDS_NANOS);
+    }
+
+    /// Like [`Self::histogram`], with other ascending `bounds`, in nanoseconds.
+    pub(super) fn histogram_within<const N: usize>(
+        &mut self,
+        labels: &Labels,
+        hist: &Hist,
+        bounds: &[u64; N],
+    ) {
         if !self.series.insert(labels.clone()) {
             return;
         }
-        for (bound, count) in CLASSIC_BOUNDS_NANOS.iter().zip(hist.classic()) {
+        for (bound, count) in bounds.iter().zip(hist.cumulative(bounds)) {
             self.line("_bucket", &labels.with(&[("le", &seconds(*bound).to_string())]), &count);
         }
         self.line("_bucket", &labels.with(&[("le", "+Inf")]), &hist.count());

@@ -7,6 +7,8 @@ use std::ops::Range;
 
 use base::ids::{AccountId, ConnSlot, ShardSet, SubscriptionId};
 
+use crate::balance::ReplyKey;
+
 /// A cached control line and its recipients.
 #[derive(Default)]
 pub struct CachedPublish {
@@ -28,6 +30,8 @@ pub struct CachedPublish {
     pub(crate) groups: Vec<RecipientGroup>,
     /// The recipients on this shard, sorted so that each group is contiguous.
     pub members: Vec<Recipient>,
+    /// The subject, which may be the reply subject of a request to a queue group.
+    pub(crate) subject: ReplyKey,
     /// The other shards that have recipients.
     pub shards: ShardSet,
 }

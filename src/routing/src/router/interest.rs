@@ -130,6 +130,9 @@ impl Router {
         let subscription = self.subscriptions.try_remove(id.index())?;
         let InterestKey { account, subject, .. } = subscription.key();
         self.sublists[account.index()].remove(subject, subscription.membership(), id);
+        if subscription.queue.is_some() {
+            self.balancer.remove(id);
+        }
         Some(subscription)
     }
 

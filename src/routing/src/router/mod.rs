@@ -8,6 +8,7 @@
 //!
 //! Invariant: a subscription is in its account's sublist exactly while it is in `subscriptions`.
 
+mod balanced;
 mod cached_publish;
 mod directory;
 pub mod fence;
@@ -39,6 +40,7 @@ use proto::headers;
 use ring::Block;
 use slab::Slab;
 
+use crate::balance::{Balancer, Candidate};
 use crate::outbound::PendingWatermarks;
 use crate::sublist::{Chosen, Sublist, SublistStats, Subscription};
 
@@ -460,6 +462,10 @@ pub struct Router {
     export_deny: Vec<String>,
     /// The random source for picking members of queue groups.
     random: fastrand::Rng,
+    /// The load of queue group members, and the statistics of their groups.
+    pub balancer: Balancer,
+    /// A buffer for the members among which the balancer chooses.
+    candidates: Vec<Candidate<Chosen>>,
     /// Queue members that have rejected the current message.
     refused: Vec<Chosen>,
     /// A buffer for repeated messages that are copied to several recipients.
@@ -502,6 +508,8 @@ impl Router {
             new_interest: None,
             export_deny: Vec::new(),
             random: fastrand::Rng::with_seed(seed),
+            balancer: Balancer::new(seed),
+            candidates: Vec::new(),
             refused: Vec::new(),
             scratch: Vec::new(),
             seed,

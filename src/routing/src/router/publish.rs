@@ -10,6 +10,7 @@ use proto::encode::{CRLF, MsgHead};
 use proto::headers;
 use proto::route::RoutedHead;
 
+use super::balanced::{BalancedRequest, draws_responses};
 use super::local_subjects::{crosses_gateway, is_stored_here};
 use super::origin::{Excluded, Provenance};
 use super::queue_group::is_avoided;
@@ -18,6 +19,7 @@ use super::{
     Delivered, Directory, Message, Offer, RecipientLoad, Refusal, RemoteTarget, RemoteTargets,
     Router, WITH_CRLF, fence,
 };
+use crate::balance::{Balancer, Candidate};
 use crate::outbound::{
     Cargo, Closing, Link, LinkTable, PendingWatermarks, Pool, Queue, SHARE_BYTES_MIN, Traffic,
 };
@@ -77,6 +79,10 @@ pub(super) struct FanOut<'a> {
     now: ring::Time,
     /// Queue members that have rejected the message.
     pub(super) refused: &'a mut Vec<Chosen>,
+    pub(super) balancer: &'a mut Balancer,
+    pub(super) candidates: &'a mut Vec<Candidate<Chosen>>,
+    /// Set if the message is a request whose queue groups are balanced.
+    pub(super) request: Option<BalancedRequest>,
     pub(super) drop_for_slow: bool,
     /// The message must not be forwarded to routes.
     pub(super) skips_routes: bool,
@@ -119,7 +125,18 @@ impl Router {
             self.replies.expect(message.account, reply, self.now);
         }
         let skips_routes = self.skips_routes(message.subject);
-        let (matches, groups) = self.sublists[message.account.index()].search(message.subject);
+        self.note_response(message);
+        let sublist = &mut self.sublists[message.account.index()];
+        let (mut matches, mut groups) = sublist.search(message.subject);
+        let mut request = BalancedRequest::of(&self.balancer, matches, message, self.now);
+        if let (Some(request), Some(reply)) = (&mut request, message.reply)
+            && self.balancer.is_in_doubt(message.account, self.now)
+        {
+            request.sees_remote_response &=
+                draws_responses(sublist.matches(reply), &self.subscriptions, &message.origin);
+            // The second search has overwritten the result of the first.
+            (matches, groups) = sublist.search(message.subject);
+        }
         let plain = if message.origin.is_for_plain() { &matches.plain[..] } else { &[] };
         let matching = work::MESSAGE + matches.work + plain.len() as u64 * work::MEMBER;
         let subscribers =
@@ -138,6 +155,9 @@ impl Router {
             inbox: &mut self.inbox,
             now: self.now,
             refused: &mut self.refused,
+            balancer: &mut self.balancer,
+            candidates: &mut self.candidates,
+            request,
             drop_for_slow: self.drop_for_slow,
             skips_routes,
             gateways: self.has_gateways.then_some(&self.directory),

@@ -1,13 +1,16 @@
 //! Queue group member selection.
 //!
 //! Selection is weighted random among eligible members. Skipping ineligible ones after the draw
-//! would bias it towards their neighbours.
+//! would bias it towards their neighbours. For a request, the [balancer](crate::balance) selects
+//! among the same members.
 
 use base::ids::{AccountId, ConnSlot};
 use base::subject::{API_QUEUE, Name, RESERVED_QUEUE};
 
+use super::balanced::is_balanced;
 use super::publish::{FanOut, may_go_to_leaf};
 use super::{Message, Origin, RemoteTarget, Router, fence, is_named};
+use crate::balance::Choice;
 use crate::outbound::LinkTable;
 use crate::sublist::{Chosen, Eligible, Groups, Importer, Member, Owner, QueueMatch};
 
@@ -169,13 +172,14 @@ impl FanOut<'_> {
     ) -> Option<Selected> {
         let mut taken = None;
         while self.refused.len() < REFUSALS_MAX {
-            let except = message.origin.excluded();
-            let others = |member| self.is_eligible(member, allowed, queue, message);
-            let clients = allowed.here && allowed.rank == Rank::Clients;
-            let eligible = Eligible { clients, except, others };
-            let Some(chosen) = groups.choose(queue, &eligible, random) else { break };
+            let balanced = self.balance(groups, queue, message, allowed, random);
+            let drawn = || groups.choose(queue, &self.eligible(allowed, queue, message), random);
+            let Some(chosen) = balanced.map(|(chosen, _)| chosen).or_else(drawn) else { break };
             taken = self.offer(&chosen, queue.is_permitted(), message);
             if taken.is_some() {
+                if let (Some((_, choice)), Some(request)) = (balanced, &self.request) {
+                    self.balancer.record(&request.request, choice);
+                }
                 break;
             }
             // A closing client stays excluded. Others are restored after this message.
@@ -192,6 +196,56 @@ impl FanOut<'_> {
             groups.set_selectable(&chosen, true);
         }
         taken
+    }
+
+    /// Selects a member by load; `None` if it must be drawn at random.
+    #[inline]
+    fn balance(
+        &mut self,
+        groups: &Groups,
+        queue: &QueueMatch,
+        message: &Message<'_>,
+        allowed: Allowed,
+        random: u64,
+    ) -> Option<(Chosen, Choice)> {
+        let request = self.request?;
+        if !matches!(allowed.rank, Rank::Clients | Rank::Leafs) || !is_balanced(&queue.name) {
+            return None;
+        }
+        // Without responses, the hop is drawn at random and only this shard's clients are compared.
+        // If the draw selects another hop, the caller repeats it with the same result.
+        if !request.sees_remote_response {
+            groups.choose(queue, &self.eligible(allowed, queue, message), random)?.client?;
+        }
+        let mut candidates = std::mem::take(self.candidates);
+        Self::list_candidates(
+            groups,
+            queue,
+            &self.eligible(allowed, queue, message),
+            random,
+            &mut candidates,
+        );
+        if !request.sees_remote_response {
+            candidates.retain(|candidate| candidate.is_client);
+        }
+        let choice =
+            self.choose_by_load(&request.request, (groups, queue), &mut candidates, random);
+        *self.candidates = candidates;
+        choice
+    }
+
+    /// The members of one tier that may get a message.
+    fn eligible(
+        &self,
+        allowed: Allowed,
+        queue: &QueueMatch,
+        message: &Message<'_>,
+    ) -> Eligible<impl Fn(Member) -> bool> {
+        Eligible {
+            clients: allowed.here && allowed.rank == Rank::Clients,
+            except: message.origin.excluded(),
+            others: move |member| self.is_eligible(member, allowed, queue, message),
+        }
     }
 
     /// Whether a member that is not a client is eligible.

@@ -97,6 +97,7 @@ impl Router {
     ) {
         last.generation = Some(self.generation(template.account));
         last.account = template.account;
+        last.subject = self.balancer.key(template.subject);
         last.heads.clear();
         last.groups.clear();
         last.members.clear();
@@ -240,6 +241,8 @@ impl Router {
     ) -> RepeatedDelivery {
         let mut delivered = RepeatedDelivery::default();
         let last = repeated.last;
+        // A requester may use one inbox for all its requests. Messages with headers never get here.
+        self.balancer.complete(last.account, last.subject, || false, self.now);
         for group in &last.groups {
             let head = &last.heads[group.head.clone()];
             let members = &last.members[group.members.clone()];

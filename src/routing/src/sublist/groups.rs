@@ -178,6 +178,29 @@ impl Groups {
         None
     }
 
+    /// Visits the eligible members, each with the weight that it stands for. Of many clients, only a
+    /// few are visited, which `random` selects.
+    #[inline]
+    pub(crate) fn sample(
+        &self,
+        queue: &QueueMatch,
+        eligible: &Eligible<impl Fn(Member) -> bool>,
+        random: u64,
+        mut visit: impl FnMut(Chosen, u32),
+    ) {
+        for &group in &queue.groups {
+            let members = &self.groups[group as usize].members;
+            if eligible.clients {
+                members.sample_clients(eligible.except, random, |client, member, share| {
+                    visit(Chosen { member, client: Some(client), group }, share);
+                });
+            }
+            for &member in members.others().iter().filter(|member| (eligible.others)(**member)) {
+                visit(Chosen { member, client: None, group }, member.weight);
+            }
+        }
+    }
+
     /// Excludes the chosen member's client from selection in its group, or includes it again.
     pub fn set_selectable(&mut self, chosen: &Chosen, is_counted: bool) {
         if let (Some(client), Some(group)) =

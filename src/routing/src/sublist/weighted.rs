@@ -12,6 +12,9 @@ use super::Member;
 use super::hashing::{owned, slot};
 use super::members::Members;
 
+/// The most clients of one group that are compared for a request.
+const SAMPLE_MAX: u32 = 8;
+
 /// The members of a queue group. A single member, the common case, is stored inline.
 #[derive(Debug)]
 pub(super) enum WeightedMembers {
@@ -143,6 +146,39 @@ impl WeightedMembers {
             Self::None => None,
             Self::One(one) => Some((one.client?, one.member)),
             Self::Many(tree) => tree.client_at(except, at),
+        }
+    }
+
+    /// Visits the client members, other than those of `except`. If there are more than
+    /// [`SAMPLE_MAX`], they are divided into that many ranges, and one member of each is visited
+    /// with the size of its range.
+    #[inline]
+    pub(super) fn sample_clients(
+        &self,
+        except: Option<ConnSlot>,
+        random: u64,
+        mut visit: impl FnMut(ConnSlot, Member, u32),
+    ) {
+        let total = self.client_weight(except);
+        if let Self::Many(tree) = self
+            && total <= SAMPLE_MAX
+            && tree.clients.len() <= SAMPLE_MAX as usize
+        {
+            for client in tree.clients.iter().filter(|client| Some(client.slot) != except) {
+                for member in client.members.as_slice().iter().take(client.weight as usize) {
+                    visit(client.slot, *member, 1);
+                }
+            }
+            return;
+        }
+        let mut random = fastrand::Rng::with_seed(random);
+        let mut from = 0;
+        for range in 0..SAMPLE_MAX.min(total) {
+            let size = total / SAMPLE_MAX + u32::from(range < total % SAMPLE_MAX);
+            if let Some((client, member)) = self.client_at(except, from + random.u32(..size)) {
+                visit(client, member, size);
+            }
+            from += size;
         }
     }
 

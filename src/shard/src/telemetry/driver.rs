@@ -170,6 +170,11 @@ impl Engine {
         let registered = self.links.pool.registered.counters;
         ShardReport {
             shard: self.mail.shard,
+            service_slots: slots(self.router.balancer.report_slots()),
+            services: request.services.as_ref().map_or_else(Vec::new, |slots| {
+                let account_name = |account| self.options.accounts.name(account).to_owned();
+                self.router.balancer.report(pages(slots), account_name)
+            }),
             counters: Counters {
                 shed_msgs: self.router.load.shed_msgs,
                 registered_pool_misses: registered.misses,

@@ -1,5 +1,6 @@
 //! Router tests, with messages passed between shards by hand.
 
+mod balanced;
 mod permitted;
 
 use auth::permissions::{Enforcement, Guard, Lists, Permissions, Publishing, Responses, Rules};

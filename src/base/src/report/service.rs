@@ -1,0 +1,32 @@
+//! Statistics of the queue groups that respond to requests.
+
+use crate::hist::Hist;
+
+/// The services of a shard that have statistics, and those of a server that are reported.
+pub const SERVICES_MAX: usize = 1000;
+
+/// The requests that the members of one queue group have received for one filter.
+#[derive(Clone, Debug, Default)]
+pub struct ServiceReport {
+    /// The account of the members.
+    pub account: String,
+    /// The filter to which the members subscribe.
+    pub subject: String,
+    /// The name of the queue group.
+    pub queue: String,
+    /// The time from each request to its first response, including errors and late responses.
+    pub latency: Hist,
+    /// Responses with a 5xx `Nats-Service-Error-Code`.
+    pub errors: u64,
+    /// Requests without a response after 20 times the typical latency, within 1 to 60 s.
+    pub unanswered: u64,
+}
+
+impl ServiceReport {
+    /// Adds what another shard reports of the same service.
+    pub fn merge(&mut self, other: &Self) {
+        self.latency.merge(&other.latency);
+        self.errors += other.errors;
+        self.unanswered += other.unanswered;
+    }
+}

@@ -1,0 +1,102 @@
+//! `/servicez`: the latency of the queue groups that respond to requests. nats-server has no such
+//! endpoint.
+
+use std::collections::BTreeMap;
+
+use base::report::{ReportRequest, SERVICES_MAX, ServiceReport};
+use serde::Serialize;
+
+use super::format::time;
+use super::{Source, gather};
+
+/// Builds the response.
+pub(super) async fn servicez(source: &dyn Source) -> Servicez {
+    let services = collect(source).await.into_iter().map(Service::new).collect();
+    Servicez {
+        server_id: source.details().server_id.clone(),
+        now: time(source.clocks().wall),
+        services,
+    }
+}
+
+/// The services of all shards, merged, and ordered by account, subject and queue.
+pub(super) async fn collect(source: &dyn Source) -> Vec<ServiceReport> {
+    let mut merged = BTreeMap::<_, ServiceReport>::new();
+    let request = |slots| ReportRequest { services: Some(slots), ..ReportRequest::default() };
+    gather::scan(source, request, |report| {
+        for service in report.services {
+            let key = (service.account.clone(), service.subject.clone(), service.queue.clone());
+            merged.entry(key).and_modify(|sum| sum.merge(&service)).or_insert(service);
+        }
+        report.service_slots
+    })
+    .await;
+    shared_among_accounts(merged.into_values().collect(), SERVICES_MAX)
+}
+
+/// Keeps `limit` of the ordered `services`, so that no account displaces those of another.
+fn shared_among_accounts(services: Vec<ServiceReport>, limit: usize) -> Vec<ServiceReport> {
+    let accounts = services.chunk_by(|a, b| a.account == b.account);
+    let mut ranked: Vec<(usize, usize)> = accounts.flat_map(|own| 0..own.len()).zip(0..).collect();
+    ranked.sort_unstable();
+    let mut is_kept = vec![false; services.len()];
+    ranked.iter().take(limit).for_each(|(_, position)| is_kept[*position] = true);
+    let services = services.into_iter().zip(is_kept);
+    services.filter_map(|(service, is_kept)| is_kept.then_some(service)).collect()
+}
+
+/// The `/servicez` response.
+#[derive(Debug, Serialize)]
+pub(super) struct Servicez {
+    server_id: String,
+    now: String,
+    services: Vec<Service>,
+}
+
+/// The totals of one service. Percentiles are at most 1/16 too high.
+#[derive(Debug, Serialize)]
+struct Service {
+    account: String,
+    subject: String,
+    queue: String,
+    responses: u64,
+    errors: u64,
+    unanswered: u64,
+    mean_us: u64,
+    p50_us: u64,
+    p90_us: u64,
+    p99_us: u64,
+    max_us: u64,
+}
+
+impl Service {
+    fn new(report: ServiceReport) -> Self {
+        let ServiceReport { account, subject, queue, latency, errors, unanswered } = report;
+        let micros = |nanos: u64| nanos.div_ceil(1000);
+        Self {
+            account,
+            subject,
+            queue,
+            responses: latency.count(),
+            errors,
+            unanswered,
+            mean_us: micros(latency.sum_nanos().checked_div(latency.count()).unwrap_or(0)),
+            p50_us: micros(latency.percentile_nanos(50.0)),
+            p90_us: micros(latency.percentile_nanos(90.0)),
+            p99_us: micros(latency.percentile_nanos(99.0)),
+            max_us: micros(latency.max_nanos()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn accounts_share_the_limit() {
+        let service = |account: char| ServiceReport { account: account.into(), ..<_>::default() };
+        let kept = shared_among_accounts("aaaaaabcccc".chars().map(service).collect(), 7);
+        assert_eq!(kept.into_iter().map(|service| service.account).collect::<String>(), "aaabccc");
+    }
+}

@@ -1,0 +1,125 @@
+//! The requests of one account that await a response, by reply subject.
+
+use hashbrown::HashTable;
+use ring::Time;
+
+use super::ReplyKey;
+
+/// The records of one account. Further requests are drawn at random.
+pub(super) const RECORDS_MAX: usize = 1 << 16;
+
+/// A request that was given to a candidate.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Record {
+    /// The hash of the reply subject.
+    pub(super) hash: u64,
+    pub(super) sent_at: Time,
+    /// The request's position among those of its candidate.
+    pub(super) number: u64,
+    /// The slot of the candidate's [`Load`](super::Load).
+    pub(super) load: u32,
+    pub(super) state: State,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum State {
+    Waiting,
+    /// The request has been counted as unanswered.
+    Overdue,
+    /// Several requests have used the reply subject at once. The record only marks that subject.
+    Shared,
+}
+
+#[derive(Default)]
+pub(super) struct Requests {
+    records: HashTable<Record>,
+    /// The union of the [`shape`]s of the reply subjects since the table was last empty.
+    shapes: u64,
+    activity: Activity,
+    /// See [`Balancer::is_in_doubt`](super::Balancer::is_in_doubt).
+    pub(super) doubts_until: Time,
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum Activity {
+    /// No sweep is scheduled.
+    #[default]
+    Idle,
+    /// Nothing was recorded since the last sweep.
+    Swept,
+    Recording,
+}
+
+/// Two bits that stand for a subject's length and first byte. Inboxes agree in both.
+#[inline]
+pub(super) fn shape(subject: &[u8]) -> u64 {
+    let first = subject.first().copied().unwrap_or_default();
+    1 << (subject.len() % 32) | 1 << (32 + first % 32)
+}
+
+impl Requests {
+    #[inline]
+    pub(super) const fn has_shape(&self, shape: u64) -> bool {
+        self.shapes & shape == shape
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.records.len() >= RECORDS_MAX
+    }
+
+    /// Whether overdue requests must make room for new ones.
+    pub(super) fn is_crowded(&self) -> bool {
+        self.records.len() > RECORDS_MAX / 2
+    }
+
+    #[inline]
+    pub(super) fn find_mut(&mut self, reply: ReplyKey) -> impl Iterator<Item = &mut Record> {
+        self.records.iter_hash_mut(reply.hash).filter(move |record| record.hash == reply.hash)
+    }
+
+    /// Adds a record. Returns whether the caller must schedule a sweep.
+    #[inline]
+    pub(super) fn insert(&mut self, reply: ReplyKey, record: Record) -> bool {
+        self.records.insert_unique(record.hash, record, |record| record.hash);
+        self.shapes |= reply.shape;
+        std::mem::replace(&mut self.activity, Activity::Recording) == Activity::Idle
+    }
+
+    /// Removes a record that a message to `subject` completes.
+    #[inline]
+    pub(super) fn take(&mut self, subject: ReplyKey) -> Option<Record> {
+        if !self.has_shape(subject.shape) {
+            return None;
+        }
+        let is_match =
+            |record: &Record| record.hash == subject.hash && record.state != State::Shared;
+        let (record, _) = self.records.find_entry(subject.hash, is_match).ok()?.remove();
+        if self.records.is_empty() {
+            self.shapes = 0;
+        }
+        Some(record)
+    }
+
+    /// Drops the records that `keep` rejects. Returns whether another sweep must follow.
+    pub(super) fn sweep(&mut self, keep: impl FnMut(&mut Record) -> bool) -> bool {
+        self.records.retain(keep);
+        if self.records.is_empty() && self.activity == Activity::Swept {
+            // Small tables are kept, so that occasional requests do not allocate.
+            if self.records.capacity() > CAPACITY_KEPT {
+                self.records = HashTable::new();
+            }
+            self.shapes = 0;
+            self.activity = Activity::Idle;
+            return false;
+        }
+        self.activity = Activity::Swept;
+        true
+    }
+
+    #[cfg(test)]
+    pub(super) fn len(&self) -> usize {
+        self.records.len()
+    }
+}
+
+const CAPACITY_KEPT: usize = 256;
