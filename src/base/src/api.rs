@@ -118,6 +118,7 @@ pub enum JsOp {
     ConsumerPeerEvacuate,
     MetaStepDown,
     MetaRescue,
+    MetaFinalize,
     ServerRemove,
     ServerEvacuate,
     AccountPurge,
@@ -175,6 +176,7 @@ impl JsOp {
             | Self::StreamCancelMove => Some(Object::Stream),
             Self::MetaStepDown
             | Self::MetaRescue
+            | Self::MetaFinalize
             | Self::ServerRemove
             | Self::ServerEvacuate
             | Self::AccountPurge
@@ -256,6 +258,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
     jetstream("$JS.API.CONSUMER.PEER.EVACUATE.*.*", Scope::Tenant, JsOp::ConsumerPeerEvacuate),
     jetstream("$JS.API.META.LEADER.STEPDOWN", Scope::System, JsOp::MetaStepDown),
     jetstream("$JS.API.META.RESCUE", Scope::System, JsOp::MetaRescue),
+    jetstream("$JS.API.META.UPGRADE.FINALIZE", Scope::System, JsOp::MetaFinalize),
     jetstream("$JS.API.SERVER.REMOVE", Scope::System, JsOp::ServerRemove),
     jetstream("$JS.API.SERVER.EVACUATE", Scope::System, JsOp::ServerEvacuate),
     jetstream("$JS.API.ACCOUNT.PURGE.*", Scope::System, JsOp::AccountPurge),

@@ -64,12 +64,26 @@ pub enum PublishOutcome {
     Slow,
 }
 
+/// A push consumer that waits until the response to its creation has been published.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Waiter {
+    pub(crate) group: u64,
+    pub(crate) slot: u32,
+    /// Detects reuse of the slot.
+    pub(crate) id: u32,
+}
+
 /// JetStream's interface to its shard: subscriptions, interest queries and publishing.
 pub trait MessageBus {
     /// Subscribes to `key`. Matching messages are delivered tagged with `id`.
     fn subscribe(&mut self, key: InterestKey<'_>, id: u32) -> SubscriptionId;
     /// Removes a subscription.
     fn unsubscribe(&mut self, id: SubscriptionId);
+    /// Whether another shard or server will publish the response to `reply`. If so, the waiter is
+    /// woken once that has happened. Only JetStream's own wrapper of the bus implements this.
+    fn await_relay(&mut self, _account: AccountId, _reply: &[u8], _waiter: Waiter) -> bool {
+        false
+    }
     /// Discards the account's queued messages that carry `id`, so that the id can be reused.
     fn discard_queued(&mut self, _account: AccountId, _id: u32) {}
     /// Whether `subject` has a subscriber or, if `queue` is given, a member of that queue group.

@@ -78,7 +78,7 @@ mod time;
 mod timers;
 
 pub use api::reject_system_account;
-pub use bus::{DISCARDED_ID, FIRST_ID, MessageBus, PublishOutcome, is_stream_id};
-pub use node::{JetStream, SharedState};
+pub use bus::{DISCARDED_ID, FIRST_ID, MessageBus, PublishOutcome, Waiter, is_stream_id};
+pub use node::{FORMAT_LEVEL, JetStream, SharedState};
 pub use overload::StreamBacklog;
 pub use stream::fast_batch::fast_batch_tokens;

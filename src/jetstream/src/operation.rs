@@ -24,7 +24,7 @@ use auth::account::Accounts;
 use base::ids::{AccountId, SubscriptionId};
 use base::subject::Name;
 
-use super::bus::{Destination, MessageBus, PublishOutcome, publish, subscribe};
+use super::bus::{Destination, MessageBus, PublishOutcome, Waiter, publish, subscribe};
 use super::consumer::held::Tag;
 use super::core::Core;
 use super::error::ApiError;
@@ -161,6 +161,11 @@ impl GatedBus<'_> {
         if stream.has_failed(core) {
             self.staged.responses.send_all(self.bus);
         }
+    }
+
+    /// See [`MessageBus::await_relay`].
+    pub(crate) fn await_relay(&mut self, account: AccountId, reply: &[u8], waiter: Waiter) -> bool {
+        self.bus.await_relay(account, reply, waiter)
     }
 
     /// See [`subscribe`].

@@ -171,6 +171,8 @@ impl Streams {
             Resource::QueuedBytes.limit().max(options.inbox_limits.bytes.saturating_mul(4));
         quotas.used(account, Resource::QueuedBytes) >= queued_max
             || !quotas.allows(account, Resource::BacklogBytes, 1)
+            // A replica holds its gets for a round trip, or at most until it gives up its role.
+            || !quotas.allows(account, Resource::HeldGetBytes, Resource::HeldGetBytes.limit() / 2)
             || self.core.is_rationed(account)
             || self.backlogs.has_orphans(account)
     }

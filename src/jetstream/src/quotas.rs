@@ -38,8 +38,10 @@ pub(crate) enum Resource {
     QueuedBytes,
     /// Those of them that are not publishes, unless their stream is stuck.
     BacklogBytes,
-    /// Read requests that wait for the disk, or until their replica is known to be current.
+    /// Read requests that wait for the disk.
     ReadBytes,
+    /// Direct gets that wait until their replica is known to be current.
+    HeldGetBytes,
     /// Deliveries to a mirror or source that overtook the response to its consumer request.
     EarlyDeliveryBytes,
     /// API requests that await the response of another shard or server.
@@ -69,6 +71,7 @@ impl Resource {
             Self::MessageIds => 8_000_000,
             Self::BacklogBytes | Self::ForwardedBytes => 16 << 20,
             Self::ReadBytes | Self::SourceProgressBytes => 16 << 20,
+            Self::HeldGetBytes => 32 << 20,
             Self::PullBytes | Self::EarlyDeliveryBytes => 64 << 20,
             Self::ResponseBytes => 64 << 20,
             Self::GatherBytes => 16 << 20,

@@ -106,6 +106,10 @@ pub(super) async fn jsz(source: &dyn Source, params: Params) -> Jsz {
         disabled: !has_streams,
         config: Config::new(&report),
         limits: has_streams.then(|| Limits::new(&report)),
+        format: has_streams.then_some(Format {
+            level: report.format_level,
+            supported_level: report.supported_format_level,
+        }),
         streams: report.streams,
         streams_leader: if report.meta_cluster.is_null() { 0 } else { report.streams_led },
         consumers: report.consumers,
@@ -143,6 +147,8 @@ pub(super) struct Jsz {
     config: Config,
     #[serde(skip_serializing_if = "Option::is_none")]
     limits: Option<Limits>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    format: Option<Format>,
     streams: u64,
     #[serde(skip_serializing_if = "is_zero")]
     streams_leader: u64,
@@ -154,6 +160,13 @@ pub(super) struct Jsz {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     account_details: Vec<AccountDetail>,
     total: u64,
+}
+
+/// The levels of the disk and wire formats. They differ until an upgrade is finalized.
+#[derive(Debug, Serialize)]
+struct Format {
+    level: u32,
+    supported_level: u32,
 }
 
 #[derive(Debug, Serialize)]

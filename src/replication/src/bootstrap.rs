@@ -30,9 +30,8 @@ pub(crate) struct Identity {
     pub(crate) dissolved: Vec<u64>,
     /// What an operator has decided while the server was stopped, until the catalog shows it.
     pub(crate) decisions: Vec<Decision>,
-    /// The ids that were allocated by catalogs which this server has given up as divergent. The
-    /// surviving catalog may allocate them again, so it cannot tell that they have been removed.
-    pub(crate) diverged_ids: catalog::Ids,
+    /// The highest format level that the server has seen committed. The store may use it.
+    pub(crate) format_level: u32,
     /// Whether the server has become an observer. Its membership, if any, is then that of its hub.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     #[serde(deserialize_with = "catalog::appended_flag")]

@@ -67,7 +67,7 @@ pub use catalog::{
 };
 pub use group::{Address, GroupId, Limits, Member, MemberStatus, NodeId, ReplicaId, Role, Status};
 pub use node::{
-    Create, Destination, Error, Event, FRAME_HEADER_BYTES, Frame, Node, OpenError, Options,
-    ServerStatus, StopReason, Topology, Unhealthy, Usage,
+    Barrier, Create, Destination, Error, Event, FRAME_HEADER_BYTES, Frame, Levels, Node, OpenError,
+    Options, ServerStatus, StopReason, Topology, Unhealthy, Usage,
 };
 pub use placement::PlacementError;

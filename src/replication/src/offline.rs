@@ -50,9 +50,6 @@ pub enum Error {
     /// Another group has the name of the replica's group.
     #[error("another stream has this name now: delete that one first")]
     NameTaken,
-    /// The catalog has forgotten the replica, and has issued one of its ids again.
-    #[error("another stream has taken this replica's id, so it cannot be restored")]
-    IdTaken,
     /// The disk is full or has failed.
     #[error("the store accepts no writes")]
     Unwritable,
@@ -105,12 +102,6 @@ pub fn restore(directory: &Directory, id: u64, describe: Describe) -> Result<(),
     let decision = if contents.unknown().any(|unknown| unknown == id) {
         let identity = partition.as_ref().and_then(Groups::identity).ok_or(Error::Incomplete)?;
         let create = partition.as_ref().and_then(describe).ok_or(Error::Incomplete)?;
-        let is_group_taken = contents.catalog.get(identity.group).is_some_and(|assignment| {
-            assignment.namespace != create.namespace || assignment.name != create.name
-        });
-        if is_group_taken || contents.catalog.header().ids.is_allocated(id) {
-            return Err(Error::IdTaken);
-        }
         let member =
             Member { replica: identity.replica, node: contents.identity.node, partition: id };
         Decision { group: identity.group, member, action: Action::Adopt(Box::new(create)) }
@@ -180,20 +171,10 @@ impl Contents {
         Some(partition)
     }
 
-    /// The stored partitions whose ids the catalog has not issued, and those that only a divergent
-    /// catalog knew. The present catalog may have issued the ids of those again.
+    /// The stored partitions whose ids the catalog has not issued.
     fn unknown(&self) -> impl Iterator<Item = u64> {
         let ids = self.stores.iter().flat_map(Store::partitions).map(|partition| partition.id().0);
-        ids.filter(|id| {
-            let is_orphan = self.identity.diverged_ids.is_allocated(*id) && !self.is_claimed(*id);
-            is_managed(*id) && (is_orphan || !self.catalog.header().ids.is_allocated(*id))
-        })
-    }
-
-    /// Whether an assignment mentions a partition of this store.
-    fn is_claimed(&self, id: u64) -> bool {
-        let mut members = self.catalog.assignments().flat_map(|assignment| assignment.members());
-        members.any(|member| member.node == self.identity.node && member.partition == id)
+        ids.filter(|id| is_managed(*id) && !self.catalog.header().ids.is_allocated(*id))
     }
 
     /// A decision about a replica that the catalog records, and the name of the replica's server.

@@ -56,8 +56,8 @@ pub(crate) struct Heartbeat {
     pub(crate) boot: u64,
     pub(crate) profile: Profile,
     pub(crate) shards: u32,
-    /// The highest format that the sender supports.
-    pub(crate) format: u32,
+    /// The format level that the sender's cluster uses, as far as the sender knows.
+    pub(crate) format_level: u32,
     pub(crate) membership: Option<ClusterMembership>,
     /// The phase of the sender's cluster. `None` until its metadata replica has that state.
     pub(crate) phase: Option<Phase>,
@@ -117,8 +117,9 @@ pub(crate) enum Control {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Report {
-    /// The membership equals the target of this revision.
-    Reached { epoch: u64, revision: u64 },
+    /// The membership equals the target of this revision. `has_lost_messages` is whether the leader
+    /// has ranges that no member could repair.
+    Reached { epoch: u64, revision: u64, has_lost_messages: bool },
     /// The replica cannot run.
     Lost(ReplicaId, Loss),
     /// The state of a replica; `None` if it has no usable state.
@@ -209,6 +210,8 @@ pub(crate) struct View {
     pub(crate) node: NodeId,
     /// The cluster id, or 0.
     pub(crate) cluster: u64,
+    /// See `Identity::format_level`.
+    pub(crate) format_level: u32,
     pub(crate) leader: Option<NodeId>,
     pub(crate) is_observer: bool,
     /// The id and name of every registered server.
@@ -229,8 +232,6 @@ pub(crate) struct Update {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct FeedState {
     pub(crate) ids: Ids,
-    /// See `Identity::diverged_ids`.
-    pub(crate) diverged_ids: Ids,
     /// The shard has every assignment that mentions it, as of `ids`.
     pub(crate) is_complete: bool,
     /// The catalog lists this boot, so it is later than anything that earlier boots acted upon.

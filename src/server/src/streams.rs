@@ -132,6 +132,12 @@ fn has_quarantined_store(path: &Path) -> bool {
     entries.any(|entry| entry.file_name().to_string_lossy().starts_with(DAMAGED))
 }
 
+/// The highest format level of this server. Tests make a debug build pose as another version.
+fn format_level() -> u32 {
+    let posed = std::env::var("RINGMESH_TEST_FORMAT_LEVEL").ok().filter(|_| cfg!(debug_assertions));
+    posed.and_then(|level| level.parse().ok()).unwrap_or(jetstream::FORMAT_LEVEL)
+}
+
 /// The locked store directory of a server.
 pub(super) struct StoreDir {
     options: Arc<JetStreamOptions>,
@@ -172,7 +178,7 @@ impl StoreDir {
         }
         let directory =
             Directory::open(Arc::new(LocalDisk), settings, shards.into()).map_err(cannot_start)?;
-        let shared = SharedState::new(shards, secrets.number());
+        let shared = SharedState::with_format_level(shards, secrets.number(), format_level());
         if has_quarantined_store(&path) {
             shared.inhibit_founding();
         }

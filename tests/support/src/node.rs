@@ -120,6 +120,8 @@ impl Ports {
 pub struct Node {
     pub plan: NodePlan,
     pub ports: Ports,
+    /// Environment variables for the next start.
+    pub environment: Vec<(&'static str, String)>,
     process: Option<Broker>,
     config: ConfigFile,
     previous_logs: String,
@@ -136,7 +138,14 @@ impl Deref for Node {
 impl Node {
     pub(crate) fn new(plan: NodePlan, ports: Ports, addresses: &[String]) -> Self {
         let config = ConfigFile::new(cluster_dir(), &plan.configuration(&ports, addresses));
-        Self { plan, ports, process: None, config, previous_logs: String::new() }
+        Self {
+            plan,
+            ports,
+            environment: Vec::new(),
+            process: None,
+            config,
+            previous_logs: String::new(),
+        }
     }
 
     /// Replaces the configuration file, for the next reload or restart.
@@ -159,6 +168,7 @@ impl Node {
             None => command,
         };
         command.arg("-D").arg("-c").arg(self.config.path());
+        command.envs(self.environment.iter().cloned());
         self.process = Some(Broker::spawn(self.plan.kind, &mut command));
     }
 

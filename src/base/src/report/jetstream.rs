@@ -102,6 +102,10 @@ pub struct JetStreamReport {
     pub bytes: u64,
     /// The API level.
     pub level: u64,
+    /// The level of the disk and wire formats in use; 0 until the cluster has formed.
+    pub format_level: u32,
+    /// The highest format level that this version supports.
+    pub supported_format_level: u32,
     /// The memory limit, in bytes.
     pub max_memory: u64,
     /// The file storage limit, in bytes.

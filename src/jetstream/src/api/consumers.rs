@@ -507,7 +507,7 @@ pub(super) fn create(
             handle.update(config, bus)?;
         }
         None if action == Action::Update => return Err(CONSUMER_MISSING),
-        None => handle.create(config, request.message.principal, bus)?,
+        None => handle.create(config, request.message, bus)?,
     }
     handle.respond_with_info(request, bus)
 }

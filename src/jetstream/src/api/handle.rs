@@ -10,7 +10,7 @@
 
 use std::ops::Range;
 
-use auth::permissions::Principal;
+use routing::router::Delivered;
 
 use super::{ApiResult, Completion, Request};
 use crate::consumer::config::ConsumerConfig;
@@ -148,18 +148,20 @@ impl ConsumerHandle<'_> {
         Ok(self.slot)
     }
 
-    /// Creates the consumer.
+    /// Creates the consumer that `request` asks for.
     pub(crate) fn create(
         &mut self,
         config: ConsumerConfig,
-        creator: Principal,
+        request: &Delivered,
         bus: &mut GatedBus<'_>,
     ) -> Result<(), ApiError> {
         let (stream, core) = self.parent.get()?;
         if stream.consumers.slot_of(&config.name).is_some() {
             return Err(CONSUMER_NAME_IN_USE);
         }
-        self.slot = Some(stream.create_consumer(core, bus, config, creator)?);
+        let slot = stream.create_consumer(core, bus, config, request.principal)?;
+        stream.await_relay(slot, request, bus);
+        self.slot = Some(slot);
         Ok(())
     }
 

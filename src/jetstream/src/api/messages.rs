@@ -576,13 +576,15 @@ impl Streams {
     /// reads.
     pub(crate) fn on_direct_get(&mut self, request: &Request<'_>, bus: &mut GatedBus<'_>) {
         let Some(reply) = &request.message.reply else { return };
+        let to = Destination::response(request.message.account, reply);
         let Some(stream) = self.direct_get_target(request.message, request.stream()) else {
+            // A get with a domain prefix arrives whether or not its stream allows it.
+            self.core.send_status(bus, to, "503", "");
             return;
         };
         let key = request.call.tail.map(str::as_bytes);
         let body = request.body.trim_ascii();
         let params = json::read::<GetRequest>(body).ok();
-        let to = Destination::response(request.message.account, reply);
         let block = &request.message.body[..request.message.header_len as usize];
         let params = match (key, params) {
             _ if !has_level(block, LEVEL) => {

@@ -509,6 +509,7 @@ pub(crate) fn response_type(op: JsOp) -> &'static str {
         JsOp::ConsumerPeerEvacuate => "consumer_evacuate_peer",
         JsOp::MetaStepDown => "meta_leader_stepdown",
         JsOp::MetaRescue => "meta_rescue",
+        JsOp::MetaFinalize => "meta_upgrade_finalize",
         JsOp::ServerRemove => "meta_server_remove",
         JsOp::ServerEvacuate => "meta_server_evacuate",
         JsOp::AccountPurge => "account_purge",

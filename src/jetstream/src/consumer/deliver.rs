@@ -130,6 +130,7 @@ impl Stream {
         let announcement = &mut self.consumers[slot].announcement;
         let position = match *announcement {
             Announcement::Sent => return true,
+            Announcement::Relayed => return false,
             Announcement::Due => outbox.end(),
             Announcement::Held(position) => position,
         };

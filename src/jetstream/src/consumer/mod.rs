@@ -13,6 +13,7 @@ pub(super) mod pacing;
 pub(super) mod persist;
 pub(super) mod pull;
 pub(super) mod push;
+mod relay;
 pub(super) mod seek;
 pub(super) mod sourcing;
 pub(super) mod state;
@@ -132,6 +133,9 @@ pub(crate) enum Announcement {
     Due,
     /// The response is in the stream's outbox, before this position.
     Held(Position),
+    /// The response returns through the shard that forwarded the request, on another path than the
+    /// deliveries. That shard has yet to confirm that it has published it.
+    Relayed,
     Sent,
 }
 

@@ -25,7 +25,6 @@ use super::{Error, Progress, Result};
 use crate::backup::archive::ConsumerState;
 use crate::consumer::config::{ConsumerConfig, DeliverPolicy};
 use crate::core::Core;
-use crate::stream::config::LEVEL;
 use crate::stream::table::Definition;
 use crate::stream::{Identity, Role, Stream};
 
@@ -64,7 +63,7 @@ impl Writer {
             profile: Profile {
                 name: "import".into(),
                 store_bytes_max: UNLIMITED,
-                level: u32::try_from(LEVEL).unwrap_or(u32::MAX),
+                format_level: crate::FORMAT_LEVEL,
                 ..Profile::default()
             },
             limits: Limits::default(),

@@ -14,7 +14,7 @@ use super::operations::Parsed;
 use super::view::peer_id;
 use crate::api::{ApiResult, json_response, originates_in, success};
 use crate::error::{
-    ApiError, BAD_REQUEST, CONSUMER_NOT_FOUND, NOT_CLUSTERED, NOT_MEMBER, PEER_REMAP,
+    ApiError, BAD_REQUEST, CONSUMER_NOT_FOUND, NOT_CLUSTERED, NOT_EMPTY, NOT_MEMBER, PEER_REMAP,
     SERVER_NOT_MEMBER, STREAM_NOT_FOUND,
 };
 use crate::json;
@@ -83,6 +83,7 @@ fn change_cluster(request: Parsed<'_>, ctx: &mut Context) -> Result<Decision, Ap
         |account: &str, name: &str| definitions::find(account, name, ctx).map(|(group, _)| group);
     let result = match op {
         JsOp::AccountPurge => purge(first, ctx),
+        JsOp::MetaFinalize => finalize_upgrade(body, ctx),
         JsOp::MetaStepDown => step_down_metadata(body, ctx),
         JsOp::ServerRemove => return remove_server(body, ctx),
         JsOp::ServerEvacuate => {
@@ -102,6 +103,18 @@ fn purge(account: &str, ctx: &mut Context) -> ApiResult {
     ctx.node.purge(account).map_err(api_error)?;
     groups.into_iter().for_each(|group| ctx.index.refresh(group, ctx.node.catalog()));
     json_response(&json!({ "initiated": true }))
+}
+
+/// Lets the servers use the newest formats that they support, which rules out a downgrade.
+fn finalize_upgrade(body: &[u8], ctx: &mut Context) -> ApiResult {
+    // An option of a later version, such as a dry run, must not be ignored.
+    if !json::is_empty(body) {
+        return Err(NOT_EMPTY);
+    }
+    let previous = ctx.node.catalog().format_level();
+    ctx.node.finalize_upgrade().map_err(api_error)?;
+    let level = ctx.node.catalog().format_level();
+    json_response(&json!({ "success": true, "previous_level": previous, "level": level }))
 }
 
 fn find_server<'a>(request: &PeerRequest, ctx: &'a Context) -> Option<&'a Server> {

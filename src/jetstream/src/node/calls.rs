@@ -12,6 +12,7 @@ use ring::Time;
 
 use super::envelope::{Caller, Head, Method, Outcome};
 use super::transport::Transport;
+use crate::bus::Waiter;
 use crate::lease::Pool;
 use crate::quotas::Permit;
 
@@ -35,6 +36,10 @@ pub(super) enum Owner {
     Nobody,
     /// A client's request.
     Frontend(u64),
+    /// A direct get that is forwarded to its stream's leader.
+    Get(usize),
+    /// A push consumer that waits until the response to its creation has been published.
+    Relay(Waiter),
     /// One part of an operation of the metadata leader.
     Gather(u64, usize),
     /// The lease that a survey renews.

@@ -32,6 +32,8 @@ pub(super) struct Context {
     pub(super) shards: u32,
     /// The name of this server's cluster; empty if it is standalone.
     pub(super) cluster: Box<str>,
+    /// The highest format level of this version. [`Node::format_level`] is the one to write.
+    pub(super) supported_format_level: u32,
     pub(super) node: Node,
     /// The decoded catalog. Empty on all shards but the first.
     pub(super) index: Index,

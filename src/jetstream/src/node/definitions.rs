@@ -343,6 +343,9 @@ pub(super) fn api_error(error: Error) -> ApiError {
         Error::NoSuccessor | Error::NoQuorum | Error::HasLeader | Error::Behind(_) => {
             ApiError::new(500, 10041, error.to_string())
         }
+        Error::Offline(_) | Error::NotUpgraded(_) => {
+            ApiError::new(400, 10003, format!("the upgrade cannot be finalized: {error}"))
+        }
         Error::Invalid(text) => ApiError::new(400, 10003, format!("bad request: {text}")),
     }
 }

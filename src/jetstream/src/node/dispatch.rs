@@ -9,7 +9,7 @@ use replication::{Event, GroupId, NodeId};
 use routing::router::Delivered;
 use serde_json::{Value, json};
 
-use super::calls::Owner;
+use super::calls::{Owner, Target};
 use super::consumer_backup;
 use super::context::{Context, STANDALONE_BARRIER_TIMEOUT};
 use super::envelope::{Caller, Envelope, Forwarded, Head, Method, Outcome};
@@ -27,6 +27,8 @@ use crate::bus::{API_ID, FORWARDED_ID, MessageBus};
 /// How long a response waits for routes to confirm a consumer's interest. Servers also retry a pull
 /// that is ahead of it.
 const CONSUMER_BARRIER_TIMEOUT: Duration = Duration::from_millis(250);
+/// How long a push consumer waits to learn that the response to its creation has been published.
+const RELAY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The roles of one shard.
 #[derive(Default)]
@@ -57,11 +59,20 @@ impl Handlers {
                 self.on_event(event, ctx, bus);
             }
             ctx.responses.flush(ctx.now, &mut ctx.transport);
+            for (shard, waiter) in std::mem::take(&mut ctx.responses.relayed) {
+                let method = Method::AwaitRelay(GroupId(waiter.group));
+                let owner = Owner::Relay(waiter);
+                ctx.query(Target::Shard(shard), method, Bytes::new(), owner, RELAY_TIMEOUT);
+            }
             if let Some(envelope) = ctx.transport.received.pop_front() {
                 self.on_envelope(envelope, ctx, bus);
             } else if let Some(finished) = ctx.calls.finished.pop_front() {
                 match finished.owner {
                     Owner::Nobody => {}
+                    Owner::Get(key) => gets::on_forwarded(key, finished.outcome, ctx, bus),
+                    Owner::Relay(waiter) => {
+                        ctx.with_streams(bus, |streams, bus| streams.on_relayed(waiter, bus))
+                    }
                     Owner::Lease(pool) => surveys::renew(pool, &finished.payload, ctx),
                     Owner::Survey { id, is_caller } => {
                         self.surveys.on_reply(id, is_caller, &finished.payload, ctx)
@@ -195,6 +206,12 @@ impl Handlers {
                 self.replicas.await_removal(group, caller, ctx.now);
                 return Ok(());
             }
+            // The response may still be in the mailbox of its client's shard.
+            Method::AwaitRelay(_) if ctx.shards > 1 => {
+                ctx.reply_after_barrier(caller, CONSUMER_BARRIER_TIMEOUT);
+                return Ok(());
+            }
+            Method::AwaitRelay(_) => Bytes::new(),
             Method::Survey(pool) => return self.surveys.start(caller, &pool, ctx),
             Method::Holdings(pool, groups) => surveys::holdings(&pool, &groups, ctx),
             Method::Describe(group) => self.replicas.describe(group, ctx)?,
@@ -240,7 +257,15 @@ impl Handlers {
         let barrier = barrier_timeout(op, is_here, ctx).filter(|_| stream.is_some());
         let (group, from_catalog) =
             stream.map_or((None, Value::Null), |(group, data)| (Some(group), data));
-        let inbound = Inbound { caller, group, cluster, from_catalog, is_started: false, barrier };
+        let inbound = Inbound {
+            caller,
+            group,
+            cluster,
+            from_catalog,
+            is_started: false,
+            barrier,
+            waiter: None,
+        };
         ctx.responses.register(ctx.now, inbound, &mut message);
         if is_here {
             // It has been through this inbox already.

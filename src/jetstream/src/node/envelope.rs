@@ -64,6 +64,9 @@ pub(super) enum Method {
     Usage(String),
     /// Replies once a shard has removed a stream, and all servers have dropped its interest.
     AwaitRemoval(GroupId),
+    /// Follows the response to the creation of a push consumer of this stream. Replies once that
+    /// response is queued for its client.
+    AwaitRelay(GroupId),
     /// Asks a server's first shard what the cluster stores towards a limit.
     Survey(PoolName),
     /// Requests a shard's claim on a limit, and the sizes of its replicas of these streams.
@@ -128,6 +131,7 @@ impl Method {
             | Self::SaveConsumers { group, .. }
             | Self::Describe(group)
             | Self::CheckUpdate(group)
+            | Self::AwaitRelay(group)
             | Self::AwaitRemoval(group) => {
                 let assignment = node.hosted(*group).or_else(|| node.catalog().get(*group));
                 assignment.map_or("", |assignment| assignment.namespace.as_str())

@@ -26,7 +26,7 @@ use super::calls::{Call, Finished, Owner, Target};
 use super::context::{Context, HOLD};
 use super::envelope::{Forwarded, Method, Outcome};
 use super::operations::{Route, is_idempotent, route_of};
-use super::{admin, rescue, view};
+use super::{admin, gets, rescue, view};
 use crate::api::{PAGE_BYTES, Request};
 use crate::bus::{self, API_ID, Destination, MessageBus};
 use crate::error::{NOT_CLUSTERED, STREAM_OFFLINE, TOO_MANY_REQUESTS, UNAVAILABLE};
@@ -164,11 +164,14 @@ impl Frontend {
         let name = call.names[0].unwrap_or_default();
         if ctx.streams.stream_named(message.account, name).is_some() {
             ctx.serve(message, bus);
+        } else if call.jetstream() == Some(JsOp::DirectGet) {
+            gets::route(message, ctx, bus);
         } else if !ctx.options().requires_domain_prefix {
             // In the account it cannot overtake the interest in its reply subject.
             republish(&message, bus);
         } else if let Some(group) = find(message.account, name, ctx) {
-            forward_with_reply(message, group, ctx);
+            // The client repeats a pull request that gets no response.
+            _ = forward_with_reply(message, group, Owner::Nobody, ctx);
         }
     }
 
@@ -390,7 +393,7 @@ fn response_size(
     bytes.min(Resource::ResponseBytes.limit() / 4)
 }
 
-fn find(account: AccountId, name: &str, ctx: &Context) -> Option<GroupId> {
+pub(super) fn find(account: AccountId, name: &str, ctx: &Context) -> Option<GroupId> {
     ctx.node.catalog().find(ctx.account_name(account), name).map(|it| it.group)
 }
 
@@ -399,22 +402,31 @@ fn republish(message: &Delivered, bus: &mut dyn MessageBus) {
     bus::publish(bus, to, message.reply.as_deref(), message.header_len, &message.body);
 }
 
-/// Forwards a pull or a direct get, to which the stream responds by itself.
-fn forward_with_reply(message: Delivered, group: GroupId, ctx: &mut Context) {
+/// Forwards a pull or a direct get, to which the stream responds by itself. Returns the message if
+/// it has no reply subject, or if too many of its account's requests are in progress.
+pub(super) fn forward_with_reply(
+    message: Delivered,
+    group: GroupId,
+    owner: Owner,
+    ctx: &mut Context,
+) -> Result<(), Box<Delivered>> {
     let mut request = Forwarded::new(&message, &ctx.streams.core.accounts, &ctx.cluster);
     let size = message.memory_size() + OVERHEAD_BYTES;
     let permit = ctx.streams.core.quotas.acquire(message.account, Resource::ForwardedBytes, size);
-    let Some(reply) = message.reply.filter(|_| permit.is_some()) else { return };
-    request.reply = Some(reply);
+    if message.reply.is_none() || permit.is_none() {
+        return Err(Box::new(message));
+    }
+    request.reply = message.reply;
     let call = Call {
         target: Target::Leader(group),
         method: Method::Stream { group, version: 0, from_catalog: Value::Null, request },
         payload: message.body.into(),
-        owner: Owner::Nobody,
+        owner,
         is_idempotent: false,
         hold_until: ctx.now + HOLD,
         timeout: HOLD,
         _permit: permit,
     };
     ctx.with_calls(|calls, network| calls.start(call, network));
+    Ok(())
 }

@@ -13,13 +13,17 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use base::api;
-use replication::GroupId;
+use base::ids::AccountId;
+use replication::{Barrier, GroupId};
 use ring::Time;
 use routing::router::Delivered;
+use slab::Slab;
 
+use super::calls::Owner;
 use super::context::Context;
-use super::index;
-use crate::bus::{self, API_ID, Destination, MessageBus, PublishOutcome};
+use super::envelope::Outcome;
+use super::{frontend, index};
+use crate::bus::{self, API_ID, DIRECT_ID, Destination, MessageBus, PublishOutcome};
 use crate::quotas::{Permit, Resource};
 use crate::stream::Role;
 
@@ -29,24 +33,39 @@ const LEASE: Duration = Duration::from_millis(100);
 /// How long a follower holds a get. That covers an election after a silent failure.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
+/// A leader that no quorum has confirmed yet.
+const UNCONFIRMED: Currency = Currency::Leader { lease_end: Time::ZERO };
+
 /// The direct gets that wait for a confirmation.
 #[derive(Default)]
 pub(super) struct Gets {
     gates: BTreeMap<GroupId, Gate>,
     /// When to check a follower's oldest round, at most once per gate.
     timers: BTreeSet<(Time, GroupId)>,
+    /// The account and the reply subject of each get that is on its way to its stream's leader.
+    forwarded: Slab<(AccountId, Box<[u8]>)>,
+}
+
+/// What becomes of a get at a replica.
+enum Admission {
+    Serve,
+    /// The get waits for the confirmation with this number.
+    Hold(u64),
+    /// The replica is not current, or is gone.
+    PassOn,
 }
 
 /// The state of one replica. It is dropped when the replica starts or stops to lead.
 struct Gate {
-    standing: Standing,
+    currency: Currency,
     /// The outstanding confirmations, oldest first.
     rounds: VecDeque<Round>,
     timer: Option<Time>,
 }
 
+/// How a replica knows that it is current.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Standing {
+enum Currency {
     Leader {
         lease_end: Time,
     },
@@ -63,25 +82,24 @@ struct Round {
 }
 
 impl Gets {
-    /// Requests a confirmation. Returns its round, or `None` if the replica needs none or is gone.
+    /// The round of a requested confirmation. `currency` applies if the replica has no gate yet.
     fn request(
         &mut self,
         group: GroupId,
-        number: Option<u64>,
-        standing: Standing,
+        number: u64,
+        currency: Currency,
         now: Time,
-    ) -> Option<&mut Round> {
-        let number = number.filter(|number| *number > 0)?;
-        let new = || Gate { standing, rounds: VecDeque::new(), timer: None };
+    ) -> &mut Round {
+        let new = || Gate { currency, rounds: VecDeque::new(), timer: None };
         let gate = self.gates.entry(group).or_insert_with(new);
-        if gate.standing == Standing::Current && gate.timer.is_none() {
+        if gate.currency == Currency::Current && gate.timer.is_none() {
             gate.timer = Some(now + TIMEOUT);
             self.timers.insert((now + TIMEOUT, group));
         }
         if gate.rounds.back().is_none_or(|round| round.number != number) {
             gate.rounds.push_back(Round { number, requested_at: now, gets: Vec::new() });
         }
-        gate.rounds.back_mut()
+        gate.rounds.back_mut().expect("a round was just added")
     }
 
     fn is_idle(&self, group: GroupId) -> bool {
@@ -95,51 +113,125 @@ impl Gets {
 
 /// Serves a direct get, holds it, or leaves it to the other replicas.
 pub(super) fn admit(message: Delivered, ctx: &mut Context, bus: &mut dyn MessageBus) {
-    let Some(stream) = ctx.streams.target_of(&message) else { return pass_on(&message, ctx, bus) };
+    let Some(stream) = ctx.streams.target_of(&message) else { return pass_on(message, ctx, bus) };
     let group = GroupId(stream.group);
-    let standing = ctx.gets.gates.get(&group).map(|gate| gate.standing);
-    let unconfirmed = Standing::Leader { lease_end: Time::ZERO };
-    let number = match standing {
-        Some(Standing::Current) => ctx.node.follower_read(group),
-        _ if stream.is_reader => {
-            // An update or a reload may have made the reader subscribe again.
-            ctx.with_streams(bus, |streams, bus| streams.drain(group.0, bus));
-            return pass_on(&message, ctx, bus);
-        }
-        Some(Standing::Leader { lease_end }) if ctx.now < lease_end => {
-            // Renewing the lease early spares a steady flow of gets any wait.
-            if lease_end <= ctx.now + LEASE / 2 && ctx.gets.is_idle(group) {
-                ctx.gets.request(group, ctx.node.read_barrier(group), unconfirmed, ctx.now);
-            }
-            Some(0)
-        }
-        _ => ctx.node.read_barrier(group),
+    let admission = if stream.is_reader {
+        admit_to_follower(group, ctx, bus)
+    } else {
+        admit_to_leader(group, ctx)
     };
-    if number == Some(0) {
-        return ctx.with_streams(bus, |streams, bus| streams.handle(message, bus));
-    }
-    let quotas = &mut ctx.streams.core.quotas;
-    let permit = quotas.acquire(message.account, Resource::ReadBytes, message.memory_size());
-    match (ctx.gets.request(group, number, unconfirmed, ctx.now), permit) {
-        (Some(round), Some(permit)) => round.gets.push((message, permit)),
-        (Some(_), None) => ctx.with_streams(bus, |streams, bus| streams.reject(&message, bus)),
-        (None, _) => pass_on(&message, ctx, bus),
+    match admission {
+        Admission::Serve => ctx.with_streams(bus, |streams, bus| streams.handle(message, bus)),
+        Admission::PassOn => pass_on(message, ctx, bus),
+        Admission::Hold(number) => {
+            let quotas = &mut ctx.streams.core.quotas;
+            // The account's queue pauses at half of this quota, so only the gets that other servers
+            // have forwarded can exhaust it.
+            let permit =
+                quotas.acquire(message.account, Resource::HeldGetBytes, message.memory_size());
+            let round = ctx.gets.request(group, number, UNCONFIRMED, ctx.now);
+            match permit {
+                Some(permit) => round.gets.push((message, permit)),
+                None => ctx.with_streams(bus, |streams, bus| streams.reject(&message, bus)),
+            }
+        }
     }
 }
 
-/// Publishes a get again, which this shard no longer subscribes to.
-fn pass_on(message: &Delivered, ctx: &mut Context, bus: &mut dyn MessageBus) {
-    // A malformed get would find no stream on any replica, and circle among them.
-    let is_valid = api::resolve(message.account, &message.subject).is_some();
-    // A get with a domain prefix must not reach the streams of another domain.
-    let may_pass = is_valid && message.subscription != API_ID;
-    let Some(reply) = message.reply.as_deref().filter(|_| may_pass) else { return };
-    let to = Destination::new(message.principal, message.account, &message.subject);
-    let outcome = bus::publish(bus, to, Some(reply), message.header_len, &message.body);
-    if outcome == PublishOutcome::NoInterest {
-        let to = Destination::response(message.account, reply);
-        ctx.streams.operate(None, bus, |streams, bus| streams.core.send_status(bus, to, "503", ""));
+fn admit_to_follower(group: GroupId, ctx: &mut Context, bus: &mut dyn MessageBus) -> Admission {
+    if ctx.gets.gates.get(&group).is_some_and(|gate| gate.currency == Currency::Current) {
+        return ctx.node.follower_read(group).map_or(Admission::PassOn, Admission::Hold);
     }
+    // An update or a reload may have made the reader subscribe again.
+    ctx.with_streams(bus, |streams, bus| streams.drain(group.0, bus));
+    Admission::PassOn
+}
+
+fn admit_to_leader(group: GroupId, ctx: &mut Context) -> Admission {
+    let lease = match ctx.gets.gates.get(&group).map(|gate| gate.currency) {
+        Some(Currency::Leader { lease_end }) => lease_end.since(ctx.now),
+        Some(Currency::Current | Currency::Behind) | None => Duration::ZERO,
+    };
+    if lease.is_zero() {
+        return confirm_leader(group, ctx);
+    }
+    // Renewing the lease early spares a steady flow of gets any wait.
+    if lease <= LEASE / 2
+        && ctx.gets.is_idle(group)
+        && let Admission::Hold(number) = confirm_leader(group, ctx)
+    {
+        ctx.gets.request(group, number, UNCONFIRMED, ctx.now);
+    }
+    Admission::Serve
+}
+
+fn confirm_leader(group: GroupId, ctx: &mut Context) -> Admission {
+    match ctx.node.read_barrier(group) {
+        Some(Barrier::Passed) => Admission::Serve,
+        Some(Barrier::Pending(number)) => Admission::Hold(number),
+        None => Admission::PassOn,
+    }
+}
+
+/// Leaves a get to the other replicas, because this shard cannot serve it.
+fn pass_on(message: Delivered, ctx: &mut Context, bus: &mut dyn MessageBus) {
+    // Unless it is a follower's, a get with a domain prefix has already been sent to the leader.
+    let is_at_follower = ctx.streams.target_of(&message).is_some_and(|stream| stream.is_reader);
+    if is_confined(&message, ctx) && !is_at_follower {
+        return refuse(message.account, message.reply.as_deref(), ctx, bus);
+    }
+    route(message, ctx, bus);
+}
+
+/// Whether a get has named this domain, and could reach the streams of another if it were published
+/// again without that prefix.
+fn is_confined(message: &Delivered, ctx: &Context) -> bool {
+    message.subscription == API_ID && ctx.options().requires_domain_prefix
+}
+
+/// Sends a get to a replica on another shard or server, or responds that there is none.
+pub(super) fn route(message: Delivered, ctx: &mut Context, bus: &mut dyn MessageBus) {
+    // A malformed get would find no stream on any replica, and circle among them.
+    let Some(call) = api::resolve(message.account, &message.subject) else { return };
+    let Some(reply) = message.reply.clone() else { return };
+    let account = message.account;
+    if !is_confined(&message, ctx) {
+        // In the account the get cannot overtake the interest in its reply subject.
+        let to = Destination::new(message.principal, account, &message.subject);
+        let outcome = bus::publish(bus, to, Some(&reply), message.header_len, &message.body);
+        if outcome == PublishOutcome::NoInterest {
+            refuse(account, Some(&reply), ctx, bus);
+        }
+    } else if let Some(group) = frontend::find(account, call.names[0].unwrap_or_default(), ctx) {
+        let owner = Owner::Get(ctx.gets.forwarded.vacant_key());
+        match frontend::forward_with_reply(message, group, owner, ctx) {
+            Ok(()) => _ = ctx.gets.forwarded.insert((account, reply)),
+            Err(message) => ctx.with_streams(bus, |streams, bus| {
+                streams.reject(&Delivered { subscription: DIRECT_ID, ..*message }, bus);
+            }),
+        }
+    } else {
+        refuse(account, Some(&reply), ctx, bus);
+    }
+}
+
+/// Handles the end of the call that has forwarded a get.
+pub(super) fn on_forwarded(
+    key: usize,
+    outcome: Outcome,
+    ctx: &mut Context,
+    bus: &mut dyn MessageBus,
+) {
+    let (account, reply) = ctx.gets.forwarded.remove(key);
+    if !matches!(outcome, Outcome::Done(_)) {
+        refuse(account, Some(&reply), ctx, bus);
+    }
+}
+
+/// Responds with "no responders".
+fn refuse(account: AccountId, reply: Option<&[u8]>, ctx: &mut Context, bus: &mut dyn MessageBus) {
+    let Some(to) = reply.map(|reply| Destination::response(account, reply)) else { return };
+    ctx.streams.operate(None, bus, |streams, bus| streams.core.send_status(bus, to, "503", ""));
 }
 
 /// Tests whether a replica that does not lead is current, if its stream allows direct gets.
@@ -148,8 +240,11 @@ pub(super) fn probe(group: GroupId, ctx: &mut Context) {
         let definition = ctx.node.hosted(group).and_then(|assignment| index::decode(assignment));
         definition.is_some_and(|stream| stream.config.allow_direct && !stream.is_restoring)
     };
-    if ctx.gets.is_idle(group) && allows_direct() {
-        ctx.gets.request(group, ctx.node.follower_read(group), Standing::Behind, ctx.now);
+    if ctx.gets.is_idle(group)
+        && allows_direct()
+        && let Some(number) = ctx.node.follower_read(group)
+    {
+        ctx.gets.request(group, number, Currency::Behind, ctx.now);
     }
 }
 
@@ -170,7 +265,7 @@ pub(super) fn on_leader_confirmed(
     ctx: &mut Context,
     bus: &mut dyn MessageBus,
 ) {
-    let Some(Gate { standing: Standing::Leader { lease_end }, rounds, .. }) =
+    let Some(Gate { currency: Currency::Leader { lease_end }, rounds, .. }) =
         ctx.gets.gates.get_mut(&group)
     else {
         return;
@@ -196,15 +291,15 @@ pub(super) fn on_follower_confirmed(
     let confirmed = gate.rounds.partition_point(|round| round.number <= number);
     let Some(last) = confirmed.checked_sub(1) else { return };
     let is_prompt = ctx.now < gate.rounds[last].requested_at + TIMEOUT;
-    match gate.standing {
+    match gate.currency {
         // The confirmation predates the election, and a leader's rounds have other numbers.
-        Standing::Leader { .. } => {}
-        Standing::Current => {
+        Currency::Leader { .. } => {}
+        Currency::Current => {
             let gets = take_gets(gate.rounds.range_mut(..confirmed));
             gate.rounds.drain(..confirmed);
             serve(gets, ctx, bus);
         }
-        Standing::Behind => {
+        Currency::Behind => {
             gate.rounds.clear();
             if is_prompt {
                 open_reader(group, ctx, bus);
@@ -223,7 +318,7 @@ fn open_reader(group: GroupId, ctx: &mut Context, bus: &mut dyn MessageBus) {
         super::replicas::start(group, Role::Reader, ctx, bus).is_ok()
     };
     if let Some(gate) = ctx.gets.gates.get_mut(&group).filter(|_| is_open) {
-        gate.standing = Standing::Current;
+        gate.currency = Currency::Current;
     }
 }
 
@@ -239,7 +334,7 @@ pub(super) fn expire(ctx: &mut Context, bus: &mut dyn MessageBus) {
             ctx.gets.timers.extend(gate.timer.map(|due| (due, group)));
             continue;
         }
-        gate.standing = Standing::Behind;
+        gate.currency = Currency::Behind;
         let gets = take_gets(gate.rounds.iter_mut());
         // The last round stays, so that its confirmation shows when the replica has caught up.
         gate.rounds.drain(..gate.rounds.len() - 1);

@@ -74,8 +74,12 @@ use self::usage::Reporter;
 use super::bus::{API_ID, DOMAIN_ID, FORWARDED_ID, GROUP_ID, MessageBus, RESCUE_ID};
 use super::ledger::SharedUsage;
 use super::overload::StreamBacklog;
-use super::stream::config::LEVEL;
 use super::streams::Streams;
+
+/// The highest level of disk and wire formats that this version supports. A change that the
+/// previous release cannot read raises it, and is written only once [`Node::format_level`] has
+/// reached it. `docs/replication.md` lists the levels.
+pub const FORMAT_LEVEL: u32 = 1;
 
 /// A shard's least snapshot window. It also limits the size of a chunk, and each chunk of a full
 /// window takes a round trip.
@@ -86,6 +90,7 @@ const CATCHUP_BYTES_MIN: u64 = 4096;
 pub struct SharedState {
     shards: u16,
     boot_id: u64,
+    supported_format_level: u32,
     usage: Arc<SharedUsage>,
     /// The server takes the API requests of its clients. It does not if nats-server members do.
     serves_api: AtomicBool,
@@ -100,9 +105,16 @@ impl SharedState {
     /// The state of a server with this many shards. `boot_id` is random for every start.
     #[must_use]
     pub fn new(shards: u16, boot_id: u64) -> Arc<Self> {
+        Self::with_format_level(shards, boot_id, FORMAT_LEVEL)
+    }
+
+    /// Like [`new`](Self::new), for a server that poses as another version in a test of upgrades.
+    #[must_use]
+    pub fn with_format_level(shards: u16, boot_id: u64, supported_format_level: u32) -> Arc<Self> {
         Arc::new(Self {
             shards,
             boot_id,
+            supported_format_level,
             usage: Arc::default(),
             serves_api: AtomicBool::new(true),
             reencrypted: AtomicU16::new(0),
@@ -176,7 +188,7 @@ impl JetStream {
             secret: secrets.number(),
             clustered: options.is_replicated,
             may_observe: options.extends_hub,
-            profile: profile(&options, cluster),
+            profile: profile(&options, cluster, shared.supported_format_level),
             limits: Limits {
                 catchup_bytes,
                 failure_timeout: options.failure_timeout,
@@ -193,6 +205,7 @@ impl JetStream {
             now,
             shards,
             cluster: cluster.into(),
+            supported_format_level: shared.supported_format_level,
             node,
             index: index::Index::default(),
             streams,
@@ -229,7 +242,7 @@ impl JetStream {
     ) {
         let ctx = &mut self.ctx;
         ctx.cluster = cluster.into();
-        ctx.node.set_profile(profile(options, cluster));
+        ctx.node.set_profile(profile(options, cluster, ctx.supported_format_level));
         ctx.streams.set_limits(options);
         self.access.configure(accounts, &options.unconfirmed_accounts);
         self.apply_accounts(bus);
@@ -574,7 +587,7 @@ impl JetStream {
     }
 }
 
-fn profile(options: &JetStreamOptions, cluster: &str) -> Profile {
+fn profile(options: &JetStreamOptions, cluster: &str, format_level: u32) -> Profile {
     Profile {
         name: options.server_name.clone(),
         cluster: cluster.into(),
@@ -583,7 +596,7 @@ fn profile(options: &JetStreamOptions, cluster: &str) -> Profile {
         memory_bytes_max: options.max_memory,
         ha_assets_max: options.max_ha_assets,
         unique_tag: options.unique_tag.clone(),
-        level: u32::try_from(LEVEL).unwrap_or(u32::MAX),
+        format_level,
     }
 }
 

@@ -46,6 +46,7 @@ pub(super) const fn route_of(op: JsOp) -> Route {
         | JsOp::StreamList
         | JsOp::StreamDelete
         | JsOp::StreamRestore
+        | JsOp::MetaFinalize
         | JsOp::AccountPurge => Route::Catalog,
         JsOp::StreamPeerRemove
         | JsOp::StreamPeerEvacuate
@@ -74,6 +75,7 @@ pub(super) const fn is_idempotent(op: JsOp) -> bool {
             | JsOp::ConsumerNames
             | JsOp::ConsumerList
             | JsOp::ConsumerInfo
+            | JsOp::MetaFinalize
     )
 }
 

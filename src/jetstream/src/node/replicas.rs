@@ -6,7 +6,7 @@ use std::time::Duration;
 use base::api::JsOp;
 use base::ids::AccountId;
 use bytes::Bytes;
-use replication::{GroupId, StopReason};
+use replication::{Barrier, GroupId, StopReason};
 use ring::Time;
 use routing::router::Delivered;
 use serde_json::{Value, json};
@@ -200,10 +200,12 @@ impl Replicas {
             Event::ConsumersChanged(group) => self.consumer_backups.schedule(GroupId(group), ctx),
             Event::RestoreFailed(group) => end_restore(GroupId(group), false, ctx),
             Event::ReadBarrier { group, number } => match ctx.node.read_barrier(GroupId(group)) {
-                Some(0) => ctx.with_streams(bus, |streams, bus| {
+                Some(Barrier::Passed) => ctx.with_streams(bus, |streams, bus| {
                     streams.on_read_confirmed(group, number, bus)
                 }),
-                Some(index) => _ = self.barriers.insert((GroupId(group), index), number),
+                Some(Barrier::Pending(index)) => {
+                    _ = self.barriers.insert((GroupId(group), index), number)
+                }
                 None => {}
             },
         }

@@ -71,6 +71,8 @@ pub(super) fn settings(ctx: &Context) -> JetStreamReport {
     let options = ctx.options();
     JetStreamReport {
         level: LEVEL,
+        format_level: ctx.node.format_level(),
+        supported_format_level: ctx.supported_format_level,
         max_memory: options.max_memory,
         // Clients decode it as a signed integer.
         max_storage: options.max_storage.min(i64::MAX.unsigned_abs()),

@@ -11,14 +11,14 @@ use base::ids::{AccountId, SubscriptionId};
 use base::report::Step;
 use base::secrets::Secrets;
 use bytes::Bytes;
-use replication::GroupId;
+use replication::{Address, GroupId};
 use ring::Time;
 use routing::router::{Delivered, InterestKey, Message};
 use serde_json::Value;
 
 use super::envelope::{Caller, Outcome};
 use super::transport::Transport;
-use crate::bus::{MessageBus, PublishOutcome};
+use crate::bus::{MessageBus, PublishOutcome, Waiter};
 
 /// A request that is still without a response after this time fails.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(600);
@@ -39,6 +39,8 @@ pub(super) struct Inbound {
     /// How long its response may wait for a [barrier](Responses::reply_after_barrier), if it needs
     /// one.
     pub(super) barrier: Option<Duration>,
+    /// The push consumer that the request has created.
+    pub(super) waiter: Option<Waiter>,
 }
 
 /// Names a forwarded request. It includes the account, so that a message in another account cannot
@@ -54,6 +56,15 @@ struct HeldReply {
     outcome: Outcome,
     payload: Bytes,
     deadline: Time,
+    waiter: Option<Waiter>,
+}
+
+impl HeldReply {
+    /// Returns the consumer that waits for the reply's publication, and the shard that does that.
+    fn send(self, transport: &mut Transport) -> Option<(Address, Waiter)> {
+        transport.reply(self.caller, self.outcome, self.payload);
+        Some((self.caller.address, self.waiter?))
+    }
 }
 
 /// The forwarded requests that one shard is serving.
@@ -68,6 +79,8 @@ pub(super) struct Responses {
     held: BTreeMap<u32, Vec<HeldReply>>,
     /// The number of the barrier that the shard starts next.
     next_barrier: u32,
+    /// The consumers whose responses have left, and the shards that will publish those.
+    pub(super) relayed: Vec<(Address, Waiter)>,
 }
 
 impl Responses {
@@ -79,6 +92,7 @@ impl Responses {
             captured: Vec::new(),
             held: BTreeMap::new(),
             next_barrier: 0,
+            relayed: Vec::new(),
         }
     }
 
@@ -125,23 +139,23 @@ impl Responses {
     }
 
     pub(super) fn intercept<'a>(&'a mut self, bus: &'a mut dyn MessageBus) -> Intercept<'a> {
-        Intercept { bus, prefix: &self.prefix, captured: &mut self.captured }
+        let Self { prefix, inbound, captured, .. } = self;
+        Intercept { bus, prefix, inbound, captured }
     }
 
     /// Sends the captured responses.
     pub(super) fn flush(&mut self, now: Time, transport: &mut Transport) {
         for (id, header_len, payload) in std::mem::take(&mut self.captured) {
-            let Some((Inbound { caller, barrier, .. }, _)) = self.inbound.remove(&id) else {
+            let Some((Inbound { caller, barrier, waiter, .. }, _)) = self.inbound.remove(&id)
+            else {
                 continue;
             };
-            match barrier {
-                Some(timeout) => self.reply_after_barrier(
-                    caller,
-                    Outcome::Done(header_len),
-                    payload,
-                    now + timeout,
-                ),
-                None => transport.reply(caller, Outcome::Done(header_len), payload),
+            let outcome = Outcome::Done(header_len);
+            match barrier.map(|timeout| now + timeout) {
+                Some(deadline) => {
+                    self.hold(HeldReply { caller, outcome, payload, deadline, waiter })
+                }
+                None => transport.reply(caller, outcome, payload),
             }
         }
     }
@@ -155,8 +169,11 @@ impl Responses {
         payload: Bytes,
         deadline: Time,
     ) {
-        let waiting = self.held.entry(self.next_barrier).or_default();
-        waiting.push(HeldReply { caller, outcome, payload, deadline });
+        self.hold(HeldReply { caller, outcome, payload, deadline, waiter: None });
+    }
+
+    fn hold(&mut self, reply: HeldReply) {
+        self.held.entry(self.next_barrier).or_default().push(reply);
     }
 
     /// The number of a barrier that the shard must start.
@@ -169,20 +186,20 @@ impl Responses {
     }
 
     pub(super) fn on_barrier(&mut self, number: u32, transport: &mut Transport) {
-        for HeldReply { caller, outcome, payload, .. } in
-            self.held.remove(&number).unwrap_or_default()
-        {
-            transport.reply(caller, outcome, payload);
+        for reply in self.held.remove(&number).unwrap_or_default() {
+            self.relayed.extend(reply.send(transport));
         }
     }
 
     pub(super) fn expire(&mut self, now: Time, transport: &mut Transport) {
         while let Some(oldest) = self.inbound.first_entry().filter(|it| it.get().1 <= now) {
-            transport.reply(oldest.remove().0.caller, Outcome::Unavailable, Bytes::new());
+            let (Inbound { caller, waiter, .. }, _) = oldest.remove();
+            transport.reply(caller, Outcome::Unavailable, Bytes::new());
+            self.relayed.extend(waiter.map(|waiter| (caller.address, waiter)));
         }
         for waiting in self.held.values_mut() {
             for late in waiting.extract_if(.., |it| it.deadline <= now) {
-                transport.reply(late.caller, late.outcome, late.payload);
+                self.relayed.extend(late.send(transport));
             }
         }
     }
@@ -192,7 +209,9 @@ impl Responses {
     }
 
     pub(super) fn is_idle(&self) -> bool {
-        self.captured.is_empty() && !self.held.contains_key(&self.next_barrier)
+        self.captured.is_empty()
+            && self.relayed.is_empty()
+            && !self.held.contains_key(&self.next_barrier)
     }
 }
 
@@ -205,6 +224,7 @@ fn id_of(prefix: &[u8], account: AccountId, subject: &[u8]) -> Option<RequestId>
 pub(super) struct Intercept<'a> {
     bus: &'a mut dyn MessageBus,
     prefix: &'a [u8],
+    inbound: &'a mut BTreeMap<RequestId, (Inbound, Time)>,
     captured: &'a mut Vec<(RequestId, u32, Bytes)>,
 }
 
@@ -227,6 +247,16 @@ impl MessageBus for Intercept<'_> {
 
     fn unsubscribe(&mut self, id: SubscriptionId) {
         self.bus.unsubscribe(id);
+    }
+
+    fn await_relay(&mut self, account: AccountId, reply: &[u8], waiter: Waiter) -> bool {
+        let found = id_of(self.prefix, account, reply).and_then(|id| self.inbound.get_mut(&id));
+        // A creation has no barrier if this shard publishes the response itself.
+        let Some((inbound, _)) = found.filter(|(inbound, _)| inbound.barrier.is_some()) else {
+            return false;
+        };
+        inbound.waiter = Some(waiter);
+        true
     }
 
     fn count_replicated(&mut self, account: AccountId, messages: u64, bytes: u64) {
@@ -303,6 +333,7 @@ mod tests {
             traced: None,
         };
         let inbound = Inbound {
+            waiter: None,
             caller: Caller { address: Address { node: NodeId(1), shard: 0 }, id: 1 },
             group: None,
             cluster: String::new(),

@@ -76,7 +76,10 @@ fn tenant_subjects(ctx: &Context) -> Vec<(String, u32)> {
 
 /// As in nats-server, a standalone server does not subscribe to requests about clusters.
 fn system_subjects(ctx: &Context) -> Vec<(String, u32)> {
-    let is_served = |op| ctx.is_clustered() || matches!(op, JsOp::AccountPurge | JsOp::MetaRescue);
+    let is_served = |op| {
+        ctx.is_clustered()
+            || matches!(op, JsOp::AccountPurge | JsOp::MetaRescue | JsOp::MetaFinalize)
+    };
     let rows = ENDPOINTS.iter().filter(|row| {
         matches!(row.operation, Operation::JetStream(op) if row.scope == Scope::System && is_served(op))
     });

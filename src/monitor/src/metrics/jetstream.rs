@@ -129,6 +129,12 @@ impl Inventory {
             ("jetstream_diverged_replicas", "Divergent replicas since the start.", diverged),
             ("jetstream_lost_messages", "Messages lost to corruption.", lost_messages),
             ("jetstream_replica_lag_max", "The highest lag of a follower, in entries.", lag_max),
+            ("jetstream_format_level", "The format level in use.", totals.format_level.into()),
+            (
+                "jetstream_supported_format_level",
+                "The highest format level of this version.",
+                totals.supported_format_level.into(),
+            ),
         ];
         // Free space is measured here, because shards measure it only while they write.
         if let Some(volume) = process::volume(&totals.store_dir) {

@@ -1,36 +1,56 @@
 //! Allocation of group, replica and partition ids.
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 
 /// Allocates ids, and remembers which were allocated.
 ///
-/// An id is a 16-bit series, a 32-bit counter and a 16-bit slot, which selects the shard. A
-/// partition whose id was allocated and that no assignment mentions has been removed by a committed
-/// entry, so removals need no tombstones. A catalog that may have lost entries starts a random new
-/// series. It thus neither reuses the ids that it has forgotten nor takes them for removed.
+/// An id is the random 32-bit tag of a series, a 16-bit counter and a 16-bit slot, which selects
+/// the shard. A partition whose id was allocated and that no assignment mentions has been removed
+/// by a committed entry, so removals need no tombstones.
+///
+/// A catalog cannot tell whether it has lost entries, as it does when a majority of its volumes is
+/// rolled back. Every leader therefore allocates from a new series. The catalog thus neither reuses
+/// the ids that it has forgotten nor takes them for removed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Ids {
-    /// The last counter of each series. The last series is in use.
-    series: Vec<(u16, u32)>,
+    /// Ordered by when an assignment was last seen to mention them. The last one is in use.
+    series: Vec<Series>,
     /// Forgotten ids whose partitions an operator has restored.
     adopted: Vec<u64>,
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Series {
+    tag: u32,
+    /// The counter of the last id.
+    last: u16,
+    predates_rescue: bool,
+}
+
 impl Ids {
-    /// Starts a new series. Series 0 is reserved for partitions that the catalog does not manage.
-    pub(crate) fn start_series(&mut self, random: u16) {
-        let is_free = |tag: &u16| self.series.iter().all(|(used, _)| used != tag);
-        let tag = (random.max(1)..=u16::MAX).chain(1..random).find(is_free);
-        self.series.push((tag.expect("fewer than 65,535 series"), 0));
+    /// Starts a new series, and forgets the oldest ones of which no id is `in_use`.
+    pub(crate) fn start_series(
+        &mut self,
+        rng: &mut fastrand::Rng,
+        in_use: impl Iterator<Item = u64>,
+    ) {
+        let live: BTreeSet<_> = in_use.map(tag_of).collect();
+        self.series.sort_by_key(|series| live.contains(&series.tag));
+        let unused = self.series.partition_point(|series| !live.contains(&series.tag));
+        self.series.drain(..unused.saturating_sub(UNUSED_SERIES_MAX));
+        let is_free = |tag: &u32| self.series.iter().all(|series| series.tag != *tag);
+        let tag = std::iter::repeat_with(|| rng.u32(TAG_MIN..)).find(is_free);
+        let tag = tag.expect("the draws never end");
+        self.series.push(Series { tag, last: 0, predates_rescue: false });
     }
 
-    pub(crate) fn allocate(&mut self, slot: u16) -> u64 {
-        if self.series.last().is_none_or(|(_, counter)| *counter == u32::MAX) {
-            self.start_series(1);
-        }
-        let (tag, counter) = self.series.last_mut().expect("a series was started");
-        *counter += 1;
-        u64::from(*tag) << 48 | u64::from(*counter) << 16 | u64::from(slot)
+    /// The next id of the last series; `None` if that is used up.
+    pub(crate) fn allocate(&mut self, slot: u16) -> Option<u64> {
+        let series = self.series.last_mut()?;
+        series.last = series.last.checked_add(1)?;
+        Some(u64::from(series.tag) << 32 | u64::from(series.last) << 16 | u64::from(slot))
     }
 
     /// Makes an id count as allocated, so that its partition is deleted with its group.
@@ -40,33 +60,75 @@ impl Ids {
         }
     }
 
+    /// Records that the catalog was rescued, and may lack later changes of the ids so far.
+    pub(crate) fn on_rescue(&mut self) {
+        self.series.iter_mut().for_each(|series| series.predates_rescue = true);
+    }
+
     pub(crate) fn is_allocated(&self, id: u64) -> bool {
-        let tag = id >> 48;
-        let counter = id >> 16 & u64::from(u32::MAX);
-        self.series.iter().any(|&(used, last)| u64::from(used) == tag && counter <= u64::from(last))
-            || self.adopted.contains(&id)
+        self.series_of(id).is_some() || self.adopted.contains(&id)
     }
 
-    /// Makes the ids of `other` count as allocated. The result must not allocate any more.
-    pub(crate) fn absorb(&mut self, other: &Self) {
-        self.series.extend(&other.series);
-        // Of each series, the highest counter stays.
-        self.series.sort_unstable_by(|a, b| b.cmp(a));
-        self.series.dedup_by_key(|(tag, _)| *tag);
-    }
-
-    /// Whether the catalog has lost no entries since it allocated `id`.
+    /// Whether the catalog has not been rescued since it allocated `id`.
     pub(crate) fn is_current(&self, id: u64) -> bool {
-        self.series.last().is_some_and(|(tag, _)| u64::from(*tag) == id >> 48)
+        self.series_of(id).is_some_and(|series| !series.predates_rescue)
     }
+
+    fn series_of(&self, id: u64) -> Option<&Series> {
+        let counter = id >> 16 & u64::from(u16::MAX);
+        let has_id =
+            |series: &&Series| series.tag == tag_of(id) && counter <= u64::from(series.last);
+        self.series.iter().rfind(has_id)
+    }
+}
+
+fn tag_of(id: u64) -> u32 {
+    u32::try_from(id >> 32).expect("32 bits")
 }
 
 /// Whether the catalog manages the partition. The others hold a node's identity and its metadata.
 pub(crate) fn is_managed(partition: u64) -> bool {
-    partition >> 48 != 0
+    tag_of(partition) >= TAG_MIN
 }
 
 /// The shard that hosts a partition.
 pub(crate) fn shard_of(partition: u64, shards: u32) -> u32 {
     u32::try_from(storage::PartitionId(partition).shard(shards.max(1) as usize)).expect("16 bits")
+}
+
+/// Lower tags are reserved for partitions that the catalog does not manage.
+const TAG_MIN: u32 = 1 << 16;
+/// The series that are remembered although all their partitions have been removed. A server that
+/// has missed more leaders than this keeps and reports such a partition, instead of deleting it.
+const UNUSED_SERIES_MAX: usize = 256;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn next_leader(ids: &mut Ids, seed: u64, in_use: &[u64]) -> u64 {
+        ids.start_series(&mut fastrand::Rng::with_seed(seed), in_use.iter().copied());
+        ids.allocate(0).unwrap()
+    }
+
+    #[test]
+    fn a_series_is_remembered_while_it_is_in_use_and_long_afterwards() {
+        let mut ids = Ids::default();
+        let first = next_leader(&mut ids, 0, &[]);
+        let removed = next_leader(&mut ids, 1, &[first]);
+        (2..1000).for_each(|seed| _ = next_leader(&mut ids, seed, &[first]));
+        assert!(ids.is_current(first) && !ids.is_allocated(removed));
+        assert_eq!(ids.series.len(), UNUSED_SERIES_MAX + 2);
+        (1000..1200).for_each(|seed| _ = next_leader(&mut ids, seed, &[]));
+        assert!(ids.is_allocated(first));
+    }
+
+    #[test]
+    fn a_series_ends_before_its_counter_wraps() {
+        let mut ids = Ids::default();
+        let first = next_leader(&mut ids, 0, &[]);
+        let last = std::iter::from_fn(|| ids.allocate(u16::MAX)).last().unwrap();
+        assert_eq!(last, first | u64::from(u32::MAX));
+        assert!(is_managed(first) && ids.is_allocated(last));
+    }
 }

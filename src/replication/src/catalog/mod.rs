@@ -83,10 +83,10 @@ impl Catalog {
         self.loads.get(&node).copied().unwrap_or_default()
     }
 
-    /// The highest [`Profile::level`] that all members have supported at once. It never decreases,
-    /// and servers below it cannot register. The host may use the features up to this level.
-    pub fn level(&self) -> u32 {
-        self.header.level
+    /// The [format level](crate::Node::format_level). On the metadata leader it may not have
+    /// committed yet, so it must not decide on a format.
+    pub fn format_level(&self) -> u32 {
+        self.header.format_level
     }
 
     pub(crate) fn header(&self) -> &Header {
@@ -186,9 +186,8 @@ impl Catalog {
 pub(crate) struct Header {
     pub(crate) ids: Ids,
     pub(crate) phase: Phase,
-    /// The highest format that all members have supported at once.
-    pub(crate) format: u32,
-    pub(crate) level: u32,
+    /// 0 until the cluster has formed. It never decreases.
+    pub(crate) format_level: u32,
     /// The last rescue that the catalog has accounted for.
     pub(crate) epoch: u64,
 }
@@ -279,7 +278,7 @@ pub(crate) fn appended_flag<'de, D: serde::Deserializer<'de>>(from: D) -> Result
     }
 }
 
-/// The format of records and messages. A later one may be written once `Header::format` allows it.
+/// The format of records and messages. A later one needs a new format level.
 pub(crate) const FORMAT: u8 = 1;
 /// The start of the keys of server records.
 pub(crate) const SERVER_PREFIX: &[u8] = b"n";

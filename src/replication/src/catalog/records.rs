@@ -275,8 +275,8 @@ pub struct Profile {
     /// A tag prefix in which the replicas of a group must differ. Placement uses the value that the
     /// metadata leader has configured.
     pub unique_tag: String,
-    /// The highest feature level that the host supports; see [`Catalog::level`](super::Catalog::level).
-    pub level: u32,
+    /// The highest [format level](crate::Node::format_level) that the server supports.
+    pub format_level: u32,
 }
 
 /// A registered server.
@@ -300,8 +300,6 @@ pub struct Server {
     pub(crate) boot: u64,
     /// The server's replica of the metadata group.
     pub(crate) metadata: Member,
-    /// The highest catalog and protocol format that the server supports.
-    pub(crate) format: u32,
     /// Whether the server follows the catalog and takes replicas, but never votes in the metadata
     /// group.
     #[serde(skip_serializing_if = "std::ops::Not::not", deserialize_with = "super::appended_flag")]

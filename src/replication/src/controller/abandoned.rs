@@ -36,12 +36,6 @@ impl Controller<'_> {
                 data_loss: assignment.data_loss,
             });
         }
-        let is_dispensable =
-            |record: &Abandoned| matches!(record.standing, Standing::Blank | Standing::Copied);
-        let records = &mut assignment.abandoned;
-        let count = records.iter().filter(|record| is_dispensable(record)).count();
-        let excess = count.saturating_sub(DISPENSABLE_MAX);
-        records.extract_if(.., |record| is_dispensable(record)).take(excess).for_each(drop);
         assignment.epoch = self.next_version(assignment.epoch);
         assignment.origin = None;
         assignment.may_force = false;
@@ -230,7 +224,3 @@ pub(super) fn on_finding(
         true
     });
 }
-
-/// The most blank and copied replicas that an assignment records. The oldest are dropped first.
-/// Those that may have the only copy of a write stay until an operator discards them.
-const DISPENSABLE_MAX: usize = 16;

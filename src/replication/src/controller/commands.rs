@@ -17,8 +17,8 @@ impl Controller<'_> {
         let (cluster, nodes) = self.place(&request.spec, request.preferred_cluster.as_deref())?;
         let mut header = self.catalog().header().clone();
         header.phase = Phase::Used;
-        let group = GroupId(header.ids.allocate(0));
         self.table.put_header(header);
+        let group = GroupId(self.allocate(0));
         let mut assignment = Assignment { cluster, ..Assignment::new(group, request) };
         self.found(&mut assignment, &nodes);
         self.save(assignment);

@@ -10,13 +10,14 @@ mod plan;
 mod recovery;
 mod registry;
 mod review;
+mod upgrade;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use ring::Time;
 
-use crate::catalog::{Assignment, Catalog, Spec, Stage, Table};
+use crate::catalog::{Assignment, Catalog, Spec, Stage, Standing, Table};
 use crate::group::{Address, GroupId, NodeId, ReplicaId};
 use crate::peers::Peers;
 use crate::placement::Placement;
@@ -29,6 +30,8 @@ pub(crate) use registry::VOTERS_MAX;
 pub(crate) struct State {
     is_clustered: bool,
     rng: fastrand::Rng,
+    /// Whether this leader has started a series of ids.
+    has_series: bool,
     /// The last group that the running scan of all assignments has reviewed.
     scan: Option<GroupId>,
     /// Whether something has changed since that scan began.
@@ -49,6 +52,7 @@ impl State {
         Self {
             is_clustered,
             rng: fastrand::Rng::with_seed(seed),
+            has_series: false,
             scan: None,
             needs_scan: true,
             peers_version: None,
@@ -108,10 +112,14 @@ impl Controller<'_> {
         let Some(current) = self.catalog().get(group) else { return };
         let mut assignment = Assignment::clone(current);
         match report {
-            Report::Reached { epoch, revision } => {
+            Report::Reached { epoch, revision, has_lost_messages } => {
                 let is_latest = (epoch, revision) == (assignment.epoch, assignment.revision);
                 if !is_latest || assignment.target().next().is_none() {
                     return;
+                }
+                if has_lost_messages {
+                    // A replica that was passed over may have what the survivor found corrupt.
+                    assignment.change_standing(Standing::Copied, Standing::GivenUp);
                 }
                 complete(&mut assignment);
             }

@@ -51,9 +51,17 @@ impl Controller<'_> {
         version.max(self.catalog().header().epoch << VERSION_BITS).saturating_add(1)
     }
 
+    /// A new id, from a series that this leader has started.
     pub(super) fn allocate(&mut self, slot: u16) -> u64 {
         let mut header = self.catalog().header().clone();
-        let id = header.ids.allocate(slot);
+        let has_series = std::mem::replace(&mut self.state.has_series, true);
+        let next = if has_series { header.ids.allocate(slot) } else { None };
+        let id = next.unwrap_or_else(|| {
+            let assignments = self.table.catalog().assignments();
+            let members = assignments.flat_map(|assignment| assignment.members());
+            header.ids.start_series(&mut self.state.rng, members.map(|member| member.partition));
+            header.ids.allocate(slot).expect("a new series has ids")
+        });
         self.table.put_header(header);
         id
     }

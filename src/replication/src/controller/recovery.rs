@@ -191,7 +191,8 @@ impl Controller<'_> {
     }
 
     /// Begins an epoch without the assignment's replicas. Those that could not be consulted keep
-    /// their data, and so do damaged ones that an operator or a survivor has passed over.
+    /// their data, and so do damaged ones that an operator or a survivor has passed over. Without an
+    /// operator, intact ones do too, because the survivor may fail or prove corrupt in the rebuild.
     fn abandon_replicas(&self, assignment: &mut Assignment, is_lossless: bool) {
         let standing = match (is_lossless, assignment.may_force) {
             (true, _) => Standing::Copied,
@@ -202,7 +203,7 @@ impl Controller<'_> {
             // Without either, the epoch begins only if the damaged replicas have nothing left.
             let is_passed_over =
                 standing != Standing::Awaited && replica.loss == Some(Loss::Damaged);
-            is_passed_over || self.is_away(replica)
+            is_passed_over || (is_lossless && replica.loss.is_none()) || self.is_away(replica)
         });
     }
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::Controller;
 use crate::bootstrap;
-use crate::catalog::{Ids, Phase, Record, Server, ServerState};
+use crate::catalog::{Phase, Record, Server, ServerState};
 use crate::group::{Member, NodeId, Target};
 use crate::protocol::Heartbeat;
 
@@ -76,9 +76,7 @@ impl Controller<'_> {
         let (Some(theirs), Some(own)) = (heartbeat.membership, self.peers.own().membership) else {
             return;
         };
-        let header = self.catalog().header();
-        let is_compatible =
-            heartbeat.format >= header.format && heartbeat.profile.level >= header.level;
+        let is_compatible = heartbeat.profile.format_level >= self.catalog().header().format_level;
         let is_valid = theirs.metadata.node == heartbeat.node && theirs.metadata.replica.0 != 0;
         if (theirs.cluster, theirs.epoch) != (own.cluster, own.epoch) || !is_compatible || !is_valid
         {
@@ -93,7 +91,6 @@ impl Controller<'_> {
             is_settled: false,
             boot: heartbeat.boot,
             metadata: theirs.metadata,
-            format: heartbeat.format,
             is_observer: heartbeat.is_observer,
         };
         let server = match self.catalog().server(heartbeat.node).cloned() {
@@ -191,11 +188,10 @@ impl Controller<'_> {
     fn update_header(&mut self) {
         let mut header = self.catalog().header().clone();
         let epoch = self.peers.own().membership.map_or(0, |membership| membership.epoch);
-        if header.epoch != epoch || header.ids == Ids::default() {
-            // A rescued catalog may have forgotten ids that it allocated, so it starts a new
-            // series.
+        if header.epoch != epoch {
             header.epoch = epoch;
-            header.ids.start_series(self.state.rng.u16(..));
+            header.ids.on_rescue();
+            self.state.has_series = false;
         }
         if bootstrap::should_dissolve(self.peers, header.phase) {
             tracing::info!("JetStream cluster has no streams, and yields to another one");
@@ -203,14 +199,14 @@ impl Controller<'_> {
         } else if header.phase == Phase::Forming && self.has_formed() {
             header.phase = Phase::Unused;
         }
-        // A forming cluster does not know its members yet.
-        if self.is_ready() {
-            let servers = || self.catalog().servers();
-            header.format =
-                header.format.max(servers().map(|server| server.format).min().unwrap_or(0));
-            header.level =
-                header.level.max(servers().map(|server| server.profile.level).min().unwrap_or(0));
+        // A new cluster has no earlier version to return to. Afterwards only an operator raises the
+        // level.
+        if header.format_level == 0 && header.phase.is_open(self.state.is_clustered) {
+            let levels = self.catalog().servers().map(|server| server.profile.format_level);
+            header.format_level = levels.min().unwrap_or(0);
         }
+        // A rescued catalog may have forgotten a level that this server has already used.
+        header.format_level = header.format_level.max(self.peers.own().format_level);
         self.table.put_header(header);
     }
 

@@ -64,6 +64,11 @@ impl Lineage {
         let own = self.0.iter().rfind(|(first, _)| *first <= position.index);
         own.is_some_and(|(_, id)| *id != leadership(position.hash))
     }
+
+    /// Whether the leadership of the entry at `index` has been dropped for later ones.
+    pub(super) fn has_forgotten(&self, index: u64) -> bool {
+        self.0.len() == LEADERSHIPS_MAX && index < self.0[0].0
+    }
 }
 
 /// The running hash after `entry`. An empty entry begins a leadership, whose id must be in the high
@@ -92,7 +97,8 @@ pub(super) fn of_leadership(id: u32) -> u64 {
 
 /// The hash of an empty log, and of a state in memory whose log is gone.
 pub(super) const UNKNOWN: u64 = 0;
-/// A replica that has missed more leaderships than this, and needs a snapshot, is not checked.
+/// A replica that has missed more leaderships than this, and needs a snapshot, cannot be
+/// compared. It counts as divergent, so that its data is kept.
 const LEADERSHIPS_MAX: usize = 64;
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ use storage::Ticket;
 #[cfg(doc)]
 use super::Event;
 use super::seat::METADATA;
-use super::{Create, Error, Node};
+use super::{Barrier, Create, Error, Node};
 #[cfg(doc)]
 use crate::catalog::Assignment;
 use crate::catalog::Spec;
@@ -13,10 +13,10 @@ use crate::controller::Controller;
 use crate::group::{GroupId, NodeId};
 
 impl Node {
-    /// Requests confirmation that this replica still leads. Returns the number that
-    /// [`Event::ReadConfirmed`] will reach, 0 if none is needed, or `None` if it does not serve.
-    pub fn read_barrier(&mut self, group: GroupId) -> Option<u64> {
-        self.shard.groups.read_index(group)
+    /// Requests confirmation that this replica still leads. Returns `None` if it does not serve.
+    pub fn read_barrier(&mut self, group: GroupId) -> Option<Barrier> {
+        let number = self.shard.groups.read_index(group)?;
+        Some(if number == 0 { Barrier::Passed } else { Barrier::Pending(number) })
     }
 
     /// Begins a linearizable read on a replica that does not lead. Returns the number that
@@ -25,7 +25,8 @@ impl Node {
         self.shard.groups.follower_read(group)
     }
 
-    /// Like [`read_barrier`](Self::read_barrier), for [`Event::CatalogReadConfirmed`].
+    /// Requests confirmation that this server still leads the metadata. Returns the number that
+    /// [`Event::CatalogReadConfirmed`] has to reach, or `None` if it does not lead.
     pub fn catalog_read_barrier(&mut self) -> Option<u64> {
         self.is_metadata_leader().then(|| self.shard.groups.read_index(METADATA))?
     }
@@ -125,6 +126,12 @@ impl Node {
     /// Removes a server, which may be this one, and its replicas as by `remove_peer`.
     pub fn remove_server(&mut self, node: NodeId) -> Result<Ticket, Error> {
         self.mutate(|controller| controller.remove_server(node))
+    }
+
+    /// Raises the [format level](Self::format_level) to the highest that a member supports. All
+    /// members must be online and support it. That cannot be undone.
+    pub fn finalize_upgrade(&mut self) -> Result<Ticket, Error> {
+        self.mutate(|controller| controller.finalize_upgrade())
     }
 
     /// Makes this server's catalog the authoritative one after a majority of the voters was lost

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use super::shard::Shard;
-use crate::catalog::{Assignment, Change, Header, Ids, Record, Server, shard_of};
+use crate::catalog::{Assignment, Change, Header, Record, Server, shard_of};
 use crate::group::{Address, GroupId, NodeId};
 use crate::protocol::{FeedState, Kind, Local, Update};
 
@@ -56,12 +56,7 @@ impl Feed {
     }
 
     /// Sends one batch to every shard that has news. Returns whether more is left.
-    pub(super) fn flush(
-        &mut self,
-        shard: &mut Shard,
-        readiness: Readiness,
-        diverged_ids: &Ids,
-    ) -> bool {
+    pub(super) fn flush(&mut self, shard: &mut Shard, readiness: Readiness) -> bool {
         let Readiness { is_loaded, is_current, is_recovered } = readiness;
         for (index, queue) in (0..).zip(&mut self.shards) {
             let count = if is_loaded { CHANGES_PER_TURN } else { 0 };
@@ -76,13 +71,7 @@ impl Feed {
                 continue;
             }
             let ids = self.header.ids.clone();
-            let state = FeedState {
-                ids,
-                diverged_ids: diverged_ids.clone(),
-                is_complete,
-                is_current: flags.1,
-                is_recovered,
-            };
+            let state = FeedState { ids, is_complete, is_current: flags.1, is_recovered };
             let to = Address { node: shard.view.node, shard: index };
             shard.send(to, Kind::Local, &Local::Update(Update { changes, state }));
         }

@@ -38,8 +38,6 @@ pub(super) struct Replicas {
     /// Stored partitions with messages whose ids the catalog has not issued.
     unknown: BTreeSet<u64>,
     needs_sweep: bool,
-    /// Whether `unclaimed` may hold partitions that only a divergent catalog knew.
-    may_have_orphans: bool,
     /// The replicas that have stopped because their history differs from their leader's.
     diverged: BTreeSet<ReplicaId>,
     pub(super) reports: Reports,
@@ -67,7 +65,6 @@ impl Replicas {
             unclaimed: stored.filter(|id| is_managed(*id)).collect(),
             unknown: BTreeSet::new(),
             needs_sweep: false,
-            may_have_orphans: false,
             diverged: BTreeSet::new(),
             reports: Reports::default(),
         }
@@ -77,7 +74,6 @@ impl Replicas {
         self.incoming.extend(
             update.changes.into_iter().map(|(group, assignment)| (group, assignment.map(Rc::new))),
         );
-        self.may_have_orphans |= self.feed.diverged_ids != update.state.diverged_ids;
         self.feed = update.state;
         self.needs_sweep = self.feed.is_complete;
         if self.feed.is_current {
@@ -415,9 +411,7 @@ impl Replicas {
     /// the catalog.
     fn sweep(&mut self, shard: &mut Shard) {
         self.needs_sweep = false;
-        let ids = &self.feed.ids;
-        let is_orphan = |id: u64| self.may_have_orphans && self.feed.diverged_ids.is_allocated(id);
-        let is_removed = |id: &u64| ids.is_allocated(*id) && !is_orphan(*id);
+        let is_removed = |id: &u64| self.feed.ids.is_allocated(*id);
         let removed: Vec<_> = self.unclaimed.iter().copied().filter(is_removed).collect();
         for partition in removed {
             self.unclaimed.remove(&partition);
@@ -431,7 +425,6 @@ impl Replicas {
         }
         if self.feed.is_current {
             self.has_synced = true;
-            self.may_have_orphans = false;
             for partition in std::mem::take(&mut self.unclaimed) {
                 let stored = shard.store.partition(PartitionId(partition));
                 if stored.as_ref().is_some_and(abandoned::may_have_messages) {
@@ -460,7 +453,10 @@ impl Entry {
         let is_unformed = assignment.spec.durable && !assignment.is_formed;
         let has_reached =
             (is_urgent || is_unformed) && shard.groups.has_reached_target(assignment.group);
-        let report = Report::Reached { epoch: assignment.epoch, revision: assignment.revision };
+        let has_lost_messages =
+            matches!(run, Run::Running(partition) if !partition.lost().is_empty());
+        let Assignment { epoch, revision, .. } = **assignment;
+        let report = Report::Reached { epoch, revision, has_lost_messages };
         has_reached.then_some((report, is_urgent))
     }
 }

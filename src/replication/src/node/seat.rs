@@ -2,11 +2,11 @@
 
 use storage::{LogMark, Partition, PartitionId};
 
-use super::OpenError;
 use super::launch;
 use super::shard::Shard;
+use super::{Levels, OpenError};
 use crate::bootstrap::{Identity, Step};
-use crate::catalog::{self, FORMAT, Ids, Table, is_managed};
+use crate::catalog::{self, FORMAT, Table, is_managed};
 use crate::group::{self, GroupId, Groups, Member, NodeId, ReplicaId, Role};
 use crate::protocol::{self, ClusterMembership, Decision, View};
 
@@ -45,6 +45,10 @@ impl Seat {
         let mut rng = fastrand::Rng::with_seed(shard.options.seed ^ shard.options.boot_id);
         let fresh = || Identity { node: NodeId(rng.u64(1..)), ..Identity::default() };
         let identity: Identity = catalog::decode(&state).unwrap_or_else(fresh);
+        let supported = shard.options.profile.format_level;
+        if identity.format_level > supported {
+            return Err(OpenError::Level(Levels { used: identity.format_level, supported }));
+        }
         let metadata = identity.membership.map(|membership| membership.metadata.partition);
         let partition = metadata.and_then(|id| shard.store.partition(PartitionId(id)));
         let partition = partition
@@ -58,11 +62,18 @@ impl Seat {
         let is_obsolete = |id: &u64| !is_managed(*id) && *id != IDENTITY.0 && Some(*id) != metadata;
         ids.into_iter().filter(is_obsolete).for_each(|id| shard.remove_later(id));
 
-        shard.set_view(View { node: identity.node, ..View::default() });
+        let Identity { node, format_level, .. } = identity;
+        shard.set_view(View { node, format_level, ..View::default() });
         let record = stored.unwrap_or_else(|| shard.store.create(IDENTITY));
         let mut seat = Self { identity, record, mark: LogMark::default(), last_seen: (0, 0), rng };
         seat.resume(shard, table, partition);
         seat.persist();
+        if seat.identity.membership.is_none() {
+            // The node id goes into both copies of the manifest before anything is stored under it.
+            // A server that lost it with a block of its WAL would take its own replicas for those
+            // that another server has had removed, and delete them.
+            shard.store.checkpoint_blocking(shard.now);
+        }
         Ok(seat)
     }
 
@@ -88,6 +99,15 @@ impl Seat {
         self.identity.is_bound = true;
         // The catalog says the same, so nothing has to wait for this write.
         self.record.set_hard_state(protocol::encode(&self.identity));
+    }
+
+    /// Records that the cluster uses `level`, so that a version without it refuses this store.
+    pub(super) fn raise_format_level(&mut self, level: u32) {
+        if level > self.identity.format_level {
+            self.identity.format_level = level;
+            // The catalog says the same, so nothing has to wait for this write.
+            self.record.set_hard_state(protocol::encode(&self.identity));
+        }
     }
 
     pub(super) fn is_observer(&self, shard: &Shard) -> bool {
@@ -122,16 +142,14 @@ impl Seat {
                 let list = &mut self.identity.dissolved;
                 list.extend(dissolved.map(|membership| membership.cluster));
                 list.drain(..list.len().saturating_sub(DISSOLVED_MAX));
+                if !self.identity.is_bound {
+                    // The next cluster may have a lower level, and no stream has used this one.
+                    self.identity.format_level = 0;
+                }
                 self.persist();
                 table.clear();
             }
         }
-    }
-
-    /// Remembers what a divergent catalog has allocated, before that catalog is discarded.
-    pub(super) fn on_diverged(&mut self, ids: &Ids) {
-        self.identity.diverged_ids.absorb(ids);
-        self.persist();
     }
 
     /// Replaces the metadata replica by an empty one with a new id.

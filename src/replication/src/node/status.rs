@@ -45,6 +45,17 @@ impl Node {
         if self.id() == Some(node) { Some(&self.shard.options.profile.name) } else { name }
     }
 
+    /// The level of disk and wire formats that this server may write; 0 until its cluster has
+    /// formed. Available on every shard.
+    ///
+    /// A new cluster has the highest level that all its founders support. Only
+    /// [`finalize_upgrade`](Self::finalize_upgrade) raises it, so until then every server can go
+    /// back to its previous version. A server must *read* all formats that it supports, because
+    /// another one may learn of a new level first.
+    pub fn format_level(&self) -> u32 {
+        self.shard.view.format_level
+    }
+
     /// The names of the members that send no heartbeats. Available on every shard.
     pub fn offline_servers(&self) -> &[String] {
         &self.shard.view.offline

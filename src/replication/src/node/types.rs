@@ -137,6 +137,15 @@ pub enum Event {
     AssignmentChanged(GroupId),
 }
 
+/// The state of a [read barrier](super::Node::read_barrier).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Barrier {
+    /// The leader is the only voter, and needs no confirmation.
+    Passed,
+    /// The leader is confirmed when [`Event::ReadConfirmed`] reaches this number.
+    Pending(u64),
+}
+
 /// Why a group stopped serving on this shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StopReason {
@@ -197,6 +206,12 @@ pub enum Error {
     /// A rescue would discard catalog changes that the named server has.
     #[error("server '{0}' has later metadata: send the request to that server")]
     Behind(String),
+    /// An upgrade cannot be finalized, because the named member is offline.
+    #[error("server '{0}' is offline: start it, or remove it from the cluster")]
+    Offline(String),
+    /// An upgrade cannot be finalized, because the named member runs an earlier version.
+    #[error("server '{0}' runs an earlier version: upgrade it first")]
+    NotUpgraded(String),
     /// The store is full or has failed.
     #[error("the store accepts no writes")]
     Storage,
@@ -205,12 +220,25 @@ pub enum Error {
     Invalid(&'static str),
 }
 
+/// A [format level](super::Node::format_level) that this version does not support.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("format level {used}, and this version supports only {supported}: run a later version")]
+pub struct Levels {
+    /// The level of the store or the cluster.
+    pub used: u32,
+    /// The highest level of this version.
+    pub supported: u32,
+}
+
 /// Why a node cannot open.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OpenError {
     /// The store was written by a later version.
     #[error("the store has metadata format {0}, which this version cannot read")]
     Format(u32),
+    /// The store was created by a later version, or an upgrade to one has been finalized.
+    #[error("the store has {0}")]
+    Level(Levels),
     /// The store of a standalone server has streams, but no readable catalog.
     #[error("the store has streams, but its catalog is missing or damaged")]
     CatalogLost,
@@ -252,6 +280,9 @@ pub enum Unhealthy {
     /// The named server has this one's node id.
     #[error("server '{0}' runs on a copy of the same store: restart the copy with an empty one")]
     Twin(String),
+    /// The cluster was created by a later version, or an upgrade to one has been finalized.
+    #[error("the cluster has {0}")]
+    Level(Levels),
     /// The catalog has records that this version cannot read.
     #[error("the catalog has a newer format")]
     Format,

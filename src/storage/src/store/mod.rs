@@ -310,6 +310,15 @@ impl Store {
         }
     }
 
+    /// Takes a checkpoint with blocking file operations, unless the disk is full or has failed.
+    /// Damage to the WAL then cannot take what has been written so far.
+    pub fn checkpoint_blocking(&mut self, now: Time) {
+        if let Some(durable) = &self.durable {
+            durable.wal.set_checkpoint_requested(true);
+        }
+        self.run_blocking(now);
+    }
+
     /// Runs turns at the time `now`, with blocking file operations, until nothing is left to do.
     pub fn run_blocking(&mut self, now: Time) {
         let mut ops = Vec::new();

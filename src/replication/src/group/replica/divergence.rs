@@ -29,6 +29,12 @@ impl Replica {
         Lineage::of_annotation(&self.partition.annotation().data).contradicts(position)
     }
 
+    /// Whether `position` is too old to tell if it is part of this replica's history.
+    pub(super) fn has_forgotten(&self, position: Position) -> bool {
+        let lineage = || Lineage::of_annotation(&self.partition.annotation().data);
+        self.consensus.position(position.index).is_none() && lineage().has_forgotten(position.index)
+    }
+
     /// Whether a response comes from a replica with another history, and must not count.
     pub(super) fn is_foreign(
         &mut self,

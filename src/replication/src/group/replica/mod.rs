@@ -62,6 +62,7 @@ pub(super) struct Replica {
     marks: (LogMark, LogMark),
     /// No membership entry has a higher index.
     membership_index_max: u64,
+    last_index_at_tick: u64,
     service: Service,
     reads: Reads,
     follower_reads: FollowerReads,
@@ -93,6 +94,7 @@ impl Replica {
         let mut replica = Self {
             applied: consensus.log().applied(),
             membership_index_max: consensus.last_index(),
+            last_index_at_tick: consensus.last_index(),
             consensus,
             partition,
             hard,
@@ -216,6 +218,7 @@ impl Replica {
             return;
         }
         self.tick_writes();
+        self.tick_commit(shard);
         self.tick_outgoing(shard);
         self.tick_incoming(shard);
         self.tick_repair();

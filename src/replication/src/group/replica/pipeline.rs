@@ -11,7 +11,7 @@ use crate::group::history::Lineage;
 use crate::group::membership::Membership;
 use crate::group::shard::Shard;
 use crate::group::wire::{Body, RaftBody};
-use crate::group::{Event, Failure, Member};
+use crate::group::{DiskHealth, Event, Failure, Member};
 
 /// A `Ready` that waits for the WAL.
 pub(super) struct Write {
@@ -114,9 +114,37 @@ impl Replica {
             }
             self.consensus.store(run);
         }
-        // For other groups and entries the commit index is not worth a write, because a leader
-        // announces it again.
         if (self.is_watched && !self.is_alone()) || self.membership_index_max > self.hard.commit {
+            self.save_commit(self.committed());
+        } else if !entries.is_empty() && self.has_unsaved_commit() {
+            // The commit index shares the entries' write, and no message waits for it.
+            self.hard.commit = self.committed();
+            self.partition.set_hard_state(self.hard.encode());
+        }
+    }
+
+    /// Whether the replica would forget in a restart that some of its entries are committed.
+    ///
+    /// Raft does not need that knowledge, because a leader announces it again. But a leader that a
+    /// rolled-back majority has elected may lack those entries. It would overwrite them, and they
+    /// may be the only copy of acknowledged writes. A replica that knows stops as divergent instead.
+    fn has_unsaved_commit(&self) -> bool {
+        self.committed() > self.hard.commit
+            && self.partition.is_durable()
+            && !self.is_alone()
+            && !self.needs_snapshot()
+    }
+
+    /// Saves the commit index by itself once a tick has passed without an entry to carry it.
+    pub(super) fn tick_commit(&mut self, shard: &Shard) {
+        let last_index = self.last_index();
+        let is_quiet = mem::replace(&mut self.last_index_at_tick, last_index) == last_index;
+        // The index must not precede its entries, which a pending batch may still hold.
+        if is_quiet
+            && self.has_unsaved_commit()
+            && !self.consensus.has_ready()
+            && self.health(shard) == DiskHealth::Ok
+        {
             self.save_commit(self.committed());
         }
     }

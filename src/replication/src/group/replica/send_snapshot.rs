@@ -55,7 +55,10 @@ impl Replica {
                 // The sender of a repair may be behind, and can judge only what it has committed.
                 let is_known =
                     |position: &Position| !is_repair || position.index <= self.committed();
-                if position.filter(is_known).is_some_and(|position| self.lacks(position)) {
+                // A snapshot would destroy what the receiver may have of another history.
+                let is_foreign =
+                    |position| self.lacks(position) || (!is_repair && self.has_forgotten(position));
+                if position.filter(is_known).is_some_and(is_foreign) {
                     let refusal = if is_repair {
                         Body::Transfer(id, Transfer::Abort)
                     } else {

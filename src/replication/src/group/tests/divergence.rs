@@ -12,8 +12,8 @@ struct Fork {
     writes: [usize; 2],
     /// Further elections before the writes of each history.
     elections: [usize; 2],
-    /// Server 1 has not persisted that its history is committed.
-    forgets_commit: bool,
+    /// Server 1 crashes as soon as the last write of its history is acknowledged.
+    crashes_at_once: bool,
 }
 
 impl Fork {
@@ -23,11 +23,9 @@ impl Fork {
         let copy = common_history(seed).servers.remove(0).drive;
         let mut cluster = common_history(seed);
         extend(&mut cluster, [0, 1], self.elections[0], self.writes[0]);
-        if !self.forgets_commit {
-            cluster.process(1).groups.watch(id(0));
-            cluster.read(0);
+        if !self.crashes_at_once {
+            cluster.run(500);
         }
-        cluster.run(500);
         cluster.crash(0, false);
         cluster.crash(1, false);
         cluster.servers[0].drive = copy;
@@ -71,7 +69,7 @@ fn expect_rebuild(cluster: &mut Cluster, fork: Fork) {
     assert_eq!(failures(cluster), [(1, Event::Failed(id(0), Failure::Diverged))], "{fork:?}");
     let model = &cluster.groups[0].model;
     assert!(model.check_messages(cluster.partition(1, 0)), "{fork:?}");
-    if !fork.forgets_commit {
+    if !fork.crashes_at_once {
         let last_seq = cluster.partition(1, 0).totals().last_seq;
         assert_eq!(last_seq, (COMMON_WRITES + fork.writes[0]) as u64, "{fork:?}");
     }
@@ -86,10 +84,13 @@ fn a_replica_with_another_history_is_stopped_intact_and_rebuilt() {
     for writes in [[3, 3], [6, 1], [1, 6], [3, 60], [60, 3]] {
         // The same term, a higher one on the returning server, and a higher one on the others.
         for elections in [[0, 0], [2, 0], [0, 2]] {
-            forks.push(Fork { writes, elections, forgets_commit: false });
+            forks.push(Fork { writes, elections, crashes_at_once: false });
         }
     }
-    forks.push(Fork { writes: [3, 3], forgets_commit: true, ..Fork::default() });
+    for elections in [[0, 0], [0, 2]] {
+        forks.push(Fork { writes: [3, 3], elections, crashes_at_once: true });
+    }
+    forks.push(Fork { writes: [1, 3], elections: [0, 2], crashes_at_once: false });
     for_each_seed(1, |seed| {
         for fork in &forks {
             let mut cluster = fork.build(seed);
@@ -118,10 +119,18 @@ fn a_compacted_history_is_compared_after_a_restart_and_a_snapshot() {
 }
 
 #[test]
+fn a_history_that_is_too_old_to_compare_is_kept() {
+    let fork = Fork { writes: [3, 60], elections: [0, 70], crashes_at_once: false };
+    let mut cluster = fork.build(0);
+    cluster.boot(1);
+    expect_rebuild(&mut cluster, fork);
+}
+
+#[test]
 fn a_replica_with_another_history_wins_no_election() {
     for_each_seed(3, |seed| {
         // By its term and length, the log of server 1 is the most up to date.
-        let fork = Fork { writes: [6, 2], elections: [2, 0], forgets_commit: false };
+        let fork = Fork { writes: [6, 2], elections: [2, 0], crashes_at_once: false };
         let mut cluster = fork.build(seed);
         cluster.crash(2, false);
         cluster.run(3000);

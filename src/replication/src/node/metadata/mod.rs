@@ -101,7 +101,7 @@ impl Metadata {
         self.update_view(shard);
         self.announce_changes(shard);
         let readiness = self.readiness(shard);
-        self.is_dirty |= self.feed.flush(shard, readiness, &self.seat.identity().diverged_ids);
+        self.is_dirty |= self.feed.flush(shard, readiness);
         self.send_heartbeat(shard);
     }
 
@@ -131,7 +131,6 @@ impl Metadata {
                 self.stop_leading(shard);
                 if failure == group::Failure::Diverged {
                     shard.divergences += 1;
-                    self.seat.on_diverged(&self.feed.header.ids);
                 }
                 if shard.options.clustered {
                     self.seat.rejoin(shard, &mut self.table);
@@ -228,6 +227,7 @@ impl Metadata {
         if self.feed.header.phase == Phase::Used && !self.has_history() {
             self.seat.bind();
         }
+        self.seat.raise_format_level(self.feed.header.format_level);
         self.announce_commit(shard);
     }
 
@@ -290,6 +290,7 @@ impl Metadata {
         let view = View {
             node: shard.view.node,
             cluster: membership.map_or(0, |membership| membership.cluster),
+            format_level: self.seat.identity().format_level,
             leader,
             is_observer: self.seat.is_observer(shard),
             servers: servers.collect(),

@@ -7,12 +7,12 @@ use ring::Time;
 
 use super::{Metadata, is_detached};
 use crate::bootstrap::{self, Step};
-use crate::catalog::{FORMAT, Phase, ServerState};
+use crate::catalog::{Phase, ServerState};
 use crate::controller::VOTERS_MAX;
 use crate::group::{DiskHealth, ReplicaId, Role, Status};
 use crate::node::seat::{METADATA, Rescue};
 use crate::node::shard::Shard;
-use crate::node::{Destination, Error, Topology, Unhealthy, Usage};
+use crate::node::{Destination, Error, Levels, Topology, Unhealthy, Usage};
 use crate::protocol::{Heartbeat, Kind, Local, Progress};
 
 impl Metadata {
@@ -75,7 +75,9 @@ impl Metadata {
     pub(in crate::node) fn health(&self, shard: &Shard) -> Result<(), Unhealthy> {
         let own = self.feed.servers.get(&shard.view.node);
         let status = shard.groups.status(METADATA);
-        if self.table.has_unknown_records() {
+        if let Some(levels) = self.unsupported_level() {
+            Err(Unhealthy::Level(levels))
+        } else if self.table.has_unknown_records() {
             Err(Unhealthy::Format)
         } else if let Some(name) = self.peers.twin() {
             Err(Unhealthy::Twin(name.into()))
@@ -106,6 +108,17 @@ impl Metadata {
         }
     }
 
+    /// The level of this server's cluster, if this version lacks it. Such a server is not admitted
+    /// and gets no catalog, so it learns the level from heartbeats.
+    fn unsupported_level(&self) -> Option<Levels> {
+        let own = self.peers.own();
+        let cluster = |heartbeat: &Heartbeat| Some(heartbeat.membership?.cluster);
+        let members = self.peers.online().filter(|peer| cluster(peer) == cluster(own));
+        let used = members.map(|peer| peer.format_level).fold(own.format_level, u32::max);
+        let supported = own.profile.format_level;
+        (used > supported).then_some(Levels { used, supported })
+    }
+
     /// Whether this server was renamed to the name of another member.
     fn has_namesake(&self, shard: &Shard) -> bool {
         let mut others = self.feed.servers.values().filter(|server| server.id != shard.view.node);
@@ -134,7 +147,7 @@ impl Metadata {
             boot: shard.options.boot_id,
             profile: shard.options.profile.clone(),
             shards: shard.options.shards,
-            format: u32::from(FORMAT),
+            format_level: identity.format_level,
             membership: identity.membership,
             phase: (has_state || identity.is_bound).then_some(phase),
             dissolved: identity.dissolved.clone(),

@@ -220,24 +220,6 @@ fn member_started_standalone_does_not_fork() {
 }
 
 #[test]
-fn server_below_the_cluster_level_is_not_admitted() {
-    let mut cluster = Cluster::started(0, 3);
-    cluster.create("S", &durable(3));
-    for server in 0..3 {
-        assert_eq!(cluster.node(0).catalog().level(), 0);
-        cluster.servers[server].profile.level = 1;
-        cluster.restart(server);
-        cluster.settle();
-    }
-    assert_eq!(cluster.node(0).catalog().level(), 1);
-    let old = cluster.add(ALL);
-    cluster.start(old);
-    cluster.run_for(seconds(3));
-    assert!(cluster.node(old).health().is_err());
-    assert_eq!(cluster.node(0).servers().len(), 3);
-}
-
-#[test]
 fn malformed_frames_are_dropped() {
     let mut cluster = Cluster::started(0, 3);
     let group = cluster.create("S", &durable(3));

@@ -24,7 +24,7 @@ fn the_writes_that_a_rolled_back_majority_lacks_are_reported_and_kept() {
         let (mut cluster, group) = common_history(seed);
         cluster.start(0);
         cluster.fill(group);
-        cluster.create("FORGOTTEN", &tagged(durable(1), &["n1"]));
+        let forgotten_group = cluster.create("T", &tagged(durable(1), &["n1"]));
         cluster.run_for(seconds(1));
         let divergent = cluster.assignment(group).replica_on(cluster.id(1)).unwrap().member;
 
@@ -42,10 +42,9 @@ fn the_writes_that_a_rolled_back_majority_lacks_are_reported_and_kept() {
             let leader = leader.filter(|leader| cluster.node(*leader).is_online(cluster.id(0)));
             leader.ok_or_else(|| "the majority has no metadata leader".into())
         });
-        // These streams get the ids that the forgotten one had. The model knows streams by their
-        // ids, so they get no writes, which server 1 would apply to the forgotten stream.
+        // A counter that was rolled back would give these streams the ids of the forgotten one.
         for name in ["A", "B"] {
-            cluster.try_create(name, &tagged(durable(1), &["n0"])).unwrap();
+            assert_ne!(cluster.create(name, &tagged(durable(1), &["n0"])), forgotten_group);
         }
 
         cluster.network.heal();
@@ -72,10 +71,12 @@ fn the_writes_that_a_rolled_back_majority_lacks_are_reported_and_kept() {
         assert_eq!(old.id, divergent.partition);
         assert!(old.totals.is_some_and(|totals| totals.messages > 0), "{old:?}");
         assert!(forgotten.record.is_none(), "{forgotten:?}");
-        assert!(matches!(cluster.restore(1, forgotten.id), Err(offline::Error::IdTaken)));
-        offline::discard(&cluster.servers[1].directory(3), forgotten.id).unwrap();
+        let messages = forgotten.totals.unwrap().messages;
+        cluster.restore(1, forgotten.id).unwrap();
+        offline::discard(&cluster.servers[1].directory(3), old.id).unwrap();
         cluster.start(1);
-        cluster.settle();
+        cluster.resume();
+        assert_eq!(cluster.served(forgotten_group).len() as u64, messages);
         assert_eq!(cluster.stored(1), 2);
     });
 }

@@ -11,6 +11,7 @@ mod random;
 mod recovery;
 mod server;
 mod standalone;
+mod upgrades;
 mod volumes;
 
 use std::time::Duration;

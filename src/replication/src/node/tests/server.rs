@@ -47,6 +47,7 @@ impl Server {
             tags: vec![format!("n{index}")],
             store_bytes_max: 1 << 30,
             memory_bytes_max: 1 << 30,
+            format_level: 1,
             ..Profile::default()
         };
         let shard_count = 1 + u32::try_from(seed % 3).unwrap();

@@ -23,7 +23,7 @@ impl Cluster {
     /// Starts all servers, and waits until they have converged and their reports have arrived. The
     /// model is not consulted, because it knows one history only.
     #[track_caller]
-    fn resume(&mut self) {
+    pub(super) fn resume(&mut self) {
         self.start_all();
         for _ in 0..2 {
             self.wait(|cluster| cluster.convergence());
@@ -33,7 +33,7 @@ impl Cluster {
 
     /// The payloads that the group's leader has.
     #[track_caller]
-    fn served(&self, group: GroupId) -> Vec<Vec<u8>> {
+    pub(super) fn served(&self, group: GroupId) -> Vec<Vec<u8>> {
         let mut hosts = self.servers[self.leader(group).unwrap()].shards.iter();
         let partition = hosts.find_map(|host| host.node.partition(group)).unwrap();
         let payload = |seq| {
@@ -222,6 +222,74 @@ fn write_that_the_catalog_has_missed_is_reported_when_its_volume_returns() {
         assert_eq!(cluster.served(group), expected);
     }
     assert_eq!(cluster.standings(group), [Standing::Conflicting]);
+}
+
+#[test]
+fn write_that_the_catalog_has_missed_outlasts_any_number_of_empty_volumes() {
+    let (mut cluster, group, _) = with_stream(0, 3);
+    cluster.unmount(0);
+    cluster.resume();
+    cluster.partition(&[0]);
+    let unreported = cluster.extend(group);
+    let volume = cluster.unmount(0);
+    cluster.network.heal();
+    for _ in 0..18 {
+        cluster.unmount(0);
+        cluster.start(0);
+        cluster.wait(|cluster| cluster.convergence());
+    }
+    cluster.swap_volume(0, volume);
+    cluster.resume();
+    assert_eq!(cluster.served(group), unreported);
+}
+
+#[test]
+fn damage_to_the_first_blocks_of_the_wal_costs_no_replica_of_another_shard() {
+    let mut cluster = Cluster::new(0, 3, Some(&[0, 1, 2]));
+    cluster.servers[0].shard_count = 2;
+    cluster.start_all();
+    cluster.settle();
+    let spec = tagged(durable(1), &["n0"]);
+    let groups = ["A", "B"].map(|name| cluster.create(name, &spec));
+    let node = cluster.id(0);
+    let is_on_second_shard = |group: &GroupId| cluster.node(0).shard_of(*group, node) == Some(1);
+    let group = groups.into_iter().find(is_on_second_shard).unwrap();
+    let messages = cluster.served(group);
+    cluster.kill(0);
+    // Every record that has the node id is damaged, the identity's among them.
+    let needle = postcard::to_extend(&node, Vec::new()).unwrap();
+    let disk = &cluster.servers[0].drive.disk;
+    let files = disk.files().into_iter().map(|(path, _)| path);
+    for path in files.filter(|path| path.to_string_lossy().contains("-0/wal-")) {
+        let content = disk.content(&path);
+        let offsets = (0..content.len()).filter(|at| content[*at..].starts_with(&needle));
+        offsets.for_each(|at| disk.damage(&path, at));
+    }
+    cluster.start(0);
+    assert_eq!(cluster.id(0), node);
+    cluster.resume();
+    assert_eq!(cluster.served(group), messages);
+}
+
+#[test]
+fn second_survivor_is_kept_until_the_first_has_been_copied() {
+    let mut cluster = Cluster::started(0, 5);
+    let group = cluster.create("S", &durable(4));
+    cluster.settle();
+    let holders = cluster.holders(group);
+    let intact = [0, 1].map(|at| cluster.id(holders[at]));
+    holders[2..].iter().for_each(|server| cluster.wipe(*server));
+    cluster.start_all();
+    let forced = cluster.wait(|cluster| {
+        cluster.metadata_leader().ok_or("no metadata leader")?;
+        Some(cluster.assignment(group))
+            .filter(|new| new.epoch > 0)
+            .ok_or_else(|| "not forced".into())
+    });
+    assert!(forced.abandoned.iter().any(|record| intact.contains(&record.member.node)));
+    cluster.resume();
+    cluster.settle();
+    assert!(holders.into_iter().all(|server| cluster.stored(server) == 1));
 }
 
 #[test]
