@@ -7,6 +7,10 @@ tests:
   - name: brief or harmless events raise no alert
     interval: 1m
     input_series:
+      - series: up{job="ringmesh"}
+        values: 1x29 0
+      - series: up{job="other"}
+        values: 0x30
       - series: ringmesh_store_state{state="ok"}
         values: 1x30
       - series: ringmesh_store_state{state="full"}
@@ -65,6 +69,8 @@ tests:
   - name: every alert fires
     interval: 1m
     input_series:
+      - series: up{job="ringmesh"}
+        values: 0x30
       - series: ringmesh_store_state{state="ok"}
         values: 0x30
       - series: ringmesh_store_state{state="full"}
@@ -121,6 +127,7 @@ tests:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 30m
         exp_samples:
+          - { labels: '{alertname="RingmeshDown"}', value: 1 }
           - { labels: '{alertname="RingmeshStoreUnwritable"}', value: 1 }
           - { labels: '{alertname="RingmeshDiskAlmostFull"}', value: 1 }
           - { labels: '{alertname="RingmeshDiskStalled"}', value: 1 }

@@ -1,11 +1,17 @@
 # Prometheus alert rules for Ringmesh. Adjust the thresholds to your disks and network.
-# They assume that every server is scraped; add an alert on `up` for your job.
+# They assume that every server is scraped, by a job with `ringmesh` or `nats` in its name.
 #
 #   promtool test rules docs/examples/alerts.test.yml
 
 groups:
   - name: ringmesh
     rules:
+      - alert: RingmeshDown
+        expr: up{job=~".*(ringmesh|nats).*"} == 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: Prometheus cannot scrape {{ $labels.instance }}, so its other alerts cannot fire.
       - alert: RingmeshStoreUnwritable
         expr: ringmesh_store_state{state=~"full|failed"} == 1
         for: 1m
@@ -96,8 +102,10 @@ groups:
           summary: A follower is far behind. See ringmesh_stream_replica_lag.
       - alert: RingmeshConsumerStalled
         expr: >-
-          jetstream_consumer_num_pending > 0
-          and delta(jetstream_consumer_delivered_consumer_seq[10m]) == 0
+          (jetstream_consumer_num_pending > 0
+          and delta(jetstream_consumer_delivered_consumer_seq[10m]) == 0)
+          or (nats_consumer_num_pending > 0
+          and delta(nats_consumer_delivered_consumer_seq[10m]) == 0)
         for: 10m
         labels: { severity: warning }
         annotations:

@@ -1,6 +1,8 @@
 """Tests the dashboard in headless Chromium against a live cluster of three servers.
 
-    dashboard.py BROKER CHROMIUM [DIRECTORY]     saves screenshots in DIRECTORY, if given
+    dashboard.py BROKER CHROMIUM failure|scale
+
+With SCREENSHOTS=DIRECTORY, it saves each view at two widths and in both colour schemes.
 """
 import base64
 import contextlib
@@ -9,6 +11,7 @@ import json
 import os
 import pathlib
 import re
+import resource
 import signal
 import socket
 import subprocess
@@ -16,6 +19,7 @@ import sys
 import tempfile
 import threading
 import time
+import urllib.parse
 
 sys.dont_write_bytecode = True
 sys.path.append(str(pathlib.Path(__file__).resolve().parents[2]))
@@ -23,27 +27,34 @@ import launcher
 
 TIMEOUT = 90
 HOSTILE = '<img src=x onerror="window.pwned=1">'
+HOSTILE_STREAM = '<img"onerror=pwned=1#?%'
+PAYLOAD = "confidential"
 
 
-def wait_for(what, probe):
+def wait_for(what, probe, began=None):
     """Polls until `probe` returns a true value. The time is reported, and not asserted."""
-    began = time.monotonic()
+    began = began or time.monotonic()
     while not (found := probe()):
         assert time.monotonic() - began < TIMEOUT, f"timed out waiting for {what}"
         time.sleep(0.1)
-    print(f"{what}: {time.monotonic() - began:.1f} s", flush=True)
+    if what:
+        print(f"{what}: {time.monotonic() - began:.1f} s", flush=True)
     return found
 
 
 class Server(launcher.Server):
-    def __init__(self, stack, broker, home, name, seed):
+    def __init__(self, stack, broker, home, name, seed, config):
         super().__init__(home, name)
-        flags = ["-n", name, "-a", "127.0.0.1", "-p", "-1", "-m", "-1", "-js", "-sd", home / name]
+        self.config.write_text(f"server_tags: [{name}]\n{config}\n")
+        flags = ["-c", self.config, "-n", name, "-a", "127.0.0.1", "-p", "-1", "-m", "-1", "-js", "-sd", home / name]
         flags += ["--cluster", "nats://127.0.0.1:-1", "--cluster_name", "shop"]
         flags += ["--routes", f"nats://{seed.address('route')}"] if seed else []
         stack.callback(self.kill)
         self.spawn([broker, *flags])
         self.await_ready()
+
+    def page(self, path):
+        return f"http://{self.address('monitor')}/ui#/{path}"
 
 
 def spawn(stack, command, **options):
@@ -67,6 +78,20 @@ class Client:
 
     def publish(self, subject, body, count=1, reply=""):
         self.send(f"PUB {subject} {reply} {len(body)}\r\n{body}\r\n" * count)
+
+    def respond(self, body):
+        """Reads messages in the background, and responds to those that have a reply subject."""
+        def step():
+            words = self.input.readline().decode().split()
+            if not words:
+                raise ConnectionError
+            if words[0] == "PING":
+                self.send("PONG\r\n")
+            elif words[0] in ("MSG", "HMSG"):
+                self.input.read(int(words[-1]) + 2)
+                if words[0] == "MSG" and len(words) == 5:
+                    self.publish(words[3], body)
+        in_background(step)
 
     def api(self, call, request):
         """Whether a JetStream request succeeds."""
@@ -103,10 +128,23 @@ class Browser:
         for end in commands, responses, *ends:
             os.close(end)
         self.buffer, self.calls, self.session, self.events = b"", 0, {}, []
-        target = self.call("Target.createTarget", url="about:blank")["targetId"]
+        self.add_tab("about:blank")
+
+    def add_tab(self, url):
+        """Opens a window, and returns the session that later calls address."""
+        self.session = {}
+        target = self.call("Target.createTarget", url="about:blank", newWindow=True)["targetId"]
         self.session = {"sessionId": self.call("Target.attachToTarget", targetId=target, flatten=True)["sessionId"]}
         for domain in "Network", "Runtime", "Log":
             self.call(f"{domain}.enable")
+        self.open(url)
+        return self.session
+
+    def open(self, url):
+        self.call("Page.navigate", url=url)
+
+    def click(self, selector):
+        self.evaluate(f"document.querySelector('{selector}').click()")
 
     def call(self, method, **params):
         self.calls += 1
@@ -125,81 +163,185 @@ class Browser:
     def evaluate(self, expression):
         return self.call("Runtime.evaluate", expression=expression, returnByValue=True).get("result", {}).get("value")
 
-    def expect(self, what, selector, pattern):
+    def expect(self, what, selector, pattern, began=None):
         text = lambda: self.evaluate(f"document.querySelector('{selector}')?.textContent") or ""
-        wait_for(what, lambda: re.search(pattern, text()))
+        try:
+            wait_for(what, lambda: re.search(pattern, text()), began)
+        except AssertionError as error:
+            exceptions = [event for event in self.events if event.get("method") == "Runtime.exceptionThrown"]
+            raise AssertionError(f"{self.evaluate('document.body.textContent')}\n{exceptions[:1]}") from error
 
     def resize(self, width, height):
         self.call("Emulation.setDeviceMetricsOverride", width=width, height=height, deviceScaleFactor=1, mobile=False)
         fits = "document.documentElement.scrollWidth <= innerWidth && innerWidth"
-        wait_for(f"layout at {width} px", lambda: self.evaluate(fits) == width)
+        wait_for(None, lambda: self.evaluate(fits) == width)
 
-    def screenshot(self, directory, name):
-        if directory:
-            time.sleep(1)
-            (directory / f"{name}.png").write_bytes(base64.b64decode(self.call("Page.captureScreenshot")["data"]))
+    def capture(self, path, width, scheme):
+        """Saves a picture of the whole page."""
+        self.call("Emulation.setEmulatedMedia", features=[{"name": "prefers-color-scheme", "value": scheme}])
+        self.resize(width, 400)
+        self.resize(width, self.evaluate("document.documentElement.scrollHeight"))
+        time.sleep(0.3)
+        pathlib.Path(path).write_bytes(base64.b64decode(self.call("Page.captureScreenshot")["data"]))
 
-
-def start_traffic(server):
-    admin = Client(server, "admin", "inbox")
-    stream = {"name": "ORDERS", "subjects": ["orders.>"], "num_replicas": 3, "max_msgs": 100_000}
-    wait_for("stream", lambda: admin.api("STREAM.CREATE.ORDERS", stream))
-    consumer = {"stream_name": "ORDERS", "config": {"durable_name": "billing", "ack_policy": "explicit"}}
-    wait_for("consumer", lambda: admin.api("CONSUMER.CREATE.ORDERS.billing", consumer))
-    publisher, subscriber = Client(server, "checkout"), Client(server, "pricing", "quotes.>")
-
-    def publish():
-        publisher.publish("quotes.eur", "x" * 64, 20)
-        publisher.publish("orders.new", "x" * 256)
-        time.sleep(0.01)
-    in_background(publish)
-    in_background(lambda: subscriber.input.read(4096) or time.sleep(1))
+    def screenshot(self, name):
+        if directory := os.environ.get("SCREENSHOTS"):
+            for width, scheme in (390, "dark"), (390, "light"), (1280, "dark"), (1280, "light"):
+                self.capture(f"{directory}/{name}-{width}-{scheme}.png", width, scheme)
 
 
-def run(stack, broker, chromium, home, shots):
-    servers = []
-    for name in "n1", "n2", "n3":
-        servers.append(Server(stack, broker, home, name, servers[0] if servers else None))
-    start_traffic(servers[0])
-    browser, origin = Browser(stack, chromium, home), f"http://127.0.0.1:{servers[0].port('monitor')}/"
-    browser.resize(1280, 1100)
-    browser.call("Page.navigate", url=origin + "ui")
-    browser.expect("latency", "#totals dd", r"\d [nµm]?s")
-    browser.expect("busiest connections", "#busiest", "checkout")
-    browser.expect("replicas", "#streams", r"ORDERS.*R3, leader n\d")
-    browser.expect("consumers", "#streams", r"billing|1 on n\d")
-    browser.expect("round-trip times", "#cluster", r"sn2.*sn3")
+class Cluster:
+    """Three servers, with streams and light traffic through each of them."""
 
-    stalled = Client(servers[0], "analytics", "ticks.>")
-    flood = Client(servers[0], "feed")
-    threading.Thread(target=lambda: flood.publish("ticks.all", "x" * 50_000, 400), daemon=True).start()
-    browser.expect("stalled subscriber", "#incidents", r"analytics.*ticks\.all")
-    if shots:
-        time.sleep(30)
-    browser.screenshot(shots, "desktop")
+    def __init__(self, stack, broker, home, config=""):
+        self.servers = []
+        for name in "n1", "n2", "n3":
+            self.servers.append(Server(stack, broker, home, name, self.servers[0] if self.servers else None, config))
+        self.admin = Client(self.servers[0], "admin", "inbox")
 
-    hostile = Client(servers[0], HOSTILE)
-    browser.expect("hostile name", "#busiest", re.escape(HOSTILE))
-    assert not browser.evaluate("window.pwned || document.querySelector('main img') !== null")
-    # Its connections stay open, as they do when a network drops their packets.
-    servers[2].process.send_signal(signal.SIGSTOP)
-    browser.expect("silent route", "#cluster", r"silent for [\d.]+ sn3")
-    servers[2].process.kill()
-    browser.expect("cut route", "#cluster", "missing")
-    browser.resize(390, 2050)
-    browser.screenshot(shots, "phone")
+    def add_stream(self, name, subject, consumers=(), **options):
+        stream = {"name": name, "subjects": [subject], "num_replicas": 3, "max_msgs": 100_000, **options}
+        wait_for(None, lambda: self.admin.api(f"STREAM.CREATE.{name}", stream))
+        for consumer in consumers:
+            request = {"stream_name": name, "config": {"durable_name": consumer, "ack_policy": "explicit"}}
+            wait_for(None, lambda consumer=consumer, request=request: self.admin.api(f"CONSUMER.CREATE.{name}.{consumer}", request))
 
+    def start_traffic(self, rounds_per_second):
+        self.add_stream("ORDERS", "orders.>", ["billing", "shipping"])
+        self.add_stream("EVENTS", "events.>", ["analytics"])
+        first, second, third = self.servers
+        for server, stream, consumer in (second, "ORDERS", "billing"), (third, "ORDERS", "shipping"):
+            pull = f"$JS.API.CONSUMER.MSG.NEXT.{stream}.{consumer}"
+            worker = Client(server, consumer, f"pulled.{consumer}")
+            worker.publish(pull, "10000000", reply=f"pulled.{consumer}")
+            worker.respond("")
+        for server in second, third:
+            service = Client(server, "pricing", "quotes.>")
+            service.send("SUB price.get pricing price\r\n")
+            service.respond("42")
+        checkout, feed = Client(first, "checkout", "prices"), Client(second, "feed")
+        checkout.respond("")
+        feed.respond("")
+
+        def publish():
+            feed.publish("quotes.eur", "x" * 64, 10)
+            checkout.publish("price.get", "sku", reply="prices")
+            checkout.publish("orders.new", "x" * 256)
+            checkout.publish("events.click", "x" * 64)
+            time.sleep(1 / rounds_per_second)
+        in_background(publish)
+
+
+def check_isolation(browser, servers):
+    origins = (*(server.page("").removesuffix("ui#/") for server in servers), "data:")
     events = lambda method: [event["params"] for event in browser.events if event.get("method") == method]
-    urls = {event["request"]["url"] for event in events("Network.requestWillBeSent")}
-    assert urls and all(url.startswith((origin, "data:")) for url in urls), urls
+    requests = [event["request"] for event in events("Network.requestWillBeSent")]
+    assert requests and all(request["url"].startswith(origins) and request["method"] == "GET" for request in requests), requests
     assert not events("Runtime.exceptionThrown"), events("Runtime.exceptionThrown")
     assert not [event for event in events("Log.entryAdded") if event["entry"]["source"] == "security"]
-    servers[0].process.kill()
-    browser.expect("lost server", "#health", "unreachable")
-    del stalled, hostile
+
+
+def failure(stack, broker, chromium, home):
+    cluster = Cluster(stack, broker, home)
+    first, second, third = cluster.servers
+    cluster.start_traffic(10)
+    cluster.add_stream("SINGLE", "single", num_replicas=1, placement={"tags": ["n3"]})
+    cluster.add_stream(HOSTILE_STREAM, "hostile", ["__proto__"])
+    hostile = Client(third, HOSTILE, "secret")
+    hostile.publish("hostile", PAYLOAD)
+    browser = Browser(stack, chromium, home)
+    browser.resize(1280, 1000)
+
+    browser.open(first.page(""))
+    browser.expect("all servers", "#servers", r"n1.*healthy.*MiB.*free.*n2.*healthy.*MiB.*n3.*healthy.*MiB")
+    browser.expect("latency", "#totals", r"p99[\d.]+ [nµm]?s")
+    browser.expect("lag", "#consumers", r"analyticsEVENTS[1-9]")
+    browser.screenshot("overview")
+    browser.evaluate("search.value = 'ONERROR'; search.dispatchEvent(new Event('input'))")
+    browser.expect("search for a stream", "#streams", re.escape(HOSTILE_STREAM))
+    browser.expect("search on another server", "#connections", re.escape(HOSTILE))
+    browser.screenshot("search")
+    browser.click("#connections td a")
+    browser.expect("connection", "#subscriptions", "secret")
+    browser.screenshot("connection")
+    browser.open(first.page("stream/%24G/" + urllib.parse.quote(HOSTILE_STREAM, safe="")))
+    browser.expect("stream", "#configuration", "subjectshostile")
+    browser.expect("its consumers", "#consumers", "__proto__")
+    assert PAYLOAD not in browser.evaluate("document.body.textContent")
+    assert not browser.evaluate("window.pwned || document.querySelector('main img') !== null")
+    browser.screenshot("stream")
+    browser.click("#consumers td a")
+    browser.expect("consumer", "#totals", "Lag1not delivered")
+    browser.screenshot("consumer")
+    browser.open(first.page("server/n2"))
+    browser.expect("server", "#connections", "feed")
+    browser.screenshot("server")
+
+    stalled, flood = Client(second, "reports", "ticks.>"), Client(second, "flood")
+    threading.Thread(target=lambda: flood.publish("ticks.all", "x" * 50_000, 400), daemon=True).start()
+    browser.open(first.page("incidents"))
+    browser.expect("stalled subscriber", "#incidents", r"reports.*ticks\.all")
+
+    # Its connections stay open, as they do when a network drops their packets.
+    browser.open(first.page("network"))
+    browser.expect("routes", "#routes", r"n3n2connected")
+    third.process.send_signal(signal.SIGSTOP)
+    browser.expect("frozen server", "#problems", r"not respondingn3")
+    browser.screenshot("network")
+    third.process.send_signal(signal.SIGCONT)
+
+    tabs = [(server, browser.add_tab(server.page(""))) for server in (first, second)]
+    for _, browser.session in tabs:
+        browser.expect("recovery", "#health", "healthy")
+    third.process.kill()
+    killed = time.monotonic()
+    for server, browser.session in tabs:
+        browser.expect(f"killed server on {server.name}", "#problems", r"offlinen3 is offline", killed)
+        browser.expect(f"lost stream on {server.name}", "#streams", r"SINGLEunavailablen3 offline", killed)
+        browser.expect(f"degraded stream on {server.name}", "#streams", r"ORDERS(degraded|no leader)n1n2n3 offline", killed)
+    browser.expect("new leaders", "#problems", "degraded3 streams", killed)
+    browser.resize(390, 800)
+    assert browser.evaluate("[...document.querySelectorAll('#streams .chip')].every((chip) => chip.getBoundingClientRect().right < 390)")
+    browser.screenshot("failure")
+    second.process.kill()
+    browser.expect("lost origin", "#health", "unreachable")
+    check_isolation(browser, cluster.servers)
+    del stalled
+
+
+def scale(stack, broker, chromium, home):
+    resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
+    cluster = Cluster(stack, broker, home)
+    for number in range(1000):
+        cluster.add_stream(f"S{number}", f"s.{number}", [f"C{number}"], storage="memory")
+    for number in range(10_000):
+        client = stack.enter_context(socket.create_connection(("127.0.0.1", cluster.servers[number % 3].port("client"))))
+        client.sendall(b'CONNECT {"verbose":false,"name":"device-%d"}\r\nSUB idle.%d 1\r\n' % (number, number))
+    browser, page = Browser(stack, chromium, home), cluster.servers[0].page
+    browser.resize(1280, 1000)
+    browser.open(page(""))
+    browser.expect("totals", "#totals", r"Connections10,001.*Streams1,000")
+    for path, selector, pattern in [
+        ("streams?sort=name&page=20", "#streams", r"S999.*healthy.*951–1,000 of 1,000"),
+        ("consumers", "#consumers", "1–50 of 1,000"),
+        ("connections", "#connections", "9,701 more"),
+        ("search?q=device-9998", "#connections", "device-9998n3"),
+        ("consumer/%24G/S777/C777", "#configuration", "C777"),
+    ]:
+        browser.open(page(path))
+        browser.expect(path, selector, pattern)
+        assert browser.evaluate("document.querySelectorAll('*').length") < 3000, "the size of the page is not bounded"
+        render = "{ const began = performance.now(); dispatchEvent(new Event('resize')); performance.now() - began }"
+        print(f"{path}: renders in {browser.evaluate(render):.0f} ms", flush=True)
+    browser.open(page("streams"))
+    browser.expect("streams", "#streams", "of 1,000")
+    cluster.servers[2].process.kill()
+    browser.expect("killed server", "#problems", r"n3 is offline.*(degraded|no leader)\d")
+    browser.screenshot("scale")
+    check_isolation(browser, cluster.servers)
 
 
 if __name__ == "__main__":
-    broker, chromium, *shots = sys.argv[1:]
+    broker, chromium, scene = sys.argv[1:]
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as home, contextlib.ExitStack() as stack:
-        run(stack, broker, chromium, pathlib.Path(home), pathlib.Path(shots[0]) if shots else None)
+        {"failure": failure, "scale": scale}[scene](stack, broker, chromium, pathlib.Path(home))
