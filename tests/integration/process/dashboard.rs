@@ -50,7 +50,7 @@ fn entry(survey: &Value, name: &str) -> Value {
 #[test]
 fn one_port_reaches_all_servers_of_a_mixed_cluster_or_of_one_without_a_system_account() {
     for (other, config) in [(Kind::NatsServer, ""), (Kind::DEFAULT, "no_system_account: true")] {
-        let mut cluster = Plan::new(&Layout(vec![Kind::DEFAULT, other])).top(config).start();
+        let mut cluster = Plan::new(&Layout(vec![Kind::DEFAULT, other])).top(config).launch();
         let _client = cluster.client_with(1, r#""name":"Needle""#);
         eventually("the other server lists its client", || {
             let survey = cluster.nodes[0].monitor("/ui/data?topic=connz&search=needle");
