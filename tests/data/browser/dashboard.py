@@ -256,6 +256,7 @@ def failure(stack, broker, chromium, home):
     browser.expect("all servers", "#servers", r"n1.*healthy.*MiB.*free.*n2.*healthy.*MiB.*n3.*healthy.*MiB")
     browser.expect("latency", "#totals", r"p99[\d.]+ [nµm]?s")
     browser.expect("lag", "#consumers", r"analyticsEVENTS[1-9]")
+    browser.expect("services", "#services", r"price\.getpricing.*\d [µm]?s")
     browser.screenshot("overview")
     browser.evaluate("search.value = 'ONERROR'; search.dispatchEvent(new Event('input'))")
     browser.expect("search for a stream", "#streams", re.escape(HOSTILE_STREAM))
@@ -297,8 +298,8 @@ def failure(stack, broker, chromium, home):
     killed = time.monotonic()
     for server, browser.session in tabs:
         browser.expect(f"killed server on {server.name}", "#problems", r"offlinen3 is offline", killed)
-        browser.expect(f"lost stream on {server.name}", "#streams", r"SINGLEunavailablen3 offline", killed)
-        browser.expect(f"degraded stream on {server.name}", "#streams", r"ORDERS(degraded|no leader)n1n2n3 offline", killed)
+        browser.expect(f"lost stream on {server.name}", "#streams", r"SINGLEunavailablen3: offline", killed)
+        browser.expect(f"degraded stream on {server.name}", "#streams", r"ORDERS(degraded|no leader)n1.*n2.*n3: offline", killed)
     browser.expect("new leaders", "#problems", "degraded3 streams", killed)
     browser.resize(390, 800)
     assert browser.evaluate("[...document.querySelectorAll('#streams .chip')].every((chip) => chip.getBoundingClientRect().right < 390)")

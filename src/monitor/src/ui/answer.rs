@@ -45,6 +45,7 @@ impl Monitor {
             Topic::Gatewayz => body(Body::Gatewayz, Value::Null).await?,
             Topic::Leafz => body(Body::Leafz, Value::Null).await?,
             Topic::Connz => body(Body::Connz, question.connz_options()).await?,
+            Topic::Servicez => body(Body::Servicez, Value::Null).await?,
             Topic::Slowz => body(Body::Slowz, Value::Null).await?,
             Topic::Latencyz => {
                 let mut all = self.dispatch(Params::Latencyz { buckets: true }, JsonRenderer).await;

@@ -88,7 +88,7 @@ function create(parent, { labels, format, scale }) {
     cursor: { drag: { x: false }, y: false },
     scales: { x: { range: (_, min, max) => [Math.min(min, max - WINDOW_MIN_SECONDS), max] }, y: scale.y },
     axes: [
-      { ...axis, size: 24, space: 90, grid: { show: false }, values: (_, ticks) => ticks.map(time) },
+      { ...axis, size: 28, gap: 9, space: 90, grid: { show: false }, values: (_, ticks) => ticks.map(time) },
       { ...axis, size: 56, space: 32, values: (_, ticks) => ticks.map(format), ...scale.axis },
     ],
     series: [{ label: "time", value: (_, value) => (value == null ? "now" : time(value)) }, ...series],

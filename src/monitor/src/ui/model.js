@@ -11,6 +11,8 @@ const TIMEOUT_MS = 5000;
 const SILENCE_MS = 2000;
 const INTERVAL_MAX_SECONDS = 20;
 const RETRY_MS = 300;
+// A smaller lag degrades a stream only if two consecutive reports have it.
+const BRIEF_LAG_MAX = 100;
 
 // The polled questions by their query string.
 const feeds = new Map();
@@ -253,7 +255,8 @@ export class Cluster {
     const reports = this.rows("streams", params, Math.max(1, catalog.length / 500), (answer) => {
       const before = index(answer.before && streamRows(answer.name, answer.before.data, params), (row) => keyOf(row.account, row.name));
       const growth = (row) => rate(answer, before.get(keyOf(row.account, row.name))?.last_seq, row.last_seq);
-      return streamRows(answer.name, answer.data, params).map((row) => ({ ...row, rate: growth(row) }));
+      const earlier = (row) => before.get(keyOf(row.account, row.name))?.followers;
+      return streamRows(answer.name, answer.data, params).map((row) => ({ ...row, rate: growth(row), earlier: earlier(row) }));
     });
     const found = new Map(catalog.map((placement) => [keyOf(placement.account, placement.name), { placement }]));
     for (const report of reports) {
@@ -280,7 +283,9 @@ export class Cluster {
       if (this.isDown(name) || follower?.offline) return { name, state: state("bad", "offline") };
       if (!follower) return { name, state: name === leader ? state("good", "leader") : state("muted", "unknown") };
       const behind = follower.lag > 0 ? `${count(follower.lag)} behind` : "catching up";
-      return { name, lag: follower.lag ?? 0, state: follower.current ? state("good", "current") : state("warn", behind) };
+      // The followers of a busy stream often trail by a few entries for a moment.
+      const isBrief = follower.lag < BRIEF_LAG_MAX && report.earlier?.some((earlier) => earlier.name === name && earlier.current);
+      return { name, lag: follower.lag ?? 0, state: follower.current ? state("good", "current") : state(isBrief ? "good" : "warn", behind) };
     });
     const row = { ...placement, ...report, leader, members };
     const online = members.filter((member) => member.state.tone !== "bad");

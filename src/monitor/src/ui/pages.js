@@ -144,6 +144,6 @@ export function search(context) {
     ["Leaf nodes", "network", matchingLeafs(cluster, search), leafTable],
   ];
   const cards = results.filter(([, , rows]) => rows.length > 0).map(([title, page, rows, show]) =>
-    card({ id: page || "servers", title, aside: page && more(page, { q: search }, `View all ${exact(rows.length + (rows.omitted ?? 0))}`) }, show(rows, { limit: 2 * EXCERPT })));
+    card({ id: page || "servers", title, aside: page && more(page, { q: search }, plural(rows.length + (rows.omitted ?? 0), "result")) }, show(rows, { limit: 2 * EXCERPT })));
   return cards.length > 0 ? cards : card({ title: "Search" }, empty(results.some(([, , rows]) => rows.isLoading) ? "Searching…" : "Nothing matches the search."));
 }

@@ -26,6 +26,7 @@ pub(super) enum Topic {
     Connz,
     /// The histograms of the whole server.
     Latencyz,
+    Servicez,
     Slowz,
     /// All streams that match `search`, and where their replicas belong.
     Catalog,
@@ -127,7 +128,7 @@ impl Question {
             Topic::Streams => jsz(false, false),
             Topic::Consumers => jsz(true, false),
             Topic::Stream => jsz(!self.consumer.is_empty(), true),
-            Topic::Latencyz | Topic::Slowz | Topic::Catalog => return None,
+            Topic::Latencyz | Topic::Servicez | Topic::Slowz | Topic::Catalog => return None,
         })
     }
 }

@@ -57,7 +57,7 @@ function replicaChips({ members }) {
   const chip = (member) => {
     const isFine = member.state.tone === "good" || member.state.tone === "muted";
     const style = `chip ${member.state.tone} ${member.state.label === "leader" ? "leader" : ""}`;
-    return element("span", { class: style, title: `${member.name}: ${member.state.label}` }, name(member.name), !isFine && ` ${member.state.label}`);
+    return element("span", { class: style, title: `${member.name}: ${member.state.label}` }, name(member.name), !isFine && `: ${member.state.label}`);
   };
   return element("span", { class: "chips" }, members.map(chip));
 }
