@@ -30,6 +30,13 @@ fn main() -> ExitCode {
             print(&mut std::io::stdout(), &stdout);
             code
         }
+        Invocation::Version => {
+            let commit = option_env!("RINGMESH_COMMIT").filter(|commit| !commit.is_empty());
+            let commit = commit.map(|commit| format!(" ({commit})")).unwrap_or_default();
+            let version = env!("CARGO_PKG_VERSION");
+            print(&mut std::io::stdout(), &format!("ringmesh: v{version}{commit}\n"));
+            0
+        }
         Invocation::Doctor => {
             let (text, can_serve) = doctor::examine();
             print(&mut std::io::stdout(), &text);

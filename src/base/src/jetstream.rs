@@ -73,6 +73,8 @@ impl Default for InboxLimits {
 pub struct JetStreamOptions {
     /// Total bytes of memory streams.
     pub max_memory: u64,
+    /// The memory that the messages of memory streams may take together with their indexes.
+    pub max_footprint: Option<u64>,
     /// Total bytes of file streams.
     pub max_storage: u64,
     /// Limits of what may wait to be processed.
@@ -112,6 +114,8 @@ pub struct JetStreamOptions {
     pub failure_timeout: std::time::Duration,
     /// The store is encrypted at rest. Only the storage engine gets the key.
     pub is_encrypted: bool,
+    /// `defer_to_nats_server`: the server is healthy while nats-server members store the streams.
+    pub defers_to_nats_server: bool,
 }
 
 /// The other servers of the cluster, as the mesh sees them, and the remote clusters.

@@ -25,6 +25,7 @@ pub(super) struct JetStreamSettings {
     domain: Option<String>,
     will_extend: Option<bool>,
     strict: Option<bool>,
+    defer_to_nats_server: Option<bool>,
     max_ack_pending: Option<i64>,
     max_request_batch: Option<i64>,
     max_ha_assets: Option<i64>,
@@ -49,6 +50,9 @@ pub struct JetStreamConfig {
     pub store_dir: String,
     /// `max_memory_store`: bytes of messages in memory.
     pub max_memory: u64,
+    /// The memory that those messages may take together with their indexes: 75 % of what the
+    /// machine or the cgroup has, or `max_memory_store` if that is more.
+    pub max_footprint: u64,
     /// `max_file_store` in bytes; `None` is 75 % of the available disk space.
     pub max_storage: Option<u64>,
     /// `max_buffered_msgs` and `max_buffered_size`.
@@ -75,6 +79,8 @@ pub struct JetStreamConfig {
     pub failure_timeout: Duration,
     /// `key`, `prev_key` and `cipher`: encryption at rest.
     pub encryption: Option<Encryption>,
+    /// `defer_to_nats_server`: the server is healthy while nats-server members store the streams.
+    pub defers_to_nats_server: bool,
 }
 
 impl JetStreamSettings {
@@ -94,13 +100,16 @@ impl JetStreamSettings {
             previous: given(self.previous_key).map(Into::into),
         });
         let default = InboxLimits::default();
+        let default_memory = memory_bytes / 4 * 3;
+        let max_memory = limit(self.max_memory).unwrap_or(default_memory);
         Some(JetStreamConfig {
             inbox_limits: InboxLimits {
                 messages: positive(self.max_buffered_msgs).unwrap_or(default.messages),
                 bytes: positive(self.max_buffered_size).unwrap_or(default.bytes),
             },
             store_dir: format!("{}/jetstream", root.trim_end_matches('/')),
-            max_memory: limit(self.max_memory).unwrap_or(memory_bytes / 4 * 3),
+            max_memory,
+            max_footprint: max_memory.max(default_memory),
             max_storage: limit(self.max_storage),
             domain: self.domain.unwrap_or_default(),
             will_extend: self.will_extend,
@@ -113,6 +122,7 @@ impl JetStreamSettings {
             max_outstanding_catchup: positive(self.max_outstanding_catchup).unwrap_or(64 << 20),
             failure_timeout: self.failure_timeout.unwrap_or(Duration::from_millis(700)),
             encryption,
+            defers_to_nats_server: self.defer_to_nats_server.unwrap_or(false),
         })
     }
 
@@ -265,6 +275,7 @@ impl ConfigReader {
                     self.jetstream_limit(key, value);
                 }
             }
+            "defer_to_nats_server" => self.set(node, |s| &mut s.jetstream.defer_to_nats_server),
             "strict" => self.set(node, |s| &mut s.jetstream.strict),
             name => self.unknown(key, name, node, unsupported::JETSTREAM),
         }

@@ -38,6 +38,7 @@ mod compression;
 mod default_js_domain;
 mod differences;
 mod flags;
+mod foreign;
 mod gateway;
 mod io;
 mod jetstream;
@@ -95,6 +96,7 @@ pub use websocket::WebSocketOptions;
 use clap::Parser as _;
 
 use flags::{CommandLine, StoreCli};
+pub use foreign::store_dir_of;
 use settings::{Environment, Settings};
 use syntax::parser::Inputs;
 
@@ -112,6 +114,8 @@ pub enum Invocation {
         /// The exit code.
         code: u8,
     },
+    /// Print the version and the commit, which only the executable knows.
+    Version,
     /// Run the system checks of `--doctor`.
     Doctor,
     /// Send a signal to a running server.
@@ -176,11 +180,13 @@ pub fn command_line(args: impl Iterator<Item = OsString>) -> Invocation {
             invocation
         }
         CommandLine::Signal(request) => Invocation::Signal(request),
-        CommandLine::Version => Invocation::Exit {
-            stdout: format!("{program}: v{}\n", version(program)),
+        // Client test suites run `nats-server -v`, and parse exactly nats-server's line.
+        CommandLine::Version if program == NATS_SERVER => Invocation::Exit {
+            stdout: format!("{NATS_SERVER}: v{NATS_SERVER_VERSION}\n"),
             stderr: String::new(),
             code: 0,
         },
+        CommandLine::Version => Invocation::Version,
         CommandLine::Help => help(program, String::new()),
         CommandLine::Print(stdout) => Invocation::Exit { stdout, stderr: String::new(), code: 0 },
         CommandLine::Doctor => Invocation::Doctor,
@@ -391,11 +397,6 @@ const NATS_SERVER: &str = "nats-server";
 fn program_name(arg: Option<&str>) -> &'static str {
     let name = arg.and_then(|arg| Path::new(arg).file_name());
     if name.is_some_and(|name| name == NATS_SERVER) { NATS_SERVER } else { "ringmesh" }
-}
-
-/// Client test suites run `nats-server -v` and expect a nats-server version.
-fn version(program: &str) -> &'static str {
-    if program == NATS_SERVER { NATS_SERVER_VERSION } else { env!("CARGO_PKG_VERSION") }
 }
 
 /// The version of nats-server whose behaviour this server has.

@@ -37,6 +37,9 @@ pub(crate) struct Ledger {
     used: [Share; 2],
     /// The part of `used` that followers hold.
     followed: [u64; 2],
+    /// The memory that the indexes of memory streams take, and the followers' part of it.
+    index_bytes: Share,
+    followed_index_bytes: u64,
     /// Indexed by account id.
     accounts: Vec<AccountUsage>,
     /// Accounts with unpublished changes.
@@ -52,6 +55,7 @@ pub(crate) struct Ledger {
 #[derive(Debug, Default)]
 pub(crate) struct SharedUsage {
     used: [AtomicU64; 2],
+    index_bytes: AtomicU64,
     /// The number of shards in the cluster; 0 on a standalone server.
     cluster_shards: AtomicU64,
     /// Indexed by account id. It is locked only when a shard first meets an account.
@@ -198,6 +202,22 @@ impl Ledger {
     /// Bytes of all replicas on this server.
     pub(crate) fn used(&self, storage: Storage) -> u64 {
         self.used[storage as usize].total(&self.shared.used[storage as usize])
+    }
+
+    /// The estimated memory of the server's memory streams, with their indexes.
+    pub(crate) fn footprint(&self) -> u64 {
+        self.used(Storage::Memory) + self.index_bytes.total(&self.shared.index_bytes)
+    }
+
+    /// Records that the index of a memory stream has changed its size.
+    pub(crate) fn resize_index(&mut self, old: u64, new: u64) {
+        self.index_bytes.bytes = self.index_bytes.bytes - old + new;
+    }
+
+    /// Sets the size of the indexes of this shard's followers.
+    pub(crate) fn set_followed_index_bytes(&mut self, bytes: u64) {
+        let old = std::mem::replace(&mut self.followed_index_bytes, bytes);
+        self.resize_index(old, bytes);
     }
 
     /// An account's bytes in the streams that this shard leads.
@@ -351,6 +371,7 @@ impl Ledger {
 
     /// Makes this shard's changes visible to the others.
     pub(crate) fn publish(&mut self) {
+        self.index_bytes.publish(&self.shared.index_bytes);
         self.used.iter_mut().zip(&self.shared.used).for_each(|(share, sum)| share.publish(sum));
         for account in self.dirty.drain(..) {
             let AccountUsage { used, shared, is_dirty, .. } = &mut self.accounts[account.index()];

@@ -13,6 +13,7 @@ use super::error::{ACCOUNT_MAX, ApiError, CONSUMERS_MAX, INSUFFICIENT};
 use super::quotas::{Permit, Resource, metadata_size};
 use super::stream::Stream;
 use super::stream::config::Storage;
+use super::stream::messages::index_bytes;
 
 /// Consumers of a stream, including those of mirrors and sources, unless a limit is higher.
 const CONSUMERS_CEILING: usize = 100_000;
@@ -42,6 +43,7 @@ impl Admission {
         self.bytes = self.bytes.saturating_sub(bytes);
         stream.charged_bytes += bytes;
         core.ledger.spend(stream.account, &stream.config, bytes);
+        stream.charge_index(core);
     }
 }
 
@@ -54,6 +56,12 @@ impl Stream {
             Storage::File => core.options.max_storage,
         };
         if core.ledger.used(self.config.storage) + bytes > capacity {
+            return Err(INSUFFICIENT);
+        }
+        // The kernel would otherwise kill the server before small messages reach that capacity.
+        if self.config.storage == Storage::Memory
+            && core.options.max_footprint.is_some_and(|max| core.ledger.footprint() + bytes > max)
+        {
             return Err(INSUFFICIENT);
         }
         core.ledger.check(self.account, &self.config, bytes)?;
@@ -152,11 +160,22 @@ impl Stream {
         self.release_bytes(core);
         self.charged_bytes = self.messages.bytes();
         core.ledger.add(self.account, &self.config, self.charged_bytes);
+        self.charge_index(core);
+    }
+
+    /// Brings the ledger up to date with the index of a memory stream.
+    pub(crate) fn charge_index(&mut self, core: &mut Core) {
+        if self.config.storage == Storage::Memory {
+            let bytes = index_bytes(&self.messages);
+            core.ledger
+                .resize_index(std::mem::replace(&mut self.charged_index_bytes, bytes), bytes);
+        }
     }
 
     /// Removes the stream's bytes from the ledger.
     pub(crate) fn release_bytes(&mut self, core: &mut Core) {
         core.ledger.release(self.account, &self.config, std::mem::take(&mut self.charged_bytes));
+        core.ledger.resize_index(std::mem::take(&mut self.charged_index_bytes), 0);
     }
 }
 

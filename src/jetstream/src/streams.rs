@@ -120,6 +120,8 @@ impl Streams {
         let own = Arc::make_mut(&mut self.core.options);
         (own.max_memory, own.max_storage) = (options.max_memory, options.max_storage);
         (own.consumer_limits, own.max_ha_assets) = (options.consumer_limits, options.max_ha_assets);
+        own.max_footprint = options.max_footprint;
+        own.defers_to_nats_server = options.defers_to_nats_server;
         own.stream_limits = options.stream_limits;
         own.inbox_limits = options.inbox_limits;
         self.core.ledger.consumers = options.consumer_limits;

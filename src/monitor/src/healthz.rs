@@ -102,6 +102,10 @@ impl Monitor {
             let error = format!("a shard has not answered within {limit:?}");
             return vec![Problem::new(503, "CONNECTION", error)];
         };
+        // Readiness probes use `js-server-only`, and are all that stops some rollouts.
+        if let Some(reason) = report.as_ref().and_then(|report| report.off_reason.clone()) {
+            return vec![Problem::new(503, "JETSTREAM", reason)];
+        }
         let report = report.filter(|_| !params.js_server_only).unwrap_or_default();
         let problems = report.problems.into_iter().map(|JetStreamProblem { stream, error }| {
             let kind = if stream.is_some() { "STREAM" } else { "JETSTREAM" };

@@ -331,6 +331,7 @@ pub(super) fn jetstream(
     Some(Arc::new(JetStreamOptions {
         inbox_limits: config.inbox_limits,
         max_memory: config.max_memory,
+        max_footprint: Some(config.max_footprint),
         max_storage: config.max_storage.unwrap_or_else(|| {
             *identity.default_max_storage.get_or_init(|| default_max_storage(&config.store_dir))
         }),
@@ -354,12 +355,15 @@ pub(super) fn jetstream(
         max_outstanding_catchup: config.max_outstanding_catchup,
         failure_timeout: config.failure_timeout,
         is_encrypted: config.encryption.is_some(),
+        defers_to_nats_server: config.defers_to_nats_server,
     }))
 }
 
 /// The default storage limit: 75 % of free space plus the store's current size.
 fn default_max_storage(store_dir: &str) -> u64 {
-    let path = Path::new(store_dir).ancestors().find(|path| path.exists());
+    // The last ancestor of a relative path is empty, and stands for the working directory.
+    let path = Path::new(".").join(store_dir);
+    let path = path.ancestors().find(|path| path.exists());
     let free = path.and_then(|path| statvfs(path).ok()).map(|disk| disk.f_bavail * disk.f_frsize);
     let used = convert::disk_usage(&convert::home(Path::new(store_dir)));
     free.map_or(u64::MAX, |free| (free + used) / 4 * 3)

@@ -62,6 +62,7 @@ mod mqtt;
 mod shards;
 pub mod signals;
 pub mod store_commands;
+mod store_users;
 mod streams;
 mod system;
 mod tls;

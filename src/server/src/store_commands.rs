@@ -24,20 +24,22 @@ pub fn run(command: &StoreCommand, encryption: Option<Encryption>) -> Result<(),
     let bar = ProgressBar::new(0).with_style(style.expect("the template is valid"));
     let bar = bar.with_finish(ProgressFinish::AndClear);
     let summary = match command {
-        StoreCommand::Import { sources, into, dry_run } => {
+        StoreCommand::Import { sources, into, dry_run, accept_loss } => {
             let target = match (into, &sources[..]) {
                 (Some(target), _) | (None, [target]) => jetstream_directory(target),
                 (None, _) => return Err("several directories require --into".into()),
             };
             let sources: Vec<_> =
                 sources.iter().map(|source| jetstream_directory(source)).collect();
-            let encryption = encryption.as_ref();
-            run_conversion(
-                Conversion { sources: &sources, target: &target, encryption },
-                *dry_run,
-                &bar,
-            )
-            .map_err(|error| printable(&error.to_string()))?
+            let conversion = Conversion {
+                sources: &sources,
+                target: &target,
+                encryption: encryption.as_ref(),
+                accepts_loss: *accept_loss,
+                find_server: crate::store_users::find,
+            };
+            run_conversion(conversion, *dry_run, &bar)
+                .map_err(|error| printable(&error.to_string()))?
         }
         StoreCommand::Verify { directory } => verify(directory, encryption, &bar)?,
         StoreCommand::List { directory } => {
@@ -66,6 +68,7 @@ fn run_conversion(
         Progress::Read(done, total) => advance(bar, done, total),
         Progress::Stream(text) => print(bar, &text),
         Progress::Warning(text) => print(bar, &format!("warning: {text}")),
+        Progress::Loss(text) => print(bar, &format!("not carried over: {text}")),
     };
     if is_dry_run {
         let count = conversion.dry_run(&mut report)?;

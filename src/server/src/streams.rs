@@ -17,6 +17,7 @@ use rustix::io::Errno;
 use storage::{Directory, Store};
 
 use super::descriptors::Shares;
+use super::store_users;
 
 /// The prefix of stores that were set aside because they cannot be opened.
 const DAMAGED: &str = "damaged-";
@@ -54,8 +55,9 @@ enum Lock {
 fn lock(directory: &Path, domain: &str) -> Result<Lock, String> {
     let path = directory.join(LOCK);
     let io_error = |error: std::io::Error| startup_error(&path, &error);
-    std::fs::create_dir_all(directory)
-        .map_err(|error| format!("could not create storage directory - {error}"))?;
+    std::fs::create_dir_all(directory).map_err(|error| {
+        format!("could not create storage directory - {}: {error}", directory.display())
+    })?;
     let mut options = File::options();
     let mut file = options
         .create(true)
@@ -159,8 +161,16 @@ impl StoreDir {
     ) -> Result<Option<Self>, String> {
         let Some(options) = options else { return Ok(None) };
         tracing::info!("Starting JetStream");
-        convert::at_startup(&options.store_dir, options.is_replicated, encryption)
-            .map_err(cannot_start)?;
+        if options.store_dir == std::env::temp_dir().join("nats/jetstream") {
+            tracing::warn!("Temporary storage directory used, data could be lost on system reboot");
+        }
+        convert::at_startup(
+            &options.store_dir,
+            options.is_replicated,
+            encryption,
+            store_users::find,
+        )
+        .map_err(cannot_start)?;
         let (path, lock) = acquire(&convert::home(&options.store_dir), &options.domain)?;
         tracing::info!("  Store Directory: \"{}\"", path.display());
         if let Some(encryption) = encryption {

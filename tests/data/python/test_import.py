@@ -23,7 +23,7 @@ from broker import COMMAND, LIMIT, Broker, within
 from workload import call, create, dump_streams, publish
 
 PEER = [os.environ["PEER"]]
-# Written by `stale_cluster.py`.
+# Written by `stale_cluster.py` and `old_store.py`.
 STORES = Path(__file__).parents[1] / "stores"
 CONFIG = """
 server_name: one
@@ -41,6 +41,12 @@ authorization { timeout: 60 }
 def digest(directory):
     files = sorted(path for path in directory.rglob("*") if path.is_file())
     return [(path, hashlib.sha256(path.read_bytes()).digest()) for path in files]
+
+
+def extract(archive, directory):
+    with tarfile.open(archive) as tar:
+        tar.extraction_filter = lambda member, _: member
+        tar.extractall(directory)
 
 
 async def await_health(server):
@@ -269,7 +275,7 @@ class Procedures(Stores):
             else:
                 self.assertEqual(await self.counts(store), {"S": 1})
 
-    async def test_invalid_messages_are_named_and_skipped(self):
+    async def test_invalid_messages_are_named_and_skipped_only_with_consent(self):
         server = await self.start(PEER, self.home / "store")
         await create(server.a, "S")
         for subject in "S.a\0", "S.a", "S.b\x01":
@@ -280,9 +286,11 @@ class Procedures(Stores):
             # Version 2.15 rejects it.
             is_forged = await publish(server.a, "T.a", headers=headers) > 0
         await self.stop(server)
+        await self.refused(self.home / "store", "--accept-loss")
         store = (self.home / "store").rename(self.home / "store\x1b")
-        for flags in ["--dry-run"], []:
-            output = await self.ringmesh("store", "import", *flags, store)
+        for flags in ["--dry-run"], [], ["--accept-loss"]:
+            self.assertEqual([path.name for path in store.iterdir()], ["jetstream"])
+            output = await self.ringmesh("store", "import", *flags, store, code=int(flags != ["--accept-loss"]))
             self.assertIn("invalid subjects and are not imported, among them [1, 3]", output)
             self.assertNotIn("\x1b", output)
         self.assertEqual("source headers and are not imported, among them [9, 10]" in output, is_forged)
@@ -310,11 +318,9 @@ class Procedures(Stores):
         self.assertNotIn("messages, last sequence", output)
 
     async def test_a_stale_server_of_a_cluster_brings_nothing_back(self):
-        for archive in sorted(STORES.glob("*.tar.xz")):
+        for archive in sorted(STORES.glob("*-*.tar.xz")):
             home = self.home / archive.name
-            with tarfile.open(archive) as tar:
-                tar.extraction_filter = lambda member, _: member
-                tar.extractall(home)
+            extract(archive, home)
             stores = [home / name for name in "abdc"]
             output = await self.ringmesh("store", "import", "--into", home / "new", *stores)
             self.assertIn("streams/GONE, which the cluster has deleted", output)
@@ -334,8 +340,18 @@ class Procedures(Stores):
             self.assertEqual(streams["EDITED"][0]["subjects"], ["edited"], archive)
             pending = {consumer["name"]: consumer["num_ack_pending"] for consumer in consumers}
             self.assertEqual(pending, {"kept": 1, "again": 0}, archive)
-            output = await self.ringmesh("store", "import", "--dry-run", "--into", home, *stores[:3])
-            self.assertIn("'$G > ALONE' is in none of the directories", output)
+            for given, text in (3, "'$G > ALONE' is in none of the directories"), (1, "only 1 of its 3 replicas"):
+                command = ["store", "import", "--into", home / str(given), *stores[:given]]
+                self.assertIn(text, await self.ringmesh(*command, code=1))
+                self.assertIn(text, await self.ringmesh(*command, "--dry-run", "--accept-loss"))
+
+        # As after a kill between a commit and the write of its message.
+        for store in stores:
+            for block in store.glob("jetstream/$G/streams/EDITED/msgs/*.blk"):
+                block.write_bytes(block.read_bytes()[:-5])
+                block.with_name("index.db").unlink(missing_ok=True)
+        output = await self.ringmesh("store", "import", "--into", home, *stores, code=1)
+        self.assertIn("EDITED: the cluster was not stopped cleanly", output)
 
         # Metadata that may not describe the files must not decide to drop them.
         root = stores[0] / "jetstream"
@@ -358,9 +374,76 @@ class Procedures(Stores):
         os.truncate(await self.write(store), 1 << 40)
         self.assertIn("it is too large", await self.ringmesh("store", "import", store, code=1))
 
-    async def test_encrypted_and_clustered_stores_are_refused(self):
-        await self.write(self.home / "encrypted", jetstream="key: secret")
-        await self.refused(self.home / "encrypted", "nats backup stream")
+    async def test_an_encrypted_store_needs_its_key_or_has_it_as_the_previous_one(self):
+        for cipher, other in ("chacha", "aes"), ("aes", "chacha"):
+            store, rotated = self.home / cipher, self.home / f"{cipher}-rotated"
+            await self.write(store, jetstream=f"key: old, cipher: {cipher}")
+            await self.refused(store, "is encrypted, and no key is set")
+            wrong = self.configure(store, "key: new")
+            self.assertIn("with another key", await self.ringmesh("store", "import", "-c", wrong, store, code=1))
+            # S has been rotated, and T has not.
+            shutil.copytree(store, rotated)
+            keys = f"key: new, prev_key: old, cipher: {other}"
+            await self.write(rotated, jetstream=keys)
+            shutil.rmtree(store / "jetstream/A/streams/S")
+            (rotated / "jetstream/A/streams/S").rename(store / "jetstream/A/streams/S")
+            self.assertEqual(await self.counts(store, keys), {"S": 6, "T": 3})
+            self.assertEqual(await self.counts(store, f"key: new, cipher: {other}"), {"S": 6, "T": 3})
+
+    async def test_a_store_in_use_is_refused(self):
+        store = self.home / "store"
+        await self.write(store)
+        # It has no file of the store open, and only its configuration shows what it uses.
+        server = await self.start(PEER, store)
+        text = f"is in use by process {server.process.pid}"
+        for flags in ["--dry-run"], ["--accept-loss"], ["--into", self.home / "new"]:
+            self.assertIn(text, await self.ringmesh("store", "import", *flags, store, code=1))
+        await self.refused(store, text)
+        # Now only its files do.
+        await publish(server.a, "S.a")
+        (self.home / "server.conf").unlink()
+        self.assertIn(text, await self.ringmesh("store", "import", store, code=1))
+        await self.stop(server)
+        self.assertEqual(await self.counts(store), {"S": 4, "T": 3})
+
+    async def test_a_server_does_not_start_on_an_outdated_import(self):
+        store, copy, elsewhere = (self.home / name for name in ["store", "copy", "elsewhere"])
+        await self.write(store)
+        await self.ringmesh("store", "import", store)
+        await self.ringmesh("store", "import", "--into", elsewhere, store)
+        # A copy has other timestamps, and is independent of its original.
+        shutil.copytree(store, copy, copy_function=shutil.copyfile)
+        await self.write(store)
+        self.assertEqual(await self.counts(copy), {"S": 3, "T": 3})
+        for outdated in store, elsewhere:
+            await self.refused(outdated, "has changed since the import")
+        (elsewhere / "jetstream-ringmesh/imported-from").unlink()
+        self.assertEqual(await self.counts(elsewhere), {"S": 3, "T": 3})
+        shutil.rmtree(store / "jetstream-ringmesh")
+        self.assertEqual(await self.counts(store), {"S": 6, "T": 6})
+
+    async def test_a_store_of_version_2_9_is_refused_until_a_later_one_has_run(self):
+        store = self.home / "store"
+        extract(STORES / "2.9.tar.xz", store)
+        await self.refused(store, "older than 2.10")
+        self.assertIn("older than 2.10", await self.ringmesh("store", "import", "--accept-loss", store, code=1))
+        await self.stop(await self.start(PEER, store))
+        self.assertEqual(await self.counts(store), {"S": 15})
+
+    async def test_a_source_position_without_a_record_is_named(self):
+        store, server = self.home / "store", await self.start(PEER, self.home / "store")
+        await create(server.a, "S")
+        await create(server.a, "COPY", sources=[{"name": "S"}])
+        await publish(server.a, "S.a")
+        await workload.await_count(server.a, "COPY", 1)
+        await call(server.a, "STREAM.PURGE.COPY")
+        await self.stop(server)
+        self.assertNotIn("warning", await self.ringmesh("store", "import", "--dry-run", store))
+        # Versions before 2.15 do not write it.
+        (store / "jetstream/A/streams/COPY/sources.db").unlink(missing_ok=True)
+        self.assertIn("may copy them again", await self.ringmesh("store", "import", store))
+
+    async def test_clustered_stores_are_refused(self):
         store = self.home / "store"
         await self.write(store)
         cluster = 'cluster { name: c, listen: "127.0.0.1:-1", routes: ["nats://127.0.0.1:1"] }'

@@ -3,6 +3,8 @@
 import asyncio
 import json
 
+import nats
+
 from broker import LIMIT, within
 
 HOUR = 3600 * 10**9
@@ -47,6 +49,18 @@ async def await_count(client, stream, count):
             await asyncio.sleep(0.02)
 
     await within(poll())
+
+
+async def eventually(attempt):
+    """Repeats an idempotent step while a cluster forms. A request may get no response until then."""
+    deadline = asyncio.get_running_loop().time() + LIMIT
+    while True:
+        try:
+            return await asyncio.wait_for(attempt(), LIMIT / 10)
+        except (AssertionError, TimeoutError, nats.errors.Error):
+            if asyncio.get_running_loop().time() > deadline:
+                raise
+            await asyncio.sleep(0.05)
 
 
 async def pull(client, stream, consumer):

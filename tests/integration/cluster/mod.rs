@@ -22,6 +22,7 @@ mod network;
 mod placement;
 mod queues;
 mod reconnect;
+mod rollout;
 mod sources;
 mod streams;
 mod system_account;

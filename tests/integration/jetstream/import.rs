@@ -19,6 +19,14 @@ fn imports_resume_choose_replicas_and_refuse_what_they_cannot_read() {
 }
 
 #[test]
+fn an_import_serves_what_a_restart_of_nats_server_does() {
+    let peer = nats_server();
+    let is_full = if support::is_full() { "1" } else { "" };
+    let more = [("PEER", peer.as_os_str()), ("FULL", is_full.as_ref())];
+    run_nats_py(Kind::Ringmesh { shards: 2 }, &["test_import_comparison.Comparison"], &more);
+}
+
+#[test]
 fn the_commands_of_the_migration_guide_work() {
     let Some(cli) = nats_cli() else {
         return support::skipped("docs/migration.md: Go is not installed");

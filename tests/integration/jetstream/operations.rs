@@ -92,3 +92,17 @@ fn healthz_checks_the_stream_and_consumer_that_it_names(kind: Kind) {
     let health = broker.monitor("/healthz?account=$G&stream=X&details=true");
     assert_eq!((&health["status"], &health["errors"][0]["stream"]), (&json!("error"), &json!("X")));
 }
+
+#[test]
+fn a_temporary_store_is_warned_of_and_a_new_relative_one_has_a_limit() {
+    let dir = tempfile::tempdir().unwrap();
+    for (args, is_temporary) in [(&[][..], true), (&["-sd", "new/store"], false)] {
+        let mut command = Kind::DEFAULT.command();
+        command.args(["-js", "-a", "127.0.0.1", "-p", "-1", "-m", "-1"]).args(args);
+        let mut broker =
+            Broker::spawn(Kind::DEFAULT, command.current_dir(dir.path()).env("TMPDIR", dir.path()));
+        broker.await_ready().unwrap();
+        assert_eq!(broker.log().contains("Temporary storage directory"), is_temporary);
+        assert!(broker.monitor("/jsz")["config"]["max_storage"].as_u64().unwrap() < 1 << 60);
+    }
+}

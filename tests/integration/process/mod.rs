@@ -154,7 +154,12 @@ fn binary_named_ringmesh_prints_its_own_version() {
     let dir = tempfile::tempdir().unwrap();
     let output = RINGMESH.run(&["-v"], dir.path());
     let stdout = String::from_utf8(output.stdout).unwrap();
-    assert_eq!(stdout, format!("ringmesh: v{}\n", env!("CARGO_PKG_VERSION")));
+    // Sources that come from neither a checkout nor `git archive` have no commit.
+    let commit = match env!("RINGMESH_COMMIT") {
+        "" => String::new(),
+        commit => format!(" ({commit})"),
+    };
+    assert_eq!(stdout, format!("ringmesh: v{}{commit}\n", env!("CARGO_PKG_VERSION")));
     assert_eq!(output.status.code(), Some(0));
 }
 

@@ -128,6 +128,8 @@ pub struct JetStreamReport {
     pub raft_groups: BTreeMap<String, BTreeMap<String, Value>>,
     /// Whether this server is the metadata leader of a cluster.
     pub leads: bool,
+    /// Why JetStream is off although it is configured. That fails every kind of health check.
+    pub off_reason: Option<String>,
     /// The failed health checks.
     pub problems: Vec<JetStreamProblem>,
     /// What the request names, but does not exist.

@@ -7,6 +7,7 @@ mod store;
 use base::duration::quote;
 use clap::{ArgAction, Command, CommandFactory as _, FromArgMatches as _};
 use clap_complete::Shell;
+use clap_mangen::roff::{Roff, roman};
 
 pub use definition::Flags;
 pub(super) use store::StoreCli;
@@ -235,7 +236,8 @@ pub(super) fn usage(program: &'static str) -> String {
 
 fn completions(program: &'static str, shell: Shell) -> String {
     let mut script = Vec::new();
-    clap_complete::generate(shell, &mut documented(program), program, &mut script);
+    let mut command = documented(program).subcommand(StoreCli::command().name("store"));
+    clap_complete::generate(shell, &mut command, program, &mut script);
     String::from_utf8_lossy(&script).into_owned()
 }
 
@@ -251,7 +253,24 @@ fn man_page(program: &'static str) -> String {
     });
     let mut page = Vec::new();
     clap_mangen::Man::new(command).render(&mut page).expect("writing to a vector cannot fail");
-    String::from_utf8_lossy(&page).into_owned()
+    let store = StoreCli::command().bin_name(format!("{program} store"));
+    String::from_utf8_lossy(&page).into_owned() + &man_section("STORE COMMANDS", store)
+}
+
+/// A section with the help of each subcommand. The generator would refer to pages of their own.
+fn man_section(title: &str, command: Command) -> String {
+    let mut command = command.disable_help_subcommand(true);
+    command.build();
+    let mut section = Roff::new();
+    section.control("SH", [title]);
+    for subcommand in command.get_subcommands_mut() {
+        section.control("SS", subcommand.get_bin_name()).control("nf", []);
+        for line in subcommand.render_help().to_string().lines() {
+            section.text([roman(line)]);
+        }
+        section.control("fi", []);
+    }
+    section.to_roff()
 }
 
 /// The text that `--help_tls` shows.
@@ -299,6 +318,20 @@ mod tests {
             }
         }
         assert!(texts[0].lines().all(|line| line.len() <= 100), "{}", texts[0]);
+    }
+
+    #[test]
+    fn the_store_commands_are_in_the_man_page_and_the_completions() {
+        let page = man_page("ringmesh").replace("\\-", "-");
+        let scripts =
+            [Shell::Bash, Shell::Fish, Shell::Zsh].map(|shell| completions("ringmesh", shell));
+        for command in StoreCli::command().get_subcommands() {
+            assert!(page.contains(&format!("ringmesh store {}", command.get_name())), "{page}");
+            let flags = command.get_arguments().filter_map(clap::Arg::get_long);
+            for word in flags.chain([command.get_name()]) {
+                assert!(scripts.iter().chain([&page]).all(|text| text.contains(word)), "{word}");
+            }
+        }
     }
 
     #[test]

@@ -9,7 +9,7 @@ use clap::{Parser, Subcommand};
 pub(crate) struct StoreCli {
     #[command(subcommand)]
     pub(crate) command: StoreCommand,
-    /// Take the encryption key from this configuration file, not from $JETSTREAM_KEY
+    /// Take the encryption keys from this configuration file, not from $JETSTREAM_KEY
     #[arg(short, long, global = true, value_name = "FILE")]
     pub(crate) config: Option<String>,
 }
@@ -28,6 +28,9 @@ pub enum StoreCommand {
         /// Read and check everything, but write nothing
         #[arg(long)]
         dry_run: bool,
+        /// Go on although something is not carried over. It is named in any case
+        #[arg(long)]
+        accept_loss: bool,
     },
     /// Check every checksum of a Ringmesh store
     Verify {

@@ -450,6 +450,8 @@ impl Changes {
             encryption,
             max_memory,
             max_storage,
+            max_footprint: _,
+            defers_to_nats_server: _,
             inbox_limits: _,
             ignores_unknown_fields: _,
             max_ack_pending: _,

@@ -226,6 +226,8 @@ fn jetstream_is_on_or_off_and_has_limits() {
         inbox_limits: base::jetstream::InboxLimits::default(),
         store_dir: "/a/jetstream".into(),
         max_memory: 1_000_000,
+        max_footprint: 768 << 20,
+        defers_to_nats_server: false,
         max_storage: Some(2_000_000_000),
         domain: "hub".into(),
         will_extend: None,
@@ -546,12 +548,10 @@ fn parses_signal_requests() {
 
 #[test]
 fn program_name_follows_argv0() {
-    let output = |name: &str| match command_line([name, "-v"].into_iter().map(OsString::from)) {
-        Invocation::Exit { stdout, .. } => stdout,
-        other => panic!("{other:?}"),
-    };
-    assert_eq!(output("nats-server"), "nats-server: v2.15.1\n");
-    assert_eq!(output("./ringmesh"), format!("ringmesh: v{}\n", env!("CARGO_PKG_VERSION")));
+    let run = |name: &str| command_line([name, "-v"].into_iter().map(OsString::from));
+    let Invocation::Exit { stdout, .. } = run("nats-server") else { panic!("it must exit") };
+    assert_eq!(stdout, "nats-server: v2.15.1\n");
+    assert!(matches!(run("./ringmesh"), Invocation::Version));
 }
 
 #[test]

@@ -239,6 +239,11 @@ impl<'a> Record<'a> {
         self.word & (REMOVED | ERASED) == 0 && self.word != 0
     }
 
+    /// The header block of a [message](Self::is_message).
+    pub(crate) fn headers(&self) -> &'a [u8] {
+        &self.body[..self.header_len as usize]
+    }
+
     pub(crate) fn to_message(&self) -> StoredMessage {
         StoredMessage {
             seq: self.seq(),

@@ -183,9 +183,7 @@ impl Stream {
     pub(crate) fn recreate_consumers(&mut self, core: &mut Core, lines: &str) {
         for line in lines.lines() {
             match serde_json::from_str::<(u64, ConsumerConfig)>(line) {
-                Ok((created, mut config))
-                    if self.consumers.slot_of(&config.durable_name).is_none() =>
-                {
+                Ok((created, mut config)) if self.consumers.slot_of(name_of(&config)).is_none() => {
                     if config.sourcing {
                         // Its start was a sequence of the lost messages.
                         (config.deliver_policy, config.opt_start_seq) = (DeliverPolicy::All, 0);
@@ -194,7 +192,8 @@ impl Stream {
                         // and acknowledge them. It must ask again, and learn the new identity.
                         config.deliver_subject = format!("$JS.S.{}", core.random_name(8));
                     }
-                    let slot = self.insert_consumer(core, &config.durable_name.clone(), config);
+                    let name = name_of(&config).to_owned();
+                    let slot = self.insert_consumer(core, &name, config);
                     self.consumers[slot].created = created;
                     self.seek_to_start(core, slot);
                 }
@@ -249,6 +248,11 @@ impl Stream {
         consumer.take_over(core);
         Ok(())
     }
+}
+
+/// The name in a definition. Those that were imported from nats-server need not be durable.
+fn name_of(config: &ConsumerConfig) -> &str {
+    if config.durable_name.is_empty() { &config.name } else { &config.durable_name }
 }
 
 fn encode_change(fields: &mut Fields<'_>, change: Change) {

@@ -13,6 +13,7 @@ use highway::{HighwayHash, HighwayHasher};
 use roaring::RoaringTreemap;
 use transport::s2::{Decoder, Progress};
 
+use super::cipher::{DataKey, Keyring, META_KEY};
 use super::index::{Index, hasher};
 use super::layout::list;
 use super::{Error, Result};
@@ -27,6 +28,11 @@ pub(super) struct Blocks {
     name: String,
     /// The number and size of each file, in ascending order.
     files: Vec<(u64, u64)>,
+    /// Whether there are indexes of single blocks, which nats-server wrote until 2.9.
+    has_block_indexes: bool,
+    keyring: Keyring,
+    /// The key file of the index.
+    meta_key: PathBuf,
 }
 
 /// One step of a stream's history.
@@ -43,6 +49,8 @@ pub(super) enum Event {
 #[derive(Debug, Default)]
 pub(super) struct Summary {
     pub(super) last_seq: u64,
+    /// The latest timestamp of a record.
+    pub(super) last_time: u64,
     /// The bytes of a record that nats-server was writing when it was killed.
     pub(super) torn_bytes: usize,
     /// Messages that are in no block, although the index has them and is otherwise current.
@@ -63,16 +71,23 @@ const BLOCK_BYTES_MAX: usize = 256 << 20;
 const SEARCH_BYTES_MAX: usize = 256 << 20;
 
 impl Blocks {
-    pub(super) fn list(stream: &Path, name: &str) -> Result<Self> {
+    pub(super) fn list(stream: &Path, name: &str, keyring: &Keyring) -> Result<Self> {
         // A purge prepares its replacement for `msgs` there, and takes effect once it has a block.
-        let purged = Self::list_in(stream.join("__new_msgs__"), name)?;
-        if purged.files.is_empty() { Self::list_in(stream.join("msgs"), name) } else { Ok(purged) }
+        let purged = Self::list_in(stream, "__new_msgs__", name, keyring)?;
+        if purged.files.is_empty() {
+            Self::list_in(stream, "msgs", name, keyring)
+        } else {
+            Ok(purged)
+        }
     }
 
-    fn list_in(directory: PathBuf, name: &str) -> Result<Self> {
+    fn list_in(stream: &Path, child: &str, name: &str, keyring: &Keyring) -> Result<Self> {
+        let directory = stream.join(child);
         let mut files = Vec::new();
+        let mut has_block_indexes = false;
         for (file, path) in list(&directory)? {
-            if let Some(number) = file.strip_suffix(".blk").and_then(|it| it.parse().ok()) {
+            has_block_indexes |= file.ends_with(".idx");
+            if let Some(number) = file.strip_suffix(".blk").and_then(|stem| stem.parse().ok()) {
                 let metadata = path.metadata().map_err(Error::io(&path))?;
                 if !metadata.is_file() || metadata.len() > BLOCK_BYTES_MAX as u64 {
                     return Err(Error::corrupt(&path, "it is too large, or not a regular file"));
@@ -81,7 +96,20 @@ impl Blocks {
             }
         }
         files.sort_unstable();
-        Ok(Self { directory, name: name.into(), files })
+        Ok(Self {
+            directory,
+            name: name.into(),
+            files,
+            has_block_indexes,
+            keyring: keyring.clone(),
+            meta_key: stream.join(META_KEY),
+        })
+    }
+
+    /// Whether the removals are recorded as before 2.10. Early versions of 2.10 leave the old files
+    /// behind, but their own index then supersedes those.
+    pub(super) fn is_too_old(&self) -> Result<bool> {
+        Ok(self.has_block_indexes && !self.is_current(&self.index()?)?)
     }
 
     /// nats-server keeps a block even for an empty stream.
@@ -138,11 +166,13 @@ impl Blocks {
         let removed =
             if is_current { RoaringTreemap::new() } else { self.tombstones_before(configured)? };
         let mut summary = Summary::default();
-        let (mut found, mut bytes) = (RoaringTreemap::new(), 0);
+        let mut found = RoaringTreemap::new();
+        let mut bytes = 0;
         for (number, len) in &self.files {
             summary.torn_bytes = self.visit(*number, &mut |record| {
                 let seq = record.seq();
                 summary.last_seq = summary.last_seq.max(seq);
+                summary.last_time = summary.last_time.max(record.time);
                 let is_live =
                     (seq > index.last_seq || index.contains(seq)) && !removed.contains(seq);
                 if record.is_tombstone() && is_live && !is_current {
@@ -165,7 +195,8 @@ impl Blocks {
         if is_current {
             summary.indexed = Some(index.written);
             summary.missing = index.messages.saturating_sub(found.len());
-            summary.lacks_block = summary.missing > 1 && index.missing(&found).any(|it| it > 1);
+            summary.lacks_block =
+                summary.missing > 1 && index.missing(&found).any(|count| count > 1);
         }
         Ok(Summary { last_seq: summary.last_seq.max(index.last_seq), ..summary })
     }
@@ -173,16 +204,22 @@ impl Blocks {
     /// The index; an empty one if there is none.
     fn index(&self) -> Result<Index> {
         let path = self.directory.join("index.db");
-        Ok(Index::read(&path, &self.name).map_err(Error::io(&path))?.unwrap_or_default())
+        let key = self.keyring.open(&self.meta_key, &self.name)?;
+        let index = Index::read(&path, &self.name, key.as_ref()).map_err(Error::io(&path))?;
+        Ok(index.unwrap_or_default())
     }
 
     /// Whether nothing was appended after the index was written.
     fn is_current(&self, index: &Index) -> Result<bool> {
         let Some((number, len)) = self.files.last().copied() else { return Ok(false) };
-        let (path, mut checksum) = (self.path(number), [0; 8]);
+        let path = self.path(number);
+        let mut checksum = [0; 8];
         if let Some(offset) = len.checked_sub(8) {
-            let read = File::open(&path).and_then(|it| it.read_exact_at(&mut checksum, offset));
+            let read = File::open(&path).and_then(|file| file.read_exact_at(&mut checksum, offset));
             read.map_err(Error::io(&path))?;
+            if let Some(key) = self.key(number)? {
+                key.decrypt_block(offset, &mut checksum);
+            }
         }
         Ok(index.tail == (number, checksum))
     }
@@ -190,7 +227,8 @@ impl Blocks {
     /// The deletions from before the first message that is newer than `time`. They apply in
     /// advance, because the limits may then have been higher, and a replay would drop too much.
     fn tombstones_before(&self, time: u64) -> Result<RoaringTreemap> {
-        let (mut removed, mut is_past) = (RoaringTreemap::new(), false);
+        let mut removed = RoaringTreemap::new();
+        let mut is_past = false;
         for (number, _) in &self.files {
             self.visit(*number, &mut |record| {
                 is_past |= record.is_message() && record.time > time;
@@ -209,7 +247,13 @@ impl Blocks {
     /// Verifies and visits the records of a block. Returns the length of its torn tail.
     fn visit(&self, number: u64, visit: &mut dyn FnMut(Record<'_>) -> Result<()>) -> Result<usize> {
         let path = self.path(number);
-        let file = std::fs::read(&path).map_err(Error::io(&path))?;
+        let mut file = std::fs::read(&path).map_err(Error::io(&path))?;
+        // A kill can leave a new block with an incomplete key file.
+        if !file.is_empty()
+            && let Some(key) = self.key(number)?
+        {
+            key.decrypt_block(0, &mut file);
+        }
         let block = decompress(file).map_err(|reason| Error::corrupt(&path, reason))?;
         let hasher = hasher(&format!("{}-{number}", self.name));
         let mut rest = &block[..];
@@ -229,6 +273,11 @@ impl Blocks {
     /// Whether the invalid end of the last block was once written completely.
     fn was_complete(&self, tail: &[u8], hasher: &HighwayHasher) -> Result<bool> {
         Ok(may_have_record(tail, hasher) || self.is_current(&self.index()?)?)
+    }
+
+    fn key(&self, number: u64) -> Result<Option<DataKey>> {
+        let path = self.directory.join(format!("{number}.key"));
+        self.keyring.open(&path, &format!("{}:{number}", self.name))
     }
 
     fn path(&self, number: u64) -> PathBuf {
@@ -280,7 +329,8 @@ fn decompress(file: Vec<u8>) -> std::result::Result<Vec<u8>, String> {
 
 /// Decodes a complete S2 stream.
 pub(super) fn decompress_stream(stream: &[u8]) -> std::result::Result<Vec<u8>, String> {
-    let (mut decoder, mut block) = (Decoder::new(BLOCK_BYTES_MAX), Vec::new());
+    let mut decoder = Decoder::new(BLOCK_BYTES_MAX);
+    let mut block = Vec::new();
     decoder.keep(stream);
     while decoder.open(&[], &mut block).map_err(|error| error.to_string())? == Progress::Paused {
         if block.len() > BLOCK_BYTES_MAX {

@@ -5,7 +5,6 @@
 //! that server's files, and the most up-to-date one describes the cluster.
 
 use std::collections::BTreeMap;
-use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
@@ -13,9 +12,11 @@ use serde_json::Value;
 use transport::s2;
 
 use super::blocks::decompress_stream;
+use super::cipher::Keyring;
 use super::layout::Layout;
 use super::raft::{Peer, Position, RaftGroup};
 use super::{Error, Result};
+use crate::json::Stamp;
 
 /// The metadata of the servers to convert.
 #[derive(Default)]
@@ -24,6 +25,7 @@ pub(super) struct Cluster {
     servers: BTreeMap<usize, Server>,
     /// The server whose metadata is the most up to date.
     latest: usize,
+    keyring: Keyring,
 }
 
 /// A stream, or one of its consumers.
@@ -43,6 +45,8 @@ pub(super) struct Standing {
     pub(super) log: Position,
     /// Whether it has the present configuration and placement.
     pub(super) is_current: bool,
+    /// For a replicated stream, the timestamp of the last message in its log.
+    pub(super) last_logged: u64,
 }
 
 struct Server {
@@ -60,12 +64,13 @@ struct StreamAssignments {
     consumers: BTreeMap<String, Assignment>,
 }
 
+/// What the metadata says of a stream or consumer.
 #[derive(Default, PartialEq, Eq)]
-struct Assignment {
+pub(super) struct Assignment {
     created: String,
     group: Group,
-    /// A hash of the configuration.
-    config: u64,
+    /// The configuration, as JSON. A parsed one would take several times the memory.
+    pub(super) config: String,
 }
 
 #[derive(Default, PartialEq, Eq, Deserialize)]
@@ -120,28 +125,30 @@ const UNASSIGNED: &str = "the cluster's metadata does not list this stream. If i
     move it out of store_dir. If the server has since run standalone, move `_js_` away instead";
 
 impl Cluster {
-    pub(super) fn read(layouts: &[Layout]) -> Result<Self> {
-        let (mut servers, mut system_account) = (BTreeMap::new(), None);
+    pub(super) fn read(layouts: &[Layout], keyring: &Keyring) -> Result<Self> {
+        let mut servers = BTreeMap::new();
+        let mut system_account = None;
         for (index, Layout { directory, groups, .. }) in layouts.iter().enumerate() {
-            for path in groups.iter().filter(|it| it.join(METADATA_GROUP).is_dir()) {
+            for path in groups.iter().filter(|path| path.join(METADATA_GROUP).is_dir()) {
                 // The positions of unrelated groups are not comparable.
                 let account = path.strip_prefix(directory).ok();
                 if *system_account.get_or_insert(account) != account {
                     return Err(Error::Refused(path.clone(), SEVERAL_GROUPS));
                 }
-                servers.insert(index, Server::read(path)?);
+                servers.insert(index, Server::read(path, keyring)?);
             }
         }
-        let Some((&latest, server)) = servers.iter().max_by_key(|(_, it)| it.position) else {
+        let Some((&latest, server)) = servers.iter().max_by_key(|(_, server)| server.position)
+        else {
             return Ok(Self::default());
         };
         for (index, layout) in layouts.iter().enumerate().filter(|(index, _)| *index != latest) {
-            let mut peers = servers.get(&index).into_iter().flat_map(|it| &it.peers);
-            if !layout.streams.is_empty() && !peers.any(|it| server.peers.contains(it)) {
+            let mut peers = servers.get(&index).into_iter().flat_map(|server| &server.peers);
+            if !layout.streams.is_empty() && !peers.any(|peer| server.peers.contains(peer)) {
                 return Err(Error::Refused(layout.directory.clone(), FOREIGN));
             }
         }
-        Ok(Self { servers, latest })
+        Ok(Self { servers, latest, keyring: keyring.clone() })
     }
 
     /// Whether the directories are those of standalone servers.
@@ -149,10 +156,30 @@ impl Cluster {
         self.servers.is_empty()
     }
 
-    /// The account and name of each stream with file storage.
-    pub(super) fn file_streams(&self) -> impl Iterator<Item = &(String, String)> {
-        let streams = self.servers.get(&self.latest).into_iter().flat_map(|it| &it.streams);
-        streams.filter(|(_, it)| it.stream.group.store == "file").map(|(key, _)| key)
+    /// The account, name and assignment of each stream.
+    pub(super) fn streams(&self) -> impl Iterator<Item = (&(String, String), &Assignment)> {
+        let streams = self.servers.get(&self.latest).into_iter().flat_map(|server| &server.streams);
+        streams.map(|(key, assignments)| (key, &assignments.stream))
+    }
+
+    /// The name and assignment of each consumer of a stream.
+    pub(super) fn consumers(
+        &self,
+        stream: Asset<'_>,
+    ) -> impl Iterator<Item = (&String, &Assignment)> {
+        let key = (stream.account.into(), stream.stream.into());
+        let found = self.servers.get(&self.latest).and_then(|server| server.streams.get(&key));
+        found.into_iter().flat_map(|assignments| &assignments.consumers)
+    }
+
+    pub(super) fn find(&self, asset: Asset<'_>) -> Option<&Assignment> {
+        self.servers.get(&self.latest)?.find(asset)
+    }
+
+    /// The directory of the most up-to-date metadata, for error messages.
+    pub(super) fn path(&self) -> PathBuf {
+        let server = self.servers.get(&self.latest);
+        server.map(|server| server.groups.join(METADATA_GROUP)).unwrap_or_default()
     }
 
     /// `None` if the server's files in `directory` are those of a deleted asset.
@@ -177,31 +204,47 @@ impl Cluster {
         if !own.is_same_asset(latest) {
             return Ok(None);
         }
-        let mut log = Position::default();
-        if latest.group.peers.as_ref().is_some_and(|it| it.len() > 1) {
-            let group = RaftGroup::open(&server.groups, &latest.group.name);
-            // A damaged log costs the replica only its precedence.
-            log = match group.and_then(|it| it.position()) {
-                Err(Error::Corrupt(..)) => log,
-                other => other?,
-            };
+        let mut standing =
+            Standing { is_assigned: true, is_current: own == latest, ..Standing::default() };
+        let mut read_log = || {
+            let group = RaftGroup::open(&server.groups, &latest.group.name, &self.keyring)?;
+            standing.log = group.position()?;
+            if asset.consumer.is_none() {
+                standing.last_logged = group.last_message_time()?;
+            }
+            Ok(())
+        };
+        if latest.replicas() > 1 {
+            match read_log() {
+                // A damaged log costs the replica only its precedence.
+                Ok(()) | Err(Error::Corrupt(..)) => {}
+                Err(error) => return Err(error),
+            }
         }
-        Ok(Some(Standing { is_assigned: true, log, is_current: own == latest }))
+        Ok(Some(standing))
+    }
+}
+
+impl std::fmt::Display for Asset<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{} > {}", self.account, self.stream)?;
+        self.consumer.map_or(Ok(()), |consumer| write!(f, " > {consumer}"))
     }
 }
 
 impl Server {
-    fn read(groups: &Path) -> Result<Self> {
-        Self::replay(groups).map_err(|error| match error {
+    fn read(groups: &Path, keyring: &Keyring) -> Result<Self> {
+        Self::replay(groups, keyring).map_err(|error| match error {
             Error::Corrupt(path, reason) => Error::Metadata(path, reason),
             other => other,
         })
     }
 
-    fn replay(groups: &Path) -> Result<Self> {
+    fn replay(groups: &Path, keyring: &Keyring) -> Result<Self> {
         let invalid = |reason| Error::Corrupt(groups.join(METADATA_GROUP), reason);
-        let group = RaftGroup::open(groups, METADATA_GROUP)?;
-        let (position, peers) = (group.position()?, group.peers()?);
+        let group = RaftGroup::open(groups, METADATA_GROUP, keyring)?;
+        let position = group.position()?;
+        let peers = group.peers()?;
         let mut server = Self { groups: groups.into(), position, peers, streams: BTreeMap::new() };
         server.restore(&group.snapshot()?).map_err(invalid)?;
         group.replay(&mut |command| server.apply(command).map_err(invalid))?;
@@ -212,11 +255,14 @@ impl Server {
         if snapshot.is_empty() {
             return Ok(());
         }
-        let json = s2::decode_block(snapshot, SNAPSHOT_BYTES_MAX).map_err(|it| it.to_string())?;
-        let streams: Vec<Encoded> = serde_json::from_slice(&json).map_err(|it| it.to_string())?;
+        let json =
+            s2::decode_block(snapshot, SNAPSHOT_BYTES_MAX).map_err(|error| error.to_string())?;
+        let streams: Vec<Encoded> =
+            serde_json::from_slice(&json).map_err(|error| error.to_string())?;
         for mut stream in streams {
             let consumers = stream.consumers.take().into_iter().flatten();
-            let consumers = consumers.map(|it| (it.name.clone(), it.into())).collect();
+            let consumers =
+                consumers.map(|consumer| (consumer.name.clone(), consumer.into())).collect();
             let key = stream.stream_key();
             self.streams.insert(key, StreamAssignments { stream: stream.into(), consumers });
         }
@@ -227,8 +273,9 @@ impl Server {
         let (&operation, body) = command.split_first().ok_or("a command is empty")?;
         let is_compressed = operation == ASSIGN_COMPRESSED_CONSUMER;
         let json = if is_compressed { decompress_stream(body)? } else { body.to_vec() };
-        let encoded: Encoded = serde_json::from_slice(&json).map_err(|it| it.to_string())?;
-        let (key, name) = (encoded.stream_key(), encoded.name.clone());
+        let encoded: Encoded = serde_json::from_slice(&json).map_err(|error| error.to_string())?;
+        let key = encoded.stream_key();
+        let name = encoded.name.clone();
         let assignment = Assignment::from(encoded);
         match (operation, self.streams.get_mut(&key)) {
             (ASSIGN_STREAM, _) => self.streams.entry(key).or_default().stream = assignment,
@@ -238,7 +285,8 @@ impl Server {
                 found.consumers.insert(name, assignment);
             }
             (REMOVE_CONSUMER, Some(found)) => {
-                if found.consumers.get(&name).is_some_and(|it| it.is_same_asset(&assignment)) {
+                if found.consumers.get(&name).is_some_and(|known| known.is_same_asset(&assignment))
+                {
                     found.consumers.remove(&name);
                 }
             }
@@ -256,6 +304,19 @@ impl Server {
 }
 
 impl Assignment {
+    /// Nanoseconds since the Unix epoch.
+    pub(super) fn created(&self) -> Option<u64> {
+        Some(Stamp::from(self.created.parse::<jiff::Timestamp>().ok()?).0).filter(|time| *time > 0)
+    }
+
+    pub(super) fn replicas(&self) -> usize {
+        self.group.peers.as_ref().map_or(0, Vec::len)
+    }
+
+    pub(super) fn is_in_memory(&self) -> bool {
+        self.group.store == "memory"
+    }
+
     /// Scaling can rename the group, and a repeated create request can change the time.
     fn is_same_asset(&self, other: &Self) -> bool {
         self.created == other.created || self.group.name == other.group.name
@@ -272,8 +333,7 @@ impl Encoded {
 
 impl From<Encoded> for Assignment {
     fn from(Encoded { created, group, stream, consumer, .. }: Encoded) -> Self {
-        let mut hasher = DefaultHasher::new();
-        if consumer.is_null() { stream } else { consumer }.hash(&mut hasher);
-        Self { created, group: group.unwrap_or_default(), config: hasher.finish() }
+        let config = if consumer.is_null() { stream } else { consumer }.to_string();
+        Self { created, group: group.unwrap_or_default(), config }
     }
 }

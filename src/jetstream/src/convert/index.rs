@@ -1,16 +1,18 @@
 //! `msgs/index.db`: which messages a stream had when nats-server last persisted its state.
 //!
 //! It is current after a clean stop, and up to minutes old after a kill. Even then, what it lists as
-//! removed stays removed. The file is streamed, because it also lists every subject.
+//! removed stays removed. Unless it is encrypted, the file is streamed, because it also lists
+//! every subject.
 
 use std::fs::File;
-use std::io::{self, BufReader, Read, Seek};
+use std::io::{self, BufReader, Cursor, Read, Seek};
 use std::path::Path;
 
 use highway::{HighwayHash, HighwayHasher, Key};
 use roaring::RoaringTreemap;
 use sha2::{Digest, Sha256};
 
+use super::cipher::DataKey;
 use super::layout::modified;
 
 /// The decoded file, without its subjects.
@@ -28,6 +30,7 @@ pub(super) struct Index {
     pub(super) tail: (u64, [u8; 8]),
 }
 
+const CHECKSUM_LEN: usize = 8;
 const MAGIC: u8 = 11;
 const VERSION_MAX: u8 = 4;
 /// The magic number and version of a set of sequences.
@@ -44,13 +47,22 @@ pub(super) fn hasher(name: &str) -> HighwayHasher {
 
 impl Index {
     /// Reads the index of the stream `name`. As in nats-server, an invalid one counts as absent.
-    pub(super) fn read(path: &Path, name: &str) -> io::Result<Option<Self>> {
+    pub(super) fn read(path: &Path, name: &str, key: Option<&DataKey>) -> io::Result<Option<Self>> {
         use io::ErrorKind::{InvalidData, NotFound, UnexpectedEof};
         let index = File::open(path).and_then(|mut file| {
             verify(&mut file, name)?;
             file.rewind()?;
             let written = modified(&file.metadata()?);
-            Ok(Self { written, ..Self::parse(&mut Input(BufReader::new(file)))? })
+            let index = if let Some(key) = key {
+                let mut sealed = Vec::new();
+                file.read_to_end(&mut sealed)?;
+                sealed.truncate(sealed.len().saturating_sub(CHECKSUM_LEN));
+                let plaintext = key.unseal(&sealed).ok_or(InvalidData)?;
+                Self::parse(&mut Input(BufReader::new(&mut Cursor::new(plaintext))))?
+            } else {
+                Self::parse(&mut Input(BufReader::new(&mut file)))?
+            };
+            Ok(Self { written, ..index })
         });
         match index {
             Err(error) if matches!(error.kind(), NotFound | InvalidData | UnexpectedEof) => {
@@ -74,7 +86,7 @@ impl Index {
         })
     }
 
-    fn parse(input: &mut Input) -> io::Result<Self> {
+    fn parse(input: &mut Input<'_>) -> io::Result<Self> {
         let [MAGIC, version @ 1..=VERSION_MAX] = input.array()? else {
             return Err(io::ErrorKind::InvalidData.into());
         };
@@ -95,7 +107,7 @@ impl Index {
         Ok(index)
     }
 
-    fn parse_block(&mut self, input: &mut Input, version: u8) -> io::Result<()> {
+    fn parse_block(&mut self, input: &mut Input<'_>, version: u8) -> io::Result<()> {
         let [_number, _bytes, first, _first_time, last, _last_time, deleted] = input.varints()?;
         // Version 2 has added the number of TTLs, and version 3 that of schedules.
         for _ in 1..version.min(3) {
@@ -110,7 +122,8 @@ impl Index {
         if input.array()? != SET_HEADER {
             return Err(io::ErrorKind::InvalidData.into());
         }
-        let (nodes, _len) = (u32::from_le_bytes(input.array()?), input.array::<4>()?);
+        let nodes = u32::from_le_bytes(input.array()?);
+        let _len = input.array::<4>()?;
         for _ in 0..nodes {
             let base = u64::from_le_bytes(input.array()?);
             for at in 0..SET_NODE_WORDS {
@@ -127,17 +140,22 @@ impl Index {
 
 /// Checks the checksum at the end of the file.
 fn verify(file: &mut File, name: &str) -> io::Result<()> {
-    let (mut hasher, mut checksum) = (hasher(name), [0; 8]);
-    let len = file.metadata()?.len().saturating_sub(8);
+    let mut hasher = hasher(name);
+    let mut checksum = [0; CHECKSUM_LEN];
+    let len = file.metadata()?.len().saturating_sub(CHECKSUM_LEN as u64);
     io::copy(&mut Read::take(&mut *file, len), &mut hasher)?;
     file.read_exact(&mut checksum)?;
     let is_valid = hasher.finalize64().to_le_bytes() == checksum;
     if is_valid { Ok(()) } else { Err(io::ErrorKind::InvalidData.into()) }
 }
 
-struct Input(BufReader<File>);
+trait Seekable: Read + Seek {}
 
-impl Input {
+impl<T: Read + Seek> Seekable for T {}
+
+struct Input<'a>(BufReader<&'a mut dyn Seekable>);
+
+impl Input<'_> {
     fn array<const N: usize>(&mut self) -> io::Result<[u8; N]> {
         let mut bytes = [0; N];
         self.0.read_exact(&mut bytes).map(|()| bytes)

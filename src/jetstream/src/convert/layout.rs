@@ -1,6 +1,7 @@
 //! The directory tree of nats-server: `jetstream/<account>/streams/<stream>/`.
 
-use std::io::ErrorKind;
+use std::fs::File;
+use std::io::{ErrorKind, Seek, SeekFrom};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
@@ -8,6 +9,7 @@ use data_encoding::HEXLOWER;
 use sha2::{Digest, Sha256};
 
 use super::blocks::Blocks;
+use super::cipher::Keyring;
 use super::{Error, Result};
 use crate::time::SECOND;
 
@@ -43,7 +45,9 @@ impl Layout {
                     if name.starts_with('.') {
                         continue;
                     }
-                    if !is_absent(&path.join(META)) || Blocks::list(&path, name)?.bytes() > 0 {
+                    if !is_absent(&path.join(META))
+                        || Blocks::list(&path, name, &Keyring::default())?.bytes() > 0
+                    {
                         layout.streams.push((account.into(), name.into(), path));
                         continue;
                     }
@@ -53,12 +57,25 @@ impl Layout {
             pending.extend(children.map(|(name, path)| (format!("{relative}/{name}"), path)));
         }
         layout.streams.sort_unstable();
+        layout.groups.sort_unstable();
         Ok(layout)
     }
 
     /// Whether nats-server has neither streams nor Raft groups here.
     pub(super) const fn is_empty(&self) -> bool {
         self.streams.is_empty() && self.groups.is_empty()
+    }
+
+    /// A digest that changes whenever a stream, a consumer or the cluster's metadata does. It
+    /// ignores timestamps, which a copy of the volume need not preserve.
+    pub(super) fn fingerprint(&self) -> Result<String> {
+        let mut digest = Sha256::new();
+        for (account, name, path) in &self.streams {
+            digest.update(format!("{account}/{name}\n"));
+            digest_files(path, &mut digest)?;
+        }
+        self.groups.iter().try_for_each(|path| digest_files(path, &mut digest))?;
+        Ok(HEXLOWER.encode(&digest.finalize()))
     }
 }
 
@@ -67,27 +84,23 @@ fn is_group_directory(path: &Path) -> Result<bool> {
     Ok(is_absent(&path.join(META)) && !list(path)?.is_empty())
 }
 
-/// One line for each directory, which changes whenever a file of its streams does.
-pub(super) fn fingerprint(directories: &[PathBuf]) -> Result<String> {
-    let mut lines = String::new();
-    for directory in directories {
-        let mut digest = Sha256::new();
-        for (account, name, path) in Layout::read(directory)?.streams {
-            digest.update(format!("{account}/{name}\n"));
-            digest_files(&path, &mut digest)?;
-        }
-        lines += &(HEXLOWER.encode(&digest.finalize()) + "\n");
-    }
-    Ok(lines)
-}
-
 fn digest_files(directory: &Path, digest: &mut Sha256) -> Result<()> {
+    /// Blocks and indexes are large, but end with a checksum.
+    const TAIL_BYTES: u64 = 64;
     for (name, path) in list(directory)? {
         let metadata = path.metadata().map_err(Error::io(&path))?;
         if metadata.is_dir() {
+            digest.update(format!("{name}/\n"));
             digest_files(&path, digest)?;
-        } else {
-            digest.update(format!("{name} {} {}\n", metadata.len(), modified(&metadata)));
+        } else if metadata.is_file() {
+            digest.update(format!("{name} {}\n", metadata.len()));
+            let has_checksum = name.ends_with(".blk") || name == "index.db";
+            let start = if has_checksum { metadata.len().saturating_sub(TAIL_BYTES) } else { 0 };
+            let read = File::open(&path).and_then(|mut file| {
+                file.seek(SeekFrom::Start(start))?;
+                std::io::copy(&mut file, digest)
+            });
+            read.map_err(Error::io(&path))?;
         }
     }
     Ok(())

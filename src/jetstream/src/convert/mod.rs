@@ -1,28 +1,35 @@
 //! Converts the file store of a stopped nats-server, or those of a cluster, into a Ringmesh store.
 //!
 //! `layout` finds the files, `source` chooses among replicas with the metadata from `cluster`,
-//! `blocks` and `index` read the messages, `writer` stores them, and `target` makes the result
-//! appear atomically. The originals are only read. All of it blocks, and runs before there is a
-//! shard.
+//! `blocks` and `index` read the messages, `positions` how far sources have copied, and `cipher`
+//! decrypts. `writer` stores the result, and `target` makes it appear atomically. The originals are
+//! only read. All of it blocks, and runs before there is a shard.
+//!
+//! Whatever nats-server would still serve but the new store lacks is a [`Progress::Loss`], and needs
+//! the operator's consent. What nats-server would lose in a restart, too, is only a warning.
 
 mod blocks;
+mod cipher;
 mod cluster;
 mod index;
 mod layout;
 mod mqtt;
+mod positions;
 mod raft;
 mod source;
 mod target;
 mod writer;
 
+use std::cell::Cell;
 use std::fmt;
 use std::path::{Path, PathBuf};
 
 use storage::Encryption;
 
 use self::blocks::Event;
+use self::cipher::{Keyring, META_KEY};
 use self::layout::Layout;
-use self::source::{Source, SourceStream};
+use self::source::{MemoryStream, Source, SourceStream};
 use self::target::Staging;
 pub use self::target::{STORE, disk_usage, home};
 use self::writer::Writer;
@@ -35,9 +42,16 @@ pub struct Conversion<'a> {
     /// The directory of the server that will serve the streams. They are stored beside it, in its
     /// [`home`].
     pub target: &'a Path,
-    /// The encryption of the new store.
+    /// The encryption of the new store. Its keys also open an encrypted source.
     pub encryption: Option<&'a Encryption>,
+    /// Whether the conversion may complete after a [`Progress::Loss`].
+    pub accepts_loss: bool,
+    /// Finds a running nats-server that uses a source. nats-server locks nothing.
+    pub find_server: FindServer,
 }
+
+/// Returns the id of a process that uses this `jetstream` directory of nats-server.
+pub type FindServer = fn(&Path) -> Option<u32>;
 
 /// What a conversion reports while it runs.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -48,6 +62,8 @@ pub enum Progress {
     Stream(String),
     /// Something that the operator should check.
     Warning(String),
+    /// Something that is not carried over.
+    Loss(String),
 }
 
 /// Why a conversion has failed. Its text includes the remedy.
@@ -59,8 +75,24 @@ pub enum Error {
     Corrupt(PathBuf, String),
     /// A server's metadata of its cluster is damaged, for this reason.
     Metadata(PathBuf, String),
-    /// A stream is encrypted.
-    Encrypted(PathBuf),
+    /// No configured key opens a key file.
+    Encrypted {
+        /// The key file.
+        path: PathBuf,
+        /// Whether any key is configured.
+        has_key: bool,
+    },
+    /// The process with this id uses a source.
+    InUse(PathBuf, u32),
+    /// This many losses have been reported, and the operator has not accepted them.
+    Lossy(usize),
+    /// nats-server has written to a source after its conversion.
+    Stale {
+        /// The directory of nats-server.
+        source: PathBuf,
+        /// The directory of the converted store.
+        home: PathBuf,
+    },
     /// A stream or consumer is intact, but Ringmesh rejects it for this reason.
     Unsupported(PathBuf, String),
     /// The file system has too little space: the bytes required and those available, if known.
@@ -105,41 +137,80 @@ impl Conversion<'_> {
     /// As [`run`](Self::run).
     pub fn dry_run(&self, report: &mut dyn FnMut(Progress)) -> Result<usize> {
         target::check_unused(self.target)?;
-        let source = self.scan(report)?;
+        let losses = Cell::new(0);
+        let report = &mut counting(&losses, report);
+        let source = Source::scan(&self.layouts()?, &Keyring::new(self.encryption), report)?;
         target::check_space(self.target, source.bytes())?;
         for_each_stream(&source, report, |stream, report| {
             let mut messages = 0_u64;
-            let last_seq = stream.read(report, &mut |event| {
+            let end = stream.read(report, &mut |event| {
                 messages += u64::from(matches!(event, Event::Message(_)));
                 Ok(())
             })?;
-            let consumers = stream.consumers.len();
             Ok(format!(
-                "up to {messages} messages, last sequence {last_seq}, {consumers} consumers"
+                "up to {messages} messages, last sequence {}, {} consumers",
+                end.last_seq,
+                stream.consumer_count()
             ))
-        })
+        })?;
+        source.memory_streams.iter().for_each(|stream| report(describe_memory_stream(stream)));
+        self.check_consent(losses.get())?;
+        Ok(source.streams.len() + source.memory_streams.len())
     }
 
-    fn scan(&self, report: &mut dyn FnMut(Progress)) -> Result<Source> {
-        for directory in self.sources {
-            if Layout::read(directory)?.is_empty() {
-                return Err(Error::Refused(directory.clone(), EMPTY));
+    /// Lists the sources, each of which must be the store of a stopped nats-server.
+    fn layouts(&self) -> Result<Vec<Layout>> {
+        let read = |directory: &PathBuf| {
+            if let Some(pid) = (self.find_server)(directory) {
+                return Err(Error::InUse(directory.clone(), pid));
             }
-        }
-        Source::scan(self.sources, report)
+            let layout = Layout::read(directory)?;
+            if layout.is_empty() {
+                Err(Error::Refused(directory.clone(), EMPTY))
+            } else {
+                Ok(layout)
+            }
+        };
+        self.sources.iter().map(read).collect()
+    }
+
+    const fn check_consent(&self, losses: usize) -> Result<()> {
+        if losses == 0 || self.accepts_loss { Ok(()) } else { Err(Error::Lossy(losses)) }
     }
 
     fn write(&self, staging: &Staging, report: &mut dyn FnMut(Progress)) -> Result<usize> {
-        let fingerprint = layout::fingerprint(self.sources)?;
-        let source = self.scan(report)?;
+        let losses = Cell::new(0);
+        let report = &mut counting(&losses, report);
+        let layouts = self.layouts()?;
+        let fingerprint = target::fingerprint(&layouts, self.target)?;
+        let source = Source::scan(&layouts, &Keyring::new(self.encryption), report)?;
+        self.check_consent(losses.get())?;
         staging.prepare(&fingerprint)?;
         target::check_space(self.target, source.bytes())?;
-        let mut writer = Writer::open(staging.store(), self.encryption.cloned())?;
-        let count = for_each_stream(&source, report, |stream, report| writer.write(stream, report));
-        if layout::fingerprint(self.sources)? != fingerprint {
+        let mut writer =
+            Writer::open(staging.store(), self.encryption.cloned(), self.accepts_loss)?;
+        let written =
+            for_each_stream(&source, report, |stream, report| writer.write(stream, report));
+        // A change explains any error in reading, so it takes precedence.
+        if target::fingerprint(&self.layouts()?, self.target)? != fingerprint {
             return Err(Error::Refused(self.sources[0].clone(), CHANGED));
         }
-        count.and_then(|count| writer.close().map(|()| count))
+        written?;
+        self.check_consent(losses.get())?;
+        for stream in &source.memory_streams {
+            writer.define(stream)?;
+            report(describe_memory_stream(stream));
+        }
+        writer.close()?;
+        Ok(source.streams.len() + source.memory_streams.len())
+    }
+}
+
+/// Passes progress on to `report`, and counts the losses among it.
+fn counting(losses: &Cell<usize>, report: &mut dyn FnMut(Progress)) -> impl FnMut(Progress) {
+    move |progress| {
+        losses.set(losses.get() + usize::from(matches!(progress, Progress::Loss(_))));
+        report(progress);
     }
 }
 
@@ -147,14 +218,21 @@ impl Conversion<'_> {
 /// that was done before.
 ///
 /// # Errors
-/// As [`Conversion::run`], and if the server or the store is part of a cluster.
+/// As [`Conversion::run`], if the server or the store is part of a cluster, and if nats-server has
+/// changed its store since the conversion.
 pub fn at_startup(
     directory: &Path,
     is_clustered: bool,
     encryption: Option<&Encryption>,
+    find_server: FindServer,
 ) -> Result<()> {
     if home(directory) != directory {
-        warn_if_changed(directory);
+        match target::find_changed_source(directory) {
+            Ok(None) => {}
+            Ok(Some(source)) => return Err(Error::Stale { source, home: home(directory) }),
+            // The operator may have taken the originals away from this user on purpose.
+            Err(error) => tracing::warn!("Cannot check the imported files for changes: {error}"),
+        }
         warn_of_originals(directory, encryption);
         return Ok(());
     }
@@ -169,11 +247,18 @@ pub fn at_startup(
         return Err(Error::Refused(directory.into(), MOUNT_POINT));
     }
     tracing::info!("  Importing the nats-server store in \"{}\"", directory.display());
-    let conversion = Conversion { sources: &[directory.into()], target: directory, encryption };
+    let conversion = Conversion {
+        sources: &[directory.into()],
+        target: directory,
+        encryption,
+        accepts_loss: false,
+        find_server,
+    };
     let count = conversion.run(&mut |progress| match progress {
         Progress::Read(..) => {}
         Progress::Stream(text) => tracing::info!("  Imported {text}"),
         Progress::Warning(text) => tracing::warn!("  {text}"),
+        Progress::Loss(text) => tracing::error!("  Not carried over: {text}"),
     })?;
     tracing::info!("  Imported {count} streams. The files of nats-server are no longer used");
     warn_of_originals(directory, encryption);
@@ -183,50 +268,56 @@ pub fn at_startup(
 /// Warns at every start while the files of nats-server remain, because neither encryption nor
 /// deletions reach them.
 fn warn_of_originals(directory: &Path, encryption: Option<&Encryption>) {
-    if Layout::read(directory).is_ok_and(|layout| !layout.is_empty()) {
-        tracing::warn!(
-            "The files of nats-server in \"{}\" still hold the imported messages{}, even those that \
-             are deleted later. Remove that directory when you no longer need to roll back",
-            directory.display(),
-            if encryption.is_some() { " unencrypted, in plaintext" } else { "" },
-        );
-    }
+    let Some(layout) = Layout::read(directory).ok().filter(|layout| !layout.is_empty()) else {
+        return;
+    };
+    let has_plaintext = layout.streams.iter().any(|(_, _, path)| !path.join(META_KEY).exists());
+    tracing::warn!(
+        "The files of nats-server in \"{}\" still hold the imported messages{}, even those that are \
+         deleted later. Remove that directory when you no longer need to roll back",
+        directory.display(),
+        if encryption.is_some() && has_plaintext { " unencrypted, in plaintext" } else { "" },
+    );
 }
 
-fn warn_if_changed(directory: &Path) {
-    if Layout::read(directory).is_ok_and(|it| !it.is_empty())
-        && let Ok(fingerprint) = layout::fingerprint(&[directory.into()])
-        && !target::was_converted(directory, &fingerprint)
-    {
-        tracing::warn!(
-            "The nats-server store in \"{}\" has changed since the import, and is ignored. To \
-             import it again and lose the present streams, remove \"{}\"",
-            directory.display(),
-            home(directory).display(),
-        );
-    }
-}
-
-/// Runs `process`, which reports the progress within its stream and returns a summary.
+/// Runs `process` for each file stream. It reports the progress within its stream, and returns a
+/// summary.
 fn for_each_stream(
     source: &Source,
     report: &mut dyn FnMut(Progress),
     mut process: impl FnMut(&SourceStream, &mut dyn FnMut(Progress)) -> Result<String>,
-) -> Result<usize> {
-    let (mut done, total) = (0, source.bytes());
+) -> Result<()> {
+    let total = source.bytes();
+    let mut done = 0;
     for stream in &source.streams {
         let summary = process(stream, &mut |progress| match progress {
             Progress::Read(bytes, _) => report(Progress::Read(done + bytes, total)),
-            other @ (Progress::Stream(_) | Progress::Warning(_)) => report(other),
+            other @ (Progress::Stream(_) | Progress::Warning(_) | Progress::Loss(_)) => {
+                report(other)
+            }
         })?;
         done += stream.blocks.bytes();
         report(Progress::Read(done, total));
-        report(Progress::Stream(format!(
-            "'{} > {}': {summary}",
-            stream.account, stream.config.name
-        )));
+        report(describe(&stream.account, &stream.config.name, &summary, stream.replicas));
     }
-    Ok(source.streams.len())
+    Ok(())
+}
+
+fn describe_memory_stream(stream: &MemoryStream) -> Progress {
+    let summary = format!(
+        "a memory stream, empty as after a restart of nats-server, {} consumers",
+        stream.consumers.lines().count()
+    );
+    describe(&stream.account, &stream.config.name, &summary, stream.replicas)
+}
+
+fn describe(account: &str, name: &str, summary: &str, replicas: usize) -> Progress {
+    let scale = if replicas > 1 {
+        format!("; scale it back to {replicas} replicas")
+    } else {
+        String::new()
+    };
+    Progress::Stream(format!("'{account} > {name}': {summary}{scale}"))
 }
 
 impl Error {
@@ -264,12 +355,33 @@ impl fmt::Display for Error {
                  cleanly, or import without this server's directory",
                 path.display()
             ),
-            Self::Encrypted(path) => write!(
+            Self::Encrypted { path, has_key } => write!(
                 f,
-                "{} is encrypted, and cannot be imported. Back up each stream from nats-server \
-                 (`nats backup stream`), start Ringmesh with an empty store_dir, and restore there \
-                 (`nats backup restore stream`)",
+                "{} is encrypted{}. Use nats-server's key and prev_key: in the jetstream block of \
+                 the configuration, which `ringmesh store import` reads with -c",
+                path.display(),
+                if *has_key { " with another key" } else { ", and no key is set" },
+            ),
+            Self::InUse(path, pid) => write!(
+                f,
+                "{} is in use by process {pid}. Stop nats-server first, or what it stores after the \
+                 import would be missing",
                 path.display()
+            ),
+            Self::Lossy(count) => write!(
+                f,
+                "the import is refused, because of what is not carried over ({count}, named above). \
+                 To go on without that, run `ringmesh store import --accept-loss`, first with \
+                 --dry-run"
+            ),
+            Self::Stale { source, home } => write!(
+                f,
+                "the nats-server store in {} has changed since the import. To import it again and \
+                 lose what Ringmesh has stored, remove {}. To keep Ringmesh's streams and ignore \
+                 those changes, remove {}",
+                source.display(),
+                home.display(),
+                home.join(target::SOURCES).display(),
             ),
             Self::Unsupported(path, reason) => write!(
                 f,
@@ -280,7 +392,8 @@ impl fmt::Display for Error {
             Self::NoSpace(path, bytes) => {
                 write!(f, "{}: not enough disk space for a copy of the streams", path.display())?;
                 if let Some((required, available)) = bytes {
-                    let (required, available) = (required.div_ceil(1 << 20), available >> 20);
+                    let required = required.div_ceil(1 << 20);
+                    let available = available >> 20;
                     write!(f, " ({required} MiB required, {available} MiB available)")?;
                 }
                 f.write_str(

@@ -34,7 +34,8 @@ pub(super) fn convert_message(stream: &str, message: &mut StoredMessage) {
         return;
     }
     if let Some((header_len, body)) = convert_retained(&message.body) {
-        (message.header_len, message.body) = (header_len, body);
+        message.header_len = header_len;
+        message.body = body;
     }
 }
 

@@ -5,11 +5,14 @@
 use std::path::{Path, PathBuf};
 
 use highway::HighwayHash;
+use transport::s2;
 
 use super::blocks::Blocks;
+use super::cipher::Keyring;
 use super::index::hasher;
 use super::layout::list;
 use super::{Error, Result};
+use crate::backup::archive::read_varint;
 
 /// One server's member of a group.
 pub(super) struct RaftGroup {
@@ -31,20 +34,22 @@ pub(super) type Peer = [u8; 8];
 const ENTRY_HEADER_LEN: usize = 42;
 /// The type of a command for the state machine. The other types concern Raft itself.
 const NORMAL: u8 = 0;
+const MESSAGE: u8 = 4;
+const COMPRESSED_MESSAGE: u8 = 14;
+const BATCH_COMMIT: u8 = 17;
+const MESSAGE_BYTES_MAX: usize = 128 << 20;
 
 impl RaftGroup {
     /// Opens the group `name` among the `groups` of a server. One that is absent is empty.
-    pub(super) fn open(groups: &Path, name: &str) -> Result<Self> {
+    pub(super) fn open(groups: &Path, name: &str, keyring: &Keyring) -> Result<Self> {
         let directory = groups.join(name);
-        if directory.join("meta.key").exists() {
-            return Err(Error::Encrypted(directory));
-        }
         let parse = |(file, path): (String, PathBuf)| {
             let (term, index) = file.strip_prefix("snap.")?.split_once('.')?;
             Some(((term.parse().ok()?, index.parse().ok()?), path))
         };
         let snapshot = list(&directory.join("snapshots"))?.into_iter().filter_map(parse).max();
-        Ok(Self { log: Blocks::list(&directory, name)?, directory, name: name.into(), snapshot })
+        let log = Blocks::list(&directory, name, &keyring.of(name))?;
+        Ok(Self { log, directory, name: name.into(), snapshot })
     }
 
     /// The position of the last entry.
@@ -60,7 +65,22 @@ impl RaftGroup {
         Ok(last)
     }
 
-    /// The members that this one knows.
+    /// The latest timestamp of a message at the end of a stream's log; zero if there is none.
+    pub(super) fn last_message_time(&self) -> Result<u64> {
+        let mut last = 0;
+        self.log.visit_tail(&mut |record| {
+            let commands =
+                commands(record.body).filter(|_| record.is_message()).unwrap_or_default();
+            let times = commands
+                .iter()
+                .filter_map(|command| message_time(command.strip_prefix(&[NORMAL])?));
+            last = times.fold(last, u64::max);
+            Ok(())
+        })?;
+        Ok(last)
+    }
+
+    /// The members of the group, as far as this member knows.
     pub(super) fn peers(&self) -> Result<Vec<Peer>> {
         let path = self.directory.join("peers.idx");
         let bytes = std::fs::read(&path).map_err(Error::io(&path))?;
@@ -92,7 +112,10 @@ impl RaftGroup {
             let commands = commands.ok_or_else(|| {
                 Error::corrupt(&self.directory, format!("entry {applied} is missing or invalid"))
             })?;
-            commands.iter().filter_map(|it| it.strip_prefix(&[NORMAL])).try_for_each(&mut *apply)
+            commands
+                .iter()
+                .filter_map(|command| command.strip_prefix(&[NORMAL]))
+                .try_for_each(&mut *apply)
         })
     }
 
@@ -110,6 +133,22 @@ fn commands(entry: &[u8]) -> Option<Vec<&[u8]>> {
         commands.push(command);
     }
     Some(commands)
+}
+
+/// The timestamp in a command that stores a message. Of a batch, only the last message counts.
+fn message_time(mut command: &[u8]) -> Option<u64> {
+    if let Some(rest) = command.strip_prefix(&[BATCH_COMMIT]) {
+        let (id_len, rest) = rest.split_first_chunk()?;
+        command = rest.get(usize::from(u16::from_le_bytes(*id_len))..)?;
+        let _batch_seq = read_varint(&mut command).ok()?;
+    }
+    // The expected sequence precedes the timestamp.
+    let time = |message: &[u8]| Some(u64::from_le_bytes(*message.get(8..)?.first_chunk()?));
+    match command.split_first()? {
+        (&MESSAGE, message) => time(message),
+        (&COMPRESSED_MESSAGE, block) => time(&s2::decode_block(block, MESSAGE_BYTES_MAX).ok()?),
+        _ => None,
+    }
 }
 
 /// Splits off a field that begins with its 32-bit length.

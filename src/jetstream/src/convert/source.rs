@@ -12,20 +12,25 @@ use roaring::RoaringTreemap;
 use serde::de::DeserializeOwned;
 
 use super::blocks::{Blocks, Event, Summary};
-use super::cluster::{Asset, Cluster, Standing};
+use super::cipher::{DataKey, Keyring, META_KEY, plaintext};
+use super::cluster::{Asset, Assignment, Cluster, Standing};
 use super::index::hasher;
 use super::layout::{Layout, META, is_absence, is_absent, list, modified};
+use super::positions::Positions;
 use super::{Error, Progress, Result, mqtt};
 use crate::backup::archive::{ConsumerState, StoredMessage};
 use crate::backup::legacy_archive::read_progress;
 use crate::consumer::config::ConsumerConfig;
 use crate::error::ApiError;
 use crate::json::{self, Stamp};
+use crate::mirror::config::SourceProgress;
+use crate::node::CONSUMER_BACKUP_BYTES_MAX;
 use crate::stream::config::StreamConfig;
 
 /// The streams of a server or a cluster, by account and name.
 pub(super) struct Source {
     pub(super) streams: Vec<SourceStream>,
+    pub(super) memory_streams: Vec<MemoryStream>,
 }
 
 /// One server's files of a stream or consumer.
@@ -36,21 +41,42 @@ struct Replica {
     standing: Standing,
 }
 
-/// A stream, as its most advanced replica has it.
+/// A file stream, as its most advanced replica has it.
 pub(super) struct SourceStream {
     pub(super) account: String,
     /// Validated, and for one replica.
     pub(super) config: StreamConfig,
     pub(super) created: u64,
+    /// The replicas that it had in its cluster; 0 on a standalone server.
+    pub(super) replicas: usize,
     pub(super) directory: PathBuf,
     pub(super) blocks: Blocks,
     /// When its configuration was last written.
     configured: u64,
-    /// The name of each consumer, and the directory of its most advanced replica.
-    pub(super) consumers: Vec<(String, PathBuf)>,
+    /// The timestamp of the last message in any replica's Raft log.
+    last_logged: u64,
+    /// The keys of the sources whose origins are memory streams, and thus reuse their sequences.
+    emptied_sources: Vec<String>,
+    keyring: Keyring,
+    /// The name of each consumer that has files, and the directory of its most advanced replica.
+    stored_consumers: Vec<(String, PathBuf)>,
+    /// The consumers that only the cluster's metadata has.
+    defined_consumers: Vec<SourceConsumer>,
+}
+
+/// A memory stream of a cluster. As after a restart of nats-server, only its definition is left.
+pub(super) struct MemoryStream {
+    pub(super) account: String,
+    /// Validated, and for one replica.
+    pub(super) config: StreamConfig,
+    pub(super) created: u64,
+    pub(super) replicas: usize,
+    /// In the format of [`Definition::consumers`](crate::stream::table::Definition::consumers).
+    pub(super) consumers: String,
 }
 
 /// A consumer, as its most advanced replica has it.
+#[derive(Clone)]
 pub(super) struct SourceConsumer {
     /// Validated, and with its name.
     pub(super) config: ConsumerConfig,
@@ -59,37 +85,70 @@ pub(super) struct SourceConsumer {
     pub(super) state: Option<ConsumerState>,
 }
 
+/// Where a stream ends, and its sources.
+pub(super) struct End {
+    pub(super) last_seq: u64,
+    /// By [`Source::key`](crate::mirror::config::Source::key).
+    pub(super) positions: BTreeMap<String, SourceProgress>,
+}
+
 const PARTIAL_BATCH: &str = "nats-server was killed while it stored an atomic batch. Start it \
     once, so that it completes the batch, and stop it cleanly";
 const UNCLEAN: &str = "nats-server was not stopped cleanly. Before 2.14 it does not record every \
     removal until then, so removed messages may be back, as they would be in nats-server";
+const UNAPPLIED: &str = "the cluster was not stopped cleanly, and its Raft log has later messages, \
+    which may have been acknowledged. To keep them, start the cluster and stop it cleanly";
 const UNRELATED: &str = "another directory has a different stream of this name, and neither is \
     from a cluster. Import each standalone server into a store_dir of its own";
+const TOO_OLD: &str = "this stream was written by a nats-server older than 2.10, whose deletions \
+    cannot be imported. Start nats-server 2.10 or later on the store once, and stop it cleanly";
 
 impl Source {
     /// Checks all configurations before any message is read, and reports each one that is rejected.
-    pub(super) fn scan(directories: &[PathBuf], report: &mut dyn FnMut(Progress)) -> Result<Self> {
-        let layouts = directories.iter().map(|it| Layout::read(it)).collect::<Result<Vec<_>>>()?;
-        let cluster = Cluster::read(&layouts)?;
+    pub(super) fn scan(
+        layouts: &[Layout],
+        keyring: &Keyring,
+        report: &mut dyn FnMut(Progress),
+    ) -> Result<Self> {
+        for (account, name, directory) in layouts.iter().flat_map(|layout| &layout.streams) {
+            if Blocks::list(directory, name, &keyring.of(account))?.is_too_old()? {
+                return Err(Error::Refused(directory.clone(), TOO_OLD));
+            }
+        }
+        let cluster = Cluster::read(layouts, keyring)?;
         let mut found = BTreeMap::<_, Vec<_>>::new();
-        for (server, layout) in layouts.into_iter().enumerate() {
-            for (account, name, directory) in layout.streams {
+        for (server, layout) in layouts.iter().enumerate() {
+            for (account, name, directory) in layout.streams.iter().cloned() {
                 let asset = Asset { account: &account, stream: &name, consumer: None };
                 if let Some(replica) = Replica::new(&cluster, server, asset, directory, report)? {
                     found.entry((account, name)).or_default().push(replica);
                 }
             }
         }
-        for (account, name) in cluster.file_streams().filter(|it| !found.contains_key(it)) {
-            let text = "is in none of the directories, and is not imported. Is a server missing?";
-            report(Progress::Warning(format!("the cluster's stream '{account} > {name}' {text}")));
+        let mut source = Self { streams: Vec::new(), memory_streams: Vec::new() };
+        let mut errors = Vec::new();
+        for (key @ (account, name), assignment) in cluster.streams() {
+            if assignment.is_in_memory() {
+                // Any files of this name are those of a predecessor.
+                found.remove(key);
+                let asset = Asset { account, stream: name, consumer: None };
+                match MemoryStream::open(asset, assignment, &cluster, report) {
+                    Ok(stream) => source.memory_streams.push(stream),
+                    Err(error) => errors.push(error),
+                }
+            } else if !found.contains_key(key) {
+                report(Progress::Loss(format!(
+                    "the cluster's stream '{account} > {name}' is in none of the directories. Is a \
+                     server missing?"
+                )));
+            }
         }
-        let (mut streams, mut errors) = (Vec::new(), Vec::new());
         for ((account, name), replicas) in found {
-            match SourceStream::open(account, &name, &replicas, &cluster, report) {
+            let asset = Asset { account: &account, stream: &name, consumer: None };
+            match SourceStream::open(asset, &replicas, &cluster, keyring.of(&account), report) {
                 Ok(stream) => {
                     errors.extend(stream.read_consumers().filter_map(Result::err));
-                    streams.push(stream);
+                    source.streams.push(stream);
                 }
                 Err(error @ Error::Unsupported(..)) => errors.push(error),
                 Err(error) => return Err(error),
@@ -99,13 +158,54 @@ impl Source {
         for error in errors {
             report(Progress::Warning(error.to_string()));
         }
-        last.map_or(Ok(Self { streams }), Err)
+        last.map_or(Ok(source), Err)
     }
 
     /// The size of the message blocks to read.
     pub(super) fn bytes(&self) -> u64 {
         self.streams.iter().map(|stream| stream.blocks.bytes()).sum()
     }
+}
+
+impl MemoryStream {
+    fn open(
+        asset: Asset<'_>,
+        assignment: &Assignment,
+        cluster: &Cluster,
+        report: &mut dyn FnMut(Progress),
+    ) -> Result<Self> {
+        let label = label(asset, cluster);
+        let (config, _) = parse_meta(&label, assignment.config.as_bytes())?;
+        let config = convert_stream_config(config, &label)?;
+        let mut consumers = String::new();
+        for (name, assignment) in cluster.consumers(asset) {
+            let asset = Asset { consumer: Some(name), ..asset };
+            let Some(consumer) = SourceConsumer::define(asset, assignment, &config, cluster)?
+            else {
+                continue;
+            };
+            let line = serde_json::to_string(&(consumer.created, &consumer.config));
+            let line = line.expect("a configuration has only string keys") + "\n";
+            if consumers.len() + line.len() <= CONSUMER_BACKUP_BYTES_MAX {
+                consumers += &line;
+            } else {
+                let text = "does not fit among the consumer definitions of its memory stream";
+                report(Progress::Loss(format!("the consumer '{asset}' {text}")));
+            }
+        }
+        Ok(Self {
+            account: asset.account.into(),
+            config,
+            created: assignment.created().unwrap_or_default(),
+            replicas: assignment.replicas(),
+            consumers,
+        })
+    }
+}
+
+/// Stands in for the path of an asset that has no files.
+fn label(asset: Asset<'_>, cluster: &Cluster) -> PathBuf {
+    format!("'{asset}' in {}", cluster.path().display()).into()
 }
 
 impl Replica {
@@ -117,9 +217,6 @@ impl Replica {
         directory: PathBuf,
         report: &mut dyn FnMut(Progress),
     ) -> Result<Option<Self>> {
-        if directory.join("meta.key").exists() {
-            return Err(Error::Encrypted(directory));
-        }
         let standing = cluster.standing(server, asset, &directory)?;
         if standing.is_none() {
             let text = format!("ignored {}, which the cluster has deleted", directory.display());
@@ -143,43 +240,80 @@ impl Replica {
 
 impl SourceStream {
     fn open(
-        account: String,
-        name: &str,
+        asset: Asset<'_>,
         replicas: &[Replica],
         cluster: &Cluster,
+        keyring: Keyring,
         report: &mut dyn FnMut(Progress),
     ) -> Result<Self> {
+        let name = asset.stream;
         // Deletions and purges advance the Raft log, but not the last sequence.
         let best = Replica::best(replicas, |Replica { directory, standing, .. }| {
-            let (last_seq, removals) = Blocks::list(directory, name)?.position()?;
+            let (last_seq, removals) = Blocks::list(directory, name, &keyring)?.position()?;
             Ok((last_seq, standing.log, standing.is_current, removals))
         })?;
         let directory = best.directory.clone();
+        let assignment = cluster.find(asset);
+        let assigned = assignment.map_or(0, Assignment::replicas);
         if !best.standing.is_current {
             let text = "may be out of date: its server has missed a change of the stream";
-            report(Progress::Warning(format!("{} {text}", directory.display())));
+            report(Progress::Loss(format!("{} {text}", directory.display())));
+        } else if 2 * replicas.len() <= assigned {
+            // Only a majority is certain to have every acknowledged message.
+            report(Progress::Loss(format!(
+                "'{asset}' may be out of date: the directories have only {} of its {assigned} \
+                 replicas. Is a server missing?",
+                replicas.len()
+            )));
         }
-        let (config, created) = read_stream_config(&directory, name)?;
-        for other in replicas.iter().filter(|it| cluster.is_absent() && it.server != best.server) {
-            if read_stream_config(&other.directory, name)?.1 != created {
+        let (config, created) = read_stream_config(&directory, name, &keyring)?;
+        for other in
+            replicas.iter().filter(|other| cluster.is_absent() && other.server != best.server)
+        {
+            if read_stream_config(&other.directory, name, &keyring)?.1 != created {
                 return Err(Error::Refused(other.directory.clone(), UNRELATED));
             }
         }
         let meta = directory.join(META);
-        let configured = modified(&meta.metadata().map_err(Error::io(&meta))?);
-        let blocks = Blocks::list(&directory, name)?;
-        let stream = Asset { account: &account, stream: name, consumer: None };
-        let consumers = find_consumers(stream, replicas, cluster, report)?;
-        Ok(Self { account, config, created, directory, blocks, configured, consumers })
+        let stored_consumers = find_consumers(asset, replicas, cluster, &keyring, report)?;
+        let emptied_sources = config.sources.iter().filter(|source| {
+            let origin = cluster.find(Asset { stream: &source.name, ..asset });
+            source.external.is_none() && origin.is_some_and(Assignment::is_in_memory)
+        });
+        Ok(Self {
+            account: asset.account.into(),
+            // The identity by which sources know the stream derives from the cluster's time.
+            created: assignment.and_then(Assignment::created).unwrap_or(created),
+            replicas: assigned,
+            blocks: Blocks::list(&directory, name, &keyring)?,
+            configured: modified(&meta.metadata().map_err(Error::io(&meta))?),
+            last_logged: replicas
+                .iter()
+                .map(|replica| replica.standing.last_logged)
+                .fold(0, u64::max),
+            emptied_sources: emptied_sources.map(|source| source.key()).collect(),
+            defined_consumers: define_consumers(
+                asset,
+                &config,
+                &stored_consumers,
+                cluster,
+                report,
+            )?,
+            stored_consumers,
+            config,
+            directory,
+            keyring,
+        })
     }
 
-    /// Yields the messages and their removals, and returns the last sequence.
+    /// Yields the messages and their removals.
     pub(super) fn read(
         &self,
         report: &mut dyn FnMut(Progress),
         emit: &mut dyn FnMut(Event) -> Result<()>,
-    ) -> Result<u64> {
-        let (mut is_within_batch, mut may_roll_up) = (false, false);
+    ) -> Result<End> {
+        let mut is_within_batch = false;
+        let mut may_roll_up = false;
         let mut invalid = RoaringTreemap::new();
         let summary = self.blocks.read(self.configured, &mut |mut event| {
             match &mut event {
@@ -205,11 +339,32 @@ impl SourceStream {
         }
         self.report_skipped(&invalid, "subjects", report);
         self.check(&summary, report)?;
-        Ok(summary.last_seq)
+        let last_seq = summary.last_seq;
+        Ok(End { last_seq, positions: self.positions(last_seq, report)? })
     }
 
-    /// Warns of messages that Ringmesh cannot store. They do not stop the conversion, because any
-    /// publisher could then prevent it for all accounts.
+    fn positions(
+        &self,
+        last_seq: u64,
+        report: &mut dyn FnMut(Progress),
+    ) -> Result<BTreeMap<String, SourceProgress>> {
+        let range = (self.config.first_seq, last_seq);
+        let Positions { mut by_key, unknown } =
+            Positions::read(&self.directory, &self.blocks, &self.config.sources, range)?;
+        if unknown > 0 {
+            report(Progress::Warning(format!(
+                "{}: nats-server has no record of where {unknown} removed messages came from. Its \
+                 sources may copy them again, as they would in nats-server",
+                self.directory.display()
+            )));
+        }
+        for key in &self.emptied_sources {
+            by_key.insert(key.clone(), SourceProgress { seq: 0, identity: Box::default() });
+        }
+        Ok(by_key)
+    }
+
+    /// Reports messages that Ringmesh cannot store.
     pub(super) fn report_skipped(
         &self,
         seqs: &RoaringTreemap,
@@ -218,9 +373,10 @@ impl SourceStream {
     ) {
         const LISTED_MAX: usize = 100;
         if !seqs.is_empty() {
-            let (path, count) = (self.directory.display(), seqs.len());
+            let path = self.directory.display();
+            let count = seqs.len();
             let first = Vec::from_iter(seqs.iter().take(LISTED_MAX));
-            report(Progress::Warning(format!(
+            report(Progress::Loss(format!(
                 "{path}: {count} messages have invalid {what} and are not imported, among them \
                  {first:?}"
             )));
@@ -236,7 +392,12 @@ impl SourceStream {
 
     fn check(&self, summary: &Summary, report: &mut dyn FnMut(Progress)) -> Result<()> {
         let Summary { torn_bytes, missing, lacks_block, indexed, .. } = summary;
-        let (config, path) = (&self.config, self.directory.display());
+        let config = &self.config;
+        let path = self.directory.display();
+        // After a clean stop, a later entry is a message that was rejected, such as a duplicate.
+        if indexed.is_none() && self.last_logged > summary.last_time {
+            report(Progress::Loss(format!("{path}: {UNAPPLIED}")));
+        }
         if *torn_bytes > 0 {
             let text = format!("{path}: ignored an incomplete last record of {torn_bytes} bytes");
             report(Progress::Warning(text));
@@ -249,7 +410,7 @@ impl SourceStream {
         // Without an append, a block is deleted by expiry, a lowered limit, or the removal of its
         // only message.
         let limits = [config.max_msgs, config.max_bytes, config.max_msgs_per_subject];
-        let is_lowered = Some(self.configured) >= *indexed && limits.iter().any(|it| *it > 0);
+        let is_lowered = Some(self.configured) >= *indexed && limits.iter().any(|limit| *limit > 0);
         let may_have_expired = config.allow_msg_ttl || config.max_age > 0 || is_lowered;
         let text = format!("{missing} messages of its index are in no block");
         if *lacks_block && !may_have_expired {
@@ -262,7 +423,13 @@ impl SourceStream {
     }
 
     pub(super) fn read_consumers(&self) -> impl Iterator<Item = Result<SourceConsumer>> {
-        self.consumers.iter().map(|(name, path)| SourceConsumer::read(path, name, &self.config))
+        let stored = self.stored_consumers.iter();
+        let stored = stored.map(|(name, path)| SourceConsumer::read(path, name, self));
+        stored.chain(self.defined_consumers.iter().cloned().map(Ok))
+    }
+
+    pub(super) const fn consumer_count(&self) -> usize {
+        self.stored_consumers.len() + self.defined_consumers.len()
     }
 }
 
@@ -271,6 +438,7 @@ fn find_consumers(
     stream: Asset<'_>,
     replicas: &[Replica],
     cluster: &Cluster,
+    keyring: &Keyring,
     report: &mut dyn FnMut(Progress),
 ) -> Result<Vec<(String, PathBuf)>> {
     let mut found = BTreeMap::<_, Vec<_>>::new();
@@ -284,70 +452,154 @@ fn find_consumers(
             }
         }
     }
-    let rank = |Replica { directory, standing, .. }: &Replica| {
-        let progress = read_consumer_state(directory)?.map(|state| {
-            let ConsumerState { delivered, pending, .. } = state;
-            (delivered.consumer_seq, delivered.stream_seq, Reverse(pending.len()))
-        });
-        Ok((standing.log, progress, standing.is_current))
-    };
     let best = |(name, replicas): (String, Vec<Replica>)| {
-        Ok((name, Replica::best(&replicas, rank)?.directory.clone()))
+        let best = Replica::best(&replicas, |Replica { directory, standing, .. }| {
+            let key = consumer_key(directory, stream.stream, &name, keyring)?;
+            let progress = read_consumer_state(directory, key.as_ref())?.map(|state| {
+                let ConsumerState { delivered, pending, .. } = state;
+                (delivered.consumer_seq, delivered.stream_seq, Reverse(pending.len()))
+            });
+            Ok((standing.log, progress, standing.is_current))
+        })?;
+        Ok((name, best.directory.clone()))
     };
     found.into_iter().map(best).collect()
 }
 
-impl SourceConsumer {
-    fn read(directory: &Path, name: &str, stream: &StreamConfig) -> Result<Self> {
-        let meta = directory.join(META);
-        let text = std::fs::read(&meta).map_err(Error::io(&meta))?;
-        let (mut config, created): (ConsumerConfig, _) = parse_meta(&meta, &text)?;
-        config.name = name.into();
-        if config.num_replicas > 1 {
-            config.num_replicas = 0;
+/// The consumers of a file stream that the cluster has, but that are not among the `stored` ones.
+fn define_consumers(
+    stream: Asset<'_>,
+    config: &StreamConfig,
+    stored: &[(String, PathBuf)],
+    cluster: &Cluster,
+    report: &mut dyn FnMut(Progress),
+) -> Result<Vec<SourceConsumer>> {
+    let mut defined = Vec::new();
+    for (name, assignment) in cluster.consumers(stream) {
+        let asset = Asset { consumer: Some(name), ..stream };
+        if stored.binary_search_by(|(other, _)| other.cmp(name)).is_ok() {
+            continue;
         }
-        let config = config.check(stream, false).map_err(unsupported(directory))?;
-        Ok(Self { config, created, state: read_consumer_state(directory)? })
+        let Some(consumer) = SourceConsumer::define(asset, assignment, config, cluster)? else {
+            continue;
+        };
+        if consumer.config.mem_storage {
+            report(Progress::Warning(format!(
+                "the memory consumer '{asset}' starts over, as it would in nats-server"
+            )));
+        } else if consumer.config.durable_name.is_empty() {
+            // A server deletes the files of an inactive consumer before the metadata follows.
+            continue;
+        } else {
+            report(Progress::Loss(format!(
+                "the consumer '{asset}' is in none of the directories, and starts over. Is a \
+                 server missing?"
+            )));
+        }
+        defined.push(consumer);
+    }
+    Ok(defined)
+}
+
+impl SourceConsumer {
+    fn read(directory: &Path, name: &str, stream: &SourceStream) -> Result<Self> {
+        let key = consumer_key(directory, &stream.config.name, name, &stream.keyring)?;
+        let meta = directory.join(META);
+        let file = std::fs::read(&meta).map_err(Error::io(&meta))?;
+        let (config, created) = parse_meta(&meta, &plaintext(key.as_ref(), &meta, file)?)?;
+        let config = convert_consumer_config(config, name, &stream.config, directory)?;
+        Ok(Self { config, created, state: read_consumer_state(directory, key.as_ref())? })
+    }
+
+    /// A consumer from the cluster's metadata. `None` for an ordered one, such as a key-value
+    /// watcher, which its client replaces anyway.
+    fn define(
+        asset: Asset<'_>,
+        assignment: &Assignment,
+        stream: &StreamConfig,
+        cluster: &Cluster,
+    ) -> Result<Option<Self>> {
+        let label = label(asset, cluster);
+        let (config, _): (ConsumerConfig, _) = parse_meta(&label, assignment.config.as_bytes())?;
+        if config.is_ordered() {
+            return Ok(None);
+        }
+        let name = asset.consumer.unwrap_or_default();
+        let config = convert_consumer_config(config, name, stream, &label)?;
+        Ok(Some(Self { config, created: assignment.created().unwrap_or_default(), state: None }))
     }
 }
 
-fn read_consumer_state(directory: &Path) -> Result<Option<ConsumerState>> {
+fn convert_consumer_config(
+    mut config: ConsumerConfig,
+    name: &str,
+    stream: &StreamConfig,
+    path: &Path,
+) -> Result<ConsumerConfig> {
+    config.name = name.into();
+    if config.num_replicas > 1 {
+        config.num_replicas = 0;
+    }
+    config.check(stream, false).map_err(unsupported(path))
+}
+
+fn consumer_key(
+    directory: &Path,
+    stream: &str,
+    name: &str,
+    keyring: &Keyring,
+) -> Result<Option<DataKey>> {
+    keyring.open(&directory.join(META_KEY), &format!("{stream}.{name}"))
+}
+
+fn read_consumer_state(directory: &Path, key: Option<&DataKey>) -> Result<Option<ConsumerState>> {
     let path = directory.join("o.dat");
-    let state = match std::fs::read(&path) {
-        Ok(bytes) if bytes.is_empty() => None,
-        Ok(bytes) => Some(read_progress(&bytes).map_err(|it| Error::corrupt(&path, it))?),
-        Err(error) if error.kind() == ErrorKind::NotFound => None,
-        Err(error) => return Err(Error::Io(path, error)),
+    let file = match std::fs::read(&path) {
+        Ok(file) if file.is_empty() => return Ok(None),
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+        other => other.map_err(Error::io(&path))?,
     };
-    if state.as_ref().is_some_and(|state| !state.is_valid()) {
+    let state = read_progress(&plaintext(key, &path, file)?);
+    let state = state.map_err(|reason| Error::corrupt(&path, reason))?;
+    if !state.is_valid() {
         return Err(Error::corrupt(&path, "a sequence is out of range"));
     }
-    Ok(state)
+    Ok(Some(state))
 }
 
-fn read_stream_config(directory: &Path, name: &str) -> Result<(StreamConfig, u64)> {
+fn read_stream_config(
+    directory: &Path,
+    name: &str,
+    keyring: &Keyring,
+) -> Result<(StreamConfig, u64)> {
     let read = |path: &Path| match std::fs::read(path) {
         Err(error) if is_absence(&error) => Err(Error::corrupt(path, "it is missing")),
         other => other.map_err(Error::io(path)),
     };
     let meta = directory.join(META);
-    let text = read(&meta)?;
-    let checksum = HEXLOWER.encode(&hasher(name).hash64(&text).to_le_bytes());
+    let file = read(&meta)?;
+    let checksum = HEXLOWER.encode(&hasher(name).hash64(&file).to_le_bytes());
     if read(&directory.join("meta.sum"))? != checksum.as_bytes() {
         return Err(Error::corrupt(&meta, "it does not match meta.sum"));
     }
-    let (mut config, created): (StreamConfig, _) = parse_meta(&meta, &text)?;
+    let key = keyring.open(&directory.join(META_KEY), name)?;
+    let (config, created) = parse_meta(&meta, &plaintext(key.as_ref(), &meta, file)?)?;
+    Ok((convert_stream_config(config, directory)?, created))
+}
+
+fn convert_stream_config(mut config: StreamConfig, path: &Path) -> Result<StreamConfig> {
     config.num_replicas = 1;
     config.placement.iter_mut().for_each(|placement| placement.preferred.clear());
     mqtt::convert_config(&mut config);
-    Ok((config.check(false, 0, &|_| None).map_err(unsupported(directory))?, created))
+    config.check(false, 0, &|_| None).map_err(unsupported(path))
 }
 
 /// Splits `meta.inf` into a configuration and the creation time.
 fn parse_meta<T: DeserializeOwned>(path: &Path, text: &[u8]) -> Result<(T, u64)> {
     let mut value = json::parse(text).map_err(|error| Error::corrupt(path, error.description))?;
     let created = value.as_object_mut().and_then(|fields| fields.remove("created"));
-    let created: Stamp = created.and_then(|it| serde_json::from_value(it).ok()).unwrap_or_default();
+    let created: Stamp =
+        created.and_then(|time| serde_json::from_value(time).ok()).unwrap_or_default();
     Ok((json::from_value(value).map_err(unsupported(path))?, created.0))
 }
 

@@ -12,14 +12,15 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{FlockOperation, flock, statvfs};
 
+use super::layout::{Layout, is_absence};
 use super::{Error, Result};
 
 /// The directory of the storage engine, in a server's [`home`].
 pub const STORE: &str = "store";
 const CONVERTED: &str = "jetstream-ringmesh";
 const PARTIAL: &str = "jetstream-ringmesh.partial";
-/// The fingerprints of the sources.
-const SOURCES: &str = "imported-from";
+/// One line for each source: its fingerprint and, unless it is beside the store, its path.
+pub(super) const SOURCES: &str = "imported-from";
 /// The space that an empty store needs for its WAL, its index and its reserve.
 const OVERHEAD_BYTES: u64 = 4 << 20;
 
@@ -74,7 +75,7 @@ impl Staging {
     /// Keeps the work of an interrupted conversion only if its sources are unchanged.
     pub(super) fn prepare(&self, fingerprint: &str) -> Result<()> {
         let marker = self.path.join(SOURCES);
-        if fs::read_to_string(&marker).is_ok_and(|it| it == fingerprint) {
+        if fs::read_to_string(&marker).is_ok_and(|recorded| recorded == fingerprint) {
             return Ok(());
         }
         self.discard();
@@ -108,7 +109,8 @@ impl Staging {
 
 /// Fails if the server already has a Ringmesh store.
 pub(super) fn check_unused(target: &Path) -> Result<()> {
-    let (home, store) = (home(target), target.join(STORE));
+    let home = home(target);
+    let store = target.join(STORE);
     if home != target {
         return Err(Error::Refused(home, DONE));
     }
@@ -134,15 +136,49 @@ pub(super) fn check_space(target: &Path, bytes: u64) -> Result<()> {
 
 /// Whether the directory's siblings are on another file system, such as a container's own.
 pub(super) fn is_mount_point(directory: &Path) -> bool {
-    let device = |path: &Path| fs::metadata(path).map(|it| it.dev()).ok();
+    let device = |path: &Path| fs::metadata(path).map(|metadata| metadata.dev()).ok();
     device(directory) != device(parent_of(directory))
 }
 
-/// Whether the store beside `target` was converted from a source with this fingerprint.
-pub(super) fn was_converted(target: &Path, fingerprint: &str) -> bool {
-    fs::read_to_string(home(target).join(SOURCES)).is_ok_and(|all| all.contains(fingerprint))
+/// What [`SOURCES`] records of these directories.
+pub(super) fn fingerprint(layouts: &[Layout], target: &Path) -> Result<String> {
+    let target = target.canonicalize().ok();
+    let mut lines = String::new();
+    for layout in layouts {
+        lines += &layout.fingerprint()?;
+        let path = layout.directory.canonicalize().map_err(Error::io(&layout.directory))?;
+        // Without a path, the record stays valid if the whole `store_dir` is moved or copied.
+        if Some(&path) != target.as_ref() {
+            lines += &format!(" {}", path.display());
+        }
+        lines.push('\n');
+    }
+    Ok(lines)
+}
+
+/// A directory in which nats-server has written since the store beside `target` was converted.
+/// One that is gone does not count, and neither does any once the operator has removed [`SOURCES`].
+pub(super) fn find_changed_source(target: &Path) -> Result<Option<PathBuf>> {
+    let marker = home(target).join(SOURCES);
+    let lines = match fs::read_to_string(&marker) {
+        Err(error) if is_absence(&error) => return Ok(None),
+        other => other.map_err(Error::io(&marker))?,
+    };
+    let records = lines.lines().map(|line| line.split_once(' ').unwrap_or((line, "")));
+    let (fingerprints, paths): (Vec<_>, Vec<_>) = records.unzip();
+    let elsewhere = paths.into_iter().filter(|path| !path.is_empty()).map(Path::new);
+    for directory in elsewhere.chain([target]) {
+        let layout = Layout::read(directory)?;
+        if !layout.is_empty() && !fingerprints.contains(&layout.fingerprint()?.as_str()) {
+            return Ok(Some(directory.into()));
+        }
+    }
+    Ok(None)
 }
 
 fn parent_of(directory: &Path) -> &Path {
-    directory.parent().filter(|it| !it.as_os_str().is_empty()).unwrap_or_else(|| Path::new("."))
+    directory
+        .parent()
+        .filter(|parent| !parent.as_os_str().is_empty())
+        .unwrap_or_else(|| Path::new("."))
 }

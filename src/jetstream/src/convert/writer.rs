@@ -20,11 +20,13 @@ use roaring::RoaringTreemap;
 use storage::{Directory, Encryption, Health, Partition, Store, blocking};
 
 use super::blocks::Event;
-use super::source::{SourceConsumer, SourceStream};
+use super::source::{End, MemoryStream, SourceConsumer, SourceStream};
 use super::{Error, Progress, Result};
 use crate::backup::archive::ConsumerState;
 use crate::consumer::config::{ConsumerConfig, DeliverPolicy};
+use crate::consumer::seek::Seek;
 use crate::core::Core;
+use crate::stream::config::{Storage, StreamConfig};
 use crate::stream::table::Definition;
 use crate::stream::{Identity, Role, Stream};
 
@@ -32,6 +34,7 @@ use crate::stream::{Identity, Role, Stream};
 pub(super) struct Writer {
     node: Node,
     path: PathBuf,
+    accepts_loss: bool,
 }
 
 /// The server's and the accounts' limits apply to what is stored after the conversion.
@@ -46,7 +49,11 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Writer {
     /// Opens the store with one shard. The server spreads the streams over its own.
-    pub(super) fn open(path: PathBuf, encryption: Option<Encryption>) -> Result<Self> {
+    pub(super) fn open(
+        path: PathBuf,
+        encryption: Option<Encryption>,
+        accepts_loss: bool,
+    ) -> Result<Self> {
         let now = Clocks::read().now;
         let mut secrets = Secrets::from_os().map_err(failed)?;
         let settings = storage::Options::new(path.clone(), secrets.number());
@@ -63,6 +70,7 @@ impl Writer {
             profile: Profile {
                 name: "import".into(),
                 store_bytes_max: UNLIMITED,
+                memory_bytes_max: UNLIMITED,
                 format_level: crate::FORMAT_LEVEL,
                 ..Profile::default()
             },
@@ -70,8 +78,9 @@ impl Writer {
         };
         let store = Store::open(&directory, 0, now).map_err(failed)?;
         let node = Node::open(options, store, now).map_err(failed)?;
-        let mut writer = Self { node, path };
+        let mut writer = Self { node, path, accepts_loss };
         writer.run_until(|node| node.is_recovered() && node.is_metadata_leader())?;
+        writer.node.defer_volatile_groups().map_err(failed)?;
         Ok(writer)
     }
 
@@ -81,13 +90,17 @@ impl Writer {
         source: &SourceStream,
         report: &mut dyn FnMut(Progress),
     ) -> Result<String> {
-        if self.resume(source)? {
+        if self.resume(&source.account, &source.config)? {
             return Ok("done before an interruption".into());
         }
         let mut core = new_core(Secrets::from_os().map_err(failed)?, Clocks::read());
         let mut stream = self.create(source, &mut core)?;
-        self.write_messages(source, &mut core, &mut stream, report)?;
-        let count = source.consumers.len();
+        let mut has_loss = false;
+        self.write_messages(source, &mut core, &mut stream, &mut |progress| {
+            has_loss |= matches!(progress, Progress::Loss(_));
+            report(progress);
+        })?;
+        let count = source.consumer_count();
         for consumer in source.read_consumers() {
             add_consumer(&mut core, &mut stream, consumer?);
             if stream.messages.uncommitted_bytes() > ENTRY_BYTES as u64 {
@@ -95,11 +108,21 @@ impl Writer {
             }
         }
         self.expire(&mut core, &mut stream)?;
-        stream.is_complete = true;
+        // A resumed conversion skips complete streams, and would not ask for consent again.
+        stream.is_complete = self.accepts_loss || !has_loss;
         stream.save_definition();
         self.commit(&stream.messages)?;
-        let (messages, last_seq) = (stream.messages.len(), stream.messages.last_seq());
+        let messages = stream.messages.len();
+        let last_seq = stream.messages.last_seq();
         Ok(format!("{messages} messages, last sequence {last_seq}, {count} consumers"))
+    }
+
+    /// Defines a memory stream, which the server creates with its consumers when it starts.
+    pub(super) fn define(&mut self, source: &MemoryStream) -> Result<()> {
+        self.resume(&source.account, &source.config)?;
+        let definition = definition_of(&source.account, &source.config, source.created);
+        self.assign(&Definition { consumers: source.consumers.clone(), ..definition })?;
+        self.run_until(|node| node.is_committed(node.catalog_ticket()))
     }
 
     /// Takes a last checkpoint.
@@ -110,12 +133,12 @@ impl Writer {
     }
 
     /// Returns whether an earlier run has completed the stream. Deletes it if it has only begun.
-    fn resume(&mut self, source: &SourceStream) -> Result<bool> {
-        let found = self.node.catalog().find(&source.account, &source.config.name);
-        let Some(group) = found.map(|it| it.group) else { return Ok(false) };
+    fn resume(&mut self, account: &str, config: &StreamConfig) -> Result<bool> {
+        let found = self.node.catalog().find(account, &config.name);
+        let Some(group) = found.map(|assignment| assignment.group) else { return Ok(false) };
         let partition = self.node.partition(group).filter(|_| is_serving(&self.node, group));
-        let definition = partition.and_then(|it| Definition::load(it).ok()?);
-        if definition.is_some_and(|it| !it.is_restoring) {
+        let definition = partition.and_then(|partition| Definition::load(partition).ok()?);
+        if definition.is_some_and(|definition| !definition.is_restoring) {
             return Ok(true);
         }
         let ticket = self.node.delete(group).map_err(failed)?;
@@ -123,25 +146,27 @@ impl Writer {
         Ok(false)
     }
 
-    fn create(&mut self, source: &SourceStream, core: &mut Core) -> Result<Stream> {
-        let definition = Definition {
-            account: source.account.as_str().into(),
-            config: source.config.clone(),
-            created: source.created,
-            version: 1,
-            is_restoring: false,
-            consumers: String::new(),
-            restored_epoch: None,
-        };
-        let reserved_bytes = source.config.reserved();
+    /// Enters a stream in the catalog.
+    fn assign(&mut self, definition: &Definition) -> Result<GroupId> {
+        let config = &definition.config;
         let create = Create {
-            namespace: source.account.clone(),
-            name: source.config.name.clone(),
-            definition: serde_json::to_vec(&definition).map_err(failed)?,
-            spec: Spec { replicas: 1, durable: true, reserved_bytes, ..Spec::default() },
+            namespace: definition.account.to_string(),
+            name: config.name.clone(),
+            definition: serde_json::to_vec(definition).map_err(failed)?,
+            spec: Spec {
+                replicas: 1,
+                durable: config.storage == Storage::File,
+                reserved_bytes: config.reserved(),
+                ..Spec::default()
+            },
             preferred_cluster: None,
         };
-        let (group, _) = self.node.create(create).map_err(failed)?;
+        Ok(self.node.create(create).map_err(failed)?.0)
+    }
+
+    fn create(&mut self, source: &SourceStream, core: &mut Core) -> Result<Stream> {
+        let definition = definition_of(&source.account, &source.config, source.created);
+        let group = self.assign(&definition)?;
         self.run_until(|node| is_serving(node, group))?;
         let partition = self.node.partition(group).expect("a serving group is hosted").clone();
         let identity =
@@ -159,8 +184,10 @@ impl Writer {
         stream: &mut Stream,
         report: &mut dyn FnMut(Progress),
     ) -> Result<()> {
-        let (mut bytes, mut source_bytes, mut invalid) = (0, 0, RoaringTreemap::new());
-        let last_seq = source.read(report, &mut |event| {
+        let mut bytes = 0;
+        let mut source_bytes = 0;
+        let mut invalid = RoaringTreemap::new();
+        let End { last_seq, positions } = source.read(report, &mut |event| {
             match event {
                 Event::Message(message) => {
                     bytes += message.subject.len() + message.body.len();
@@ -192,6 +219,9 @@ impl Writer {
         })?;
         source.report_skipped(&invalid, "schedule or source headers", report);
         stream.messages.skip_to(last_seq.max(stream.config.first_seq.saturating_sub(1)));
+        for (key, progress) in positions {
+            stream.set_source_progress(&key, progress);
+        }
         Ok(())
     }
 
@@ -253,7 +283,9 @@ impl Writer {
     /// Returns whether there was any I/O.
     fn turn(&mut self) -> bool {
         let now = Clocks::read().now;
-        let (node, mut frames, mut ops) = (&mut self.node, Vec::new(), Vec::new());
+        let node = &mut self.node;
+        let mut frames = Vec::new();
+        let mut ops = Vec::new();
         node.poll(now);
         while node.poll_event().is_some() {}
         node.end_turn(now);
@@ -288,9 +320,26 @@ fn failed(error: impl std::fmt::Display) -> Error {
     Error::Store(error.to_string())
 }
 
+fn definition_of(account: &str, config: &StreamConfig, created: u64) -> Definition {
+    Definition {
+        account: account.into(),
+        config: config.clone(),
+        created,
+        version: 1,
+        is_restoring: false,
+        consumers: String::new(),
+        restored_epoch: None,
+    }
+}
+
 /// The surroundings of one stream. Its real account need not be known.
 fn new_core(secrets: Secrets, clocks: Clocks) -> Core {
-    let options = JetStreamOptions { max_storage: UNLIMITED, ..JetStreamOptions::default() };
+    // Only a cluster persists memory consumers, and an imported one has to reach the server.
+    let options = JetStreamOptions {
+        max_storage: UNLIMITED,
+        is_replicated: true,
+        ..JetStreamOptions::default()
+    };
     let mut core = Core::new(Arc::new(options), secrets, clocks);
     let mut accounts = Accounts::default();
     accounts.add(GLOBAL, true);
@@ -300,6 +349,10 @@ fn new_core(secrets: Secrets, clocks: Clocks) -> Core {
 
 fn add_consumer(core: &mut Core, stream: &mut Stream, source: SourceConsumer) {
     let SourceConsumer { config, created, state } = source;
+    // The last messages of the time of its creation are unknown. A memory consumer gets the present
+    // ones, as after a restart of nats-server.
+    let seeks_last = config.mem_storage
+        && matches!(config.deliver_policy, DeliverPolicy::Last | DeliverPolicy::LastPerSubject);
     let mut state = state.unwrap_or_else(|| initial_state(&config, created, stream));
     if state.delivered.consumer_seq > 0 {
         // The stream's end was lost, and its sequences will be assigned again.
@@ -309,8 +362,14 @@ fn add_consumer(core: &mut Core, stream: &mut Stream, source: SourceConsumer) {
     }
     let name = config.name.clone();
     let slot = stream.insert_consumer(core, &name, config);
-    let (consumer, messages) = (&mut stream.consumers[slot], &stream.messages);
+    let consumer = &mut stream.consumers[slot];
+    let messages = &stream.messages;
     consumer.created = created;
+    if seeks_last {
+        let mut seek = Seek::start(consumer);
+        while blocking(|| seek.step(core, consumer, messages)).is_continue() {}
+        return;
+    }
     consumer.restore_backup(state.into(), core.clocks());
     let mut from = Some(0);
     while let Some(seq) = from {

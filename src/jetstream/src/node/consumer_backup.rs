@@ -23,7 +23,7 @@ use crate::quotas::Resource;
 use crate::stream::table::Definition;
 
 /// The encoded definitions per stream. Every server holds them in memory.
-const BYTES_MAX: usize = 512 << 10;
+pub(crate) const BYTES_MAX: usize = 512 << 10;
 /// How long an update may take before it is repeated.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The delay per byte of an update. Each has all definitions of its stream, so this limits an

@@ -10,6 +10,7 @@
 //! | `calls`, `responses`, `transport` | requests and replies between shards and servers | all |
 //! | `scheduler`, `window` | which account sends to a server next, and how much | all |
 //! | `extension` | whether a leaf node joins its hub's JetStream, and for which accounts | all |
+//! | `nats_servers` | whether nats-server members store the cluster's streams | first |
 //! | `missing_accounts` | loads accounts from an on-demand resolver | all |
 //! | `surveys` | what an account stores on all servers, for the leases of its limits | all |
 //! | `usage`, `view`, `report`, `metrics`, `alerts` | accounting and monitoring | all |
@@ -31,6 +32,7 @@ mod listing;
 mod metadata;
 mod metrics;
 mod missing_accounts;
+mod nats_servers;
 mod operations;
 mod replicas;
 mod report;
@@ -54,10 +56,12 @@ use ring::{Clocks, FileOutcome, Op, Time, Token};
 use storage::Store;
 
 use self::calls::Calls;
+pub(crate) use self::consumer_backup::BYTES_MAX as CONSUMER_BACKUP_BYTES_MAX;
 use self::context::Context;
 pub(crate) use self::definitions::spec_of;
 use self::dispatch::Handlers;
 use self::extension::{Access, Extender};
+use self::nats_servers::NatsServers;
 use self::responses::Responses;
 use self::subscriptions::Subscriptions;
 use self::transport::Transport;
@@ -153,10 +157,7 @@ pub struct JetStream {
     extender: Extender,
     access: Access,
     shared: Arc<SharedState>,
-    /// A nats-server with JetStream has been seen in the cluster.
-    has_seen_nats_server: bool,
-    /// One is connected now.
-    has_nats_server: bool,
+    nats_servers: NatsServers,
     /// Handlers have run after the node's turn, and may have left it work.
     needs_turn: bool,
     fsync_latency: Hist,
@@ -224,8 +225,7 @@ impl JetStream {
             extender,
             access: Access::default(),
             shared,
-            has_seen_nats_server: false,
-            has_nats_server: false,
+            nats_servers: NatsServers::default(),
             needs_turn: true,
             fsync_latency: Hist::new(),
             is_reencrypting,
@@ -276,19 +276,18 @@ impl JetStream {
         if ctx.address().shard != 0 {
             return;
         }
-        if let Some(name) = peers.nats_servers.first().filter(|_| !self.has_seen_nats_server) {
-            self.has_seen_nats_server = true;
-            warn_of_nats_server(name, ctx.node.has_history());
+        let was_seen = self.nats_servers.are_seen();
+        self.nats_servers.update(&peers, ctx.node.has_formed());
+        if let Some(name) = peers.nats_servers.first().filter(|_| !was_seen) {
+            warn_of_nats_server(name, &self.nats_servers, ctx);
         }
-        self.has_nats_server = !peers.nats_servers.is_empty();
-        // A cluster that has formed without nats-servers does not have them among its routes.
-        self.has_seen_nats_server &= self.has_nats_server || !ctx.node.has_formed();
         let topology = Topology {
             peers: peers.members.into_iter().collect(),
             absent: peers.absent,
             clusters: peers.clusters.into_iter().collect(),
             has_gateways: peers.has_gateways,
-            inhibited: self.has_seen_nats_server || !self.shared.may_found.load(Ordering::Relaxed),
+            inhibited: self.nats_servers.are_seen()
+                || !self.shared.may_found.load(Ordering::Relaxed),
             has_hub: false,
         };
         self.extender.set_mesh(topology, &mut ctx.node, ctx.now);
@@ -299,7 +298,7 @@ impl JetStream {
 
     /// Leaves the API to nats-server members, unless this cluster has had streams of its own.
     fn update_participation(&mut self, bus: &mut dyn MessageBus) {
-        let serves = !self.has_seen_nats_server || self.ctx.node.has_history();
+        let serves = !self.nats_servers.are_seen() || self.ctx.node.has_history();
         if self.shared.serves_api.swap(serves, Ordering::Relaxed) != serves {
             self.subscriptions.clear(bus);
             self.subscribe(bus);
@@ -375,7 +374,7 @@ impl JetStream {
         ctx.with_calls(Calls::expire);
         ctx.responses.expire(ctx.now, &mut ctx.transport);
         self.reporter.poll(ctx);
-        if self.has_seen_nats_server {
+        if self.nats_servers.are_seen() {
             self.update_participation(bus);
         }
     }
@@ -563,9 +562,13 @@ impl JetStream {
     /// Returns this shard's totals, and the details that `request` selects.
     pub fn report(&mut self, request: &JetStreamRequest, bus: &dyn MessageBus) -> JetStreamReport {
         let mut report = report::report(request, &self.handlers.replicas, &mut self.ctx, bus);
-        if self.has_nats_server && !self.shared.serves_api() {
-            // The streams are on nats-server members, so nothing is expected of this one.
-            report.problems.clear();
+        if !self.shared.serves_api() {
+            if !self.ctx.options().defers_to_nats_server {
+                report.off_reason = self.nats_servers.off_reason();
+            } else if self.nats_servers.are_connected() {
+                // The streams are on nats-server members, so nothing is expected of this one.
+                report.problems.clear();
+            }
         }
         report
     }
@@ -574,7 +577,8 @@ impl JetStream {
     pub fn metrics(&mut self, request: &MetricsRequest) -> Option<MetricsPage> {
         let mut page = metrics::page(request, &self.handlers.replicas, &mut self.ctx)?;
         if let Some(server) = &mut page.server {
-            server.is_metadata_current |= !self.shared.serves_api();
+            server.is_metadata_current |=
+                !self.shared.serves_api() && self.ctx.options().defers_to_nats_server;
         }
         Some(page)
     }
@@ -600,16 +604,15 @@ fn profile(options: &JetStreamOptions, cluster: &str, format_level: u32) -> Prof
     }
 }
 
-fn warn_of_nats_server(name: &str, has_history: bool) {
-    if has_history {
+fn warn_of_nats_server(name: &str, nats_servers: &NatsServers, ctx: &Context) {
+    if ctx.node.has_history() {
         tracing::warn!(
             "Server \"{name}\" is a nats-server with JetStream, which cannot join the streams of this \
              cluster. Disable JetStream there, or give it a different domain"
         );
-    } else {
-        tracing::warn!(
-            "JetStream is off here: \"{name}\" stores the streams of the cluster. To store others \
-             here, give this server a different domain"
-        );
+    } else if ctx.options().defers_to_nats_server {
+        tracing::info!("JetStream is off here: \"{name}\" stores the streams of the cluster");
+    } else if let Some(reason) = nats_servers.off_reason() {
+        tracing::error!("{reason}");
     }
 }

@@ -15,7 +15,7 @@ use super::listing::Listed;
 use crate::api::{ApiResult, json_response};
 use crate::ledger::{REPLICAS_MAX, Table, replicas};
 use crate::stream::config::{LEVEL, Storage};
-use crate::stream::messages::stored_bytes;
+use crate::stream::messages::{index_bytes, stored_bytes};
 
 /// How often a clustered shard counts its followers' bytes, and a server reports its usage.
 const REPORT_INTERVAL: Duration = Duration::from_millis(500);
@@ -167,8 +167,9 @@ impl Reporter {
             return;
         }
         self.due = ctx.now + REPORT_INTERVAL;
-        let followed = followed_bytes(ctx);
+        let (followed, index_bytes) = followed_bytes(ctx);
         ctx.streams.core.ledger.set_followed(followed);
+        ctx.streams.core.ledger.set_followed_index_bytes(index_bytes);
         ctx.streams.core.ledger.end_handovers(ctx.now.nanos());
         if ctx.address().shard == 0 {
             exchange(ctx);
@@ -177,15 +178,19 @@ impl Reporter {
 }
 
 /// The bytes of this shard's replicas that no stream accounts for, by storage type.
-fn followed_bytes(ctx: &Context) -> [u64; 2] {
+/// The second value is the size of the indexes of those in memory.
+fn followed_bytes(ctx: &Context) -> ([u64; 2], u64) {
     let mut bytes = [0; 2];
+    let mut indexes = 0;
     let is_followed = |group: u64| ctx.streams.stream(group).is_none_or(|stream| stream.is_reader);
     for assignment in ctx.node.hosted_groups().filter(|hosted| is_followed(hosted.group.0)) {
         let storage = super::report::storage_of(assignment);
-        let totals = ctx.node.partition(assignment.group).map(storage::Partition::totals);
-        bytes[storage as usize] += totals.map_or(0, |totals| stored_bytes(&totals, storage));
+        if let Some(partition) = ctx.node.partition(assignment.group) {
+            bytes[storage as usize] += stored_bytes(&partition.totals(), storage);
+            indexes += index_bytes(partition);
+        }
     }
-    bytes
+    (bytes, indexes)
 }
 
 /// Reports what this server's leaders store for accounts with limits, and reads the others' reports.

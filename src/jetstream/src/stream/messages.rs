@@ -56,6 +56,17 @@ pub(crate) fn message_size(
     (subject_len + body_len + frame) as u64
 }
 
+/// An estimate of the memory that a partition takes beyond [`message_size`]; 0 for a file stream.
+/// For small messages it is most of the total.
+pub(crate) fn index_bytes(partition: &Partition) -> u64 {
+    const PER_MESSAGE: u64 = 64;
+    const PER_SUBJECT: u64 = 192;
+    if partition.is_durable() {
+        return 0;
+    }
+    partition.totals().messages * PER_MESSAGE + partition.subject_count().unwrap_or(0) * PER_SUBJECT
+}
+
 /// The messages of one stream. Stored bodies end with CR LF.
 #[derive(Debug)]
 pub(crate) struct Messages {

@@ -74,6 +74,8 @@ pub(crate) struct Stream {
     pub(crate) messages: Messages,
     /// The bytes that the ledger counts for the stream.
     pub(crate) charged_bytes: u64,
+    /// What the ledger counts for the index of a memory stream.
+    pub(crate) charged_index_bytes: u64,
     pub(crate) commits: Commits,
     pub(crate) readers: Readers,
     pub(crate) view: View,
@@ -190,6 +192,7 @@ impl Stream {
             oldest: (partition.totals().messages > 0).then_some((0, 0)),
             messages: Messages::new(partition, config.storage, Rc::clone(&core.visited)),
             charged_bytes: 0,
+            charged_index_bytes: 0,
             commits: Commits::new(&permit, role == Role::FencedLeader),
             readers: Readers::default(),
             view: View::default(),
@@ -478,6 +481,7 @@ impl Stream {
         let size = self.messages.size_of(meta).min(self.charged_bytes);
         self.charged_bytes -= size;
         core.ledger.remove(self.account, &self.config, size);
+        self.charge_index(core);
         let visits = self.consumers.for_each_matching(&meta.subject, |consumer| {
             let is_terminated = !is_purged && consumer.note_terminated(meta.seq);
             if consumer.on_removed(meta.seq) {

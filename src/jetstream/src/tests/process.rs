@@ -58,6 +58,14 @@ impl Process {
         Self::start_as(sim, server, |seed| Options::new("store".into(), seed), &Arc::new(accounts))
     }
 
+    /// A server on which memory streams may take this many bytes, with their indexes.
+    pub(crate) fn start_within(sim: &SimWorld, max_footprint: u64) -> Self {
+        let mut process = Self::start(sim);
+        let options = JetStreamOptions { max_footprint: Some(max_footprint), ..server_options() };
+        process.jetstream.set_limits(&options);
+        process
+    }
+
     /// With segments and caches so small that most reads have to wait.
     pub(crate) fn start_tiny(sim: &SimWorld) -> Self {
         Self::start_with(sim, |seed| {
@@ -328,6 +336,7 @@ pub(super) fn server_options() -> JetStreamOptions {
         ignores_unknown_fields: false,
         inbox_limits: InboxLimits::default(),
         max_memory: 1 << 30,
+        max_footprint: None,
         max_storage: 1 << 30,
         store_dir: "".into(),
         domain: String::new(),
@@ -345,5 +354,6 @@ pub(super) fn server_options() -> JetStreamOptions {
         max_outstanding_catchup: 0,
         failure_timeout: Duration::from_millis(700),
         is_encrypted: false,
+        defers_to_nats_server: false,
     }
 }

@@ -139,3 +139,20 @@ fn gets_that_waited_for_the_disk_respect_the_quota_of_held_responses() {
     server.settle();
     assert_eq!(server.take_sent("in.answer.").len(), 21);
 }
+
+#[test]
+fn the_indexes_of_memory_streams_count_towards_the_memory_of_the_machine() {
+    let sim = SimWorld::with(SimOptions::default());
+    let mut process = Process::start_within(&sim, 30_000);
+    process
+        .send("$JS.API.STREAM.CREATE.M", r#"{"name":"M","subjects":["m.*"],"storage":"memory"}"#);
+    let mut fill = |subjects: usize| {
+        process.send("$JS.API.STREAM.PURGE.M", "");
+        process.write_all(&sim);
+        assert_eq!(process.jetstream.core.ledger.footprint(), 0);
+        (0..500).for_each(|number| process.send(&format!("m.{}", number % subjects), ""));
+        process.seqs(0).len()
+    };
+    let counts = [fill(500), fill(1)];
+    assert!((100..120).contains(&counts[0]) && (340..380).contains(&counts[1]), "{counts:?}");
+}

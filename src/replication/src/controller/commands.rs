@@ -21,6 +21,10 @@ impl Controller<'_> {
         let group = GroupId(self.allocate(0));
         let mut assignment = Assignment { cluster, ..Assignment::new(group, request) };
         self.found(&mut assignment, &nodes);
+        if self.state.defers_volatile && !assignment.spec.durable {
+            // As for a server that is offline, the replicas then belong to its next boot.
+            assignment.replicas.iter_mut().for_each(|replica| replica.boot = None);
+        }
         self.save(assignment);
         Ok(group)
     }

@@ -29,6 +29,8 @@ pub(crate) use registry::VOTERS_MAX;
 #[derive(Debug)]
 pub(crate) struct State {
     is_clustered: bool,
+    /// See [`Node::defer_volatile_groups`](crate::Node::defer_volatile_groups).
+    pub(crate) defers_volatile: bool,
     rng: fastrand::Rng,
     /// Whether this leader has started a series of ids.
     has_series: bool,
@@ -51,6 +53,7 @@ impl State {
     pub(crate) fn new(is_clustered: bool, seed: u64, now: Time) -> Self {
         Self {
             is_clustered,
+            defers_volatile: false,
             rng: fastrand::Rng::with_seed(seed),
             has_series: false,
             scan: None,

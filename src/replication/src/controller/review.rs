@@ -22,6 +22,9 @@ impl Controller<'_> {
 
     /// Brings an assignment in line with the registry, and saves it.
     pub(super) fn review(&mut self, mut assignment: Assignment) {
+        if self.state.defers_volatile && !assignment.spec.durable {
+            return;
+        }
         for replica in assignment.replicas.iter_mut().filter(|replica| replica.boot.is_none()) {
             replica.boot = self.boot_of(replica.member.node);
         }

@@ -48,6 +48,16 @@ impl Node {
         self.step_down(METADATA, preferred)
     }
 
+    /// Lets the volatile groups that are created from now on start only at the next boot, for which
+    /// a restart would otherwise count as their loss. It is for a tool that prepares a store.
+    pub fn defer_volatile_groups(&mut self) -> Result<(), Error> {
+        let defer = self.command(|controller| {
+            controller.state.defers_volatile = true;
+            Ok(())
+        });
+        defer.map(drop)
+    }
+
     /// Places and creates an assignment. Like all mutations it needs the metadata leader, shows in
     /// its catalog at once, and takes effect when the ticket commits.
     pub fn create(&mut self, request: Create) -> Result<(GroupId, Ticket), Error> {

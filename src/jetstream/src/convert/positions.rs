@@ -1,0 +1,127 @@
+//! How far a stream has copied each of its sources.
+//!
+//! Each copy names its origin's sequence in a header, but a work queue or a limit may have removed
+//! the last copy. nats-server 2.15 therefore also writes `sources.db`, when it stops and every two
+//! minutes. What came later, and everything for earlier versions, is known only from the records in
+//! the blocks, which include those of removed messages until a block is compacted.
+//!
+//! A mirror needs none of this, because its position is its last sequence.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use super::blocks::Blocks;
+use super::layout::is_absence;
+use super::{Error, Result};
+use crate::backup::archive::read_varint;
+use crate::mirror::config::{Source, SourceProgress, read_header};
+use crate::stream::headers::PublishHeaders;
+
+/// The positions of a stream's sources.
+#[derive(Default)]
+pub(super) struct Positions {
+    /// By [`Source::key`]. A source that has copied nothing may be absent.
+    pub(super) by_key: BTreeMap<String, SourceProgress>,
+    /// The messages that have vanished without a record, and may have advanced a position.
+    pub(super) unknown: u64,
+}
+
+/// The content of `sources.db`.
+#[derive(Default)]
+struct Saved {
+    /// The stream's last sequence when the file was written.
+    last_seq: u64,
+    by_key: BTreeMap<String, SourceProgress>,
+}
+
+const VERSION: u8 = 1;
+
+impl Positions {
+    /// Reads the positions of the stream in `directory`, given its configured first sequence
+    /// and its last one.
+    pub(super) fn read(
+        directory: &Path,
+        blocks: &Blocks,
+        sources: &[Source],
+        (first_seq, last_seq): (u64, u64),
+    ) -> Result<Self> {
+        if sources.is_empty() {
+            return Ok(Self::default());
+        }
+        let path = directory.join("sources.db");
+        let saved = match std::fs::read(&path) {
+            Err(error) if is_absence(&error) => None,
+            other => Saved::parse(&other.map_err(Error::io(&path))?),
+        };
+        // A file that is ahead of the blocks would skip messages that a power failure has lost.
+        let mut saved = saved.filter(|saved| saved.last_seq <= last_seq).unwrap_or_default();
+        let keys: Vec<String> = sources.iter().map(Source::key).collect();
+        saved.by_key.retain(|key, _| keys.contains(key));
+        if saved.last_seq == last_seq && saved.by_key.len() == keys.len() {
+            return Ok(Self { by_key: saved.by_key, unknown: 0 });
+        }
+        let mut by_key = saved.by_key.clone();
+        let known_until = saved.last_seq.max(first_seq.saturating_sub(1));
+        let mut unknown = last_seq.saturating_sub(known_until);
+        // For each key, the sequence of its last record.
+        let mut last_records = BTreeMap::new();
+        blocks.visit_all(&mut |record| {
+            if !record.is_message() {
+                return Ok(());
+            }
+            let is_new = record.seq() > saved.last_seq;
+            unknown = unknown.saturating_sub(u64::from(is_new));
+            let header = PublishHeaders::of(record.headers()).source;
+            for (key, progress) in header.map(|value| matches(value, &keys)).unwrap_or_default() {
+                if is_new || !saved.by_key.contains_key(key) {
+                    by_key.insert(key.to_owned(), progress);
+                    last_records.insert(key, record.seq());
+                }
+            }
+            Ok(())
+        })?;
+        // Whatever precedes the last record of every source has no bearing on a position.
+        if let Some(oldest) =
+            last_records.values().min().filter(|_| last_records.len() == keys.len())
+        {
+            unknown = unknown.min(last_seq.saturating_sub(*oldest));
+        }
+        Ok(Self { by_key, unknown })
+    }
+}
+
+/// The sources that a `Nats-Stream-Source` header refers to, with its position.
+fn matches<'a>(header: &[u8], keys: &'a [String]) -> Vec<(&'a str, SourceProgress)> {
+    if let Some((key, progress)) = read_header(header) {
+        let found = keys.iter().find(|known| **known == key);
+        return Vec::from_iter(found.map(|key| (key.as_str(), progress)));
+    }
+    // Before 2.10 the header had no filter, so it applies to every source of that stream.
+    let fields = std::str::from_utf8(header).ok().and_then(|text| text.split_once(' '));
+    let Some((name, Ok(seq))) = fields.map(|(name, seq)| (name, seq.parse())) else {
+        return Vec::new();
+    };
+    let keys = keys.iter().filter(|key| key.split(' ').next() == Some(name));
+    keys.map(|key| (key.as_str(), SourceProgress { seq, identity: Box::default() })).collect()
+}
+
+impl Saved {
+    /// As in nats-server, an invalid file counts as absent.
+    fn parse(file: &[u8]) -> Option<Self> {
+        let (count, rest) = file.strip_prefix(&[VERSION])?.split_first_chunk()?;
+        let (next_seq, mut rest) = rest.split_first_chunk()?;
+        let mut by_key = BTreeMap::new();
+        for _ in 0..u64::from_le_bytes(*count) {
+            let key = read_text(&mut rest)?;
+            let seq = read_varint(&mut rest).ok()??;
+            let identity = read_text(&mut rest)?.into();
+            by_key.insert(key.to_owned(), SourceProgress { seq, identity });
+        }
+        Some(Self { last_seq: u64::from_le_bytes(*next_seq).checked_sub(1)?, by_key })
+    }
+}
+
+fn read_text<'a>(input: &mut &'a [u8]) -> Option<&'a str> {
+    let len = usize::try_from(read_varint(input).ok()??).ok()?;
+    std::str::from_utf8(input.split_off(..len)?).ok()
+}
