@@ -6,6 +6,8 @@
 FROM rust:1-bookworm AS build
 WORKDIR /source
 COPY . .
+# For `ringmesh -v`: --build-arg RINGMESH_COMMIT=$(git rev-parse HEAD)
+ARG RINGMESH_COMMIT
 RUN scripts/build-static /nats-server \
  && scripts/packaging/image-root /nats-server /image
 

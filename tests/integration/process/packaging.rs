@@ -34,6 +34,18 @@ fn a_release_has_a_tarball_a_package_a_list_of_dependencies_and_right_checksums(
         list["components"].as_array().unwrap().iter().any(|component| component["name"] == name)
     };
     assert!(has("tokio") && has("ringmesh-ring") && !has("proptest"));
+    let symbols = find(dir.path(), ".debug").expect("debug symbols");
+    assert!(succeed(Command::new("nm").arg(symbols)).contains(" main\n"));
+    let image = find(dir.path(), ".oci.tar").expect("an image");
+    let read = |path: &str| -> serde_json::Value {
+        serde_json::from_str(&succeed(Command::new("tar").arg("-xOf").arg(&image).arg(path)))
+            .unwrap()
+    };
+    let follow = |descriptor: &serde_json::Value| {
+        read(&format!("blobs/{}", descriptor["digest"].as_str().unwrap().replace(':', "/")))
+    };
+    let manifest = follow(&follow(&read("index.json")["manifests"][0])["manifests"][0]);
+    assert_eq!(follow(&manifest["config"])["config"]["Entrypoint"][0], "/nats-server");
     match find(dir.path(), ".deb") {
         Some(package) => {
             let entries = succeed(Command::new("dpkg-deb").arg("--contents").arg(package));
@@ -42,6 +54,21 @@ fn a_release_has_a_tarball_a_package_a_list_of_dependencies_and_right_checksums(
         }
         None => skipped("the Debian package: dpkg-deb is not installed"),
     }
+}
+
+/// `scripts/check-arm64` runs this under emulation.
+#[test]
+fn a_stream_survives_a_kill() {
+    let mut broker = support::Broker::new("jetstream { store_dir: {dir} }");
+    let mut client = broker.client();
+    client.js_ok("STREAM.CREATE.S", serde_json::json!({"name": "S", "subjects": ["s"]}));
+    (1..=20).for_each(|seq| client.store("s", seq, "payload"));
+    broker.kill();
+    broker.restart();
+    let mut client = broker.client();
+    let first = client.js_ok("STREAM.MSG.GET.S", serde_json::json!({"seq": 1}));
+    assert_eq!(first["message"]["data"], "cGF5bG9hZA==");
+    client.store("s", 21, "payload");
 }
 
 #[test]
@@ -117,7 +144,9 @@ fn systemd_unit_is_valid_and_hardened() {
     // Verifying the unit requires the executable to exist.
     let program = RINGMESH.binary().display().to_string();
     std::fs::write(&unit, text.replace("/usr/bin/ringmesh", &program)).unwrap();
-    let verified = Command::new("systemd-analyze").arg("verify").arg(&unit).output().unwrap();
+    // The man page is installed only with the package.
+    let verified =
+        Command::new("systemd-analyze").args(["verify", "--man=no"]).arg(&unit).output().unwrap();
     assert_eq!(String::from_utf8_lossy(&verified.stderr), "", "{}", verified.status);
     // The threshold is in tenths: up to 2.0 of 10 is what systemd calls OK.
     let mut security = Command::new("systemd-analyze");
