@@ -18,9 +18,8 @@ from test_import import PEER, Stores
 from workload import HOUR, KV, call, create, dump_streams, eventually, publish, pull
 
 ACCOUNTS = "ABC"
-CONFIG = "authorization { timeout: 60 }\naccounts {\n%s\n}" % "\n".join(
-    f"{name} {{ jetstream: enabled, users: [{{user: {name}, password: p}}] }}" for name in ACCOUNTS
-)
+USERS = "\n".join(f"{name} {{ jetstream: enabled, users: [{{user: {name}, password: p}}] }}" for name in ACCOUNTS)
+CONFIG = f"authorization {{ timeout: 60 }}\naccounts {{\n{USERS}\n}}"
 CIPHERS = ["", "key: secret, cipher: chacha", "key: secret, cipher: aes"]
 MEMORY = {"storage": "memory"}
 FROM_IN = {"subjects": [], "sources": [{"name": "IN"}]}
