@@ -117,6 +117,8 @@ tests:
         values: 5x30
       - series: jetstream_consumer_delivered_consumer_seq{consumer_name="C"}
         values: 7x30
+      - series: ringmesh_dead_letters_blocked{consumer_name="C"}
+        values: 1x30
       - series: ringmesh_mesh_missing_links
         values: 1x30
       - series: ringmesh_shed_msgs_total
@@ -144,6 +146,7 @@ tests:
           - { labels: '{alertname="RingmeshStreamsUnderReplicated"}', value: 1 }
           - { labels: '{alertname="RingmeshReplicaLag"}', value: 1 }
           - { labels: '{alertname="RingmeshConsumerStalled"}', value: 1 }
+          - { labels: '{alertname="RingmeshDeadLettersBlocked"}', value: 1 }
           - { labels: '{alertname="RingmeshMissingRoutes"}', value: 1 }
           - { labels: '{alertname="RingmeshRouteSheds"}', value: 1 }
           - { labels: '{alertname="RingmeshMetricsOmitted"}', value: 1 }

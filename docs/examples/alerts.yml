@@ -110,6 +110,12 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: Consumer {{ $labels.consumer_name }} has messages, but receives none.
+      - alert: RingmeshDeadLettersBlocked
+        expr: ringmesh_dead_letters_blocked > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: Consumer {{ $labels.consumer_name }} cannot store its dead letters. See the log.
       - alert: RingmeshMissingRoutes
         expr: ringmesh_mesh_missing_links > 0
         for: 2m

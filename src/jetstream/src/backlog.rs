@@ -15,9 +15,10 @@ use storage::Pending;
 
 use super::api::SuspendedRequest;
 use super::bus::{
-    ACK_ID, API_ID, CONSUMER_ID, DIRECT_ID, DISCARDED_ID, FLOW_ID, MIRROR_GETS, MessageBus,
-    SNAPSHOTS, STREAMS, UPSTREAMS, is_direct_get,
+    ACK_ID, API_ID, CONSUMER_ID, DEAD_LETTER_ID, DIRECT_ID, DISCARDED_ID, FLOW_ID, MIRROR_GETS,
+    MessageBus, SNAPSHOTS, STREAMS, UPSTREAMS, is_direct_get,
 };
+use super::consumer::dead_letter::ReplySubject;
 use super::core::{MESSAGE_VISITS, Timer};
 use super::overload::{Charge, StreamBacklog, Tally};
 use super::stream::Stream;
@@ -220,6 +221,11 @@ impl Streams {
             }
             id @ UPSTREAMS.. => {
                 return self.core.upstream_owners.get((id - UPSTREAMS) as usize).copied();
+            }
+            DEAD_LETTER_ID => {
+                let slot = ReplySubject::parse(&message.subject)?.stream;
+                return (self.streams.get(slot as usize)?.account == message.account)
+                    .then_some(slot);
             }
             DIRECT_ID | MIRROR_GETS.. => {
                 let name = api::resolve(message.account, &message.subject)?.names[0]?;

@@ -29,6 +29,8 @@ pub const DISCARDED_ID: u32 = FIRST_ID + 7;
 pub(crate) const FORWARDED_ID: u32 = FIRST_ID + 8;
 /// The copies of `META.RESCUE` that every server receives.
 pub(crate) const RESCUE_ID: u32 = FIRST_ID + 9;
+/// The PubAcks of dead letters.
+pub(crate) const DEAD_LETTER_ID: u32 = FIRST_ID + 10;
 /// Messages published to a stream; offset by the stream's slot.
 pub(crate) const STREAMS: u32 = FIRST_ID + 0x100;
 /// Snapshot acknowledgements and restore chunks; offset by the job's slot.

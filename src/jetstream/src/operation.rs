@@ -101,6 +101,11 @@ impl GatedBus<'_> {
         self.send(Destination::response(account, subject), 0, body);
     }
 
+    /// Like [`send`](Self::send), for a message with a reply subject.
+    pub(crate) fn request(&mut self, message: Outgoing<'_>) {
+        self.staged.responses.push_tagged(message, ());
+    }
+
     /// Sends committed data at once. The leader is not confirmed, so the data may be outdated.
     pub(crate) fn send_visible(&mut self, _: Visible, message: Outgoing<'_>) -> PublishOutcome {
         message.publish(self.bus)

@@ -30,6 +30,10 @@ pub(crate) enum Resource {
     MetadataBytes,
     /// Start lists of `last_per_subject` consumers.
     StartListBytes,
+    /// The keys of consumers that order by key, while they are busy or have a backlog.
+    KeyBytes,
+    /// The records of messages whose dead letters are not stored yet.
+    FailureBytes,
     /// Progress entries of sources, including those that mirrors find in message headers.
     SourceProgressBytes,
     /// Waiting pull requests.
@@ -73,14 +77,14 @@ impl Resource {
             Self::ReadBytes | Self::SourceProgressBytes => 16 << 20,
             Self::HeldGetBytes => 32 << 20,
             Self::PullBytes | Self::EarlyDeliveryBytes => 64 << 20,
-            Self::ResponseBytes => 64 << 20,
+            Self::ResponseBytes | Self::FailureBytes => 64 << 20,
             Self::GatherBytes => 16 << 20,
             Self::UncommittedBytes => 128 << 20,
             Self::HeldReplyBytes => 256 << 20,
             Self::QueuedBytes => 512 << 20,
             Self::HeldDeliveryBytes => 64 << 20,
             Self::StagedBytes | Self::BackupBytes => 128 << 20,
-            Self::MetadataBytes | Self::StartListBytes => 256 << 20,
+            Self::MetadataBytes | Self::StartListBytes | Self::KeyBytes => 256 << 20,
         }
     }
 }

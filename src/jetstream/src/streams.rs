@@ -20,8 +20,8 @@ use storage::{Health, Partition};
 
 use super::backlog::Backlogs;
 use super::bus::{
-    ACK_ID, API_ID, CONSUMER_ID, DIRECT_ID, DISCARDED_ID, FLOW_ID, MIRROR_GETS, MessageBus,
-    SNAPSHOTS, STREAMS, UPSTREAMS,
+    ACK_ID, API_ID, CONSUMER_ID, DEAD_LETTER_ID, DIRECT_ID, DISCARDED_ID, FLOW_ID, MIRROR_GETS,
+    MessageBus, SNAPSHOTS, STREAMS, UPSTREAMS,
 };
 use super::consumer::StreamRef;
 use super::consumer::acks::AckSubject;
@@ -482,6 +482,7 @@ impl Streams {
                     stream.on_ack(core, bus, ack, &message);
                 }
             }
+            (DEAD_LETTER_ID, Some(stream)) => stream.on_dead_letter_reply(core, &message),
             (FLOW_ID, Some(stream)) => {
                 let name =
                     std::str::from_utf8(&message.subject).ok().and_then(|it| it.split('.').nth(3));

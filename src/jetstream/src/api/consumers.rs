@@ -336,6 +336,7 @@ impl Stream {
         consumer.end_inherited_pulls(core, bus, self.account);
         consumer.bind(core, bus, self.account, self.slot);
         consumer.arm(core, self.slot);
+        self.open_dead_letters(core, bus, slot);
     }
 
     /// Adds a consumer at its start position, and announces it. Returns its slot.
@@ -614,6 +615,14 @@ pub(super) fn unpin(
     consumer.unpin(core, bus, parent, &params.group, "admin");
     handle.wake()?;
     Ok(b"{}".to_vec())
+}
+
+pub(super) fn redrive(
+    mut handle: ConsumerHandle<'_>,
+    request: &Request<'_>,
+    bus: &mut GatedBus<'_>,
+) -> ApiResult {
+    handle.redrive(request, json::read_optional(request.body)?, bus)
 }
 
 /// Adapts the configuration of a sourcing consumer to the stream. Others are left unchanged.

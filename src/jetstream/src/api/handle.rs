@@ -14,6 +14,7 @@ use routing::router::Delivered;
 
 use super::{ApiResult, Completion, Request};
 use crate::consumer::config::ConsumerConfig;
+use crate::consumer::redrive::RedriveRequest;
 use crate::consumer::{Consumer, StreamRef};
 use crate::core::Core;
 use crate::error::{
@@ -215,6 +216,18 @@ impl ConsumerHandle<'_> {
             stream.release_matching(core, stream.consumers[slot].filters.clone());
         }
         self.parent.complete(request, Completion::ConsumerReset(slot, reset_seq), bus)
+    }
+
+    /// Queues messages for the consumer again, and responds.
+    pub(crate) fn redrive(
+        &mut self,
+        request: &Request<'_>,
+        params: RedriveRequest,
+        bus: &mut GatedBus<'_>,
+    ) -> ApiResult {
+        let (stream, core, slot) = self.parts()?;
+        stream.redrive(core, bus, slot, params)?;
+        self.parent.complete(request, Completion::Redriven, bus)
     }
 
     /// Deletes the consumer, and responds.

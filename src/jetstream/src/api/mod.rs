@@ -59,6 +59,7 @@ pub(crate) enum Completion {
     ConsumerInfo(u32),
     /// The same with the new start sequence.
     ConsumerReset(u32, u64),
+    Redriven,
     /// Handle a get request with the selected messages.
     Get,
 }
@@ -79,6 +80,7 @@ impl Completion {
         match self {
             Self::Success => success(),
             Self::Get => unreachable!("a get request is dispatched again"),
+            Self::Redriven => json_response(&stream.tasks.redriven),
             Self::Purged => streams::complete_purge(stream, core, request),
             Self::StreamUpdated => streams::describe(stream, core),
             Self::StreamInfo => streams::complete_info(stream, core, request),
@@ -394,6 +396,7 @@ fn change_consumer(
         JsOp::ConsumerDelete => consumers::delete(handle, request, bus),
         JsOp::ConsumerPause => consumers::pause(handle, request, bus),
         JsOp::ConsumerUnpin => consumers::unpin(handle, request, bus),
+        JsOp::ConsumerRedrive => consumers::redrive(handle, request, bus),
         _ => Err(UNAVAILABLE),
     }
 }

@@ -138,13 +138,12 @@ impl From<ConsumerState> for Progress {
         let deliveries = state.redelivered.iter();
         Self {
             next: state.delivered.stream_seq.saturating_add(1),
-            listed: Vec::new(),
             delivered: state.delivered,
             ack_floor: state.ack_floor,
             pending: pending.collect(),
             deliveries: deliveries.map(|(seq, count)| (*seq, count.saturating_add(1))).collect(),
             exhausted,
-            delays: Vec::new(),
+            ..Self::default()
         }
     }
 }

@@ -118,12 +118,13 @@ impl Stream {
         let kind = AckKind::of(&message.body[message.header_len as usize..message.body.len() - 2]);
         // A crash may have undone the record of its delivery. The message will be delivered again,
         // so the client must not get a confirmation.
-        let is_unknown = seq > consumer.delivered.stream_seq;
+        let is_unknown =
+            seq > consumer.delivered.stream_seq || consumer.may_be_skipped(&self.messages, seq);
         if is_unknown && matches!(kind, AckKind::Ack | AckKind::Next(_) | AckKind::Term(_)) {
             return;
         }
         consumer.active_at = core.now;
-        let is_pending = consumer.pending.contains_key(&seq);
+        let is_pending = consumer.pending.contains_key(&seq) && !consumer.has_failed(seq);
         let parent = StreamRef { account: self.account, name: &self.config.name };
         let (mut acked, at) = (Vec::new(), core.date());
         match kind {
@@ -139,13 +140,15 @@ impl Stream {
                 consumer.record(core, Change::InProgress { seq, at });
             }
             AckKind::Term(reason) => {
-                acked = consumer.acknowledge(core, seq, consumer.ack_floor.last_active.0);
+                if !consumer.fail_on_term(core, seq, reason) {
+                    acked = consumer.acknowledge(core, seq, consumer.ack_floor.last_active.0);
+                }
                 let reason = String::from_utf8_lossy(reason);
                 consumer.send_ack_advisory(core, bus, parent, ack, Some(&reason));
             }
             AckKind::Nak(_) | AckKind::InProgress | AckKind::Unknown => {}
         }
-        if consumer.has_demand() {
+        if consumer.has_demand() || consumer.has_own_work(core.now) {
             consumer.wake(core, self.slot);
         }
         consumer.arm(core, self.slot);

@@ -30,7 +30,7 @@ const DELIVERIES_PER_TURN: usize = 256;
 
 /// Whether the delivery loop continues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Flow {
+pub(super) enum Flow {
     /// There may be more.
     Continue,
     /// Nothing can be delivered now.
@@ -94,8 +94,11 @@ impl Stream {
         consumer.check_binding(core, bus, self.account, stream_slot);
         consumer.drop_abandoned_pulls(core);
         let is_due = !consumer.is_paused(core.date()) && consumer.delayed_until <= core.now;
+        // A failed disk records no acknowledgement. After a restart, a message would then follow
+        // its successor.
+        let may_reorder = consumer.keys.is_some() && self.has_failed(core);
         let mut acked = Vec::new();
-        if is_due && !self.is_leaving(core) && self.is_announced(core, slot) {
+        if is_due && !may_reorder && !self.is_leaving(core) && self.is_announced(core, slot) {
             let mut served = 0;
             while self.deliver_one(slot, core, bus, &mut acked) == Flow::Continue {
                 served += 1;
@@ -116,6 +119,10 @@ impl Stream {
             consumer.log(core, Change::Advanced { seq, consumer_seq, at });
         }
         self.release(core, &acked);
+        if self.is_complete && !self.is_leaving(core) && !self.has_failed(core) {
+            self.search_backlogs(core, slot);
+            self.send_dead_letters(core, bus, slot);
+        }
         let consumer = &mut self.consumers[slot];
         if self.config.num_replicas > 1 {
             consumer.record_skipped(core);
@@ -193,11 +200,15 @@ impl Stream {
         if let Some(evicted) = evicted.filter(|copy| consumer.may_deliver(core.now, &copy.meta)) {
             return self.next_evicted(core, slot, pull_index, evicted, needs);
         }
-        let Ok(pick) = consumer.pick(&self.messages) else {
+        let Ok(pick) = consumer.pick(core, &self.messages) else {
             return Err(self.park_consumer(core, slot, Wait::Disk));
         };
         let (seq, deliveries, stored) = match pick {
             Pick::Nothing => return Err(Flow::Stop),
+            Pick::Blocked => {
+                consumer.end_blocked_pulls(core, bus, self.account);
+                return Err(Flow::Stop);
+            }
             Pick::Skipped => return Err(Flow::Continue),
             Pick::Removed { seq } => {
                 consumer.log_removed(core, seq);
@@ -223,7 +234,7 @@ impl Stream {
         match found {
             Ok(true) => Ok(Next { pull_index, seq, deliveries, stored, is_evicted: false, needs }),
             Ok(false) => {
-                self.consumers[slot].skip(seq);
+                self.consumers[slot].skip(seq, &stored.subject);
                 Err(Flow::Continue)
             }
             Err(wait) => {
@@ -255,7 +266,7 @@ impl Stream {
     }
 
     /// Parks a consumer once, although it may run again before it is woken.
-    fn park_consumer(&mut self, core: &mut Core, slot: u32, wait: Wait) -> Flow {
+    pub(super) fn park_consumer(&mut self, core: &mut Core, slot: u32, wait: Wait) -> Flow {
         if !std::mem::replace(&mut self.consumers[slot].is_parked[wait as usize], true) {
             self.park(core, wait, Reader::Consumer(self.slot, slot, wait));
         }
@@ -293,7 +304,9 @@ impl Stream {
         {
             return consumer.on_no_interest(core, account, self.slot, Some(pull_index));
         }
-        let left = consumer.num_pending.saturating_sub(u64::from(deliveries == 1 && !is_evicted));
+        // A redriven message is pending, although its delivery count starts again.
+        let is_new = deliveries == 1 && !consumer.pending.contains_key(&seq);
+        let left = consumer.num_pending.saturating_sub(u64::from(is_new && !is_evicted));
         let (reply, size) = consumer.encode_reply(core, &stored, deliveries, left);
         if let Some(pull_index) = pull_index
             && consumer.waiting[pull_index].bytes_left.is_some_and(|left| left < size)
@@ -315,13 +328,17 @@ impl Stream {
         let found = LoadedMessage { stored: &stored, body: &core.body };
         let (header_len, body) = encode_body(found, consumer.config.headers_only, pin.as_deref());
         let message = Outgoing { to, reply: Some(&reply), header_len, body: &body };
-        let kind = if deliveries > 1 { Kind::Redelivery } else { Kind::Delivery };
+        let kind = if is_new { Kind::Delivery } else { Kind::Redelivery };
         let sent = consumer.window.send(core.now, bus, message, kind, needs);
         core.scratch = reply;
         if sent == PublishOutcome::NoInterest {
             return consumer.on_no_interest(core, account, self.slot, pull_index);
         }
-        let change = Change::Delivered { seq, deliveries, at: core.date() };
+        let at = core.date();
+        let change = match consumer.keys.as_ref().filter(|_| is_new) {
+            Some(keys) => Change::DeliveredWithKey { seq, at, key: keys.key_of(&stored.subject) },
+            None => Change::Delivered { seq, deliveries, at },
+        };
         consumer.apply(change, core.clocks());
         consumer.num_pending = left;
         consumer.update_pace(core.now, stored.time, size);
@@ -383,7 +400,9 @@ impl Consumer {
         let is_ordered_pull = self.push.is_none()
             && self.config.is_ordered()
             && self.config.ack_policy == AckPolicy::None;
-        (self.config.max_deliver > 0 && !is_ordered_pull) || !self.redeliveries.is_empty()
+        (self.config.max_deliver > 0 && !is_ordered_pull)
+            || !self.redeliveries.is_empty()
+            || self.keys.is_some()
     }
 
     /// Whether a new message must commit before its delivery is recorded. If both were in one log
@@ -412,9 +431,12 @@ impl Consumer {
         }
     }
 
-    /// Whether `max_ack_pending` and the pacing allow a first delivery now.
+    /// Whether `max_ack_pending` and the pacing allow a first delivery now, and no key forbids it.
     fn may_deliver(&self, now: u64, meta: &Meta) -> bool {
-        !self.is_full() && self.listed.is_empty() && self.paced_until(now, meta.time).is_none()
+        !self.is_full()
+            && self.listed.is_empty()
+            && self.keys.is_none()
+            && self.paced_until(now, meta.time).is_none()
     }
 
     /// Builds `<ack subject>@<original subject>` in the scratch buffer, which the caller must put
@@ -495,6 +517,23 @@ impl Consumer {
         });
     }
 
+    /// Ends the requests that must not wait for a key. A client that fills a batch would otherwise
+    /// hold its messages, and so their keys, until the request expires.
+    fn end_blocked_pulls(&mut self, core: &mut Core, bus: &mut GatedBus<'_>, account: AccountId) {
+        self.waiting.retain(|pull| {
+            let outlet = (account, &mut self.window);
+            if pull.ends_when_drained() {
+                pull.end(core, bus, outlet, "404 No Messages", "");
+            } else if pull.sent > 0 {
+                pull.end(core, bus, outlet, "408 Request Timeout", &pull.pending_headers());
+            } else {
+                return true;
+            }
+            self.active_at = core.now;
+            false
+        });
+    }
+
     /// Handles a delivery without interest: drops the pull request or suspends the push consumer.
     fn on_no_interest(
         &mut self,
@@ -569,7 +608,7 @@ impl Consumer {
     }
 
     /// Stops redelivering a message that has reached `max_deliver`. It can still be acknowledged.
-    fn exhaust(
+    pub(super) fn exhaust(
         &mut self,
         core: &mut Core,
         bus: &mut GatedBus<'_>,
@@ -577,7 +616,11 @@ impl Consumer {
         stream_seq: u64,
     ) {
         let deliveries = self.delivery_count(stream_seq);
-        self.record(core, Change::Exhausted { seq: stream_seq });
+        let change = match self.options.dead_letter {
+            Some(_) => Change::Failed { seq: stream_seq, at: core.date(), term: None },
+            None => Change::Exhausted { seq: stream_seq },
+        };
+        self.record(core, change);
         core.charge(4 * MESSAGE_VISITS);
         let StreamRef { account, name: stream } = stream;
         let advisory = MessageAdvisory {
@@ -595,7 +638,8 @@ impl Consumer {
 
     /// Schedules the consumer's timer for its earliest deadline.
     pub(crate) fn arm(&mut self, core: &mut Core, stream: u32) {
-        let mut at = [self.next_ack_deadline(), self.next_heartbeat()]
+        let retry = self.dead_letters.as_ref().and_then(|dead| dead.next_deadline(core.now));
+        let mut at = [self.next_ack_deadline(), self.next_heartbeat(), retry]
             .into_iter()
             .flatten()
             .min()

@@ -5,14 +5,17 @@
 
 pub(super) mod acks;
 pub(super) mod config;
+pub(super) mod dead_letter;
 pub(super) mod deliver;
 pub(super) mod handover;
 pub(super) mod held;
+mod keys;
 pub(super) mod options;
 pub(super) mod pacing;
 pub(super) mod persist;
 pub(super) mod pull;
 pub(super) mod push;
+pub(super) mod redrive;
 mod relay;
 pub(super) mod seek;
 pub(super) mod sourcing;
@@ -29,8 +32,10 @@ use storage::{Meta, Scan};
 
 use self::acks::Terminated;
 use self::config::ConsumerConfig;
+use self::dead_letter::DeadLetters;
 use self::handover::Inboxes;
 use self::held::Window;
+use self::keys::Keys;
 use self::options::Options;
 use self::pacing::Pace;
 use self::persist::Persistence;
@@ -89,6 +94,10 @@ pub(crate) struct Consumer {
     pub(crate) deliveries: BTreeMap<u64, u32>,
     /// Unacknowledged messages that reached `max_deliver`.
     exhausted: BTreeSet<u64>,
+    /// `None` unless it orders by key.
+    keys: Option<Box<Keys>>,
+    /// `None` unless it has, or has had, the option for dead letters.
+    dead_letters: Option<Box<DeadLetters>>,
     /// Unacknowledged messages that the stream has removed, until their advisories are sent.
     terminated: Vec<Terminated>,
     pub(crate) num_pending: u64,
@@ -150,6 +159,8 @@ pub(crate) enum Pick {
     Removed { seq: u64 },
     /// The cursor has passed messages that do not match or are gone. There are more to search.
     Skipped,
+    /// The remaining messages wait for their keys.
+    Blocked,
     /// Nothing can be delivered now.
     Nothing,
 }
@@ -167,12 +178,12 @@ impl Consumer {
         config: ConsumerConfig,
         permit: Permit,
     ) -> Self {
+        let options = Options::of(&config);
         Self {
             slot: 0,
             id,
             name: name.into(),
             filters: config.filters(),
-            options: Options::of(&config),
             created: core.date(),
             next: 1,
             skipped_from: None,
@@ -184,6 +195,9 @@ impl Consumer {
             redeliveries: BTreeSet::new(),
             deliveries: BTreeMap::new(),
             exhausted: BTreeSet::new(),
+            keys: options.order_by.map(|order_by| Box::new(Keys::new(order_by, &permit))),
+            dead_letters: None,
+            options,
             terminated: Vec::new(),
             num_pending: 0,
             is_counted: false,
@@ -218,7 +232,7 @@ impl Consumer {
     fn configure(&mut self, config: ConsumerConfig) {
         self.permit.resize(config.memory_size());
         self.evicted = None;
-        self.options = Options::of(&config);
+        let options_before = std::mem::replace(&mut self.options, Options::of(&config));
         let before = std::mem::replace(&mut *self.config, config);
         if before.rate_limit_bps != self.config.rate_limit_bps {
             // The remaining delay was computed for the old rate.
@@ -226,6 +240,12 @@ impl Consumer {
         }
         if before.ack_wait != self.config.ack_wait || before.backoff != self.config.backoff {
             self.recompute_deadlines();
+        }
+        if options_before.dead_letter != self.options.dead_letter {
+            self.dead_letters_mut().retry_all();
+        }
+        if self.options.dead_letter.is_some() {
+            self.requeue_redeliveries();
         }
     }
 
@@ -253,13 +273,19 @@ impl Consumer {
         }
     }
 
+    /// Whether it has work that does not wait for a pull request or a subscriber.
+    pub(crate) fn has_own_work(&self, now: u64) -> bool {
+        self.keys.as_ref().is_some_and(|keys| keys.has_searches())
+            || self.dead_letters.as_ref().is_some_and(|dead| dead.next_due(now).is_some())
+    }
+
     pub(crate) fn is_paused(&self, date: u64) -> bool {
         self.config.pause_until.0 > date
     }
 
     /// Whether interest or work queue retention must keep a matching message for this consumer.
-    pub(crate) fn needs(&self, seq: u64) -> bool {
-        seq >= self.next
+    pub(crate) fn needs(&self, seq: u64, subject: &[u8]) -> bool {
+        seq >= self.undelivered_from(subject)
             || self.pending.contains_key(&seq)
             || self.exhausted.contains(&seq)
             || self.listed.contains(&seq)
@@ -279,10 +305,12 @@ impl Consumer {
 
     /// Handles the removal of a matching message. Returns whether it was unacknowledged, in which
     /// case delivery may resume.
-    pub(crate) fn on_removed(&mut self, seq: u64) -> bool {
+    pub(crate) fn on_removed(&mut self, seq: u64, subject: &[u8]) -> bool {
         if self.listed.remove(&seq) {
             self.charge_start_list();
-        } else if seq < self.next {
+        } else if seq < self.next
+            && !self.keys.as_mut().is_some_and(|keys| keys.on_removed(seq, subject))
+        {
             return self.mark_acked(seq);
         }
         self.num_pending = self.num_pending.saturating_sub(1);
@@ -307,13 +335,17 @@ impl Consumer {
     }
 
     /// Skips a corrupt message.
-    pub(crate) fn skip(&mut self, seq: u64) {
-        self.on_removed(seq);
+    pub(crate) fn skip(&mut self, seq: u64, subject: &[u8]) {
+        self.on_removed(seq, subject);
         self.next = self.next.max(seq + 1);
     }
 
     /// Selects the next message. Redeliveries have priority.
-    pub(crate) fn pick(&mut self, messages: &Messages) -> Result<Pick, storage::Pending> {
+    pub(crate) fn pick(
+        &mut self,
+        core: &mut Core,
+        messages: &Messages,
+    ) -> Result<Pick, storage::Pending> {
         self.skipped_from = None;
         if let Some(seq) = self.redeliveries.first().copied() {
             let Some(stored) = messages.get(seq)? else {
@@ -333,10 +365,13 @@ impl Consumer {
         if self.is_full() {
             return Ok(Pick::Nothing);
         }
+        if self.keys.is_some() {
+            return self.pick_by_key(core, messages);
+        }
         if let Some(seq) = self.listed.first().copied() {
             let Some(stored) = messages.get(seq)? else {
                 // After a filter update, the consumer is not notified of every removal.
-                self.on_removed(seq);
+                self.on_removed(seq, b"");
                 return Ok(Pick::Skipped);
             };
             return Ok(Pick::Message { seq, deliveries: 1, stored });

@@ -8,6 +8,8 @@ use base::ids::AccountId;
 use storage::Partition;
 
 use super::config::{ConsumerConfig, DeliverPolicy};
+use super::dead_letter::Failure;
+use super::keys::KeyAt;
 use super::state::{Change, Progress};
 use super::{Consumer, SequencePair};
 use crate::core::{Core, Event};
@@ -47,7 +49,7 @@ impl ConsumerConfig {
 
 impl Consumer {
     /// Persists a change that has been applied.
-    pub(crate) fn log(&mut self, core: &Core, change: Change) {
+    pub(crate) fn log(&mut self, core: &Core, change: Change<'_>) {
         // The interval grows with the state, so checkpoints add a constant cost per change.
         let changes_max = CHANGES_MIN.max(self.state_len());
         let Some(Persistence { table, progress_key, changes: Some(changes), scratch }) =
@@ -255,7 +257,7 @@ fn name_of(config: &ConsumerConfig) -> &str {
     if config.durable_name.is_empty() { &config.name } else { &config.durable_name }
 }
 
-fn encode_change(fields: &mut Fields<'_>, change: Change) {
+fn encode_change(fields: &mut Fields<'_>, change: Change<'_>) {
     let numbers: &[u64] = match change {
         Change::Delivered { seq, deliveries, at } => &[0, seq, deliveries.into(), at],
         Change::Advanced { seq, consumer_seq, at } => &[1, seq, consumer_seq, at],
@@ -266,11 +268,36 @@ fn encode_change(fields: &mut Fields<'_>, change: Change) {
         Change::Exhausted { seq } => &[6, seq],
         Change::Purged { first } => &[7, first],
         Change::Skipped { seq } => &[8, seq],
+        Change::DeliveredWithKey { seq, at, .. } => &[16, seq, at],
+        Change::Blocked { seq, .. } => &[17, seq],
+        Change::Unblocked { .. } => &[18, 0],
+        Change::Failed { seq, at, .. } => &[19, seq, at],
+        Change::Redriven { seq, at, .. } => &[20, seq, at],
     };
     encode_numbers(fields, numbers);
+    if let Change::DeliveredWithKey { key, .. }
+    | Change::Blocked { key, .. }
+    | Change::Unblocked { key }
+    | Change::Redriven { key, .. } = change
+    {
+        fields.bytes(key);
+    } else if let Change::Failed { term, .. } = change {
+        encode_term(fields, term);
+    }
 }
 
-fn decode_change(fields: &mut Reader<'_>) -> Result<Change, String> {
+fn encode_term(fields: &mut Fields<'_>, term: Option<&str>) {
+    fields.number(term.is_some().into());
+    if let Some(text) = term {
+        fields.bytes(text.as_bytes());
+    }
+}
+
+fn decode_term<'a>(fields: &mut Reader<'a>) -> Result<Option<&'a str>, String> {
+    (fields.number()? != 0).then(|| fields.text()).transpose()
+}
+
+fn decode_change<'a>(fields: &mut Reader<'a>) -> Result<Change<'a>, String> {
     let (kind, seq) = (fields.number()?, fields.number()?);
     Ok(match kind {
         0 => Change::Delivered { seq, deliveries: fields.small()?, at: fields.number()? },
@@ -282,6 +309,11 @@ fn decode_change(fields: &mut Reader<'_>) -> Result<Change, String> {
         6 => Change::Exhausted { seq },
         7 => Change::Purged { first: seq },
         8 => Change::Skipped { seq },
+        16 => Change::DeliveredWithKey { seq, at: fields.number()?, key: fields.bytes()? },
+        17 => Change::Blocked { seq, key: fields.bytes()? },
+        18 => Change::Unblocked { key: fields.bytes()? },
+        19 => Change::Failed { seq, at: fields.number()?, term: decode_term(fields)? },
+        20 => Change::Redriven { seq, at: fields.number()?, key: fields.bytes()? },
         other => return Err(format!("unknown consumer change {other}")),
     })
 }
@@ -296,6 +328,16 @@ fn encode_progress(fields: &mut Fields<'_>, progress: &Progress) {
     encode_rows(fields, &progress.deliveries, |(seq, count)| [*seq, (*count).into()]);
     encode_rows(fields, &progress.exhausted, |seq| [*seq]);
     encode_rows(fields, &progress.delays, |row| (*row).into());
+    for keys in [&progress.held_keys, &progress.backlogs] {
+        encode_rows(fields, keys, |(seq, _)| [*seq]);
+        for (_, key) in keys {
+            fields.bytes(key);
+        }
+    }
+    encode_rows(fields, &progress.failures, |(seq, failure)| [*seq, failure.at]);
+    for (_, failure) in &progress.failures {
+        encode_term(fields, failure.term.as_deref());
+    }
 }
 
 fn decode_progress(fields: &mut Reader<'_>) -> Result<Progress, String> {
@@ -319,7 +361,21 @@ fn decode_progress(fields: &mut Reader<'_>) -> Result<Progress, String> {
         })?,
         exhausted: decode_rows(fields, |[seq]| seq)?,
         delays: decode_rows::<_, 2>(fields, Into::into)?,
+        held_keys: decode_keys(fields)?,
+        backlogs: decode_keys(fields)?,
+        failures: decode_failures(fields)?,
     })
+}
+
+fn decode_keys(fields: &mut Reader<'_>) -> Result<Vec<KeyAt>, String> {
+    let seqs = decode_rows(fields, |[seq]| seq)?;
+    seqs.into_iter().map(|seq| Ok((seq, fields.bytes()?.into()))).collect()
+}
+
+fn decode_failures(fields: &mut Reader<'_>) -> Result<Vec<(u64, Failure)>, String> {
+    let rows = decode_rows(fields, |row: [u64; 2]| row)?.into_iter();
+    rows.map(|[seq, at]| Ok((seq, Failure { at, term: decode_term(fields)?.map(Into::into) })))
+        .collect()
 }
 
 fn encode_numbers(fields: &mut Fields<'_>, numbers: &[u64]) {
@@ -372,6 +428,12 @@ mod tests {
             deliveries: vec![(1, u32::MAX)],
             exhausted: vec![2],
             delays: vec![(8, u64::MAX)],
+            held_keys: vec![(1, b"s.a"[..].into()), (8, b"s.b"[..].into())],
+            backlogs: vec![(5, b"s.a"[..].into())],
+            failures: vec![
+                (1, Failure { at: 1 << 60, term: None }),
+                (8, Failure { at: 7, term: Some("bad".into()) }),
+            ],
         };
         let mut value = Vec::new();
         encode_progress(&mut Fields(&mut value), &progress);

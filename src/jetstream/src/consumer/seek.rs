@@ -65,7 +65,8 @@ impl Seek {
         consumer: &mut Consumer,
         messages: &Messages,
     ) -> Result<ControlFlow<()>, Pending> {
-        let needs_no_scan = consumer.filters.is_empty() || consumer.next > messages.last_seq();
+        let needs_no_scan = consumer.first_skipped().is_none()
+            && (consumer.filters.is_empty() || consumer.next > messages.last_seq());
         match self.goal {
             Goal::Start => (consumer.next, self.goal) = consumer.start_position(messages)?,
             Goal::Reconcile(from) => {
@@ -97,7 +98,8 @@ impl Seek {
         let result = self.scan.step::<()>(messages, |subject, state| {
             match &mut self.goal {
                 Goal::Count(count) => {
-                    *count += messages.count_of(subject, state, consumer.next)?;
+                    *count +=
+                        messages.count_of(subject, state, consumer.undelivered_from(subject))?;
                     self.first = Some(self.first.map_or(state.first, |it| it.min(state.first)));
                 }
                 Goal::Last(last) => *last = Some(state.last).max(*last),

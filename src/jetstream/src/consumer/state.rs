@@ -10,6 +10,8 @@
 use ring::Clocks;
 
 use super::config::AckPolicy;
+use super::dead_letter::Failure;
+use super::keys::KeyAt;
 use super::{Consumer, SequencePair};
 use crate::core::Core;
 use crate::json::Stamp;
@@ -18,7 +20,7 @@ use crate::time::{date_at, past_time_at};
 
 /// A change to a consumer's delivery state. Times are nanoseconds since the Unix epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Change {
+pub(crate) enum Change<'a> {
     /// A message was delivered for the `deliveries`-th time.
     Delivered { seq: u64, deliveries: u32, at: u64 },
     /// A consumer without acknowledgements has delivered everything up to `seq`.
@@ -37,6 +39,16 @@ pub(crate) enum Change {
     Purged { first: u64 },
     /// No message after the last delivery, up to `seq`, is for this consumer.
     Skipped { seq: u64 },
+    /// A message was delivered for the first time, and has made its key busy.
+    DeliveredWithKey { seq: u64, at: u64, key: &'a [u8] },
+    /// `seq` is the first message of a key that the cursor has passed without delivering it.
+    Blocked { seq: u64, key: &'a [u8] },
+    /// No message of a key is undelivered below the cursor.
+    Unblocked { key: &'a [u8] },
+    /// A message is to become a dead letter: after a TERM with this text, or else at `max_deliver`.
+    Failed { seq: u64, at: u64, term: Option<&'a str> },
+    /// A message is queued again with no deliveries. `key` is empty unless the consumer has keys.
+    Redriven { seq: u64, at: u64, key: &'a [u8] },
 }
 
 /// A checkpoint of a consumer's delivery state.
@@ -52,6 +64,12 @@ pub(crate) struct Progress {
     pub(crate) exhausted: Vec<u64>,
     /// Stream sequence and delay of the pending messages with a NAK.
     pub(crate) delays: Vec<(u64, u64)>,
+    /// Stream sequence and ordering key of the pending messages.
+    pub(crate) held_keys: Vec<KeyAt>,
+    /// The sequence from which a key is undelivered, and the key.
+    pub(crate) backlogs: Vec<KeyAt>,
+    /// The messages whose dead letters are not stored yet, by stream sequence.
+    pub(crate) failures: Vec<(u64, Failure)>,
 }
 
 /// A delivered message that is not acknowledged yet.
@@ -69,15 +87,19 @@ pub(crate) struct Pending {
 
 /// The deadline of a message that is queued for redelivery.
 const QUEUED: u64 = 0;
+/// A deadline that has always passed, so that the consumer's timer handles the message at once.
+const OVERDUE: u64 = 1;
+/// The deadline of a message that waits for its dead letter.
+const NEVER: u64 = u64::MAX;
 
 impl Consumer {
     /// Applies a change and logs it.
-    pub(crate) fn record(&mut self, core: &mut Core, change: Change) {
+    pub(crate) fn record(&mut self, core: &mut Core, change: Change<'_>) {
         self.apply(change, core.clocks());
         self.log(core, change);
     }
 
-    pub(crate) fn apply(&mut self, change: Change, clocks: Clocks) {
+    pub(crate) fn apply(&mut self, change: Change<'_>, clocks: Clocks) {
         let since = |at| past_time_at(clocks, at);
         match change {
             Change::Delivered { seq, deliveries, at } => {
@@ -102,6 +124,7 @@ impl Consumer {
             Change::InProgress { seq, at } => self.start_ack_wait(seq, since(at)),
             // As in nats-server, the ack floor stays below the message.
             Change::Exhausted { seq } => {
+                self.drop_failure(seq);
                 if self.remove_pending(seq).is_some() {
                     self.deliveries.entry(seq).or_insert(1);
                     self.exhausted.insert(seq);
@@ -115,16 +138,70 @@ impl Consumer {
                     self.ack_floor.stream_seq = seq;
                 }
             }
+            Change::DeliveredWithKey { seq, at, key } => {
+                self.apply(Change::Delivered { seq, deliveries: 1, at }, clocks);
+                self.acquire_key(seq, key);
+            }
+            Change::Blocked { seq, key } => {
+                self.advance_past(seq);
+                self.set_backlog(key, Some(seq));
+            }
+            Change::Unblocked { key } => self.set_backlog(key, None),
+            Change::Failed { seq, at, term } => {
+                self.add_failure(seq, Failure { at, term: term.map(Into::into) });
+            }
+            Change::Redriven { seq, at, key } => {
+                self.exhausted.remove(&seq);
+                self.deliveries.insert(seq, 0);
+                // With this consumer sequence, its acknowledgement lets the ack floor move on.
+                let consumer_seq = self.ack_floor.consumer_seq.saturating_add(1);
+                let since = since(at);
+                let pending = Pending { consumer_seq, since, due: QUEUED, is_delayed: true };
+                self.pending.entry(seq).or_insert(pending);
+                self.set_deadline(seq, QUEUED, true);
+                self.acquire_key(seq, key);
+            }
+        }
+    }
+
+    /// Makes a key busy with a pending message, if the consumer orders by key.
+    fn acquire_key(&mut self, seq: u64, key: &[u8]) {
+        if let Some(keys) = &mut self.keys
+            && let Some(pending) = self.pending.get(&seq)
+        {
+            keys.acquire(key, seq, pending.consumer_seq);
+        }
+    }
+
+    fn set_backlog(&mut self, key: &[u8], first: Option<u64>) {
+        if let Some(keys) = &mut self.keys {
+            keys.set_backlog(key, first);
+        }
+        self.raise_keyed_floor();
+    }
+
+    fn add_failure(&mut self, seq: u64, failure: Failure) {
+        self.set_deadline(seq, NEVER, true);
+        self.dead_letters_mut().insert(seq, failure);
+    }
+
+    fn drop_failure(&mut self, seq: u64) {
+        if let Some(dead) = &mut self.dead_letters {
+            dead.remove(seq);
         }
     }
 
     fn on_delivered(&mut self, seq: u64, deliveries: u32, since: u64) {
         self.delivered.consumer_seq = self.delivered.consumer_seq.saturating_add(1);
-        if deliveries == 1 {
-            self.advance_past(seq);
-            self.delivered.stream_seq = seq;
-        } else {
+        if deliveries > 1 {
             self.deliveries.insert(seq, deliveries);
+        } else if self.pending.contains_key(&seq) {
+            // The message was redriven.
+            self.deliveries.remove(&seq);
+        } else {
+            // A message that has waited for its key may precede the last delivery.
+            self.advance_past(seq);
+            self.delivered.stream_seq = self.delivered.stream_seq.max(seq);
         }
         if self.config.ack_policy == AckPolicy::None {
             self.ack_floor = self.delivered;
@@ -157,6 +234,9 @@ impl Consumer {
         self.advance_past(last);
         self.delivered.stream_seq = self.delivered.stream_seq.max(last);
         self.ack_floor.stream_seq = self.ack_floor.stream_seq.max(last);
+        if let Some(keys) = &mut self.keys {
+            keys.on_purged(first);
+        }
     }
 
     fn start_ack_wait(&mut self, seq: u64, at: u64) {
@@ -168,10 +248,28 @@ impl Consumer {
     fn start_delay(&mut self, seq: u64, at: u64, delay: u64) {
         let Some(pending) = self.pending.get_mut(&seq) else { return };
         pending.since = at;
-        self.set_deadline(seq, if delay == 0 { QUEUED } else { at.saturating_add(delay) }, true);
+        let due = if delay == 0 { self.immediate_deadline(seq) } else { at.saturating_add(delay) };
+        self.set_deadline(seq, due, true);
+    }
+
+    /// The deadline of a message that is due now. One that becomes a dead letter instead of being
+    /// redelivered must not wait for a worker.
+    fn immediate_deadline(&self, seq: u64) -> u64 {
+        let fails = self.options.dead_letter.is_some() && self.has_reached_max_deliver(seq);
+        if fails { OVERDUE } else { QUEUED }
+    }
+
+    /// Applies a new `max_deliver` or dead letter option to the queued redeliveries.
+    pub(super) fn requeue_redeliveries(&mut self) {
+        for seq in self.redeliveries.clone() {
+            self.set_deadline(seq, self.immediate_deadline(seq), self.pending[&seq].is_delayed);
+        }
     }
 
     fn set_deadline(&mut self, seq: u64, due: u64, is_delayed: bool) {
+        if self.has_failed(seq) {
+            return;
+        }
         let Some(pending) = self.pending.get_mut(&seq) else { return };
         pending.is_delayed = is_delayed;
         match std::mem::replace(&mut pending.due, due) {
@@ -195,7 +293,9 @@ impl Consumer {
     pub(crate) fn redeliver_pending(&mut self) {
         let waiting = self.pending.iter().filter(|(_, it)| !it.is_delayed);
         let waiting: Vec<u64> = waiting.map(|(seq, _)| *seq).collect();
-        waiting.into_iter().for_each(|seq| self.set_deadline(seq, QUEUED, true));
+        waiting
+            .into_iter()
+            .for_each(|seq| self.set_deadline(seq, self.immediate_deadline(seq), true));
     }
 
     /// Queues one message whose deadline has passed for redelivery, and returns its sequence.
@@ -229,22 +329,34 @@ impl Consumer {
     /// Drops the state of a message. Returns whether it was unacknowledged.
     pub(super) fn mark_acked(&mut self, seq: u64) -> bool {
         self.deliveries.remove(&seq);
+        self.drop_failure(seq);
         let was_exhausted = self.exhausted.remove(&seq);
         let Some(pending) = self.remove_pending(seq) else { return was_exhausted };
-        match self.pending.first_key_value() {
+        match self.first_above_floor() {
+            _ if self.keys.is_some() => self.raise_keyed_floor(),
             None => {
                 let last_active = self.ack_floor.last_active;
                 self.ack_floor = SequencePair { last_active, ..self.delivered };
             }
             Some((next, open))
-                if pending.consumer_seq == self.ack_floor.consumer_seq.saturating_add(1) =>
+                if pending.consumer_seq <= self.ack_floor.consumer_seq.saturating_add(1) =>
             {
-                self.ack_floor.consumer_seq = open.consumer_seq.saturating_sub(1);
-                self.ack_floor.stream_seq = next.saturating_sub(1);
+                self.raise_floor(open.consumer_seq.saturating_sub(1), next.saturating_sub(1));
             }
             Some(_) => {}
         }
         true
+    }
+
+    /// The first pending message that holds the ack floor back. A redriven one may be below it.
+    pub(super) fn first_above_floor(&self) -> Option<(u64, Pending)> {
+        let mut above = self.pending.range(self.ack_floor.stream_seq.saturating_add(1)..);
+        above.next().map(|(seq, pending)| (*seq, *pending))
+    }
+
+    pub(super) fn raise_floor(&mut self, consumer_seq: u64, stream_seq: u64) {
+        self.ack_floor.consumer_seq = self.ack_floor.consumer_seq.max(consumer_seq);
+        self.ack_floor.stream_seq = self.ack_floor.stream_seq.max(stream_seq);
     }
 
     /// Unlike single acknowledgements, this moves the ack floor past exhausted messages.
@@ -252,10 +364,9 @@ impl Consumer {
         let covered = self.unacked_up_to(seq);
         covered.iter().for_each(|seq| _ = self.mark_acked(*seq));
         if !covered.is_empty()
-            && let Some((next, open)) = self.pending.first_key_value()
+            && let Some((next, open)) = self.first_above_floor()
         {
-            self.ack_floor.consumer_seq = open.consumer_seq.saturating_sub(1);
-            self.ack_floor.stream_seq = next.saturating_sub(1);
+            self.raise_floor(open.consumer_seq.saturating_sub(1), next.saturating_sub(1));
         }
     }
 
@@ -263,6 +374,9 @@ impl Consumer {
         let pending = self.pending.remove(&seq)?;
         self.due.remove(&(pending.due, seq));
         self.redeliveries.remove(&seq);
+        if let Some(keys) = &mut self.keys {
+            keys.release(seq, pending.consumer_seq);
+        }
         Some(pending)
     }
 
@@ -280,6 +394,12 @@ impl Consumer {
             return Ok(None);
         };
         messages.charge(4);
+        // The state in a backup, or from nats-server, has no keys.
+        if let Some(keys) = self.keys.as_ref().filter(|keys| !keys.is_held_by(seq))
+            && let Some(stored) = messages.get(seq)?
+        {
+            self.acquire_key(seq, keys.key_of(&stored.subject));
+        }
         if !messages.contains(seq)? {
             if self.mark_acked(seq) {
                 self.log_removed(core, seq);
@@ -292,14 +412,19 @@ impl Consumer {
 
     /// The number of sequences in its [`Progress`].
     pub(crate) fn state_len(&self) -> usize {
-        self.listed.len() + self.pending.len() + self.deliveries.len() + self.exhausted.len()
+        self.listed.len()
+            + self.pending.len()
+            + self.deliveries.len()
+            + self.exhausted.len()
+            + self.keys.as_ref().map_or(0, |keys| keys.state_len())
+            + self.dead_letters.as_ref().map_or(0, |dead| dead.len())
     }
 
     /// Takes a checkpoint.
     pub(crate) fn progress(&self, clocks: Clocks) -> Progress {
         let delayed = self.pending.iter().filter(|(_, it)| it.is_delayed);
         let pending = self.pending.iter();
-        Progress {
+        let mut progress = Progress {
             next: self.next,
             listed: self.listed.iter().copied().collect(),
             delivered: self.delivered,
@@ -312,20 +437,51 @@ impl Consumer {
             delays: delayed
                 .map(|(seq, open)| (*seq, open.due.saturating_sub(open.since)))
                 .collect(),
+            ..Progress::default()
+        };
+        if let Some(keys) = &self.keys {
+            keys.save(&mut progress);
         }
+        if let Some(dead) = &self.dead_letters {
+            dead.save(&mut progress);
+        }
+        progress
     }
 
     /// A checkpoint for a backup, whose format has no NAK delays. As in nats-server, such a message
     /// gets the timestamp from which its ack wait ends at the same time.
+    ///
+    /// The format has no failures or backlogs either. A failed message is due at once, and a consumer
+    /// with backlogs is recorded as of its ack floor, so that nothing is lost.
     pub(crate) fn backup_progress(&self, clocks: Clocks) -> Progress {
-        let mut progress = Progress { delays: Vec::new(), ..self.progress(clocks) };
+        let Progress { next, listed, delivered, ack_floor, pending, deliveries, exhausted, .. } =
+            self.progress(clocks);
+        let mut progress = Progress {
+            next,
+            listed,
+            delivered,
+            ack_floor,
+            pending,
+            deliveries,
+            exhausted,
+            ..Progress::default()
+        };
         for ((seq, _, since), pending) in progress.pending.iter_mut().zip(self.pending.values()) {
             if pending.is_delayed {
-                let due = if pending.due == QUEUED { pending.since } else { pending.due };
+                let is_due = pending.due <= OVERDUE || self.has_failed(*seq);
+                let due = if is_due { pending.since } else { pending.due };
                 *since = date_at(clocks, due)
                     .saturating_sub(self.ack_wait(*seq))
                     .min(i64::MAX.unsigned_abs());
             }
+        }
+        if self.first_skipped().is_some() {
+            let floor = ack_floor.stream_seq;
+            progress.next = floor + 1;
+            progress.delivered = ack_floor;
+            progress.pending.retain(|(seq, ..)| *seq <= floor);
+            progress.deliveries.retain(|(seq, _)| *seq <= floor);
+            progress.exhausted.retain(|seq| *seq <= floor);
         }
         progress
     }
@@ -345,6 +501,12 @@ impl Consumer {
     /// Replaces the delivery state with a checkpoint.
     pub(crate) fn restore(&mut self, progress: Progress, clocks: Clocks) {
         (self.next, self.skipped_from) = (progress.next, None);
+        if let Some(keys) = &mut self.keys {
+            keys.restore(&progress);
+        }
+        if let Some(dead) = &mut self.dead_letters {
+            dead.clear();
+        }
         self.listed = progress.listed.into_iter().collect();
         self.charge_start_list();
         self.delivered = progress.delivered;
@@ -364,6 +526,9 @@ impl Consumer {
             if let Some(pending) = self.pending.get(&seq) {
                 self.start_delay(seq, pending.since, delay);
             }
+        }
+        for (seq, failure) in progress.failures {
+            self.add_failure(seq, failure);
         }
     }
 }

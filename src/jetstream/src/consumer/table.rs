@@ -83,6 +83,9 @@ impl Consumers {
             return None;
         }
         consumer.next = consumer.skipped_from.take().unwrap_or(consumer.next);
+        if let Some(keys) = &mut consumer.keys {
+            keys.on_new_filters();
+        }
         Some(before)
     }
 

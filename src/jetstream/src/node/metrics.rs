@@ -275,7 +275,7 @@ fn consumer_metrics(consumer: &Consumer, date: u64) -> ConsumerMetrics {
         redelivered: consumer.deliveries.len() as u64,
         waiting: consumer.waiting.len() as u64,
         pending: consumer.num_pending,
-        dead_letters: None,
+        dead_letters: consumer.dead_letter_metrics(),
     }
 }
 

@@ -26,6 +26,7 @@ const REQUESTS: &[&str] = &[
     "CONSUMER.DELETE.>",
     "CONSUMER.PAUSE.>",
     "CONSUMER.UNPIN.>",
+    "CONSUMER.REDRIVE.>",
     "CONSUMER.LEADER.>",
     "CONSUMER.PEER.>",
 ];

@@ -419,6 +419,7 @@ impl Stream {
         own.for_each(|id| bus.unsubscribe(id));
         for consumer in self.consumers.iter_mut() {
             consumer.subscriptions.drain(..).for_each(|id| bus.unsubscribe(id));
+            consumer.close_dead_letters();
         }
     }
 
@@ -484,11 +485,14 @@ impl Stream {
         self.charge_index(core);
         let visits = self.consumers.for_each_matching(&meta.subject, |consumer| {
             let is_terminated = !is_purged && consumer.note_terminated(meta.seq);
-            if consumer.on_removed(meta.seq) {
+            if consumer.on_removed(meta.seq, &meta.subject) {
                 consumer.log_removed(core, meta.seq);
                 if is_terminated || consumer.has_demand() {
                     consumer.wake(core, self.slot);
                 }
+            }
+            if consumer.has_own_work(core.now) {
+                consumer.wake(core, self.slot);
             }
         });
         core.charge(REMOVAL_VISITS + visits);

@@ -205,8 +205,9 @@ impl Stream {
 
     /// Removes a message unless a consumer needs it.
     pub(super) fn release_one(&mut self, core: &mut Core, meta: &Meta) {
-        let (is_needed, visits) =
-            self.consumers.any_matching(&meta.subject, |it| it.needs(meta.seq));
+        let (is_needed, visits) = self
+            .consumers
+            .any_matching(&meta.subject, |consumer| consumer.needs(meta.seq, &meta.subject));
         core.charge(2 + visits);
         if !is_needed {
             self.take(core, meta.seq);

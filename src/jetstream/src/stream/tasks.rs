@@ -24,6 +24,7 @@ use super::scan::{MessageScan, Scanned, SubjectScan};
 use super::schedules::Schedules;
 use super::select::{Selected, Selection};
 use super::table::Key;
+use crate::consumer::redrive::{Redrive, Redriven};
 use crate::consumer::seek::Seek;
 use crate::consumer::state::Change;
 use crate::core::{Core, MESSAGE_VISITS};
@@ -45,6 +46,8 @@ pub(crate) struct Tasks {
     pub(crate) deferred_consumers: Vec<u32>,
     /// The result of the last purge.
     pub(crate) purged: u64,
+    /// The result of the last redrive.
+    pub(crate) redriven: Redriven,
     /// The result of the last subject listing.
     pub(crate) listing: Listing,
     /// The result of the last selection.
@@ -102,6 +105,10 @@ enum Task {
         slot: u32,
         seek: Seek,
     },
+    Redrive {
+        slot: u32,
+        redrive: Redrive,
+    },
     Select(Selection),
     List {
         scan: SubjectScan,
@@ -143,6 +150,7 @@ impl Task {
             | Self::Sweep { .. }
             | Self::Condition(..)
             | Self::Seek { .. }
+            | Self::Redrive { .. }
             | Self::Select(_)
             | Self::List { .. } => &mut fields,
         };
@@ -236,6 +244,11 @@ impl Stream {
     /// Recomputes a consumer's `num_pending`.
     pub(crate) fn recount(&mut self, core: &mut Core, slot: u32) {
         self.start(core, Task::Seek { slot, seek: Seek::recount(&self.consumers[slot]) });
+    }
+
+    /// Runs a redrive, and leaves its result in [`Tasks::redriven`].
+    pub(crate) fn start_redrive(&mut self, core: &mut Core, slot: u32, redrive: Redrive) {
+        self.start(core, Task::Redrive { slot, redrive });
     }
 
     /// Collects a page of the subjects that match `filter` in [`Tasks::listing`].
@@ -407,6 +420,10 @@ impl Stream {
             }
             Task::Seek { slot, seek } => {
                 return seek.step(core, &mut self.consumers[*slot], &self.messages);
+            }
+            Task::Redrive { slot, redrive } => {
+                let flow = redrive.step(core, &mut self.consumers[*slot], &self.messages)?;
+                return Ok(flow.map_break(|result| self.tasks.redriven = result));
             }
             Task::Condition(filter, selection) => {
                 let is_done = selection.step(&self.messages)?.is_break();

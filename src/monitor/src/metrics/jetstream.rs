@@ -88,6 +88,32 @@ impl Inventory {
         write_rows(text, "jetstream_stream_mirror", &SOURCE_ROWS, &mirrors);
         write_rows(text, "jetstream_consumer", &CONSUMER_ROWS, &consumers);
         self.write_followers(text);
+        self.write_dead_letters(text);
+    }
+
+    fn write_dead_letters(&self, text: &mut Text) {
+        let mut consumers = Vec::new();
+        for stream in &self.streams {
+            for consumer in stream.led.iter().flat_map(|led| &led.children.consumers) {
+                let Some(dead_letters) = consumer.dead_letters else { continue };
+                let labels = [
+                    ("account", stream.account.as_str()),
+                    ("stream_name", &stream.name),
+                    ("consumer_name", &consumer.name),
+                ];
+                consumers.push((Labels::new(&labels), dead_letters));
+            }
+        }
+        let name = MetricName::new("ringmesh_dead_letters_total");
+        let mut family = text.family(name, "Dead letters that were stored.", Kind::Counter);
+        for (labels, dead_letters) in &consumers {
+            family.sample(labels, dead_letters.total);
+        }
+        let name = MetricName::new("ringmesh_dead_letters_blocked");
+        let mut family = text.gauge(name, "Dead letters that could not be stored yet.");
+        for (labels, dead_letters) in &consumers {
+            family.sample(labels, dead_letters.blocked);
+        }
     }
 
     fn write_followers(&self, text: &mut Text) {

@@ -1,0 +1,555 @@
+//! Dead letters: the option `ringmesh.dead_letter`.
+//!
+//! A message that reaches `max_deliver` or is terminated has *failed*. The leader records the
+//! [`Failure`], and once that has committed publishes a *copy* like any other publisher. The PubAck
+//! of the copy acknowledges the original. Until then the original is pending, without a deadline.
+//!
+//! Invariant: every attempt, by any leader, gives the copy the same `Nats-Msg-Id`, because the id
+//! consists of committed state only. The target stream therefore stores it once.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use auth::permissions::Principal;
+use base::report::DeadLetterMetrics;
+use proto::headers;
+use routing::router::Delivered;
+use serde::Deserialize;
+
+use super::Consumer;
+use super::state::{Change, Progress};
+use crate::bus::{DEAD_LETTER_ID, Destination};
+use crate::core::{Core, MESSAGE_VISITS};
+use crate::error::ApiError;
+use crate::operation::GatedBus;
+use crate::outbox::Outgoing;
+use crate::quotas::{Permit, Resource};
+use crate::stream::Stream;
+use crate::stream::bodies::{LoadedMessage, Wait};
+use crate::stream::headers::{extend_headers, line, number};
+use crate::time::SECOND;
+
+/// The copies of one consumer that may await their PubAck, and their size in bytes. The copy that
+/// reaches the size may exceed it.
+const IN_FLIGHT_MAX: usize = 64;
+const IN_FLIGHT_BYTES_MAX: usize = 8 << 20;
+/// The time from the first attempt to the second. It doubles up to the maximum.
+const RETRY_MIN: u64 = SECOND;
+const RETRY_MAX: u64 = 30 * SECOND;
+/// The shortest time between two warnings about one consumer.
+const WARNING_INTERVAL: u64 = 60 * SECOND;
+/// A message that is the result of this many copies is not copied again, which ends cycles.
+const HOPS_MAX: u64 = 8;
+/// The bytes that are kept of the text of a TERM, or of an error.
+const TEXT_BYTES_MAX: usize = 256;
+/// The memory of a failure besides that text, in bytes.
+const FAILURE_BYTES: usize = 128;
+const HOPS: &str = "Ringmesh-Dead-Hops";
+const REPLY_PREFIX: &str = "$JS.DEAD.";
+
+/// The persistent record of a failed message.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Failure {
+    /// The date of the failure. It distinguishes the failures of a message that is redriven.
+    pub(crate) at: u64,
+    /// The text of the TERM; `None` if the message has reached `max_deliver`.
+    pub(crate) term: Option<Box<str>>,
+}
+
+impl Failure {
+    fn memory_size(&self) -> usize {
+        FAILURE_BYTES + self.term.as_deref().map_or(0, str::len)
+    }
+}
+
+/// A failed message, and this leader's attempts to copy it.
+#[derive(Debug)]
+struct Letter {
+    failure: Failure,
+    attempts: u32,
+    /// The monotonic time of the next attempt.
+    due: u64,
+    /// An attempt has failed.
+    is_blocked: bool,
+}
+
+/// The failed messages of one consumer. Each is in either `queue` or `in_flight`.
+#[derive(Debug)]
+pub(super) struct DeadLetters {
+    letters: BTreeMap<u64, Letter>,
+    /// The time of the next attempt and the sequence.
+    queue: BTreeSet<(u64, u64)>,
+    /// The size of each copy that awaits its PubAck, by sequence.
+    in_flight: BTreeMap<u64, usize>,
+    /// The unguessable beginning of reply subjects, while the consumer is subscribed to them.
+    inbox: Option<String>,
+    metrics: DeadLetterMetrics,
+    warned_at: Option<u64>,
+    /// Why an attempt has failed, until that is logged.
+    warning: Option<String>,
+    permit: Permit,
+}
+
+impl DeadLetters {
+    fn new(account: &Permit) -> Self {
+        Self {
+            letters: BTreeMap::new(),
+            queue: BTreeSet::new(),
+            in_flight: BTreeMap::new(),
+            inbox: None,
+            metrics: DeadLetterMetrics::default(),
+            warned_at: None,
+            warning: None,
+            permit: account.sibling(Resource::FailureBytes),
+        }
+    }
+
+    pub(super) fn insert(&mut self, seq: u64, failure: Failure) {
+        self.remove(seq);
+        self.permit.resize(self.permit.amount() + failure.memory_size());
+        self.letters.insert(seq, Letter { failure, attempts: 0, due: 0, is_blocked: false });
+        self.queue.insert((0, seq));
+    }
+
+    pub(super) fn remove(&mut self, seq: u64) {
+        let Some(letter) = self.letters.remove(&seq) else { return };
+        self.queue.remove(&(letter.due, seq));
+        self.in_flight.remove(&seq);
+        self.metrics.blocked -= u64::from(letter.is_blocked);
+        self.permit.resize(self.permit.amount() - letter.failure.memory_size());
+    }
+
+    pub(super) fn clear(&mut self) {
+        while let Some(seq) = self.letters.keys().next().copied() {
+            self.remove(seq);
+        }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.letters.len()
+    }
+
+    pub(super) fn save(&self, progress: &mut Progress) {
+        let letters = self.letters.iter();
+        progress.failures = letters.map(|(seq, letter)| (*seq, letter.failure.clone())).collect();
+    }
+
+    /// Makes every attempt due, because the prefix has changed or the replies were not received.
+    pub(super) fn retry_all(&mut self) {
+        self.in_flight.clear();
+        self.queue = self.letters.keys().map(|seq| (0, *seq)).collect();
+        for letter in self.letters.values_mut() {
+            letter.attempts = 0;
+            letter.due = 0;
+        }
+    }
+
+    /// The message whose copy is to be sent now.
+    pub(super) fn next_due(&self, now: u64) -> Option<u64> {
+        let (_, seq) = self.queue.first().filter(|(due, _)| *due <= now)?;
+        let has_room = self.in_flight.len() < IN_FLIGHT_MAX
+            && self.in_flight.values().sum::<usize>() < IN_FLIGHT_BYTES_MAX;
+        has_room.then_some(*seq)
+    }
+
+    /// When a copy times out or is retried next. An overdue attempt waits for an event instead.
+    pub(super) fn next_deadline(&self, now: u64) -> Option<u64> {
+        let timeouts = self.in_flight.keys().map(|seq| self.letters[seq].due);
+        timeouts.chain(self.queue.first().map(|(due, _)| *due)).filter(|due| *due > now).min()
+    }
+
+    /// Starts an attempt with a copy of `size` bytes.
+    fn start(&mut self, seq: u64, size: usize, now: u64) {
+        let letter = self.letters.get_mut(&seq).expect("a queued message has failed");
+        self.queue.remove(&(letter.due, seq));
+        letter.due = now + (RETRY_MIN << letter.attempts.min(8)).min(RETRY_MAX);
+        letter.attempts = letter.attempts.saturating_add(1);
+        self.in_flight.insert(seq, size);
+    }
+
+    /// Ends the attempt for `seq`, if one is in flight, and queues the next.
+    fn fail(&mut self, seq: u64, problem: &str, now: u64) {
+        if self.in_flight.remove(&seq).is_none() {
+            return;
+        }
+        let letter = self.letters.get_mut(&seq).expect("a message in flight has failed");
+        self.queue.insert((letter.due, seq));
+        let is_first = self.metrics.blocked == 0;
+        if is_first && self.warned_at.is_none_or(|at| at + WARNING_INTERVAL <= now) {
+            self.warned_at = Some(now);
+            self.warning = Some(format!("message {seq}: {problem}"));
+        }
+        self.metrics.blocked += u64::from(!std::mem::replace(&mut letter.is_blocked, true));
+    }
+
+    /// Ends the attempts that have had no reply in time.
+    fn expire(&mut self, now: u64) {
+        let late = self.in_flight.keys().filter(|seq| self.letters[*seq].due <= now);
+        for seq in late.copied().collect::<Vec<_>>() {
+            self.fail(seq, "no stream has confirmed its copy", now);
+        }
+    }
+}
+
+/// The fields of a copy's reply subject,
+/// `$JS.DEAD.<secret>.<stream slot>.<consumer slot>.<sequence>.<date of the failure>`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct ReplySubject {
+    pub(crate) stream: u32,
+    consumer: u32,
+    seq: u64,
+    at: u64,
+}
+
+impl ReplySubject {
+    pub(crate) fn parse(subject: &[u8]) -> Option<Self> {
+        let text = std::str::from_utf8(subject).ok()?.strip_prefix(REPLY_PREFIX)?;
+        let mut tokens = text.split('.').skip(1);
+        Some(Self {
+            stream: tokens.next()?.parse().ok()?,
+            consumer: tokens.next()?.parse().ok()?,
+            seq: tokens.next()?.parse().ok()?,
+            at: tokens.next()?.parse().ok()?,
+        })
+    }
+}
+
+/// The reply of the stream that has received a copy.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct PubAck {
+    stream: String,
+    seq: u64,
+    error: Option<ApiError>,
+}
+
+/// The beginning of a text from a peer, without control characters.
+fn printable(text: &[u8]) -> String {
+    // Control characters take no room in the result, so more than the maximum is read.
+    let text = String::from_utf8_lossy(&text[..text.len().min(4 * TEXT_BYTES_MAX)]);
+    let mut text = text.replace(char::is_control, "");
+    while text.len() > TEXT_BYTES_MAX {
+        text.pop();
+    }
+    text
+}
+
+/// What a copy says about its original.
+struct Origin<'a> {
+    stream: &'a str,
+    consumer: &'a str,
+    deliveries: u32,
+    hops: u64,
+    failure: &'a Failure,
+}
+
+/// Encodes the copy of a message, with its CR LF. Returns the header length and the body.
+fn encode_copy(message: LoadedMessage<'_>, origin: &Origin<'_>) -> (u32, Vec<u8>) {
+    let Origin { stream, consumer, deliveries, hops, failure } = origin;
+    let seq = message.stored.seq;
+    let reason = match &failure.term {
+        Some(text) => format!("terminated: {text}"),
+        None => "max_deliver".to_owned(),
+    };
+    let mut body = Vec::with_capacity(message.body.len() + 512);
+    let header_len = extend_headers(&mut body, b"", |lines| {
+        line(lines, "Nats-Msg-Id", &format!("{stream}.{consumer}.{seq}.{}", failure.at));
+        line(lines, "Ringmesh-Dead-Stream", stream);
+        line(lines, "Ringmesh-Dead-Consumer", consumer);
+        line(lines, "Ringmesh-Dead-Sequence", &seq.to_string());
+        line(lines, "Ringmesh-Dead-Deliveries", &deliveries.to_string());
+        line(lines, HOPS, &(hops + 1).to_string());
+        line(lines, "Ringmesh-Dead-Reason", &reason);
+        for original in headers::lines(message.headers()).filter(|line| !line.is_empty()) {
+            // No expectation, TTL or roll-up may act twice, and no publisher may forge the above.
+            let has_prefix = |prefix: &[u8]| {
+                let start = original.trim_ascii_start().get(..prefix.len());
+                start.is_some_and(|start| start.eq_ignore_ascii_case(prefix))
+            };
+            if has_prefix(b"Nats-") || has_prefix(b"Ringmesh-Dead-") {
+                lines.extend_from_slice(b"Ringmesh-Original-");
+                lines.extend_from_slice(original.trim_ascii_start());
+            } else {
+                lines.extend_from_slice(original);
+            }
+            lines.extend_from_slice(b"\r\n");
+        }
+    });
+    body.extend_from_slice(message.payload());
+    body.extend_from_slice(b"\r\n");
+    (header_len, body)
+}
+
+impl Consumer {
+    pub(super) fn dead_letters_mut(&mut self) -> &mut DeadLetters {
+        self.dead_letters.get_or_insert_with(|| Box::new(DeadLetters::new(&self.permit)))
+    }
+
+    /// Whether a message has failed, and waits until its copy is stored.
+    pub(super) fn has_failed(&self, seq: u64) -> bool {
+        self.dead_letters.as_ref().is_some_and(|dead| dead.letters.contains_key(&seq))
+    }
+
+    /// `None` unless the consumer has the option.
+    pub(crate) fn dead_letter_metrics(&self) -> Option<DeadLetterMetrics> {
+        self.options.dead_letter.as_ref()?;
+        Some(self.dead_letters.as_ref().map(|dead| dead.metrics).unwrap_or_default())
+    }
+
+    /// Records the TERM of a message as a failure. Returns false if the message gets no copy, in
+    /// which case the TERM acknowledges it.
+    pub(super) fn fail_on_term(&mut self, core: &mut Core, seq: u64, text: &[u8]) -> bool {
+        if self.has_failed(seq) {
+            // The first record stays, because the id of the copy depends on it.
+            return true;
+        }
+        let is_unacked = self.pending.contains_key(&seq) || self.exhausted.contains(&seq);
+        if self.options.dead_letter.is_none() || !is_unacked {
+            return false;
+        }
+        let mut text = printable(text);
+        let permit = &self.dead_letters_mut().permit;
+        if !permit.allows(permit.amount() + FAILURE_BYTES + text.len()) {
+            // The failure cannot be refused, but its text can.
+            text.clear();
+        }
+        self.record(core, Change::Failed { seq, at: core.date(), term: Some(&text) });
+        true
+    }
+
+    /// Notes that the consumer's subscriptions were removed.
+    pub(crate) fn close_dead_letters(&mut self) {
+        if let Some(dead) = &mut self.dead_letters {
+            dead.inbox = None;
+            dead.retry_all();
+        }
+    }
+}
+
+impl Stream {
+    /// Subscribes to the PubAcks of a consumer's copies, if it has any use for them. Doing so before
+    /// the first failure lets the interest reach the other shards and servers in time.
+    pub(crate) fn open_dead_letters(&mut self, core: &mut Core, bus: &mut GatedBus<'_>, slot: u32) {
+        let consumer = &mut self.consumers[slot];
+        if consumer.options.dead_letter.is_none() && consumer.dead_letters.is_none() {
+            return;
+        }
+        if consumer.dead_letters_mut().inbox.is_none() {
+            let inbox = format!("{REPLY_PREFIX}{}.{}.{slot}.", core.random_name(22), self.slot);
+            let id = bus.subscribe(self.account, &format!("{inbox}*.*"), None, DEAD_LETTER_ID);
+            consumer.subscriptions.extend(id);
+            consumer.dead_letters_mut().inbox = Some(inbox);
+            consumer.wake(core, self.slot);
+        }
+    }
+
+    /// Sends the copies that are due, within the turn's budget.
+    pub(super) fn send_dead_letters(&mut self, core: &mut Core, bus: &mut GatedBus<'_>, slot: u32) {
+        self.open_dead_letters(core, bus, slot);
+        let Some(dead) = &mut self.consumers[slot].dead_letters else { return };
+        dead.expire(core.now);
+        let mut acked = Vec::new();
+        while let Some(seq) = self.consumers[slot].dead_letters_mut().next_due(core.now) {
+            if let Err(wait) = self.send_dead_letter(core, bus, (slot, seq), &mut acked) {
+                self.park_consumer(core, slot, wait);
+                break;
+            }
+            core.charge(4 * MESSAGE_VISITS);
+            if core.is_budget_spent() {
+                self.consumers[slot].wake(core, self.slot);
+                break;
+            }
+        }
+        self.release(core, &acked);
+        let consumer = &mut self.consumers[slot];
+        if let Some(warning) = consumer.dead_letters_mut().warning.take() {
+            tracing::warn!(
+                "JetStream consumer '{} > {} > {}' cannot store a dead letter under '{}.>', and \
+                 keeps trying: {warning}",
+                self.account_name,
+                self.config.name,
+                consumer.name,
+                consumer.options.dead_letter.as_deref().unwrap_or_default(),
+            );
+        }
+    }
+
+    /// Makes one attempt. A message that turns out to need no copy may be added to `acked`.
+    fn send_dead_letter(
+        &mut self,
+        core: &mut Core,
+        bus: &mut GatedBus<'_>,
+        (slot, seq): (u32, u64),
+        acked: &mut Vec<u64>,
+    ) -> Result<(), Wait> {
+        // While nothing commits, the retries of all consumers would pile up.
+        if self.commits.outbox.memory_size() >= IN_FLIGHT_BYTES_MAX {
+            return Err(Wait::Commit);
+        }
+        let Some(stored) = self.messages.get(seq)? else {
+            let consumer = &mut self.consumers[slot];
+            consumer.mark_acked(seq);
+            consumer.log_removed(core, seq);
+            consumer.wake(core, self.slot);
+            return Ok(());
+        };
+        let is_intact = self.read_uncommitted_body(core, &stored)?;
+        let message = LoadedMessage { stored: &stored, body: &core.body };
+        let block = if is_intact { message.headers() } else { b"" };
+        let hops = headers::value(block, HOPS.as_bytes()).and_then(number).unwrap_or(0);
+        let consumer = &mut self.consumers[slot];
+        let failure = consumer.dead_letters_mut().letters[&seq].failure.clone();
+        let Some(prefix) = consumer.options.dead_letter.as_ref().filter(|_| hops < HOPS_MAX) else {
+            // The failure has the effect that it would have had without the option.
+            if failure.term.is_some() {
+                consumer.mark_acked(seq);
+                consumer.log_removed(core, seq);
+                acked.push(seq);
+            } else {
+                consumer.record(core, Change::Exhausted { seq });
+            }
+            consumer.wake(core, self.slot);
+            return Ok(());
+        };
+        let subject = [prefix.as_bytes(), b".", &stored.subject].concat();
+        let problem = if !is_intact {
+            Some("it is corrupt")
+        } else if !bus.has_interest(self.account, &subject, None) {
+            Some("no stream of the account has its subject")
+        } else {
+            None
+        };
+        if let Some(problem) = problem {
+            let dead = consumer.dead_letters_mut();
+            dead.start(seq, 0, core.now);
+            dead.fail(seq, problem, core.now);
+            return Ok(());
+        }
+        let origin = Origin {
+            stream: &self.config.name,
+            consumer: &consumer.name,
+            deliveries: consumer.delivery_count(seq),
+            hops,
+            failure: &failure,
+        };
+        let (header_len, body) = encode_copy(message, &origin);
+        let dead = consumer.dead_letters_mut();
+        let inbox = dead.inbox.as_ref().expect("the consumer is subscribed");
+        let reply = format!("{inbox}{seq}.{}", failure.at);
+        let to = Destination::new(Principal::Delivery, self.account, &subject);
+        bus.request(Outgoing { to, reply: Some(reply.as_bytes()), header_len, body: &body });
+        dead.start(seq, body.len(), core.now);
+        Ok(())
+    }
+
+    /// Handles the reply to a copy. Other subscribers of the copy's subject may reply too, so
+    /// anything but a PubAck is ignored.
+    pub(crate) fn on_dead_letter_reply(&mut self, core: &mut Core, message: &Delivered) {
+        let Some(ReplySubject { consumer, seq, at, .. }) = ReplySubject::parse(&message.subject)
+        else {
+            return;
+        };
+        let Some(consumer) = self.consumers.get_mut(consumer) else { return };
+        let Some(dead) = &mut consumer.dead_letters else { return };
+        // The slots may have been reused, or the message redriven, while the reply was queued.
+        let is_current =
+            dead.inbox.as_ref().is_some_and(|inbox| message.subject.starts_with(inbox.as_bytes()))
+                && dead.letters.get(&seq).is_some_and(|letter| letter.failure.at == at);
+        if !is_current {
+            return;
+        }
+        let payload = &message.body[message.header_len as usize..];
+        core.charge(payload.len() / 16);
+        match serde_json::from_slice(payload).unwrap_or_default() {
+            PubAck { error: Some(error), .. } => {
+                dead.fail(seq, &printable(error.description.as_bytes()), core.now);
+                consumer.wake(core, self.slot);
+            }
+            PubAck { stream, seq: 1.., .. } if !stream.is_empty() => {
+                dead.metrics.total += 1;
+                consumer.mark_acked(seq);
+                consumer.log_removed(core, seq);
+                consumer.wake(core, self.slot);
+                self.release(core, &[seq]);
+            }
+            PubAck { .. } => {}
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use base::ids::AccountId;
+    use storage::Meta;
+
+    use super::*;
+    use crate::quotas::Quotas;
+
+    #[test]
+    fn a_copy_disarms_the_headers_of_its_original() {
+        let block = "NATS/1.0 503\r\nA: 1\r\nnats-ttl: 1\r\nB: 2\nNats-Rollup: all\r\n\r\n\
+                     Ringmesh-Dead-Stream: X\r\n\r\n";
+        let body = format!("{block}payload\r\n");
+        let stored = Meta {
+            seq: 7,
+            time: 0,
+            subject: b"s.a"[..].into(),
+            header_len: u32::try_from(block.len()).unwrap(),
+            body_len: u32::try_from(body.len()).unwrap(),
+            expires: 0,
+            flags: 0,
+        };
+        let failure = Failure { at: 9, term: Some(printable(b"bad\r\nNats-TTL: 1").into()) };
+        let origin =
+            Origin { stream: "S", consumer: "C", deliveries: 2, hops: 0, failure: &failure };
+        let message = LoadedMessage { stored: &stored, body: body.as_bytes() };
+        let (header_len, copy) = encode_copy(message, &origin);
+        let (block, payload) = std::str::from_utf8(&copy).unwrap().split_at(header_len as usize);
+        let expected = [
+            "NATS/1.0",
+            "Nats-Msg-Id: S.C.7.9",
+            "Ringmesh-Dead-Stream: S",
+            "Ringmesh-Dead-Consumer: C",
+            "Ringmesh-Dead-Sequence: 7",
+            "Ringmesh-Dead-Deliveries: 2",
+            "Ringmesh-Dead-Hops: 1",
+            "Ringmesh-Dead-Reason: terminated: badNats-TTL: 1",
+            "A: 1",
+            "Ringmesh-Original-nats-ttl: 1",
+            "B: 2",
+            "Ringmesh-Original-Nats-Rollup: all",
+            "Ringmesh-Original-Ringmesh-Dead-Stream: X",
+            "\r\n",
+        ];
+        assert_eq!((block, payload), (&*expected.join("\r\n"), "payload\r\n"));
+    }
+
+    #[test]
+    fn a_text_is_cut_between_characters() {
+        assert_eq!(printable("€".repeat(1000).as_bytes()), "€".repeat(TEXT_BYTES_MAX / 3));
+    }
+
+    #[test]
+    fn retries_back_off_and_copies_in_flight_are_bounded() {
+        let mut quotas = Quotas::default();
+        let mut dead = DeadLetters::new(&quotas.charge(AccountId::GLOBAL, Resource::KeyBytes, 0));
+        dead.insert(1, Failure { at: 0, term: None });
+        let mut now = 0;
+        for seconds in [1, 2, 4, 8, 16, 30, 30] {
+            assert_eq!(dead.next_due(now), Some(1));
+            dead.start(1, 0, now);
+            assert_eq!(dead.next_deadline(now), Some(now + seconds * SECOND));
+            now += seconds * SECOND;
+            dead.expire(now);
+        }
+        assert_eq!(dead.metrics.blocked, 1);
+        for (size, most) in [(1, IN_FLIGHT_MAX), (1 << 20, 8)] {
+            (1..=100).for_each(|seq| dead.insert(seq, Failure { at: 0, term: None }));
+            while let Some(seq) = dead.next_due(now) {
+                dead.start(seq, size, now);
+            }
+            assert_eq!(dead.in_flight.len(), most);
+        }
+        dead.clear();
+        assert_eq!(quotas.used(AccountId::GLOBAL, Resource::FailureBytes), 0);
+    }
+}

@@ -1,0 +1,475 @@
+//! Ordering by key: the option `ringmesh.order_by`.
+//!
+//! A key is *busy* while one of its messages is unacknowledged. The cursor *skips* the messages of a
+//! busy key, so that they block no other. They are not queued: the key's *backlog* is only the
+//! sequence of the first one, and the stream's index yields the next when that has been delivered.
+//!
+//! Invariants:
+//!
+//! - A matching message below the cursor is undelivered exactly if its key has a backlog that begins
+//!   at or before it.
+//! - The cursor moves only while every key with a backlog is busy. `max_ack_pending` therefore
+//!   bounds the number of keys, however many messages they have.
+//! - Every delivery waits for the commit of the changes before it (see [`held`](super::held)). A
+//!   message is thus sent only once the release of its key can no longer be undone.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+
+use storage::{Pending, Scan};
+
+use super::options::OrderBy;
+use super::state::{Change, Progress};
+use super::{Consumer, Pick};
+use crate::core::{Core, MESSAGE_VISITS};
+use crate::quotas::{Permit, Resource};
+use crate::stream::Stream;
+use crate::stream::bodies::Wait;
+use crate::stream::filters::any_matches;
+use crate::stream::messages::Messages;
+use crate::stream::scan::SEARCH_EFFORT_MAX;
+
+/// The memory of a key besides its text, in bytes.
+const KEY_BYTES: usize = 256;
+/// The messages that the cursor skips in one step.
+const SKIPPED_PER_STEP: usize = 256;
+
+/// A stream sequence and a key.
+pub(crate) type KeyAt = (u64, Rc<[u8]>);
+
+impl OrderBy {
+    fn key_of(self, subject: &[u8]) -> &[u8] {
+        let Self::Prefix(tokens) = self else { return subject };
+        let end = memchr::memchr_iter(b'.', subject).nth(usize::from(tokens) - 1);
+        &subject[..end.unwrap_or(subject.len())]
+    }
+
+    /// Sorted filters that match at least the subjects of a key.
+    fn filters_of(self, key: &[u8]) -> Vec<Box<[u8]>> {
+        // A stored subject may have the token `>`, which is invalid within a filter.
+        let tokens = key.split(|byte| *byte == b'.');
+        let tokens: Vec<&[u8]> =
+            tokens.map(|token| if token == b">" { &b"*"[..] } else { token }).collect();
+        let exact = tokens.join(&b'.');
+        let has_longer = matches!(self, Self::Prefix(count) if tokens.len() == usize::from(count));
+        let longer = has_longer.then(|| [&exact[..], b".>"].concat());
+        std::iter::once(exact).chain(longer).map(Into::into).collect()
+    }
+}
+
+/// The skipped messages of one key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Backlog {
+    /// No message of the key has been delivered from this sequence on. The ack floor depends on it,
+    /// so only a [`Change`] moves it.
+    from: u64,
+    /// Where the search for the first message continues; `None` if that message is `from`.
+    search_from: Option<u64>,
+}
+
+impl Backlog {
+    /// A backlog whose first message, if it has one, is at `from` or later.
+    const fn unsearched(from: u64) -> Self {
+        Self { from, search_from: Some(from) }
+    }
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct KeyState {
+    /// The key's unacknowledged messages. Only state from nats-server can have more than one.
+    unacked: usize,
+    backlog: Option<Backlog>,
+}
+
+/// The keys of one consumer that are busy or have a backlog.
+#[derive(Debug)]
+pub(super) struct Keys {
+    order_by: OrderBy,
+    states: BTreeMap<Rc<[u8]>, KeyState>,
+    /// The key of each unacknowledged message, by stream sequence.
+    held: BTreeMap<u64, Rc<[u8]>>,
+    /// The consumer and stream sequence of each unacknowledged message. Their orders differ.
+    consumer_seqs: BTreeSet<(u64, u64)>,
+    /// The keys with a backlog, by its beginning.
+    backlogs: BTreeSet<KeyAt>,
+    /// The backlogs whose key is free and whose first message is known.
+    deliverable: BTreeSet<KeyAt>,
+    /// The keys whose first skipped message is not known, and where its search continues.
+    searches: BTreeMap<Rc<[u8]>, u64>,
+    permit: Permit,
+}
+
+impl Keys {
+    pub(super) fn new(order_by: OrderBy, account: &Permit) -> Self {
+        Self {
+            order_by,
+            states: BTreeMap::new(),
+            held: BTreeMap::new(),
+            consumer_seqs: BTreeSet::new(),
+            backlogs: BTreeSet::new(),
+            deliverable: BTreeSet::new(),
+            searches: BTreeMap::new(),
+            permit: account.sibling(Resource::KeyBytes),
+        }
+    }
+
+    pub(super) fn key_of<'a>(&self, subject: &'a [u8]) -> &'a [u8] {
+        self.order_by.key_of(subject)
+    }
+
+    /// Changes the state of a key, and keeps the indexes and the quota in step. Returns the key.
+    fn update(&mut self, key: &[u8], change: impl FnOnce(&mut KeyState)) -> Rc<[u8]> {
+        let size = KEY_BYTES + key.len();
+        let mut bytes = self.permit.amount();
+        let (key, mut state) = match self.states.remove_entry(key) {
+            Some(entry) => {
+                bytes -= size;
+                entry
+            }
+            None => (key.into(), KeyState::default()),
+        };
+        if let Some(backlog) = state.backlog {
+            let entry = (backlog.from, Rc::clone(&key));
+            self.backlogs.remove(&entry);
+            self.deliverable.remove(&entry);
+            self.searches.remove(&key);
+        }
+        change(&mut state);
+        if let Some(Backlog { from, search_from }) = state.backlog {
+            self.backlogs.insert((from, Rc::clone(&key)));
+            if let Some(search_from) = search_from {
+                self.searches.insert(Rc::clone(&key), search_from);
+            } else if state.unacked == 0 {
+                self.deliverable.insert((from, Rc::clone(&key)));
+            }
+        }
+        if state != KeyState::default() {
+            self.states.insert(Rc::clone(&key), state);
+            bytes += size;
+        }
+        self.permit.resize(bytes);
+        key
+    }
+
+    /// Makes a key busy until the message `seq` is [released](Self::release).
+    pub(super) fn acquire(&mut self, key: &[u8], seq: u64, consumer_seq: u64) {
+        if self.is_held_by(seq) {
+            return;
+        }
+        let key = self.update(key, |state| {
+            state.unacked += 1;
+            // A redriven message precedes the backlog, and leaves it as it is.
+            if let Some(backlog) = state.backlog.as_mut().filter(|backlog| backlog.from <= seq) {
+                *backlog = Backlog::unsearched(seq + 1);
+            }
+        });
+        self.held.insert(seq, key);
+        self.consumer_seqs.insert((consumer_seq, seq));
+    }
+
+    pub(super) fn is_held_by(&self, seq: u64) -> bool {
+        self.held.contains_key(&seq)
+    }
+
+    pub(super) fn release(&mut self, seq: u64, consumer_seq: u64) {
+        self.consumer_seqs.remove(&(consumer_seq, seq));
+        if let Some(key) = self.held.remove(&seq) {
+            self.update(&key, |state| state.unacked -= 1);
+        }
+    }
+
+    /// Sets the first skipped message of a key, or ends its backlog.
+    pub(super) fn set_backlog(&mut self, key: &[u8], first: Option<u64>) {
+        let backlog = first.map(|from| Backlog { from, search_from: None });
+        self.update(key, |state| state.backlog = backlog);
+    }
+
+    fn search_from(&mut self, key: &[u8], seq: u64) {
+        self.update(key, |state| {
+            if let Some(backlog) = &mut state.backlog {
+                backlog.search_from = Some(seq);
+            }
+        });
+    }
+
+    /// Handles a purge of the messages below `first`.
+    pub(super) fn on_purged(&mut self, first: u64) {
+        while let Some((_, key)) = self.backlogs.first().filter(|(from, _)| *from < first).cloned()
+        {
+            self.update(&key, |state| state.backlog = Some(Backlog::unsearched(first)));
+        }
+    }
+
+    /// Handles an update of the consumer's filters, which changes the messages of each backlog.
+    pub(super) fn on_new_filters(&mut self) {
+        for (from, key) in self.backlogs.clone() {
+            self.search_from(&key, from);
+        }
+    }
+
+    /// Handles the removal of a matching message below the cursor. Returns whether it was skipped.
+    pub(super) fn on_removed(&mut self, seq: u64, subject: &[u8]) -> bool {
+        let Some(backlog) = self.backlog_of(subject) else { return false };
+        if backlog.search_from.unwrap_or(backlog.from) == seq {
+            self.search_from(self.key_of(subject), seq + 1);
+        }
+        backlog.from <= seq
+    }
+
+    fn backlog_of(&self, subject: &[u8]) -> Option<Backlog> {
+        self.states.get(self.key_of(subject))?.backlog
+    }
+
+    /// The lowest sequence that may have been skipped.
+    pub(super) fn first_skipped(&self) -> Option<u64> {
+        self.backlogs.first().map(|(from, _)| *from)
+    }
+
+    /// Whether a message on `subject` could take its key now.
+    pub(super) fn is_available(&self, subject: &[u8]) -> bool {
+        let key = self.key_of(subject);
+        match self.states.get(key) {
+            Some(state) => state.unacked == 0,
+            // One key is always allowed, because only its own acknowledgements wake a consumer.
+            None => {
+                self.held.is_empty()
+                    || self.permit.allows(self.permit.amount() + KEY_BYTES + key.len())
+            }
+        }
+    }
+
+    pub(super) fn has_searches(&self) -> bool {
+        !self.searches.is_empty()
+    }
+
+    /// The number of entries that [`save`](Self::save) writes.
+    pub(super) fn state_len(&self) -> usize {
+        self.held.len() + self.backlogs.len()
+    }
+
+    pub(super) fn save(&self, progress: &mut Progress) {
+        progress.held_keys = self.held.iter().map(|(seq, key)| (*seq, Rc::clone(key))).collect();
+        progress.backlogs = self.backlogs.iter().cloned().collect();
+    }
+
+    /// Replaces the state with that of a checkpoint.
+    pub(super) fn restore(&mut self, progress: &Progress) {
+        *self = Self::new(self.order_by, &self.permit);
+        let pending = progress.pending.iter();
+        self.consumer_seqs = pending.map(|(seq, consumer_seq, _)| (*consumer_seq, *seq)).collect();
+        for (seq, key) in &progress.held_keys {
+            let key = self.update(key, |state| state.unacked += 1);
+            self.held.insert(*seq, key);
+        }
+        for (from, key) in &progress.backlogs {
+            self.update(key, |state| state.backlog = Some(Backlog::unsearched(*from)));
+        }
+    }
+}
+
+impl Consumer {
+    /// The sequence from which the matching messages on `subject` are undelivered.
+    pub(super) fn undelivered_from(&self, subject: &[u8]) -> u64 {
+        let backlog = self.keys.as_ref().and_then(|keys| keys.backlog_of(subject));
+        backlog.map_or(self.next, |backlog| backlog.from.min(self.next))
+    }
+
+    /// The lowest sequence below the cursor that may be undelivered.
+    pub(super) fn first_skipped(&self) -> Option<u64> {
+        self.keys.as_ref()?.first_skipped()
+    }
+
+    /// Whether a message waits for its key, and so has not been delivered. If that takes a disk read
+    /// to find out, the answer is yes until the read completes.
+    pub(super) fn may_be_skipped(&self, messages: &Messages, seq: u64) -> bool {
+        let is_delivered = self.first_skipped().is_none_or(|first| seq < first)
+            || self.pending.contains_key(&seq)
+            || self.exhausted.contains(&seq);
+        !is_delivered
+            && messages.get(seq).map_or(true, |found| {
+                found.is_some_and(|meta| seq >= self.undelivered_from(&meta.subject))
+            })
+    }
+
+    /// Whether the consumer's filters match a subject.
+    pub(super) fn matches(&self, subject: &[u8]) -> bool {
+        self.filters.is_empty() || any_matches(&self.filters, subject)
+    }
+
+    /// Selects the lowest undelivered message whose key is free.
+    pub(super) fn pick_by_key(
+        &mut self,
+        core: &mut Core,
+        messages: &Messages,
+    ) -> Result<Pick, Pending> {
+        if self.search_backlog(core, messages)? {
+            return Ok(Pick::Skipped);
+        }
+        let keys = self.keys.as_mut().expect("the consumer orders by key");
+        if let Some((seq, key)) = keys.deliverable.first().cloned() {
+            let Some(stored) = messages.get(seq)? else {
+                keys.search_from(&key, seq + 1);
+                return Ok(Pick::Skipped);
+            };
+            return Ok(Pick::Message { seq, deliveries: 1, stored });
+        }
+        let stored = match messages.search(self.next, &self.filters, SEARCH_EFFORT_MAX) {
+            Scan::Found(stored) => stored,
+            Scan::Paused(next) => {
+                self.next = next;
+                return Ok(Pick::Skipped);
+            }
+            Scan::Pending(next) => {
+                self.next = next;
+                return Err(Pending);
+            }
+            Scan::End => {
+                self.next = self.next.max(messages.last_seq() + 1);
+                return Ok(Pick::Blocked);
+            }
+        };
+        let seq = stored.seq;
+        self.next = seq;
+        if keys.is_available(&stored.subject) {
+            return Ok(Pick::Message { seq, deliveries: 1, stored });
+        }
+        let key = keys.key_of(&stored.subject);
+        match keys.states.get(key).map(|state| state.backlog) {
+            // The account's quota has no room for another key.
+            None => return Ok(Pick::Blocked),
+            Some(None) => self.record(core, Change::Blocked { seq, key }),
+            Some(Some(_)) => self.skip_backlogs(messages),
+        }
+        Ok(Pick::Skipped)
+    }
+
+    /// Moves the cursor past the message at it, and past those that follow while their keys have a
+    /// backlog. That needs no record: a successor whose cursor is behind skips them again.
+    fn skip_backlogs(&mut self, messages: &Messages) {
+        let scanned = messages.scan(self.next + 1, SKIPPED_PER_STEP, &mut |_, subject| {
+            messages.charge(1);
+            let backlog = self.keys.as_ref().and_then(|keys| keys.backlog_of(subject));
+            backlog.is_none() && self.matches(subject)
+        });
+        self.next = match scanned {
+            Scan::Found(stored) => stored.seq,
+            Scan::Paused(next) | Scan::Pending(next) => next.max(self.next + 1),
+            Scan::End => messages.last_seq() + 1,
+        };
+    }
+
+    /// Takes one step in the search for the first message of a backlog. Returns false if all are
+    /// known.
+    fn search_backlog(&mut self, core: &mut Core, messages: &Messages) -> Result<bool, Pending> {
+        let Some(keys) = &self.keys else { return Ok(false) };
+        let Some((key, from)) = keys.searches.first_key_value() else { return Ok(false) };
+        let key = Rc::clone(key);
+        core.charge(MESSAGE_VISITS);
+        let scanned = if *from < self.next && self.num_pending > 0 {
+            messages.search(*from, &keys.order_by.filters_of(&key), SEARCH_EFFORT_MAX)
+        } else {
+            Scan::End
+        };
+        let (resume_at, result) = match scanned {
+            Scan::Found(stored) if stored.seq < self.next => {
+                if *keys.key_of(&stored.subject) == *key && self.matches(&stored.subject) {
+                    self.on_backlog_found(core, &key, stored.seq);
+                    return Ok(true);
+                }
+                (stored.seq + 1, Ok(true))
+            }
+            Scan::Paused(next) => (next, Ok(true)),
+            Scan::Pending(next) if next < self.next => (next, Err(Pending)),
+            Scan::Found(_) | Scan::Pending(_) | Scan::End => {
+                self.record(core, Change::Unblocked { key: &key });
+                return Ok(true);
+            }
+        };
+        if let Some(keys) = &mut self.keys {
+            keys.search_from(&key, resume_at);
+        }
+        result
+    }
+
+    fn on_backlog_found(&mut self, core: &mut Core, key: &Rc<[u8]>, seq: u64) {
+        let Some(keys) = &mut self.keys else { return };
+        if keys.backlogs.contains(&(seq, Rc::clone(key))) {
+            // The persisted beginning is already exact.
+            keys.set_backlog(key, Some(seq));
+        } else {
+            self.record(core, Change::Blocked { seq, key });
+        }
+    }
+
+    /// Raises the ack floor up to the first message that is unacknowledged or skipped.
+    pub(super) fn raise_keyed_floor(&mut self) {
+        let Some(keys) = &self.keys else { return };
+        let unacked = self.first_above_floor().map(|(seq, _)| seq);
+        let open = unacked.into_iter().chain(keys.first_skipped());
+        let stream_seq =
+            open.fold(self.delivered.stream_seq, |floor, seq| floor.min(seq.saturating_sub(1)));
+        let open = keys.consumer_seqs.first().map(|(seq, _)| seq.saturating_sub(1));
+        self.raise_floor(open.unwrap_or(self.delivered.consumer_seq), stream_seq);
+    }
+}
+
+impl Stream {
+    /// Finds the first message of each backlog, within the turn's budget. Doing so without a waiting
+    /// worker keeps the ack floor exact, and takes disk reads off the path of the next delivery.
+    pub(super) fn search_backlogs(&mut self, core: &mut Core, slot: u32) {
+        let consumer = &mut self.consumers[slot];
+        loop {
+            match consumer.search_backlog(core, &self.messages) {
+                Ok(true) if core.is_budget_spent() => return consumer.wake(core, self.slot),
+                Ok(true) => {}
+                Ok(false) => return,
+                Err(Pending) => break,
+            }
+        }
+        self.park_consumer(core, slot, Wait::Disk);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use base::ids::AccountId;
+
+    use super::*;
+    use crate::quotas::Quotas;
+
+    #[test]
+    fn a_key_is_a_subject_or_its_leading_tokens() {
+        assert_eq!(OrderBy::Subject.key_of(b"a.b.c"), b"a.b.c");
+        for (subject, key) in [("a.b.c.d", "a.b"), ("a.b", "a.b"), ("a", "a")] {
+            assert_eq!(OrderBy::Prefix(2).key_of(subject.as_bytes()), key.as_bytes());
+        }
+    }
+
+    #[test]
+    fn the_filters_of_a_key_are_valid_and_match_its_subjects() {
+        for subject in ["a", "a.b", "a.b.c.d", "a.>", "a.>.c", "*.b.c"].map(str::as_bytes) {
+            for order_by in [OrderBy::Subject, OrderBy::Prefix(1), OrderBy::Prefix(2)] {
+                let filters = order_by.filters_of(order_by.key_of(subject));
+                assert!(filters.is_sorted() && any_matches(&filters, subject));
+                assert!(filters.iter().all(|filter| base::subject::is_valid_filter(filter)));
+            }
+        }
+    }
+
+    #[test]
+    fn a_full_quota_allows_one_key_at_a_time() {
+        let (mut quotas, resource) = (Quotas::default(), Resource::KeyBytes);
+        let others = quotas.charge(AccountId::GLOBAL, resource, resource.limit());
+        let mut keys = Keys::new(OrderBy::Subject, &others);
+        assert!(keys.is_available(b"a"));
+        keys.acquire(b"a", 1, 1);
+        assert!(!keys.is_available(b"b"));
+        drop(others);
+        assert!(keys.is_available(b"b") && !keys.is_available(b"a"));
+        keys.set_backlog(b"a", Some(2));
+        keys.release(1, 1);
+        assert_eq!(quotas.used(AccountId::GLOBAL, resource), KEY_BYTES + 1);
+        keys.set_backlog(b"a", None);
+        assert_eq!(quotas.used(AccountId::GLOBAL, resource), 0);
+    }
+}

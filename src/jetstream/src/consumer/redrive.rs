@@ -1,0 +1,143 @@
+//! `CONSUMER.REDRIVE`: queues messages for one consumer again, with a new delivery count.
+//!
+//! Nothing is republished. That would reach every other consumer, and would let the forged headers
+//! of a dead letter choose a subject.
+
+use std::collections::BTreeSet;
+use std::ops::ControlFlow;
+
+use serde::{Deserialize, Serialize};
+use storage::{Meta, Pending};
+
+use super::config::{AckPolicy, DeliverPolicy};
+use super::state::Change;
+use super::{Consumer, StreamRef};
+use crate::core::{Core, MESSAGE_VISITS};
+use crate::error::ApiError;
+use crate::operation::GatedBus;
+use crate::stream::Stream;
+use crate::stream::messages::Messages;
+
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(crate) struct RedriveRequest {
+    /// At most [`LIST_MAX`](crate::json::LIST_MAX) sequences, like any list in a request.
+    seqs: Option<Vec<u64>>,
+}
+
+/// The response to a redrive.
+#[derive(Clone, Copy, Debug, Default, Serialize)]
+pub(crate) struct Redriven {
+    redriven: usize,
+    /// The messages that a later request could take, once there is room and their keys are free.
+    remaining: usize,
+}
+
+/// A redrive in progress. It is a [task](crate::stream::tasks), because its messages may be cold.
+#[derive(Debug)]
+pub(crate) struct Redrive {
+    /// The sequences of the request; `None` for the messages that have reached `max_deliver`.
+    named: Option<BTreeSet<u64>>,
+    /// The lowest sequence that has not been considered.
+    from: u64,
+    result: Redriven,
+}
+
+impl Redrive {
+    /// Considers one message. Breaks with the result after the last.
+    pub(crate) fn step(
+        &mut self,
+        core: &mut Core,
+        consumer: &mut Consumer,
+        messages: &Messages,
+    ) -> Result<ControlFlow<Redriven>, Pending> {
+        let candidates = self.named.as_ref().unwrap_or(&consumer.exhausted);
+        let next = candidates.range(self.from..).next().copied();
+        // Named messages are considered even without room, to count those that remain.
+        let Some(seq) = next.filter(|_| self.named.is_some() || !consumer.is_full()) else {
+            if self.named.is_none() {
+                self.result.remaining = consumer.exhausted.len();
+            }
+            return Ok(ControlFlow::Break(self.result));
+        };
+        core.charge(MESSAGE_VISITS);
+        match messages.get(seq)? {
+            Some(stored) => self.take(core, consumer, &stored),
+            // After a filter update, the consumer is not notified of every removal.
+            None if consumer.mark_acked(seq) => consumer.log_removed(core, seq),
+            None => {}
+        }
+        self.from = seq + 1;
+        Ok(ControlFlow::Continue(()))
+    }
+
+    fn take(&mut self, core: &mut Core, consumer: &mut Consumer, stored: &Meta) {
+        let seq = stored.seq;
+        if consumer.has_failed(seq) {
+            // A reader can see a dead letter before the consumer has received its PubAck.
+            self.result.remaining += 1;
+            return;
+        }
+        if !consumer.exhausted.contains(&seq) && !consumer.has_finished(stored) {
+            return;
+        }
+        let keys = consumer.keys.as_ref();
+        if consumer.is_full() || keys.is_some_and(|keys| !keys.is_available(&stored.subject)) {
+            self.result.remaining += 1;
+            return;
+        }
+        let key = keys.map_or(&[][..], |keys| keys.key_of(&stored.subject));
+        consumer.record(core, Change::Redriven { seq, at: core.date(), key });
+        self.result.redriven += 1;
+    }
+}
+
+impl Consumer {
+    /// Whether a message has been delivered, and is no longer pending.
+    fn has_finished(&self, stored: &Meta) -> bool {
+        // A redrive must not reveal what precedes the consumer's start.
+        let is_after_start = match self.config.deliver_policy {
+            DeliverPolicy::All => true,
+            DeliverPolicy::ByStartSequence => stored.seq >= self.config.opt_start_seq,
+            DeliverPolicy::ByStartTime => {
+                stored.time >= self.config.opt_start_time.unwrap_or_default().0
+            }
+            DeliverPolicy::Last | DeliverPolicy::New | DeliverPolicy::LastPerSubject => {
+                stored.time >= self.created
+            }
+        };
+        is_after_start
+            && stored.seq <= self.delivered.stream_seq
+            && self.matches(&stored.subject)
+            && !self.needs(stored.seq, &stored.subject)
+    }
+}
+
+impl Stream {
+    /// Starts a redrive, which leaves its result in [`Tasks`](crate::stream::tasks::Tasks).
+    pub(crate) fn redrive(
+        &mut self,
+        core: &mut Core,
+        bus: &mut GatedBus<'_>,
+        slot: u32,
+        RedriveRequest { seqs }: RedriveRequest,
+    ) -> Result<(), ApiError> {
+        let consumer = &mut self.consumers[slot];
+        if !matches!(consumer.config.ack_policy, AckPolicy::Explicit | AckPolicy::All) {
+            return Err(ApiError::new(400, 10003, "redrive requires ack policy explicit or all"));
+        }
+        // After a NAK of its last delivery, a message is queued until a worker asks for one.
+        core.charge(consumer.redeliveries.len());
+        let queued = consumer.redeliveries.iter().copied();
+        let spent: Vec<u64> = queued.filter(|seq| consumer.has_reached_max_deliver(*seq)).collect();
+        let parent = StreamRef { account: self.account, name: &self.config.name };
+        for seq in spent {
+            consumer.exhaust(core, bus, parent, seq);
+        }
+        consumer.wake(core, self.slot);
+        let is_delivered = |seq: &u64| *seq < consumer.next;
+        let named = seqs.map(|seqs| seqs.into_iter().filter(is_delivered).collect());
+        self.start_redrive(core, slot, Redrive { named, from: 0, result: Redriven::default() });
+        Ok(())
+    }
+}
