@@ -15,6 +15,10 @@ static ALLOCATOR: ring::Heap<mimalloc::MiMalloc> = ring::Heap(mimalloc::MiMalloc
 fn main() -> ExitCode {
     ALLOCATOR.enable_trim();
     let program = program();
+    // The tool is a client, and shares neither options nor threads with the server.
+    if std::env::args_os().nth(1).is_some_and(|word| word == "migrate") {
+        return ExitCode::from(migrate::run(&program, std::env::args_os().skip(2)));
+    }
     ExitCode::from(match config::command_line(std::env::args_os()) {
         Invocation::Run(loaded) => {
             for warning in &loaded.warnings {

@@ -178,8 +178,16 @@ fn rust_files() -> impl Iterator<Item = (PathBuf, String)> {
 /// Whether a file belongs to a crate that runs on the shards, between the ring and the control
 /// plane.
 fn in_data_plane(path: &Path) -> bool {
-    let others =
-        ["config", "mesh", "monitor", "system-account", "server", "storage", "replication"];
+    let others = [
+        "config",
+        "mesh",
+        "migrate",
+        "monitor",
+        "system-account",
+        "server",
+        "storage",
+        "replication",
+    ];
     path.starts_with("src") && !others.iter().any(|name| path.starts_with(format!("src/{name}")))
 }
 

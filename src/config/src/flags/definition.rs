@@ -23,7 +23,8 @@ const SYNTAX: &str = "\
 Flags follow nats-server's syntax: one dash or two (-js, --js), and a value after a space or '='.
 A switch takes a value only after '=' (--logtime=false). Flags override the configuration file.
 
-`ringmesh store --help` lists the commands that import and verify JetStream's files.";
+`ringmesh store --help` lists the commands that import and verify JetStream's files.
+`ringmesh migrate --help` explains how to move streams between running systems.";
 
 /// The whole command line.
 #[derive(Debug, Parser)]

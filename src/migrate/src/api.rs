@@ -1,0 +1,308 @@
+//! Requests to the JetStream API of one system.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use async_nats::{Client, Subscriber};
+use futures_util::{StreamExt, TryStreamExt, stream};
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::error::{Error, Kind, Result};
+use crate::info::{Config, ConsumerInfo, StreamInfo, nanos};
+use crate::message::Message;
+
+const STREAM_NOT_FOUND: u16 = 10059;
+const CONSUMER_NOT_FOUND: u16 = 10014;
+const MESSAGE_NOT_FOUND: u16 = 10037;
+/// The errors of a cluster that has no leader at the moment, or is busy.
+const TEMPORARY: [u16; 4] = [10008, 10118, 10119, 10167];
+/// The API level of nats-server 2.15, which introduced the backup format and `seq` for sources.
+const LEVEL_MIN: u64 = 5;
+/// How long a system may fail to respond. It covers an election.
+pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Requests that are in flight at once for one task.
+pub(crate) const PIPELINE: usize = 32;
+
+/// The origin or the destination.
+pub(crate) struct System {
+    pub(crate) role: &'static str,
+    pub(crate) client: Client,
+    prefix: String,
+    /// The last permissions violation. It explains a request that gets no response.
+    denied: watch::Receiver<Option<String>>,
+}
+
+#[derive(Deserialize)]
+struct Outcome {
+    error: Option<ApiError>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct ApiError {
+    code: u16,
+    err_code: u16,
+    description: String,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Page {
+    total: usize,
+    streams: Option<Vec<String>>,
+    consumers: Option<Vec<String>>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct StoredMessage {
+    subject: String,
+    seq: u64,
+    time: String,
+    hdrs: String,
+    data: String,
+}
+
+impl System {
+    pub(crate) const fn new(
+        role: &'static str,
+        client: Client,
+        prefix: String,
+        denied: watch::Receiver<Option<String>>,
+    ) -> Self {
+        Self { role, client, prefix, denied }
+    }
+
+    pub(crate) fn is_nats_server(&self) -> bool {
+        self.client.server_info().go.starts_with("go")
+    }
+
+    /// The cluster of the connected server, unless JetStream is reached through a prefix.
+    pub(crate) fn topology(&self) -> Option<Topology> {
+        (self.prefix == "$JS.API").then(|| match self.client.server_info().cluster {
+            Some(name) if !name.is_empty() => Topology::Cluster(name),
+            Some(_) | None => Topology::Standalone,
+        })
+    }
+
+    pub(crate) fn subject(&self, call: &str) -> String {
+        format!("{}.{call}", self.prefix)
+    }
+
+    /// Subscribes to a new inbox.
+    pub(crate) async fn inbox(&self) -> Result<(String, Subscriber)> {
+        let inbox = self.client.new_inbox();
+        let subscriber = self.client.subscribe(inbox.clone()).await.map_err(Error::unavailable)?;
+        Ok((inbox, subscriber))
+    }
+
+    /// Sends a request to any subject, once.
+    pub(crate) async fn request(
+        &self,
+        subject: &str,
+        body: Vec<u8>,
+        limit: Duration,
+    ) -> Result<async_nats::Message> {
+        let role = self.role;
+        match timeout(limit, self.client.request(subject.to_owned(), body.into())).await {
+            Ok(Ok(response)) => Ok(response),
+            Ok(Err(error)) => Err(Error::unavailable(format!("{role}: {subject}: {error}"))),
+            Err(_) => Err(self.silence(subject)),
+        }
+    }
+
+    /// The error for a response that has not come.
+    pub(crate) fn silence(&self, what: &str) -> Error {
+        match &*self.denied.borrow() {
+            Some(denial) => Error::failed(format!("{}: {denial}", self.role)),
+            None => Error::unavailable(format!("{}: no response to {what}", self.role)),
+        }
+    }
+
+    /// Parses a response of the API.
+    pub(crate) fn parse<T: DeserializeOwned>(&self, call: &str, response: &[u8]) -> Result<T> {
+        let role = self.role;
+        let invalid = |error| Error::failed(format!("{role}: invalid response to {call}: {error}"));
+        let outcome: Outcome = serde_json::from_slice(response).map_err(invalid)?;
+        let Some(ApiError { code, err_code, description }) = outcome.error else {
+            return serde_json::from_slice(response).map_err(invalid);
+        };
+        let is_temporary = code == 429 || TEMPORARY.contains(&err_code);
+        let kind = if is_temporary { Kind::Unavailable } else { Kind::Api(err_code) };
+        Err(Error::new(kind, format!("{role}: {call}: {description} ({err_code})")))
+    }
+
+    /// Calls the API once. A `body` of null is sent as no body.
+    pub(crate) async fn call_once<T: DeserializeOwned>(
+        &self,
+        call: &str,
+        body: &Value,
+        limit: Duration,
+    ) -> Result<T> {
+        let body = if body.is_null() { Vec::new() } else { body.to_string().into_bytes() };
+        let response = self.request(&self.subject(call), body, limit).await?;
+        self.parse(call, &response.payload)
+    }
+
+    /// Makes an idempotent call, and repeats it while the system is unavailable.
+    pub(crate) async fn call<T: DeserializeOwned>(&self, call: &str, body: &Value) -> Result<T> {
+        let deadline = Instant::now() + PATIENCE;
+        // A cluster drops requests during an election, so the first attempt does not wait long.
+        let mut limit = Duration::from_secs(1);
+        loop {
+            match self.call_once(call, body, limit).await {
+                Err(error) if error.kind == Kind::Unavailable && Instant::now() < deadline => {}
+                result => return result,
+            }
+            limit = (limit * 2).min(PATIENCE / 4);
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Like [`call`](Self::call), for a request whose response is of no interest.
+    pub(crate) async fn apply(&self, call: &str, body: &Value) -> Result<()> {
+        self.call::<Value>(call, body).await.map(drop)
+    }
+
+    pub(crate) async fn check_level(&self) -> Result<()> {
+        let server = self.client.server_info();
+        let role = self.role;
+        let first = self.call_once::<Value>("INFO", &Value::Null, PATIENCE / 4).await;
+        let account = match first {
+            Err(error) if error.kind == Kind::Unavailable && server.jetstream => {
+                self.call("INFO", &Value::Null).await?
+            }
+            first => first.map_err(|error| error.about("JetStream is not available"))?,
+        };
+        if account["api"]["level"].as_u64().unwrap_or(0) >= LEVEL_MIN {
+            return Ok(());
+        }
+        let version = server.version;
+        Err(Error::failed(format!("the {role} has version {version}: upgrade it to 2.15 first")))
+    }
+
+    async fn names(&self, call: &str) -> Result<BTreeSet<String>> {
+        let mut names = Vec::new();
+        loop {
+            let page: Page = self.call(call, &json!({"offset": names.len()})).await?;
+            let more = page.streams.or(page.consumers).unwrap_or_default();
+            let is_last = more.is_empty() || names.len() + more.len() >= page.total;
+            names.extend(more);
+            if is_last {
+                return Ok(names.into_iter().collect());
+            }
+        }
+    }
+
+    /// The streams whose names pass `filter`, by name. `STREAM.LIST` would omit those that have no
+    /// leader at the moment.
+    pub(crate) async fn streams(&self, filter: impl Fn(&str) -> bool) -> Result<Vec<StreamInfo>> {
+        let names = self.names("STREAM.NAMES").await?;
+        let infos = stream::iter(&names).filter(|name| std::future::ready(filter(name)));
+        let infos = infos.map(|name| self.find_stream(name)).buffered(PIPELINE);
+        Ok(infos.try_collect::<Vec<_>>().await?.into_iter().flatten().collect())
+    }
+
+    pub(crate) async fn stream(&self, name: &str) -> Result<StreamInfo> {
+        self.call(&format!("STREAM.INFO.{name}"), &Value::Null).await
+    }
+
+    pub(crate) async fn find_stream(&self, name: &str) -> Result<Option<StreamInfo>> {
+        unless(STREAM_NOT_FOUND, self.stream(name).await)
+    }
+
+    pub(crate) async fn update_stream(&self, config: &Config) -> Result<()> {
+        self.apply(&format!("STREAM.UPDATE.{}", config.name()), &json!(config)).await
+    }
+
+    pub(crate) async fn delete_stream(&self, name: &str) -> Result<()> {
+        unless(STREAM_NOT_FOUND, self.apply(&format!("STREAM.DELETE.{name}"), &Value::Null).await)
+            .map(drop)
+    }
+
+    /// The consumers of a stream, by name.
+    pub(crate) async fn consumers(&self, stream: &str) -> Result<Vec<ConsumerInfo>> {
+        let names = self.names(&format!("CONSUMER.NAMES.{stream}")).await?;
+        let infos = stream::iter(&names).map(|name| self.find_consumer(stream, name));
+        let infos: Vec<_> = infos.buffered(PIPELINE).try_collect().await?;
+        Ok(infos.into_iter().flatten().collect())
+    }
+
+    pub(crate) async fn consumer(&self, stream: &str, name: &str) -> Result<ConsumerInfo> {
+        self.call(&format!("CONSUMER.INFO.{stream}.{name}"), &Value::Null).await
+    }
+
+    pub(crate) async fn find_consumer(
+        &self,
+        stream: &str,
+        name: &str,
+    ) -> Result<Option<ConsumerInfo>> {
+        unless(CONSUMER_NOT_FOUND, self.consumer(stream, name).await)
+    }
+
+    /// Creates or updates a consumer.
+    pub(crate) async fn put_consumer(&self, stream: &str, config: &Config) -> Result<ConsumerInfo> {
+        let call = format!("CONSUMER.CREATE.{stream}.{}", config.name());
+        self.call(&call, &json!({"stream_name": stream, "config": config})).await
+    }
+
+    pub(crate) async fn delete_consumer(&self, stream: &str, name: &str) -> Result<()> {
+        let call = format!("CONSUMER.DELETE.{stream}.{name}");
+        unless(CONSUMER_NOT_FOUND, self.apply(&call, &Value::Null).await).map(drop)
+    }
+
+    /// The first message at or after `seq`.
+    ///
+    /// Unlike a delivery, this response has the headers as they are stored, and needs no consumer.
+    pub(crate) async fn next_message(&self, stream: &str, seq: u64) -> Result<Option<Message>> {
+        #[derive(Deserialize)]
+        struct Response {
+            message: StoredMessage,
+        }
+        let call = format!("STREAM.MSG.GET.{stream}");
+        let response = self.call(&call, &json!({"seq": seq.max(1), "next_by_subj": ">"})).await;
+        let Some(Response { message }) = unless(MESSAGE_NOT_FOUND, response)? else {
+            return Ok(None);
+        };
+        let decode = |text: &str| data_encoding::BASE64.decode(text.as_bytes());
+        Ok(Some(Message {
+            seq: message.seq,
+            time: nanos(&message.time).unwrap_or(0),
+            headers: decode(&message.hdrs).map_err(Error::failed)?,
+            payload: decode(&message.data).map_err(Error::failed)?,
+            subject: message.subject,
+        }))
+    }
+
+    pub(crate) async fn message(&self, stream: &str, seq: u64) -> Result<Option<Message>> {
+        Ok(self.next_message(stream, seq).await?.filter(|message| message.seq == seq))
+    }
+
+    /// Deletes a message, if it still exists.
+    pub(crate) async fn delete_message(&self, stream: &str, seq: u64) -> Result<()> {
+        let call = format!("STREAM.MSG.DELETE.{stream}");
+        match self.apply(&call, &json!({"seq": seq, "no_erase": true})).await {
+            // Servers have several error codes for a message that is gone.
+            Err(_) if self.message(stream, seq).await?.is_none() => Ok(()),
+            result => result,
+        }
+    }
+}
+
+pub(crate) enum Topology {
+    Standalone,
+    Cluster(String),
+}
+
+/// Turns one error of the API into `None`.
+fn unless<T>(err_code: u16, result: Result<T>) -> Result<Option<T>> {
+    match result {
+        Err(error) if error.kind == Kind::Api(err_code) => Ok(None),
+        result => result.map(Some),
+    }
+}

@@ -1,0 +1,231 @@
+//! Connects to one system, with the contexts and credentials of the `nats` CLI.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_nats::{AuthError, ConnectOptions, Event, ServerAddr};
+use serde::Deserialize;
+use serde_json::{Map, Value};
+use tokio::sync::watch;
+
+use crate::api::System;
+use crate::error::{Error, Result};
+
+/// How to reach a system. The fields are named as in a context file.
+#[derive(Clone, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct Access {
+    /// The context that supplies what is not set here.
+    #[serde(skip)]
+    pub(crate) context: Option<String>,
+    pub(crate) url: Option<String>,
+    pub(crate) user: Option<String>,
+    pub(crate) password: Option<String>,
+    pub(crate) token: Option<String>,
+    pub(crate) creds: Option<String>,
+    pub(crate) nkey: Option<String>,
+    pub(crate) user_jwt: Option<String>,
+    pub(crate) user_seed: Option<String>,
+    pub(crate) cert: Option<String>,
+    pub(crate) key: Option<String>,
+    pub(crate) ca: Option<String>,
+    pub(crate) tls_first: bool,
+    pub(crate) jetstream_domain: Option<String>,
+    pub(crate) jetstream_api_prefix: Option<String>,
+    pub(crate) inbox_prefix: Option<String>,
+}
+
+/// Connects, and checks that the system can take part. `role` names it in errors.
+pub(crate) async fn connect(role: &'static str, access: &Access) -> Result<System> {
+    let system = open(role, access).await.map_err(|error| error.about(role))?;
+    system.check_level().await?;
+    Ok(system)
+}
+
+async fn open(role: &'static str, access: &Access) -> Result<System> {
+    let mut access = match &access.context {
+        Some(name) => access.clone().over(read_context(name)?),
+        None => access.clone(),
+    };
+    let urls = access.url.as_deref().unwrap_or("nats://127.0.0.1:4222").split(',');
+    let servers = urls.map(|url| url.trim().parse::<ServerAddr>().map_err(Error::failed));
+    let servers = servers.collect::<Result<Vec<_>>>()?;
+    // The client library ignores credentials in a URL. The CLI prefers them to all others.
+    if let Some(server) = servers.iter().find(|server| server.username().is_some()) {
+        let decode = |text| percent_encoding::percent_decode_str(text).decode_utf8_lossy().into();
+        access.user = server.username().map(decode);
+        access.password = server.password().map(decode);
+    }
+    let (denials, denied) = watch::channel(None);
+    let options = access.connect_options()?.event_callback(move |event| {
+        if let Event::ServerError(error) = event
+            && error.to_string().to_lowercase().contains("permissions violation")
+        {
+            denials.send_replace(Some(error.to_string()));
+        }
+        async {}
+    });
+    let client = options.connect(servers).await;
+    let client = client.map_err(|error| Error::failed(format!("cannot connect: {error}")))?;
+    let prefix = match (&access.jetstream_domain, &access.jetstream_api_prefix) {
+        (Some(domain), _) => format!("$JS.{domain}.API"),
+        (None, Some(prefix)) => prefix.trim_end_matches('.').to_owned(),
+        (None, None) => "$JS.API".to_owned(),
+    };
+    Ok(System::new(role, client, prefix, denied))
+}
+
+impl Access {
+    /// Fills what is not set from a context.
+    fn over(self, context: Self) -> Self {
+        Self {
+            context: None,
+            url: self.url.or(context.url),
+            user: self.user.or(context.user),
+            password: self.password.or(context.password),
+            token: self.token.or(context.token),
+            creds: self.creds.or(context.creds),
+            nkey: self.nkey.or(context.nkey),
+            cert: self.cert.or(context.cert),
+            key: self.key.or(context.key),
+            ca: self.ca.or(context.ca),
+            tls_first: self.tls_first || context.tls_first,
+            jetstream_domain: self.jetstream_domain.or(context.jetstream_domain),
+            ..context
+        }
+    }
+
+    fn connect_options(&self) -> Result<ConnectOptions> {
+        let mut options = ConnectOptions::new()
+            .name("ringmesh migrate")
+            .connection_timeout(Duration::from_secs(15))
+            .request_timeout(None);
+        match (&self.user, &self.password, &self.token) {
+            (Some(user), Some(password), _) => {
+                options = options.user_and_password(user.clone(), literal_secret(password)?);
+            }
+            (Some(token), None, _) | (None, _, Some(token)) => {
+                options = options.token(literal_secret(token)?);
+            }
+            (None, _, None) => {}
+        }
+        if let Some(creds) = &self.creds {
+            options = options.credentials(&file_secret(creds)?).map_err(Error::failed)?;
+        } else if let (Some(jwt), Some(seed)) = (&self.user_jwt, &self.user_seed) {
+            let pair = nkeys::KeyPair::from_seed(&read_seed(seed)?).map_err(Error::failed)?;
+            let pair = Arc::new(pair);
+            let jwt = if jwt.starts_with("eyJ") { jwt.clone() } else { file_secret(jwt)? };
+            options = options.jwt(jwt.trim().to_owned(), move |nonce| {
+                let signature = pair.sign(&nonce).map_err(AuthError::new);
+                async { signature }
+            });
+        } else if let Some(nkey) = &self.nkey {
+            options = options.nkey(read_seed(nkey)?);
+        }
+        match (&self.cert, &self.key) {
+            (Some(cert), Some(key)) => {
+                options = options.add_client_certificate(path(cert), path(key)).require_tls(true);
+            }
+            (None, None) => {}
+            (Some(_), None) | (None, Some(_)) => {
+                return Err(Error::failed("a client certificate and its key are needed together"));
+            }
+        }
+        if let Some(ca) = &self.ca {
+            options = options.add_root_certificates(path(ca)).require_tls(true);
+        }
+        if self.tls_first {
+            options = options.tls_first();
+        }
+        if let Some(prefix) = &self.inbox_prefix {
+            options = options.custom_inbox_prefix(prefix);
+        }
+        Ok(options)
+    }
+}
+
+fn read_context(name: &str) -> Result<Access> {
+    let file = if name.contains('/') || name.ends_with(".json") {
+        path(name)
+    } else {
+        let home = std::env::var_os("XDG_CONFIG_HOME").filter(|home| !home.is_empty());
+        let home = home.map_or_else(|| path("~/.config"), PathBuf::from);
+        home.join(format!("nats/context/{name}.json"))
+    };
+    let access = std::fs::read(&file).map_err(Error::failed).and_then(|text| parse_context(&text));
+    access.map_err(|error| error.about(format!("context {}", file.display())))
+}
+
+fn parse_context(text: &[u8]) -> Result<Access> {
+    let mut fields: Map<String, Value> = serde_json::from_slice(text).map_err(Error::failed)?;
+    // The CLI writes an empty string for a setting that is not set.
+    fields.retain(|_, value| value != "");
+    let unsupported = ["socks_proxy", "nsc", "windows_cert_store"];
+    if let Some(field) = unsupported.iter().find(|field| fields.contains_key(**field)) {
+        return Err(Error::failed(format!("`{field}` is not supported")));
+    }
+    serde_json::from_value(fields.into()).map_err(Error::failed)
+}
+
+fn path(text: &str) -> PathBuf {
+    let text = text.strip_prefix("file://").unwrap_or(text);
+    match (text.strip_prefix("~/"), std::env::var_os("HOME")) {
+        (Some(rest), Some(home)) => PathBuf::from(home).join(rest),
+        _ => text.into(),
+    }
+}
+
+/// Resolves the URIs by which a context refers to a secret. `None` if `text` is not one.
+fn resolve(text: &str) -> Option<Result<String>> {
+    if let Some(name) = text.strip_prefix("env://") {
+        return Some(std::env::var(name).map_err(|error| Error::failed(error).about(name)));
+    }
+    if let Some((_, data)) = text.strip_prefix("data:").and_then(|rest| rest.split_once("base64,"))
+    {
+        let bytes = data_encoding::BASE64.decode(data.as_bytes()).map_err(Error::failed);
+        return Some(bytes.and_then(|bytes| String::from_utf8(bytes).map_err(Error::failed)));
+    }
+    if text.starts_with("op://") || text.starts_with("nsc://") {
+        return Some(Err(Error::failed(format!("{text} is not supported: use a file"))));
+    }
+    text.starts_with("file://").then(|| read_file(text))
+}
+
+fn read_file(name: &str) -> Result<String> {
+    std::fs::read_to_string(path(name)).map_err(|error| Error::failed(error).about(name))
+}
+
+/// A secret that is given as a URI or as the name of a file.
+fn file_secret(text: &str) -> Result<String> {
+    resolve(text).unwrap_or_else(|| read_file(text))
+}
+
+/// A secret that is given as a URI or as itself.
+fn literal_secret(text: &str) -> Result<String> {
+    resolve(text).map_or_else(|| Ok(text.to_owned()), |secret| Ok(secret?.trim_end().to_owned()))
+}
+
+/// A user's seed. Its file may have comments around it, as a credentials file does.
+fn read_seed(text: &str) -> Result<String> {
+    let is_seed = |line: &str| line.starts_with("SU") && nkeys::KeyPair::from_seed(line).is_ok();
+    let content = if is_seed(text) { text.to_owned() } else { file_secret(text)? };
+    let seed = content.lines().map(str::trim).find(|line| is_seed(line));
+    seed.map(str::to_owned).ok_or_else(|| Error::failed("the NKey file has no user seed"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn options_override_a_context() {
+        let text = br#"{"url":"nats://a","user":"u","password":"data:;base64,cAo=","creds":""}"#;
+        let flags = Access { url: Some("nats://b".into()), ..Access::default() };
+        let access = flags.over(parse_context(text).unwrap());
+        assert_eq!(access.url.unwrap(), "nats://b");
+        assert_eq!(access.creds, None);
+        assert_eq!(literal_secret(&access.password.unwrap()).unwrap(), "p");
+        assert!(parse_context(br#"{"socks_proxy":"host:1080"}"#).is_err());
+    }
+}

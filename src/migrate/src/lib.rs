@@ -1,0 +1,107 @@
+//! `ringmesh migrate`: copies an account's streams and consumers between two running systems.
+//!
+//! The tool is a client of both, and uses only what Ringmesh and nats-server 2.15 have in common.
+//! Two facts about that API decide the design:
+//!
+//! - Only a restore sets sequences, timestamps and consumer state, and it always creates a new
+//!   stream. A *whole copy* is therefore exact, but must wait until the applications have stopped.
+//! - Only a mirror appends messages with given sequences and timestamps. A *live copy* is restored
+//!   as a mirror while the applications run, and later messages reach it through a temporary
+//!   stream. A live copy that turns out to differ from its origin is replaced by a whole one.
+//!
+//! The tool keeps no files. An unfinished copy has a mark in its metadata and none of its origin's
+//! subjects, so it holds nothing but copied data and may be replaced. The last step *opens* each
+//! copy: one update removes the mark and applies the origin's configuration.
+//!
+//! | module | responsibility |
+//! |---|---|
+//! | `cli`, `connect` | the options, and the contexts and credentials of the `nats` CLI |
+//! | `api`, `info` | requests to one system, and their responses |
+//! | `message`, `archive`, `transfer` | messages, the backup format, snapshots and restores |
+//! | `plan` | which streams move, how, in what order, and what is lost |
+//! | `staging` | the configuration and the mark of an unfinished copy |
+//! | `whole`, `live` | the two kinds of copy |
+//! | `consumers`, `replay` | reading consumer state; establishing it without a restore |
+//! | `sources` | the positions of sources |
+//! | `verify` | the comparison of a copy with its origin |
+//! | `phases`, `quiet` | the two runs, and the check that the origin stands still |
+//! | `report` | the output and the progress bar |
+
+#![forbid(unsafe_code)]
+
+mod api;
+mod archive;
+mod cli;
+mod connect;
+mod consumers;
+mod error;
+mod info;
+mod live;
+mod message;
+mod phases;
+mod plan;
+mod quiet;
+mod replay;
+mod report;
+mod sources;
+mod staging;
+mod transfer;
+mod verify;
+mod whole;
+
+use std::ffi::OsString;
+use std::io::Write;
+
+use clap::Parser;
+
+use crate::api::System;
+use crate::cli::Options;
+use crate::error::{Error, Kind, Result};
+use crate::report::Report;
+
+/// What every step of a run needs.
+struct Migration {
+    origin: System,
+    destination: System,
+    options: Options,
+    report: Report,
+}
+
+/// Runs the command with the arguments that follow `migrate`, and returns its exit code.
+///
+/// This starts an async runtime on the calling thread, and blocks until the run has ended.
+pub fn run(program: &str, args: impl Iterator<Item = OsString>) -> u8 {
+    let name = format!("{program} migrate");
+    let options = match Options::try_parse_from(std::iter::once((&name).into()).chain(args)) {
+        Ok(options) => options,
+        Err(error) => {
+            _ = error.print();
+            return if error.use_stderr() { 2 } else { 0 };
+        }
+    };
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let result = runtime.map_err(Error::failed).and_then(|runtime| {
+        runtime.block_on(async {
+            let origin = connect::connect("origin", &options.origin()).await?;
+            let destination = connect::connect("destination", &options.destination()).await?;
+            let report = Report::new(options.accept_loss);
+            phases::run(&Migration { origin, destination, options, report }).await
+        })
+    });
+    exit_code(&name, result)
+}
+
+fn exit_code(name: &str, result: Result<()>) -> u8 {
+    let Err(error) = result else { return 0 };
+    _ = writeln!(std::io::stderr(), "{name}: {error}");
+    match error.kind {
+        Kind::OriginChanged => 3,
+        Kind::NeedsConsent => 4,
+        Kind::Api(_) | Kind::Unavailable | Kind::Diverged | Kind::Failed => 1,
+    }
+}
+
+/// Nanoseconds since the Unix epoch.
+fn now() -> u64 {
+    u64::try_from(jiff::Timestamp::now().as_nanosecond()).unwrap_or(0)
+}

@@ -1,0 +1,298 @@
+//! Copies a stream while it changes.
+//!
+//! The copy is restored as a mirror of a temporary stream, its *feed*. Each batch of later messages
+//! is restored as a new feed, with a consumer of a fixed name that delivers it to the mirror.
+
+use futures_util::{StreamExt, TryStreamExt, stream};
+use serde_json::json;
+use tokio::time::{Instant, sleep};
+
+use crate::api::{PATIENCE, PIPELINE, POLL_INTERVAL, System};
+use crate::consumers::{self, Consumer, Progress};
+use crate::error::{Error, Result};
+use crate::info::{Config, State, StreamInfo};
+use crate::message::Message;
+use crate::plan::Move;
+use crate::staging::{self, MARK, VERIFIED, feed_name};
+use crate::transfer::Snapshot;
+use crate::{Migration, replay, sources, verify, whole};
+
+/// The bytes of one feed, which are held in memory.
+const FEED_BYTES: usize = 32 << 20;
+
+/// The sequence up to which `copy` has been verified, if it is a live copy of `origin`.
+pub(crate) fn watermark(copy: &StreamInfo, origin: &StreamInfo) -> Option<u64> {
+    let is_same = copy.config.metadata(MARK) == Some(&origin.created);
+    copy.config.metadata(VERIFIED).filter(|_| is_same)?.parse().ok()
+}
+
+/// The configuration of the mirror. Messages are removed as the origin removes them, not by age or
+/// count, so that the copy has whatever the origin has.
+fn config(step: &Move) -> Config {
+    let mut config = staging::config(&step.target, &step.origin.info.created);
+    config.remove(&["subjects", "sources", "subject_transform", "subject_delete_marker_ttl"]);
+    config.remove(&["allow_atomic", "allow_batched", "discard", "discard_new_per_subject"]);
+    config.remove(&["max_age", "max_msgs", "max_consumers", "consumer_limits", "mirror_direct"]);
+    let feed = feed_name(step.name());
+    let consumer = json!({"name": "feed", "deliver_subject": format!("{feed}.deliver")});
+    config.set("mirror", json!({"name": feed, "consumer": consumer}));
+    config
+}
+
+async fn set_watermark(migration: &Migration, step: &Move, seq: u64) -> Result<()> {
+    let mut config = config(step);
+    config.set_metadata(VERIFIED, &seq.to_string());
+    migration.destination.update_stream(&config).await
+}
+
+/// Makes a new live copy from a snapshot.
+pub(crate) async fn start(migration: &Migration, step: &Move) -> Result<()> {
+    staging::remove(&migration.destination, step.name()).await?;
+    feed(migration, step, &[]).await?;
+    let mut consumers = Vec::new();
+    for info in step.origin.consumers.iter().filter(|info| !info.is_transient()) {
+        if !replay::can_reset(&info.config) {
+            let mut config = replay::config(&migration.adapt(&info.config));
+            config.set("name", &*info.name);
+            let mut floor = info.ack_floor.clone();
+            if info.num_ack_pending == 0 {
+                floor.clone_from(&info.delivered);
+            }
+            let state =
+                Progress { delivered: floor.clone(), ack_floor: floor, ..Progress::default() };
+            consumers.push(Consumer { config, state });
+        }
+    }
+    let last_seq = whole::transfer(migration, step, &config(step), &mut consumers, &[]).await?;
+    set_watermark(migration, step, last_seq).await
+}
+
+/// Replaces the feed with one that has these messages, and waits until the mirror has them.
+async fn feed(migration: &Migration, step: &Move, messages: &[Message]) -> Result<()> {
+    let (destination, name) = (&migration.destination, feed_name(step.name()));
+    let mut config = Config::of(&json!({
+        "name": name,
+        "subjects": [format!("{name}.feed")],
+        "retention": "limits",
+        "storage": step.target.get("storage"),
+        "num_replicas": 1,
+        "max_msg_size": -1,
+    }));
+    if step.target.number("max_bytes") > 0 {
+        // The account may require a limit.
+        let bytes: usize = messages.iter().map(|message| message.size() + 64).sum();
+        config.set("max_bytes", bytes + 1024);
+    }
+    config.set_metadata(MARK, step.name());
+    let seq = |message: Option<&Message>| message.map_or(0, |message| message.seq);
+    let (first_seq, last_seq) = (seq(messages.first()), seq(messages.last()));
+    let mut restore = staging::replace(destination, &config).await?;
+    restore.begin(&State { first_seq, last_seq, ..State::default() }, &[]).await?;
+    for message in messages {
+        restore.push(message).await?;
+    }
+    restore.finish().await?;
+    let consumer = Config::of(&json!({
+        "name": "feed",
+        "durable_name": "feed",
+        "deliver_subject": format!("{name}.deliver"),
+        "deliver_policy": "all",
+        "ack_policy": "flow_control",
+        "flow_control": true,
+        "idle_heartbeat": 1_000_000_000,
+    }));
+    destination.stream(&name).await?;
+    destination.put_consumer(&name, &consumer).await?;
+    let (mut reached, mut since) = (0, Instant::now());
+    while reached < last_seq {
+        let now = destination.stream(step.name()).await?.state.last_seq;
+        if now > reached {
+            reached = now;
+            since = Instant::now();
+        } else if since.elapsed() > PATIENCE / 2 {
+            return Err(Error::diverged(format!("the copy stalls after sequence {reached}")));
+        }
+        sleep(POLL_INTERVAL / 2).await;
+    }
+    Ok(())
+}
+
+/// Reads the messages from `next` to `last`, or their first [`FEED_BYTES`]. Returns them with the
+/// last sequence that they cover.
+async fn read(
+    origin: &System,
+    state: &State,
+    name: &str,
+    next: u64,
+) -> Result<(Vec<Message>, u64)> {
+    // Each range is walked by one task, and has about eight messages.
+    let last = state.last_seq;
+    let span = 8 * (state.holes() / state.messages.max(1) + 1).min(128);
+    let step = usize::try_from(span).unwrap_or(1);
+    let mut ranges = stream::iter((next.max(state.start())..=last).step_by(step))
+        .map(|start| async move {
+            let end = last.min(start + span - 1);
+            let (mut messages, mut seq) = (Vec::new(), start);
+            while seq <= end
+                && let Some(message) = origin.next_message(name, seq).await?
+                && message.seq <= end
+            {
+                seq = message.seq + 1;
+                messages.push(message.without_source_identity());
+            }
+            Ok::<_, Error>((messages, end))
+        })
+        .buffered(PIPELINE);
+    let (mut all, mut bytes) = (Vec::new(), 0);
+    while let Some((messages, end)) = ranges.try_next().await? {
+        bytes += messages.iter().map(|message| message.size() + 128).sum::<usize>();
+        all.extend(messages);
+        if bytes >= FEED_BYTES {
+            return Ok((all, end));
+        }
+    }
+    Ok((all, last))
+}
+
+/// Brings a live copy up to `state`, and verifies what it adds. Returns the number of messages.
+pub(crate) async fn catch_up(migration: &Migration, step: &Move, state: &State) -> Result<usize> {
+    let (origin, destination, name) = (&migration.origin, &migration.destination, step.name());
+    let copy = destination.find_stream(name).await?.unwrap_or_default();
+    let verified = watermark(&copy, &step.origin.info).filter(|seq| *seq <= state.last_seq);
+    let mut verified = verified.ok_or_else(|| Error::diverged("the origin has started over"))?;
+    // A memory stream that has restarted empty keeps its creation time.
+    if let Some(first) = origin.next_message(name, 1).await?.filter(|first| first.seq <= verified) {
+        let found = destination.message(name, first.seq).await?;
+        if found.is_some_and(|found| found.digest() != first.digest()) {
+            return Err(Error::diverged("the origin has started over"));
+        }
+    }
+    if state.start() > copy.state.start() && copy.state.messages > 0 {
+        let seq = state.start().min(copy.state.last_seq + 1);
+        destination.apply(&format!("STREAM.PURGE.{name}"), &json!({"seq": seq})).await?;
+    }
+    let mut count = 0;
+    while verified < state.last_seq {
+        let (mut messages, end) = read(origin, state, name, verified + 1).await?;
+        let real = messages.len();
+        // A mirror's last sequence advances only with a message. This one is deleted later.
+        if messages.last().is_none_or(|last| last.seq < end) {
+            let time = messages.last().map_or_else(crate::now, |last| last.time);
+            messages.push(Message {
+                seq: end,
+                time,
+                subject: feed_name(name),
+                ..Message::default()
+            });
+        }
+        feed(migration, step, &messages).await?;
+        let checks = stream::iter(&messages[..real]).map(|message| async move {
+            // A message that is missing here is noticed when the cutover compares all sequences.
+            let found = destination.message(name, message.seq).await?;
+            if found.is_some_and(|found| found.digest() != message.digest()) {
+                return Err(Error::diverged(format!("message {} differs", message.seq)));
+            }
+            Ok(())
+        });
+        checks.buffer_unordered(PIPELINE).try_collect::<()>().await?;
+        set_watermark(migration, step, end).await?;
+        verified = end;
+        count += real;
+    }
+    Ok(count)
+}
+
+/// Deletes from the copy what the origin has deleted, and checks that it has all the rest.
+pub(crate) async fn reconcile(migration: &Migration, step: &Move) -> Result<()> {
+    let (origin, destination, name) = (&migration.origin, &migration.destination, step.name());
+    let config = &step.target;
+    let ours = destination.stream(name).await?.state;
+    let theirs = origin.stream(name).await?.state;
+    // The copy can have evicted a message that the origin keeps only if the origin has lost a newer
+    // one of the same subject. Where that is impossible, equal counts mean equal sequences.
+    let is_superset = !config.has("allow_msg_ttl")
+        && (config.has("deny_delete") || config.number("max_msgs_per_subject") <= 1);
+    let summary = |state: &State| (state.start(), state.last_seq, state.messages);
+    if is_superset && summary(&ours) == summary(&theirs) {
+        return Ok(());
+    }
+    let present = verify::sequences(destination, name).await?;
+    let wanted = verify::sequences(origin, name).await?;
+    for seq in (&wanted - &present).iter().take_while(|seq| *seq <= ours.last_seq) {
+        let message = origin.message(name, seq).await?;
+        if message.is_some_and(|message| !verify::may_expire(&message, &self::config(step))) {
+            return Err(Error::diverged(format!("message {seq} is missing")));
+        }
+    }
+    let start = wanted.min().unwrap_or(u64::MAX).min(ours.last_seq + 1);
+    let mut extra = present - wanted;
+    if extra.remove_range(..start) > 0 {
+        destination.apply(&format!("STREAM.PURGE.{name}"), &json!({"seq": start})).await?;
+    }
+    // A deletion costs about as much as copying ten messages.
+    if extra.len() > 10_000 + theirs.messages / 10 {
+        return Err(Error::diverged("the origin has deleted much of it"));
+    }
+    let deletions = stream::iter(extra).map(|seq| destination.delete_message(name, seq));
+    deletions.buffer_unordered(PIPELINE).try_collect().await
+}
+
+/// Completes the live copy of a stream that stands still. Returns its last sequence.
+pub(crate) async fn finish(migration: &Migration, step: &Move) -> Result<u64> {
+    let (destination, name, info) = (&migration.destination, step.name(), &step.origin.info);
+    catch_up(migration, step, &info.state).await?;
+    reconcile(migration, step).await?;
+    check_positions(destination, info).await?;
+    let mut consumers = consumers::read(migration, step).await?;
+    for info in step.origin.consumers.iter().filter(|info| info.is_transient()) {
+        consumers.retain(|consumer| consumer.config.name() != info.name);
+        migration.report.note(name, "clients must create their ephemeral consumers again");
+    }
+    for old in destination.consumers(name).await? {
+        let is_wanted = consumers.iter().any(|consumer| consumer.config.name() == old.name);
+        if !is_wanted && !old.config.has("direct") {
+            destination.delete_consumer(name, &old.name).await?;
+        }
+    }
+    for consumer in &mut consumers {
+        consumer.start_at(info.state.start());
+        if consumer.config.number("max_deliver") > 1 && !consumer.state.redelivered.is_empty() {
+            migration
+                .report
+                .loss(name, format!("the delivery counts of {}", consumer.config.name()));
+        }
+    }
+    let replays =
+        stream::iter(&consumers).map(|consumer| replay::establish(destination, name, consumer));
+    replays.buffer_unordered(8).try_collect::<()>().await?;
+    verify::consumers(migration, step, &consumers).await?;
+    Ok(staging::await_replicas(destination, name).await?.state.last_seq)
+}
+
+/// Checks that the copy still has the last message of each source, since it has no bookmarks.
+async fn check_positions(destination: &System, origin: &StreamInfo) -> Result<()> {
+    /// A source that has been idle for longer is looked for in a snapshot.
+    const RECENT: usize = 256;
+    let (name, wanted) = (origin.name(), sources::positions(origin));
+    let mut found = std::collections::BTreeMap::new();
+    for seq in (origin.state.start()..=origin.state.last_seq).rev().take(RECENT) {
+        if wanted.keys().all(|key| found.contains_key(key)) {
+            break;
+        }
+        if let Some((key, seq)) =
+            destination.message(name, seq).await?.as_ref().and_then(sources::read)
+        {
+            found.entry(key).or_insert(seq);
+        }
+    }
+    if !wanted.keys().all(|key| found.contains_key(key)) {
+        let mut snapshot = Snapshot::open(destination, name, false).await?;
+        while let Some(message) = snapshot.next().await? {
+            found.extend(sources::read(&message));
+        }
+    }
+    if wanted.iter().all(|(key, seq)| found.get(key).unwrap_or(&0) == seq) {
+        return Ok(());
+    }
+    Err(Error::diverged("the last message of a source has been removed"))
+}

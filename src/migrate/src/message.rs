@@ -1,0 +1,121 @@
+//! A stored message, its headers and its digest.
+
+use highway::{HighwayHash, HighwayHasher, Key};
+
+pub(crate) const SOURCE: &str = "Nats-Stream-Source";
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Message {
+    pub(crate) seq: u64,
+    /// Nanoseconds since the Unix epoch.
+    pub(crate) time: u64,
+    pub(crate) subject: String,
+    /// The header block as it is stored; empty if there is none.
+    pub(crate) headers: Vec<u8>,
+    pub(crate) payload: Vec<u8>,
+}
+
+impl Message {
+    pub(crate) const fn size(&self) -> usize {
+        self.subject.len() + self.headers.len() + self.payload.len()
+    }
+
+    /// The header lines with their line ends, including the version and the empty last line.
+    fn lines(&self) -> impl Iterator<Item = &[u8]> {
+        self.headers.split_inclusive(|byte| *byte == b'\n')
+    }
+
+    pub(crate) fn header(&self, name: &str) -> Option<&str> {
+        self.lines().find_map(|line| value(line, name))
+    }
+
+    /// Whether a server has created the message: a delete marker, or the result of a schedule.
+    pub(crate) fn is_generated(&self) -> bool {
+        self.header("Nats-Marker-Reason").is_some() || self.header("Nats-Scheduler").is_some()
+    }
+
+    /// Removes the last field of `Nats-Stream-Source`, a hash of the source's creation time.
+    ///
+    /// A copy of the source has another creation time. A server that sees the difference takes the
+    /// source for a new stream, and copies all its messages again.
+    pub(crate) fn without_source_identity(mut self) -> Self {
+        if self.header(SOURCE).is_some() {
+            let lines = self.lines().map(|line| match without_identity(line) {
+                Some(kept) => [kept, b"\r\n"].concat(),
+                None => line.to_vec(),
+            });
+            self.headers = lines.flatten().collect();
+        }
+        self
+    }
+
+    /// Covers the sequence, timestamp, subject, headers and payload.
+    ///
+    /// It omits what a copy may lack: the identity of a source, and the conditions and batch
+    /// numbers of the original publish, which a mirror drops.
+    pub(crate) fn digest(&self) -> u64 {
+        let mut hasher = HighwayHasher::new(Key([1, 2, 3, 4]));
+        for number in [self.seq, self.time, self.subject.len() as u64, self.payload.len() as u64] {
+            hasher.append(&number.to_le_bytes());
+        }
+        hasher.append(self.subject.as_bytes());
+        hasher.append(&self.payload);
+        for line in self.lines().skip(1) {
+            let is_dropped =
+                line.starts_with(b"Nats-Expected-") || line.starts_with(b"Nats-Batch-");
+            let line = without_identity(line).unwrap_or_else(|| line.trim_ascii_end());
+            if !is_dropped && !line.is_empty() {
+                hasher.append(line);
+                hasher.append(b"\n");
+            }
+        }
+        hasher.finalize64()
+    }
+}
+
+fn value<'a>(line: &'a [u8], name: &str) -> Option<&'a str> {
+    let value = line.strip_prefix(name.as_bytes())?.strip_prefix(b":")?;
+    std::str::from_utf8(value.trim_ascii()).ok()
+}
+
+/// The start of a line, if it is a source header that ends in an identity.
+fn without_identity(line: &[u8]) -> Option<&[u8]> {
+    let identity = value(line, SOURCE)?.split(' ').nth(5)?;
+    let line = line.trim_ascii_end();
+    line.strip_suffix(identity.as_bytes()).map(<[u8]>::trim_ascii_end)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn message(lines: &str) -> Message {
+        let headers =
+            if lines.is_empty() { String::new() } else { format!("NATS/1.0\r\n{lines}\r\n") };
+        Message { seq: 1, time: 2, subject: "a".into(), headers: headers.into(), payload: vec![3] }
+    }
+
+    #[test]
+    fn only_the_identity_of_a_source_is_removed() {
+        let before = message("A: b\r\nNats-Stream-Source: S 7 > > a xyz\r\nC: d\r\n");
+        let after = message("A: b\r\nNats-Stream-Source: S 7 > > a\r\nC: d\r\n");
+        assert_eq!(before.digest(), after.digest());
+        assert_eq!(before.without_source_identity(), after);
+        assert_eq!(after.clone().without_source_identity(), after);
+    }
+
+    #[test]
+    fn the_digest_notices_every_part() {
+        let plain = message("");
+        assert_eq!(plain.digest(), message("Nats-Expected-Stream: S\r\n").digest());
+        for other in [
+            message("A: b\r\n"),
+            Message { seq: 2, ..plain.clone() },
+            Message { time: 3, ..plain.clone() },
+            Message { subject: "b".into(), ..plain.clone() },
+            Message { payload: vec![4], ..plain.clone() },
+        ] {
+            assert_ne!(plain.digest(), other.digest(), "{other:?}");
+        }
+    }
+}

@@ -1,0 +1,198 @@
+//! The two runs: the copy while the applications run, and the cutover.
+
+use std::collections::BTreeSet;
+
+use futures_util::{StreamExt, TryStreamExt, stream};
+use tokio::time::{Instant, sleep};
+
+use crate::api::{PATIENCE, POLL_INTERVAL};
+use crate::error::{Error, Kind, Result};
+use crate::plan::{Method, Move};
+use crate::{Migration, live, quiet, report, staging, verify, whole};
+
+/// Streams that are copied at once. Ringmesh allows an account eight restores.
+const PARALLEL: usize = 6;
+/// Attempts to copy a stream, and rounds of catching up.
+const ATTEMPTS: usize = 3;
+
+pub(crate) async fn run(migration: &Migration) -> Result<()> {
+    let Migration { options, report, .. } = migration;
+    let streams = if options.cutover && !options.dry_run {
+        quiet::await_quiet(migration).await?
+    } else {
+        migration.survey().await?
+    };
+    let moves = migration.plan(streams).await?;
+    let rest = moves.iter().filter(|step| step.method == Method::Whole);
+    let rest = indicatif::HumanBytes(rest.map(|step| step.origin.info.state.bytes).sum());
+    report.line(format!("{} streams; the cutover copies {rest} and what is new", moves.len()));
+    report.check_consent()?;
+    if options.dry_run {
+        report.line("This was a dry run: nothing has changed.");
+        return Ok(());
+    }
+    remove_orphans(migration, &moves).await?;
+    if options.cutover {
+        cut_over(migration, &moves).await?;
+    } else {
+        let live = stream::iter(moves.iter().filter(|step| step.method == Method::Live));
+        let copies = live.map(|step| copy_live(migration, step)).buffer_unordered(PARALLEL / 2);
+        copies.try_collect::<()>().await?;
+    }
+    report.finish();
+    report.line(if options.cutover {
+        "The move is complete. Start the applications on the destination."
+    } else {
+        "Next, stop the applications and run this command with --cutover."
+    });
+    Ok(())
+}
+
+/// Removes the unfinished copies of streams that the origin no longer has.
+async fn remove_orphans(migration: &Migration, moves: &[Move]) -> Result<()> {
+    let is_orphan = |name: &str| {
+        migration.options.selects(name)
+            && !name.starts_with(staging::FEED_PREFIX)
+            && !moves.iter().any(|step| step.name() == name)
+    };
+    for copy in migration.destination.streams(is_orphan).await? {
+        if staging::is_marked(&copy) {
+            staging::remove(&migration.destination, &staging::feed_name(copy.name())).await?;
+            staging::remove(&migration.destination, copy.name()).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Repeats a step that has failed for a reason which may pass.
+async fn persist<T>(
+    migration: &Migration,
+    name: &str,
+    step: impl AsyncFn() -> Result<T>,
+) -> Result<T> {
+    let mut attempt = 1;
+    loop {
+        match step().await {
+            Err(error)
+                if matches!(error.kind, Kind::Unavailable | Kind::Diverged)
+                    && attempt < ATTEMPTS =>
+            {
+                migration.report.line(format!("{name}: trying again: {error}"));
+            }
+            result => return result.map_err(|error| error.about(name)),
+        }
+        attempt += 1;
+        sleep(10 * POLL_INTERVAL).await;
+    }
+}
+
+async fn copy_live(migration: &Migration, step: &Move) -> Result<()> {
+    let (destination, name) = (&migration.destination, step.name());
+    persist(migration, name, async || {
+        let copy = destination.find_stream(name).await?;
+        if copy.is_none_or(|copy| live::watermark(&copy, &step.origin.info).is_none()) {
+            live::start(migration, step).await?;
+        }
+        let result = follow(migration, step).await;
+        if result.as_ref().is_err_and(|error| error.kind == Kind::Diverged) {
+            staging::remove(destination, name).await?;
+        }
+        result
+    })
+    .await?;
+    let state = destination.stream(name).await?.state;
+    migration.report.line(format!("{name}: copied up to sequence {}", state.last_seq));
+    Ok(())
+}
+
+/// Catches up until little is left, as far as the origin's pace allows.
+async fn follow(migration: &Migration, step: &Move) -> Result<()> {
+    for _ in 0..ATTEMPTS {
+        let state = migration.origin.stream(step.name()).await?.state;
+        if live::catch_up(migration, step, &state).await? < 1000 {
+            break;
+        }
+    }
+    Ok(())
+}
+
+async fn cut_over(migration: &Migration, moves: &[Move]) -> Result<()> {
+    let destination = &migration.destination;
+    let left: Vec<&Move> = moves.iter().filter(|step| step.method != Method::Done).collect();
+    // An old copy with sources would take messages from the new copy of a work queue.
+    for step in left.iter().filter(|step| step.method == Method::Whole && step.level > 0) {
+        staging::remove(destination, step.name()).await?;
+    }
+    let levels: BTreeSet<usize> = left.iter().map(|step| step.level).collect();
+    let at = |level: usize| stream::iter(left.iter().filter(move |step| step.level == level));
+    let mut ends = Vec::new();
+    let copied = async {
+        for level in &levels {
+            let copies =
+                at(*level).map(|step| complete(migration, step)).buffer_unordered(PARALLEL);
+            ends.extend(copies.try_collect::<Vec<_>>().await?);
+        }
+        Ok::<_, Error>(())
+    }
+    .await;
+    // A change of the origin also explains a copy that has failed.
+    let before: Vec<_> = moves.iter().map(|step| step.origin.clone()).collect();
+    quiet::compare(migration, &before, &migration.survey().await?).await?;
+    copied?;
+    migration.report.check_consent()?;
+    for level in levels {
+        let updates = at(level).map(|step| async {
+            staging::remove(destination, &staging::feed_name(step.name())).await?;
+            destination.update_stream(&step.target).await.map_err(|error| error.about(step.name()))
+        });
+        updates.buffer_unordered(PARALLEL).try_collect::<()>().await?;
+    }
+    let checks = stream::iter(ends).map(|(step, last_seq)| check_open(migration, step, last_seq));
+    checks.buffer_unordered(PARALLEL).try_collect().await
+}
+
+/// Makes a copy complete, without opening it. Returns its last sequence.
+async fn complete<'a>(migration: &Migration, step: &'a Move) -> Result<(&'a Move, u64)> {
+    let name = step.name();
+    let mut finished = None;
+    if step.method == Method::Live {
+        match live::finish(migration, step).await {
+            Ok(last_seq) if last_seq == step.origin.info.state.last_seq => {
+                finished = Some(last_seq)
+            }
+            Ok(_) => migration.report.line(format!("{name}: copying it again: it ends elsewhere")),
+            Err(error) if matches!(error.kind, Kind::Diverged | Kind::Api(_)) => {
+                migration.report.line(format!("{name}: copying it again: {error}"));
+            }
+            // The live copy is kept for the next run.
+            Err(error) => return Err(error.about(name)),
+        }
+    }
+    let last_seq = match finished {
+        Some(last_seq) => last_seq,
+        None => persist(migration, name, async || whole::copy(migration, step).await).await?,
+    };
+    migration.report.line(format!("{name}: verified {}", report::size(&step.origin.info.state)));
+    Ok((step, last_seq))
+}
+
+/// Checks that an opened stream has resumed its sources without copying anything twice.
+async fn check_open(migration: &Migration, step: &Move, last_seq: u64) -> Result<()> {
+    let (name, deadline) = (step.name(), Instant::now() + PATIENCE / 12);
+    let copy = loop {
+        let copy = migration.destination.stream(name).await?;
+        let is_connected = copy.links().all(|link| link.get("active").as_i64() != Some(-1));
+        if is_connected || verify::may_grow(&step.origin.info) || Instant::now() >= deadline {
+            break copy;
+        }
+        sleep(POLL_INTERVAL).await;
+    };
+    if copy.state.last_seq != last_seq && !verify::may_grow(&step.origin.info) {
+        return Err(Error::failed(format!(
+            "{name} ends at sequence {} instead of {last_seq}. Unless an application has published \
+             there already, delete it at the destination and run this again",
+            copy.state.last_seq
+        )));
+    }
+    Ok(())
+}

@@ -1,0 +1,192 @@
+//! Decides which streams move, how and in what order, and names what is lost.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::api::Topology;
+use crate::error::{Error, Result};
+use crate::info::{Config, ConsumerInfo, StreamInfo};
+use crate::{Migration, live, replay, report, staging, verify};
+
+/// A stream of the origin with its consumers.
+#[derive(Clone)]
+pub(crate) struct Stream {
+    pub(crate) info: StreamInfo,
+    pub(crate) consumers: Vec<ConsumerInfo>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Method {
+    Live,
+    Whole,
+    /// An earlier cutover has opened the copy.
+    Done,
+}
+
+/// The move of one stream.
+pub(crate) struct Move {
+    pub(crate) origin: Stream,
+    /// The configuration that the copy gets in the end.
+    pub(crate) target: Config,
+    pub(crate) method: Method,
+    /// Higher than the levels of the streams that this one mirrors or sources.
+    pub(crate) level: usize,
+}
+
+impl Move {
+    pub(crate) fn name(&self) -> &str {
+        self.target.name()
+    }
+}
+
+impl Migration {
+    /// Reads the selected streams of the origin.
+    pub(crate) async fn survey(&self) -> Result<Vec<Stream>> {
+        use futures_util::{StreamExt, TryStreamExt};
+        let is_selected =
+            |name: &str| self.options.selects(name) && !name.starts_with(staging::FEED_PREFIX);
+        let infos = futures_util::stream::iter(self.origin.streams(is_selected).await?);
+        let streams = infos.map(|info| async {
+            let consumers = self.origin.consumers(info.name()).await?;
+            Ok(Stream { info, consumers })
+        });
+        streams.buffered(8).try_collect().await
+    }
+
+    /// Lowers the replica count of a stream or a consumer to what the destination may have.
+    pub(crate) fn adapt(&self, config: &Config) -> Config {
+        let mut config = config.clone().without_server_metadata();
+        let is_standalone = matches!(self.destination.topology(), Some(Topology::Standalone));
+        if let Some(limit) = if is_standalone { Some(1) } else { self.options.max_replicas }
+            && config.number("num_replicas") > limit
+        {
+            config.set("num_replicas", limit);
+        }
+        config
+    }
+
+    fn target(&self, stream: &Stream) -> Config {
+        let (name, config) = (stream.info.name(), &stream.info.config);
+        let mut target = self.adapt(config);
+        let replicas = config.number("num_replicas");
+        if target.number("num_replicas") < self.options.max_replicas.unwrap_or(5).min(replicas) {
+            self.report
+                .loss(name, format!("its {replicas} replicas: the destination is no cluster"));
+        }
+        let cluster = config.get("placement")["cluster"].as_str().unwrap_or("");
+        let is_elsewhere = match self.destination.topology() {
+            Some(Topology::Cluster(own)) => own != cluster,
+            Some(Topology::Standalone) => true,
+            None => false,
+        };
+        if self.options.drop_placement {
+            target.remove(&["placement"]);
+        } else if !cluster.is_empty() && is_elsewhere {
+            self.report.loss(name, format!("its placement in the cluster {cluster}"));
+            target.remove(&["placement"]);
+        }
+        for upstream in config.upstreams() {
+            if upstream.has("external") || !self.options.selects(upstream.name()) {
+                let source = upstream.name();
+                let text = format!("the stream {source} that it copies, which must be reachable");
+                self.report.loss(name, text);
+            }
+        }
+        for consumer in stream.consumers.iter().filter(|_| self.destination.is_nats_server()) {
+            let keys = consumer.config.get("metadata").as_object().into_iter().flatten();
+            for (key, _) in keys.filter(|(key, _)| key.starts_with("ringmesh.")) {
+                self.report.loss(name, format!("the effect of {key} on {}", consumer.name));
+            }
+        }
+        target
+    }
+
+    /// Makes the plan and prints it.
+    pub(crate) async fn plan(&self, mut streams: Vec<Stream>) -> Result<Vec<Move>> {
+        let names: BTreeSet<_> =
+            streams.iter().map(|stream| stream.info.name().to_owned()).collect();
+        if let Some(name) = self.options.streams.iter().find(|name| !names.contains(*name)) {
+            return Err(Error::failed(format!("the origin has no stream {name}")));
+        }
+        let existing = self.destination.streams(|name| names.contains(name)).await?;
+        let levels = levels(&streams);
+        let mut budget = self.options.small_streams.saturating_mul(1 << 20);
+        let (mut moves, mut conflicts) = (Vec::new(), Vec::new());
+        streams.sort_by_key(|stream| stream.info.state.bytes);
+        for origin in streams {
+            let (target, info) = (self.target(&origin), &origin.info);
+            let method = match existing.iter().find(|copy| copy.name() == info.name()) {
+                Some(copy) if copy.created == info.created => {
+                    return Err(Error::failed("the origin and the destination are the same"));
+                }
+                Some(copy) if !staging::is_marked(copy) => {
+                    if !verify::is_finished(self, &origin, &target, copy).await? {
+                        conflicts.push(info.name().to_owned());
+                    }
+                    Method::Done
+                }
+                _ if !can_be_live(&origin) => Method::Whole,
+                Some(copy) if live::watermark(copy, info).is_some() => Method::Live,
+                _ if self.options.cutover => Method::Whole,
+                _ if info.state.bytes < budget => {
+                    budget -= info.state.bytes;
+                    Method::Whole
+                }
+                _ => Method::Live,
+            };
+            moves.push(Move { level: levels[info.name()], origin, target, method });
+        }
+        if !conflicts.is_empty() {
+            return Err(Error::failed(format!(
+                "the destination has other streams of these names, which are never replaced: {}. \
+                 Delete them there if they are outdated, or --exclude them",
+                conflicts.join(", ")
+            )));
+        }
+        moves.reverse();
+        for step in &moves {
+            let how = match step.method {
+                Method::Live => "copied live",
+                Method::Whole => "copied at the cutover",
+                Method::Done => "has moved already",
+            };
+            let (name, size) = (step.name(), report::size(&step.origin.info.state));
+            let (replicas, consumers) =
+                (step.target.number("num_replicas"), step.origin.consumers.len());
+            self.report.line(format!("{name}: {size}, R{replicas}, {consumers} consumers: {how}"));
+        }
+        Ok(moves)
+    }
+}
+
+/// Whether a mirror can stand in for the stream, and take its configuration later.
+fn can_be_live(stream: &Stream) -> bool {
+    let config = &stream.info.config;
+    let excluded = ["mirror", "allow_msg_counter", "allow_msg_schedules", "first_seq"];
+    let mut lasting = stream.consumers.iter().filter(|consumer| !consumer.is_transient());
+    config.has_limits_retention()
+        && !excluded.iter().any(|key| config.has(key))
+        // nats-server finds the position of a new source by the subjects of its filter.
+        && !(config.has("sources") && config.has("subject_transform"))
+        && lasting.all(|consumer| replay::is_supported(&consumer.config))
+}
+
+/// The length of the longest chain of upstreams of each stream. A cycle is cut somewhere.
+fn levels(streams: &[Stream]) -> BTreeMap<String, usize> {
+    let mut levels = BTreeMap::new();
+    let mut left: Vec<&StreamInfo> = streams.iter().map(|stream| &stream.info).collect();
+    let mut level = 0;
+    while !left.is_empty() {
+        let waiting: BTreeSet<&str> = left.iter().map(|stream| stream.name()).collect();
+        let (mut ready, mut rest): (Vec<&StreamInfo>, Vec<_>) = left.iter().partition(|stream| {
+            let mut local = stream.config.upstreams().filter(|source| !source.has("external"));
+            !local.any(|source| waiting.contains(source.name()))
+        });
+        if ready.is_empty() {
+            ready.extend(rest.pop());
+        }
+        levels.extend(ready.iter().map(|stream| (stream.name().to_owned(), level)));
+        left = rest;
+        level += 1;
+    }
+    levels
+}

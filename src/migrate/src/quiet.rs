@@ -1,0 +1,95 @@
+//! Checks that the origin stands still.
+
+use std::time::Duration;
+
+use tokio::time::sleep;
+
+use crate::Migration;
+use crate::error::{Error, Kind, Result};
+use crate::plan::Stream;
+use crate::sources;
+
+/// How long nothing may change before a cutover begins.
+const QUIET: Duration = Duration::from_secs(1);
+/// Sources and their acknowledgements may need a few such periods to settle.
+const ATTEMPTS: usize = 5;
+
+/// Waits for a quiet period, and returns the streams as they are then.
+pub(crate) async fn await_quiet(migration: &Migration) -> Result<Vec<Stream>> {
+    let mut before = migration.survey().await?;
+    let mut attempt = 1;
+    loop {
+        sleep(QUIET).await;
+        let after = migration.survey().await?;
+        match compare(migration, &before, &after).await {
+            Err(error) if error.kind == Kind::OriginChanged && attempt < ATTEMPTS => attempt += 1,
+            result => return result.map(|()| after),
+        }
+        before = after;
+    }
+}
+
+/// Fails if a client has changed something between two surveys.
+pub(crate) async fn compare(
+    migration: &Migration,
+    before: &[Stream],
+    after: &[Stream],
+) -> Result<()> {
+    let mut changed = Vec::new();
+    for new in after {
+        let old = before.iter().find(|old| old.info.name() == new.info.name());
+        if !(match old {
+            Some(old) => is_same(old, new) && !has_publishes(migration, old, new).await?,
+            None => false,
+        }) {
+            changed.push(new.info.name());
+        }
+    }
+    let is_gone = |name: &&str| !after.iter().any(|new| new.info.name() == *name);
+    changed.extend(before.iter().map(|old| old.info.name()).filter(is_gone));
+    if changed.is_empty() {
+        return Ok(());
+    }
+    let names = changed.join(", ");
+    let text = format!(
+        "the origin still changes: {names}. Stop the publishers and workers, and run this again"
+    );
+    Err(Error::new(Kind::OriginChanged, text))
+}
+
+fn is_same(old: &Stream, new: &Stream) -> bool {
+    let has_shrunk = old.info.state.messages != new.info.state.messages;
+    // Expiry also ends pending deliveries, and moves the floor of acknowledgements.
+    let has_expired = has_shrunk && new.info.config.expires_messages();
+    let consumers = |stream: &Stream| {
+        let lasting = stream.consumers.iter().filter(|consumer| !consumer.is_transient());
+        let states = lasting.map(|consumer| {
+            let acks = (!has_expired)
+                .then_some((consumer.ack_floor.consumer_seq, consumer.num_ack_pending));
+            let config = consumer.config.clone().without_server_metadata();
+            (consumer.name.clone(), config, consumer.delivered.consumer_seq, acks)
+        });
+        states.collect::<Vec<_>>()
+    };
+    let config = |stream: &Stream| stream.info.config.clone().without_server_metadata();
+    old.info.created == new.info.created
+        && config(old) == config(new)
+        && (!has_shrunk || has_expired)
+        && sources::positions(&old.info) == sources::positions(&new.info)
+        && consumers(old) == consumers(new)
+}
+
+/// Whether there are new messages, other than those that the destination generates too.
+async fn has_publishes(migration: &Migration, old: &Stream, new: &Stream) -> Result<bool> {
+    let (from, to) = (old.info.state.last_seq, new.info.state.last_seq);
+    if to < from || !new.info.config.generates_messages() {
+        return Ok(from != to);
+    }
+    for seq in from + 1..=to {
+        let message = migration.origin.message(new.info.name(), seq).await?;
+        if message.is_some_and(|message| !message.is_generated()) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}

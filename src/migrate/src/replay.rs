@@ -1,0 +1,166 @@
+//! Gives a consumer of a live copy its origin's state, by receiving and acknowledging messages.
+
+use futures_util::StreamExt;
+use serde_json::{Value, json};
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::api::{PATIENCE, POLL_INTERVAL, System};
+use crate::consumers::Consumer;
+use crate::error::{Error, Kind, Result};
+use crate::info::Config;
+
+/// Deliveries that are received before any of them is acknowledged.
+const BATCH: u64 = 5000;
+
+/// Whether `CONSUMER.RESET` can move the consumer. Any other must be restored with the stream.
+pub(crate) fn can_reset(config: &Config) -> bool {
+    matches!(config.text("deliver_policy"), "all" | "by_start_sequence" | "by_start_time")
+}
+
+/// Nothing limits the deliveries of a push consumer without acknowledgements.
+pub(crate) fn is_supported(config: &Config) -> bool {
+    can_reset(config) || !(config.has("deliver_subject") && config.text("ack_policy") == "none")
+}
+
+/// The configuration while the copy is unfinished: the consumer lasts, and delivers quickly.
+pub(crate) fn config(target: &Config) -> Config {
+    let mut config = target.clone();
+    config.remove(&["inactive_threshold", "pause_until", "backoff", "rate_limit_bps"]);
+    config.remove(&["max_batch", "max_expires", "max_bytes", "sample_freq", "deliver_group"]);
+    config.set("headers_only", true);
+    if config.has("ack_wait") {
+        config.set("ack_wait", 3_600_000_000_000_u64);
+    }
+    if !config.has("durable_name") {
+        config.set("inactive_threshold", 7 * 86_400_000_000_000_u64);
+    }
+    config
+}
+
+pub(crate) async fn establish(system: &System, stream: &str, consumer: &Consumer) -> Result<()> {
+    let Consumer { config: target, state } = consumer;
+    let name = target.name();
+    let reset = format!("CONSUMER.RESET.{stream}.{name}");
+    let start = state.pending.keys().next().copied().unwrap_or(state.delivered.stream_seq + 1);
+    let needs_replay = !can_reset(target) || !state.pending.is_empty();
+    if can_reset(target) {
+        system.delete_consumer(stream, name).await?;
+        let first = if needs_replay { config(target) } else { target.clone() };
+        if system.put_consumer(stream, &first).await?.delivered.stream_seq + 1 < start {
+            system.apply(&reset, &json!({"seq": start})).await?;
+        }
+    } else {
+        let found = system.find_consumer(stream, name).await?;
+        let found = found.filter(|found| found.ack_floor.stream_seq < start);
+        let found = found.ok_or_else(|| Error::diverged(format!("the consumer {name} is new")))?;
+        if found.num_ack_pending > 0 {
+            system.apply(&reset, &Value::Null).await?;
+        }
+    }
+    if !needs_replay {
+        return Ok(());
+    }
+    let later = count_after(system, stream, target, state.delivered.stream_seq).await?;
+    let mut left = system.consumer(stream, name).await?.num_pending.saturating_sub(later);
+    let mut held = 0;
+    while left > 0 {
+        let count = left.min(BATCH);
+        let deliveries = receive(system, stream, target, count, held).await?;
+        left -= count;
+        if deliveries.iter().any(|(seq, _)| *seq > state.delivered.stream_seq) {
+            return Err(Error::diverged(format!("the consumer {name} has gone too far")));
+        }
+        if target.text("ack_policy") == "none" {
+            continue;
+        }
+        let done = deliveries.into_iter().filter(|(seq, _)| !state.pending.contains_key(seq));
+        let mut done: Vec<String> = done.map(|(_, reply)| reply).collect();
+        held += count - done.len() as u64;
+        let Some(last) = done.pop() else { continue };
+        for reply in done {
+            system.client.publish(reply, "+ACK".into()).await.map_err(Error::unavailable)?;
+        }
+        system.request(&last, b"+ACK".into(), PATIENCE).await?;
+    }
+    system.put_consumer(stream, target).await?;
+    if target.has("pause_until") {
+        let body = json!({"pause_until": target.get("pause_until")});
+        system.apply(&format!("CONSUMER.PAUSE.{stream}.{name}"), &body).await?;
+    }
+    Ok(())
+}
+
+/// Counts the messages after `seq` that the filters of a consumer accept.
+async fn count_after(system: &System, stream: &str, target: &Config, seq: u64) -> Result<u64> {
+    let mut config = Config::of(&json!({
+        "name": crate::staging::feed_name(target.name()),
+        "deliver_policy": "by_start_sequence",
+        "opt_start_seq": seq + 1,
+        "ack_policy": "none",
+        "mem_storage": true,
+        "num_replicas": 1,
+    }));
+    for key in ["filter_subject", "filter_subjects"].into_iter().filter(|key| target.has(key)) {
+        config.set(key, target.get(key).clone());
+    }
+    let count = system.put_consumer(stream, &config).await?.num_pending;
+    system.delete_consumer(stream, config.name()).await?;
+    Ok(count)
+}
+
+/// Receives exactly `count` deliveries while `held` are pending. Returns their stream sequences
+/// and acknowledgement subjects.
+async fn receive(
+    system: &System,
+    stream: &str,
+    target: &Config,
+    count: u64,
+    held: u64,
+) -> Result<Vec<(u64, String)>> {
+    let (name, is_push) = (target.name(), target.has("deliver_subject"));
+    let (inbox, mut messages) = system.inbox().await?;
+    let mut config = config(target);
+    if target.text("ack_policy") != "none" {
+        config.set("max_ack_pending", held + count);
+    }
+    if is_push {
+        config.set("deliver_subject", &*inbox);
+    }
+    system.put_consumer(stream, &config).await?;
+    if !is_push {
+        let subject = system.subject(&format!("CONSUMER.MSG.NEXT.{stream}.{name}"));
+        let body = json!({"batch": count, "expires": 60_000_000_000_u64}).to_string();
+        let sent = system.client.publish_with_reply(subject, inbox, body.into());
+        sent.await.map_err(Error::unavailable)?;
+    }
+    let stalled = || Error::diverged(format!("the consumer {name} does not deliver"));
+    let deadline = Instant::now() + PATIENCE / 2;
+    let mut deliveries = Vec::new();
+    while (deliveries.len() as u64) < count {
+        let message = timeout(PATIENCE / 12, messages.next()).await.ok().flatten();
+        let message = message.filter(|_| Instant::now() < deadline).ok_or_else(stalled)?;
+        let Some(reply) = message.reply else { continue };
+        if message.status.is_some() {
+            // The server asks for flow control.
+            system.client.publish(reply, Vec::new().into()).await.map_err(Error::unavailable)?;
+            continue;
+        }
+        // The longer form of the subject has a domain and an account first.
+        let index = if reply.split('.').count() > 9 { 7 } else { 5 };
+        let seq = reply.split('.').nth(index).and_then(|token| token.parse().ok());
+        deliveries.push((seq.ok_or_else(stalled)?, reply.to_string()));
+    }
+    drop(messages);
+    if is_push {
+        // Acknowledgements would release more deliveries. A server accepts another deliver subject
+        // only when it knows that nobody listens to the old one.
+        config.set("deliver_subject", system.client.new_inbox());
+        while let Err(error) = system.put_consumer(stream, &config).await {
+            if !matches!(error.kind, Kind::Api(_)) || Instant::now() >= deadline {
+                return Err(error);
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+    Ok(deliveries)
+}

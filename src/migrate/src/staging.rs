@@ -1,0 +1,77 @@
+//! The configuration and the mark of an unfinished copy.
+
+use serde_json::json;
+use tokio::time::{Instant, sleep};
+
+use crate::api::{PATIENCE, POLL_INTERVAL, System};
+use crate::error::{Error, Result};
+use crate::info::{Config, StreamInfo};
+use crate::transfer::Restore;
+
+/// The metadata key that marks an unfinished copy. Its value is the origin's creation time.
+pub(crate) const MARK: &str = "migration.unfinished";
+/// The metadata key for the sequence up to which a live copy has been verified.
+pub(crate) const VERIFIED: &str = "migration.verified";
+/// The start of the names of the temporary streams that feed live copies.
+pub(crate) const FEED_PREFIX: &str = "_MIGRATE_";
+
+pub(crate) fn is_marked(stream: &StreamInfo) -> bool {
+    stream.config.metadata(MARK).is_some()
+}
+
+pub(crate) fn feed_name(stream: &str) -> String {
+    format!("{FEED_PREFIX}{}", crate::sources::hash(stream))
+}
+
+/// The configuration of an unfinished copy: it takes no publishes, and allows deletions.
+pub(crate) fn config(target: &Config, created: &str) -> Config {
+    let mut config = target.clone();
+    config.remove(&["sealed", "deny_delete", "deny_purge", "republish"]);
+    // A stream without subjects would take its name as one. Schedules need their targets.
+    if config.has("subjects") && !config.has("allow_msg_schedules") {
+        config.remove(&["subject_transform"]);
+        config.set("subjects", json!([format!("{}.copy", feed_name(target.name()))]));
+    }
+    config.set_metadata(MARK, created);
+    config
+}
+
+/// Deletes an unfinished copy, and refuses to delete any other stream.
+pub(crate) async fn remove(destination: &System, name: &str) -> Result<()> {
+    match destination.find_stream(name).await? {
+        None => Ok(()),
+        Some(stream) if is_marked(&stream) => destination.delete_stream(name).await,
+        Some(_) => Err(Error::failed("the destination has another stream of this name")),
+    }
+}
+
+/// Starts a restore in the place of an unfinished copy.
+pub(crate) async fn replace<'a>(destination: &'a System, config: &Config) -> Result<Restore<'a>> {
+    let deadline = Instant::now() + PATIENCE;
+    loop {
+        remove(destination, config.name()).await?;
+        if let Some(restore) = Restore::open(destination, config).await? {
+            return Ok(restore);
+        }
+        if Instant::now() >= deadline {
+            return Err(Error::failed("another restore of this stream is in progress"));
+        }
+        sleep(3 * POLL_INTERVAL).await;
+    }
+}
+
+/// Waits until all replicas of a copy are current.
+pub(crate) async fn await_replicas(destination: &System, name: &str) -> Result<StreamInfo> {
+    let start = Instant::now();
+    loop {
+        let stream = destination.stream(name).await?;
+        if stream.is_replicated() {
+            return Ok(stream);
+        }
+        // One more second for each MiB.
+        if start.elapsed().as_secs() > PATIENCE.as_secs() + (stream.state.bytes >> 20) {
+            return Err(Error::failed("the replicas at the destination do not catch up"));
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}

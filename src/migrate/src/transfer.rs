@@ -1,0 +1,231 @@
+//! Reads a stream through a snapshot, and creates one through a restore.
+//!
+//! A server abandons either after five seconds without a chunk or an acknowledgement.
+
+use async_nats::Subscriber;
+use futures_util::StreamExt;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use tokio::time::timeout;
+use transport::Level;
+use transport::s2::{Decoder, Encoder, Progress};
+
+use crate::api::{PATIENCE, System};
+use crate::archive::{self, Entry};
+use crate::consumers::Consumer;
+use crate::error::{Error, Kind, Result};
+use crate::info::{Config, State};
+use crate::message::Message;
+
+/// Bytes per chunk of a restore, unless `max_payload` is lower.
+const CHUNK: usize = 128 << 10;
+/// Unacknowledged chunks of a restore.
+const WINDOW: usize = 8;
+const NAME_IN_USE: u16 = 10130;
+const RESTORE_FAILED: u16 = 10062;
+
+/// A snapshot that is being received. Dropping it ends the transfer.
+pub(crate) struct Snapshot<'a> {
+    system: &'a System,
+    /// The state when the snapshot began. Messages that are removed later may be missing.
+    pub(crate) state: State,
+    pub(crate) consumers: Vec<Consumer>,
+    chunks: Subscriber,
+    decoder: Decoder,
+    /// The decoder has more output without further input.
+    is_paused: bool,
+    plain: Vec<u8>,
+    /// The bytes of `plain` that have been parsed.
+    used: usize,
+}
+
+impl<'a> Snapshot<'a> {
+    /// Starts a snapshot, and reads it up to the first message.
+    pub(crate) async fn open(system: &'a System, name: &str, with_consumers: bool) -> Result<Self> {
+        let (inbox, chunks) = system.inbox().await?;
+        let request = json!({
+            "deliver_subject": inbox,
+            "no_consumers": !with_consumers,
+            "window_size": 2 << 20,
+        });
+        let call = format!("STREAM.SNAPSHOT.{name}");
+        system.call_once::<Value>(&call, &request, PATIENCE / 6).await?;
+        let mut snapshot = Self {
+            system,
+            state: State::default(),
+            consumers: Vec::new(),
+            chunks,
+            decoder: Decoder::new(usize::MAX),
+            is_paused: false,
+            plain: Vec::new(),
+            used: 0,
+        };
+        while snapshot.plain.len() < archive::MAGIC.len() {
+            snapshot.fill().await?;
+        }
+        if !snapshot.plain.starts_with(archive::MAGIC) {
+            let role = system.role;
+            return Err(Error::failed(format!("{role}: upgrade all servers to 2.15 first")));
+        }
+        snapshot.used = archive::MAGIC.len();
+        let Entry::State(state) = snapshot.entry().await? else { return Err(out_of_order()) };
+        for _ in 0..state.consumer_count {
+            let Entry::Consumer(consumer) = snapshot.entry().await? else {
+                return Err(out_of_order());
+            };
+            snapshot.consumers.push(*consumer);
+        }
+        snapshot.state = state;
+        Ok(snapshot)
+    }
+
+    /// The next message, or `None` at the end.
+    pub(crate) async fn next(&mut self) -> Result<Option<Message>> {
+        match self.entry().await? {
+            Entry::Message(message) => Ok(Some(message)),
+            Entry::End => Ok(None),
+            Entry::State(_) | Entry::Consumer(_) => Err(out_of_order()),
+        }
+    }
+
+    async fn entry(&mut self) -> Result<Entry> {
+        loop {
+            if let Some((entry, len)) = archive::read(&self.plain[self.used..])? {
+                self.used += len;
+                return Ok(entry);
+            }
+            self.plain.drain(..self.used);
+            self.used = 0;
+            self.fill().await?;
+        }
+    }
+
+    /// Decompresses more of the archive.
+    async fn fill(&mut self) -> Result<()> {
+        let role = self.system.role;
+        let broken = |why: &str| Error::unavailable(format!("{role}: a snapshot broke off: {why}"));
+        if self.is_paused {
+            // Other transfers must not stall while this one works through buffered data.
+            tokio::task::yield_now().await;
+        } else {
+            let chunk = timeout(PATIENCE / 2, self.chunks.next()).await.ok().flatten();
+            let chunk = chunk.ok_or_else(|| self.system.silence("a snapshot"))?;
+            if chunk.payload.is_empty() {
+                return Err(broken(chunk.description.as_deref().unwrap_or("it is incomplete")));
+            }
+            if let Some(reply) = chunk.reply {
+                let sent = self.system.client.publish(reply, Vec::new().into()).await;
+                sent.map_err(Error::unavailable)?;
+            }
+            self.decoder.keep(&chunk.payload);
+            tokio::task::yield_now().await;
+        }
+        let progress = self.decoder.open(&[], &mut self.plain);
+        self.is_paused = progress.map_err(|error| broken(&error.to_string()))? == Progress::Paused;
+        Ok(())
+    }
+}
+
+fn out_of_order() -> Error {
+    Error::unavailable("the entries of a snapshot are out of order")
+}
+
+/// A restore that is being sent. If it is dropped, the server gives up on it after a while.
+pub(crate) struct Restore<'a> {
+    system: &'a System,
+    subject: String,
+    inbox: String,
+    responses: Subscriber,
+    unacknowledged: usize,
+    encoder: Encoder,
+    plain: Vec<u8>,
+}
+
+impl<'a> Restore<'a> {
+    /// Starts a restore. `None` if the name is in use, perhaps by the restore of a killed run.
+    pub(crate) async fn open(system: &'a System, config: &Config) -> Result<Option<Self>> {
+        #[derive(Deserialize)]
+        struct Response {
+            deliver_subject: String,
+        }
+        let (inbox, responses) = system.inbox().await?;
+        let call = format!("STREAM.RESTORE.{}", config.name());
+        let request = json!({"config": config, "state": State::default()});
+        let response: Response = match system.call_once(&call, &request, PATIENCE / 4).await {
+            Err(error) if error.kind == Kind::Api(NAME_IN_USE) => return Ok(None),
+            response => response?,
+        };
+        Ok(Some(Self {
+            system,
+            subject: response.deliver_subject,
+            inbox,
+            responses,
+            unacknowledged: 0,
+            encoder: Encoder::new(),
+            plain: Vec::new(),
+        }))
+    }
+
+    /// Sends what precedes the messages.
+    pub(crate) async fn begin(&mut self, state: &State, consumers: &[Consumer]) -> Result<()> {
+        archive::write_head(&mut self.plain, state, consumers);
+        // The mark is visible from here on, so a later run can remove what a kill leaves behind.
+        self.flush().await
+    }
+
+    pub(crate) async fn push(&mut self, message: &Message) -> Result<()> {
+        archive::write_message(&mut self.plain, message);
+        if self.plain.len() >= 2 * CHUNK { self.flush().await } else { Ok(()) }
+    }
+
+    /// Ends the archive, and waits until the server has stored it.
+    pub(crate) async fn finish(mut self) -> Result<()> {
+        archive::write_end(&mut self.plain);
+        self.flush().await?;
+        self.await_responses(0).await?;
+        self.send(&[]).await?;
+        self.await_responses(0).await
+    }
+
+    async fn flush(&mut self) -> Result<()> {
+        let mut compressed = Vec::new();
+        self.encoder.seal(Level::Fast, [&*self.plain], &mut compressed);
+        self.plain.clear();
+        for chunk in compressed.chunks(CHUNK.min(self.system.client.max_payload())) {
+            self.await_responses(WINDOW - 1).await?;
+            self.send(chunk).await?;
+        }
+        Ok(())
+    }
+
+    async fn send(&mut self, chunk: &[u8]) -> Result<()> {
+        self.unacknowledged += 1;
+        let (subject, reply) = (self.subject.clone(), self.inbox.clone());
+        let sent = self.system.client.publish_with_reply(subject, reply, chunk.to_vec().into());
+        sent.await.map_err(Error::unavailable)
+    }
+
+    /// Waits until at most `left` chunks are unacknowledged.
+    async fn await_responses(&mut self, left: usize) -> Result<()> {
+        while self.unacknowledged > left {
+            let response = timeout(PATIENCE, self.responses.next()).await.ok().flatten();
+            let response = response.ok_or_else(|| self.system.silence("a restore"))?;
+            self.unacknowledged -= 1;
+            if response.status.is_some() {
+                let role = self.system.role;
+                return Err(Error::unavailable(format!("{role}: the server has ended a restore")));
+            }
+            if response.payload.is_empty() {
+                continue;
+            }
+            match self.system.parse::<Value>("STREAM.RESTORE", &response.payload) {
+                // This code also stands for a timeout and for a change of the leader.
+                Err(error) if error.kind == Kind::Api(RESTORE_FAILED) => {
+                    return Err(Error::unavailable(error));
+                }
+                result => drop(result?),
+            }
+        }
+        Ok(())
+    }
+}

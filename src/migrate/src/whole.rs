@@ -1,0 +1,106 @@
+//! Copies a stream that stands still in one piece, with its consumers.
+
+use crate::consumers::{self, Consumer};
+use crate::error::Result;
+use crate::info::{Config, State};
+use crate::message::Message;
+use crate::plan::Move;
+use crate::sources::Trail;
+use crate::transfer::Snapshot;
+use crate::verify::{self, Manifest};
+use crate::{Migration, staging};
+
+/// Makes and verifies an unfinished copy. Returns its last sequence.
+pub(crate) async fn copy(migration: &Migration, step: &Move) -> Result<u64> {
+    let (info, name) = (&step.origin.info, step.name());
+    let mut consumers = consumers::read(migration, step).await?;
+    let bookmarks = inspect(migration, step, &mut consumers).await?;
+    let mut config = staging::config(&step.target, &info.created);
+    let count = bookmarks.len() as u64;
+    for (limit, room) in [("max_msgs", count), ("max_bytes", count << 16)] {
+        if config.number(limit) > 0 {
+            config.set(limit, config.number(limit) + room);
+        }
+    }
+    let last_seq = transfer(migration, step, &config, &mut consumers, &bookmarks).await?;
+    verify::consumers(migration, step, &consumers).await?;
+    if last_seq > info.state.last_seq && !bookmarks.is_empty() {
+        let text = format!("continues after sequence {last_seq}, to keep its sources' positions");
+        migration.report.note(name, text);
+    }
+    Ok(last_seq)
+}
+
+/// Reads the stream, if that is needed to find its bookmarks or the messages that a consumer has
+/// given up on. A work queue or an interest stream would drop those unless they are recorded.
+async fn inspect(migration: &Migration, step: &Move, all: &mut [Consumer]) -> Result<Vec<Message>> {
+    let info = &step.origin.info;
+    let may_keep = |consumer: &&mut Consumer| {
+        let origin = step.origin.consumers.iter().find(|info| info.name == consumer.config.name());
+        !info.config.has_limits_retention()
+            && origin.is_some_and(|info| consumer.may_have_given_up(info))
+    };
+    let mut keepers: Vec<_> = all.iter_mut().filter(may_keep).collect();
+    if keepers.is_empty() && info.sources.is_empty() {
+        return Ok(Vec::new());
+    }
+    let mut trail = Trail::default();
+    let mut snapshot = Snapshot::open(&migration.origin, step.name(), false).await?;
+    while let Some(message) = snapshot.next().await? {
+        trail.add(&message);
+        for Consumer { config, state } in keepers.iter_mut().map(|keeper| &mut **keeper) {
+            if message.seq <= state.delivered.stream_seq
+                && !state.pending.contains_key(&message.seq)
+                && config.accepts(&message.subject)
+            {
+                state.redelivered.insert(message.seq, config.number("max_deliver"));
+            }
+        }
+    }
+    Ok(trail.bookmarks(info))
+}
+
+/// Restores a snapshot of the origin under `config`, and reads it back. Returns the last sequence.
+pub(crate) async fn transfer(
+    migration: &Migration,
+    step: &Move,
+    config: &Config,
+    consumers: &mut [Consumer],
+    bookmarks: &[Message],
+) -> Result<u64> {
+    let (destination, name) = (&migration.destination, step.name());
+    migration.report.expect(step.origin.info.state.bytes);
+    // Starting a restore can take longer than a snapshot waits.
+    let mut restore = staging::replace(destination, config).await?;
+    let mut snapshot = Snapshot::open(&migration.origin, name, false).await?;
+    let mut state: State = snapshot.state.clone();
+    if let (Some(first), Some(last)) = (bookmarks.first(), bookmarks.last()) {
+        state.first_seq = state.start().min(first.seq);
+        state.last_seq = state.last_seq.max(last.seq);
+    }
+    consumers.iter_mut().for_each(|consumer| consumer.start_at(state.first_seq));
+    restore.begin(&state, consumers).await?;
+    let mut manifest = Manifest::default();
+    let mut waiting = bookmarks.iter().peekable();
+    let mut time = crate::now();
+    while let Some(message) = snapshot.next().await? {
+        let message = message.without_source_identity();
+        time = message.time;
+        while let Some(bookmark) = waiting.next_if(|bookmark| bookmark.seq < message.seq) {
+            restore.push(&Message { time, ..bookmark.clone() }).await?;
+        }
+        manifest.add(&message, config);
+        migration.report.advance(message.size());
+        restore.push(&message).await?;
+    }
+    for bookmark in waiting {
+        restore.push(&Message { time, ..bookmark.clone() }).await?;
+    }
+    restore.finish().await?;
+    staging::await_replicas(destination, name).await?;
+    for bookmark in bookmarks {
+        destination.delete_message(name, bookmark.seq).await?;
+    }
+    manifest.check(migration, step, state.last_seq).await?;
+    Ok(state.last_seq)
+}
