@@ -33,6 +33,7 @@ impl Message {
 }
 
 /// A response to a request, or a delivery to a pull request.
+#[derive(Clone)]
 pub struct Response {
     pub request: usize,
     pub subject: String,

@@ -16,6 +16,7 @@ mod clocks;
 mod currency;
 mod durability;
 mod episodes;
+mod jobs;
 mod log;
 mod machine;
 mod model;

@@ -17,6 +17,7 @@ pub enum Extra {
     Watchers,
     Copies,
     Mqtt,
+    Workers,
 }
 
 #[derive(Clone, Debug)]
@@ -53,7 +54,7 @@ impl Plan {
         }
         rng.shuffle(&mut faults);
         faults.truncate(rng.between(2, 7));
-        let extras = [Extra::Watchers, Extra::Copies, Extra::Mqtt];
+        let extras = [Extra::Watchers, Extra::Copies, Extra::Mqtt, Extra::Workers];
         let episodes = [Episode::Outage, Episode::Rollback, Episode::Outage, Episode::Damage];
         let index = usize::try_from(seed).unwrap();
         Self {

@@ -224,6 +224,7 @@ fn config(name: &str, spec: Spec) -> Value {
     }
     match spec.kind {
         Kind::Log => {}
+        Kind::DeadLetters => config["subjects"] = json!([format!("{name}.>")]),
         Kind::WorkQueue | Kind::Outbox => config["retention"] = json!("workqueue"),
         Kind::Mirror(origin) => config["mirror"] = json!({ "name": format!("S{origin}") }),
         Kind::Source(origin) => config["sources"] = json!([{ "name": format!("S{origin}") }]),

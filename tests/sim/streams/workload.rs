@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::actors::{Actors, Exchange, Watcher};
+use super::actors::{Actors, Exchange, Watcher, Workers, random_policy};
 use super::audit;
 use super::model::{Ack, Consumer, Kind, Phase, Removal, SUBJECTS, Spec, Stream};
 use super::plan::{Extra, random_span};
@@ -51,6 +51,10 @@ fn start_actors(world: &mut World, extra: Extra) {
                 )
             };
             watched = origins.into_iter().map(copy).collect();
+        }
+        Extra::Workers => {
+            let dead = add_durable(world, Kind::DeadLetters);
+            return world.actors.workers = Some(Workers::start(world, dead, random_policy));
         }
         Extra::Mqtt => return world.actors.mqtt = Some(Exchange::new()),
     }
@@ -121,7 +125,7 @@ pub fn act(world: &mut World) {
                     publish(world, index);
                     continue;
                 }
-                Kind::Mirror(_) | Kind::Source(_) => break,
+                Kind::Mirror(_) | Kind::Source(_) | Kind::DeadLetters => break,
             };
             world.send(index, request);
         }

@@ -3,11 +3,13 @@
 
 mod mqtt;
 mod watcher;
+mod workers;
 
 use std::time::Duration;
 
 pub use self::mqtt::{Device, Exchange};
 pub use self::watcher::Watcher;
+pub use self::workers::{ACK_WAIT, Policy, Reaction, Workers, random_policy};
 use super::world::World;
 
 /// The resolution of the actors' timeouts.
@@ -19,11 +21,12 @@ const BACKOFF: Duration = Duration::from_millis(250);
 pub struct Actors {
     pub watchers: Vec<Watcher>,
     pub mqtt: Option<Exchange>,
+    pub workers: Option<Workers>,
 }
 
 impl Actors {
     pub const fn is_empty(&self) -> bool {
-        self.watchers.is_empty() && self.mqtt.is_none()
+        self.watchers.is_empty() && self.mqtt.is_none() && self.workers.is_none()
     }
 
     /// Handles what the actors have received, and their timeouts.
@@ -33,6 +36,8 @@ impl Actors {
         // A standalone server has the only copy of the sessions.
         self.mqtt.take_if(|_| world.machines.len() == 1 && world.unreliable.is_some());
         self.mqtt.iter_mut().for_each(|exchange| exchange.poll(world));
+        self.workers.take_if(|workers| !workers.needs(|index| world.streams[index].is_strict()));
+        self.workers.iter_mut().for_each(|workers| workers.poll(world));
     }
 
     /// Starts some work.
@@ -48,6 +53,8 @@ impl Actors {
     ) -> Result<(), String> {
         let mut watchers = self.watchers.iter().filter(|watcher| watcher.needs(&is_available));
         watchers.try_for_each(|watcher| watcher.caught_up(world))?;
+        let mut workers = self.workers.iter().filter(|workers| workers.needs(&is_available));
+        workers.try_for_each(|workers| workers.caught_up(world))?;
         self.mqtt.iter().try_for_each(Exchange::caught_up)
     }
 }

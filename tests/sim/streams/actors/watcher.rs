@@ -27,6 +27,8 @@ pub struct Watcher {
     origin_seq: u64,
     /// When to create a new consumer.
     deadline: Time,
+    /// What it has read from a stream of dead letters, which its owner checks.
+    pub letters: Vec<Response>,
 }
 
 impl Watcher {
@@ -41,6 +43,7 @@ impl Watcher {
             stream_seq: 0,
             origin_seq: 0,
             deadline: world.now(),
+            letters: Vec::new(),
         }
     }
 
@@ -141,6 +144,10 @@ impl Watcher {
     }
 
     fn on_message(&mut self, world: &mut World, stream_seq: u64, response: &Response) {
+        if world.streams[self.stream].spec.kind == Kind::DeadLetters {
+            self.stream_seq = stream_seq;
+            return self.letters.push(response.clone());
+        }
         let name = world.streams[self.stream].name.clone();
         let source = response.header("Nats-Stream-Source");
         let seq =

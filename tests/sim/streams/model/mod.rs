@@ -33,11 +33,12 @@ pub enum Kind {
     WorkQueue,
     /// A bucket with this history depth.
     KeyValue(usize),
-    /// A work queue whose only consumer is a mirror or a source.
+    /// A work queue whose only consumer is a mirror, a source or that of the workers.
     Outbox,
     /// A mirror of the stream with this index.
     Mirror(usize),
     Source(usize),
+    DeadLetters,
 }
 
 impl Kind {
@@ -50,7 +51,7 @@ impl Kind {
 
     /// Whether the servers write its messages. An actor checks those.
     pub const fn is_derived(self) -> bool {
-        self.origin().is_some()
+        self.origin().is_some() || matches!(self, Self::DeadLetters)
     }
 }
 
