@@ -51,7 +51,7 @@ mod planted {
     #[test]
     fn a_stale_direct_get_is_detected() {
         let bug = "a follower reads without its leader";
-        detects(bug, "goes back", a_restarted_follower_does_not_go_back);
+        detects(bug, "goes back", a_follower_that_is_cut_off_does_not_go_back);
     }
 
     #[test]
@@ -210,6 +210,18 @@ fn a_paused_leader_redelivers_to_no_push_subscriber() {
 }
 
 #[test]
+fn a_follower_that_is_cut_off_does_not_go_back() {
+    let (mut world, leader) = start();
+    let follower = (leader + 1) % 3;
+    world.run_for(2 * SECOND);
+    nemesis::partition(&mut world, Fault::Isolate, follower);
+    world.avoided = Some(follower);
+    store(&mut world, 0, 3);
+    world.send_to(follower, 0, Request::DirectGet(0));
+    world.run_for(2 * SECOND);
+}
+
+#[test]
 fn a_restarted_follower_does_not_go_back() {
     let (mut world, leader) = start();
     let follower = (leader + 1) % 3;
@@ -291,7 +303,10 @@ fn settle(world: &mut World, devices: &mut [&mut Device]) {
 /// A cluster whose MQTT streams are all led by `n0`.
 fn start_mqtt() -> World {
     let (mut world, _) = start();
-    settle(&mut world, &mut [&mut Device::new("first", None, None)]);
+    // A server's first client waits for the metadata leader and for all routes.
+    for server in 0..3 {
+        settle(&mut world, &mut [&mut Device::new(["a", "b", "c"][server], Some(server), None)]);
+    }
     for stream in ["sess", "msgs", "rmsgs", "qos2in", "out"] {
         lead(&mut world, &format!("$MQTT_{stream}"), 0);
     }
@@ -346,7 +361,7 @@ fn a_delayed_qos_2_message_does_not_take_the_place_of_the_next() {
     world.run_for(50 * MILLISECOND);
     exchange(&mut world).publisher.home = Some(2);
     exchange(&mut world).publisher.drop_connection();
-    await_actors(&mut world, SECOND);
+    await_actors(&mut world, 3 * SECOND);
     delay(&world, false);
     world.run_for(2 * SECOND);
     let staged = api(&mut world, "STREAM.INFO.$MQTT_qos2in".into(), Value::Null);

@@ -229,7 +229,7 @@ impl Keys {
     pub(super) fn is_available(&self, subject: &[u8]) -> bool {
         let key = self.key_of(subject);
         match self.states.get(key) {
-            Some(state) => state.unacked == 0,
+            Some(state) => state.unacked == 0 || base::planted::is("a busy key is free"),
             // One key is always allowed, because only its own acknowledgements wake a consumer.
             None => {
                 self.held.is_empty()
