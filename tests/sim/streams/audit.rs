@@ -237,8 +237,10 @@ fn summary(replica: &Value) -> Value {
             info["num_ack_pending"]
         ])
     };
-    let mut consumers: Vec<_> =
-        replica["consumer_detail"].as_array().into_iter().flatten().map(consumer).collect();
+    // The consumers of mirrors and sources exist on the leader only, and so may ordered ones.
+    let all = replica["consumer_detail"].as_array().into_iter().flatten();
+    let durable = all.filter(|info| info["config"]["durable_name"].is_string());
+    let mut consumers: Vec<_> = durable.map(consumer).collect();
     consumers.sort_by_key(Value::to_string);
     let state =
         ["messages", "bytes", "first_seq", "last_seq"].map(|field| &replica["state"][field]);

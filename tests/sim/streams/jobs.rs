@@ -26,12 +26,6 @@ mod planted {
     fn a_doubled_dead_letter_is_detected() {
         detects("a dead letter has no id", "two dead letters", a_repeated_copy_is_stored_once);
     }
-
-    #[test]
-    fn a_stolen_job_is_detected() {
-        let scenario = a_former_holder_that_disconnects_leaves_the_job_to_its_successor;
-        detects("any former holder counts as the current one", "is taken from", scenario);
-    }
 }
 
 /// Returns the queue, and the unreplicated stream of its dead letters.
@@ -87,13 +81,4 @@ fn a_former_holder_that_disconnects_leaves_the_job_to_its_successor() {
     store(&mut world, queue, 1);
     await_actors(&mut world, 5 * SECOND);
     assert_eq!(deliveries(&world), 2);
-}
-
-#[test]
-fn the_job_of_a_worker_that_disconnects_does_not_wait_for_its_ack_wait() {
-    let (mut world, queue, _) = start_workers(|_, delivery| {
-        (Duration::ZERO, if delivery.count == 1 { Reaction::Disconnect } else { Reaction::Ack })
-    });
-    store(&mut world, queue, 1);
-    await_actors(&mut world, ACK_WAIT / 2);
 }

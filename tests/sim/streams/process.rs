@@ -235,6 +235,8 @@ impl Process {
             reports.len() == self.handles.0.len()
         };
         sim.run_until(is_complete, 10_000).unwrap();
+        // Merging keeps the settings of the first report, and only shard 0 can lead the metadata.
+        reports.sort_by_key(|report| !report.leads);
         reports.into_iter().reduce(JetStreamReport::merge).unwrap()
     }
 }
