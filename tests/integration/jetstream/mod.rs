@@ -10,3 +10,5 @@ mod operations;
 mod options;
 mod shards;
 mod streams;
+mod workers;
+mod workers_guide;
