@@ -6,6 +6,7 @@ mod deletion;
 mod encryption;
 mod import;
 mod metrics;
+mod migrate;
 mod operations;
 mod options;
 mod shards;

@@ -1,0 +1,373 @@
+"""Moves an account from nats-server (`PEER`) to Ringmesh and back with `ringmesh migrate`.
+
+The checker knows only what the applications were told: each acknowledged message and each finished
+job. `MIGRATE_MB` is the amount of data, `MIGRATE_SERVERS` the size of each side, and
+`MIGRATE_KILLS` how often each run of the tool is killed first.
+"""
+
+import asyncio
+import hashlib
+import itertools
+import json
+import os
+import random
+import re
+import sys
+import tempfile
+import time
+import unittest
+from pathlib import Path
+
+import nats
+
+from broker import COMMAND, LIMIT, Broker
+from launcher import reserve_port
+from workload import HOUR, KV, await_count, call, create
+
+PEER = [os.environ["PEER"]]
+MEGABYTES = int(os.environ.get("MIGRATE_MB", "1"))
+SERVERS = int(os.environ.get("MIGRATE_SERVERS", "1"))
+KILLS = int(os.environ.get("MIGRATE_KILLS", "0"))
+GUIDE = (Path(__file__).parents[3] / "docs/migration.md").read_text()
+DRY_RUN, COPY, CUTOVER = re.findall(r"^ringmesh (migrate [^#\n]*)", GUIDE, re.MULTILINE)[:3]
+
+STREAMS = {
+    "LOG": {"duplicate_window": HOUR},
+    "KV_config": {**KV, "max_msgs_per_subject": 2, "deny_delete": True},
+    "MEMORY": {"storage": "memory"},
+    "IN": {},
+    "EVENTS": {"retention": "interest"},
+    "JOBS": {"retention": "workqueue", "sources": [{"name": "IN"}]},
+    "ALL": {"sources": [{"name": "IN"}, {"name": "EVENTS"}]},
+    "COPY": {"subjects": [], "mirror": {"name": "MEMORY"}},
+}
+# The streams that must keep every message that was published to the others.
+KEEPERS = {
+    "LOG": ["LOG"],
+    "MEMORY": ["MEMORY"],
+    "IN": ["IN"],
+    "ALL": ["IN", "EVENTS"],
+    "COPY": ["MEMORY"],
+}
+# The stream, the published subject and the settings of each worker's consumer.
+WORKERS = {
+    "jobs": ("JOBS", "IN.a", {}),
+    "first": ("EVENTS", "EVENTS.a", {}),
+    "second": ("EVENTS", "EVENTS.a", {}),
+    "filtered": ("LOG", "LOG.a", {"filter_subject": "LOG.a"}),
+    "new": ("MEMORY", "MEMORY.a", {"deliver_policy": "new"}),
+}
+
+
+async def eventually(attempt):
+    deadline = time.monotonic() + 3 * LIMIT
+    while True:
+        try:
+            return await attempt()
+        except (AssertionError, nats.errors.Error, asyncio.TimeoutError):
+            if time.monotonic() > deadline:
+                raise
+            await asyncio.sleep(0.1)
+
+
+async def ask(client, api, body=None):
+    """An idempotent call. A cluster drops requests while it elects a leader."""
+    return await eventually(lambda: asyncio.wait_for(call(client, api, body), 3))
+
+
+async def fetch(client, stream, consumer, batch):
+    inbox = client.new_inbox()
+    subscription = await client.subscribe(inbox, pending_bytes_limit=1 << 30)
+    body = json.dumps({"batch": batch, "no_wait": True}).encode()
+    await client.publish(f"$JS.API.CONSUMER.MSG.NEXT.{stream}.{consumer}", body, reply=inbox)
+    messages = []
+    while len(messages) < batch and (message := await subscription.next_msg(LIMIT)).reply:
+        messages.append(message)
+    await subscription.unsubscribe()
+    return messages
+
+
+async def dump(client, stream):
+    """The sequence, timestamp, subject, id and payload digest of each message."""
+    config = {"name": "dump", "ack_policy": "none", "num_replicas": 1, "inactive_threshold": HOUR}
+    info = await ask(client, f"CONSUMER.CREATE.{stream}.dump", {"stream_name": stream, "config": config})
+    found = []
+    while len(found) < info["num_pending"]:
+        for message in await fetch(client, stream, "dump", 500):
+            tokens = message.reply.split(".")
+            digest = hashlib.sha1(message.data).digest()
+            found.append((int(tokens[-4]), tokens[-2], message.subject, message.headers["Id"], digest))
+    await call(client, f"CONSUMER.DELETE.{stream}.dump")
+    return found
+
+
+class Migrate(unittest.IsolatedAsyncioTestCase):
+    async def asyncSetUp(self):
+        asyncio.get_running_loop().set_debug(False)
+        self.home = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        self.rng = random.Random(1)
+        self.ids = itertools.count()
+        self.acknowledged = {}
+        self.finished = {name: [] for name in WORKERS}
+        self.held = {name: set() for name in WORKERS}
+
+    async def serve(self, command, name):
+        holders = [self.enterContext(reserve_port()) for _ in range(SERVERS)]
+        urls = [f"nats://127.0.0.1:{holder.getsockname()[1]}" for holder in holders]
+        for number, url in enumerate(urls):
+            flags = ["-js", "-sd", str(self.home / f"{name}{number}"), "-n", f"{name}{number}"]
+            flags += ["--user", name, "--pass", "secret"]
+            if SERVERS > 1:
+                flags += ["--cluster_name", name, "--cluster", url, "--routes", ",".join(urls)]
+            server = Broker(*flags, command=command)
+            await server.start()
+            self.addAsyncCleanup(server.kill)
+        server.login = server.url.replace("//", f"//{name}:secret@")
+        server.client = await nats.connect(server.login, pending_size=1 << 26)
+        self.addAsyncCleanup(server.client.close)
+        await ask(server.client, "STREAM.NAMES")
+        return server
+
+    async def tool(self, line, old, new, expect=0, kill_after=None):
+        line = line.replace("nats://old:4222", old.login).replace("nats://new:4222", new.login)
+        process = await asyncio.create_subprocess_exec(
+            *[COMMAND[0], *line.split(), "--small-streams", "0"],
+            stdin=asyncio.subprocess.DEVNULL,
+            stdout=asyncio.subprocess.PIPE,
+            stderr=asyncio.subprocess.STDOUT,
+        )
+        if kill_after is not None:
+            await asyncio.sleep(kill_after)
+            if process.returncode is None:
+                process.kill()
+        output = (await process.communicate())[0].decode()
+        print(f"$ {line}\n{output}", file=sys.stderr)
+        if kill_after is None:
+            self.assertEqual(process.returncode, expect, output)
+        return output
+
+    async def publish(self, client, subject, size=20):
+        name = str(next(self.ids))
+        headers = {"Id": name, "Nats-Msg-Id": name}
+        response = await client.request(subject, os.urandom(size), timeout=LIMIT, headers=headers)
+        seq = json.loads(response.data)["seq"]
+        self.acknowledged[name] = (subject, seq)
+        return name
+
+    async def work(self, client, name, skip):
+        """Finishes some jobs, and leaves a share of `skip` unacknowledged."""
+        messages = await fetch(client, WORKERS[name][0], name, 50)
+        for message in messages:
+            if self.rng.random() < skip:
+                self.held[name].add(message.headers["Id"])
+            else:
+                await client.request(message.reply, b"+ACK", timeout=LIMIT)
+                self.finished[name].append(message.headers["Id"])
+                self.held[name].discard(message.headers["Id"])
+        return len(messages)
+
+    async def round(self, client, skip=0.1):
+        subjects = ["LOG.a", "LOG.b", "MEMORY.a", "IN.a", "EVENTS.a"] * 3
+        subjects += [f"KV_config.{self.rng.randrange(20)}" for _ in range(5)]
+        await asyncio.gather(*[self.publish(client, subject) for subject in subjects])
+        await asyncio.gather(*[self.work(client, name, skip) for name in WORKERS])
+
+    async def fill(self, client):
+        for name, config in STREAMS.items():
+            await eventually(lambda n=name, c=config: asyncio.wait_for(create(client, n, num_replicas=SERVERS, **c), 5))
+        for name, (stream, _, settings) in WORKERS.items():
+            config = {"durable_name": name, "ack_policy": "explicit", "ack_wait": HOUR, **settings}
+            config["max_ack_pending"] = 100_000
+            await ask(client, f"CONSUMER.CREATE.{stream}.{name}", {"stream_name": stream, "config": config})
+
+        async def has_sources():
+            self.assertEqual((await ask(client, "STREAM.INFO.EVENTS"))["state"]["consumer_count"], 3)
+
+        await eventually(has_sources)
+        for megabyte in range(MEGABYTES):
+            subjects = [f"KV_config.big{megabyte}-{key}" for key in range(16)] + ["LOG.big"] * 48
+            await asyncio.gather(*[self.publish(client, subject, 16384) for subject in subjects])
+        for _ in range(3):
+            await self.round(client)
+
+    async def remove_some(self, client):
+        """Deletes the last message of LOG, and purges one of its subjects."""
+        last = await self.publish(client, "LOG.c")
+        await call(client, "STREAM.MSG.DELETE.LOG", {"seq": self.acknowledged.pop(last)[1]})
+        await call(client, "STREAM.PURGE.LOG", {"filter": "LOG.b"})
+        self.acknowledged = {name: at for name, at in self.acknowledged.items() if at[0] != "LOG.b"}
+
+    async def describe(self, client, streams=STREAMS, consumers=WORKERS):
+        found = {}
+        for name in streams:
+            info = await ask(client, f"STREAM.INFO.{name}")
+            config = {key: value for key, value in info["config"].items() if value}
+            config["metadata"] = [key for key in config.get("metadata", {}) if not key.startswith("_nats")]
+            found[name] = (config, info["state"]["messages"], info["state"]["last_seq"])
+        for name, (stream, *_) in consumers.items():
+            info = await ask(client, f"CONSUMER.INFO.{stream}.{name}")
+            config = {key: value for key, value in info["config"].items() if value and key != "metadata"}
+            found[name] = (info["num_ack_pending"], info["num_pending"], config)
+        return found
+
+    async def move(self, old, new):
+        is_running = True
+
+        async def load():
+            while is_running:
+                await self.round(old.client)
+                await asyncio.sleep(0.05)
+
+        loading = asyncio.create_task(load())
+        await self.tool(DRY_RUN, old, new)
+        self.assertFalse((await ask(new.client, "STREAM.NAMES"))["streams"])
+        for _ in range(KILLS):
+            await self.tool(COPY, old, new, kill_after=self.rng.uniform(0.2, 3 + MEGABYTES / 100))
+        await self.tool(COPY, old, new)
+        if KILLS:
+            await self.tool(CUTOVER, old, new, expect=3)
+            await self.tool(COPY, old, new)
+        is_running = False
+        await loading
+        await self.round(old.client)
+        await self.remove_some(old.client)
+
+        for _ in range(KILLS):
+            await self.tool(CUTOVER, old, new, kill_after=self.rng.uniform(1, 8))
+        started = time.monotonic()
+        output = await self.tool(CUTOVER, old, new)
+        print(f"The cutover took {time.monotonic() - started:.1f} s.", file=sys.stderr)
+        self.assertNotIn("copying it again", output)
+        self.assertIn("has moved already", await self.tool(CUTOVER, old, new))
+
+        self.maxDiff = None
+        self.assertEqual(await self.describe(new.client), await self.describe(old.client))
+        self.assertEqual(sorted((await ask(new.client, "STREAM.NAMES"))["streams"]), sorted(STREAMS))
+        for name in [*KEEPERS, "KV_config"]:
+            self.assertTrue(await dump(new.client, name) == await dump(old.client, name), name)
+        if SERVERS > 1 or new.command == COMMAND:
+            name = next(name for name, at in self.acknowledged.items() if at[0] == "LOG.a")
+            retry = await new.client.request("LOG.a", timeout=LIMIT, headers={"Nats-Msg-Id": name})
+            self.assertTrue(json.loads(retry.data).get("duplicate"), retry.data)
+        await self.round(new.client)
+        # The streams at the destination now have data of their own.
+        self.assertIn("never replaced", await self.tool(CUTOVER, old, new, expect=1))
+
+    async def check(self, client):
+        def published(accepts):
+            return sorted(name for name, (subject, _) in self.acknowledged.items() if accepts(subject))
+
+        for name, (stream, subject, _) in WORKERS.items():
+            info = await ask(client, f"CONSUMER.INFO.{stream}.{name}")
+            self.assertEqual(info["num_ack_pending"], len(self.held[name]), name)
+            config = {**info["config"], "ack_wait": HOUR // 3600}
+            await ask(client, f"CONSUMER.CREATE.{stream}.{name}", {"stream_name": stream, "config": config})
+
+            async def drain(name=name, subject=subject):
+                while await self.work(client, name, skip=0):
+                    pass
+                self.assertFalse(set(published(subject.__eq__)) - set(self.finished[name]), name)
+
+            await eventually(drain)
+            self.assertEqual(sorted(self.finished[name]), published(subject.__eq__), name)
+        for name, origins in KEEPERS.items():
+            wanted = published(lambda subject, origins=origins: subject.split(".")[0] in origins)
+
+            async def is_current(name=name, wanted=wanted):
+                state = (await ask(client, f"STREAM.INFO.{name}"))["state"]
+                self.assertGreaterEqual(state["messages"], len(wanted), name)
+
+            await eventually(is_current)
+            self.assertEqual(sorted(message[3] for message in await dump(client, name)), wanted, name)
+
+    async def test_there_and_back(self):
+        old = await self.serve(PEER, "old")
+        new = await self.serve(COMMAND, "new")
+        await self.fill(old.client)
+        await self.move(old, new)
+        for name in reversed(STREAMS):
+            await call(old.client, f"STREAM.DELETE.{name}")
+        await self.move(new, old)
+        await self.check(old.client)
+
+    async def test_unusual_streams_and_consumers(self):
+        old = await self.serve(PEER, "old")
+        new = await self.serve(COMMAND, "new")
+        client = old.client
+        streams = {
+            "EMPTY": {},
+            "FEED": {},
+            "FIRST": {"first_seq": 100},
+            "SEALED": {},
+            "AGED": {"max_age": HOUR, "allow_msg_ttl": True, "subject_delete_marker_ttl": HOUR},
+            "FULL": {"max_msgs": 10, "max_bytes": 10_000, "discard": "new", "deny_purge": True},
+            "MAPPED": {"subject_transform": {"src": "MAPPED.>", "dest": "m.>"}, "allow_atomic": True},
+            "EVICTING": {"max_msgs": 5, "sources": [{"name": "FEED", "filter_subject": "FEED.a"}]},
+            "DONE": {"retention": "workqueue", "sources": [{"name": "FEED"}]},
+            "POISON": {"retention": "workqueue"},
+            "COUNTER": {"allow_msg_counter": True},
+            "LATER": {"allow_msg_schedules": True},
+        }
+        consumers = {
+            "push": ("FEED", {"deliver_subject": "pushed", "max_ack_pending": 4}),
+            "all": ("FEED", {"ack_policy": "all"}),
+            "last": ("FEED", {"deliver_policy": "last_per_subject", "filter_subject": "FEED.*"}),
+            "paused": ("FEED", {"pause_until": "2200-01-01T00:00:00Z"}),
+            "ahead": ("FEED", {"deliver_policy": "by_start_sequence", "opt_start_seq": 50}),
+            "idle": ("FIRST", {"mem_storage": True}),
+            "done": ("DONE", {}),
+            "poison": ("POISON", {"max_deliver": 1}),
+        }
+        for name, config in streams.items():
+            await eventually(lambda n=name, c=config: asyncio.wait_for(create(client, n, num_replicas=SERVERS, **c), 5))
+        for name, (stream, settings) in consumers.items():
+            config = {"durable_name": name, "ack_policy": "explicit", "ack_wait": HOUR, **settings}
+            await ask(client, f"CONSUMER.CREATE.{stream}.{name}", {"stream_name": stream, "config": config})
+        for name in ["FEED", "FIRST", "SEALED", "AGED", "FULL", "MAPPED", "POISON"] * 5:
+            await self.publish(client, f"{name}.a")
+        sealed = (await ask(client, "STREAM.INFO.SEALED"))["config"]
+        await ask(client, "STREAM.UPDATE.SEALED", {**sealed, "sealed": True})
+        await client.request("COUNTER.a", timeout=LIMIT, headers={"Nats-Incr": "+5"})
+        schedule = {"Nats-Schedule": "@at 2200-01-01T00:00:00Z", "Nats-Schedule-Target": "LATER.b"}
+        await client.request("LATER.a", timeout=LIMIT, headers=schedule)
+        await self.tool(COPY, old, new)
+
+        for name in ["FEED", "AGED", "FULL", "MAPPED"] * 5:
+            await self.publish(client, f"{name}.a")
+        await await_count(client, "DONE", 10)
+        for message in await fetch(client, "DONE", "done", 10):
+            await client.request(message.reply, b"+ACK", timeout=LIMIT)
+        for name in ["all", "last"]:
+            await client.request((await fetch(client, "FEED", name, 6))[2].reply, b"+ACK", timeout=LIMIT)
+        await client.request((await fetch(client, "POISON", "poison", 2))[0].reply, b"-NAK", timeout=LIMIT)
+        await fetch(client, "POISON", "poison", 1)
+        pushed = await client.subscribe("pushed")
+        for number in range(5):
+            message = await pushed.next_msg(LIMIT)
+            if number == 1:
+                await client.request(message.reply, b"+ACK", timeout=LIMIT)
+        await pushed.unsubscribe()
+        for _ in range(5):
+            await self.publish(client, "EVICTING.a")
+
+        before = await self.describe(client, streams, consumers)
+        self.maxDiff = None
+        await self.tool(CUTOVER, old, new)
+        self.assertEqual(await self.describe(client, streams, consumers), before)
+        self.assertEqual(await self.describe(new.client, streams, consumers), before)
+        for name in reversed(streams):
+            if name != "SEALED":
+                await call(client, f"STREAM.DELETE.{name}")
+        await self.tool(COPY, new, old)
+        await self.tool(CUTOVER, new, old)
+        self.assertEqual(await self.describe(client, streams, consumers), before)
+        await self.publish(client, "FEED.a")
+        await await_count(client, "DONE", 1)
+        self.assertEqual((await fetch(client, "DONE", "done", 1))[0].reply.split(".")[-4], "11")
+
+        await create(client, "LINKED", sources=[{"name": "FEED", "external": {"api": "$JS.far.API"}}])
+        context = self.home / "new.json"
+        context.write_text(json.dumps({"url": new.url, "user": "new", "password": "secret", "creds": ""}))
+        line = f"migrate --from nats://old:4222 --to-context {context} --stream LINKED --dry-run"
+        self.assertIn("not carried over: LINKED", await self.tool(line, old, new, expect=4))
+        await self.tool(f"{line} --accept-loss", old, new)
