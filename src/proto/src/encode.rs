@@ -43,7 +43,10 @@ impl MsgHead<'_> {
     #[inline]
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.reserve(self.len_max());
-        out.extend_from_slice(if self.header_len == 0 { b"MSG " } else { b"HMSG " });
+        if self.header_len != 0 {
+            out.push(b'H');
+        }
+        out.extend_from_slice(b"MSG ");
         out.extend_from_slice(self.subject);
         out.push(b' ');
         out.extend_from_slice(self.sid);
@@ -177,7 +180,14 @@ fn subscription(out: &mut Vec<u8>, subject: &[u8], queue: Option<&[u8]>) {
 /// Appends `value` in decimal.
 #[inline]
 pub fn decimal(out: &mut Vec<u8>, value: u64) {
-    out.extend_from_slice(itoa::Buffer::new().format(value).as_bytes());
+    // Most values are payload sizes. A copy of constant length needs no call of `memcpy`.
+    let digit = |place: u64| b'0' + (value / place % 10) as u8;
+    match value {
+        0..10 => out.push(digit(1)),
+        10..100 => out.extend_from_slice(&[digit(10), digit(1)]),
+        100..1000 => out.extend_from_slice(&[digit(100), digit(10), digit(1)]),
+        _ => out.extend_from_slice(itoa::Buffer::new().format(value).as_bytes()),
+    }
 }
 
 #[cfg(test)]

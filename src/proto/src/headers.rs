@@ -32,10 +32,26 @@ pub const REQUEST_INFO: &str = "Nats-Request-Info";
 /// Whether a block may have a header that needs authorization or starts a trace. Most have none,
 /// so this is the only scan that they pay for.
 pub fn has_directives(block: &[u8]) -> bool {
-    const PREFIXES: [&[u8; 7]; 5] = [b"Nats-Tr", b"Nats-Re", b"Nats-Ro", b"Nats-Sc", b"tracepa"];
-    memchr::memchr_iter(b'\n', block)
-        .filter_map(|end| block[end + 1..].first_chunk::<7>())
-        .any(|start| PREFIXES.iter().any(|prefix| start.eq_ignore_ascii_case(*prefix)))
+    has_line_with(block, |start| is_nats_directive(start) || start.eq_ignore_ascii_case(b"tracepa"))
+}
+
+/// Like [`has_directives`], for an account without `msg_trace`, in which `traceparent` has no effect.
+#[inline]
+pub fn has_nats_directives(block: &[u8]) -> bool {
+    has_line_with(block, is_nats_directive)
+}
+
+#[inline]
+fn has_line_with(block: &[u8], is_match: impl Fn(&[u8; 7]) -> bool) -> bool {
+    memchr::memchr_iter(b'\n', block).filter_map(|end| block[end + 1..].first_chunk()).any(is_match)
+}
+
+#[inline]
+fn is_nats_directive(start: &[u8; 7]) -> bool {
+    start[4] == b'-'
+        && [b"Nats-Tr", b"Nats-Re", b"Nats-Ro", b"Nats-Sc"]
+            .iter()
+            .any(|prefix| start.eq_ignore_ascii_case(*prefix))
 }
 
 /// Whether a block has a header, ignoring case as some clients do.

@@ -19,6 +19,7 @@ mod local_subjects;
 pub mod mqtt;
 mod origin;
 mod permission_cache;
+mod plain;
 mod publish;
 mod queue_group;
 pub mod repeat;

@@ -13,6 +13,7 @@ use proto::route::RoutedHead;
 use super::balanced::{BalancedRequest, draws_responses};
 use super::local_subjects::{crosses_gateway, is_stored_here};
 use super::origin::{Excluded, Provenance};
+use super::plain::{PlainFanOut, is_plain};
 use super::queue_group::is_avoided;
 use super::shadows::Shadows;
 use super::{
@@ -139,6 +140,19 @@ impl Router {
         }
         let plain = if message.origin.is_for_plain() { &matches.plain[..] } else { &[] };
         let matching = work::MESSAGE + matches.work + plain.len() as u64 * work::MEMBER;
+        let is_plain = is_plain(message) && !self.trace && !self.drop_for_slow;
+        let subscriptions = &mut self.subscriptions;
+        let first = PlainFanOut { subscriptions, links, marks: &self.marks, load: &mut self.load };
+        let served = if is_plain { first.publish(matches, message) } else { 0 };
+        let mut local = u32::try_from(served).unwrap_or(u32::MAX);
+        let bytes = u64::from(local) * u64::from(size_of_body(message.body));
+        if is_plain && served == plain.len() && matches.queues.is_empty() {
+            let here = Delivery { local, local_bytes: bytes, ..Delivery::default() };
+            self.charge(matching, local, message.body.len() as u64 + bytes);
+            return here;
+        }
+        let plain = &plain[served..];
+        let permitted = matches.free().saturating_sub(served);
         let subscribers =
             plain.iter().filter_map(|member| self.subscriptions.get(member.id.index()));
         let is_stored_here = is_stored_here(message.subject, subscribers);
@@ -165,11 +179,11 @@ impl Router {
             renamed: is_renamed.then_some((subject, reply)),
             is_checked: false,
             dropped: &mut self.dropped,
-            bytes: 0,
+            bytes,
             offers: (self.trace || message.traced.is_some()).then_some(&mut self.offers),
             is_trace_only: message.traced.is_some_and(|traced| traced.is_trace_only),
         };
-        let mut local = fan_out.publish_to_plain(plain, matches.free(), is_stored_here, message);
+        local += fan_out.publish_to_plain(plain, permitted, is_stored_here, message);
         for queue in matches.queues.iter().filter(|_| !is_for_servers(message)) {
             let random = self.random.u64(..);
             local += u32::from(fan_out.publish_to_one(groups, queue, message, random));
@@ -194,7 +208,9 @@ impl Router {
         mut here: Delivery,
         matching: u64,
     ) -> Delivery {
-        let mut routes = self.publish_to_routes(links, message, &mut here);
+        let is_local = self.targets.routes.is_empty() && self.targets.groups.is_empty();
+        let mut routes =
+            if is_local { 0 } else { self.publish_to_routes(links, message, &mut here) };
         if !self.targets.importing_leafs.is_empty() {
             let written = self.publish_to_importing_leafs(links, message);
             routes += written;
@@ -204,10 +220,16 @@ impl Router {
         let size = message.body.len() as u64;
         let own = here.own + streams;
         let bytes = size + here.local_bytes + u64::from(routes + streams) * size;
-        let delivering = u64::from(here.local + own + routes) * work::DELIVERY + work::bytes(bytes);
+        self.charge(matching, here.local + own + routes, bytes);
+        Delivery { own, routes, shards: self.targets.all_shards(), ..here }
+    }
+
+    /// Counts the work of one message, given the bytes that were received and queued for it.
+    #[inline]
+    fn charge(&mut self, matching: u64, deliveries: u32, bytes: u64) {
+        let delivering = u64::from(deliveries) * work::DELIVERY + work::bytes(bytes);
         self.work += matching + delivering;
         self.load.excess_work = matching.saturating_sub(delivering);
-        Delivery { own, routes, shards: self.targets.all_shards(), ..here }
     }
 
     /// Writes the message to the leaf nodes that import it, under their local subjects.
@@ -828,12 +850,13 @@ fn headers_for(link: &Link, message: &Message<'_>) -> (u32, u32) {
 }
 
 #[expect(clippy::cast_possible_truncation, reason = "a message's size fits 32 bits")]
-const fn size_of_body(body: &[u8]) -> u32 {
+pub(super) const fn size_of_body(body: &[u8]) -> u32 {
     (body.len() - CRLF.len()) as u32
 }
 
 /// Queues a control line and the body from offset `from`, copied or as a shared block.
-fn write(
+#[inline]
+pub(super) fn write(
     queue: &mut Queue,
     pool: &mut Pool,
     head_len: usize,

@@ -4,6 +4,10 @@
 //! by ghost entries, so one-off subjects such as inboxes evict nothing. Slots keep their buffers
 //! across evictions, so a warm cache does not allocate. Stale slots are evicted first.
 //!
+//! A change of interest invalidates only the results that it can affect. A literal filter has one
+//! subject. The subjects of a wildcard filter are found by *class*, a hash of the first token: each
+//! class has a generation, and a result is valid while it has that of its class.
+//!
 //! A slot also caches which users may publish to its subject. That is independent of subscriptions,
 //! so it survives invalidation.
 //!
@@ -18,6 +22,8 @@ use super::Matches;
 pub(super) struct Cache {
     sets: Box<[Set]>,
     slots: Vec<Slot>,
+    /// The generation of each class, from 1.
+    generations: Box<[u64]>,
     heap_bytes: usize,
     /// The clock hand for evictions that enforce [`BYTES_MAX`].
     hand: usize,
@@ -51,9 +57,20 @@ struct Set {
 struct Slot {
     /// The generation of the result; 0 is older than all.
     generation: u64,
+    class: Class,
     subject: Vec<u8>,
     matches: Matches,
     publishers: Publishers,
+}
+
+/// The subjects whose first tokens have the same hash, modulo [`CLASSES`].
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Class(u8);
+
+impl Class {
+    pub(super) const fn of(first_token_hash: u64) -> Self {
+        Self(first_token_hash.to_le_bytes()[0] % CLASSES)
+    }
 }
 
 /// The permission sets most recently authorized to publish to a subject.
@@ -76,9 +93,10 @@ impl Publishers {
 
 impl Cache {
     /// Looks up a subject, and records a ghost entry on a first miss.
-    pub(super) fn probe(&mut self, hash: u64, subject: &[u8], generation: u64) -> Probe {
+    pub(super) fn probe(&mut self, hash: u64, subject: &[u8]) -> Probe {
         if self.sets.is_empty() {
             self.sets = vec![Set::default(); SETS].into_boxed_slice();
+            self.generations = vec![1; CLASSES.into()].into_boxed_slice();
         }
         let tag = tag(hash);
         let set = &mut self.sets[set_index(hash)];
@@ -87,7 +105,7 @@ impl Cache {
                 let index = usize::from(set.slots[way]);
                 let slot = &self.slots[index];
                 if slot.subject == subject {
-                    let is_valid = slot.generation == generation;
+                    let is_valid = slot.is_valid(&self.generations);
                     return if is_valid { Probe::Hit(index) } else { Probe::Stale(index) };
                 }
             }
@@ -111,9 +129,25 @@ impl Cache {
     }
 
     /// Whether a slot has a valid result of that subject.
-    pub(super) fn is_hit(&self, slot: usize, subject: &[u8], generation: u64) -> bool {
+    pub(super) fn is_hit(&self, slot: usize, subject: &[u8]) -> bool {
         let slot = self.slots.get(slot);
-        slot.is_some_and(|slot| slot.generation == generation && slot.subject == subject)
+        slot.is_some_and(|slot| slot.subject == subject && slot.is_valid(&self.generations))
+    }
+
+    pub(super) fn invalidate_subject(&mut self, hash: u64, subject: &[u8]) {
+        if let Some(slot) = self.find(hash, subject) {
+            self.slots[slot].generation = 0;
+        }
+    }
+
+    pub(super) fn invalidate_class(&mut self, class: Class) {
+        if let Some(generation) = self.generations.get_mut(usize::from(class.0)) {
+            *generation += 1;
+        }
+    }
+
+    pub(super) fn invalidate_all(&mut self) {
+        self.generations.iter_mut().for_each(|generation| *generation += 1);
     }
 
     pub(super) fn matches(&self, slot: usize) -> &Matches {
@@ -133,7 +167,7 @@ impl Cache {
         &mut self,
         probe: Probe,
         (hash, subject): (u64, &[u8]),
-        generation: u64,
+        class: impl FnOnce() -> Class,
         found: &Matches,
     ) {
         if found.len() > MEMBERS_MAX || subject.len() > SUBJECT_MAX {
@@ -142,16 +176,17 @@ impl Cache {
         let index = match probe {
             Probe::Hit(_) | Probe::New => return,
             Probe::Stale(index) => index,
-            Probe::Seen => self.allocate(hash, generation),
+            Probe::Seen => self.allocate(hash),
         };
         let slot = &mut self.slots[index];
         let before = slot.heap_bytes();
-        slot.generation = generation;
         if slot.subject != subject {
+            slot.class = class();
             slot.subject.clear();
             slot.subject.extend_from_slice(subject);
             slot.publishers = Publishers::default();
         }
+        slot.generation = self.generations[usize::from(slot.class.0)];
         slot.matches.copy_from(found);
         self.heap_bytes = self.heap_bytes - before + slot.heap_bytes();
         self.shrink(index);
@@ -170,15 +205,15 @@ impl Cache {
     }
 
     /// The fan-out of each valid result.
-    pub(super) fn fanouts(&self, generation: u64) -> impl Iterator<Item = u64> {
+    pub(super) fn fanouts(&self) -> impl Iterator<Item = u64> {
         self.slots
             .iter()
-            .filter(move |slot| slot.generation == generation)
+            .filter(|slot| slot.is_valid(&self.generations))
             .map(|slot| slot.matches.fanout())
     }
 
     /// Allocates a way in the subject's set, preferring empty and then stale ones.
-    fn allocate(&mut self, hash: u64, generation: u64) -> usize {
+    fn allocate(&mut self, hash: u64) -> usize {
         let set = &mut self.sets[set_index(hash)];
         if let Some(way) = set.tags.iter().position(|&tag| tag == 0) {
             let index = self.slots.len();
@@ -187,7 +222,8 @@ impl Cache {
             set.slots[way] = u16::try_from(index).expect("slot indexes fit in u16");
             return index;
         }
-        let is_outdated = |&index: &u16| self.slots[usize::from(index)].generation != generation;
+        let is_outdated =
+            |&index: &u16| !self.slots[usize::from(index)].is_valid(&self.generations);
         let way = set.slots.iter().position(is_outdated).unwrap_or(self.evictions % WAYS);
         self.evictions = self.evictions.wrapping_add(1);
         set.tags[way] = tag(hash);
@@ -209,6 +245,10 @@ impl Cache {
 }
 
 impl Slot {
+    fn is_valid(&self, generations: &[u64]) -> bool {
+        self.generation == generations[usize::from(self.class.0)]
+    }
+
     fn heap_bytes(&self) -> usize {
         self.subject.capacity() + self.matches.heap_bytes()
     }
@@ -224,6 +264,8 @@ fn set_index(hash: u64) -> usize {
 }
 
 const WAYS: usize = 4;
+
+const CLASSES: u8 = 64;
 
 /// Permission sets cached per subject.
 const PUBLISHERS: usize = 4;

@@ -6,6 +6,8 @@ use std::hash::Hasher;
 use foldhash::SharedSeed;
 use foldhash::quality::FoldHasher;
 
+use super::cache::Class;
+
 /// Makes all hashes of one table from one seed.
 pub(super) struct Hashing {
     seed: u64,
@@ -23,6 +25,12 @@ impl Hashing {
         let mut hasher = FoldHasher::with_seed(self.seed, &self.shared);
         hasher.write(bytes);
         hasher.finish()
+    }
+
+    /// The class of a subject, or of all subjects of a filter whose first token is literal.
+    pub(super) fn class(&self, subject: &[u8]) -> Class {
+        let first_token = subject.split(|byte| *byte == b'.').next().unwrap_or_default();
+        Class::of(self.bytes(first_token))
     }
 }
 

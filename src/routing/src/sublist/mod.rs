@@ -4,8 +4,8 @@
 //! subscription [ids](SubscriptionId); the caller maps them to clients, shards and servers. It also
 //! selects queue group members by weight.
 //!
-//! Invariant: a cached result is served only if its generation is current. Every insertion, removal
-//! and weight change advances the generation.
+//! Invariant: an insertion, removal or weight change invalidates every cached result that its filter
+//! matches.
 
 mod cache;
 mod groups;
@@ -22,7 +22,7 @@ pub use groups::{Chosen, Eligible, Groups};
 pub use subscription::{Importer, Owner, Subscription};
 
 use base::ids::{ConnSlot, SubscriptionId};
-use base::subject::{Filter, Name, SharedName};
+use base::subject::{self, Filter, Name, SharedName};
 use base::work;
 
 use cache::{Cache, Probe};
@@ -144,7 +144,7 @@ impl Sublist {
                 self.groups.insert(&self.hashing, (node, first), membership, member)
             }
         };
-        self.generation += 1;
+        self.invalidate_matching(filter);
         self.stats.num_inserts += 1;
         self.stats.num_subscriptions += u64::from(is_new);
     }
@@ -166,7 +166,7 @@ impl Sublist {
         };
         if is_removed {
             self.trie.prune(&self.hashing, node);
-            self.generation += 1;
+            self.invalidate_matching(filter);
             self.stats.num_removes += 1;
             self.stats.num_subscriptions -= 1;
             self.release();
@@ -187,7 +187,9 @@ impl Sublist {
             .find(&self.hashing, filter)
             .and_then(|node| self.groups.members_mut(&self.hashing, node, queue))
             .is_some_and(|members| members.set_weight(id, weight));
-        self.generation += u64::from(is_set);
+        if is_set {
+            self.invalidate_matching(filter);
+        }
         is_set
     }
 
@@ -200,9 +202,11 @@ impl Sublist {
     }
 
     /// Like [`matches`](Self::matches), but also returns the groups for queue member selection.
+    #[inline]
     pub fn search(&mut self, subject: &[u8]) -> (&Matches, &mut Groups) {
         self.stats.num_matches += 1;
-        let known = self.publishers_of.take();
+        // Consecutive messages often have the same subject, which then needs no hashing.
+        let known = self.publishers_of.take().or(self.latest);
         self.latest = None;
         if self.is_empty() {
             self.found.clear();
@@ -213,17 +217,21 @@ impl Sublist {
             return (&self.found, &mut self.groups);
         }
         if let Some(slot) = known
-            && self.cache.is_hit(slot, subject, self.generation)
+            && self.cache.is_hit(slot, subject)
         {
             return self.hit(slot);
         }
+        self.look_up(subject)
+    }
+
+    fn look_up(&mut self, subject: &[u8]) -> (&Matches, &mut Groups) {
         let hash = self.hashing.bytes(subject);
-        let probe = self.cache.probe(hash, subject, self.generation);
+        let probe = self.cache.probe(hash, subject);
         if let Probe::Hit(slot) = probe {
             return self.hit(slot);
         }
         self.compute(subject);
-        self.cache.store(probe, (hash, subject), self.generation, &self.found);
+        self.cache.store(probe, (hash, subject), || self.hashing.class(subject), &self.found);
         (&self.found, &mut self.groups)
     }
 
@@ -244,8 +252,8 @@ impl Sublist {
         if self.publishers_of.is_none() && self.is_empty() {
             // Searches of an empty sublist bypass the cache, so admit the subject here.
             self.found.clear();
-            let probe = self.cache.probe(hash, subject, self.generation);
-            self.cache.store(probe, (hash, subject), self.generation, &self.found);
+            let probe = self.cache.probe(hash, subject);
+            self.cache.store(probe, (hash, subject), || self.hashing.class(subject), &self.found);
         }
         self.publishers_of.map(|slot| self.cache.publishers(slot))
     }
@@ -269,6 +277,19 @@ impl Sublist {
     /// Invalidates all cached results.
     pub fn invalidate(&mut self) {
         self.generation += 1;
+        self.cache.invalidate_all();
+    }
+
+    /// Invalidates the cached results that `filter` matches, and few others.
+    fn invalidate_matching(&mut self, filter: &[u8]) {
+        self.generation += 1;
+        match filter {
+            [b'*' | b'>'] | [b'*', b'.', ..] => self.cache.invalidate_all(),
+            _ if subject::has_wildcard(filter) => {
+                self.cache.invalidate_class(self.hashing.class(filter));
+            }
+            _ => self.cache.invalidate_subject(self.hashing.bytes(filter), filter),
+        }
     }
 
     /// Changes with every insertion, removal and change of a weight, and never repeats.
@@ -281,7 +302,7 @@ impl Sublist {
     #[must_use]
     pub fn stats(&self) -> SublistStats {
         let mut stats = self.stats;
-        for fanout in self.cache.fanouts(self.generation) {
+        for fanout in self.cache.fanouts() {
             stats.num_cache += 1;
             stats.total_fanout += fanout;
             stats.max_fanout = stats.max_fanout.max(fanout);

@@ -49,7 +49,8 @@ pub(super) struct Walk {
 /// A token of the subject.
 #[derive(Debug)]
 struct TokenSpan {
-    hash: u64,
+    /// Computed on first use, because a token below a wildcard is never looked up.
+    hash: Option<u64>,
     start: u32,
     end: u32,
 }
@@ -211,7 +212,7 @@ impl Walk {
         mut visit: impl FnMut(&Node),
     ) {
         self.visited = 0;
-        if !self.split(hashing, subject) {
+        if !self.split(subject) {
             return;
         }
         self.stack.clear();
@@ -219,7 +220,7 @@ impl Walk {
         while let Some((at, depth)) = self.stack.pop() {
             self.visited += 1;
             let node = trie.node(at);
-            let Some(span) = self.spans.get(depth as usize) else {
+            let Some(span) = self.spans.get_mut(depth as usize) else {
                 visit(node);
                 continue;
             };
@@ -231,7 +232,8 @@ impl Walk {
             }
             if node.literals > 0 {
                 let token = &subject[span.start as usize..span.end as usize];
-                if let Some(child) = trie.literal(at, token, span.hash) {
+                let hash = *span.hash.get_or_insert_with(|| hashing.bytes(token));
+                if let Some(child) = trie.literal(at, token, hash) {
                     self.stack.push((child, depth + 1));
                 }
             }
@@ -239,7 +241,7 @@ impl Walk {
     }
 
     /// Tokenizes the subject. Returns `false` if a token is empty.
-    fn split(&mut self, hashing: &Hashing, subject: &[u8]) -> bool {
+    fn split(&mut self, subject: &[u8]) -> bool {
         self.spans.clear();
         let mut start = 0;
         loop {
@@ -249,8 +251,7 @@ impl Walk {
                 return false;
             }
             let end = start + len;
-            let hash = hashing.bytes(&subject[start..end]);
-            self.spans.push(TokenSpan { hash, start: slot(start), end: slot(end) });
+            self.spans.push(TokenSpan { hash: None, start: slot(start), end: slot(end) });
             if end == subject.len() {
                 return true;
             }

@@ -183,7 +183,7 @@ impl Engine {
         self.sessions.get(sender.slot)?.permissions.as_deref()
     }
 
-    fn is_strict(&self) -> bool {
+    pub(super) fn is_strict(&self) -> bool {
         self.options.enforcement == Enforcement::Strict
     }
 

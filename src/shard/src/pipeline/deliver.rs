@@ -247,6 +247,7 @@ impl Engine {
     /// Delivers a message to matching clients, servers, shards and internal subscribers. With
     /// `wants_responders`, the publisher gets status 503 later if only other shards had interest
     /// and none has a responder.
+    #[inline]
     pub(crate) fn deliver(
         &mut self,
         publisher: Token,
@@ -339,25 +340,29 @@ impl Engine {
     }
 
     /// Caches a control line for the fast path. Without an `account`, clears the cache instead.
+    /// Returns false if the line is known not to qualify.
     pub(crate) fn cache_line(
         &mut self,
         slot: ConnSlot,
         line: &[u8],
         size: u32,
         account: Option<AccountId>,
-    ) {
+    ) -> bool {
         let is_comparable = line.len() <= LINE_COMPARED_MAX && self.options.trace.is_none();
-        let Some(publisher) = self.sessions.publisher_mut(slot) else { return };
+        let Some(publisher) = self.sessions.publisher_mut(slot) else { return false };
         let Some(account) = account.filter(|_| is_comparable) else {
-            return publisher.invalidate_publish_cache();
+            publisher.invalidate_publish_cache();
+            return false;
         };
         let last = publisher.last_publish.get_or_insert_default();
         if !last.is(line) {
             last.remember(line, size, account);
         }
+        last.generation.is_none() || last.simple
     }
 
     /// Counts inbound messages and their header and payload bytes.
+    #[inline]
     pub(crate) fn count_in(&mut self, slot: ConnSlot, messages: u64, bytes: u64) {
         self.counters.in_msgs += messages;
         self.counters.in_bytes += bytes;

@@ -15,6 +15,7 @@ pub(super) mod deliver;
 pub(super) mod mappings;
 pub(super) mod message_trace;
 pub(super) mod no_responders;
+mod ordinary;
 
 use auth::account::crossing::Disclosure;
 use base::close::ErrorText;
@@ -53,10 +54,18 @@ impl Engine {
         {
             return Ingested::Published { mapped: None };
         }
-        if message.header_len.is_some() && headers::has_directives(message.headers()) {
+        if message.header_len.is_some() && self.has_directives(message) {
             return self.ingest_with_directives(sender, message);
         }
         self.map_and_authorize(sender, message, false)
+    }
+
+    fn has_directives(&self, message: &Message<'_>) -> bool {
+        if self.options.accounts.get(message.account).msg_trace.is_some() {
+            headers::has_directives(message.headers())
+        } else {
+            headers::has_nats_directives(message.headers())
+        }
     }
 
     /// Normalizes the headers that servers act on, and traces the message if they request it.

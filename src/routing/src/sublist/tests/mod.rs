@@ -297,8 +297,21 @@ fn a_thousand_subjects_in_rotation_hit_the_cache() {
     assert!(stats.cache_hits > 7_900, "{stats:?}");
     assert!(stats.num_cache > 990, "{stats:?}");
     assert_eq!((stats.max_fanout, stats.total_fanout), (1, stats.num_cache));
-    list.insert(valid::filter(b"other"), None, local(2));
-    assert_eq!(list.stats().num_cache, 0, "a change makes every result invalid");
+}
+
+#[test]
+fn a_subscription_invalidates_only_the_results_that_it_can_match() {
+    let mut list = Sublist::new(1);
+    list.insert(valid::filter(b">"), None, local(1));
+    for (filter, still_valid) in
+        [("other", 3), ("other.*", 3), ("a.1", 2), ("a.>", 1), ("*.1", 0), (">", 0)]
+    {
+        for subject in ["a.1", "a.2", "b.1"].repeat(2) {
+            list.matches(subject.as_bytes());
+        }
+        list.insert(valid::filter(filter.as_bytes()), None, local(2));
+        assert_eq!(list.stats().num_cache, still_valid, "{filter}");
+    }
 }
 
 #[test]

@@ -22,6 +22,10 @@ pub(super) fn on_publish(
     line_len: usize,
     bytes: &[u8],
 ) -> Result<usize, Disconnect> {
+    match engine.ingest_ordinary(slot, *publish, line_len, bytes) {
+        0 => {}
+        used => return Ok(used),
+    }
     let (line, rest) = bytes.split_at(line_len);
     if let Err(error) = publish.check(&engine.publish_limits(slot)) {
         if matches!(error, ParseError::PayloadTooLarge { .. }) {
