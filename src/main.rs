@@ -41,8 +41,8 @@ fn main() -> ExitCode {
             print(&mut std::io::stdout(), &format!("ringmesh: v{version}{commit}\n"));
             0
         }
-        Invocation::Doctor => {
-            let (text, can_serve) = doctor::examine();
+        Invocation::Doctor(options) => {
+            let (text, can_serve) = doctor::examine(&options);
             print(&mut std::io::stdout(), &text);
             u8::from(!can_serve)
         }

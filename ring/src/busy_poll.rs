@@ -94,7 +94,9 @@ impl PollPolicy {
             spare: mode == BusyPoll::Auto
                 && cpus_online() > 1
                 && !cpu_quota().is_some_and(|cpus| cpus <= 1.0),
-            is_confined: thread::available_parallelism().is_ok_and(|usable| usable.get() == 1),
+            // On a dedicated CPU, no other thread of the process waits for this one.
+            is_confined: crate::cpus::shared().is_none()
+                && thread::available_parallelism().is_ok_and(|usable| usable.get() == 1),
             should_yield: false,
             gap_nanos: nanos(GAP_COUNTED_MAX),
             last_arrival: Time::ZERO,

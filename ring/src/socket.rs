@@ -2,7 +2,7 @@
 
 use std::io;
 use std::mem;
-use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::net::{IpAddr, Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::time::Duration;
 
@@ -11,6 +11,10 @@ use crate::{Direction, Errno, OwnedSocket, Socket};
 
 /// The listen backlog.
 const BACKLOG: i32 = 1024;
+
+/// The address that stands for the peer of a Unix socket. It is on this host, like a loopback peer,
+/// and has a port that no TCP peer has.
+pub const UNIX_PEER: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 
 /// Listens on `address` and returns the bound address. Port 0 selects an ephemeral port.
 ///
@@ -157,9 +161,23 @@ pub(crate) fn take_error(socket: Socket) -> Result<(), Errno> {
 /// # Errors
 /// When the connection is already gone.
 pub(crate) fn setup_accepted(socket: Socket) -> io::Result<SocketAddr> {
-    let peer = canonical(borrow(socket).peer_addr()?);
+    let peer = match borrow(socket).peer_addr() {
+        Ok(peer) => canonical(peer),
+        Err(_) if is_unix(socket) => return Ok(UNIX_PEER),
+        Err(error) => return Err(error),
+    };
     disable_loopback_pacing(socket.fd, peer);
     Ok(peer)
+}
+
+fn is_unix(socket: Socket) -> bool {
+    let mut domain: i32 = 0;
+    let mut len: libc::socklen_t = 4;
+    let to = (&raw mut domain).cast();
+    // SAFETY: `to` is valid for `len` bytes, and both outlive the call.
+    let got =
+        unsafe { libc::getsockopt(socket.fd, libc::SOL_SOCKET, libc::SO_DOMAIN, to, &raw mut len) };
+    got == 0 && domain == libc::AF_UNIX
 }
 
 /// A congestion control algorithm without pacing. Always built in, and allowed for unprivileged

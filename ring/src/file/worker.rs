@@ -96,6 +96,6 @@ fn start(name: &str, bell: Doorbell) -> io::Result<Thread> {
             bell.ring();
         }
     };
-    thread::Builder::new().name(name.to_owned()).spawn(work)?;
+    crate::cpus::move_to_shared(&thread::Builder::new().name(name.to_owned()).spawn(work)?);
     Ok((requests, results))
 }

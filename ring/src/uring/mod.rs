@@ -147,6 +147,24 @@ impl Uring {
         Ok(ring)
     }
 
+    /// Keeps the kernel's workers for this ring off the thread's [dedicated](crate::cpus::dedicate)
+    /// CPU, if it has one.
+    ///
+    /// # Errors
+    /// The OS error.
+    pub fn move_workers_to_shared_cpus(&self) -> io::Result<()> {
+        crate::cpus::shared().map_or(Ok(()), |set| self.queues.submitter.register_iowq_aff(&set))
+    }
+
+    /// Makes each sleep first poll the network card's receive queues for up to `micros`.
+    ///
+    /// # Errors
+    /// The kernel is older than 6.9, or was built without `CONFIG_NET_RX_BUSY_POLL`.
+    pub fn enable_napi(&self, micros: u32) -> io::Result<()> {
+        let mut napi = types::Napi::new().set_busy_poll_timeout(micros).set_prefer_busy_poll(true);
+        self.queues.submitter.register_napi(&mut napi)
+    }
+
     /// Queues a submission entry, or discards it if the ring is broken.
     ///
     /// # Safety

@@ -26,7 +26,7 @@ use sha2::{Digest, Sha512_256};
 use transport::tls::TlsAcceptor;
 
 use super::operator::{compile, connection_types, contains, seconds};
-use super::{ConnectionTypes, Expiry, Login, SessionLimits};
+use super::{ConnectionTypes, Expiry, Login, RateLimit, SessionLimits};
 use crate::jwt::{self, AuthorizationResponse, Jwt, JwtError, User};
 use crate::permissions::{Permissions, Rules};
 
@@ -145,7 +145,7 @@ pub struct Admission {
     pub user: Box<str>,
     /// The user's permissions; `None` allows everything.
     pub permissions: Option<Arc<Permissions>>,
-    /// The user's payload and subscription limits.
+    /// The user's payload, subscription and rate limits.
     pub limits: SessionLimits,
     /// When the authorization expires.
     pub expiry: Option<Expiry>,
@@ -396,6 +396,8 @@ impl Callout {
         let expires_at =
             super::connect_times::expiry(rights, user.validity.expires_at, seconds(now))
                 .map_err(Denial::User)?;
+        let rate = RateLimit::from_tags(&user.claims.tags)
+            .map_err(|invalid| Denial::User(invalid.as_str()))?;
         // Services commonly omit the limits, so zero means unlimited here.
         let limit = |value: i64| u32::try_from(value).ok().filter(|value| *value > 0);
         Ok(Admission {
@@ -405,6 +407,7 @@ impl Callout {
             limits: SessionLimits {
                 payload: limit(rights.payload),
                 subscriptions: limit(rights.subs),
+                rate,
             },
             expiry: Expiry::first(expires_at, None),
             jwt: None,
@@ -685,7 +688,7 @@ mod tests {
         let admission =
             callout.verify_response(&pending, &callout_client, payload.as_bytes(), NOW).unwrap();
         assert_eq!((&*admission.account, &*admission.user), ("APP", "ann"));
-        assert_eq!(admission.limits, SessionLimits { payload: Some(3), subscriptions: None });
+        assert_eq!(admission.limits, SessionLimits { payload: Some(3), ..Default::default() });
         assert!(!admission.permissions.unwrap().may_publish(b"y"));
         assert_eq!(admission.expiry.unwrap().at, WallTime::from_unix_nanos(2_000_000_000_000));
 

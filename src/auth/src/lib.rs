@@ -42,6 +42,7 @@ pub mod jwt;
 mod nkey;
 mod operator;
 pub mod permissions;
+mod rate_limit;
 mod template;
 mod user_file;
 
@@ -63,6 +64,7 @@ pub use certificate::{CertificateError, CertificatePolicy};
 pub use connection_types::ConnectionTypes;
 pub use nkey::{SignatureError, is_public_user_key, nonce};
 pub use operator::{JwtAccount, JwtRejection, Trust};
+pub use rate_limit::RateLimit;
 pub use user_file::{NoUserKey, UserKey};
 
 /// How clients authenticate.
@@ -116,6 +118,8 @@ pub struct User {
     pub connection_types: ConnectionTypes,
     /// A certificate is the user's only credential, so its name alone never logs it in.
     pub needs_certificate: bool,
+    /// What each of the user's connections may publish.
+    pub rate_limit: RateLimit,
 }
 
 /// The credentials of a connection, from CONNECT and from TLS. An empty string counts as absent.
@@ -192,6 +196,8 @@ pub struct SessionLimits {
     pub payload: Option<u32>,
     /// Maximum subscriptions.
     pub subscriptions: Option<u32>,
+    /// Maximum publish rate.
+    pub rate: RateLimit,
 }
 
 impl SessionLimits {
@@ -202,7 +208,15 @@ impl SessionLimits {
         Self {
             payload: lower(self.payload, other.payload),
             subscriptions: lower(self.subscriptions, other.subscriptions),
+            rate: self.rate.min(other.rate),
         }
+    }
+
+    /// Whether the publish rate is the only limit that differs. A peer is never told its rate, so
+    /// such a change needs no new handshake.
+    #[must_use]
+    pub fn differs_only_in_rate(self, other: Self) -> bool {
+        self != other && Self { rate: other.rate, ..self } == other
     }
 }
 
@@ -506,10 +520,12 @@ impl Authenticator {
         }
     }
 
-    /// The result for a client whose credentials are unaffected. Its permissions may have changed.
+    /// The result for a client whose credentials are unaffected. Its permissions or limits may
+    /// have changed.
     fn keep(&self, earlier: &Self, name: &str) -> Recheck {
         let now = self.identity(name);
-        if now.permissions == earlier.identity(name).permissions {
+        let before = earlier.identity(name);
+        if now.permissions == before.permissions && now.limits == before.limits {
             return Recheck::Unchanged;
         }
         Recheck::Valid(now)
@@ -764,6 +780,7 @@ struct Entry {
     permissions: Option<Arc<Permissions>>,
     connections: ConnectionTypes,
     needs_certificate: bool,
+    rate_limit: RateLimit,
 }
 
 impl Entry {
@@ -774,9 +791,11 @@ impl Entry {
         } else {
             Secret::new(&user.password)
         };
-        let User { name, account, permissions, needs_certificate, .. } = user;
+        let User { name, account, permissions, needs_certificate, rate_limit, .. } = user;
         let connections = user.connection_types;
-        Some((name.into(), Self { secret, account, permissions, connections, needs_certificate }))
+        let entry =
+            Self { secret, account, permissions, connections, needs_certificate, rate_limit };
+        Some((name.into(), entry))
     }
 
     const fn has_nkey(&self) -> bool {
@@ -786,7 +805,8 @@ impl Entry {
     fn identity(&self, name: &str) -> Identity {
         let permissions = self.permissions.clone();
         let user = Some(name.into());
-        Identity { user, account: self.account, permissions, ..Identity::default() }
+        let limits = SessionLimits { rate: self.rate_limit, ..SessionLimits::default() };
+        Identity { user, account: self.account, permissions, limits, ..Identity::default() }
     }
 }
 

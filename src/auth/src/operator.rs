@@ -17,7 +17,7 @@ use super::callout;
 use super::connect_times;
 use super::nkey::{self, SignatureError};
 use super::template::TemplateContext;
-use super::{ConnectionTypes, Credentials, Expiry, Identity, Recheck, SessionLimits};
+use super::{ConnectionTypes, Credentials, Expiry, Identity, RateLimit, Recheck, SessionLimits};
 use crate::jwt::{
     Account, Invalid, Jwt, JwtError, Lists, Rights, Signer, SigningKey, User, Validity,
 };
@@ -271,12 +271,16 @@ impl Trust {
         let expires_at = connect_times::expiry(rights, user.validity.expires_at, now)
             .map_err(JwtRejection::ConnectTimes)?;
         let permissions = account.permissions_of(&user, rights)?;
+        let user_rate = RateLimit::from_tags(&user.claims.tags).map_err(JwtRejection::User)?;
+        let account_rate =
+            RateLimit::from_tags(&account.jwt.claims.tags).map_err(JwtRejection::Account)?;
         let has_service = !account.jwt.claims.authorization.auth_users.is_empty();
         Ok(Identity {
             permissions: if has_service { callout::limited(permissions) } else { permissions },
             limits: SessionLimits {
                 payload: least(rights.payload, limits.payload),
                 subscriptions: least(rights.subs, limits.subs),
+                rate: user_rate.min(account_rate),
             },
             expiry: Expiry::first(expires_at, account.validity.expires_at),
             account: id,

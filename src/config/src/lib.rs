@@ -35,6 +35,7 @@ mod accounts;
 mod authorization;
 mod cluster;
 mod compression;
+mod dedicated;
 mod default_js_domain;
 mod differences;
 mod flags;
@@ -51,6 +52,7 @@ mod monitoring;
 mod mqtt;
 mod operator;
 mod options;
+mod rate_limit;
 mod reload;
 mod resolver;
 mod settings;
@@ -59,6 +61,7 @@ mod syntax;
 #[cfg(test)]
 mod tests;
 mod tls;
+mod unix_socket;
 mod unsupported;
 mod websocket;
 
@@ -72,6 +75,7 @@ pub use authorization::listener::{ListenerAuth, ListenerCredentials};
 pub use cluster::permissions::{RoutePermissions, SubjectRules};
 pub use cluster::route_url::RouteUrl;
 pub use cluster::{ClusterOptions, PING_INTERVAL_MAX, RouteAuthorization};
+pub use dedicated::CpuList;
 pub use default_js_domain::domain_mappings;
 pub use flags::{Flags, StoreCommand};
 pub use gateway::{GatewayLogin, GatewayOptions, GatewayRemote};
@@ -91,6 +95,7 @@ pub use reload::{Change, ChangedOption, Reloaded, reload};
 pub use resolver::{AccountDeletion, AccountDirectory, Resolver};
 pub use signal::{ServerSignal, SignalRequest, SignalTarget};
 pub use tls::{CertificateFiles, HandshakeFirst, TlsOptions, TlsVersion};
+pub use unix_socket::UnixSocket;
 pub use websocket::WebSocketOptions;
 
 use clap::Parser as _;
@@ -116,8 +121,8 @@ pub enum Invocation {
     },
     /// Print the version and the commit, which only the executable knows.
     Version,
-    /// Run the system checks of `--doctor`.
-    Doctor,
+    /// Run the system checks of `--doctor`, for a server with these options.
+    Doctor(Box<Options>),
     /// Send a signal to a running server.
     Signal(SignalRequest),
     /// Run a `store` subcommand, with the key of the Ringmesh store.
@@ -189,7 +194,10 @@ pub fn command_line(args: impl Iterator<Item = OsString>) -> Invocation {
         CommandLine::Version => Invocation::Version,
         CommandLine::Help => help(program, String::new()),
         CommandLine::Print(stdout) => Invocation::Exit { stdout, stderr: String::new(), code: 0 },
-        CommandLine::Doctor => Invocation::Doctor,
+        CommandLine::Doctor(flags, config) => match run(program, *flags, config, false) {
+            Invocation::Run(loaded) => Invocation::Doctor(Box::new(loaded.options)),
+            failed => failed,
+        },
         CommandLine::UsageError(text) => help(program, format!("{text}\n")),
         CommandLine::Failed(text) => failed(program, &text),
     }

@@ -167,6 +167,14 @@ pub struct Options {
     pub shards: Shards,
     /// `busy_poll` (Ringmesh only).
     pub busy_poll: BusyPoll,
+    /// `shard_cpus` (Ringmesh only): the CPU of each shard; empty if they are not pinned.
+    pub shard_cpus: crate::CpuList,
+    /// `lock_memory` (Ringmesh only).
+    pub lock_memory: bool,
+    /// `napi_busy_poll` (Ringmesh only): how long a waiting shard polls the network card.
+    pub napi_busy_poll: Option<Duration>,
+    /// `unix_socket` (Ringmesh only): a second listener for clients.
+    pub unix_socket: Option<crate::UnixSocket>,
     /// `io` (Ringmesh only).
     pub io: Io,
     /// `max_pending_total` (Ringmesh only): maximum pending bytes over all connections.
@@ -359,6 +367,10 @@ impl Default for Options {
             server_metadata: BTreeMap::new(),
             shards: Shards::Auto,
             busy_poll: BusyPoll::Auto,
+            shard_cpus: crate::CpuList::default(),
+            lock_memory: false,
+            napi_busy_poll: None,
+            unix_socket: None,
             io: Io::Auto,
             max_pending_total: MEMORY_BYTES_ASSUMED / PENDING_SHARE,
             queue_balance: QueueBalance::Load,
@@ -449,6 +461,8 @@ pub struct User {
     pub connection_types: ConnectionTypes,
     /// `permissions`, or the enclosing block's defaults.
     pub permissions: Option<Arc<Permissions>>,
+    /// `rate_limit` (Ringmesh only): what each of the user's connections may publish.
+    pub rate_limit: auth::RateLimit,
 }
 
 impl fmt::Debug for User {

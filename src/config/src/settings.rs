@@ -100,6 +100,10 @@ pub(super) struct Settings {
     pub(super) server_metadata: BTreeMap<String, String>,
     pub(super) shards: Option<Shards>,
     pub(super) busy_poll: Option<BusyPoll>,
+    pub(super) shard_cpus: Option<crate::CpuList>,
+    pub(super) lock_memory: Option<bool>,
+    pub(super) napi_busy_poll: Option<Duration>,
+    pub(super) unix_socket: Option<crate::UnixSocket>,
     pub(super) io: Option<Io>,
     pub(super) max_pending_total: Option<i64>,
     pub(super) queue_balance: Option<QueueBalance>,
@@ -147,6 +151,7 @@ impl Settings {
         let system_account = non_empty(self.system_account.as_ref());
         let options = self.timing(options)?;
         let options = self.limits(options)?;
+        let options = self.dedicated(options)?;
         let options = self.logging(options)?;
         let options = self.addresses(options)?;
         let mut options = self.identity(options);
@@ -274,6 +279,7 @@ impl Settings {
             non_empty(self.client_advertise.as_ref()).map(|text| advertise(&text)).transpose()?;
         options.pid_file = non_empty(self.pid_file.as_ref());
         options.ports_file_dir = non_empty(self.ports_file_dir.as_ref());
+        options.unix_socket.clone_from(&self.unix_socket);
         Ok(options)
     }
 

@@ -36,7 +36,11 @@ impl fmt::Display for Label<'_> {
             ConnectionKind::InboundLeaf | ConnectionKind::OutboundLeaf => "lid",
             ConnectionKind::InboundGateway | ConnectionKind::OutboundGateway => "gid",
         };
-        write!(f, "{peer} - {prefix}:{cid}")?;
+        if *peer == ring::socket::UNIX_PEER {
+            write!(f, "unix - {prefix}:{cid}")?;
+        } else {
+            write!(f, "{peer} - {prefix}:{cid}")?;
+        }
         if let Some(mqtt) = self.client.state.mqtt() {
             return write!(f, " - {}", Quoted(mqtt.client_id().as_bytes()));
         }

@@ -26,6 +26,7 @@ mod options;
 pub mod peer;
 mod policy;
 mod publisher;
+mod rate_limiter;
 pub mod route;
 mod session;
 mod sids;
@@ -41,6 +42,7 @@ pub use options::{
     ClientLimits, ClientTls, EngineOptions, MqttRules, TraceOptions, WebSocketRules, WriteLimit,
 };
 pub use publisher::{PauseReason, Publisher, ReadState};
+pub use rate_limiter::RateLimiter;
 pub use session::{
     Authenticated, Claim, ClientMetadata, ClientOptions, HandshakeProgress, HeaderSupport, Phase,
     Pings, Session,

@@ -58,6 +58,13 @@ pub enum PauseReason {
     InterestBacklog,
     /// The connection's last message was expensive to match, so it waits until this time.
     Cooldown(Time),
+    /// The connection has exceeded its publish rate limit.
+    RateLimit {
+        /// When the pause began.
+        since: Time,
+        /// When the debt is checked again.
+        until: Time,
+    },
     /// Authentication or the TLS handshake is in progress.
     Login,
     /// These shards have not yet processed the operations that preceded its PING.

@@ -16,6 +16,7 @@ use transport::tls::Tls;
 
 use super::kind::{ConnectionKind, ProtocolState};
 use super::publisher::Publisher;
+use super::rate_limiter::RateLimiter;
 use super::round_trip;
 use super::sids::Sids;
 
@@ -181,6 +182,10 @@ pub struct Session {
     pub limits: SessionLimits,
     /// The limits of its identity alone, to which a reload applies those of the account again.
     pub identity_limits: SessionLimits,
+    /// Enforces the publish rate in `limits`, if there is one.
+    pub rate_limiter: Option<Box<RateLimiter>>,
+    /// How long the session has waited for its rate limit.
+    pub throttled: Duration,
     /// When its credentials expire.
     pub expiry: Option<Expiry>,
     /// The session's subscriptions.
@@ -222,6 +227,8 @@ impl Session {
             permissions: None,
             limits: SessionLimits::default(),
             identity_limits: SessionLimits::default(),
+            rate_limiter: None,
+            throttled: Duration::ZERO,
             expiry: None,
             sids: Sids::default(),
             metadata: None,
@@ -254,6 +261,18 @@ impl Session {
             metadata.user = user.unwrap_or_default();
             metadata.display_name = display_name;
         }
+    }
+
+    /// Sets the limits to the lower of the identity's and the account's.
+    pub fn apply_account_limits(&mut self, account: SessionLimits, now: Time) {
+        self.limits = self.identity_limits.min(account);
+        // A hub and a gateway carry the messages of many publishers, which their own servers limit.
+        if self.kind == ConnectionKind::OutboundLeaf || self.kind.is_gateway() {
+            return;
+        }
+        self.rate_limiter = RateLimiter::new(self.limits.rate, self.rate_limiter.take(), now);
+        // The fast path does not pause for a rate limit.
+        self.publisher.invalidate_publish_cache();
     }
 
     /// Whether the session already has the account and the permissions of an identity.

@@ -15,6 +15,8 @@ pub enum Timer {
     Linger,
     /// End of the pause after a message that was expensive to match.
     Cooldown,
+    /// End of a pause for the publish rate limit.
+    RateLimit,
     /// Periodic PING on a route.
     RoutePing,
     /// Retry of deferred requests.

@@ -1,5 +1,7 @@
 //! Per-account statistics, shared by `/accstatz` and system account events.
 
+use std::time::Duration;
+
 use auth::account::Accounts;
 use base::report::AccountReport;
 use serde::Serialize;
@@ -16,6 +18,9 @@ pub struct AccountStats {
     pub(super) sent: ByKind,
     pub(super) received: ByKind,
     pub(super) slow_consumers: u64,
+    /// Only `/metrics` reports this.
+    #[serde(skip)]
+    pub(super) throttled: Duration,
 }
 
 /// Total traffic, and its parts. The replication of streams counts as sent to `routes`.
@@ -74,6 +79,7 @@ impl AccountStats {
                 )
             },
             slow_consumers: report.slow_consumers,
+            throttled: report.throttled,
         }
     }
 }

@@ -405,6 +405,9 @@ struct Connection {
     r#type: &'static str,
     ip: String,
     port: u16,
+    /// The peer is connected through a Unix socket (Ringmesh only).
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    unix_socket: bool,
     start: String,
     last_activity: String,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -422,6 +425,9 @@ struct Connection {
     out_bytes: u64,
     #[serde(skip_serializing_if = "is_zero")]
     stalls: u64,
+    /// How long the connection has waited for its rate limit (Ringmesh only).
+    #[serde(skip_serializing_if = "Option::is_none")]
+    throttled: Option<String>,
     subscriptions: u32,
     #[serde(skip_serializing_if = "String::is_empty")]
     name: String,
@@ -473,6 +479,7 @@ impl Connection {
             r#type: report.client_type,
             ip: report.peer.ip().to_canonical().to_string(),
             port: report.peer.port(),
+            unix_socket: report.peer == ring::socket::UNIX_PEER,
             start: time(clocks.wall_at(report.start)),
             last_activity: time(clocks.wall_at(report.last_activity)),
             stop: report.end.map(|end| time(clocks.wall_at(end.at))),
@@ -486,6 +493,7 @@ impl Connection {
             in_bytes: report.in_bytes,
             out_bytes: report.out_bytes,
             stalls: report.stalls,
+            throttled: (!report.throttled.is_zero()).then(|| duration(report.throttled)),
             subscriptions: report.subscriptions,
             name: report.name,
             lang: report.lang,

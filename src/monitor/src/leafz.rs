@@ -95,6 +95,9 @@ struct Leaf {
     compression: &'static str,
     #[serde(skip_serializing_if = "is_false")]
     websocket: bool,
+    /// The peer is connected through a Unix socket (Ringmesh only).
+    #[serde(skip_serializing_if = "is_false")]
+    unix_socket: bool,
 }
 
 impl Leaf {
@@ -105,6 +108,7 @@ impl Leaf {
             is_spoke: report.kind == ConnectionKind::Hub,
             is_isolated: report.is_isolated,
             websocket: report.is_websocket,
+            unix_socket: report.peer == ring::socket::UNIX_PEER,
             account: report.account,
             ip: report.peer.ip().to_canonical().to_string(),
             port: report.peer.port(),

@@ -64,6 +64,7 @@ fn for_leafnodes(
         has_nkey: user.has_nkey,
         password: user.password.clone(),
         account: accounts.find(user.account.as_bytes()).unwrap_or_default(),
+        rate_limit: user.rate_limit,
         ..User::default()
     });
     Authenticator::new(AuthConfig {
@@ -156,6 +157,7 @@ fn users(options: &Options, accounts: &Accounts, no_auth_user: Option<&str>) -> 
         permissions: permissions(number(account), user),
         has_nkey: user.has_nkey,
         connection_types: user.connection_types,
+        rate_limit: user.rate_limit,
         needs_certificate: !user.has_nkey
             && user.password.is_empty()
             && no_auth_user != Some(&user.user)

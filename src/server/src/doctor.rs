@@ -1,25 +1,34 @@
 //! `--doctor`: checks the host for restrictions, and reports their cost and remedy.
 
+mod cores;
+
 use std::fmt::Write;
 use std::fs;
+use std::path::Path;
 
+use config::Options;
 use ring::epoll::Epoll;
 use ring::{BusyPoll, PoolState, RegisteredPool, uring};
 use rustix::process::{Resource, getrlimit};
 use rustix::system::uname;
 
-/// Runs all checks. Returns the report and whether the broker can run on this host.
+use crate::dedicated::RAISE_MEMLOCK;
+
+/// Runs all checks. Returns the report and whether a server with these options can run on this
+/// host.
 #[must_use]
-pub fn examine() -> (String, bool) {
-    let machine = Machine::probe();
+pub fn examine(options: &Options) -> (String, bool) {
+    let root = Path::new("/");
+    let mut machine = Machine::probe(cores::governor(root, options));
+    machine.failure = machine.failure.or_else(|| cores::try_options(options).err());
     let mut text = String::new();
-    for finding in machine.findings() {
+    for finding in machine.findings().into_iter().chain(cores::findings(root, options)) {
         let mark = if finding.remedy.is_empty() { "ok  " } else { "cost" };
         let _ = writeln!(text, "{mark}  {}{}", finding.text, finding.remedy);
     }
     let verdict = match &machine.failure {
         None => "Ringmesh can serve here.".to_owned(),
-        Some(error) => format!("Ringmesh cannot serve here: {error}."),
+        Some(error) => format!("Ringmesh cannot serve here: {}.", error.trim_end_matches('.')),
     };
     (format!("{text}{verdict}\n"), machine.failure.is_none())
 }
@@ -30,7 +39,7 @@ struct Machine {
     kernel: String,
     /// Why io_uring does not work, if it does not.
     io_uring: Result<(), String>,
-    /// The error, if no I/O backend works.
+    /// The error, if no I/O backend works or the host cannot honour an option.
     failure: Option<String>,
     /// Whether a seccomp filter is active.
     is_filtered: bool,
@@ -55,7 +64,7 @@ struct Finding {
 }
 
 impl Machine {
-    fn probe() -> Self {
+    fn probe(governor: Option<String>) -> Self {
         let read = |path: &str| fs::read_to_string(path).ok().map(|text| text.trim().to_owned());
         let status = read("/proc/self/status").unwrap_or_default();
         let io_uring = uring::probe().map_err(|error| error.to_string());
@@ -73,7 +82,7 @@ impl Machine {
             descriptors_max: getrlimit(Resource::Nofile).maximum,
             cpus: std::thread::available_parallelism().map_or(1, usize::from),
             quota: ring::cpu_quota(),
-            governor: read("/sys/devices/system/cpu/cpu0/cpufreq/scaling_governor"),
+            governor,
         }
     }
 
@@ -209,7 +218,6 @@ fn warning(text: String, remedy: &str) -> Finding {
     Finding { text, remedy: format!(" Remedy: {remedy}") }
 }
 
-const RAISE_MEMLOCK: &str = "Set LimitMEMLOCK=infinity, or --ulimit memlock=-1.";
 /// Enough for several rings and some zero-copy sends.
 const LOCKED_BYTES_ENOUGH: u64 = 8 << 20;
 /// The default `max_connections`.

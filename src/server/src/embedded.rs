@@ -32,7 +32,10 @@ impl Embedded {
         let (ready, when_ready) = blocking::channel();
         let control = thread::Builder::new()
             .name("control".into())
-            .spawn(move || serve(loaded, Host::Embedded { stop: stop_requests, ready }))
+            .spawn(move || {
+                crate::dedicated::leave_shard_cpus(&loaded.options)?;
+                serve(loaded, Host::Embedded { stop: stop_requests, ready })
+            })
             .map_err(|error| format!("The control thread cannot start: {error}"))?;
         match when_ready.recv() {
             Ok(url) => Ok(Self { url, stop, control: Some(control) }),
@@ -62,8 +65,16 @@ impl Drop for Embedded {
     }
 }
 
-/// Rejects the options that cannot take effect, because the log belongs to the embedding program.
+/// Rejects the options that cannot take effect, because the log and the memory belong to the
+/// embedding program.
 pub(crate) fn check(options: &Options) -> Result<(), String> {
+    if options.lock_memory {
+        return Err(
+            "an embedded server changes nothing that is process-wide: remove `lock_memory`, \
+                    and call mlockall in the program"
+                .to_owned(),
+        );
+    }
     if options.log_file.is_some() {
         return Err("an embedded server logs through `tracing`: remove `log_file`, and install a \
                     subscriber that writes to the file"

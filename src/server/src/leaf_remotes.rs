@@ -162,17 +162,20 @@ impl Dialler {
 
     /// Connects and waits for the close. Returns the reconnect delay.
     async fn connect(&mut self, url: &RouteUrl, dial: u64) -> Result<Duration, String> {
-        let address = resolve(url, &mut self.random).await?;
-        let shown = if url.host.parse() == Ok(address.ip()) {
-            String::new()
-        } else {
-            format!(" ({address})")
-        };
+        let address =
+            if url.is_unix() { None } else { Some(resolve(url, &mut self.random).await?) };
+        let shown = address
+            .filter(|address| url.host.parse() != Ok(address.ip()))
+            .map_or_else(String::new, |address| format!(" ({address})"));
         let at = url.address();
         tracing::debug!("Trying to connect as leafnode to remote server on {at:?}{shown}");
         Lookups::load_missing(&self.control, &self.remote.account).await;
         let hub = Arc::new(self.hub(url)?);
-        self.control.send_to(self.shard, ShardCommand::DialHub { dial, address, hub });
+        let command = match address {
+            Some(address) => ShardCommand::DialHub { dial, address, hub },
+            None => ShardCommand::AdoptHub { socket: crate::unix_socket::dial(&url.path)?, hub },
+        };
+        self.control.send_to(self.shard, command);
         loop {
             match self.events.recv().await.ok_or("the server is shutting down")? {
                 HubEvent::Bound { account, shares_domain } => {
@@ -320,7 +323,9 @@ impl Dialler {
 
     /// Adds discovered URLs, which inherit the credentials of `from`.
     fn learn(&mut self, from: &RouteUrl, discovered: &[String]) {
-        let discovered = if self.remote.ignores_discovered { &[] } else { discovered };
+        // The credentials of a Unix socket's URL were not meant to cross a network.
+        let is_ignored = self.remote.ignores_discovered || from.is_unix();
+        let discovered = if is_ignored { &[] } else { discovered };
         for address in discovered {
             let Some(url) = from.at(address) else { continue };
             let is_known = self.urls.iter().any(|derived| derived.address() == url.address());

@@ -9,6 +9,7 @@
 //!
 //! - Startup: `listener` binds the sockets, `io` chooses the backend, `streams` locks and opens the
 //!   store, and `shards` starts the threads. `descriptors` divides the limit on open files.
+//!   `unix_socket` manages socket files, and `dedicated` pins threads and locks memory.
 //! - `control` has the control loop and its state, `Control`: signals, reloads and lame duck mode.
 //!   `cluster` and `system` connect it to the state machines of the mesh and the system account.
 //! - `derived` turns the configuration into the options of shards and monitoring, with the help of
@@ -42,6 +43,7 @@ mod callout;
 mod certificate_watch;
 mod cluster;
 mod control;
+mod dedicated;
 mod derived;
 mod descriptors;
 pub mod doctor;
@@ -67,6 +69,7 @@ mod streams;
 mod system;
 mod tls;
 mod tls_names;
+mod unix_socket;
 mod websocket;
 
 use std::net::SocketAddr;
@@ -97,11 +100,12 @@ pub use embedded::Embedded;
 /// Runs a server until shutdown. Returns the exit code.
 ///
 /// # Errors
-/// Logging cannot be set up. The caller prints the message and exits with 1.
+/// `shard_cpus` or logging cannot be set up. The caller prints the message and exits with 1.
 pub fn run(loaded: Loaded, program: &str) -> Result<u8, String> {
     // Parsing has freed a syntax tree as large as the options themselves. Return its pages now:
     // once they are reused, they stay resident however sparsely they are filled.
     ring::trim_heap();
+    dedicated::leave_shard_cpus(&loaded.options)?;
     let logging = Logging::install(log_options(&loaded.options))?;
     let ended = serve(loaded, Host::Process { program, logging: &logging });
     if let Err(text) = &ended {
@@ -129,6 +133,7 @@ fn serve(mut loaded: Loaded, host: Host<'_>) -> Result<(), String> {
     let secrets = Secrets::from_os().map_err(|error| error.to_string())?;
     let mut identity = Identity::new(loaded.options.server_name.clone());
     announce(&loaded, &identity);
+    dedicated::check_memory_limit(&loaded.options)?;
     identity.io = IoChoice::make(loaded.options.io)?;
     tracing::info!("Using {} for sockets: {}", identity.io.name(), identity.io.reason);
     let (program, logging, signals, stop, ready) = match host {
@@ -150,6 +155,7 @@ fn serve(mut loaded: Loaded, host: Host<'_>) -> Result<(), String> {
     let mqtt = listener::mqtt(&mut loaded.options)?;
     let (listener, bound) = listener::clients(&mut loaded.options)?;
     let routes = listener::routes(&mut loaded.options)?;
+    let (mut socket_files, unix) = unix_socket::SocketFiles::bind(&loaded.options)?;
     let routes_at = routes.as_ref().map(|(_, at)| *at);
     let websockets_at = websockets.as_ref().map(|(_, at)| *at);
     let files =
@@ -172,8 +178,11 @@ fn serve(mut loaded: Loaded, host: Host<'_>) -> Result<(), String> {
         leafnodes: leafnodes.map(|(socket, _)| socket),
         gateways: gateways.map(|(socket, _)| socket),
         mqtt: mqtt.map(|(socket, _)| socket),
+        unix,
     };
     let shards = Shards::start(&loaded.options, &identity, &derived, listeners, &shard_events)?;
+    socket_files.unlock();
+    dedicated::lock_memory(&loaded.options, shards.count())?;
     listener::announce(&loaded.options);
     warn_of_insecure_tls(&loaded.options);
     leaf_remotes::log_restrictions(&loaded.options);

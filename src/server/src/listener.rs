@@ -176,7 +176,8 @@ pub(super) fn mqtt(options: &mut Options) -> Result<Option<(Bound, SocketAddr)>,
 /// # Errors
 /// The address cannot be resolved or bound.
 pub(super) fn leafnodes(options: &mut Options) -> Result<Option<(Bound, SocketAddr)>, String> {
-    let Some(leafnodes) = &mut options.leafnodes else { return Ok(None) };
+    let leafnodes = options.leafnodes.as_mut().filter(|leafnodes| leafnodes.listens_on_tcp);
+    let Some(leafnodes) = leafnodes else { return Ok(None) };
     let port = leafnodes.port;
     let (socket, bound) = bind_to(&leafnodes.host, port)
         .map_err(|error| format!("Error listening on leafnode port: {port} - {error}"))?;
@@ -208,8 +209,13 @@ pub(super) fn announce(options: &Options) {
         }
     }
     if let Some(leafnodes) = &options.leafnodes {
-        let at = address(&leafnodes.host, leafnodes.port);
-        tracing::info!("Listening for leafnode connections on {at}");
+        if leafnodes.listens_on_tcp {
+            let at = address(&leafnodes.host, leafnodes.port);
+            tracing::info!("Listening for leafnode connections on {at}");
+        }
+        if let Some(socket) = &leafnodes.unix_socket {
+            tracing::info!("Listening for leaf nodes on Unix socket {}", socket.path);
+        }
     }
     if let Some(gateway) = &options.gateway {
         announce_gateway(gateway);
@@ -218,6 +224,9 @@ pub(super) fn announce(options: &Options) {
         let scheme = if mqtt.tls.is_some() { "tls" } else { "mqtt" };
         let at = address(&mqtt.host, mqtt.port);
         tracing::info!("Listening for MQTT clients on {scheme}://{at}");
+    }
+    if let Some(socket) = &options.unix_socket {
+        tracing::info!("Listening for clients on Unix socket {}", socket.path);
     }
     let at = address(&options.host, options.port);
     tracing::info!("Listening for client connections on {at}");

@@ -20,6 +20,7 @@ use shard::event_loop::{KernelRing, Shard};
 use shard::{Engine, HashRequest, ShardCommand, ShardEvent, Shared};
 use tokio::sync::mpsc::UnboundedSender;
 
+use super::dedicated;
 use super::derived::{self, DerivedOptions, Identity};
 use super::descriptors::Shares;
 use super::handshakers::{self, Handshakers};
@@ -54,15 +55,18 @@ pub(super) struct Listeners {
     pub(super) leafnodes: Option<Bound>,
     /// Gateways.
     pub(super) gateways: Option<Bound>,
+    /// Unix sockets, for clients or leaf nodes.
+    pub(super) unix: Vec<(Bound, ListenerKind)>,
 }
 
 impl Listeners {
     /// Starts listening on all sockets.
     fn open(&self) -> std::io::Result<()> {
-        let Self { clients, routes, mqtt, websockets, leafnodes, gateways } = self;
+        let Self { clients, routes, mqtt, websockets, leafnodes, gateways, unix } = self;
         let others = [routes, mqtt, websockets, leafnodes, gateways].into_iter().flatten();
         std::iter::once(clients)
             .chain(others)
+            .chain(unix.iter().map(|(socket, _)| socket))
             .try_for_each(|listener| socket::start_listening(listener.id()))
     }
 }
@@ -89,6 +93,8 @@ struct Start {
     handshakes: Handshakers,
     secrets: Mutex<Secrets>,
     busy_poll: BusyPoll,
+    napi_busy_poll: Option<Duration>,
+    shard_cpus: Vec<usize>,
     io: IoChoice,
     store_dir: Option<StoreDir>,
     /// Shards that are still loading their streams.
@@ -137,6 +143,8 @@ impl Shards {
             handshakes,
             secrets: Mutex::new(Secrets::from_os().map_err(|error| error.to_string())?),
             busy_poll: busy_poll(options.busy_poll),
+            napi_busy_poll: options.napi_busy_poll,
+            shard_cpus: options.shard_cpus.0.clone(),
             io: identity.io.clone(),
             bells: Mutex::default(),
             failure: Mutex::default(),
@@ -257,10 +265,24 @@ fn open_ring(
     shards: u16,
     shard_events: UnboundedSender<ShardEvent>,
 ) {
+    // Pinning comes first, so that the ring's memory is allocated near its CPU.
+    if let Err(error) = dedicated::pin_shard(&start.shard_cpus, mail.shard) {
+        return start.fail(error);
+    }
     if !start.io.is_epoll {
         let pool_bytes = RegisteredPool::size_for(getrlimit(Resource::Memlock).current, shards);
         match Uring::with_pool(UringOptions { busy_poll: start.busy_poll }, pool_bytes) {
-            Ok(ring) => return run_shard(start, ring, mail, listeners, shards, shard_events),
+            Ok(ring) => {
+                if let Err(error) = ring.move_workers_to_shared_cpus() {
+                    return start
+                        .fail(format!("io_uring's workers cannot leave shard_cpus: {error}"));
+                }
+                let enable = |micros| ring.enable_napi(micros);
+                return match dedicated::enable_napi(start.napi_busy_poll, enable) {
+                    Ok(()) => run_shard(start, ring, mail, listeners, shards, shard_events),
+                    Err(error) => start.fail(error),
+                };
+            }
             // The probe succeeded, but the locked memory limit may not cover all rings.
             Err(error) if start.io.may_fall_back => {
                 tracing::warn!("Using epoll for shard {}: {error}", mail.shard);
@@ -269,7 +291,12 @@ fn open_ring(
         }
     }
     match Epoll::new(start.busy_poll) {
-        Ok(ring) => run_shard(start, ring, mail, listeners, shards, shard_events),
+        Ok(ring) => {
+            match dedicated::enable_napi(start.napi_busy_poll, |micros| ring.enable_napi(micros)) {
+                Ok(()) => run_shard(start, ring, mail, listeners, shards, shard_events),
+                Err(error) => start.fail(error),
+            }
+        }
         Err(error) => start.fail(format!("epoll cannot be started: {error}")),
     }
 }
@@ -322,7 +349,7 @@ fn run_shard<R: KernelRing>(
     let mut loop_ = Shard::new(ring, engine);
     let recovered = await_recovery(start, &mut loop_, listeners.is_some());
     if let Some(listeners) = listeners {
-        let Listeners { clients, routes, mqtt, websockets, leafnodes, gateways } = listeners;
+        let Listeners { clients, routes, mqtt, websockets, leafnodes, gateways, unix } = listeners;
         // Servers are accepted first, because a backlog of clients takes all free descriptors until
         // the next turn closes those in the reserve.
         for (socket, kind) in [
@@ -336,6 +363,9 @@ fn run_shard<R: KernelRing>(
             if let Some(socket) = socket {
                 loop_.listen(socket.into_socket(), kind, shards);
             }
+        }
+        for (socket, kind) in unix {
+            loop_.listen(socket.into_socket(), kind, shards);
         }
     }
     if let Err(error) = recovered.and_then(|()| R::run(&mut loop_)) {

@@ -126,7 +126,11 @@ impl Engine {
         }
         let Some(client) = self.sessions.get(slot) else { return Ok(0) };
         let kind = client.kind;
+        let is_limited = client.rate_limiter.is_some();
         if !client.is_open() && !self.screen_input(slot, bytes)? {
+            return Ok(0);
+        }
+        if is_limited && self.pause_if_over_rate(slot) {
             return Ok(0);
         }
         match kind.protocol() {
@@ -275,7 +279,12 @@ impl Engine {
 
     /// Applies the permissions and limits that a reload has given a session.
     pub(super) fn on_identity_changed(&mut self, slot: ConnSlot, identity: Identity) {
+        let changes_only_rate = self.sessions.get(slot).is_some_and(|session| {
+            session.has_rights_of(&identity)
+                && session.identity_limits.differs_only_in_rate(identity.limits)
+        });
         match self.protocol(slot) {
+            Some(Protocol::Leaf) if changes_only_rate => self.open_session(slot, identity),
             // A leaf node learns its permissions in the handshake, so it has to reconnect.
             Some(Protocol::Leaf) => self.close(slot, CloseReason::ClientClosed.into()),
             Some(Protocol::Client | Protocol::Mqtt | Protocol::Gateway) | None => {
@@ -304,6 +313,7 @@ impl Engine {
             Timer::Write => self.on_write_deadline(token),
             Timer::Linger => self.on_linger_timeout(token),
             Timer::Cooldown => self.on_cooldown_end(slot),
+            Timer::RateLimit => self.on_rate_pause_end(slot),
             Timer::Expiry => self.on_expiry_timer(token),
             Timer::MqttFlapping => protocols::mqtt::close_duplicate(self, slot),
             Timer::MqttRequest => protocols::mqtt::on_request_timeout(self, token),

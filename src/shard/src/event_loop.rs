@@ -15,8 +15,10 @@ use routing::mailbox::ListenerKind;
 
 use crate::Engine;
 
-/// The token index reserved for listeners. The generation holds the listener kind.
+/// The token index reserved for listeners. The generation tells them apart.
 const LISTENERS: u32 = u32::MAX;
+/// More than there are kinds of listeners.
+const KINDS_MAX: u32 = 16;
 /// The backoff after an accept error such as `EMFILE`.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
@@ -59,6 +61,7 @@ impl KernelRing for Epoll {
 struct Acceptor {
     listener: OwnedSocket,
     kind: ListenerKind,
+    token: Token,
     armed: bool,
     closing: bool,
     retry_at: Time,
@@ -75,12 +78,14 @@ impl<R: Ring> Shard<R> {
         Self { ring, engine, done, acceptors: Vec::new(), pushed: false }
     }
 
-    /// Starts accepting on `listener`, distributing connections over `shards` shards. Call at most
-    /// once per kind.
+    /// Starts accepting on `listener`, distributing connections over `shards` shards.
     pub fn listen(&mut self, listener: OwnedSocket, kind: ListenerKind, shards: u16) {
+        let same_kind = self.acceptors.iter().filter(|acceptor| acceptor.kind == kind);
+        let generation = kind as u32 + same_kind.map(|_| KINDS_MAX).sum::<u32>();
         self.acceptors.push(Acceptor {
             listener,
             kind,
+            token: Token::new(LISTENERS, generation),
             armed: false,
             closing: false,
             retry_at: Time::ZERO,
@@ -175,7 +180,7 @@ impl<R: Ring> Shard<R> {
 
     fn complete(&mut self, completion: Completion) {
         let token = completion.token;
-        let index = self.acceptors.iter().position(|acceptor| acceptor.token() == token);
+        let index = self.acceptors.iter().position(|acceptor| acceptor.token == token);
         let Some(acceptor) = index else { return self.engine.complete(completion) };
         match completion.outcome {
             Outcome::Accepted { socket, peer } => self.accepted(acceptor, socket, peer),
@@ -214,7 +219,7 @@ impl<R: Ring> Shard<R> {
         for acceptor in &mut self.acceptors {
             if !acceptor.armed && !acceptor.closing && now >= acceptor.retry_at {
                 acceptor.armed = true;
-                self.ring.push(acceptor.token(), Op::Accept { listener: acceptor.listener.id() });
+                self.ring.push(acceptor.token, Op::Accept { listener: acceptor.listener.id() });
             }
         }
     }
@@ -223,7 +228,7 @@ impl<R: Ring> Shard<R> {
     fn close_stopped_listeners(&mut self) {
         let mut at = 0;
         while let Some(acceptor) = self.acceptors.get_mut(at) {
-            let token = acceptor.token();
+            let token = acceptor.token;
             if !self.engine.has_stopped_accepting(acceptor.kind) {
                 at += 1;
             } else if acceptor.armed {
@@ -237,11 +242,5 @@ impl<R: Ring> Shard<R> {
                 self.ring.push(token, Op::Close { socket });
             }
         }
-    }
-}
-
-impl Acceptor {
-    const fn token(&self) -> Token {
-        Token::new(LISTENERS, self.kind as u32)
     }
 }

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Deserializer};
 
 use super::{Claims, Invalid, Jwt, Revocations, validate};
+use crate::RateLimit;
 
 /// Operator claims.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
@@ -44,7 +45,7 @@ pub struct Account {
     pub authorization: Authorization,
     /// Distributed tracing options.
     pub trace: Option<Trace>,
-    /// Tags, which permission templates can reference.
+    /// Tags, which set rate limits, and which permission templates can reference.
     pub tags: Vec<Box<str>>,
 }
 
@@ -201,7 +202,7 @@ pub struct User {
     pub rights: Rights,
     /// The account, where a signing key has signed for it.
     pub issuer_account: Box<str>,
-    /// Tags, which permission templates can reference.
+    /// Tags, which set rate limits, and which permission templates can reference.
     pub tags: Vec<Box<str>>,
 }
 
@@ -290,6 +291,7 @@ impl Claims for Account {
     const ISSUERS: &[char] = &['O', 'A'];
 
     fn validate(token: &Jwt<Self>) -> Result<(), Invalid> {
+        RateLimit::from_tags(&token.claims.tags)?;
         validate::account(token)
     }
 }
@@ -300,6 +302,7 @@ impl Claims for User {
     const ISSUERS: &[char] = &['A'];
 
     fn validate(token: &Jwt<Self>) -> Result<(), Invalid> {
+        RateLimit::from_tags(&token.claims.tags)?;
         token.claims.rights.validate()
     }
 

@@ -174,6 +174,8 @@ pub struct AccountReport {
     pub replicated_bytes: u64,
     /// Connections closed as slow consumers.
     pub slow_consumers: u64,
+    /// How long the account's connections have waited for their rate limits, in total.
+    pub throttled: Duration,
     /// What routes have sent in this account. It is not part of `in_msgs` and `in_bytes`.
     pub from_routes: PeerTraffic,
     /// What gateways have sent in this account. It is not part of `in_msgs` and `in_bytes`.
@@ -259,6 +261,7 @@ impl AccountReport {
         self.replicated_msgs += other.replicated_msgs;
         self.replicated_bytes += other.replicated_bytes;
         self.slow_consumers += other.slow_consumers;
+        self.throttled += other.throttled;
         self.from_routes.count(other.from_routes.msgs, other.from_routes.bytes);
         self.from_gateways.count(other.from_gateways.msgs, other.from_gateways.bytes);
         self.from_leafs.count(other.from_leafs.msgs, other.from_leafs.bytes);
@@ -527,6 +530,8 @@ pub struct ConnectionReport {
     pub out_bytes: u64,
     /// How often the connection was paused by backpressure.
     pub stalls: u64,
+    /// How long the connection has waited for its rate limit.
+    pub throttled: Duration,
     /// The number of the connection's subscriptions.
     pub subscriptions: u32,
     /// How a leaf node's connection is compressed now.

@@ -161,6 +161,10 @@ impl ConfigReader {
                 "max_leafnodes" | "max_leafs" => &mut limits.leafs,
                 "max_subscriptions" | "max_subs" => &mut limits.session.subscriptions,
                 "max_payload" | "max_pay" => &mut limits.session.payload,
+                "rate_limit" => {
+                    limits.session.rate = self.rate_limit(value);
+                    continue;
+                }
                 _ if value.used => continue,
                 _ => {
                     let text = format!("Unknown field {} parsing account limits", quote(key));

@@ -164,6 +164,7 @@ impl ConfigReader {
                 "permission" | "permissions" | "authorization" => {
                     user.permissions = self.user_permissions(value);
                 }
+                "rate_limit" => user.rate_limit = self.rate_limit(value),
                 _ => self.unknown(key, &name, value, unsupported::USER),
             }
         }

@@ -26,7 +26,7 @@ pub struct RouteUrl {
     pub user: Option<String>,
     /// The plaintext password.
     pub password: Option<String>,
-    /// The path; WebSocket and HTTP only.
+    /// The path; WebSocket, HTTP and Unix sockets only.
     pub path: String,
 }
 
@@ -60,6 +60,25 @@ impl RouteUrl {
         Ok(read)
     }
 
+    /// Parses `unix://[user[:password]@]/path`; `None` for any other scheme. The host, which a
+    /// TLS certificate must name, is `localhost`.
+    pub(crate) fn parse_unix(text: &str) -> Option<Result<Self, String>> {
+        let url = Url::parse(text.trim()).ok().filter(|url| url.scheme == "unix")?;
+        let Url { scheme, host, user, password, path } = url;
+        if !host.is_empty() || path.is_empty() {
+            return Some(Err("a unix url needs an absolute path: write it as unix:///path".into()));
+        }
+        let socket = unescaped(&path).and_then(|path| crate::UnixSocket::parse(&path));
+        let host = "localhost".to_owned();
+        Some(socket.map(|socket| Self { scheme, host, port: 0, user, password, path: socket.path }))
+    }
+
+    /// Whether the server is reached through the Unix socket at `path`.
+    #[must_use]
+    pub fn is_unix(&self) -> bool {
+        self.scheme == "unix" && !self.path.is_empty()
+    }
+
     /// A URL without credentials; `None` if `address` is invalid.
     #[must_use]
     pub fn of_address(address: &str) -> Option<Self> {
@@ -89,13 +108,18 @@ impl RouteUrl {
     /// Host, port and path. A proxy can lead each path to another server.
     #[must_use]
     pub fn location(&self) -> String {
+        if self.is_unix() {
+            return self.address();
+        }
         self.address() + self.path.trim_end_matches('/')
     }
 
-    /// Host and port, with brackets around an IPv6 address.
+    /// Host and port, with brackets around an IPv6 address, or the path of a Unix socket.
     #[must_use]
     pub fn address(&self) -> String {
-        if self.host.contains(':') {
+        if self.is_unix() {
+            self.path.clone()
+        } else if self.host.contains(':') {
             format!("[{}]:{}", self.host, self.port)
         } else {
             format!("{}:{}", self.host, self.port)

@@ -109,6 +109,13 @@ pub struct Flags {
     /// Busy polling: auto (default), off, always or a duration
     #[arg(long, value_name = "WHEN", value_parser = BusyPoll::parse, help_heading = SERVER)]
     pub(super) busy_poll: Option<BusyPoll>,
+    /// Run one shard on each of these CPUs, such as 2-3, and all other threads elsewhere
+    #[arg(long, value_name = "CPUS", value_parser = crate::CpuList::parse, help_heading = SERVER)]
+    pub(super) shard_cpus: Option<crate::CpuList>,
+    /// Also accept clients on this Unix socket
+    #[arg(long, value_name = "PATH", value_parser = crate::UnixSocket::parse)]
+    #[arg(value_hint = ValueHint::FilePath, help_heading = SERVER)]
+    pub(super) unix_socket: Option<crate::UnixSocket>,
     /// I/O backend: auto (default), uring or epoll
     #[arg(long, value_name = "BACKEND", value_parser = Io::parse, help_heading = SERVER)]
     pub(super) io: Option<Io>,

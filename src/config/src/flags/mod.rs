@@ -63,6 +63,11 @@ impl Flags {
         over(&mut settings.max_traced_msg_len, &self.max_traced_msg_len);
         over(&mut settings.shards, &self.shards);
         over(&mut settings.busy_poll, &self.busy_poll);
+        over(&mut settings.shard_cpus, &self.shard_cpus);
+        if let Some(flag) = &self.unix_socket {
+            // The flag names only the path, so a mode in the file still applies.
+            settings.unix_socket.get_or_insert_with(|| flag.clone()).path.clone_from(&flag.path);
+        }
         over(&mut settings.io, &self.io);
         over(&mut settings.jetstream.enabled, &self.jetstream);
         over(&mut settings.jetstream.store_dir, &self.store_dir);
@@ -164,8 +169,8 @@ pub(super) enum CommandLine {
     Help,
     /// `--help_tls`, `--completions` or `--man`: the text to print.
     Print(String),
-    /// `--doctor`.
-    Doctor,
+    /// `--doctor`, with the flags and the file of the server that the host is checked for.
+    Doctor(Box<Flags>, Option<String>),
     /// A flag syntax error: print it with the usage and exit with 0, as nats-server does.
     UsageError(String),
     /// Any other error: print it and exit with 1.
@@ -186,7 +191,7 @@ pub(super) fn parse(program: &'static str, args: &[String]) -> CommandLine {
     } else if cli.help_tls {
         CommandLine::Print(TLS_HELP.to_owned())
     } else if cli.doctor {
-        CommandLine::Doctor
+        CommandLine::Doctor(Box::new(cli.flags), cli.config.filter(|path| !path.is_empty()))
     } else if cli.man {
         CommandLine::Print(man_page(program))
     } else if let Some(shell) = cli.completions {

@@ -30,6 +30,10 @@ pub struct LeafnodeOptions {
     pub host: String,
     /// `port`, or the port of `listen`; 0 picks an ephemeral port.
     pub port: u16,
+    /// Whether a port is configured. Otherwise leaf nodes connect only to `unix_socket`.
+    pub listens_on_tcp: bool,
+    /// `unix_socket` (Ringmesh only).
+    pub unix_socket: Option<crate::UnixSocket>,
     /// `advertise`: the address advertised to leaf nodes.
     pub advertise: Option<Advertise>,
     /// `no_advertise`: advertise no URLs.
@@ -70,6 +74,8 @@ pub struct LeafnodeUser {
     pub has_nkey: bool,
     /// The account that the connection binds to.
     pub account: String,
+    /// `rate_limit` (Ringmesh only): what each of the user's connections may publish.
+    pub rate_limit: auth::RateLimit,
 }
 
 /// Redacts the password.
@@ -83,6 +89,7 @@ impl fmt::Debug for LeafnodeUser {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct LeafnodeSettings {
     address: ListenAddress,
+    unix_socket: Option<crate::UnixSocket>,
     advertise: Option<String>,
     no_advertise: bool,
     tls: Option<TlsOptions>,
@@ -124,6 +131,7 @@ impl ConfigReader {
             "listen" | "host" | "net" | "port" => {
                 self.listen_address(&mut settings.address, &name, node);
             }
+            "unix_socket" => settings.unix_socket = self.unix_socket(node),
             "advertise" | "leafnode_advertise" => settings.advertise = self.take(decode(node)),
             "no_advertise" => settings.no_advertise = self.take(decode(node)).unwrap_or_default(),
             "isolate_leafnode_interest" | "isolate" => {
@@ -229,6 +237,7 @@ impl ConfigReader {
             "user" | "username" => user.name = self.take(decode(node)).unwrap_or_default(),
             "pass" | "password" => user.password = self.take(decode(node)).unwrap_or_default(),
             "account" => user.account = self.take(decode(node)).unwrap_or_default(),
+            "rate_limit" => user.rate_limit = self.rate_limit(node),
             name => self.unknown(key, name, node, unsupported::ROUTE_AUTHORIZATION),
         }
     }
@@ -267,8 +276,8 @@ impl LeafnodeSettings {
         LeafWriteOptions { deadline: positive(self.write_deadline), timeout: self.write_timeout }
     }
 
-    /// Validates and applies defaults; `None` without a port. Errors start with the block's
-    /// position.
+    /// Validates and applies defaults; `None` without a port or a Unix socket. Errors start with the
+    /// block's position.
     pub(super) fn into_options(self, options: &Options) -> Result<Option<LeafnodeOptions>, String> {
         let at = self.position.clone();
         self.validate(options).map_err(|error| match at {
@@ -278,12 +287,29 @@ impl LeafnodeSettings {
     }
 
     fn validate(self, options: &Options) -> Result<Option<LeafnodeOptions>, String> {
-        let Some((host, port)) = self.address.validate(options)? else { return Ok(None) };
+        let address = self.address.validate(options)?;
+        let listens_on_tcp = address.is_some();
+        if !listens_on_tcp && self.unix_socket.is_none() {
+            return Ok(None);
+        }
+        if let (Some(own), Some(clients)) = (&self.unix_socket, &options.unix_socket)
+            && own.path == clients.path
+        {
+            return Err("clients already use this unix_socket: give leaf nodes another path".into());
+        }
+        let (host, port) = address.unwrap_or_else(|| (options.host.clone(), 0));
         let advertise = |text: String| {
             Advertise::parse(&text).map_err(|error| format!("Unable to get leafnode URLs: {error}"))
         };
         let account = Some(self.user.account.clone()).filter(|account| !account.is_empty());
         check_password("leafnode", &self.user.name, &self.user.password)?;
+        if self.user.name.is_empty() && self.user.rate_limit != auth::RateLimit::default() {
+            return Err(
+                "leafnode authorization has a rate_limit but no user: move it into a user, \
+                        or into the limits of an account"
+                    .into(),
+            );
+        }
         let mut users = self.users;
         users.extend(Some(self.user).filter(|user| !user.name.is_empty()));
         if options.operator.is_some() {
@@ -296,8 +322,10 @@ impl LeafnodeSettings {
         Ok(Some(LeafnodeOptions {
             host,
             port,
+            listens_on_tcp,
+            unix_socket: self.unix_socket,
             advertise: self.advertise.filter(|text| !text.is_empty()).map(advertise).transpose()?,
-            no_advertise: self.no_advertise,
+            no_advertise: self.no_advertise || !listens_on_tcp,
             tls: self.tls,
             users,
             account,

@@ -219,6 +219,9 @@ impl ConfigReader {
             self.errors.push(node.not_a(ValueKind::String));
             return None;
         };
+        if let Some(read) = RouteUrl::parse_unix(text) {
+            return self.take(read.map_err(|text| node.error(text)));
+        }
         let read = RouteUrl::parse_with_port(text, HUB_PORT_DEFAULT).map_err(|error| {
             let base = format!("error parsing leafnode url [{}]", quote(text.trim()));
             match error {

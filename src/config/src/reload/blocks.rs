@@ -101,6 +101,8 @@ fn leafnodes(old: &LeafnodeOptions, new: &LeafnodeOptions) -> Option<&'static st
         LeafnodeOptions {
             host: "host",
             port: "port",
+            listens_on_tcp: "port",
+            unix_socket: "unix_socket",
             advertise: "advertise",
             no_advertise: "no_advertise",
             users: "authorization",

@@ -404,6 +404,14 @@ impl Changes {
         {
             self.add(O::LeafRemotes, "Reloaded: leafnode remotes");
         }
+        require_unchanged("ShardCpus", &old.shard_cpus, &new.shard_cpus)?;
+        require_unchanged("LockMemory", old.lock_memory, new.lock_memory)?;
+        if old.napi_busy_poll != new.napi_busy_poll {
+            return Err(needs_restart("NapiBusyPoll", "napi_busy_poll"));
+        }
+        if old.unix_socket != new.unix_socket {
+            return Err(needs_restart("UnixSocket", "unix_socket"));
+        }
         require_unchanged("Shards", old.shards, new.shards)?;
         require_unchanged("BusyPoll", old.busy_poll, new.busy_poll)?;
         require_unchanged("IO", old.io, new.io)?;

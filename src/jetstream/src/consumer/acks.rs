@@ -62,6 +62,8 @@ enum AckKind<'a> {
     Nak(u64),
     /// `+WPI`: restart the ack wait.
     InProgress,
+    /// `-GONE`: the recipient has [disconnected](super::disconnect).
+    Gone,
     /// `+TERM`: never redeliver, with an optional reason.
     Term(&'a [u8]),
     Unknown,
@@ -72,6 +74,7 @@ impl<'a> AckKind<'a> {
         match body {
             b"" | b"+ACK" | b"+OK" => Self::Ack,
             b"+WPI" => Self::InProgress,
+            routing::outbound::ACK_GONE => Self::Gone,
             _ => {
                 if let Some(rest) = body.strip_prefix(b"+NXT") {
                     Self::Next(rest)
@@ -136,6 +139,7 @@ impl Stream {
                 consumer.record(core, Change::Delayed { seq, at, delay });
                 consumer.send_ack_advisory(core, bus, parent, ack, None);
             }
+            AckKind::Gone => consumer.on_holder_gone(core, seq, ack.deliveries),
             AckKind::InProgress if is_pending => {
                 consumer.record(core, Change::InProgress { seq, at });
             }

@@ -326,7 +326,7 @@ impl Stream {
             }
         };
         let found = LoadedMessage { stored: &stored, body: &core.body };
-        let (header_len, body) = encode_body(found, consumer.config.headers_only, pin.as_deref());
+        let (header_len, body) = encode_body(found, consumer, pin.as_deref());
         let message = Outgoing { to, reply: Some(&reply), header_len, body: &body };
         let kind = if is_new { Kind::Delivery } else { Kind::Redelivery };
         let sent = consumer.window.send(core.now, bus, message, kind, needs);
@@ -359,13 +359,15 @@ impl Stream {
     }
 }
 
-/// The header length and the body of a delivery, with `headers_only` and the pin id applied.
+/// The header length and the body of a delivery, with `headers_only`, the pin id and the holder
+/// header applied.
 fn encode_body<'a>(
     found: LoadedMessage<'a>,
-    headers_only: bool,
+    consumer: &Consumer,
     pin: Option<&str>,
 ) -> (u32, Cow<'a, [u8]>) {
-    if !headers_only && pin.is_none() {
+    let headers_only = consumer.config.headers_only;
+    if !headers_only && pin.is_none() && !consumer.tracks_holders() {
         return (found.stored.header_len, found.body.into());
     }
     let mut body = Vec::with_capacity(found.body.len() + 64);
@@ -376,6 +378,9 @@ fn encode_body<'a>(
         }
         if let Some(pin) = pin {
             line(lines, "Nats-Pin-Id", pin);
+        }
+        if consumer.tracks_holders() {
+            line(lines, routing::outbound::HOLDER_HEADER, super::disconnect::HOLDER_VALUE);
         }
     });
     body.extend_from_slice(if headers_only { b"" } else { payload });
@@ -456,7 +461,8 @@ impl Consumer {
         } else {
             stored.body_len as usize - 2
         };
-        let size = (stored.subject.len() + reply.len() + sent) as u64;
+        let size =
+            (stored.subject.len() + reply.len() + sent + self.holder_header_len(stored)) as u64;
         reply.push(b'@');
         reply.extend_from_slice(&stored.subject);
         (reply, size)

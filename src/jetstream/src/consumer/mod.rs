@@ -7,6 +7,7 @@ pub(super) mod acks;
 pub(super) mod config;
 pub(super) mod dead_letter;
 pub(super) mod deliver;
+mod disconnect;
 pub(super) mod handover;
 pub(super) mod held;
 mod keys;

@@ -310,6 +310,12 @@ impl Consumer {
         self.deliveries.get(&seq).copied().unwrap_or(1)
     }
 
+    /// When the ack wait of a message ends; `None` if it is acknowledged, queued or delayed.
+    pub(super) fn ack_wait_end(&self, seq: u64) -> Option<u64> {
+        let pending = self.pending.get(&seq)?;
+        (!pending.is_delayed && pending.due != QUEUED).then_some(pending.due)
+    }
+
     /// Whether an unacknowledged message may not be delivered again.
     pub(crate) fn has_reached_max_deliver(&self, seq: u64) -> bool {
         self.delivery_count(seq) >= u32::try_from(self.config.max_deliver).unwrap_or(u32::MAX)

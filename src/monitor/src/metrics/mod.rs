@@ -207,6 +207,13 @@ impl Scrape<'_> {
                 family.sample(&Labels::new(&labels), of(account));
             }
         }
+        let name = MetricName::new("ringmesh_throttled_seconds_total");
+        let help = "Time that connections have waited for their publish rate limits.";
+        let mut family = text.family(name, help, Kind::Counter);
+        for account in self.accounts {
+            let labels = Labels::new(&[("account", &account.acc)]);
+            family.sample(&labels, account.throttled.as_secs_f64());
+        }
     }
 
     fn healthz(&self, text: &mut Text) {

@@ -24,6 +24,7 @@ use super::pool::Pool;
 use super::queue::Queue;
 use super::registered::Eviction;
 use super::shedding::Shedding;
+use super::unacked::Unacked;
 
 /// The batch size of a route whose socket is full. Kept small, so that control traffic and other
 /// accounts can get ahead of the backlog.
@@ -249,6 +250,8 @@ pub struct Link {
     pub wire: Wire,
     /// The permissions of a client's user, if it has any.
     pub guard: Option<Box<Guard>>,
+    /// The deliveries to report to their consumers if a client disconnects.
+    pub unacked: Option<Box<Unacked>>,
     /// The kind of peer, which decides how messages are encoded for it.
     pub kind: LinkKind,
     /// The pending bytes last reported to the server-wide total.
@@ -314,6 +317,7 @@ impl Link {
             shedding: None,
             wire: Wire::Plain,
             guard: None,
+            unacked: None,
             kind: LinkKind::Client,
             counted_bytes: 0,
             progress_at: now,

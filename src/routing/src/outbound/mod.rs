@@ -11,6 +11,7 @@ mod pool;
 mod queue;
 mod registered;
 mod shedding;
+mod unacked;
 
 pub use account_queues::AccountQueues;
 pub use backlog::{Destination, heaviest_subjects};
@@ -27,3 +28,4 @@ pub use queue::{Queue, SHARE_BYTES_MIN};
 pub use registered::{Eviction, RegisteredBlocks, RegisteredCounters};
 pub use shedding::Shedding;
 pub(crate) use shedding::{Admission, Cargo, Traffic};
+pub use unacked::{ACK_GONE, HOLDER_HEADER, Unacked};

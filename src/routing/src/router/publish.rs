@@ -576,6 +576,12 @@ impl FanOut<'_> {
                 guard.note_request(reply, self.now);
             }
         }
+        if message.header_len.is_some()
+            && let Some((_, Some(ack))) = self.renamed
+            && crate::outbound::Unacked::applies_to(message.headers(), ack)
+        {
+            link.unacked.get_or_insert_default().insert(ack);
+        }
         let (header_len, from) = headers_for(link, message);
         let size = size_of_body(&message.body[from as usize..]);
         link.count_out(1, size.into());

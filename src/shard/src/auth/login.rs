@@ -252,7 +252,8 @@ impl Engine {
         }
         let Some(client) = self.sessions.get_mut(slot) else { return };
         client.open(identity);
-        client.limits = client.limits.min(self.options.accounts.get(client.account).session_limits);
+        let account = self.options.accounts.get(client.account);
+        client.apply_account_limits(account.session_limits, self.now);
         self.schedule_expiry(self.links.token(slot));
     }
 

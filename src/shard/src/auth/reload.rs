@@ -142,8 +142,9 @@ impl Engine {
         };
         let [now, before] =
             [&*self.options, earlier].map(|options| options.accounts.get(client.account));
-        let limits = client.identity_limits.min(now.session_limits);
-        let has_changed = std::mem::replace(&mut client.limits, limits) != limits;
+        let limits = client.limits;
+        client.apply_account_limits(now.session_limits, self.now);
+        let has_changed = client.limits != limits && !client.limits.differs_only_in_rate(limits);
         if client.kind.is_leaf() {
             // A leaf node learns its payload limit in the handshake, so it has to reconnect.
             if has_changed {

@@ -31,6 +31,9 @@ impl Engine {
             ShardCommand::StopJetStream(done) => self.stop_jetstream(done),
             ShardCommand::JetStreamPeers(peers) => self.set_jetstream_peers(peers),
             ShardCommand::DialHub { dial, address, hub } => self.dial_hub(dial, address, hub),
+            ShardCommand::AdoptHub { socket, hub } => {
+                crate::protocols::leaf::on_connected(self, socket, ring::socket::UNIX_PEER, hub);
+            }
             ShardCommand::CloseHub { index } => self.close_hub(index),
             ShardCommand::DialGateway { dial, address, cluster } => {
                 self.dial_gateway(dial, address, cluster);

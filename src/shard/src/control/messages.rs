@@ -101,6 +101,13 @@ pub enum ShardCommand {
         /// The remote's options.
         hub: Arc<Hub>,
     },
+    /// Starts a leaf node connection on a Unix socket that the control plane has connected.
+    AdoptHub {
+        /// The connected socket.
+        socket: ring::OwnedSocket,
+        /// The remote's options.
+        hub: Arc<Hub>,
+    },
     /// Closes the connection of a leaf node remote, or cancels its dial.
     CloseHub {
         /// The [index](Hub::index) of the remote.

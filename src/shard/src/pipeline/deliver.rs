@@ -368,6 +368,9 @@ impl Engine {
         self.counters.in_bytes += bytes;
         if let Some(client) = self.sessions.get_mut(slot) {
             client.publisher.count_in(messages, bytes);
+            if let Some(limiter) = &mut client.rate_limiter {
+                limiter.charge(self.now, messages, bytes);
+            }
             let account = self.account_counters.of(client.account);
             account.count_in(messages, bytes);
             if client.kind.is_leaf() {

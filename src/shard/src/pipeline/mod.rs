@@ -146,6 +146,9 @@ impl Engine {
         let original_subject = message.subject;
         let has_rules = self.options.accounts.has_rules();
         let is_ack = original_subject.starts_with(ACK_PREFIX);
+        if is_ack {
+            self.note_ack(slot, message);
+        }
         let short = if is_ack { self.short_ack_subject(sender, original_subject) } else { None };
         let mapped = if has_rules {
             self.map_subject(slot, short.as_deref().unwrap_or(original_subject)).or(short)

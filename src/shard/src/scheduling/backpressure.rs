@@ -218,6 +218,7 @@ impl Backpressure {
             }
             Some(
                 PauseReason::Cooldown(_)
+                | PauseReason::RateLimit { .. }
                 | PauseReason::Login
                 | PauseReason::Barrier(_)
                 | PauseReason::JetStream

@@ -5,3 +5,4 @@ pub(super) mod interest;
 pub(super) mod local;
 pub(super) mod shard_barrier;
 pub(super) mod teardown;
+mod unacked;

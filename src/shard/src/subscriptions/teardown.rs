@@ -3,7 +3,8 @@
 //! Teardown runs within the turn's budget, at least as fast as subscriptions are added. Closing a
 //! client with a million subscriptions therefore stalls no other client.
 //!
-//! Invariant: a slot is not reused until its last subscription is removed.
+//! Invariant: a slot is not reused until its last subscription is removed, and its last
+//! [unacknowledged delivery](super::unacked) is reported.
 
 use std::collections::VecDeque;
 
@@ -55,7 +56,11 @@ impl Engine {
             && let Some(mut teardown) = self.teardowns.0.pop_front()
         {
             limit = limit.saturating_sub(self.remove_some(&mut teardown, limit));
-            if teardown.ids.is_empty() {
+            if let EndedSession::Client(client) = &teardown.session {
+                // Some of the limit is left only if all subscriptions are removed.
+                limit -= self.report_unacked(teardown.slot, client.account, limit);
+            }
+            if teardown.ids.is_empty() && !self.has_unacked(teardown.slot) {
                 self.finish_teardown(teardown);
             } else {
                 self.teardowns.0.push_back(teardown);
@@ -72,7 +77,8 @@ impl Engine {
     ) {
         let mut teardown = Teardown { slot, ids, session };
         self.remove_some(&mut teardown, self.budget.changes());
-        if teardown.ids.is_empty() {
+        // Deliveries are reported in the next turn, because a close can happen during a publish.
+        if teardown.ids.is_empty() && !self.has_unacked(slot) {
             return self.finish_teardown(teardown);
         }
         if let Some(link) = self.links.at_mut(slot) {

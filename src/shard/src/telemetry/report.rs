@@ -86,6 +86,7 @@ impl Reporter<'_> {
             in_bytes: client.publisher.in_bytes,
             out_bytes: link.out_bytes,
             stalls: client.stalls,
+            throttled: client.throttled,
             subscriptions: dispatch::subscription_count(client),
             compression: conn::leaf::compression_mode(client, link),
             name: string(|metadata| &metadata.name),

@@ -74,6 +74,7 @@ fn cache_publish(engine: &mut Engine, slot: ConnSlot, publish: &Publish<'_>, lin
     let Some(client) = engine.sessions.get(slot) else { return };
     let is_plain = !client.options.verbose
         && !client.options.pedantic
+        && client.rate_limiter.is_none()
         && publish.header_len.is_none()
         && !namespace::may_have_prefix(publish.subject);
     let account = is_plain.then_some(client.account);

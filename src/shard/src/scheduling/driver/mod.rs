@@ -6,4 +6,5 @@
 mod backpressure;
 mod budget;
 mod memory_limit;
+mod rate_limit;
 mod timers;

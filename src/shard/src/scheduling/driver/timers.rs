@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use base::close::CloseReason;
 use base::ids::ConnSlot;
-use conn::Timer;
+use conn::{PauseReason, Timer};
 use proto::encode;
 use ring::Token;
 use routing::outbound::Closing;
@@ -38,7 +38,11 @@ impl Engine {
         let interval = self.options.ping_interval_of(client);
         // The first PING only measures the RTT, and can wait. If a paced client has closed its
         // socket, the PING would make its kernel discard the messages that it has yet to send.
-        if after_connect && self.backpressure.is_paced(self.mail.shard, token, self.now) {
+        let is_limited =
+            matches!(client.publisher.pause_reason(), Some(PauseReason::RateLimit { .. }));
+        if after_connect
+            && (is_limited || self.backpressure.is_paced(self.mail.shard, token, self.now))
+        {
             return self.schedule_first_ping(token, interval);
         }
         let peer = Liveness {

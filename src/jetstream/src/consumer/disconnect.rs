@@ -1,0 +1,48 @@
+//! Redelivery on disconnect: the option `ringmesh.redeliver_on_disconnect`.
+//!
+//! The leader does not know which connection holds a message, and loss of interest does not tell it:
+//! clients unsubscribe their inbox while the application still works on a batch. Deliveries
+//! therefore carry [`HOLDER_HEADER`]. The server of the recipient remembers them, and acknowledges
+//! those that are left with `-GONE` when the connection closes.
+
+use routing::outbound::HOLDER_HEADER;
+use storage::Meta;
+
+use super::Consumer;
+use super::state::Change;
+use crate::core::Core;
+
+/// The value of [`HOLDER_HEADER`].
+pub(super) const HOLDER_VALUE: &str = "1";
+
+impl Consumer {
+    /// Whether deliveries carry [`HOLDER_HEADER`].
+    pub(super) const fn tracks_holders(&self) -> bool {
+        self.options.redeliver_on_disconnect.is_some()
+    }
+
+    /// The bytes that [`HOLDER_HEADER`] adds to a delivery, which count towards `max_bytes`.
+    pub(super) const fn holder_header_len(&self, stored: &Meta) -> usize {
+        const LINE: usize = HOLDER_HEADER.len() + ": \r\n".len() + HOLDER_VALUE.len();
+        if !self.tracks_holders() {
+            0
+        } else if stored.header_len == 0 && !self.config.headers_only {
+            LINE + "NATS/1.0\r\n\r\n".len()
+        } else {
+            LINE
+        }
+    }
+
+    /// Handles `-GONE` for the `deliveries`-th delivery of a message: shortens its ack wait to the
+    /// grace period.
+    pub(super) fn on_holder_gone(&mut self, core: &mut Core, seq: u64, deliveries: u32) {
+        let Some(grace) = self.options.redeliver_on_disconnect else { return };
+        // Otherwise a former holder would take the message from its successor.
+        let is_current = deliveries == self.delivery_count(seq);
+        if is_current && self.ack_wait_end(seq).is_some_and(|end| core.now + grace < end) {
+            // Without any delay the message would be queued at once, and would reach `max_deliver`
+            // only when a worker next asks for one.
+            self.record(core, Change::Delayed { seq, at: core.date(), delay: grace.max(1) });
+        }
+    }
+}

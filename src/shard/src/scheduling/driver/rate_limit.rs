@@ -1,0 +1,50 @@
+//! Pauses connections that exceed their publish rate limit.
+//!
+//! The debt is checked before each operation, not after the message that caused it. A connection
+//! with nothing more to say is therefore never paused, and another reason for a pause cannot
+//! replace this one: the check is repeated whenever the connection resumes.
+
+use std::time::Duration;
+
+use base::ids::ConnSlot;
+use conn::{PauseReason, Timer};
+
+use crate::Engine;
+
+/// The shortest pause, so that a connection just above its limit does not pause for every message.
+const PAUSE_MIN: Duration = Duration::from_millis(1);
+/// The longest pause before the debt is checked again, so that a new limit soon takes effect and
+/// monitoring shows a long wait while it lasts.
+const PAUSE_MAX: Duration = Duration::from_millis(250);
+
+impl Engine {
+    /// Pauses a connection that is in debt. Returns whether it did.
+    #[cold]
+    pub(crate) fn pause_if_over_rate(&mut self, slot: ConnSlot) -> bool {
+        let since = self.now;
+        let Some(client) = self.sessions.get_mut(slot) else { return false };
+        let debt = client.rate_limiter.as_mut().and_then(|limiter| limiter.time_in_debt(since));
+        let Some(debt) = debt else { return false };
+        let until = since + debt.clamp(PAUSE_MIN, PAUSE_MAX);
+        client.publisher.pause(PauseReason::RateLimit { since, until });
+        self.timers.schedule(until, self.links.token(slot), Timer::RateLimit);
+        true
+    }
+
+    /// Resumes a connection whose pause has ended.
+    pub(crate) fn on_rate_pause_end(&mut self, slot: ConnSlot) {
+        let Some(client) = self.sessions.get_mut(slot) else { return };
+        let waited = match client.publisher.pause_reason() {
+            Some(PauseReason::RateLimit { since, until }) if *until <= self.now => {
+                self.now - *since
+            }
+            Some(_) | None => return,
+        };
+        client.throttled += waited;
+        // The peer's PONGs and keep-alives are queued behind its messages, so the pause must not
+        // count as silence.
+        client.publisher.last_read_at = self.now;
+        self.account_counters.of(client.account).throttled += waited;
+        self.resume(slot);
+    }
+}

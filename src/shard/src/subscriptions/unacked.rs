@@ -1,0 +1,76 @@
+//! Tells consumers about the deliveries that a disconnected client has left unacknowledged.
+//!
+//! The router remembers each marked delivery in the recipient's link. When the client has closed and
+//! its subscriptions are removed, so that no redelivery can go to it, the shard publishes `-GONE` to
+//! the remaining ack subjects. That message takes the way of the client's own acknowledgements, to
+//! any shard, server or account.
+
+use auth::permissions::Publishing;
+use base::ids::{AccountId, ConnSlot};
+use base::subject::Subject;
+use base::work;
+use conn::Policy;
+use proto::encode::CRLF;
+use routing::mailbox::ListenerKind;
+use routing::outbound::ACK_GONE;
+use routing::router::{Message, Origin};
+
+use crate::Engine;
+
+impl Engine {
+    /// Forgets a delivery once its recipient has sent anything but `+WPI` to its ack subject.
+    pub(crate) fn note_ack(&mut self, slot: ConnSlot, message: &Message<'_>) {
+        if let Some(unacked) = self.links.at_mut(slot).and_then(|link| link.unacked.as_mut())
+            && message.body[message.headers().len()..] != *b"+WPI\r\n"
+        {
+            unacked.remove(message.subject);
+        }
+    }
+
+    /// Whether a closed connection has deliveries left to report.
+    pub(super) fn has_unacked(&self, slot: ConnSlot) -> bool {
+        // In lame duck mode and at shutdown, the worker is alive and moves to another server.
+        !self.accepting.has_stopped(ListenerKind::Clients)
+            && self
+                .links
+                .at(slot)
+                .and_then(|link| link.unacked.as_ref())
+                .is_some_and(|unacked| !unacked.is_empty())
+    }
+
+    /// Reports up to `limit` deliveries of a closed connection. Returns how many.
+    pub(super) fn report_unacked(&mut self, slot: ConnSlot, account: AccountId, limit: u64) -> u64 {
+        let mut reported = 0;
+        while reported < limit
+            && self.has_unacked(slot)
+            && let Some(subject) =
+                self.links.at_mut(slot).and_then(|link| link.unacked.as_mut()?.pop_oldest())
+        {
+            reported += 1;
+            self.budget.spend(work::CHANGE);
+            self.publish_gone(slot, account, &subject);
+        }
+        reported
+    }
+
+    fn publish_gone(&mut self, slot: ConnSlot, account: AccountId, subject: &[u8]) {
+        let Ok(subject) = Subject::new(subject) else { return };
+        // The session is gone, but the link still has the user's permissions.
+        if self.router.may_publish(&mut self.links, slot, account, subject) == Publishing::Denied {
+            return;
+        }
+        let message = Message {
+            account,
+            subject,
+            reply: None,
+            header_len: None,
+            body: &[ACK_GONE, CRLF].concat(),
+            block: None,
+            origin: Origin::Client { slot, echo: false },
+            principal: Policy::CLIENT.principal,
+            traced: None,
+        };
+        self.import(slot, false, &message);
+        self.deliver(crate::pipeline::NO_PUBLISHER, false, &message);
+    }
+}
