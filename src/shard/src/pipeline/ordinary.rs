@@ -49,6 +49,7 @@ impl Engine {
         let rules = self.options.accounts.get(account);
         let needs_pipeline = client.options.verbose
             || client.options.pedantic
+            || client.rate_limiter.is_some()
             || self.options.trace.is_some()
             || !rules.mappings.is_empty()
             || !rules.services.is_empty()

@@ -186,7 +186,7 @@ fn a_stale_replica_does_not_bring_removed_messages_back() {
 #[test]
 fn a_stale_replica_is_the_last_resort_of_a_repair() {
     let mut cluster = cluster_with_damage_and_a_stale_replica();
-    assert_eq!(cluster.serving(0), []);
+    assert!(cluster.serving(0).is_empty());
     cluster.assign(0, &[0, 1], &[]);
     cluster.run_until(|cluster| cluster.serving(0).len() == 1 && cluster.groups[0].is_stable);
     cluster.run(1000);
