@@ -16,6 +16,7 @@ mod message_tracing;
 mod mqtt;
 mod process;
 mod protocol;
+mod queue_groups;
 mod service_latency;
 mod shards;
 mod tls;

@@ -37,6 +37,8 @@ pub(crate) enum Mode {
     Connections(ConnectionsArgs),
     /// Open-loop requests to a queue group, each with a unique inbox; needs io_uring.
     Service(ServiceArgs),
+    /// Open-loop requests to a queue group: healthy, with a frozen member, and with a slow one.
+    Workers(WorkersArgs),
     /// Open-loop publishing to a JetStream stream, until the PubAck; needs io_uring.
     JsPublish(PublishArgs),
     /// As js-publish, until delivery to pull workers that acknowledge; needs io_uring.
@@ -320,6 +322,32 @@ pub(crate) struct ServiceArgs {
     /// Members of the queue group that responds
     #[arg(long, default_value = "8", value_parser = connections)]
     pub(crate) responders: u32,
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct WorkersArgs {
+    #[command(flatten)]
+    pub(crate) target: TargetArgs,
+    /// Members of the queue group
+    #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u32).range(1..=100))]
+    pub(crate) responders: u32,
+    /// Time that a healthy member works on a request
+    #[arg(long, default_value = "2ms", value_name = "TIME", value_parser = duration)]
+    pub(crate) work: u64,
+    /// How many times longer the slow member takes
+    #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    pub(crate) slowdown: u32,
+    /// Requests a second
+    #[arg(short, long, default_value = "500", value_parser = rate)]
+    pub(crate) rate: f64,
+    /// Length of each of the three runs
+    #[arg(short, long, default_value = "30s", value_name = "TIME", value_parser = duration)]
+    pub(crate) duration: u64,
+    /// When a request times out; it is then recorded with this latency
+    #[arg(long, default_value = "1s", value_name = "TIME", value_parser = duration)]
+    pub(crate) timeout: u64,
+    #[command(flatten)]
+    pub(crate) output: OutputArgs,
 }
 
 /// The stream that a run creates, and deletes at its end.

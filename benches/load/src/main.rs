@@ -63,6 +63,7 @@ fn run(mode: Mode) -> Result<(), Fault> {
         Mode::Service(args) => {
             finish_with_files(workloads::service::run(&args)?, &args.common.output)
         }
+        Mode::Workers(args) => finish_with_files(modes::workers::run(&args)?, &args.output),
         Mode::JsPublish(args) => {
             finish_with_files(workloads::publish::run(&args)?, &args.common.output)
         }

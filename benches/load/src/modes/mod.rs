@@ -7,6 +7,7 @@ pub(crate) mod request;
 pub(crate) mod stall;
 pub(crate) mod storm;
 pub(crate) mod throughput;
+pub(crate) mod workers;
 pub(crate) mod workloads;
 
 use crate::args::{PayloadArgs, PrintArgs, TargetArgs};

@@ -16,6 +16,14 @@ fn every_operation_on_many_connections_completes() {
 }
 
 #[test]
+fn requests_to_a_frozen_worker_time_out() {
+    let Some((server, _directory)) = start("") else { return };
+    let found = runs(&server, &words("workers --responders 1 -r 100 -d 100ms --timeout 300ms"));
+    assert_eq!(found.len(), 3);
+    check(&found[1], &[("timeouts_percent", 100.0)]);
+}
+
+#[test]
 fn the_teardown_of_a_ring_does_not_fail_the_next_handshakes() {
     let Some((server, _directory)) = start("") else { return };
     let found = runs(&server, &words("connections -k 200 -r 1k,2k,3k,4k,5k -d 10ms"));
