@@ -19,6 +19,21 @@ const ALREADY_DONE: [&str; 4] =
     ["did not find a replica named", "already exist", "already in use", "stream not found"];
 
 #[test]
+fn the_book_builds_without_a_broken_link() {
+    let book = tempfile::tempdir().unwrap();
+    let output = Command::new(root().join("scripts/book")).arg(book.path()).output().unwrap();
+    if output.status.code() == Some(3) {
+        return support::skipped("the book: mdbook is not installed");
+    }
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+}
+
+#[test]
+fn getting_started() {
+    run_guide("getting-started.md", &["a"]);
+}
+
+#[test]
 fn operating_a_cluster() {
     run_guide("operating.md", &["a", "b", "c", "d"]);
 }
