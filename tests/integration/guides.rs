@@ -29,6 +29,12 @@ fn the_book_builds_without_a_broken_link() {
 }
 
 #[test]
+fn the_reference_has_every_option() {
+    let output = Command::new(root().join("scripts/options")).arg("--check").output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+}
+
+#[test]
 fn getting_started() {
     run_guide("getting-started.md", &["a"]);
 }
