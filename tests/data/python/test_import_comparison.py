@@ -44,7 +44,7 @@ CONSUMERS = {
     ("IN", "disk"): {},
     ("IN", "idle"): {"deliver_policy": "new"},
     ("IN", "memory"): {"mem_storage": True, "filter_subject": "IN.a"},
-    ("IN", "latest"): {"mem_storage": True, "deliver_policy": "last_per_subject"},
+    ("IN", "latest"): {"mem_storage": True, "deliver_policy": "last_per_subject", "filter_subject": "IN.*"},
     ("EVENTS", "memory"): {"mem_storage": True},
     ("VOLATILE", "durable"): {},
     ("VOLATILE", "named"): {"durable_name": "", "name": "named", "inactive_threshold": HOUR},

@@ -29,7 +29,7 @@ fn a_member_whose_jetstream_is_off_is_unhealthy_and_the_last_one_completes_a_clu
         cluster.stop(node);
         let mut plan = cluster.nodes[node].plan.clone();
         plan.kind = Kind::DEFAULT;
-        plan.top = "jetstream { store_dir: \"{dir}/new\" }".into();
+        std::fs::remove_dir_all(cluster.nodes[node].dir().join("jetstream")).unwrap();
         cluster.nodes[node].rewrite(plan, &addresses);
         cluster.restart(node);
         if node < 2 {
@@ -37,8 +37,7 @@ fn a_member_whose_jetstream_is_off_is_unhealthy_and_the_last_one_completes_a_clu
         }
         if node == 0 {
             cluster.reload(node, |plan| {
-                plan.top =
-                    "jetstream { store_dir: \"{dir}/new\", defer_to_nats_server: true }".into();
+                plan.top = "jetstream { store_dir: {dir}, defer_to_nats_server: true }".into();
             });
             await_probes(&cluster, node, HEALTHY);
         }
