@@ -490,7 +490,7 @@ fn publishes_client_advisories() {
         in_bytes: 40,
         out_bytes: 50,
         stalls: 0,
-        throttled: std::time::Duration::ZERO,
+        throttled: Duration::ZERO,
         subscriptions: 0,
         compression: "off",
         name: "n".into(),

@@ -50,7 +50,9 @@ impl Responder {
             }
             Ok(())
         })?;
-        while let Some((_, reply)) = self.queue.pop_front_if(|(end, _)| *end <= sys::now_ns()) {
+        while self.queue.front().is_some_and(|(end, _)| *end <= sys::now_ns())
+            && let Some((_, reply)) = self.queue.pop_front()
+        {
             let mut out = Vec::new();
             encode_pub(&mut out, &reply, None, b"done");
             client.send_all(&out)?;

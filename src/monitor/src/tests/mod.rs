@@ -178,7 +178,7 @@ fn connection(cid: u64) -> ConnectionReport {
         in_bytes: 0,
         out_bytes: 0,
         stalls: 0,
-        throttled: std::time::Duration::ZERO,
+        throttled: Duration::ZERO,
         subscriptions: 0,
         compression: "off",
         name: "n<1>".into(),
