@@ -2,6 +2,11 @@
 //!
 //! The copy is restored as a mirror of a temporary stream, its *feed*. Each batch of later messages
 //! is restored as a new feed, with a consumer of a fixed name that delivers it to the mirror.
+//!
+//! A stream that is a mirror itself cannot take another mirror's configuration later. Its copy has
+//! no feed, and follows the copy of the mirrored stream.
+
+use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use serde_json::json;
@@ -32,7 +37,11 @@ fn config(step: &Move) -> Config {
     let mut config = staging::config(&step.target, &step.origin.info.created);
     config.remove(&["subjects", "sources", "subject_transform", "subject_delete_marker_ttl"]);
     config.remove(&["allow_atomic", "allow_batched", "discard", "discard_new_per_subject"]);
-    config.remove(&["max_age", "max_msgs", "max_consumers", "consumer_limits", "mirror_direct"]);
+    config.remove(&["max_age", "max_msgs", "max_consumers", "consumer_limits"]);
+    if config.has("mirror") {
+        return config;
+    }
+    config.remove(&["mirror_direct"]);
     let feed = feed_name(step.name());
     let consumer = json!({"name": "feed", "deliver_subject": format!("{feed}.deliver")});
     config.set("mirror", json!({"name": feed, "consumer": consumer}));
@@ -48,7 +57,9 @@ async fn set_watermark(migration: &Migration, step: &Move, seq: u64) -> Result<(
 /// Makes a new live copy from a snapshot.
 pub(crate) async fn start(migration: &Migration, step: &Move) -> Result<()> {
     staging::remove(&migration.destination, step.name()).await?;
-    feed(migration, step, &[]).await?;
+    if !step.target.has("mirror") {
+        feed(migration, step, &[]).await?;
+    }
     let mut consumers = Vec::new();
     for info in step.origin.consumers.iter().filter(|info| !info.is_transient()) {
         if !replay::can_reset(&info.config) {
@@ -103,13 +114,23 @@ async fn feed(migration: &Migration, step: &Move, messages: &[Message]) -> Resul
     }));
     destination.stream(&name).await?;
     destination.put_consumer(&name, &consumer).await?;
+    await_sequence(destination, step, last_seq, PATIENCE / 2).await
+}
+
+/// Waits until the copy has reached `last_seq`, or has made no progress for `limit`.
+async fn await_sequence(
+    destination: &System,
+    step: &Move,
+    last_seq: u64,
+    limit: Duration,
+) -> Result<()> {
     let (mut reached, mut since) = (0, Instant::now());
     while reached < last_seq {
         let now = destination.stream(step.name()).await?.state.last_seq;
         if now > reached {
             reached = now;
             since = Instant::now();
-        } else if since.elapsed() > PATIENCE / 2 {
+        } else if since.elapsed() > limit {
             return Err(Error::diverged(format!("the copy stalls after sequence {reached}")));
         }
         sleep(POLL_INTERVAL / 2).await;
@@ -185,7 +206,11 @@ pub(crate) async fn catch_up(migration: &Migration, step: &Move, state: &State) 
                 ..Message::default()
             });
         }
-        feed(migration, step, &messages).await?;
+        if step.target.has("mirror") {
+            await_sequence(destination, step, end, PATIENCE / 12).await?;
+        } else {
+            feed(migration, step, &messages).await?;
+        }
         let checks = stream::iter(&messages[..real]).map(|message| async move {
             // A message that is missing here is noticed when the cutover compares all sequences.
             let found = destination.message(name, message.seq).await?;
@@ -211,6 +236,7 @@ pub(crate) async fn reconcile(migration: &Migration, step: &Move) -> Result<()> 
     // The copy can have evicted a message that the origin keeps only if the origin has lost a newer
     // one of the same subject. Where that is impossible, equal counts mean equal sequences.
     let is_superset = !config.has("allow_msg_ttl")
+        && !config.has("mirror")
         && (config.has("deny_delete") || config.number("max_msgs_per_subject") <= 1);
     let summary = |state: &State| (state.start(), state.last_seq, state.messages);
     if is_superset && summary(&ours) == summary(&theirs) {

@@ -7,6 +7,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::api::{PATIENCE, POLL_INTERVAL};
 use crate::error::{Error, Kind, Result};
+use crate::info::ConsumerInfo;
 use crate::plan::{Method, Move};
 use crate::{Migration, live, quiet, report, staging, verify, whole};
 
@@ -35,9 +36,11 @@ pub(crate) async fn run(migration: &Migration) -> Result<()> {
     if options.cutover {
         cut_over(migration, &moves).await?;
     } else {
-        let live = stream::iter(moves.iter().filter(|step| step.method == Method::Live));
-        let copies = live.map(|step| copy_live(migration, step)).buffer_unordered(PARALLEL / 2);
-        copies.try_collect::<()>().await?;
+        for level in moves.chunk_by(|one, next| one.level == next.level) {
+            let live = stream::iter(level.iter().filter(|step| step.method == Method::Live));
+            let copies = live.map(|step| copy_live(migration, step)).buffer_unordered(PARALLEL / 2);
+            copies.try_collect::<()>().await?;
+        }
     }
     report.finish();
     report.line(if options.cutover {
@@ -96,19 +99,30 @@ async fn copy_live(migration: &Migration, step: &Move) -> Result<()> {
         let result = follow(migration, step).await;
         if result.as_ref().is_err_and(|error| error.kind == Kind::Diverged) {
             staging::remove(destination, name).await?;
+            // A mirror keeps what its upstream deletes, so another attempt may fail just the same.
+            if step.target.has("mirror") {
+                return Ok(());
+            }
         }
         result
     })
     .await?;
-    let state = destination.stream(name).await?.state;
-    migration.report.line(format!("{name}: copied up to sequence {}", state.last_seq));
+    migration.report.line(match destination.find_stream(name).await? {
+        Some(copy) => format!("{name}: copied up to sequence {}", copy.state.last_seq),
+        None => format!("{name}: differs from the stream that it mirrors: copied at the cutover"),
+    });
     Ok(())
 }
 
 /// Catches up until little is left, as far as the origin's pace allows.
 async fn follow(migration: &Migration, step: &Move) -> Result<()> {
     for _ in 0..ATTEMPTS {
-        let state = migration.origin.stream(step.name()).await?.state;
+        let mut state = migration.origin.stream(step.name()).await?.state;
+        if step.target.has("mirror") {
+            // The copy cannot get ahead of the copy that it follows.
+            let copy = migration.destination.stream(step.name()).await?;
+            state.last_seq = state.last_seq.min(copy.state.last_seq);
+        }
         if live::catch_up(migration, step, &state).await? < 1000 {
             break;
         }
@@ -148,7 +162,47 @@ async fn cut_over(migration: &Migration, moves: &[Move]) -> Result<()> {
         updates.buffer_unordered(PARALLEL).try_collect::<()>().await?;
     }
     let checks = stream::iter(ends).map(|(step, last_seq)| check_open(migration, step, last_seq));
-    checks.buffer_unordered(PARALLEL).try_collect().await
+    checks.buffer_unordered(PARALLEL).try_collect::<()>().await?;
+    for step in moves {
+        remove_replaced_consumers(migration, step).await?;
+    }
+    Ok(())
+}
+
+/// Removes the consumers by which the origin's mirrors and sources held messages, if those of the
+/// destination use others. Their names depend on the account and the domain, which may differ, and
+/// an unused one would keep every message of an interest stream forever.
+async fn remove_replaced_consumers(migration: &Migration, step: &Move) -> Result<()> {
+    let (destination, name) = (&migration.destination, step.name());
+    let is_sourcing =
+        |info: &&ConsumerInfo| info.config.has("sourcing") && !info.config.has("direct");
+    let old: Vec<_> = step.origin.consumers.iter().filter(is_sourcing).collect();
+    if old.is_empty() {
+        return Ok(());
+    }
+    let all = destination.consumers(name).await?;
+    let (mut unused, mut new) = (Vec::new(), 0);
+    for copy in all.iter().filter(is_sourcing) {
+        // A source chooses a new deliver subject whenever it connects.
+        match old.iter().find(|old| old.name == copy.name) {
+            Some(old)
+                if old.config.get("deliver_subject") == copy.config.get("deliver_subject") =>
+            {
+                unused.push(&copy.name);
+            }
+            Some(_) => {}
+            None => new += 1,
+        }
+    }
+    for consumer in &unused {
+        if unused.len() == new {
+            destination.delete_consumer(name, consumer).await?;
+        } else {
+            let text = format!("{consumer} keeps messages for a stream that has not connected yet");
+            migration.report.note(name, text);
+        }
+    }
+    Ok(())
 }
 
 /// Makes a copy complete, without opening it. Returns its last sequence.

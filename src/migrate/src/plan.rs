@@ -142,7 +142,22 @@ impl Migration {
                 conflicts.join(", ")
             )));
         }
+        // The live copy of a mirror follows the copy of the mirrored stream.
+        let mut present = BTreeSet::new();
         moves.reverse();
+        moves.sort_by_key(|step| step.level);
+        for step in &mut moves {
+            let mirror = Config::of(step.target.get("mirror"));
+            let can_follow = present.contains(mirror.name())
+                && !mirror.has("external")
+                && !mirror.has("consumer");
+            if step.method == Method::Live && step.target.has("mirror") && !can_follow {
+                step.method = Method::Whole;
+            }
+            if step.method != Method::Whole {
+                present.insert(step.name().to_owned());
+            }
+        }
         for step in &moves {
             let how = match step.method {
                 Method::Live => "copied live",
@@ -161,7 +176,7 @@ impl Migration {
 /// Whether a mirror can stand in for the stream, and take its configuration later.
 fn can_be_live(stream: &Stream) -> bool {
     let config = &stream.info.config;
-    let excluded = ["mirror", "allow_msg_counter", "allow_msg_schedules", "first_seq"];
+    let excluded = ["allow_msg_counter", "allow_msg_schedules", "first_seq"];
     let mut lasting = stream.consumers.iter().filter(|consumer| !consumer.is_transient());
     config.has_limits_retention()
         && !excluded.iter().any(|key| config.has(key))

@@ -17,9 +17,15 @@ pub(crate) fn can_reset(config: &Config) -> bool {
     matches!(config.text("deliver_policy"), "all" | "by_start_sequence" | "by_start_time")
 }
 
-/// Nothing limits the deliveries of a push consumer without acknowledgements.
+/// Whether the number of deliveries can be both computed and limited.
 pub(crate) fn is_supported(config: &Config) -> bool {
-    can_reset(config) || !(config.has("deliver_subject") && config.text("ack_policy") == "none")
+    let is_unlimited = config.has("deliver_subject") && config.text("ack_policy") == "none";
+    can_reset(config) || (counts_messages(config) && !is_unlimited)
+}
+
+/// Whether `num_pending` counts messages. nats-server counts subjects for `last_per_subject`.
+pub(crate) fn counts_messages(config: &Config) -> bool {
+    config.text("deliver_policy") != "last_per_subject"
 }
 
 /// The configuration while the copy is unfinished: the consumer lasts, and delivers quickly.

@@ -1,13 +1,13 @@
 //! Compares a copy with its origin.
 
 use roaring::RoaringTreemap;
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use crate::api::{PATIENCE, POLL_INTERVAL, System};
 use crate::consumers::Consumer;
 use crate::error::{Error, Result};
-use crate::info::{Config, StreamInfo};
+use crate::info::{Config, ConsumerInfo, StreamInfo};
 use crate::message::Message;
 use crate::plan::{Move, Stream};
 use crate::transfer::Snapshot;
@@ -76,13 +76,15 @@ impl Manifest {
         if snapshot.state.last_seq < last_seq {
             return Err(Error::diverged("the copy ends too early"));
         }
-        // nats-server does not learn message ids from a restore, but its followers do.
+        // nats-server does not learn message ids from a restore, but its followers do, unless
+        // the stream is a mirror.
         if self.has_recent_ids && destination.is_nats_server() {
-            if copy.config.number("num_replicas") > 1 {
+            if copy.config.number("num_replicas") > 1 && !copy.config.has("mirror") {
                 let call = format!("STREAM.LEADER.STEPDOWN.{name}");
-                destination.apply(&call, &json!({})).await?;
+                // A repeated request could hand the stream back to its first leader.
+                destination.call_once::<Value>(&call, &json!({}), PATIENCE / 6).await?;
                 staging::await_replicas(destination, name).await?;
-            } else {
+            } else if !step.target.has("mirror") {
                 let text = "nats-server recognizes its recent message ids only after a restart";
                 migration.report.note(name, text);
             }
@@ -121,6 +123,13 @@ pub(crate) async fn sequences(system: &System, name: &str) -> Result<RoaringTree
     Ok(seqs)
 }
 
+/// Whether the same messages lie ahead. The sequences may differ where messages were deleted.
+fn has_same_position(copy: &ConsumerInfo, origin: &ConsumerInfo) -> bool {
+    copy.delivered.stream_seq == origin.delivered.stream_seq
+        || (copy.num_pending == origin.num_pending
+            && crate::replay::counts_messages(&origin.config))
+}
+
 /// Waits until the copy has each lasting consumer, in the state that was read from the origin.
 pub(crate) async fn consumers(migration: &Migration, step: &Move, read: &[Consumer]) -> Result<()> {
     let (stream, deadline) = (step.name(), Instant::now() + PATIENCE / 3);
@@ -135,7 +144,7 @@ pub(crate) async fn consumers(migration: &Migration, step: &Move, read: &[Consum
             let copy = migration.destination.find_consumer(stream, name).await?.filter(|copy| {
                 let pending = wanted.state.pending.len() as u64;
                 let has_position = copy.delivered.stream_seq == wanted.state.delivered.stream_seq
-                    || copy.num_pending == origin.num_pending;
+                    || has_same_position(copy, origin);
                 let has_pending = copy.num_ack_pending == pending
                     || (copy.num_ack_pending < pending && step.target.expires_messages());
                 (has_position && has_pending) || is_sourcing(&copy.config)
@@ -186,7 +195,7 @@ pub(crate) async fn is_finished(
         copies.iter().any(|copy| {
             copy.name == consumer.name
                 && (target.expires_messages()
-                    || (copy.num_pending == consumer.num_pending
+                    || (has_same_position(copy, consumer)
                         && copy.num_ack_pending <= consumer.num_ack_pending))
         })
     }))

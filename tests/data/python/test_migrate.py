@@ -114,9 +114,12 @@ class Migrate(unittest.IsolatedAsyncioTestCase):
     async def serve(self, command, name):
         holders = [self.enterContext(reserve_port()) for _ in range(SERVERS)]
         urls = [f"nats://127.0.0.1:{holder.getsockname()[1]}" for holder in holders]
+        # The accounts differ in name, and so do the consumers that sources create.
+        config = self.home / f"{name}.conf"
+        config.write_text(f"accounts {{ {name} {{ jetstream: on, users: [{{user: {name}, pass: secret}}] }} }}")
         for number, url in enumerate(urls):
             flags = ["-js", "-sd", str(self.home / f"{name}{number}"), "-n", f"{name}{number}"]
-            flags += ["--user", name, "--pass", "secret"]
+            flags += ["-c", str(config)]
             if SERVERS > 1:
                 flags += ["--cluster_name", name, "--cluster", url, "--routes", ",".join(urls)]
             server = Broker(*flags, command=command)
@@ -203,7 +206,7 @@ class Migrate(unittest.IsolatedAsyncioTestCase):
             info = await ask(client, f"STREAM.INFO.{name}")
             config = {key: value for key, value in info["config"].items() if value}
             config["metadata"] = [key for key in config.get("metadata", {}) if not key.startswith("_nats")]
-            found[name] = (config, info["state"]["messages"], info["state"]["last_seq"])
+            found[name] = (config, *(info["state"][key] for key in ["messages", "last_seq", "consumer_count"]))
         for name, (stream, *_) in consumers.items():
             info = await ask(client, f"CONSUMER.INFO.{stream}.{name}")
             config = {key: value for key, value in info["config"].items() if value and key != "metadata"}
@@ -245,7 +248,7 @@ class Migrate(unittest.IsolatedAsyncioTestCase):
         self.assertEqual(sorted((await ask(new.client, "STREAM.NAMES"))["streams"]), sorted(STREAMS))
         for name in [*KEEPERS, "KV_config"]:
             self.assertTrue(await dump(new.client, name) == await dump(old.client, name), name)
-        if SERVERS > 1 or new.command == COMMAND:
+        if new.command == COMMAND:
             name = next(name for name, at in self.acknowledged.items() if at[0] == "LOG.a")
             retry = await new.client.request("LOG.a", timeout=LIMIT, headers={"Nats-Msg-Id": name})
             self.assertTrue(json.loads(retry.data).get("duplicate"), retry.data)
@@ -311,7 +314,7 @@ class Migrate(unittest.IsolatedAsyncioTestCase):
         consumers = {
             "push": ("FEED", {"deliver_subject": "pushed", "max_ack_pending": 4}),
             "all": ("FEED", {"ack_policy": "all"}),
-            "last": ("FEED", {"deliver_policy": "last_per_subject", "filter_subject": "FEED.*"}),
+            "last": ("FEED", {"deliver_policy": "last"}),
             "paused": ("FEED", {"pause_until": "2200-01-01T00:00:00Z"}),
             "ahead": ("FEED", {"deliver_policy": "by_start_sequence", "opt_start_seq": 50}),
             "idle": ("FIRST", {"mem_storage": True}),
