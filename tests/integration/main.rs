@@ -12,6 +12,7 @@ mod guides;
 mod imports;
 mod jetstream;
 mod leafnode;
+mod limits;
 mod message_tracing;
 mod mqtt;
 mod process;

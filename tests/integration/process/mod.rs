@@ -5,6 +5,7 @@
 
 mod addresses;
 mod dashboard;
+mod dedicated;
 mod descriptors;
 mod diagnostics;
 mod examples;
@@ -15,6 +16,7 @@ mod registered_buffers;
 mod reload;
 mod seccomp;
 mod slowz;
+mod unix_socket;
 mod zero_copy;
 
 use std::net::{TcpListener, TcpStream};

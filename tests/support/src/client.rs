@@ -131,7 +131,10 @@ impl Client {
     /// Wraps a stream without reading or writing.
     pub fn new(stream: impl Transport) -> Self {
         let socket = stream.socket();
-        socket.set_nodelay(true).unwrap();
+        // A Unix socket has neither an IP address nor this option.
+        if socket.local_addr().is_ok() {
+            socket.set_nodelay(true).unwrap();
+        }
         socket.set_read_timeout(Some(TIMEOUT)).unwrap();
         socket.set_write_timeout(Some(TIMEOUT)).unwrap();
         Self {

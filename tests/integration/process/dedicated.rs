@@ -1,0 +1,60 @@
+//! `shard_cpus`: the affinities of the server's threads.
+
+use std::fs;
+use std::path::Path;
+
+use serde_json::json;
+use support::{Broker, Kind, OnPanic, eventually};
+
+/// The CPUs on which a thread may run; `None` if it has ended.
+fn allowed_cpus(task: &Path) -> Option<Vec<usize>> {
+    let status = fs::read_to_string(task.join("status")).ok()?;
+    let list = status.lines().find_map(|line| line.strip_prefix("Cpus_allowed_list:"))?;
+    let ranges =
+        list.trim().split(',').map(|range| range.split_once('-').unwrap_or((range, range)));
+    let number = |text: &str| text.parse::<usize>().unwrap();
+    Some(ranges.flat_map(|(first, last)| number(first)..=number(last)).collect())
+}
+
+/// The name and the CPUs of each thread.
+fn threads(broker: &Broker) -> Vec<(String, Vec<usize>)> {
+    let tasks = fs::read_dir(format!("/proc/{}/task", broker.pid())).unwrap().flatten();
+    let describe = |task: &Path| fs::read_to_string(task.join("comm")).ok().zip(allowed_cpus(task));
+    tasks.filter_map(|task| describe(&task.path())).collect()
+}
+
+#[test]
+fn a_shard_has_its_cpu_to_itself() {
+    let mut others = allowed_cpus(Path::new("/proc/thread-self")).unwrap();
+    let Some(cpu) = others.pop().filter(|_| !others.is_empty()) else {
+        return support::skipped("shard_cpus: there is only one CPU");
+    };
+    for io in ["auto", "epoll"] {
+        let config = format!("shard_cpus: [{cpu}]\nio: {io}\njetstream {{ store_dir: {{dir}} }}");
+        let broker = Broker::with_config(Kind::Ringmesh { shards: 1 }, &config);
+        // A durable publish starts the threads that work for the shard.
+        let mut client = broker.client();
+        client.js_ok("STREAM.CREATE.S", json!({"name": "S"}));
+        client.store("S", 1, "");
+
+        let _threads = OnPanic(|| format!("{:?}", threads(&broker)));
+        // A new thread has its parent's name and CPU for a moment.
+        eventually("only the shard is pinned", || {
+            let mut pinned = threads(&broker);
+            pinned.retain(|(_, cpus)| *cpus != others);
+            matches!(&pinned[..], [(name, cpus)] if name.starts_with("shard") && *cpus == [cpu])
+        });
+    }
+}
+
+#[test]
+fn cpus_that_cannot_be_used_fail_the_start() {
+    for (config, error) in [
+        ("shard_cpus: [1022, 1023]", "cannot run on CPU"),
+        ("shard_cpus: [0, 0]", "lists CPU 0 twice"),
+        ("shard_cpus: [0]", "shards is 2, but shard_cpus lists 1"),
+    ] {
+        let log = Broker::try_new(config).err().unwrap();
+        assert!(log.contains(error), "{log}");
+    }
+}
