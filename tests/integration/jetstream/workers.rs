@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 use support::client::{Message, new_inbox};
-use support::{Broker, Client, Cluster, Kind, Listener, eventually, http};
+use support::{Broker, Client, Cluster, Listener, eventually, http};
 
 const CONFIG: &str = "jetstream { store_dir: {dir} }";
 const HOUR: u64 = 3_600_000_000_000;
@@ -82,7 +82,7 @@ fn a_failover_keeps_the_order_and_stores_each_dead_letter_once() {
 
 #[test]
 fn a_dead_letter_waits_for_its_stream_across_a_crash_and_is_reported() {
-    let mut broker = Broker::with_config(Kind::Ringmesh { shards: 2 }, CONFIG);
+    let mut broker = Broker::new(CONFIG);
     let has_metric = |broker: &Broker, name: &str, value: u64| {
         let labels = r#"{account="$G",stream_name="S",consumer_name="C"}"#;
         let page = http::text(broker.dial(Listener::Monitor), "/metrics").unwrap();
