@@ -4,6 +4,7 @@
 //! needed, so that its counters survive a restart of its members.
 
 use std::collections::BTreeMap;
+use std::hash::BuildHasher;
 use std::ops::Range;
 
 use base::hist::Hist;
@@ -30,8 +31,11 @@ pub(crate) struct ServiceKey<'a> {
 
 struct Service {
     account: AccountId,
-    filter: Box<[u8]>,
-    queue: Box<[u8]>,
+    /// The seeded hash of the filter and the queue name. They are not stored, because each pending
+    /// request can keep a service whose members have left. A collision would only merge two groups
+    /// of one account.
+    name: u64,
+    /// The hash in the index.
     hash: u32,
     /// The number of candidates that refer to the service.
     references: usize,
@@ -41,6 +45,8 @@ struct Service {
 
 #[derive(Default)]
 struct Statistics {
+    filter: Box<[u8]>,
+    queue: Box<[u8]>,
     latency: Hist,
     errors: u64,
     unanswered: u64,
@@ -60,16 +66,16 @@ impl Services {
     /// Adds a reference to a service, and returns its slot.
     pub(super) fn acquire(&mut self, key: &ServiceKey<'_>, hasher: &FixedState) -> usize {
         let ServiceKey { account, filter, queue, is_measured } = *key;
-        let hash = hash_of(hasher, (account, filter, queue));
+        let name = hasher.hash_one((filter, queue));
+        let hash = hash_of(hasher, (account, name));
         let found = self.index.find(hash, |slot| {
             let service = &self.services[slot];
-            service.account == account && *service.filter == *filter && *service.queue == *queue
+            service.account == account && service.name == name
         });
         let slot = found.unwrap_or_else(|| {
             let slot = self.services.insert(Service {
                 account,
-                filter: filter.into(),
-                queue: queue.into(),
+                name,
                 hash,
                 references: 0,
                 norm: Norm::default(),
@@ -83,7 +89,7 @@ impl Services {
             && self.services[slot].statistics.is_none()
             && filter.len() + queue.len() <= LABEL_BYTES_MAX
         {
-            self.measure(slot, account);
+            self.measure(slot, key);
         }
         slot
     }
@@ -107,7 +113,8 @@ impl Services {
     }
 
     /// Gives a service statistics, if there is room for them.
-    fn measure(&mut self, slot: usize, account: AccountId) {
+    fn measure(&mut self, slot: usize, key: &ServiceKey<'_>) {
+        let ServiceKey { account, filter, queue, .. } = *key;
         if self.measured.len() < SERVICES_MAX {
             self.measured.push(slot);
         } else {
@@ -120,7 +127,11 @@ impl Services {
             self.remove_if_unused(replaced);
         }
         *self.counts.entry(account).or_default() += 1;
-        self.services[slot].statistics = Some(Statistics::default());
+        self.services[slot].statistics = Some(Statistics {
+            filter: filter.into(),
+            queue: queue.into(),
+            ..Statistics::default()
+        });
     }
 
     /// The position in `measured` that a service of `account` may take: that of a service without
@@ -172,8 +183,8 @@ impl Services {
             let statistics = service.statistics.as_ref()?;
             Some(ServiceReport {
                 account: account_name(service.account),
-                subject: String::from_utf8_lossy(&service.filter).into_owned(),
-                queue: String::from_utf8_lossy(&service.queue).into_owned(),
+                subject: String::from_utf8_lossy(&statistics.filter).into_owned(),
+                queue: String::from_utf8_lossy(&statistics.queue).into_owned(),
                 latency: statistics.latency.clone(),
                 errors: statistics.errors,
                 unanswered: statistics.unanswered,
