@@ -15,4 +15,5 @@ mod login_matrix;
 mod quotas;
 mod restore;
 mod shared_work;
+mod shortcuts;
 mod subjects;
