@@ -313,9 +313,9 @@ impl Store {
     /// Takes a checkpoint with blocking file operations, unless the disk is full or has failed.
     /// Damage to the WAL then cannot take what has been written so far.
     pub fn checkpoint_blocking(&mut self, now: Time) {
-        if let Some(durable) = &self.durable {
-            durable.wal.set_checkpoint_requested(true);
-        }
+        // A checkpoint publishes only the partitions and hard states that are durable in the WAL.
+        self.run_blocking(now);
+        self.request_checkpoint();
         self.run_blocking(now);
     }
 
