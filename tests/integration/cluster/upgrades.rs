@@ -138,6 +138,9 @@ fn mount(from: &Path, name: &str, dir: &Path) {
 
 #[test]
 fn the_stores_of_every_supported_level_open() {
+    if std::env::var_os("WRITE_FIXTURE").is_some() {
+        write_fixture();
+    }
     let mut has_newest = false;
     for entry in std::fs::read_dir(fixtures()).unwrap() {
         let unpacked = tempfile::tempdir().unwrap();
@@ -163,9 +166,8 @@ fn the_stores_of_every_supported_level_open() {
     assert!(has_newest, "the newest level has no fixture: see docs/replication.md");
 }
 
-/// The standalone stores are checkpointed. Those of the cluster have writes in their WALs.
-#[test]
-#[ignore = "writes the fixture of this version's format level"]
+/// Writes the fixture of this version's format level. The standalone stores are checkpointed. Those
+/// of the cluster have writes in their WALs.
 fn write_fixture() {
     let stores = tempfile::tempdir().unwrap();
     let save = |dir: &Path, name| {
