@@ -4,7 +4,8 @@
 //! shares: a member that fails fast always has the shortest backlog, and its responses can look
 //! like any other. Only a candidate that is worse than the *majority* of its group loses its share
 //! to the others. A group without a majority, such as one fast and one slow member, is split
-//! evenly.
+//! evenly. A majority that suddenly becomes much faster may be failing, so the others are then
+//! judged by the latency that the group had before.
 
 use ring::Time;
 use slab::Slab;
@@ -43,6 +44,11 @@ const AVOIDANCE_MEMORY: u64 = 10 * SECOND;
 /// The norm is reviewed after this many choices or this time, whichever comes first.
 const REVIEW_AFTER_CHOICES: u32 = 64;
 const REVIEW_AFTER: u64 = 10 * MILLISECOND;
+/// The [`History`] takes a sample once both this time and this many choices have passed.
+const SAMPLE_AFTER: u64 = SECOND;
+const SAMPLE_AFTER_CHOICES: u32 = 64;
+/// The samples that establish a group's latency. The lowest counts, because a start can be slow.
+const FIRST_SAMPLES: u8 = 3;
 
 /// The cost of a failing candidate, which exceeds any backlog.
 const COST_FAILING: u64 = u64::MAX / 2;
@@ -84,11 +90,48 @@ impl Entry {
 /// A latency, and the number of members that have it.
 pub(super) type Vote = (u64, u64);
 
+/// The long-term latency of a group's majority.
+#[derive(Debug, Default)]
+struct History {
+    latency: u64,
+    /// The number of samples, up to [`FIRST_SAMPLES`].
+    samples: u8,
+    sampled_at: Time,
+    /// The choices since the last sample.
+    choices: u32,
+}
+
+impl History {
+    fn established(&self) -> Option<u64> {
+        (self.samples == FIRST_SAMPLES).then_some(self.latency)
+    }
+
+    /// Moves towards `median`, far more slowly than the averages of the members do.
+    fn follow(&mut self, median: u64, choices: u32, now: Time) {
+        self.choices = self.choices.saturating_add(choices);
+        let elapsed = now.nanos().saturating_sub(self.sampled_at.nanos());
+        if self.choices < SAMPLE_AFTER_CHOICES || elapsed < SAMPLE_AFTER {
+            return;
+        }
+        self.choices = 0;
+        self.sampled_at = now;
+        let step = self.latency / 32;
+        self.latency = match self.samples {
+            0 => median,
+            FIRST_SAMPLES => median.clamp(self.latency - step, self.latency + step),
+            _ => median.min(self.latency),
+        };
+        self.samples = (self.samples + 1).min(FIRST_SAMPLES);
+    }
+}
+
 /// What is normal for a group.
 #[derive(Debug, Default)]
 pub(super) struct Norm {
-    /// The lowest latency that more than half of the members achieve.
+    /// The lowest latency that more than half of the members achieve, or the established one while
+    /// only a minority has kept to that.
     typical: Option<u64>,
+    history: History,
     /// The lowest error rate of a candidate.
     errors: f32,
     /// The fewest requests per response of a candidate.
@@ -258,7 +301,7 @@ impl Norm {
         votes: &mut Vec<Vote>,
         now: Time,
     ) {
-        self.choices = 0;
+        let choices = std::mem::take(&mut self.choices);
         self.reviewed_at = now;
         let responsive = candidates.clone().filter(|(load, _)| !self.is_silent(load, now));
         let heard = responsive.clone().filter(|(load, _)| load.has_responded());
@@ -281,7 +324,16 @@ impl Norm {
         self.errors = errors;
         self.stride = stride;
         self.noise = noise(stride);
-        self.typical = upper_median(votes).or(self.typical);
+        if let Some(median) = upper_median(votes) {
+            // Members that begin to fail without saying so become fast. If they are the majority,
+            // the working members must not count as slow.
+            let is_split = votes.iter().any(|(latency, _)| is_slow(*latency, median));
+            let former = self.history.established().filter(|former| median < former / 2);
+            self.typical = former.filter(|_| is_split).or(Some(median));
+            if self.typical == Some(median) {
+                self.history.follow(median, choices, now);
+            }
+        }
         let is_avoided =
             |load| !matches!(self.standing(load, now), Standing::Normal | Standing::Fast);
         if candidates.map(|(load, _)| load).any(is_avoided) {

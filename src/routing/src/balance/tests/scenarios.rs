@@ -103,21 +103,6 @@ fn members_on_nats_server_are_avoided_together() {
 }
 
 #[test]
-fn member_that_fails_quietly_attracts_no_requests() {
-    for layout in layouts() {
-        for (others, rate) in [(HEALTHY, 1400.0), (Concurrent(50.0), 500.0)] {
-            let members = [QUIET, others, others, others];
-            let scenario = Scenario { layout: layout.clone(), rate, ..Scenario::new(&members) };
-            compare(&scenario);
-            compare(&Scenario { expensive: (0.02, 30.0), rate: 500.0, ..scenario });
-        }
-    }
-    // A failure that is only a little faster than the work cannot be recognized.
-    let members = [FailsQuietly(30.0), Concurrent(50.0), Concurrent(50.0), Concurrent(50.0)];
-    compare(&Scenario::new(&members));
-}
-
-#[test]
 fn group_without_a_majority_is_split_evenly() {
     for working in [HEALTHY, Concurrent(50.0), Concurrent(1500.0)] {
         for members in [&[QUIET, working][..], &[QUIET, QUIET, working, working]] {
@@ -143,7 +128,29 @@ fn group_of_two_avoids_a_member_that_is_hung_or_reports_errors() {
     }
 }
 
-/// This is the limit of the method: to the server, the only working member looks slow.
+#[test]
+fn majority_that_begins_to_fail_quietly_attracts_no_requests() {
+    for layout in [local(0..4), vec![Member(0), Member(1), Hop(local(2..4))]] {
+        let changes = (0..3).map(|member| (5.0, member, QUIET)).collect();
+        let group = Scenario::new(&[Concurrent(50.0); 4]);
+        let scenario = Scenario { layout, changes, rate: 100.0, seconds: 100.0, ..group };
+        let (balanced, _) = compare(&Scenario { measured_from: 5.0, ..scenario });
+        assert!(balanced.shares[3] > 22.0, "{balanced:?}");
+    }
+}
+
+#[test]
+fn slow_member_is_avoided_once_a_faster_group_is_established() {
+    let mut changes: Vec<_> = (0..4).map(|member| (5.0, member, HEALTHY)).collect();
+    changes.push((150.0, 0, Concurrent(40.0)));
+    let group = Scenario::new(&[Concurrent(50.0); 4]);
+    let scenario = Scenario { changes, rate: 100.0, seconds: 170.0, measured_from: 152.0, ..group };
+    let outcome = scenario.run(true, 1);
+    assert!(outcome.shares[0] < 3.0, "{outcome:?}");
+}
+
+/// This is the limit of the method: if the server has never seen the majority work, the only
+/// working member looks slow.
 #[test]
 fn no_member_gets_more_than_twice_its_share() {
     let outcome = Scenario::new(&[QUIET, QUIET, Concurrent(50.0)]).run(true, 1);
@@ -178,35 +185,58 @@ fn requests_of_very_different_cost() {
 }
 
 #[test]
-fn replies_that_never_come() {
-    for one_way in [0.05, 0.15, 0.3, 0.5, 0.9, 0.99, 1.0] {
-        for (size, rate) in [(2, 700.0), (4, 500.0), (4, 1400.0)] {
-            compare(&Scenario { one_way, rate, ..group(HEALTHY, size) });
-        }
-        compare(&Scenario { one_way, ..group(QUIET, 4) });
-    }
-    for (first, one_way) in [(Hung, 0.1), (SLOW, 0.1), (Hung, 0.5), (SLOW, 0.5)] {
-        let (balanced, _) = compare(&Scenario { one_way, ..group(first, 4) });
-        assert!(balanced.shares[0] < 1.0, "{balanced:?}");
-    }
-}
-
-#[test]
 fn errors_that_all_members_report_single_out_none() {
     for invalid in [0.1, 0.5, 1.0] {
         compare(&Scenario { invalid, rate: 1400.0, ..group(HEALTHY, 4) });
     }
 }
 
-#[test]
-fn members_join_and_leave() {
-    for joining in [HEALTHY, SLOW, QUIET, Hung] {
-        for period in [0.1, 1.0] {
-            let change = |step: u32| {
-                (f64::from(step) * period, 0, if step.is_multiple_of(2) { Absent } else { joining })
-            };
-            let changes = (1..200).map(change).collect();
-            compare(&Scenario { changes, rate: 1000.0, ..group(HEALTHY, 4) });
+mod full {
+    use super::*;
+
+    #[test]
+    fn member_that_fails_quietly_attracts_no_requests() {
+        for layout in layouts() {
+            for (others, rate) in [(HEALTHY, 1400.0), (Concurrent(50.0), 500.0)] {
+                let members = [QUIET, others, others, others];
+                let scenario = Scenario { layout: layout.clone(), rate, ..Scenario::new(&members) };
+                compare(&scenario);
+                compare(&Scenario { expensive: (0.02, 30.0), rate: 500.0, ..scenario });
+            }
+        }
+        // A failure that is only a little faster than the work cannot be recognized.
+        let members = [FailsQuietly(30.0), Concurrent(50.0), Concurrent(50.0), Concurrent(50.0)];
+        compare(&Scenario::new(&members));
+    }
+
+    #[test]
+    fn replies_that_never_come() {
+        for one_way in [0.05, 0.15, 0.3, 0.5, 0.9, 0.99, 1.0] {
+            for (size, rate) in [(2, 700.0), (4, 500.0), (4, 1400.0)] {
+                compare(&Scenario { one_way, rate, ..group(HEALTHY, size) });
+            }
+            compare(&Scenario { one_way, ..group(QUIET, 4) });
+        }
+        for (first, one_way) in [(Hung, 0.1), (SLOW, 0.1), (Hung, 0.5), (SLOW, 0.5)] {
+            let (balanced, _) = compare(&Scenario { one_way, ..group(first, 4) });
+            assert!(balanced.shares[0] < 1.0, "{balanced:?}");
+        }
+    }
+
+    #[test]
+    fn members_join_and_leave() {
+        for joining in [HEALTHY, SLOW, QUIET, Hung] {
+            for period in [0.1, 1.0] {
+                let change = |step: u32| {
+                    (
+                        f64::from(step) * period,
+                        0,
+                        if step.is_multiple_of(2) { Absent } else { joining },
+                    )
+                };
+                let changes = (1..200).map(change).collect();
+                compare(&Scenario { changes, rate: 1000.0, ..group(HEALTHY, 4) });
+            }
         }
     }
 }
