@@ -1,7 +1,7 @@
 //! Hostile values in JetStream requests, message headers and backups.
 
 use serde_json::{Value, json};
-use support::{Client, poll};
+use support::{Client, eventually, poll};
 
 use super::{check, mutations};
 
@@ -138,6 +138,58 @@ fn send_headers(client: &mut Client, value: &str) {
         }
     }
     client.errors();
+}
+
+#[test]
+fn consumer_options_dead_letters_and_redrive() {
+    let request = |metadata: &Value| {
+        let config = json!({"durable_name": "C", "ack_policy": "explicit", "metadata": metadata});
+        json!({"stream_name": "S", "config": config})
+    };
+    let options = json!({
+        "ringmesh.order_by": "subject", "ringmesh.dead_letter": "dead",
+        "ringmesh.redeliver_on_disconnect": "1s",
+    });
+    check(|node, value| {
+        let mut client = node.login("a", "p");
+        create_stream(&mut client);
+        client.js_ok("STREAM.CREATE.DEAD", json!({"name": "DEAD", "subjects": ["dead.>"]}));
+        let mut variants = mutations(&options, value);
+        variants.push(json!({"ringmesh.order_by": format!("prefix:{value}")}));
+        variants.push(json!({format!("ringmesh.{value}"): "v"}));
+        for metadata in &variants {
+            if client.js_settled("CONSUMER.CREATE.S.C", request(metadata)).get("error").is_none() {
+                terminate_next(&mut client, "");
+                client.js_ok("CONSUMER.DELETE.S.C", "");
+            }
+        }
+        client.js_ok("CONSUMER.CREATE.S.C", request(&options));
+        terminate_next(&mut client, value);
+        for name in ["Dead-Hops", "Dead-Sequence", "Dead-Reason", "Original-Nats-TTL", "Holder"] {
+            // A value can make the header block invalid, so the stream may reject the message.
+            let header = format!("Ringmesh-{name}: {value}");
+            let ack = client.request_with_headers(&format!("s.{name}"), &[&header], "m");
+            if ack.json().get("error").is_none() {
+                terminate_next(&mut client, "");
+            }
+        }
+        eventually("a dead letter", || {
+            client.js_ok("STREAM.INFO.DEAD", "")["state"]["messages"] != 0
+        });
+        for body in [json!({"seqs": [value]}), json!({ value: [1] }), json!(value)] {
+            send(&mut client, "CONSUMER.REDRIVE.S.C", &body);
+        }
+        client.js_ok("CONSUMER.REDRIVE.S.C", json!({"seqs": [0, 1, 2, u64::MAX]}));
+        client.publish("$JS.ACK.S.C.1.1.1.1.0", format!("-GONE {value}"));
+        client.js_ok("STREAM.DELETE.S", "");
+        client.js_ok("STREAM.DELETE.DEAD", "");
+    });
+}
+
+/// Pulls a message from consumer C, and terminates it with this text.
+fn terminate_next(client: &mut Client, text: &str) {
+    let message = client.request_idempotent("$JS.API.CONSUMER.MSG.NEXT.S.C", &[], "1");
+    client.request_idempotent(&message.reply.expect("a delivery"), &[], &format!("+TERM {text}"));
 }
 
 /// A backup of one message and one consumer, in uncompressed S2 chunks.
