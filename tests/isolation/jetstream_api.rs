@@ -108,7 +108,7 @@ fn only_the_system_account_administers_the_cluster() {
     for (call, body, code) in [
         ("SERVER.REMOVE", r#"{"peer":"unknown"}"#, 10044),
         ("META.LEADER.STEPDOWN", r#"{"placement":{"preferred":"unknown"}}"#, 10005),
-        ("META.UPGRADE.FINALIZE", r#"{"unknown":true}"#, 10003),
+        ("META.UPGRADE.FINALIZE", r#"{"unknown":true}"#, 10038),
     ] {
         for prefix in ["$JS.API", "admin"] {
             assert_ignored(&mut tenant, &format!("{prefix}.{call}"), body);
