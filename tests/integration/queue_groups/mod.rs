@@ -4,9 +4,8 @@
 mod rust_example;
 
 use std::process::Command;
-use std::time::Duration;
 
-use support::{Broker, Listener, credentials, eventually, nats_cli, python, root};
+use support::{Broker, Listener, eventually, nats_cli, python, root};
 
 /// Of the 60 requests of an example, random choice would give 15 to the frozen member.
 const TIMEOUTS_MAX: usize = 7;
@@ -56,25 +55,26 @@ fn imported_service_avoids_a_hung_member_until_balancing_is_turned_off() {
             imports: [{ service: { account: A, subject: resize } }] }
     }\n";
     let broker = Broker::new(config);
-    let [mut hung, mut working] = [(); 2].map(|()| broker.client_with(&credentials("a", "p")));
+    // The members share a connection, so that the test can wait for each request.
+    let mut members = broker.login("a", "p");
     let mut requester = broker.login("b", "p");
-    hung.queue_subscribe("resize", "workers");
-    let sid = working.queue_subscribe("resize", "workers");
-    hung.flush();
-    working.flush();
+    let [hung, _working] = [(); 2].map(|()| members.queue_subscribe("resize", "workers"));
+    members.flush();
     requester.subscribe("inbox.*");
-    // Returns the requests that the hung member gets.
+    // Returns the number of requests that the hung member gets.
     let mut offer = |count: usize| {
+        let mut lost = 0_usize;
         for number in 0..count {
             requester.publish_with_reply("resize", &format!("inbox.{number}"), "");
-            requester.flush();
-            working.flush();
-            if let Some(request) = working.message_within(sid, Duration::ZERO) {
-                working.publish(&request.reply.unwrap(), "done");
+            let request = members.message();
+            if request.sid == hung {
+                lost += 1;
+            } else {
+                members.publish(&request.reply.unwrap(), "done");
                 requester.message();
             }
         }
-        hung.take_all().len()
+        lost
     };
     let lost = offer(100);
     let service = || broker.monitor("/servicez")["services"][0].clone();
