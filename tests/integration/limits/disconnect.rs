@@ -86,4 +86,10 @@ fn a_worker_on_a_leaf_node_is_noticed() {
     fetch(&mut crashing, "$JS.hub.API");
     drop(crashing);
     assert_eq!(fetch(&mut survivor, "$JS.API").text(), "1");
+
+    // With the header, the largest message would exceed the leaf node's `max_payload`.
+    let largest = "x".repeat(1 << 20);
+    assert_eq!(survivor.request("jobs", &largest).json()["seq"], 2);
+    let job = edge.client().request("$JS.hub.API.CONSUMER.MSG.NEXT.JOBS.workers", "1");
+    assert_eq!((job.headers, job.payload.len()), (None, largest.len()));
 }

@@ -308,6 +308,8 @@ impl Stream {
         let is_new = deliveries == 1 && !consumer.pending.contains_key(&seq);
         let left = consumer.num_pending.saturating_sub(u64::from(is_new && !is_evicted));
         let (reply, size) = consumer.encode_reply(core, &stored, deliveries, left);
+        let holder_len = consumer.holder_header_len(&stored, bus.max_payload());
+        let size = size + holder_len.unwrap_or(0) as u64;
         if let Some(pull_index) = pull_index
             && consumer.waiting[pull_index].bytes_left.is_some_and(|left| left < size)
         {
@@ -326,7 +328,8 @@ impl Stream {
             }
         };
         let found = LoadedMessage { stored: &stored, body: &core.body };
-        let (header_len, body) = encode_body(found, consumer, pin.as_deref());
+        let (header_len, body) =
+            encode_body(found, consumer.config.headers_only, pin.as_deref(), holder_len.is_some());
         let message = Outgoing { to, reply: Some(&reply), header_len, body: &body };
         let kind = if is_new { Kind::Delivery } else { Kind::Redelivery };
         let sent = consumer.window.send(core.now, bus, message, kind, needs);
@@ -363,11 +366,11 @@ impl Stream {
 /// header applied.
 fn encode_body<'a>(
     found: LoadedMessage<'a>,
-    consumer: &Consumer,
+    headers_only: bool,
     pin: Option<&str>,
+    has_holder: bool,
 ) -> (u32, Cow<'a, [u8]>) {
-    let headers_only = consumer.config.headers_only;
-    if !headers_only && pin.is_none() && !consumer.tracks_holders() {
+    if !headers_only && pin.is_none() && !has_holder {
         return (found.stored.header_len, found.body.into());
     }
     let mut body = Vec::with_capacity(found.body.len() + 64);
@@ -379,7 +382,7 @@ fn encode_body<'a>(
         if let Some(pin) = pin {
             line(lines, "Nats-Pin-Id", pin);
         }
-        if consumer.tracks_holders() {
+        if has_holder {
             line(lines, routing::outbound::HOLDER_HEADER, super::disconnect::HOLDER_VALUE);
         }
     });
@@ -461,8 +464,7 @@ impl Consumer {
         } else {
             stored.body_len as usize - 2
         };
-        let size =
-            (stored.subject.len() + reply.len() + sent + self.holder_header_len(stored)) as u64;
+        let size = (stored.subject.len() + reply.len() + sent) as u64;
         reply.push(b'@');
         reply.extend_from_slice(&stored.subject);
         (reply, size)

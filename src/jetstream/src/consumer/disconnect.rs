@@ -16,21 +16,19 @@ use crate::core::Core;
 pub(super) const HOLDER_VALUE: &str = "1";
 
 impl Consumer {
-    /// Whether deliveries carry [`HOLDER_HEADER`].
-    pub(super) const fn tracks_holders(&self) -> bool {
-        self.options.redeliver_on_disconnect.is_some()
-    }
-
     /// The bytes that [`HOLDER_HEADER`] adds to a delivery, which count towards `max_bytes`.
-    pub(super) const fn holder_header_len(&self, stored: &Meta) -> usize {
+    ///
+    /// `None` without the option, and if the delivery would then exceed `max_payload`: a leaf node
+    /// would close its connection at every attempt.
+    pub(super) fn holder_header_len(&self, stored: &Meta, max_payload: u32) -> Option<usize> {
         const LINE: usize = HOLDER_HEADER.len() + ": \r\n".len() + HOLDER_VALUE.len();
-        if !self.tracks_holders() {
-            0
-        } else if stored.header_len == 0 && !self.config.headers_only {
-            LINE + "NATS/1.0\r\n\r\n".len()
-        } else {
-            LINE
+        self.options.redeliver_on_disconnect?;
+        if self.config.headers_only {
+            return Some(LINE);
         }
+        let added = if stored.header_len == 0 { LINE + "NATS/1.0\r\n\r\n".len() } else { LINE };
+        let size = stored.body_len as usize - "\r\n".len();
+        (size + added <= max_payload as usize).then_some(added)
     }
 
     /// Handles `-GONE` for the `deliveries`-th delivery of a message: shortens its ack wait to the
