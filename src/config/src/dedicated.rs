@@ -30,7 +30,7 @@ impl CpuList {
             let (first, last) = range.split_once('-').unwrap_or((range, range));
             let range = number(first).zip(number(last)).filter(|(first, last)| first <= last);
             let (first, last) = range.ok_or_else(|| {
-                format!("shard_cpus must list CPUs below {CPUS_MAX}, such as [2, 3] or \"2-5,8\"")
+                format!("shard_cpus must list CPUs below {CPUS_MAX}, such as \"2-5,8\"")
             })?;
             for cpu in first..=last {
                 if cpus.contains(&cpu) {

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use serde_json::json;
-use support::{Broker, Kind, OnPanic, eventually};
+use support::{Broker, Kind, OnPanic, eventually, root};
 
 /// The CPUs on which a thread may run; `None` if it has ended.
 fn allowed_cpus(task: &Path) -> Option<Vec<usize>> {
@@ -30,7 +30,7 @@ fn a_shard_has_its_cpu_to_itself() {
         return support::skipped("shard_cpus: there is only one CPU");
     };
     for io in ["auto", "epoll"] {
-        let config = format!("shard_cpus: [{cpu}]\nio: {io}\njetstream {{ store_dir: {{dir}} }}");
+        let config = format!("shard_cpus: {cpu}\nio: {io}\njetstream {{ store_dir: {{dir}} }}");
         let broker = Broker::with_config(Kind::Ringmesh { shards: 1 }, &config);
         // A durable publish starts the threads that work for the shard.
         let mut client = broker.client();
@@ -50,11 +50,22 @@ fn a_shard_has_its_cpu_to_itself() {
 #[test]
 fn cpus_that_cannot_be_used_fail_the_start() {
     for (config, error) in [
-        ("shard_cpus: [1022, 1023]", "cannot run on CPU"),
-        ("shard_cpus: [0, 0]", "lists CPU 0 twice"),
-        ("shard_cpus: [0]", "shards is 2, but shard_cpus lists 1"),
+        ("shard_cpus: \"1022-1023\"", "cannot run on CPU"),
+        ("shard_cpus: [0, 0,]", "lists CPU 0 twice"),
+        ("shard_cpus: 0", "shards is 2, but shard_cpus lists 1"),
     ] {
         let log = Broker::try_new(config).err().unwrap();
         assert!(log.contains(error), "{log}");
     }
+}
+
+#[test]
+fn the_documented_configuration_is_valid() {
+    let text = fs::read_to_string(root().join("docs/latency-tuning.md")).unwrap();
+    let (example, _) = text.split("```conf\n").nth(2).unwrap().split_once("```").unwrap();
+    assert!(example.contains("shard_cpus"), "{example}");
+    let home = tempfile::tempdir().unwrap();
+    fs::write(home.path().join("server.conf"), example).unwrap();
+    let output = Kind::DEFAULT.run(&["-t", "-c", "server.conf"], home.path());
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }
