@@ -565,8 +565,9 @@ impl JetStream {
         if !self.shared.serves_api() {
             if !self.ctx.options().defers_to_nats_server {
                 report.off_reason = self.nats_servers.off_reason();
-            } else if self.nats_servers.are_connected() {
-                // The streams are on nats-server members, so nothing is expected of this one.
+            } else if self.nats_servers.are_connected() || self.ctx.address().shard != 0 {
+                // The streams are on nats-server members, so nothing is expected of this one. Only
+                // the first shard knows whether they are connected, and reports it if they are not.
                 report.problems.clear();
             }
         }
