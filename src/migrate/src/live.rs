@@ -263,8 +263,8 @@ pub(crate) async fn reconcile(migration: &Migration, step: &Move) -> Result<()> 
     deletions.buffer_unordered(PIPELINE).try_collect().await
 }
 
-/// Completes the live copy of a stream that stands still. Returns its last sequence.
-pub(crate) async fn finish(migration: &Migration, step: &Move) -> Result<u64> {
+/// Completes the live copy of a stream that stands still.
+pub(crate) async fn finish(migration: &Migration, step: &Move) -> Result<verify::Copied> {
     let (destination, name, info) = (&migration.destination, step.name(), &step.origin.info);
     catch_up(migration, step, &info.state).await?;
     reconcile(migration, step).await?;
@@ -292,7 +292,8 @@ pub(crate) async fn finish(migration: &Migration, step: &Move) -> Result<u64> {
         stream::iter(&consumers).map(|consumer| replay::establish(destination, name, consumer));
     replays.buffer_unordered(8).try_collect::<()>().await?;
     verify::consumers(migration, step, &consumers).await?;
-    Ok(staging::await_replicas(destination, name).await?.state.last_seq)
+    let last_seq = staging::await_replicas(destination, name).await?.state.last_seq;
+    Ok(verify::Copied { last_seq, consumers })
 }
 
 /// Checks that the copy still has the last message of each source, since it has no bookmarks.

@@ -9,6 +9,7 @@ use crate::api::{PATIENCE, POLL_INTERVAL};
 use crate::error::{Error, Kind, Result};
 use crate::info::ConsumerInfo;
 use crate::plan::{Method, Move};
+use crate::verify::Copied;
 use crate::{Migration, live, quiet, report, staging, verify, whole};
 
 /// Streams that are copied at once. Ringmesh allows an account eight restores.
@@ -161,7 +162,7 @@ async fn cut_over(migration: &Migration, moves: &[Move]) -> Result<()> {
         });
         updates.buffer_unordered(PARALLEL).try_collect::<()>().await?;
     }
-    let checks = stream::iter(ends).map(|(step, last_seq)| check_open(migration, step, last_seq));
+    let checks = stream::iter(ends).map(|(step, copied)| check_open(migration, step, copied));
     checks.buffer_unordered(PARALLEL).try_collect::<()>().await?;
     for step in moves {
         remove_replaced_consumers(migration, step).await?;
@@ -205,14 +206,14 @@ async fn remove_replaced_consumers(migration: &Migration, step: &Move) -> Result
     Ok(())
 }
 
-/// Makes a copy complete, without opening it. Returns its last sequence.
-async fn complete<'a>(migration: &Migration, step: &'a Move) -> Result<(&'a Move, u64)> {
+/// Makes a copy complete, without opening it.
+async fn complete<'a>(migration: &Migration, step: &'a Move) -> Result<(&'a Move, Copied)> {
     let name = step.name();
     let mut finished = None;
     if step.method == Method::Live {
         match live::finish(migration, step).await {
-            Ok(last_seq) if last_seq == step.origin.info.state.last_seq => {
-                finished = Some(last_seq)
+            Ok(copied) if copied.last_seq == step.origin.info.state.last_seq => {
+                finished = Some(copied)
             }
             Ok(_) => migration.report.line(format!("{name}: copying it again: it ends elsewhere")),
             Err(error) if matches!(error.kind, Kind::Diverged | Kind::Api(_)) => {
@@ -222,16 +223,18 @@ async fn complete<'a>(migration: &Migration, step: &'a Move) -> Result<(&'a Move
             Err(error) => return Err(error.about(name)),
         }
     }
-    let last_seq = match finished {
-        Some(last_seq) => last_seq,
+    let copied = match finished {
+        Some(copied) => copied,
         None => persist(migration, name, async || whole::copy(migration, step).await).await?,
     };
     migration.report.line(format!("{name}: verified {}", report::size(&step.origin.info.state)));
-    Ok((step, last_seq))
+    Ok((step, copied))
 }
 
-/// Checks that an opened stream has resumed its sources without copying anything twice.
-async fn check_open(migration: &Migration, step: &Move, last_seq: u64) -> Result<()> {
+/// Checks that an opened stream has resumed its sources without copying anything twice, and that
+/// its consumers have kept their state.
+async fn check_open(migration: &Migration, step: &Move, copied: Copied) -> Result<()> {
+    let Copied { last_seq, consumers } = copied;
     let (name, deadline) = (step.name(), Instant::now() + PATIENCE / 12);
     let copy = loop {
         let copy = migration.destination.stream(name).await?;
@@ -248,5 +251,7 @@ async fn check_open(migration: &Migration, step: &Move, last_seq: u64) -> Result
             copy.state.last_seq
         )));
     }
-    Ok(())
+    verify::consumers(migration, step, &consumers).await.map_err(|error| {
+        Error::failed(format!("{name}: {error}. Unless it is in use, delete it and run this again"))
+    })
 }

@@ -13,6 +13,12 @@ use crate::plan::{Move, Stream};
 use crate::transfer::Snapshot;
 use crate::{Migration, staging};
 
+/// What a complete copy has, and must still have once it is open.
+pub(crate) struct Copied {
+    pub(crate) last_seq: u64,
+    pub(crate) consumers: Vec<Consumer>,
+}
+
 /// Whether a message may have expired by now, allowing for a difference between the clocks.
 pub(crate) fn may_expire(message: &Message, config: &Config) -> bool {
     expiry(message, config) <= crate::now()
@@ -77,9 +83,13 @@ impl Manifest {
             return Err(Error::diverged("the copy ends too early"));
         }
         // nats-server does not learn message ids from a restore, but its followers do, unless
-        // the stream is a mirror.
+        // the stream is a mirror. A new leader may not know all consumers yet, so one is elected
+        // only where they do not decide which messages are kept.
         if self.has_recent_ids && destination.is_nats_server() {
-            if copy.config.number("num_replicas") > 1 && !copy.config.has("mirror") {
+            if copy.config.number("num_replicas") > 1
+                && !copy.config.has("mirror")
+                && step.target.has_limits_retention()
+            {
                 let call = format!("STREAM.LEADER.STEPDOWN.{name}");
                 // A repeated request could hand the stream back to its first leader.
                 destination.call_once::<Value>(&call, &json!({}), PATIENCE / 6).await?;
@@ -196,7 +206,10 @@ pub(crate) async fn is_finished(
             copy.name == consumer.name
                 && (target.expires_messages()
                     || (has_same_position(copy, consumer)
-                        && copy.num_ack_pending <= consumer.num_ack_pending))
+                        && (copy.num_ack_pending == consumer.num_ack_pending
+                            || (copy.num_ack_pending < consumer.num_ack_pending
+                                && state.holes() > 0
+                                && target.has_limits_retention()))))
         })
     }))
 }

@@ -7,11 +7,11 @@ use crate::message::Message;
 use crate::plan::Move;
 use crate::sources::Trail;
 use crate::transfer::Snapshot;
-use crate::verify::{self, Manifest};
+use crate::verify::{self, Copied, Manifest};
 use crate::{Migration, staging};
 
-/// Makes and verifies an unfinished copy. Returns its last sequence.
-pub(crate) async fn copy(migration: &Migration, step: &Move) -> Result<u64> {
+/// Makes and verifies an unfinished copy.
+pub(crate) async fn copy(migration: &Migration, step: &Move) -> Result<Copied> {
     let (info, name) = (&step.origin.info, step.name());
     let mut consumers = consumers::read(migration, step).await?;
     let bookmarks = inspect(migration, step, &mut consumers).await?;
@@ -22,13 +22,25 @@ pub(crate) async fn copy(migration: &Migration, step: &Move) -> Result<u64> {
             config.set(limit, config.number(limit) + room);
         }
     }
+    // The replicas of a nats-server cluster learn of restored consumers one by one. Until all have,
+    // an interest stream could drop messages that seem to have no interest.
+    let defers_interest = config.text("retention") == "interest"
+        && config.number("num_replicas") > 1
+        && migration.destination.is_nats_server();
+    if defers_interest {
+        config.set("retention", "limits");
+    }
     let last_seq = transfer(migration, step, &config, &mut consumers, &bookmarks).await?;
     verify::consumers(migration, step, &consumers).await?;
+    if defers_interest {
+        config.set("retention", "interest");
+        migration.destination.update_stream(&config).await?;
+    }
     if last_seq > info.state.last_seq && !bookmarks.is_empty() {
         let text = format!("continues after sequence {last_seq}, to keep its sources' positions");
         migration.report.note(name, text);
     }
-    Ok(last_seq)
+    Ok(Copied { last_seq, consumers })
 }
 
 /// Reads the stream, if that is needed to find its bookmarks or the messages that a consumer has
