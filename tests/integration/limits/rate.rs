@@ -91,7 +91,8 @@ fn a_reload_limits_and_releases_an_open_connection() {
         subscriber.messages(3);
 
         broker.reload(&limited);
-        publisher.flush();
+        // The shards answer this request after they have applied the reload.
+        broker.monitor("/connz");
         send_three(&mut publisher);
         assert_held(&broker, &mut subscriber);
         let connections = broker.monitor("/connz")["connections"].clone();

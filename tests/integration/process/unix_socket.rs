@@ -110,12 +110,18 @@ mod full {
         let _broker = Broker::new(&example("conf", dir));
         std::fs::write(dir.join("main.go"), example("go", dir)).unwrap();
         let go = |args: &[&str]| {
-            let output = Command::new("go").args(args).current_dir(dir).output().unwrap();
+            let output = Command::new("go")
+                .args(args)
+                .env("CGO_ENABLED", "0")
+                .current_dir(dir)
+                .output()
+                .unwrap();
             assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
             String::from_utf8(output.stdout).unwrap()
         };
         go(&["mod", "init", "example"]);
         go(&["get", GO_CLIENT]);
-        assert!(go(&["run", "."]).starts_with("round trip "));
+        // With the flags of `scripts/tools cli`, most packages are in the build cache already.
+        assert!(go(&["run", "-gcflags=all=-l -dwarf=false", "."]).starts_with("round trip "));
     }
 }
