@@ -109,7 +109,7 @@ pub struct Flags {
     /// Busy polling: auto (default), off, always or a duration
     #[arg(long, value_name = "WHEN", value_parser = BusyPoll::parse, help_heading = SERVER)]
     pub(super) busy_poll: Option<BusyPoll>,
-    /// Run one shard on each of these CPUs, such as 2-3, and all other threads elsewhere
+    /// Dedicate each of these CPUs to one shard, such as 2-3
     #[arg(long, value_name = "CPUS", value_parser = crate::CpuList::parse, help_heading = SERVER)]
     pub(super) shard_cpus: Option<crate::CpuList>,
     /// Also accept clients on this Unix socket
