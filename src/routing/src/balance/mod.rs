@@ -127,7 +127,8 @@ impl Balancer {
             slots: Vec::new(),
             services: Services::default(),
             entries: Vec::new(),
-            votes: Vec::new(),
+            // The first votes are cast in a group's second review, long after its first request.
+            votes: Vec::with_capacity(16),
         }
     }
 
