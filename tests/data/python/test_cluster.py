@@ -293,7 +293,10 @@ class JetStream:
         await self.stream("shared")
         members = []
         for client in [self.client, self.client, self.inside]:
-            members.append(await client.jetstream(timeout=LIMIT).subscribe("shared.>", "group"))
+            # Nobody acknowledges, so a slow machine would see redeliveries after the default 30 s.
+            config = ConsumerConfig(ack_wait=3600)
+            js = client.jetstream(timeout=LIMIT)
+            members.append(await js.subscribe("shared.>", "group", config=config))
         for number in range(90):
             await self.js.publish("shared.x", str(number).encode())
         taken = []
