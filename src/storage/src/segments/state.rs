@@ -135,6 +135,11 @@ impl State {
         let meta = records.meta(record);
         let usage = record.usage();
         drop(records);
+        // The count comes from the manifest, and the live set from the segment's file.
+        let is_only = seq == live.first && live.next(seq + 1).is_none();
+        if is_only && self.segments[index].summary.usage.messages > 1 {
+            return Err(Miss::damaged(index));
+        }
         self.usage -= usage;
         self.segments[index].summary.usage -= usage;
         if is_erasure {
