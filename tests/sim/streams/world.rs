@@ -348,6 +348,8 @@ impl World {
         stream.messages.on_found(span, delivery.seq, &response.subject, &response.payload);
         if stream.is_strict() {
             delivery.pulled = span.sent.max(stream.messages.write_at(delivery.seq).unwrap().sent);
+            delivery.may_be_unrecorded = stream.was_unreplicated()
+                && self.machines.iter().any(|machine| machine.faults.has_failed);
             stream.consumers[consumer].on_delivery(&delivery, &stream.messages, clock_max);
             self.coverage.count("checked deliveries");
         }

@@ -64,13 +64,23 @@ pub struct Delivery {
     pub consumer_seq: u64,
     /// A time before the server has decided on it, such as that of its pull request.
     pub pulled: Tick,
+    /// It may come from the only replica after its store has failed. That stays readable, but
+    /// records nothing, so the delivery can be repeated after the restart.
+    pub may_be_unrecorded: bool,
 }
 
 impl Delivery {
     /// Parses `$JS.ACK.<stream>.<consumer>.<count>.<seq>.<consumer seq>.<time>.<pending>`.
     pub fn new(reply: String, pulled: Tick) -> Self {
         let number = |index| reply.split('.').nth(index).unwrap().parse().unwrap();
-        Self { count: number(4), seq: number(5), consumer_seq: number(6), reply, pulled }
+        Self {
+            count: number(4),
+            seq: number(5),
+            consumer_seq: number(6),
+            reply,
+            pulled,
+            may_be_unrecorded: false,
+        }
     }
 }
 
@@ -81,7 +91,7 @@ impl Consumer {
 
     /// Checks a delivery. No server's clock has passed `clock_max` yet.
     pub fn on_delivery(&mut self, delivery: &Delivery, messages: &Messages, clock_max: Time) {
-        let Delivery { reply, seq, count, consumer_seq, pulled } = delivery;
+        let Delivery { reply, seq, count, consumer_seq, pulled, may_be_unrecorded } = delivery;
         assert!(self.matches(*seq, messages), "{reply} does not match the filter");
         assert!(self.max_deliver.is_none_or(|max| *count <= max), "{reply} exceeds max_deliver");
         assert!(*seq > self.ack_floor.at(*pulled), "{reply} is below the ack floor");
@@ -98,7 +108,9 @@ impl Consumer {
         // checks hold however long a delivery has been on its way.
         if *count > 1 || self.max_deliver.is_some() {
             assert!(!progress.received.contains(count), "{reply} repeats a delivery count");
-            progress.received.push(*count);
+            if !may_be_unrecorded {
+                progress.received.push(*count);
+            }
             let done = progress.done.unwrap_or(Tick::MAX);
             let is_later = |(sent, last): &(Tick, u64)| *sent > done && last < consumer_seq;
             assert!(!self.infos.iter().any(is_later), "{reply} is delivered after its ack");

@@ -127,6 +127,11 @@ impl Stream {
         }
     }
 
+    /// Whether the stream has had only one replica at some time.
+    pub const fn was_unreplicated(&self) -> bool {
+        self.replicas_min == 1
+    }
+
     pub fn on_scaling(&mut self, replicas: usize) {
         self.replicas_min = self.replicas_min.min(replicas);
         self.check_casualties();
