@@ -155,6 +155,9 @@ class Comparison(Stores):
             async def complete():
                 facts = await describe(client)
                 self.assertEqual(sum(isinstance(key, str) for key in facts), streams)
+                if streams == len(STREAMS):
+                    # A nats-server cluster lists a consumer only once that has elected its leader.
+                    self.assertLessEqual(CONSUMERS.keys(), facts.keys())
                 return facts
 
             return {**await eventually(complete), **await carry_on(client)}
