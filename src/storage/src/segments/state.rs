@@ -133,13 +133,10 @@ impl State {
         let records = self.records(index, seq)?;
         let record = records.find(seq).ok_or_else(|| Miss::damaged(index))?;
         let meta = records.meta(record);
-        let usage = record.usage();
-        drop(records);
-        // The count comes from the manifest, and the live set from the segment's file.
+        // The segment ends with its last live message, even if the manifest counts more.
         let is_only = seq == live.first && live.next(seq + 1).is_none();
-        if is_only && self.segments[index].summary.usage.messages > 1 {
-            return Err(Miss::damaged(index));
-        }
+        let usage = if is_only { self.segments[index].summary.usage } else { record.usage() };
+        drop(records);
         self.usage -= usage;
         self.segments[index].summary.usage -= usage;
         if is_erasure {
