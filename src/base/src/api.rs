@@ -334,25 +334,26 @@ impl Call<'_> {
 
 impl Endpoint {
     fn capture<'a>(&'static self, subject: &'a str) -> Option<Call<'a>> {
-        let mut call = Call { endpoint: self, names: [None; 2], tail: None };
-        let mut names = call.names.iter_mut();
-        let mut rest = Some(subject);
-        for expected in self.pattern.split('.') {
-            let remaining = rest.take().filter(|rest| !rest.is_empty())?;
-            if expected == ">" {
-                call.tail = Some(remaining);
-                break;
-            }
-            let mut parts = remaining.splitn(2, '.');
-            let token = parts.next().filter(|token| !token.is_empty())?;
-            rest = parts.next();
-            if expected == "*" {
-                *names.next().expect("a pattern has at most two names") = Some(token);
-            } else if expected != token {
-                return None;
+        let mut names = [None; 2];
+        let mut free_names = names.iter_mut();
+        // Patterns are ASCII and a name ends at a dot, so `at` is always a character boundary.
+        let mut at = 0;
+        for expected in self.pattern.bytes() {
+            let rest = &subject.as_bytes()[at..];
+            let first = *rest.first()?;
+            match expected {
+                b'>' => return Some(Call { endpoint: self, names, tail: Some(&subject[at..]) }),
+                b'*' if first != b'.' => {
+                    let len = rest.iter().take_while(|byte| **byte != b'.').count();
+                    *free_names.next().expect("a pattern has at most two names") =
+                        Some(&subject[at..at + len]);
+                    at += len;
+                }
+                _ if first == expected => at += 1,
+                _ => return None,
             }
         }
-        rest.is_none().then_some(call)
+        (at == subject.len()).then_some(Call { endpoint: self, names, tail: None })
     }
 }
 

@@ -22,6 +22,16 @@ pub const SUBJECT: u64 = 50;
 pub const CHANGE: u64 = 2_000;
 /// The cost of verifying a signature, and possibly a JWT, during authentication.
 pub const SIGNATURE: u64 = 100_000;
+/// The cost of handling a message for JetStream, such as a publish to a stream or an
+/// acknowledgement, apart from its bytes.
+const STREAM_MESSAGE: u64 = 2_000;
+/// The cost of a consumer's delivery, apart from its bytes and its routing.
+pub const STREAM_DELIVERY: u64 = 1_500;
+/// The cost of describing a stream or a consumer for monitoring.
+pub const DESCRIPTION: u64 = 20_000;
+/// The cost of each step in a connection's life that needs the kernel: greeting it, handling its
+/// CONNECT, and closing its socket.
+pub const SOCKET: u64 = 15_000;
 /// The cost of any other operation, such as PING.
 pub const OPERATION: u64 = 60;
 /// Bytes received or sent per unit.
@@ -31,6 +41,12 @@ const BYTES_PER_UNIT: u64 = 4;
 #[must_use]
 pub const fn bytes(count: u64) -> u64 {
     count / BYTES_PER_UNIT
+}
+
+/// The cost of handling a message of this many bytes for JetStream, which copies and checksums them.
+#[must_use]
+pub const fn stream_message(len: usize) -> u64 {
+    STREAM_MESSAGE + len as u64
 }
 
 thread_local! {

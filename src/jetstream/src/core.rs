@@ -110,6 +110,8 @@ pub(crate) struct Core {
     pub(crate) events: Vec<Event>,
     /// Work charged to the current turn, in subject visits.
     pub(crate) visited: Rc<Cell<u64>>,
+    /// The work budget of the current turn, in subject visits.
+    pub(crate) visits_max: u64,
     /// The trace event of the current message, if it is traced.
     pub(crate) trace_event: Option<Step>,
     /// The time from a change of a stream to its commit.
@@ -117,7 +119,7 @@ pub(crate) struct Core {
     last_id: u32,
 }
 
-/// The work budget of one event loop turn, in subject visits.
+/// The work budget of a turn until the host sets one, in subject visits.
 const VISITS_PER_TURN: u64 = 20_000;
 /// Subject visits after which a request that searches once per message starts no further search.
 pub(crate) const VISITS_PER_REQUEST: u64 = 1_000_000;
@@ -140,13 +142,18 @@ pub(crate) enum Event {
 impl Core {
     /// Whether the turn's work budget is exhausted.
     pub(crate) fn is_budget_spent(&self) -> bool {
-        self.visited.get() > VISITS_PER_TURN
+        self.visited.get() > self.visits_max
     }
 
     /// Charges work to the current turn. The unit is one subject visit,
     /// [`base::work::SUBJECT`].
     pub(crate) fn charge(&self, visits: usize) {
         self.visited.set(self.visited.get() + visits as u64);
+    }
+
+    /// Like [`charge`](Self::charge), in the unit of [`base::work`].
+    pub(crate) fn charge_work(&self, work: u64) {
+        self.visited.set(self.visited.get() + work / base::work::SUBJECT);
     }
 
     pub(crate) fn new(
@@ -182,6 +189,7 @@ impl Core {
             paused_gets: Slab::new(),
             events: Vec::new(),
             visited: Rc::default(),
+            visits_max: VISITS_PER_TURN,
             trace_event: None,
             commit_latency: Hist::new(),
             last_id: 0,

@@ -89,4 +89,4 @@ pub(super) async fn scan(
 }
 
 /// Slots scanned per request, which takes a shard some tens of microseconds.
-const SLICE_SLOTS: u32 = 256;
+const SLICE_SLOTS: u32 = 128;

@@ -96,9 +96,12 @@ pub(super) async fn jsz(source: &dyn Source, params: Params) -> Jsz {
         account,
         ..Default::default()
     };
-    let report = report(source, request).await;
+    let report = report(source, JetStreamRequest { streams: false, ..request.clone() }).await;
     let has_streams = report.is_some();
-    let report = report.unwrap_or_default();
+    let mut report = report.unwrap_or_default();
+    if streams {
+        add_streams(&mut report, source, request).await;
+    }
     Jsz {
         stats: Stats::new(&report),
         server_id: source.details().server_id.clone(),
@@ -122,6 +125,29 @@ pub(super) async fn jsz(source: &dyn Source, params: Params) -> Jsz {
             .take(list_limit(limit))
             .map(|(id, account)| AccountDetail::new(id, account, &source.accounts()))
             .collect(),
+    }
+}
+
+/// Adds the streams to the accounts of a report, page by page.
+async fn add_streams(report: &mut JetStreamReport, source: &dyn Source, request: JetStreamRequest) {
+    let mut cursors = Vec::new();
+    loop {
+        let page = JetStreamRequest { page: Some(std::mem::take(&mut cursors)), ..request.clone() };
+        let page = ReportRequest { jetstream: Some(page), ..ReportRequest::default() };
+        for ShardReport { shard, jetstream, .. } in source.reports(page).await {
+            let Some(page) = jetstream else { continue };
+            // Cursors are indexed by shard, and a shard may have returned no page.
+            cursors.resize(shard.index(), None);
+            cursors.push(page.next_page);
+            for (name, found) in page.details {
+                if let Some(account) = report.details.get_mut(&name) {
+                    account.streams.extend(found.streams);
+                }
+            }
+        }
+        if cursors.iter().all(Option::is_none) {
+            return;
+        }
     }
 }
 

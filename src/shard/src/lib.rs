@@ -141,6 +141,7 @@ pub struct Engine {
     input_sources: io::read::InputSources,
     starved: io::receive::Starved,
     budget: scheduling::budget::Budget,
+    churn: scheduling::churn::Churn,
     teardowns: subscriptions::teardown::Teardowns,
     backpressure: scheduling::backpressure::Backpressure,
     memory_limit: scheduling::memory_limit::MemoryLimit,
@@ -213,6 +214,7 @@ impl Engine {
             input_sources: io::read::InputSources::default(),
             starved: io::receive::Starved::default(),
             budget: scheduling::budget::Budget::new(),
+            churn: scheduling::churn::Churn::default(),
             teardowns: subscriptions::teardown::Teardowns::default(),
             backpressure: scheduling::backpressure::Backpressure::new(now),
             memory_limit: scheduling::memory_limit::MemoryLimit::default(),
@@ -260,6 +262,7 @@ impl Engine {
         self.telemetry.latency.begin_turn(arrived_at);
         self.counters.turns += 1;
         self.input_sources = io::read::InputSources::default();
+        self.churn.begin_turn(self.bulk_work());
         self.continue_teardowns();
         protocols::route::decode_deferred(self);
     }
@@ -292,6 +295,7 @@ impl Engine {
     pub fn end_turn(&mut self, clock: &dyn Fn() -> Time) {
         let should_yield = self.should_yield();
         if !should_yield {
+            self.continue_churn();
             self.serve_waiting();
         }
         self.expire();
@@ -348,6 +352,7 @@ impl Engine {
             && self.routes.is_idle()
             && self.starved.is_empty()
             && self.budget.is_empty()
+            && self.churn.is_empty()
             && self.teardowns.is_empty()
             && self.jetstream_host.is_idle(self.backpressure.full_routes())
             && self.mqtt.is_idle()
@@ -362,6 +367,7 @@ impl Engine {
     pub fn has_ended(&self) -> bool {
         self.accepting.is_shutting_down()
             && self.links.is_empty()
+            && self.churn.is_empty()
             && self.jetstream_host.has_ended()
     }
 

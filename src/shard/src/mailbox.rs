@@ -11,6 +11,7 @@ use routing::mailbox::{
 use routing::router::{CachedPublish, Message, Origin, RemoteTarget, Requester, names};
 
 use super::imports::responses::ImportedRequest;
+use super::scheduling::churn::Step;
 use super::subscriptions::cluster_barrier::BarrierWaiter;
 use super::subscriptions::shard_barrier::Upstream;
 use super::{Engine, ShardEvent};
@@ -72,7 +73,7 @@ impl Engine {
         while let Some(command) = self.mail.next_command() {
             self.on_command(command);
         }
-        let bulk_work = self.budget.bulk_work(self.now, self.options.work_per_turn);
+        let bulk_work = self.bulk_work();
         self.budget.begin_part(bulk_work.min(self.options.work_per_turn / BUDGET_DIVISOR));
         for _ in 0..MESSAGES_PER_TURN {
             let Some((from, message)) = self.next_shard_message() else { return };
@@ -115,7 +116,9 @@ impl Engine {
 
     fn on_shard_message(&mut self, from: ShardId, message: ShardMessage) {
         match message {
-            ShardMessage::Adopt { socket, peer, kind } => self.adopt(socket, peer, kind),
+            ShardMessage::Adopt { socket, peer, kind } => {
+                self.pace(Step::Adopt { socket, peer, kind });
+            }
             ShardMessage::Interest(side, interest) => {
                 self.budget.spend_change();
                 self.on_shard_interest(from, side, &interest);

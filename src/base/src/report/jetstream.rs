@@ -29,6 +29,9 @@ pub struct JetStreamRequest {
     /// A consumer of that stream whose existence is checked, and the only one to describe; empty
     /// to check none and describe all.
     pub consumer: String,
+    /// Describe only as many streams as a turn allows, and report nothing else. Holds each shard's
+    /// [`next_page`](JetStreamReport::next_page), and is empty for the first page.
+    pub page: Option<Vec<Option<u64>>>,
 }
 
 /// The first of the account, stream and consumer of a [`JetStreamRequest`] that does not exist.
@@ -134,6 +137,8 @@ pub struct JetStreamReport {
     pub problems: Vec<JetStreamProblem>,
     /// What the request names, but does not exist.
     pub missing: Option<MissingAsset>,
+    /// The group at which the shard's next [page](JetStreamRequest::page) begins, if it has one.
+    pub next_page: Option<u64>,
 }
 
 impl JetStreamReport {

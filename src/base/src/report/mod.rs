@@ -69,6 +69,17 @@ pub struct ReportRequest {
     pub jetstream_metrics: Option<MetricsRequest>,
 }
 
+impl ReportRequest {
+    /// Whether this request continues a scan. Its report omits the totals that take a pass over all
+    /// connections or accounts, which would make the scan quadratic.
+    #[must_use]
+    pub fn is_continuation(&self) -> bool {
+        let tables = [self.connections, self.closed, self.subscriptions, self.route_subscriptions];
+        tables.into_iter().flatten().any(|slots| slots.from > 0)
+            || self.jetstream.as_ref().is_some_and(|request| request.page.is_some())
+    }
+}
+
 /// The slots `from..to` of a slab. Vacant and out-of-range slots are skipped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Slots {

@@ -102,7 +102,8 @@ impl Stream {
             let mut served = 0;
             while self.deliver_one(slot, core, bus, &mut acked) == Flow::Continue {
                 served += 1;
-                core.charge(1 + self.consumers[slot].waiting.len() / 32);
+                core.charge_work(base::work::STREAM_DELIVERY);
+                core.charge(self.consumers[slot].waiting.len() / 32);
                 if served == DELIVERIES_PER_TURN || core.is_budget_spent() {
                     self.consumers[slot].wake(core, stream_slot);
                     break;

@@ -89,6 +89,12 @@ pub const FORMAT_LEVEL: u32 = 1;
 /// window takes a round trip.
 const CATCHUP_BYTES_MIN: u64 = 4096;
 
+/// The bytes of replicated entries that a replica applies per unit of work. A shard is charged one
+/// unit for each byte that it receives, so it applies faster than it reads.
+const APPLIED_BYTES_PER_WORK: u64 = 2;
+/// The bytes that a replica may apply in even the shortest turn.
+const APPLIED_BYTES_MIN: u64 = 4096;
+
 /// What the shards of one server share.
 #[derive(Debug)]
 pub struct SharedState {
@@ -332,6 +338,13 @@ impl JetStream {
         self.ctx.streams.begin_turn(clocks);
     }
 
+    /// Limits the [work](base::work) of each part of the following turns: deliveries, timers, tasks
+    /// and applying replicated entries.
+    pub fn set_work_limit(&mut self, work: u64) {
+        self.ctx.streams.core.visits_max = work / base::work::SUBJECT;
+        self.ctx.node.set_apply_bytes((work * APPLIED_BYTES_PER_WORK).max(APPLIED_BYTES_MIN));
+    }
+
     /// Whether a message is a packet from another server, which must not queue behind tenants.
     #[must_use]
     pub const fn is_replication(message: &Delivered) -> bool {
@@ -561,6 +574,9 @@ impl JetStream {
 
     /// Returns this shard's totals, and the details that `request` selects.
     pub fn report(&mut self, request: &JetStreamRequest, bus: &dyn MessageBus) -> JetStreamReport {
+        if let Some(cursors) = &request.page {
+            return report::page(request, cursors, &self.handlers.replicas, &mut self.ctx, bus);
+        }
         let mut report = report::report(request, &self.handlers.replicas, &mut self.ctx, bus);
         if !self.shared.serves_api() {
             if !self.ctx.options().defers_to_nats_server {

@@ -6,7 +6,7 @@ use base::ids::AccountId;
 use base::report::{
     JetStreamAccount, JetStreamProblem, JetStreamReport, JetStreamRequest, MissingAsset,
 };
-use replication::{Assignment, DataLoss, Unhealthy};
+use replication::{Assignment, DataLoss, GroupId, Unhealthy};
 use serde_json::{Value, json};
 use storage::{Health, Partition};
 
@@ -64,6 +64,33 @@ pub(super) fn report(
     for assignment in &detailed {
         add_details(&mut report, request, assignment, replicas, ctx, bus);
     }
+    report
+}
+
+/// Describes this shard's streams from its cursor on, until the turn's budget is spent.
+pub(super) fn page(
+    request: &JetStreamRequest,
+    cursors: &[Option<u64>],
+    replicas: &Replicas,
+    ctx: &mut Context,
+    bus: &dyn MessageBus,
+) -> JetStreamReport {
+    let mut report = JetStreamReport::default();
+    let mut cursor = cursors.get(ctx.address().shard as usize).copied().unwrap_or(Some(0));
+    while let Some(from) = cursor
+        && !ctx.streams.core.is_budget_spent()
+    {
+        let Some(assignment) = ctx.node.hosted_groups_from(GroupId(from)).next().cloned() else {
+            return report;
+        };
+        cursor = assignment.group.0.checked_add(1);
+        ctx.streams.core.charge(1);
+        if request.account.is_empty() || request.account == assignment.namespace {
+            report.details.entry(assignment.namespace.clone()).or_default();
+            add_details(&mut report, request, &assignment, replicas, ctx, bus);
+        }
+    }
+    report.next_page = cursor;
     report
 }
 
@@ -166,6 +193,8 @@ fn add_details(
             follower_detail(assignment, request, ctx)
         };
         let Some(mut detail) = detail else { return };
+        let consumers = detail.get("consumer_detail").and_then(Value::as_array).map_or(0, Vec::len);
+        ctx.streams.core.charge_work((1 + consumers as u64) * base::work::DESCRIPTION);
         if request.raft && ctx.is_clustered() {
             view::add_group_names(&mut detail, assignment);
         }

@@ -213,6 +213,11 @@ impl Groups {
         self.shard.links.set_credit(node, bytes);
     }
 
+    /// Changes [`Limits::apply_bytes`] for the following turns.
+    pub fn set_apply_bytes(&mut self, bytes: u64) {
+        self.shard.limits.apply_bytes = bytes;
+    }
+
     /// Handles a frame from another shard. It names its sender. Malformed input is dropped.
     pub fn handle_frame(&mut self, now: Time, frame: Bytes) {
         self.shard.now = now;

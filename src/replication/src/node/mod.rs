@@ -193,6 +193,11 @@ impl Node {
         }
     }
 
+    /// Changes [`Limits::apply_bytes`](group::Limits::apply_bytes) for the following turns.
+    pub fn set_apply_bytes(&mut self, bytes: u64) {
+        self.shard.groups.set_apply_bytes(bytes);
+    }
+
     /// Sets the bytes per turn that this shard may send to a server; see [`Groups::set_credit`].
     ///
     /// [`Groups::set_credit`]: group::Groups::set_credit

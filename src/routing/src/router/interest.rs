@@ -116,13 +116,20 @@ impl Router {
     }
 
     /// Visits the account and subject of the subscriptions added since the last call. The first
-    /// call starts the recording; from then on, the caller must call it in every turn.
+    /// call starts the recording; from then on, the caller must call it in every turn in which
+    /// [`has_new_interest`](Self::has_new_interest) holds.
     pub fn take_new_interest(&mut self, mut visit: impl FnMut(AccountId, &[u8])) {
         for id in self.new_interest.get_or_insert_default().drain(..) {
             if let Some(subscription) = self.subscriptions.get(id.index()) {
                 visit(subscription.account, &subscription.subject);
             }
         }
+    }
+
+    /// Whether [`take_new_interest`](Self::take_new_interest) has anything to visit.
+    #[must_use]
+    pub fn has_new_interest(&self) -> bool {
+        self.new_interest.as_ref().is_some_and(|added| !added.is_empty())
     }
 
     /// Removes a subscription.

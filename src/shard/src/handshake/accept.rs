@@ -11,6 +11,7 @@ use routing::mailbox::{ListenerKind, ShardMessage};
 use routing::outbound::{Link, ReceiveMode};
 
 use crate::Engine;
+use crate::scheduling::churn::Step;
 
 /// Whether the shard still accepts connections.
 #[derive(Default)]
@@ -62,7 +63,7 @@ impl Engine {
         if !self.admit_descriptor(socket.id(), kind) {
             self.close_socket(socket);
         } else if shard == self.mail.shard {
-            self.adopt(socket, peer, kind);
+            self.pace(Step::Adopt { socket, peer, kind });
         } else {
             self.mail.post(shard, ShardMessage::Adopt { socket, peer, kind });
         }

@@ -16,9 +16,10 @@ use base::ids::ConnSlot;
 use base::report::{ConnectionReport, End as ReportedEnd};
 use conn::{Disconnect, Input, Phase, Timer};
 use ring::{Direction, Op};
-use routing::outbound::Closing;
+use routing::outbound::{Closing, Link};
 
 use crate::handshake::websocket;
+use crate::scheduling::churn::Step;
 use crate::scheduling::timers::LINGER;
 use crate::subscriptions::teardown::EndedSession;
 use crate::telemetry::incidents::Recipient;
@@ -150,11 +151,11 @@ impl Engine {
             link.discard(pool);
             self.sends.count_pending(link);
             if let Some(socket) = link.take_socket() {
-                self.shared.lent_descriptors.release(socket.id());
-                self.ops.push((token, Op::Close { socket }));
+                self.pace(Step::Close(socket));
             }
         }
-        if link.closing == Closing::Gone && !link.is_tearing_down {
+        let is_unused = |link: &Link| link.closing == Closing::Gone && !link.is_tearing_down;
+        if self.links.at(slot).is_some_and(is_unused) {
             self.links.remove(slot);
         }
     }

@@ -120,7 +120,8 @@ impl Engine {
         if is_route || !bytes.eq_ignore_ascii_case(encode::PONG) {
             publisher.last_read_at = self.now;
         }
-        if !publisher.is_paused() && self.budget.is_turn_over() {
+        self.pace_connect(slot);
+        if self.budget.is_turn_over() && !self.sessions.is_paused(slot) {
             self.await_turn(slot);
         }
         if self.sessions.is_paused(slot) {

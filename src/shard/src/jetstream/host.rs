@@ -3,6 +3,9 @@
 //!
 //! A turn's messages are stored before any is delivered, and its responses to a client share one
 //! send. Messages that JetStream publishes to itself are handled in the next turn.
+//!
+//! A connection pays for JetStream's work when its message is queued, so a turn reads no more than
+//! JetStream can handle within the shard's budget. An idle JetStream is not run at all.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -35,8 +38,8 @@ pub(crate) struct JetStreamHost {
     inbox: Inbox,
     /// Rejections are not logged again before this time.
     quiet_until: Time,
-    /// Batches are limited to [`STEP`] until this time.
-    steps_until: Time,
+    /// What JetStream has asked for after its last run.
+    schedule: Schedule,
     /// The start of the last turn in which JetStream ran.
     ran_at: Time,
     /// Packets from other shards.
@@ -48,6 +51,18 @@ pub(crate) struct JetStreamHost {
     offline_servers: Vec<String>,
     /// Kept for a JetStream that a reload starts.
     registered_pool: Option<ring::RegisteredPool>,
+}
+
+/// When JetStream needs to run without new input.
+#[derive(Clone, Copy, Default)]
+enum Schedule {
+    /// In the next turn: it has work left, or was changed since its last run.
+    #[default]
+    Busy,
+    /// In every turn, because it may wait for a full route. The shard may sleep until the deadline.
+    Polling(Option<Time>),
+    /// At the deadline.
+    Idle(Option<Time>),
 }
 
 /// Recovers a shard's store on its thread, given the cluster name and the time.
@@ -80,17 +95,6 @@ const RESIGN_TIMEOUT: Duration = Duration::from_secs(1);
 /// The interval of replication's heartbeats.
 const OVERDUE_AFTER: Duration = Duration::from_millis(100);
 
-/// Messages per turn while the shard also has core NATS traffic, to bound its latency.
-const STEP: usize = 128;
-/// How long the limit applies after the last core NATS delivery.
-const STEPS_FOR: Duration = Duration::from_millis(20);
-/// The backlog above which the limit is lifted, because publishers can outpace it.
-const WAITING_MAX: usize = 2048;
-/// The most messages that a turn processes, which is more than a turn can read.
-const BACKLOG: usize = 16_384;
-/// Extra budget per message while the backlog is twice that. Ordinary publications then drain
-/// faster than a route, which is never throttled, can add them; expensive requests gain nothing.
-const CATCH_UP_WORK: u64 = 1_000;
 /// The shortest interval between two warnings about rejected messages.
 const WARNING_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -121,7 +125,20 @@ impl JetStreamHost {
     pub(crate) fn next_deadline(&self) -> Option<Time> {
         let resigning =
             if let Phase::Resigning(deadline, _) = self.phase { Some(deadline) } else { None };
-        self.jetstream.as_ref()?.next_deadline().into_iter().chain(resigning).min()
+        match self.schedule {
+            Schedule::Busy => resigning,
+            Schedule::Polling(at) | Schedule::Idle(at) => at.into_iter().chain(resigning).min(),
+        }
+    }
+
+    /// Whether a run would find anything to do. JetStream also polls what other shards publish, such
+    /// as the state of the disk, so a shard that is awake anyway runs it now and then.
+    fn is_due(&self, now: Time, full_routes: &FullRoutes) -> bool {
+        let Schedule::Idle(deadline) = self.schedule else { return true };
+        deadline.is_some_and(|at| at <= now)
+            || now.since(self.ran_at) >= OVERDUE_AFTER
+            || !matches!(self.phase, Phase::Running)
+            || !self.is_idle(full_routes)
     }
 
     /// Whether JetStream must run even in a turn that yields to core NATS traffic. On a busy
@@ -129,11 +146,6 @@ impl JetStreamHost {
     pub(crate) fn is_overdue(&self, now: Time) -> bool {
         now.since(self.ran_at) >= OVERDUE_AFTER
             && self.jetstream.as_deref().is_some_and(JetStream::is_clustered)
-    }
-
-    /// A page of `/metrics`.
-    pub(crate) fn metrics(&mut self, request: &MetricsRequest) -> Option<MetricsPage> {
-        self.jetstream.as_mut()?.metrics(request)
     }
 
     /// JetStream's latency histograms.
@@ -152,7 +164,8 @@ impl JetStreamHost {
     }
 
     /// Records that a hub lets this server extend its JetStream.
-    pub(crate) fn on_hub_accepted(&self) {
+    pub(crate) fn on_hub_accepted(&mut self) {
+        self.schedule = Schedule::Busy;
         if let Some(shared) = &self.shared {
             shared.on_hub_accepted();
         }
@@ -168,12 +181,6 @@ impl JetStreamHost {
         self.barriers.entry(number).and_modify(|left| *left -= 1);
     }
 
-    /// How many messages this turn handles.
-    fn step(&self, now: Time) -> usize {
-        let waiting = self.inbox.len();
-        if now < self.steps_until && waiting <= WAITING_MAX { waiting.min(STEP) } else { waiting }
-    }
-
     /// Whether any queued message can be processed now.
     pub(crate) fn has_messages(&self, full_routes: &FullRoutes) -> bool {
         let Some(jetstream) = &self.jetstream else { return false };
@@ -185,7 +192,7 @@ impl JetStreamHost {
         !self.has_messages(full_routes)
             && self.packets.is_empty()
             && !self.barriers.values().any(|left| *left == 0)
-            && self.jetstream.as_ref().is_none_or(|jetstream| jetstream.is_idle())
+            && (self.jetstream.is_none() || !matches!(self.schedule, Schedule::Busy))
     }
 }
 
@@ -195,6 +202,7 @@ impl Engine {
         self.jetstream_host.shared = Some(jetstream.shared());
         self.jetstream_host.jetstream = Some(Box::new(jetstream));
         self.jetstream_host.phase = Phase::Recovering;
+        self.jetstream_host.schedule = Schedule::Busy;
         self.router.take_new_interest(|_, _| {});
         if let Some(options) = &self.options.jetstream {
             self.jetstream_host.inbox = Inbox::new(options.inbox_limits);
@@ -221,6 +229,7 @@ impl Engine {
     pub(crate) fn file_completed(&mut self, token: Token, outcome: FileOutcome) {
         if let Some(jetstream) = &mut self.jetstream_host.jetstream {
             jetstream.complete(token, outcome);
+            self.jetstream_host.schedule = Schedule::Busy;
         }
     }
 
@@ -243,6 +252,7 @@ impl Engine {
             let account = message.account;
             message.requester.clone_from(&requester);
             let is_for_stream = jetstream::is_stream_id(message.subscription);
+            self.router.work += work::stream_message(message.body.len());
             if self.jetstream_host.inbox.push(message, ingress) {
                 self.router.load.congested = Some(account);
             } else {
@@ -260,6 +270,7 @@ impl Engine {
     /// Queues a message of another account. Its publisher is not throttled, or an importer could
     /// stall the exporter.
     pub(crate) fn enqueue_imported(&mut self, message: Delivered) {
+        self.router.work += work::stream_message(message.body.len());
         self.jetstream_host.inbox.push(message, Ingress::Shared);
     }
 
@@ -303,10 +314,12 @@ impl Engine {
         &mut self,
         request: &JetStreamRequest,
     ) -> Option<JetStreamReport> {
-        let mut jetstream = self.jetstream_host.jetstream.take()?;
-        let report = jetstream.report(request, self);
-        self.jetstream_host.jetstream = Some(jetstream);
-        Some(report)
+        self.with_jetstream(|jetstream, engine| jetstream.report(request, engine))
+    }
+
+    /// A page of `/metrics`.
+    pub(crate) fn jetstream_metrics(&mut self, request: &MetricsRequest) -> Option<MetricsPage> {
+        self.with_jetstream(|jetstream, _| jetstream.metrics(request))?
     }
 
     /// Hands this shard's leaderships to other servers.
@@ -362,23 +375,41 @@ impl Engine {
         self.begin_cluster_barrier(BarrierWaiter { shard: self.mail.shard, token });
     }
 
-    /// Moves JetStream out of the engine for a call that borrows both.
-    fn with_jetstream(&mut self, act: impl FnOnce(&mut JetStream, &mut Self)) {
-        if let Some(mut jetstream) = self.jetstream_host.jetstream.take() {
-            jetstream.begin_turn(self.clocks());
-            act(&mut jetstream, self);
-            self.jetstream_host.jetstream = Some(jetstream);
+    /// Moves JetStream out of the engine for a call that borrows both. `None` if it is disabled.
+    fn with_jetstream<T>(&mut self, act: impl FnOnce(&mut JetStream, &mut Self) -> T) -> Option<T> {
+        let mut jetstream = self.jetstream_host.jetstream.take()?;
+        self.jetstream_host.schedule = Schedule::Busy;
+        jetstream.begin_turn(self.clocks());
+        jetstream.set_work_limit(self.bulk_work());
+        let result = act(&mut jetstream, self);
+        self.jetstream_host.jetstream = Some(jetstream);
+        Some(result)
+    }
+
+    /// Runs JetStream for one turn, if it has anything to do.
+    pub(crate) fn run_jetstream(&mut self) {
+        let host = &self.jetstream_host;
+        let is_due = host.jetstream.is_some()
+            && (host.is_due(self.now, self.backpressure.full_routes())
+                || self.router.has_new_interest());
+        if !is_due {
+            return;
+        }
+        // No connection pays for what JetStream publishes.
+        let unpaid_work = self.router.work;
+        let status = self.with_jetstream(|jetstream, engine| {
+            engine.run_turn(jetstream);
+            jetstream.extension_status()
+        });
+        self.router.work = unpaid_work;
+        if let Some(status) = status {
+            crate::protocols::leaf::set_extension_status(self, status);
         }
     }
 
-    /// Runs JetStream for one turn: queued messages, deliveries and timers.
-    pub(crate) fn run_jetstream(&mut self) {
-        let Some(mut jetstream) = self.jetstream_host.jetstream.take() else { return };
-        jetstream.begin_turn(self.clocks());
+    /// Handles queued messages, deliveries and timers, and takes JetStream's output.
+    fn run_turn(&mut self, jetstream: &mut JetStream) {
         self.jetstream_host.ran_at = self.now;
-        if self.budget.has_delivered(self.counters.out_msgs) {
-            self.jetstream_host.steps_until = self.now + STEPS_FOR;
-        }
         let host = &mut self.jetstream_host;
         host.packets.drain(..).for_each(|packet| jetstream.handle_packet(&packet));
         while let Some(message) = host.inbox.pop_replication() {
@@ -389,15 +420,15 @@ impl Engine {
             jetstream.on_barrier(number);
         }
         jetstream.poll(self);
-        self.enqueue_forwarded(&mut jetstream);
-        self.respond_to_rejected(&mut jetstream);
-        self.serve_inbox(&mut jetstream);
+        self.enqueue_forwarded(jetstream);
+        self.respond_to_rejected(jetstream);
+        self.serve_inbox(jetstream);
         jetstream.end_turn(self);
-        self.update_backlogs(&jetstream);
+        self.update_backlogs(jetstream);
         self.mark_silent_routes(jetstream.offline_servers());
         jetstream.take_visits();
         work::take_incurred();
-        self.enqueue_forwarded(&mut jetstream);
+        self.enqueue_forwarded(jetstream);
         let shards = self.mail.shards();
         for (shard, packet) in jetstream.take_packets().filter(|(shard, _)| shard.index() < shards)
         {
@@ -410,10 +441,14 @@ impl Engine {
             self.emit(ShardEvent::MissingAccount(account));
         }
         jetstream.take_ops(self.now, &mut self.ops);
-        self.advance_phase(&mut jetstream);
-        let status = jetstream.extension_status();
-        self.jetstream_host.jetstream = Some(jetstream);
-        crate::protocols::leaf::set_extension_status(self, status);
+        self.advance_phase(jetstream);
+        self.jetstream_host.schedule = if !jetstream.is_idle() {
+            Schedule::Busy
+        } else if self.backpressure.full_routes().is_empty() {
+            Schedule::Idle(jetstream.next_deadline())
+        } else {
+            Schedule::Polling(jetstream.next_deadline())
+        };
     }
 
     /// Steers direct gets away from the servers that JetStream knows to be offline.
@@ -438,20 +473,18 @@ impl Engine {
     }
 
     fn serve_inbox(&mut self, jetstream: &mut JetStream) {
-        // Messages queued during the loop wait for the next turn, as does the rest once the budget
-        // is spent.
+        // Connections have paid the usual cost of their messages, so only further work counts. A
+        // backlog therefore drains faster than it can grow, unless its requests are expensive.
         self.router.work += work::take_incurred();
         let before = self.router.work;
         let mut visits = 0;
-        let mut budget = self.options.work_per_turn;
-        for _ in 0..self.jetstream_host.step(self.now).min(BACKLOG) {
+        let budget = self.bulk_work();
+        // Messages queued during the loop wait for the next turn.
+        for _ in 0..self.jetstream_host.inbox.len() {
             let waits = |account| is_blocked(jetstream, self.backpressure.full_routes(), account);
             let Some(message) = self.jetstream_host.inbox.pop(waits) else { break };
             jetstream.handle(message, self);
-            visits += jetstream.take_visits() + work::take_incurred();
-            if self.jetstream_host.inbox.len() > 2 * BACKLOG {
-                budget += CATCH_UP_WORK;
-            }
+            visits += work::MESSAGE + jetstream.take_visits() + work::take_incurred();
             if self.router.work.saturating_sub(before) + visits > budget {
                 break;
             }
@@ -552,43 +585,5 @@ impl MessageBus for Engine {
 
     fn record_trace_event(&mut self, trace: u32, step: Option<Step>) {
         self.add_to_trace(trace, step.into_iter().collect());
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn batches_are_limited_beside_core_traffic_unless_the_backlog_is_large() {
-        let message = Delivered {
-            subscription: WITH_CRLF,
-            account: AccountId::GLOBAL,
-            subject: Box::default(),
-            reply: None,
-            header_len: 0,
-            body: Box::default(),
-            requester: None,
-            principal: Principal::User,
-            traced: None,
-        };
-        let now = Time::from_nanos(1);
-        let fill = |inbox: &mut Inbox, len| {
-            while inbox.len() < len {
-                inbox.push(message.clone(), Ingress::Local);
-            }
-        };
-        let mut jetstream_host = JetStreamHost::default();
-        fill(&mut jetstream_host.inbox, 1000);
-        assert_eq!(jetstream_host.step(now), 1000, "nobody waits");
-        jetstream_host.steps_until = now + STEPS_FOR;
-        assert_eq!(jetstream_host.step(now), STEP);
-        assert_eq!(jetstream_host.step(now + STEPS_FOR), 1000, "the others have gone");
-        fill(&mut jetstream_host.inbox, WAITING_MAX + 1);
-        assert_eq!(
-            jetstream_host.step(now),
-            WAITING_MAX + 1,
-            "what publishers can feed has a bound"
-        );
     }
 }

@@ -5,7 +5,8 @@
 //!
 //! A turn serves small reads in arrival order, each up to a quarter of the budget; then the run
 //! queue; then new bulk input. The latter two get at least half a budget. While low-rate
-//! connections are active, a [`BulkLimit`] caps each of these, and teardowns and mailboxes too.
+//! connections are active, a [`BulkLimit`] caps each of these, and likewise teardowns, mailboxes,
+//! JetStream, pages of monitoring reports and [connection churn](super::churn).
 //! After low-rate input or deliveries, the turn flushes first and leaves the rest to the next turn,
 //! which starts immediately.
 //!
@@ -177,10 +178,10 @@ impl Budget {
 
     /// Whether to defer bulk input and JetStream, so that pending deliveries are flushed first. If
     /// so, the turn's budget is spent. Never true twice in a row.
-    pub(super) fn should_yield(&mut self, has_jetstream_work: bool, delivered: u64) -> bool {
+    pub(super) fn should_yield(&mut self, has_other_work: bool, delivered: u64) -> bool {
         let has_bulk = !self.waiting.is_empty() || !self.chunks.is_empty();
         let is_urgent = self.has_delivered(delivered) || (has_bulk && self.has_low_rate_input);
-        self.has_yielded = (has_bulk || has_jetstream_work) && is_urgent && !self.has_yielded;
+        self.has_yielded = (has_bulk || has_other_work) && is_urgent && !self.has_yielded;
         if self.has_yielded {
             self.left = 0;
         }

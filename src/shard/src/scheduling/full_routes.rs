@@ -24,6 +24,11 @@ impl FullRoutes {
         self.shards.contains_key(&account)
     }
 
+    /// Whether no route is full.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.shards.is_empty()
+    }
+
     /// Whether this shard must watch a route until it drains.
     pub(super) fn is_watching(&self) -> bool {
         !self.local.is_empty()

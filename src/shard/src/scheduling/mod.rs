@@ -7,6 +7,7 @@
 pub(super) mod backpressure;
 pub(super) mod budget;
 mod bulk_limit;
+pub(super) mod churn;
 mod driver;
 mod feed;
 pub(super) mod full_routes;

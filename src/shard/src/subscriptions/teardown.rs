@@ -50,7 +50,7 @@ impl Engine {
     /// Starts the turn's budget and spends its first part on teardowns.
     pub(crate) fn continue_teardowns(&mut self) {
         let work = self.options.work_per_turn;
-        let bulk_work = self.budget.bulk_work(self.now, work);
+        let bulk_work = self.bulk_work();
         let mut limit = self.budget.begin_turn(work, bulk_work, self.counters.out_msgs);
         while limit > 0
             && let Some(mut teardown) = self.teardowns.0.pop_front()

@@ -159,15 +159,10 @@ impl Engine {
         }
         let jetstream = request.jetstream.as_ref().and_then(|query| self.jetstream_report(query));
         let page = request.jetstream_metrics.as_ref();
-        let jetstream_metrics = page.and_then(|page| self.jetstream_host.metrics(page));
+        let jetstream_metrics = page.and_then(|page| self.jetstream_metrics(page));
         let pages = |slots: &Slots| slots.from as usize..slots.to as usize;
         let reporter = self.reporter();
-        // The clients' own subscriptions exclude remote and internal interest.
-        let foreign = self.router.remote_len() + self.teardowns.routed_subscriptions();
-        let own = (self.router.subscriptions.len() - foreign - self.internal_subscriptions) as u64;
-        let routed = crate::protocols::route::subscription_count(self);
-        let clients = self.account_counters.sum();
-        let registered = self.links.pool.registered.counters;
+        let totals = if request.is_continuation() { ShardReport::default() } else { self.totals() };
         ShardReport {
             shard: self.mail.shard,
             service_slots: slots(self.router.balancer.report_slots()),
@@ -175,31 +170,6 @@ impl Engine {
                 let account_name = |account| self.options.accounts.name(account).to_owned();
                 self.router.balancer.report(pages(slots), account_name)
             }),
-            counters: Counters {
-                shed_msgs: self.router.load.shed_msgs,
-                registered_pool_misses: registered.misses,
-                registered_pool_evictions: registered.evictions,
-                in_client_msgs: clients.in_msgs,
-                in_client_bytes: clients.in_bytes,
-                out_client_msgs: clients.out_msgs,
-                out_client_bytes: clients.out_bytes,
-                ..self.counters
-            },
-            connections_open: (self.sessions.iter().count()
-                - self.leafs.len()
-                - crate::protocols::gateway::slots(self).len())
-                as u64,
-            routes_open: self.routes.registered().len() as u64,
-            leafs_open: self.leafs.len() as u64,
-            subscriptions_open: own,
-            subscriptions_routed: routed + reporter.leaf_subscriptions(),
-            pending_bytes: self.links.iter().map(|(_, link)| link.pending_bytes() as u64).sum(),
-            registered_pool: self.links.pool.registered.usage(),
-            paused_publishers: self.backpressure.paused() as u64,
-            sublist: SublistStats {
-                subscriptions: own + routed,
-                ..sublist_stats(&self.router.sublist_stats())
-            },
             connection_slots: slots(self.sessions.slots()),
             connections: request.connections.as_ref().map_or_else(Vec::new, |query| {
                 pages(query).filter_map(|slot| reporter.connection_at(slot)).collect()
@@ -248,6 +218,45 @@ impl Engine {
             },
             jetstream,
             jetstream_metrics,
+            ..totals
+        }
+    }
+
+    /// The counters and gauges of a report.
+    fn totals(&self) -> ShardReport {
+        // The clients' own subscriptions exclude remote and internal interest.
+        let foreign = self.router.remote_len() + self.teardowns.routed_subscriptions();
+        let own = (self.router.subscriptions.len() - foreign - self.internal_subscriptions) as u64;
+        let routed = crate::protocols::route::subscription_count(self);
+        let clients = self.account_counters.sum();
+        let registered = self.links.pool.registered.counters;
+        ShardReport {
+            counters: Counters {
+                shed_msgs: self.router.load.shed_msgs,
+                registered_pool_misses: registered.misses,
+                registered_pool_evictions: registered.evictions,
+                in_client_msgs: clients.in_msgs,
+                in_client_bytes: clients.in_bytes,
+                out_client_msgs: clients.out_msgs,
+                out_client_bytes: clients.out_bytes,
+                ..self.counters
+            },
+            connections_open: (self.sessions.iter().count()
+                - self.leafs.len()
+                - crate::protocols::gateway::slots(self).len())
+                as u64,
+            routes_open: self.routes.registered().len() as u64,
+            leafs_open: self.leafs.len() as u64,
+            subscriptions_open: own,
+            subscriptions_routed: routed + self.reporter().leaf_subscriptions(),
+            pending_bytes: self.links.iter().map(|(_, link)| link.pending_bytes() as u64).sum(),
+            registered_pool: self.links.pool.registered.usage(),
+            paused_publishers: self.backpressure.paused() as u64,
+            sublist: SublistStats {
+                subscriptions: own + routed,
+                ..sublist_stats(&self.router.sublist_stats())
+            },
+            ..ShardReport::default()
         }
     }
 

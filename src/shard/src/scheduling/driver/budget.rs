@@ -1,7 +1,8 @@
 //! Serves the run queue and bulk input within the turn's budget.
 
-use base::ids::ConnSlot;
+use base::ids::{AccountId, ConnSlot};
 use base::work;
+use conn::route::RouteLane;
 use conn::{PauseReason, Publisher, ReadState, Timer};
 use ring::Token;
 
@@ -15,9 +16,26 @@ impl Engine {
         self.budget.is_share_used()
     }
 
+    /// The most work that each kind of bulk work may do in this turn.
+    pub(crate) fn bulk_work(&self) -> u64 {
+        self.budget.bulk_work(self.now, self.options.work_per_turn)
+    }
+
+    /// Whether turns are kept short for a connection while its rate is low. Connects come in storms,
+    /// and the heartbeats and acknowledgements of replication never cease.
+    fn may_shorten_turns(&self, slot: ConnSlot) -> bool {
+        if let Some(session) = self.sessions.get(slot) {
+            return session.has_connected();
+        }
+        let peer = self.sessions.route(slot).and_then(|route| route.registration.as_deref());
+        let system = self.options.accounts.name(AccountId::SYSTEM);
+        peer.is_some_and(|peer| !matches!(&peer.lane, RouteLane::Account(name) if name == system))
+    }
+
     /// Records a receive of `len` bytes, from which the connection's rate is judged.
     pub(crate) fn note_receive(&mut self, token: Token, len: usize) {
         if self.links.is_live(token)
+            && self.may_shorten_turns(ConnSlot::of(token))
             && let Some(publisher) = self.sessions.publisher_mut(ConnSlot::of(token))
         {
             self.budget.note_receive(self.now, len, &mut publisher.bulk_until);
@@ -58,8 +76,9 @@ impl Engine {
     /// Whether to defer bulk input and JetStream, so that pending deliveries are flushed first.
     /// Never true twice in a row.
     pub(crate) fn should_yield(&mut self) -> bool {
-        let has_jetstream_work = self.jetstream_host.has_messages(self.backpressure.full_routes());
-        let should_yield = self.budget.should_yield(has_jetstream_work, self.counters.out_msgs);
+        let has_other_work =
+            !self.churn.is_empty() || !self.jetstream_host.is_idle(self.backpressure.full_routes());
+        let should_yield = self.budget.should_yield(has_other_work, self.counters.out_msgs);
         if should_yield {
             self.defer_bulk();
         }
@@ -82,7 +101,7 @@ impl Engine {
     /// Serves the run queue, then this turn's bulk input.
     pub(crate) fn serve_waiting(&mut self) {
         let work = self.options.work_per_turn;
-        let bulk_work = self.budget.bulk_work(self.now, work);
+        let bulk_work = self.bulk_work();
         let queued = self.budget.begin_bulk(work, bulk_work);
         let dirty_before = self.links.dirty_count();
         let mut chunks = self.budget.take_chunks();

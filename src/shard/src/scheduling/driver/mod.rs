@@ -5,6 +5,7 @@
 
 mod backpressure;
 mod budget;
+mod churn;
 mod memory_limit;
 mod rate_limit;
 mod timers;

@@ -1,0 +1,46 @@
+//! Runs the steps of opening and closing connections, at once or in a later turn.
+
+use base::ids::ConnSlot;
+use conn::ReadState;
+use ring::Op;
+
+use crate::scheduling::churn::Step;
+use crate::{Engine, NO_CONNECTION};
+
+impl Engine {
+    /// Runs a step now if the turn allows it, and otherwise later.
+    pub(crate) fn pace(&mut self, step: Step) {
+        if self.churn.admit() { self.run_step(step) } else { self.churn.defer(step) }
+    }
+
+    /// Pauses a session that is about to read its CONNECT, unless the turn allows that step.
+    pub(crate) fn pace_connect(&mut self, slot: ConnSlot) {
+        if let Some(session) = self.sessions.get_mut(slot)
+            && !session.has_connected()
+            && !session.is_paused()
+            && !self.churn.admit()
+        {
+            session.publisher.state = ReadState::AwaitsTurn;
+            self.churn.defer(Step::Connect(self.links.token(slot)));
+        }
+    }
+
+    /// Runs the waiting steps that this turn allows.
+    pub(crate) fn continue_churn(&mut self) {
+        while let Some(step) = self.churn.next_step() {
+            self.run_step(step);
+        }
+    }
+
+    fn run_step(&mut self, step: Step) {
+        match step {
+            Step::Adopt { socket, peer, kind } => self.adopt(socket, peer, kind),
+            Step::Connect(token) if self.links.is_live(token) => self.resume(ConnSlot::of(token)),
+            Step::Connect(_) => {}
+            Step::Close(socket) => {
+                self.shared.lent_descriptors.release(socket.id());
+                self.ops.push((NO_CONNECTION, Op::Close { socket }));
+            }
+        }
+    }
+}
