@@ -26,6 +26,18 @@ mod planted {
     fn a_doubled_dead_letter_is_detected() {
         detects("a dead letter has no id", "two dead letters", a_repeated_copy_is_stored_once);
     }
+
+    #[test]
+    fn a_stolen_job_is_detected() {
+        let scenario = a_former_holder_that_disconnects_leaves_the_job_to_its_successor;
+        detects("any former holder counts as the current one", "is taken from", scenario);
+    }
+
+    #[test]
+    fn an_ignored_disconnect_is_detected() {
+        let scenario = the_job_of_a_worker_that_disconnects_does_not_wait_for_its_ack_wait;
+        detects("a disconnect is ignored", "stays with a worker that has disconnected", scenario);
+    }
 }
 
 /// Returns the queue, and the unreplicated stream of its dead letters.
@@ -35,6 +47,7 @@ fn start_workers(policy: Policy) -> (World, usize, usize) {
     let workers = Workers::start(&mut world, dead, policy);
     let queue = workers.queue;
     world.actors.workers = Some(workers);
+    world.steady_since = Some(world.now());
     world.run_for(100 * MILLISECOND);
     (world, queue, dead)
 }
@@ -81,4 +94,13 @@ fn a_former_holder_that_disconnects_leaves_the_job_to_its_successor() {
     store(&mut world, queue, 1);
     await_actors(&mut world, 5 * SECOND);
     assert_eq!(deliveries(&world), 2);
+}
+
+#[test]
+fn the_job_of_a_worker_that_disconnects_does_not_wait_for_its_ack_wait() {
+    let (mut world, queue, _) = start_workers(|_, delivery| {
+        (Duration::ZERO, if delivery.count == 1 { Reaction::Disconnect } else { Reaction::Ack })
+    });
+    store(&mut world, queue, 1);
+    await_actors(&mut world, ACK_WAIT / 2);
 }

@@ -54,7 +54,11 @@ impl Plan {
         }
         rng.shuffle(&mut faults);
         faults.truncate(rng.between(2, 7));
-        let extras = [Extra::Watchers, Extra::Copies, Extra::Mqtt, Extra::Workers];
+        let mut extras = vec![Extra::Watchers, Extra::Copies, Extra::Mqtt, Extra::Workers];
+        if let Ok(name) = std::env::var("STREAM_SIM_EXTRA") {
+            extras.retain(|extra| name == format!("{extra:?}"));
+            assert!(!extras.is_empty(), "STREAM_SIM_EXTRA: there is no workload {name}");
+        }
         let episodes = [Episode::Outage, Episode::Rollback, Episode::Outage, Episode::Damage];
         let index = usize::try_from(seed).unwrap();
         Self {

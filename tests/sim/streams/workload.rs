@@ -31,6 +31,11 @@ pub fn prepare(world: &mut World, extra: Extra) {
         start_actors(world, extra);
     }
     world.calm_since = Some(world.next_tick());
+    world.steady_since = world.unreliable.is_none().then(|| world.now());
+    // Otherwise the first fault would mostly strike before a late redelivery shows.
+    if let Some(queue) = world.actors.workers.as_ref().map(|workers| workers.queue) {
+        (0..4).for_each(|_| _ = publish(world, queue));
+    }
 }
 
 fn start_actors(world: &mut World, extra: Extra) {

@@ -32,6 +32,8 @@ pub struct World {
     pub skew: Duration,
     /// Since when no leader can have changed.
     pub calm_since: Option<Tick>,
+    /// Since when all servers have been healthy and free of faults, so that they must be prompt.
+    pub steady_since: Option<Time>,
     /// A server that may yet find damage or be removed, and then lose even its later replicas.
     pub unreliable: Option<usize>,
     /// A failed server that clients have left.
@@ -119,6 +121,7 @@ impl World {
             deliveries,
             skew,
             calm_since,
+            steady_since: None,
             unreliable: None,
             avoided: None,
             actors: Actors::default(),
@@ -229,6 +232,7 @@ impl World {
     /// A fault may change any leader of a cluster, at any time until it is healthy again.
     pub fn on_fault(&mut self) {
         self.calm_since = self.calm_since.filter(|_| self.machines.len() == 1);
+        self.steady_since = None;
     }
 
     fn on_exit(&mut self, server: usize) {

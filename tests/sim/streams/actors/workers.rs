@@ -20,6 +20,11 @@ use super::{BACKOFF, Watcher};
 pub const ACK_WAIT: Duration = Duration::from_secs(2);
 const EXPIRES: Duration = Duration::from_secs(1);
 const WORKERS: usize = 3;
+const MAX_DELIVER: u64 = 3;
+/// How long the job of a worker that has disconnected waits for an acknowledgement.
+const GRACE: Duration = Duration::from_millis(100);
+/// How long healthy servers may take to give a job that is due to a worker that waits.
+const DELIVERY_TIME_MAX: Duration = Duration::from_millis(500);
 
 /// How long a worker takes for a job, and what it does then.
 pub type Policy = fn(&mut Rng, &Delivery) -> (Duration, Reaction);
@@ -42,6 +47,8 @@ pub struct Workers {
     jobs: BTreeMap<u64, Job>,
     /// The stream sequence of each delivery, by key and consumer sequence.
     order: BTreeMap<(usize, u64), u64>,
+    /// The deliveries whose workers have disconnected, until their jobs are delivered again.
+    orphans: Vec<Held>,
 }
 
 /// It has one job at a time.
@@ -51,6 +58,8 @@ struct Worker {
     /// When each pull request of this connection was sent, by its number.
     pulls: BTreeMap<usize, Time>,
     next_pull: Option<Time>,
+    /// When the latest pull request was sent, if nothing has arrived since.
+    waiting_since: Option<Time>,
     held: Vec<Held>,
 }
 
@@ -68,6 +77,8 @@ struct Job {
     is_acked: bool,
     is_terminated: bool,
     has_nak: bool,
+    /// The highest delivery count that has arrived.
+    count: u64,
     /// A later job with its key, which has arrived before this one was acknowledged or terminated.
     overtaken_by: Option<u64>,
     /// The reason in its dead letter.
@@ -94,11 +105,11 @@ impl Workers {
             "durable_name": "W",
             "ack_policy": "explicit",
             "ack_wait": ACK_WAIT.as_nanos(),
-            "max_deliver": 3,
+            "max_deliver": MAX_DELIVER,
             "metadata": {
                 "ringmesh.order_by": "subject",
                 "ringmesh.dead_letter": world.streams[dead].name,
-                "ringmesh.redeliver_on_disconnect": "100ms",
+                "ringmesh.redeliver_on_disconnect": format!("{}ms", GRACE.as_millis()),
             },
         });
         let name = &world.streams[queue].name;
@@ -113,6 +124,7 @@ impl Workers {
             reader: Watcher::new(world, dead, Duration::from_secs(1)),
             jobs: BTreeMap::new(),
             order: BTreeMap::new(),
+            orphans: Vec::new(),
         }
     }
 
@@ -157,6 +169,27 @@ impl Workers {
             self.finish(world, index);
             self.pull(world, index);
         }
+        self.check_orphans(world);
+    }
+
+    /// Checks that healthy servers redeliver a job soon after the disconnect of its worker.
+    fn check_orphans(&mut self, world: &World) {
+        self.orphans.retain(|Held { delivery, .. }| {
+            let job = &self.jobs[&delivery.seq];
+            let is_settled = job.is_acked || job.is_terminated || job.has_nak;
+            !is_settled && job.count == delivery.count && delivery.count < MAX_DELIVER
+        });
+        let Some(steady_since) = world.steady_since else { return };
+        let waits = self.workers.iter().filter_map(|worker| worker.waiting_since);
+        let Some(waiting_since) = waits.filter(|since| *since >= steady_since).min() else {
+            return;
+        };
+        for orphan in self.orphans.iter().filter(|orphan| orphan.pulled_at >= steady_since) {
+            let due = waiting_since.max(orphan.done_at + GRACE);
+            let is_late = world.now() > due + DELIVERY_TIME_MAX;
+            let reply = &orphan.delivery.reply;
+            assert!(!is_late, "{reply} stays with a worker that has disconnected");
+        }
     }
 
     fn pull(&mut self, world: &mut World, index: usize) {
@@ -169,13 +202,13 @@ impl Workers {
         client.pull(number, &Message::new(subject, body.to_string()));
         worker.pulls.insert(number, now);
         worker.next_pull = Some(now + EXPIRES + BACKOFF);
+        worker.waiting_since = Some(now);
     }
 
     fn finish(&mut self, world: &World, index: usize) {
         let (worker, now) = (&mut self.workers[index], world.now());
-        for Held { delivery, reaction, .. } in
-            worker.held.extract_if(.., |held| held.done_at <= now)
-        {
+        for held in worker.held.extract_if(.., |held| held.done_at <= now) {
+            let Held { delivery, reaction, .. } = &held;
             tracing::info!(
                 "{:.4?} worker {index}: {reaction:?} {}",
                 world.elapsed(),
@@ -189,11 +222,12 @@ impl Workers {
                 Reaction::Term => ("+TERM", &mut job.is_terminated),
                 Reaction::Disconnect => {
                     worker.client.take().into_iter().for_each(Client::close);
+                    self.orphans.push(Held { done_at: now, ..held });
                     continue;
                 }
             };
             *was_sent = true;
-            client.publish("", &Message::new(delivery.reply, body));
+            client.publish("", &Message::new(&delivery.reply, body));
         }
         if worker.client.is_none() {
             worker.held.clear();
@@ -202,6 +236,7 @@ impl Workers {
 
     fn on_response(&mut self, world: &mut World, index: usize, response: Response) {
         let now = world.now();
+        self.workers[index].waiting_since = None;
         let Some(reply) = response.reply else {
             return self.workers[index].next_pull = Some(now + BACKOFF / 4);
         };
@@ -219,19 +254,35 @@ impl Workers {
                 job.overtaken_by = Some(seq);
             }
         }
-        // A NAK applies to whichever delivery is the current one.
-        let has_nak = self.jobs.entry(seq).or_default().has_nak;
-        let is_taken = self.workers.iter().flat_map(|worker| &worker.held).any(|held| {
-            (held.delivery.seq, held.delivery.count + 1) == (seq, delivery.count)
-                && now + world.skew < held.pulled_at + ACK_WAIT
-        });
-        assert!(has_nak || !is_taken, "{} is taken from a worker that is alive", delivery.reply);
+        self.check_not_early(world, &delivery);
         let (duration, reaction) = (self.policy)(&mut world.rng, &delivery);
         let worker = &mut self.workers[index];
         let pulled_at = worker.pulls[&response.request];
         worker.held.push(Held { delivery, pulled_at, done_at: now + duration, reaction });
         worker.next_pull = None;
         world.coverage.count("jobs");
+    }
+
+    /// Checks that the previous holder of a job has had its ack wait, or its grace period.
+    fn check_not_early(&mut self, world: &mut World, delivery: &Delivery) {
+        let job = self.jobs.entry(delivery.seq).or_default();
+        job.count = job.count.max(delivery.count);
+        // A NAK applies to whichever delivery is the current one.
+        if job.has_nak {
+            return;
+        }
+        let clock_max = world.now() + world.skew;
+        let is_before_ack_wait = |held: &&Held| {
+            (held.delivery.seq, held.delivery.count + 1) == (delivery.seq, delivery.count)
+                && clock_max < held.pulled_at + ACK_WAIT
+        };
+        let mut holders = self.workers.iter().flat_map(|worker| &worker.held);
+        let is_taken = holders.any(|held| is_before_ack_wait(&held));
+        assert!(!is_taken, "{} is taken from a worker that is alive", delivery.reply);
+        if let Some(orphan) = self.orphans.iter().find(is_before_ack_wait) {
+            assert!(clock_max >= orphan.done_at + GRACE, "{} has had no grace", delivery.reply);
+            world.coverage.count("redeliveries after a disconnect");
+        }
     }
 
     fn on_dead_letter(&mut self, world: &mut World, letter: &Response) {
@@ -242,7 +293,8 @@ impl Workers {
         let (_, subject) = letter.subject.split_once('.').unwrap();
         world.streams[self.queue].messages.on_found(span, seq, subject, &letter.payload);
         let job = self.jobs.entry(seq).or_default();
-        let is_exhausted = reason == "max_deliver" && header("Ringmesh-Dead-Deliveries") == "3";
+        let is_exhausted = reason == "max_deliver"
+            && header("Ringmesh-Dead-Deliveries") == MAX_DELIVER.to_string();
         assert!(is_exhausted || job.is_terminated, "job {seq} has not failed: {reason}");
         assert!(job.dead.replace(reason.into()).is_none(), "job {seq} has two dead letters");
         world.coverage.count("dead letters");
