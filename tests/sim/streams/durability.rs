@@ -49,6 +49,12 @@ mod planted {
     }
 
     #[test]
+    fn an_unrecorded_redelivery_is_detected() {
+        let scenario = a_failed_store_delivers_new_messages_but_redelivers_none;
+        detects("a failed store redelivers", "repeats a delivery count", scenario);
+    }
+
+    #[test]
     fn a_stale_direct_get_is_detected() {
         let bug = "a follower reads without its leader";
         detects(bug, "goes back", a_follower_that_is_cut_off_does_not_go_back);
@@ -207,6 +213,35 @@ fn a_paused_leader_redelivers_to_no_long_pull() {
 #[test]
 fn a_paused_leader_redelivers_to_no_push_subscriber() {
     pause_the_leader(true);
+}
+
+#[test]
+fn a_failed_store_delivers_new_messages_but_redelivers_none() {
+    let (mut world, _) = start();
+    let index = add_stream(&mut world, Kind::Log, 1, false);
+    world.streams[index].consumers.push(Consumer::new("B".into(), None, Some(3)));
+    audit::insist(&mut world, index, &Request::CreateConsumer(0));
+    store(&mut world, index, 2);
+    let server = leader_of(&mut world, index);
+    // Returns the sequences and the delivery counts, and leaves the messages to their ack waits.
+    let pull = |world: &mut World, batch| -> Vec<_> {
+        world.send_to(server, index, Request::Pull { consumer: 0, batch });
+        world.run_for(2 * SECOND);
+        world.deliveries.drain(..).map(|(.., delivery)| (delivery.seq, delivery.count)).collect()
+    };
+    assert_eq!(pull(&mut world, 1), [(1, 1)]);
+
+    world.machines[server].faults.has_failed = true;
+    world.machines[server].disk.set_error_rate(10_000);
+    workload::publish(&mut world, 0);
+    world.run_for(SECOND);
+    world.machines[server].disk.set_error_rate(0);
+    let while_failed = [pull(&mut world, 2), pull(&mut world, 2)];
+
+    world.kill(server, false);
+    audit::await_health(&mut world);
+    assert_eq!(pull(&mut world, 2), [(1, 2), (2, 1)]);
+    assert_eq!(while_failed, [vec![(2, 1)], vec![]]);
 }
 
 #[test]

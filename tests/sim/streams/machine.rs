@@ -40,6 +40,8 @@ pub struct DiskState {
     pub is_full: bool,
     /// An operation of this process may have failed, which only a restart repairs.
     pub has_failed: bool,
+    /// The streams that were on a failed store when the last process ended.
+    pub failed_streams: Vec<String>,
     /// Recovery may report damage.
     pub is_corrupt: bool,
     /// A snapshot from a corrupt peer may have left ranges that this server has yet to repair.
@@ -117,6 +119,7 @@ impl Machine {
     /// Ends the process, with or without the page cache.
     pub fn kill(&mut self, sim: &mut Sim, loses_power: bool) {
         tracing::info!("{} {}", self.name, if loses_power { "loses power" } else { "exits" });
+        self.faults.failed_streams = self.streams_on_failed_stores(sim);
         match self.process.take() {
             Some(process) => process.kill(sim, loses_power),
             None if loses_power => self.disk.lose_power(),
@@ -125,6 +128,12 @@ impl Machine {
         self.disk.set_error_rate(0);
         self.crash_at = None;
         self.faults.has_failed = false;
+    }
+
+    /// See [`Process::streams_on_failed_stores`].
+    pub fn streams_on_failed_stores(&mut self, sim: &mut Sim) -> Vec<String> {
+        let process = self.process.as_mut().filter(|_| self.faults.has_failed);
+        process.map_or_else(Vec::new, |process| process.streams_on_failed_stores(sim))
     }
 
     /// Ends the process if its time has come. Returns whether it has.

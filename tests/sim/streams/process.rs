@@ -216,6 +216,27 @@ impl Process {
         }
     }
 
+    /// The names of the streams that have a replica on a shard whose store has failed. Unlike a
+    /// [report](Self::report), this takes no simulated time.
+    pub fn streams_on_failed_stores(&mut self, sim: &mut Sim) -> Vec<String> {
+        let details = JetStreamRequest { accounts: true, streams: true, ..Default::default() };
+        let request = ReportRequest { jetstream: Some(details), ..Default::default() };
+        let mut names = Vec::new();
+        for id in &self.threads {
+            let paused = self.paused.iter_mut().find(|(paused, _)| paused == id);
+            let thread = paused.map(|(_, thread)| thread).or_else(|| sim.node(*id));
+            let Some(Thread::Shard(thread)) = thread else { continue };
+            let Some(report) = thread.shard.engine_mut().report(&request).jetstream else {
+                continue;
+            };
+            if report.problems.iter().any(|problem| problem.error.contains("storage has failed")) {
+                let accounts = report.details.into_values();
+                names.extend(accounts.flat_map(|account| account.streams.into_keys()));
+            }
+        }
+        names
+    }
+
     /// What `/jsz` and `/healthz` would show, without the totals.
     pub fn report(&self, sim: &mut Sim) -> JetStreamReport {
         let (sender, receiver) = mpsc::channel();

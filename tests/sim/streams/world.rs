@@ -238,6 +238,10 @@ impl World {
     fn on_exit(&mut self, server: usize) {
         self.calm_since = Some(self.next_tick());
         self.on_fault();
+        let failed = std::mem::take(&mut self.machines[server].faults.failed_streams);
+        for stream in self.streams.iter_mut().filter(|stream| failed.contains(&stream.name)) {
+            stream.failed_until = self.tick;
+        }
         let volatile = self.streams.iter_mut().filter(|stream| stream.spec.is_memory);
         volatile.for_each(|stream| stream.on_casualty(server));
     }
@@ -352,8 +356,13 @@ impl World {
         stream.messages.on_found(span, delivery.seq, &response.subject, &response.payload);
         if stream.is_strict() {
             delivery.pulled = span.sent.max(stream.messages.write_at(delivery.seq).unwrap().sent);
-            delivery.may_be_unrecorded = stream.was_unreplicated()
-                && self.machines.iter().any(|machine| machine.faults.has_failed);
+            // A delivery may arrive after the end of the process that has sent it.
+            delivery.may_be_unrecorded = delivery.count == 1
+                && stream.was_unreplicated()
+                && (delivery.pulled < stream.failed_until
+                    || self.machines.iter_mut().any(|machine| {
+                        machine.streams_on_failed_stores(&mut self.sim).contains(&stream.name)
+                    }));
             stream.consumers[consumer].on_delivery(&delivery, &stream.messages, clock_max);
             self.coverage.count("checked deliveries");
         }

@@ -81,6 +81,7 @@ impl Stream {
     pub(crate) fn serve(&mut self, slot: u32, core: &mut Core, bus: &mut GatedBus<'_>) {
         self.check_for_losses(core);
         let stream_slot = self.slot;
+        let has_failed = self.has_failed(core);
         let Some(consumer) = self.consumers.get_mut(slot) else { return };
         consumer.is_ready = self.tasks.is_running() || self.tasks.has_request;
         if consumer.is_ready {
@@ -96,7 +97,14 @@ impl Stream {
         let is_due = !consumer.is_paused(core.date()) && consumer.delayed_until <= core.now;
         // A failed disk records no acknowledgement. After a restart, a message would then follow
         // its successor.
-        let may_reorder = consumer.keys.is_some() && self.has_failed(core);
+        let may_reorder = consumer.keys.is_some() && has_failed;
+        // Nor does it record a redelivery. The messages stay pending until the restart.
+        if has_failed
+            && consumer.persistence.is_some()
+            && !base::planted::is("a failed store redelivers")
+        {
+            consumer.redeliveries.clear();
+        }
         let mut acked = Vec::new();
         if is_due && !may_reorder && !self.is_leaving(core) && self.is_announced(core, slot) {
             let mut served = 0;

@@ -1,7 +1,8 @@
 //! Consumer state: the stream cursor, unacknowledged messages and waiting pull requests.
 //!
 //! Invariants: an unacknowledged message is in `pending`, and either in `due` with its ack deadline
-//! or in `redeliveries`. `num_pending` counts the matching messages that were never delivered.
+//! or in `redeliveries`, which a failed disk empties. `num_pending` counts the matching messages
+//! that were never delivered.
 
 pub(super) mod acks;
 pub(super) mod config;

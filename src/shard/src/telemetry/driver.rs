@@ -153,7 +153,8 @@ impl Engine {
         error.into()
     }
 
-    pub(crate) fn report(&mut self, request: &ReportRequest) -> ShardReport {
+    /// This shard's part of the monitoring data that `request` selects.
+    pub fn report(&mut self, request: &ReportRequest) -> ShardReport {
         if request.probe_routes {
             crate::protocols::route::probe_all(self);
         }

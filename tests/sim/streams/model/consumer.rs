@@ -64,8 +64,8 @@ pub struct Delivery {
     pub consumer_seq: u64,
     /// A time before the server has decided on it, such as that of its pull request.
     pub pulled: Tick,
-    /// It may come from the only replica after its store has failed. That stays readable, but
-    /// records nothing, so the delivery can be repeated after the restart.
+    /// This is a first delivery that may come from the only replica after its store has failed.
+    /// That replica stays readable but records nothing, so it repeats the delivery after a restart.
     pub may_be_unrecorded: bool,
 }
 

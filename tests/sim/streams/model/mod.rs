@@ -82,6 +82,8 @@ pub struct Stream {
     pub consumers: Vec<Consumer>,
     /// By subject, for a bucket.
     pub keys: [Register; SUBJECTS],
+    /// When the last process has ended that had a replica on a failed store.
+    pub failed_until: Tick,
     /// The lowest replica count that has ever been requested.
     replicas_min: usize,
     /// The servers that may have lost their replica since the cluster was last healthy.
@@ -104,6 +106,7 @@ impl Stream {
             phase: Phase::Creating,
             consumers: Vec::new(),
             keys: Default::default(),
+            failed_until: 0,
             replicas_min: spec.replicas,
             casualties: BTreeSet::new(),
             unreliable: None,
