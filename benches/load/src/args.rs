@@ -27,7 +27,7 @@ pub(crate) enum Mode {
     Throughput(ThroughputArgs),
     /// As throughput, from one publisher to many subscribers.
     FanOut(FanOutArgs),
-    /// Server memory and CPU for idle connections with one subscription each.
+    /// Server memory and CPU for idle connections with subscriptions.
     Idle(IdleArgs),
     /// A healthy subscriber, alone and then beside one that never reads.
     Stall(StallArgs),
@@ -43,6 +43,8 @@ pub(crate) enum Mode {
     JsPublish(PublishArgs),
     /// As js-publish, until delivery to pull workers that acknowledge; needs io_uring.
     JsPull(PullArgs),
+    /// A consumer reads a stream's backlog at full speed, and acknowledges every message.
+    JsBacklog(BacklogArgs),
     /// Open-loop gets and puts on a key-value bucket; needs io_uring.
     Kv(KvArgs),
     /// Draw percentile curves from .hgrm files.
@@ -52,7 +54,8 @@ pub(crate) enum Mode {
 /// The server under test.
 #[derive(Args, Debug)]
 pub(crate) struct TargetArgs {
-    /// Server: `nats://[user:password@|token@]host[:port]`, or `tls://` for one with TLS
+    /// Server: `nats://[user:password@|token@]host[:port]`, or `tls://` for one with TLS, or
+    /// `unix:///PATH` for a Unix socket
     #[arg(short, long, default_value = "nats://127.0.0.1:4222", value_name = "URL")]
     pub(crate) server: ServerUrl,
     /// Server process on this machine, for its CPU time and memory; several with commas
@@ -94,6 +97,10 @@ pub(crate) struct PrintArgs {
     /// No progress bar on a terminal
     #[arg(long)]
     pub(crate) quiet: bool,
+    /// For scripts: ten times a second, write CLOCK_MONOTONIC in nanoseconds, the progress and the
+    /// name of the phase to standard error
+    #[arg(long)]
+    pub(crate) progress_lines: bool,
 }
 
 /// Latency output options.
@@ -131,6 +138,24 @@ pub(crate) struct PayloadArgs {
     pub(crate) subscribe_server: Option<ServerUrl>,
 }
 
+/// How messages differ from each other.
+#[derive(Args, Debug, Default)]
+pub(crate) struct VarietyArgs {
+    /// What changes from one message to the next; several with commas
+    #[arg(long, value_enum, value_name = "WHAT", value_delimiter = ',')]
+    pub(crate) vary: Vec<Vary>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Vary {
+    /// Payloads have from half of --size to all of it.
+    Sizes,
+    /// Each message has its own traceparent header.
+    Headers,
+    /// Each message has its own inbox and goes to a queue group, which does not respond.
+    Requests,
+}
+
 /// How the load waits for the next event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Wait {
@@ -157,6 +182,8 @@ pub(crate) struct LatencyArgs {
     pub(crate) target: TargetArgs,
     #[command(flatten)]
     pub(crate) payload: PayloadArgs,
+    #[command(flatten)]
+    pub(crate) variety: VarietyArgs,
     /// Messages a second: 1000, or a sweep: 1k,20k,200k, or 1k..100k (doubling), or 1k..100k/5
     /// (five rates)
     #[arg(short, long, default_value = "1000", value_parser = rates)]
@@ -194,6 +221,8 @@ pub(crate) struct ThroughputArgs {
     pub(crate) target: TargetArgs,
     #[command(flatten)]
     pub(crate) payload: PayloadArgs,
+    #[command(flatten)]
+    pub(crate) variety: VarietyArgs,
     /// Messages, divided among the publishers
     #[arg(short = 'n', long, default_value = "1m", value_parser = count)]
     pub(crate) count: u64,
@@ -216,6 +245,8 @@ pub(crate) struct FanOutArgs {
     pub(crate) target: TargetArgs,
     #[command(flatten)]
     pub(crate) payload: PayloadArgs,
+    #[command(flatten)]
+    pub(crate) variety: VarietyArgs,
     /// Messages
     #[arg(short = 'n', long, default_value = "100k", value_parser = count)]
     pub(crate) count: u64,
@@ -228,8 +259,8 @@ pub(crate) struct FanOutArgs {
 
 impl From<FanOutArgs> for ThroughputArgs {
     fn from(fan: FanOutArgs) -> Self {
-        let FanOutArgs { target, payload, count, subs, print } = fan;
-        Self { target, payload, count, pubs: 1, subs, subjects: None, print }
+        let FanOutArgs { target, payload, variety, count, subs, print } = fan;
+        Self { target, payload, variety, count, pubs: 1, subs, subjects: None, print }
     }
 }
 
@@ -240,6 +271,9 @@ pub(crate) struct IdleArgs {
     /// Connections
     #[arg(short = 'k', long, default_value = "1k", value_parser = count)]
     pub(crate) connections: u64,
+    /// Subscriptions of each connection
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=100_000))]
+    pub(crate) subs: u32,
     /// Time between the last connection and the measurement: past the server's first PINGs
     #[arg(long, default_value = "4s", value_name = "TIME", value_parser = duration)]
     pub(crate) settle: u64,
@@ -281,6 +315,9 @@ pub(crate) struct StormArgs {
     /// Maximum new connections per second (default: unlimited)
     #[arg(short, long, value_parser = rate)]
     pub(crate) rate: Option<f64>,
+    /// Connections that are due together; --rate is then the average
+    #[arg(long, default_value = "1", value_name = "COUNT", value_parser = count, requires = "rate")]
+    pub(crate) burst: u64,
     #[command(flatten)]
     pub(crate) output: OutputArgs,
 }
@@ -299,6 +336,17 @@ pub(crate) struct WorkloadArgs {
     /// Length of the run of each rate; its first tenth warms up and is not recorded
     #[arg(short, long, default_value = "5s", value_name = "TIME", value_parser = duration)]
     pub(crate) duration: u64,
+    /// Operations that are due together; --rate is then the average
+    #[arg(long, default_value = "1", value_name = "COUNT", value_parser = count)]
+    pub(crate) burst: u64,
+    /// Close the loop: at most this many operations are incomplete, and latency counts from the
+    /// actual start of each
+    #[arg(long, value_name = "COUNT", value_parser = count)]
+    pub(crate) in_flight: Option<u64>,
+    /// Run this many operations at full speed, instead of at a rate
+    #[arg(short = 'n', long, value_parser = count, requires = "in_flight",
+          conflicts_with_all = ["rate", "duration", "burst"])]
+    pub(crate) count: Option<u64>,
     #[command(flatten)]
     pub(crate) output: OutputArgs,
 }
@@ -388,6 +436,27 @@ pub(crate) struct PullArgs {
     /// Messages that each worker keeps requested
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=100_000))]
     pub(crate) batch: u32,
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct BacklogArgs {
+    #[command(flatten)]
+    pub(crate) target: TargetArgs,
+    #[command(flatten)]
+    pub(crate) payload: PayloadArgs,
+    #[command(flatten)]
+    pub(crate) stream: StreamArgs,
+    /// Messages, all of which are written before the run
+    #[arg(short = 'n', long, default_value = "200k", value_parser = count)]
+    pub(crate) count: u64,
+    /// Messages per pull request
+    #[arg(long, default_value_t = 500, value_parser = clap::value_parser!(u32).range(1..=100_000))]
+    pub(crate) batch: u32,
+    /// How often the stream is read, each time by a new consumer
+    #[arg(long, default_value = "1", value_parser = count)]
+    pub(crate) passes: u64,
+    #[command(flatten)]
+    pub(crate) print: PrintArgs,
 }
 
 #[derive(Args, Debug)]
@@ -592,13 +661,16 @@ mod tests {
         check_refused("latency --duration 5h", "unit of time");
         check_refused("latency --subject a..b", "no empty token");
         check_refused("latency --subject a.>", "no wildcard");
-        check_refused("latency --server ws://h", "only nats:// and tls://");
+        check_refused("latency --server ws://h", "only nats://, tls:// and unix://");
         check_refused("latency --tls-cert a.pem", "--tls-key");
         check_refused("storm --tlskey a.pem", "--tls-cert");
         check_refused("request --count 1.5", "whole number");
         check_refused("throughput --count 0", "whole number");
         check_refused("storm --at-once 0", "1..=");
         check_refused("connections -k 17k", "at most 16000");
+        check_refused("storm --burst 5", "--rate");
+        check_refused("js-publish --count 5", "--in-flight");
+        check_refused("js-publish --count 5 --in-flight 1 --rate 1", "cannot be used with");
         check_refused("kv --gets 101", "0..=100");
         check_refused("plot a.hgrm", "--output");
         check_refused("plot -o x.svg", "HGRM");

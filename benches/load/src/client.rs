@@ -53,10 +53,8 @@ impl Client {
     /// [`Fault::Connect`] when there is no session within [`HANDSHAKE_NS_MAX`].
     pub(crate) fn dial(server: &Server, role: &'static str, kind: Traffic) -> Result<Self, Fault> {
         let timeout = Duration::from_nanos(HANDSHAKE_NS_MAX);
-        let socket = TcpStream::connect_timeout(&server.address, timeout)
-            .map_err(|error| connect_fault(&server.url, error))?;
-        socket.set_nodelay(true).map_err(Fault::os("TCP_NODELAY"))?;
-        socket.set_nonblocking(true).map_err(Fault::os("O_NONBLOCK"))?;
+        let socket =
+            server.address.connect(timeout).map_err(|error| connect_fault(&server.url, error))?;
         let stream = Stream::new(socket);
         let capacity = if kind == Traffic::Busy { BUSY_INBOX_BYTES } else { IDLE_INBOX_BYTES };
         let inbox = Inbox::with_capacity(capacity);
@@ -86,7 +84,17 @@ impl Client {
     /// # Errors
     /// [`Fault::Disconnected`] when the server closes, refuses, or does not respond in time.
     pub(crate) fn subscribe(&mut self, subject: &str) -> Result<(), Fault> {
-        self.send_all(format!("SUB {subject} 1\r\nPING\r\n").as_bytes())?;
+        self.subscribe_all([subject.to_owned()])
+    }
+
+    /// As [`subscribe`](Self::subscribe), with one round trip for all of `subjects`.
+    pub(crate) fn subscribe_all(
+        &mut self,
+        subjects: impl IntoIterator<Item = String>,
+    ) -> Result<(), Fault> {
+        let lines =
+            subjects.into_iter().zip(1..).map(|(subject, sid)| format!("SUB {subject} {sid}\r\n"));
+        self.send_all((lines.collect::<String>() + "PING\r\n").as_bytes())?;
         self.await_response(Response::Pong)
     }
 

@@ -6,6 +6,7 @@
 //! in [`wire`]. The [`modes`] drive clients and produce a [`report`]. Raw system calls are in
 //! [`sys`]. Workloads with many active connections hand their clients to the [`uring`] driver.
 
+mod address;
 mod args;
 mod client;
 mod error;
@@ -21,6 +22,7 @@ mod tls;
 mod uring;
 mod url;
 mod usage;
+mod variety;
 mod wire;
 
 use args::{Cli, Mode, OutputArgs, PlotArgs, PrintArgs};
@@ -70,6 +72,7 @@ fn run(mode: Mode) -> Result<(), Fault> {
         Mode::JsPull(args) => {
             finish_with_files(workloads::pull::run(&args)?, &args.publish.common.output)
         }
+        Mode::JsBacklog(args) => finish(workloads::backlog::run(&args)?, &args.print),
         Mode::Kv(args) => {
             finish_with_files(workloads::kv::run(&args)?, &args.publish.common.output)
         }

@@ -1,11 +1,12 @@
-//! A progress bar, shown only on a terminal.
+//! A progress bar, shown only on a terminal, or lines of progress for scripts.
 //!
 //! The bar is drawn by a thread of its own from one number, so that the load never waits for a
 //! terminal.
 
+use crate::args::PrintArgs;
 use crate::sys;
 use indicatif::{ProgressBar, ProgressStyle};
-use std::io::IsTerminal as _;
+use std::io::{IsTerminal as _, Write as _};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
@@ -13,22 +14,36 @@ use std::time::Duration;
 
 /// How often the bar is drawn.
 const REDRAW: Duration = Duration::from_millis(200);
+/// How often a line is written.
+const LINE_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Whether bars may be drawn at all.
+/// How progress is shown.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Display {
-    on: bool,
+pub(crate) enum Display {
+    Hidden,
+    Bar,
+    Lines,
 }
 
 impl Display {
-    pub(crate) fn new(quiet: bool) -> Self {
-        Self { on: !quiet && std::io::stderr().is_terminal() }
+    pub(crate) fn new(print: &PrintArgs) -> Self {
+        if print.progress_lines {
+            Self::Lines
+        } else if !print.quiet && std::io::stderr().is_terminal() {
+            Self::Bar
+        } else {
+            Self::Hidden
+        }
     }
 
     /// Starts a bar that is full at `total`. It is removed when the [`Progress`] is dropped.
     pub(crate) fn start(self, name: &str, total: u64) -> Progress {
         let shared = Arc::new(Shared::default());
-        let drawer = self.on.then(|| draw(name.to_owned(), total, Arc::clone(&shared)));
+        let drawer = match self {
+            Self::Hidden => None,
+            Self::Bar => Some(draw(name.to_owned(), total, Arc::clone(&shared))),
+            Self::Lines => Some(write_lines(name.to_owned(), Arc::clone(&shared))),
+        };
         Progress { shared, drawer }
     }
 }
@@ -63,6 +78,22 @@ impl Drop for Progress {
             let _ = drawer.join();
         }
     }
+}
+
+/// The thread stays on the generator's CPU, because the only other one may be the server's.
+fn write_lines(name: String, shared: Arc<Shared>) -> JoinHandle<()> {
+    std::thread::spawn(move || {
+        loop {
+            let line =
+                format!("{} {} {name}\n", sys::now_ns(), shared.done.load(Ordering::Relaxed));
+            if std::io::stderr().write_all(line.as_bytes()).is_err()
+                || shared.over.load(Ordering::Relaxed)
+            {
+                return;
+            }
+            std::thread::park_timeout(LINE_INTERVAL);
+        }
+    })
 }
 
 fn draw(name: String, total: u64, shared: Arc<Shared>) -> JoinHandle<()> {

@@ -1,17 +1,17 @@
 //! The server's address and INFO, the CONNECT line, and TLS negotiation.
 
+use crate::address::Address;
 use crate::error::Fault;
 use crate::stream::Stream;
 use crate::tls::Tls;
 use crate::url::{Credentials, ServerUrl};
 use crate::wire::Inbox;
-use std::net::SocketAddr;
 
 /// A server, its name resolved once.
 #[derive(Clone, Debug)]
 pub(crate) struct Server {
     pub(crate) url: ServerUrl,
-    pub(crate) address: SocketAddr,
+    pub(crate) address: Address,
     pub(crate) tls: Tls,
 }
 

@@ -1,7 +1,10 @@
-//! Server URLs: `nats://[user:password@|token@]host[:port]`, or `tls://` to require TLS.
+//! Server URLs: `nats://[user:password@|token@]host[:port]`, `tls://` to require TLS, or
+//! `unix://[user:password@|token@]/path` for a Unix socket.
 
+use crate::address::Address;
 use std::fmt;
-use std::net::{SocketAddr, ToSocketAddrs};
+use std::net::ToSocketAddrs;
+use std::path::PathBuf;
 use std::str::FromStr;
 
 /// The port that a URL without one means.
@@ -14,9 +17,15 @@ pub(crate) struct ServerUrl {
     pub(crate) tls: bool,
     /// The name that the server's certificate must be for.
     pub(crate) host: String,
-    port: u16,
+    endpoint: Endpoint,
     /// The credentials from the URL.
     pub(crate) credentials: Credentials,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Endpoint {
+    Port(u16),
+    Unix(PathBuf),
 }
 
 /// The credentials to send in CONNECT.
@@ -28,13 +37,34 @@ pub(crate) enum Credentials {
 }
 
 impl ServerUrl {
-    /// The first address that the host's name stands for.
+    /// The Unix socket, or the first address that the host's name stands for.
     ///
     /// # Errors
     /// When the name is unknown.
-    pub(crate) fn resolve(&self) -> std::io::Result<SocketAddr> {
-        let mut found = (self.host.as_str(), self.port).to_socket_addrs()?;
-        found.next().ok_or_else(|| std::io::Error::other("the name has no address"))
+    pub(crate) fn resolve(&self) -> std::io::Result<Address> {
+        let port = match &self.endpoint {
+            Endpoint::Port(port) => *port,
+            Endpoint::Unix(path) => return Ok(Address::Unix(path.clone())),
+        };
+        let found = (self.host.as_str(), port).to_socket_addrs()?.next();
+        found.map(Address::Tcp).ok_or_else(|| std::io::Error::other("the name has no address"))
+    }
+
+    /// Parses what follows `unix://`. The path may contain `@`, so the login ends at the first `/`.
+    fn unix(rest: &str) -> Result<Self, String> {
+        let wrong = || "a Unix socket needs an absolute path: unix:///PATH".to_owned();
+        let (before, path) = rest.split_at(rest.find('/').ok_or_else(wrong)?);
+        let login = match before {
+            "" => None,
+            login => Some(login.strip_suffix('@').ok_or_else(wrong)?),
+        };
+        let endpoint = Endpoint::Unix(path.into());
+        Ok(Self {
+            tls: false,
+            host: "localhost".into(),
+            endpoint,
+            credentials: credentials(login)?,
+        })
     }
 }
 
@@ -46,14 +76,16 @@ impl FromStr for ServerUrl {
             None => (false, text),
             Some(("nats", rest)) => (false, rest),
             Some(("tls", rest)) => (true, rest),
+            Some(("unix", rest)) => return Self::unix(rest),
             Some((scheme, _)) => {
-                return Err(format!("{scheme}:// is not spoken here, only nats:// and tls://"));
+                let spoken = "nats://, tls:// and unix://";
+                return Err(format!("{scheme}:// is not spoken here, only {spoken}"));
             }
         };
         let rest = rest.trim_end_matches('/');
         let (login, host_port) = rest.rsplit_once('@').map_or((None, rest), |(l, p)| (Some(l), p));
         let (host, port) = split_port(host_port)?;
-        Ok(Self { tls, host, port, credentials: credentials(login)? })
+        Ok(Self { tls, host, endpoint: Endpoint::Port(port), credentials: credentials(login)? })
     }
 }
 
@@ -105,10 +137,11 @@ fn unescape(text: &str) -> Result<String, String> {
 impl fmt::Display for ServerUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let scheme = if self.tls { "tls" } else { "nats" };
-        if self.host.contains(':') {
-            write!(f, "{scheme}://[{}]:{}", self.host, self.port)
-        } else {
-            write!(f, "{scheme}://{}:{}", self.host, self.port)
+        let host = &self.host;
+        match &self.endpoint {
+            Endpoint::Unix(path) => write!(f, "unix://{}", path.display()),
+            Endpoint::Port(port) if host.contains(':') => write!(f, "{scheme}://[{host}]:{port}"),
+            Endpoint::Port(port) => write!(f, "{scheme}://{host}:{port}"),
         }
     }
 }
@@ -136,6 +169,8 @@ mod tests {
         check("nats://s3cret@h", "nats://h:4222", Credentials::Token("s3cret".into()));
         check("nats://a:b@h:1", "nats://h:1", password("a", "b"));
         check("nats://a:p%40ss@h:1", "nats://h:1", password("a", "p@ss"));
+        check("unix:///run/a@b.sock", "unix:///run/a@b.sock", Credentials::None);
+        check("unix://a:b@/run/x", "unix:///run/x", password("a", "b"));
         check("tls://h", "tls://h:4222", Credentials::None);
         check("tls://a:b@[::1]:5", "tls://[::1]:5", password("a", "b"));
     }
@@ -144,6 +179,9 @@ mod tests {
     fn a_wrong_url_is_refused() {
         for text in ["ws://h", "nats://", "nats://h:x", "nats://h:99999", "nats://[::1", "a%4@h"] {
             assert!(text.parse::<ServerUrl>().is_err(), "{text}");
+        }
+        for relative in ["unix://", "unix://x.sock", "unix://run/x.sock"] {
+            assert!(relative.parse::<ServerUrl>().is_err(), "{relative}");
         }
     }
 }

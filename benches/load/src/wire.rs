@@ -6,6 +6,7 @@
 //! Invariant: only complete, correctly terminated messages are returned.
 
 use crate::error::Fault;
+use crate::variety::Variety;
 use std::io::Write as _;
 
 /// Longest line a server may send; INFO with many addresses is the longest.
@@ -14,6 +15,8 @@ const LINE_BYTES_MAX: usize = 1 << 20;
 const BODY_BYTES_MAX: usize = 64 << 20;
 /// The target size of a publisher's write.
 const BATCH_BYTES: usize = 64 << 10;
+/// The size of a batch of varied messages, which then repeat too rarely for a cache to help.
+const VARIED_BATCH_BYTES: usize = 4 << 20;
 /// A remainder up to this size is always moved to the front of the buffer.
 const CHEAP_MOVE_BYTES: usize = 4 << 10;
 
@@ -242,15 +245,16 @@ pub(crate) struct Batch {
 
 impl Batch {
     /// PUBs of `body` to each of `subjects` in turn: every subject at least once, and about
-    /// `BATCH_BYTES` bytes.
-    pub(crate) fn new(subjects: &[String], body: &[u8]) -> Self {
+    /// `BATCH_BYTES` bytes, or `VARIED_BATCH_BYTES` if the messages vary.
+    pub(crate) fn new(subjects: &[String], body: &[u8], variety: Variety) -> Self {
+        let target = if variety == Variety::default() { BATCH_BYTES } else { VARIED_BATCH_BYTES };
         let mut batch = Self { bytes: Vec::new(), ends: Vec::new() };
-        for subject in subjects.iter().cycle() {
-            let whole = batch.bytes.len() + body.len() > BATCH_BYTES;
+        for (number, subject) in (0..).zip(subjects.iter().cycle()) {
+            let whole = batch.bytes.len() + body.len() > target;
             if whole && batch.ends.len() >= subjects.len() {
                 break;
             }
-            encode_pub(&mut batch.bytes, subject.as_bytes(), None, body);
+            variety.encode(&mut batch.bytes, subject, number, body);
             batch.ends.push(batch.bytes.len());
         }
         batch
@@ -262,6 +266,12 @@ impl Batch {
         let rest = usize::try_from(rest).expect("a remainder is below the batch's length");
         let rest_bytes = if rest == 0 { 0 } else { self.ends[rest - 1] };
         whole * self.bytes.len() as u64 + rest_bytes as u64
+    }
+
+    /// The end of a write that begins at `offset`. Longer writes would let publishers outrun the
+    /// subscribers, which share their thread.
+    pub(crate) fn write_end(&self, offset: usize) -> usize {
+        self.boundary(self.bytes.len().min(offset + BATCH_BYTES))
     }
 
     /// The end of the message that holds the byte at `offset`; `offset` itself when a message
@@ -375,7 +385,11 @@ mod tests {
 
     #[test]
     fn a_batch_knows_its_messages() {
-        let batch = Batch::new(&["a.1".into(), "a.22".into(), "a.3".into()], &[b'x'; 30_000]);
+        let batch = Batch::new(
+            &["a.1".into(), "a.22".into(), "a.3".into()],
+            &[b'x'; 30_000],
+            Variety::default(),
+        );
         assert_eq!(batch.ends.len(), 3);
         assert_eq!(batch.wire_bytes(0), 0);
         let first = "PUB a.1 30000\r\n".len() as u64 + 30_002;
@@ -388,7 +402,7 @@ mod tests {
 
     #[test]
     fn a_batch_of_small_messages_fills_one_write() {
-        let batch = Batch::new(&["a".into()], &[b'x'; 16]);
+        let batch = Batch::new(&["a".into()], &[b'x'; 16], Variety::default());
         assert!(batch.bytes.len() > 60_000 && batch.bytes.len() <= 70_000, "{}", batch.bytes.len());
     }
 

@@ -1,4 +1,4 @@
-//! Measures the server's cost of idle connections with one subscription each.
+//! Measures the server's cost of idle connections and their subscriptions.
 
 use super::{Bench, seconds};
 use crate::args::IdleArgs;
@@ -30,7 +30,7 @@ pub(crate) fn run(args: &IdleArgs) -> Result<Report, Fault> {
     let mut clients = Vec::new();
     for number in 0..args.connections {
         let mut client = Client::dial(&bench.server, "an idle connection", Traffic::Idle)?;
-        client.subscribe(&format!("idle.{number}"))?;
+        client.subscribe_all((0..args.subs).map(|index| format!("idle.{number}-{index}")))?;
         clients.push(client);
         progress.set(number + 1);
     }

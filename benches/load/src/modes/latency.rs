@@ -5,6 +5,7 @@ use super::{Bench, Meter, body, describe, publisher, settle, subscriber};
 use crate::args::LatencyArgs;
 use crate::error::Fault;
 use crate::report::{Report, Run, show};
+use crate::variety::Variety;
 
 /// Runs every rate; ends early when messages are lost.
 ///
@@ -13,7 +14,8 @@ use crate::report::{Report, Run, show};
 pub(crate) fn run(args: &LatencyArgs) -> Result<Report, Fault> {
     let bench = Bench::new(&args.target, &args.output.print)?;
     let probe = publisher(&bench.server, &args.payload)?;
-    let load = format!("{}, {}", describe(&args.payload, args.subs), args.wait.describe());
+    let variety = Variety::from(&args.variety).describe();
+    let load = format!("{}{variety}, {}", describe(&args.payload, args.subs), args.wait.describe());
     let mut report = bench.report("latency", &probe, load);
     drop(probe);
     for &rate in &args.rate.0 {
@@ -30,7 +32,9 @@ pub(crate) fn run(args: &LatencyArgs) -> Result<Report, Fault> {
 fn one_rate(bench: &Bench, args: &LatencyArgs, rate: f64) -> Result<(Run, Option<Fault>), Fault> {
     let subject = &args.payload.subject;
     let from = bench.subscribe_server(&args.payload)?;
-    let dial = |_| subscriber(&from, subject).map(Subscriber::new);
+    let variety = Variety::from(&args.variety);
+    let dial =
+        |index| subscriber(&from, &variety.subscription(subject, index)).map(Subscriber::new);
     let mut subscribers = (0..args.subs).map(dial).collect::<Result<Vec<_>, _>>()?;
     let mut publisher = publisher(&bench.server, &args.payload)?;
     settle();
@@ -38,6 +42,7 @@ fn one_rate(bench: &Bench, args: &LatencyArgs, rate: f64) -> Result<(Run, Option
     let pace = Pace {
         subject,
         body: &body(&args.payload),
+        variety,
         rate,
         duration_ns: args.duration,
         lost_after_ns: bench.lost_after_ns,

@@ -38,7 +38,7 @@ impl Bench {
         sys::raise_descriptor_limit();
         let processes = ServerProcesses::new(&target.server_pid)?;
         let server = Server::resolve(&target.server, Tls::new(&target.tls)?)?;
-        let display = Display::new(print.quiet);
+        let display = Display::new(print);
         if let Some(cpu) = target.cpu {
             sys::pin_to_cpu(cpu).map_err(Fault::os(format!("--cpu {cpu}")))?;
         }

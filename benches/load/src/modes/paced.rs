@@ -12,7 +12,7 @@ use crate::error::Fault;
 use crate::latency::Latencies;
 use crate::progress::Progress;
 use crate::sys::{self, Interest, Poller, SECOND_NS};
-use crate::wire::encode_pub;
+use crate::variety::Variety;
 
 /// Maximum bytes per write.
 const BURST_BYTES_MAX: usize = 64 << 10;
@@ -30,6 +30,8 @@ const BLOCKED_SLEEP_NS: u64 = 200_000;
 pub(crate) struct Plan {
     start_ns: u64,
     gap_ns: f64,
+    /// Messages that are due together.
+    burst: u64,
     /// Messages in all.
     pub(crate) count: u64,
 }
@@ -40,7 +42,21 @@ impl Plan {
         let gap_ns = SECOND_NS as f64 / rate;
         #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "saturates")]
         let count = ((duration_ns as f64 / gap_ns).round() as u64).max(1);
-        Self { start_ns, gap_ns, count }
+        Self { start_ns, gap_ns, burst: 1, count }
+    }
+
+    /// `count` messages that are all due at the start.
+    pub(crate) fn at_once(count: u64) -> Self {
+        Self { start_ns: 0, gap_ns: 0.0, burst: 1, count }
+    }
+
+    /// The same average rate, in groups of `burst` messages. `burst` must not be zero.
+    pub(crate) fn in_bursts(self, burst: u64) -> Self {
+        Self { burst, ..self }
+    }
+
+    pub(crate) fn starting_at(self, start_ns: u64) -> Self {
+        Self { start_ns, ..self }
     }
 
     /// The time of message `number`, counted from 0; each is computed anew, so that no error adds
@@ -48,7 +64,7 @@ impl Plan {
     #[inline]
     pub(crate) fn due_ns(&self, number: u64) -> u64 {
         #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "saturates")]
-        let offset = (number as f64 * self.gap_ns) as u64;
+        let offset = ((number - number % self.burst) as f64 * self.gap_ns) as u64;
         self.start_ns + offset
     }
 
@@ -84,7 +100,7 @@ impl Subscriber {
         let before = self.got;
         let Self { client, got, stamp, disordered } = self;
         client.take_messages(|message| {
-            let sent = stamp_of(message.body)?;
+            let sent = stamp_of(message.payload())?;
             *disordered += u64::from(sent <= *stamp);
             *stamp = sent;
             *got += 1;
@@ -104,49 +120,44 @@ fn stamp_of(body: &[u8]) -> Result<u64, Fault> {
     stamp.map(|bytes| u64::from_le_bytes(*bytes)).ok_or_else(wrong)
 }
 
-/// Pre-encoded messages for one write. Only the timestamps change.
-struct Burst {
+/// The messages of one write.
+struct Burst<'a> {
+    subject: &'a str,
+    body: &'a [u8],
+    variety: Variety,
     bytes: Vec<u8>,
-    frame_len: usize,
-    stamp_at: usize,
-    filled: usize,
     written: usize,
     /// Whether the last write was short.
     blocked: bool,
 }
 
-impl Burst {
-    fn new(subject: &str, body: &[u8]) -> Self {
-        let mut frame = Vec::new();
-        encode_pub(&mut frame, subject.as_bytes(), None, body);
-        let frames = (BURST_BYTES_MAX / frame.len()).max(1);
-        let (frame_len, stamp_at) = (frame.len(), frame.len() - 2 - body.len());
-        let bytes = frame.repeat(frames);
-        Self { bytes, frame_len, stamp_at, filled: 0, written: 0, blocked: false }
+impl<'a> Burst<'a> {
+    fn new(subject: &'a str, body: &'a [u8], variety: Variety) -> Self {
+        Self { subject, body, variety, bytes: Vec::new(), written: 0, blocked: false }
     }
 
     fn has_capacity(&self) -> bool {
-        self.written == 0 && self.filled + self.frame_len <= self.bytes.len()
+        let fits = self.bytes.len() + self.body.len() <= BURST_BYTES_MAX;
+        self.is_empty() || (self.written == 0 && fits)
     }
 
     fn is_empty(&self) -> bool {
-        self.filled == 0
+        self.bytes.is_empty()
     }
 
-    fn push(&mut self, stamp: u64) {
-        let at = self.filled + self.stamp_at;
+    fn push(&mut self, number: u64, stamp: u64) {
+        let at = self.variety.encode(&mut self.bytes, self.subject, number, self.body);
         self.bytes[at..at + STAMP_BYTES].copy_from_slice(&stamp.to_le_bytes());
-        self.filled += self.frame_len;
     }
 
     fn send(&mut self, publisher: &mut Client) -> Result<(), Fault> {
-        if self.filled == 0 {
+        if self.is_empty() {
             return Ok(());
         }
-        self.written += publisher.send(&self.bytes[self.written..self.filled])?;
-        self.blocked = self.written < self.filled || publisher.has_unsent();
+        self.written += publisher.send(&self.bytes[self.written..])?;
+        self.blocked = self.written < self.bytes.len() || publisher.has_unsent();
         if !self.blocked {
-            self.filled = 0;
+            self.bytes.clear();
             self.written = 0;
         }
         Ok(())
@@ -157,6 +168,7 @@ impl Burst {
 pub(crate) struct Pace<'a> {
     pub(crate) subject: &'a str,
     pub(crate) body: &'a [u8],
+    pub(crate) variety: Variety,
     pub(crate) rate: f64,
     pub(crate) duration_ns: u64,
     pub(crate) lost_after_ns: u64,
@@ -198,7 +210,7 @@ pub(crate) fn run(
         plan,
         publisher,
         subscribers,
-        burst: Burst::new(pace.subject, pace.body),
+        burst: Burst::new(pace.subject, pace.body, pace.variety),
         sent: 0,
         delivered: 0,
         stamp: 0,
@@ -214,7 +226,7 @@ struct Loop<'a> {
     plan: Plan,
     publisher: &'a mut Client,
     subscribers: &'a mut [Subscriber],
-    burst: Burst,
+    burst: Burst<'a>,
     /// Messages put into bursts.
     sent: u64,
     /// Messages received by all subscribers together.
@@ -258,7 +270,7 @@ impl Loop<'_> {
                 Wait::Sleep | Wait::Spin => due,
             };
             self.stamp = counts_from.max(self.stamp + 1);
-            self.burst.push(self.stamp);
+            self.burst.push(self.sent, self.stamp);
             self.sent += 1;
         }
         self.burst.send(self.publisher)
@@ -341,6 +353,12 @@ mod tests {
     }
 
     #[test]
+    fn a_burst_is_due_with_its_first_message() {
+        let plan = Plan::new(0, 10.0, 2 * SECOND_NS).in_bursts(10).starting_at(5);
+        assert_eq!([0, 9, 10].map(|number| plan.due_ns(number)), [5, 5, 5 + SECOND_NS]);
+    }
+
+    #[test]
     fn the_first_tenth_is_not_recorded() {
         let plan = Plan::new(0, 1000.0, SECOND_NS);
         assert_eq!(plan.recorded_from_ns(), SECOND_NS / 10);
@@ -349,10 +367,10 @@ mod tests {
 
     #[test]
     fn a_burst_holds_stamped_messages_side_by_side() {
-        let mut burst = Burst::new("a", b"01234567rest");
-        burst.push(1);
-        burst.push(u64::MAX);
-        let sent = &burst.bytes[..burst.filled];
+        let mut burst = Burst::new("a", b"01234567rest", Variety::default());
+        burst.push(0, 1);
+        burst.push(1, u64::MAX);
+        let sent = &burst.bytes;
         let expected = [&b"PUB a 12\r\n"[..], &1u64.to_le_bytes(), b"rest\r\n"].concat();
         assert_eq!(&sent[..expected.len()], expected);
         assert_eq!(stamp_of(&sent[expected.len() + 10..]).unwrap(), u64::MAX);
@@ -361,18 +379,19 @@ mod tests {
 
     #[test]
     fn a_burst_of_large_messages_holds_one() {
-        let mut burst = Burst::new("a", &[b'x'; BURST_BYTES_MAX + 1]);
+        let mut burst = Burst::new("a", &[b'x'; BURST_BYTES_MAX + 1], Variety::default());
         assert!(burst.has_capacity());
-        burst.push(1);
+        burst.push(0, 1);
         assert!(!burst.has_capacity());
     }
 
     #[test]
     fn tls_burst_is_complete_only_when_flushed() {
         let (stream, _silence) = stalled();
-        let (mut publisher, mut burst) = (Client::over(stream), Burst::new("a", &[b'x'; 1000]));
+        let mut publisher = Client::over(stream);
+        let mut burst = Burst::new("a", &[b'x'; 1000], Variety::default());
         while !publisher.has_unsent() {
-            burst.push(1);
+            burst.push(0, 1);
             burst.send(&mut publisher).unwrap();
             assert_eq!(burst.is_empty(), !publisher.has_unsent());
         }

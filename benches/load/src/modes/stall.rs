@@ -6,6 +6,7 @@ use crate::args::StallArgs;
 use crate::client::Client;
 use crate::error::Fault;
 use crate::report::{Report, Run, show};
+use crate::variety::Variety;
 
 /// Runs the load twice: alone, and beside the stalled subscriber.
 ///
@@ -49,6 +50,7 @@ fn phase(
     let pace = Pace {
         subject: &args.payload.subject,
         body: &body(&args.payload),
+        variety: Variety::default(),
         rate: args.rate,
         duration_ns: args.duration,
         lost_after_ns: bench.lost_after_ns,

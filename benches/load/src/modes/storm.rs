@@ -120,12 +120,13 @@ impl Storm<'_> {
     ) -> Result<u64, Fault> {
         while self.begun < args.count && !self.free.is_empty() {
             if let Some(rate) = args.rate {
+                let first_of_burst = self.begun - self.begun % args.burst;
                 #[expect(
                     clippy::cast_possible_truncation,
                     clippy::cast_sign_loss,
                     reason = "a time"
                 )]
-                let due_ns = began_ns + (self.begun as f64 / rate * SECOND_NS as f64) as u64;
+                let due_ns = began_ns + (first_of_burst as f64 / rate * SECOND_NS as f64) as u64;
                 let now = sys::now_ns();
                 if due_ns > now {
                     return Ok((due_ns - now).min(WAIT_NS_MAX));
@@ -142,8 +143,8 @@ impl Storm<'_> {
     fn begin(&self, poller: &Poller, key: usize, mut inbox: Inbox) -> Result<Slot, Fault> {
         let server = &self.bench.server;
         let began_ns = sys::now_ns();
-        let socket = sys::connect_nonblocking(server.address)
-            .map_err(|error| connect_fault(&server.url, error))?;
+        let socket =
+            server.address.begin_connect().map_err(|error| connect_fault(&server.url, error))?;
         let watched = Interest::Write;
         poller.add(&socket, key, watched).map_err(Fault::os("epoll"))?;
         inbox.clear();
@@ -181,7 +182,6 @@ impl Slot {
         if let Some(error) = self.stream.socket().take_error().map_err(fault)? {
             return Err(fault(error));
         }
-        self.stream.socket().set_nodelay(true).map_err(fault)?;
         if handshake.server.tls.first {
             handshake.server.secure(&mut self.stream, &self.inbox)?;
         }

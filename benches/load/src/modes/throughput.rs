@@ -8,6 +8,7 @@ use crate::error::Fault;
 use crate::progress::Progress;
 use crate::report::{Report, Run};
 use crate::sys::{self, Interest, Poller};
+use crate::variety::Variety;
 use crate::wire::Batch;
 
 /// The maximum wait between timeout checks.
@@ -21,16 +22,21 @@ pub(crate) fn run(mode: &'static str, args: &ThroughputArgs) -> Result<Report, F
     let bench = Bench::new(&args.target, &args.print)?;
     let (subjects, filter) = subjects(&args.payload.subject, args.subjects);
     let from = bench.subscribe_server(&args.payload)?;
-    let dial = |_| subscriber(&from, &filter).map(|client| Subscriber { client, got: 0 });
+    let variety = Variety::from(&args.variety);
+    let dial = |index| {
+        let client = subscriber(&from, &variety.subscription(&filter, index));
+        client.map(|client| Subscriber { client, got: 0 })
+    };
     let subscribers = (0..args.subs).map(dial).collect::<Result<Vec<_>, _>>()?;
-    let batch = Batch::new(&subjects, &body(&args.payload));
+    let batch = Batch::new(&subjects, &body(&args.payload), variety);
     let dial = |number| {
         let client = publisher(&bench.server, &args.payload)?;
         let left = batch.wire_bytes(share(args.count, args.pubs, number));
         Ok(Publisher { client, left, offset: 0, pong_written: 0 })
     };
     let publishers = (0..args.pubs).map(dial).collect::<Result<Vec<_>, Fault>>()?;
-    let load = format!("{} from {}", describe(&args.payload, args.subs), args.pubs);
+    let load =
+        format!("{} from {}{}", describe(&args.payload, args.subs), args.pubs, variety.describe());
     let mut report = bench.report(mode, &publishers[0].client, load);
 
     settle();
@@ -51,12 +57,14 @@ pub(crate) fn run(mode: &'static str, args: &ThroughputArgs) -> Result<Report, F
 
 fn figures(mode: &str, args: &ThroughputArgs, delivered: u64, elapsed_s: f64) -> Run {
     let mut run = Run::new(mode);
-    let bytes = delivered as f64 * f64::from(args.payload.size);
     run.add_count("sent", args.count);
     run.add_count("delivered", delivered);
     run.add("in_per_s", args.count as f64 / elapsed_s);
     run.add("out_per_s", delivered as f64 / elapsed_s);
-    run.add("mb_per_s", bytes / elapsed_s / 1e6);
+    if !Variety::from(&args.variety).sizes {
+        let bytes = delivered as f64 * f64::from(args.payload.size);
+        run.add("mb_per_s", bytes / elapsed_s / 1e6);
+    }
     run
 }
 
@@ -104,7 +112,7 @@ impl Publisher {
         if pong_is_due && (boundary == self.offset || self.left == 0) {
             return self.push_pong();
         }
-        let end = if pong_is_due { boundary } else { batch.bytes.len() };
+        let end = if pong_is_due { boundary } else { batch.write_end(self.offset) };
         let len = usize::try_from(self.left).unwrap_or(usize::MAX).min(end - self.offset);
         let sent = self.client.send(&batch.bytes[self.offset..self.offset + len])?;
         self.left -= sent as u64;
@@ -225,7 +233,7 @@ mod tests {
     #[test]
     fn tls_publisher_is_done_only_when_flushed() {
         let (stream, _silence) = stalled();
-        let batch = Batch::new(&["a".into()], &[b'x'; 1000]);
+        let batch = Batch::new(&["a".into()], &[b'x'; 1000], Variety::default());
         let mut publisher =
             Publisher { client: Client::over(stream), left: 0, offset: 0, pong_written: 0 };
         while !publisher.client.has_unsent() {

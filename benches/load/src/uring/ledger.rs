@@ -8,21 +8,40 @@ use crate::latency::Latencies;
 use crate::modes::paced::Plan;
 use std::collections::VecDeque;
 
+/// The time from which an operation's latency and timeout count.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum CountsFrom {
+    /// An open loop: waiting to start is part of the latency.
+    Due,
+    /// A closed loop, which is behind its plan on purpose.
+    Start,
+}
+
 pub(super) struct Ledger {
     plan: Plan,
+    counts_from: CountsFrom,
     /// The oldest incomplete operation.
     floor: u64,
-    /// Whether each started operation from `floor` on has completed.
-    window: VecDeque<bool>,
+    /// For each started operation from `floor` on, the time that it counts from, until it
+    /// completes.
+    window: VecDeque<Option<u64>>,
     completed: u64,
     latencies: Vec<Latencies>,
     send_lag: Latencies,
 }
 
 impl Ledger {
-    pub(super) fn new(plan: Plan, kinds: usize) -> Self {
+    pub(super) fn new(plan: Plan, counts_from: CountsFrom, kinds: usize) -> Self {
         let (latencies, send_lag) = (vec![Latencies::new(); kinds], Latencies::new());
-        Self { plan, floor: 0, window: VecDeque::new(), completed: 0, latencies, send_lag }
+        Self {
+            plan,
+            counts_from,
+            floor: 0,
+            window: VecDeque::new(),
+            completed: 0,
+            latencies,
+            send_lag,
+        }
     }
 
     /// Starts the next operation, if it is due and the window is below `in_flight_max`.
@@ -31,29 +50,31 @@ impl Ledger {
         if number == self.plan.count || self.window.len() >= in_flight_max {
             return None;
         }
-        let lag_ns = now_ns.checked_sub(self.plan.due_ns(number))?;
+        let due_ns = self.plan.due_ns(number);
+        let lag_ns = now_ns.checked_sub(due_ns)?;
         if self.is_recorded(number) {
             self.send_lag.record(lag_ns);
         }
-        self.window.push_back(false);
+        self.window.push_back(Some(match self.counts_from {
+            CountsFrom::Due => due_ns,
+            CountsFrom::Start => now_ns,
+        }));
         Some(number)
     }
 
-    /// Records the time since the operation was due.
+    /// Records the operation's latency.
     ///
     /// # Errors
     /// [`Fault::Disordered`] if it has already completed or was never started.
     pub(super) fn complete(&mut self, number: u64, kind: usize, now_ns: u64) -> Result<(), Fault> {
         let index = number.checked_sub(self.floor).and_then(|index| usize::try_from(index).ok());
-        match index.and_then(|index| self.window.get_mut(index)) {
-            Some(done @ false) => *done = true,
-            Some(true) | None => return Err(Fault::Disordered { messages: 1 }),
-        }
+        let since_ns = index.and_then(|index| self.window.get_mut(index)?.take());
+        let since_ns = since_ns.ok_or(Fault::Disordered { messages: 1 })?;
         self.completed += 1;
         if self.is_recorded(number) {
-            self.latencies[kind].record(now_ns.saturating_sub(self.plan.due_ns(number)));
+            self.latencies[kind].record(now_ns.saturating_sub(since_ns));
         }
-        while self.window.front() == Some(&true) {
+        while self.window.front() == Some(&None) {
             self.window.pop_front();
             self.floor += 1;
         }
@@ -61,9 +82,10 @@ impl Ledger {
     }
 
     /// # Errors
-    /// [`Fault::Lost`] if an operation is incomplete `lost_after_ns` after it was due.
+    /// [`Fault::Lost`] if an operation has been incomplete for `lost_after_ns`.
     pub(super) fn check_overdue(&self, now_ns: u64, lost_after_ns: u64) -> Result<(), Fault> {
-        if !self.is_complete() && now_ns > self.plan.due_ns(self.floor) + lost_after_ns {
+        let oldest_ns = self.window.front().copied().flatten();
+        if oldest_ns.is_some_and(|since_ns| now_ns > since_ns + lost_after_ns) {
             return Err(Fault::Lost { received: self.completed, wanted: self.plan.count });
         }
         Ok(())
@@ -100,7 +122,7 @@ mod tests {
 
     /// 100 operations, one per millisecond.
     fn ledger() -> Ledger {
-        Ledger::new(Plan::new(0, 1000.0, 100 * MS), 1)
+        Ledger::new(Plan::new(0, 1000.0, 100 * MS), CountsFrom::Due, 1)
     }
 
     fn start_due(ledger: &mut Ledger, now_ns: u64, in_flight_max: usize) -> Vec<u64> {
@@ -127,6 +149,19 @@ mod tests {
         assert_eq!((outcome.completed, outcome.latencies[0].len()), (100, 90));
         let median_ms = outcome.latencies[0].percentile_us(50.0) / 1e3;
         assert!((44.0..47.0).contains(&median_ms), "{median_ms}");
+    }
+
+    #[test]
+    fn a_closed_loop_counts_from_the_start_of_each_operation() {
+        let mut ledger = Ledger::new(Plan::at_once(100), CountsFrom::Start, 1);
+        for number in 0..100 {
+            assert_eq!(start_due(&mut ledger, number * MS, 1), [number]);
+            assert!(ledger.check_overdue((number + 1) * MS, MS).is_ok());
+            assert!(ledger.check_overdue((number + 2) * MS, MS).is_err());
+            ledger.complete(number, 0, (number + 1) * MS).unwrap();
+        }
+        assert!(ledger.is_complete());
+        assert!(ledger.outcome(None).latencies[0].max_us() < 1002.0);
     }
 
     #[test]

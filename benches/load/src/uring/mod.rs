@@ -4,6 +4,8 @@
 //! each operation at its scheduled time, whether or not earlier ones have completed, and measures
 //! latency from that time, which avoids coordinated omission. Every connection always has a read in
 //! flight, and one system call submits the I/O of all connections.
+//!
+//! [`Schedule::in_flight`] closes the loop, for measuring the cost of operations at full speed.
 
 mod connection;
 mod ledger;
@@ -16,7 +18,7 @@ use crate::progress::Progress;
 use crate::sys;
 use crate::wire::{Event, Inbox, Message};
 use connection::Connection;
-use ledger::Ledger;
+use ledger::{CountsFrom, Ledger};
 use std::cell::RefCell;
 use std::rc::Rc;
 
@@ -73,9 +75,10 @@ pub(crate) trait Workload {
 /// When operations are due, and when they count as lost.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Schedule {
-    /// Operations per second, over all connections.
-    pub(crate) rate: f64,
-    pub(crate) duration_ns: u64,
+    /// The operations of all connections. The driver sets the start time.
+    pub(crate) plan: Plan,
+    /// The most incomplete operations of a closed loop.
+    pub(crate) in_flight: Option<u64>,
     pub(crate) lost_after_ns: u64,
     pub(crate) payload_bytes: usize,
 }
@@ -130,7 +133,9 @@ impl Driver {
         let adopted: Result<Vec<_>, _> = clients.into_iter().map(Connection::adopt).collect();
         let (connections, inboxes): (Vec<_>, Vec<_>) = adopted?.into_iter().unzip();
         let kinds = workload.borrow().kinds().len();
-        let ledger = RefCell::new(Ledger::new(Plan::new(0, 1.0, 0), kinds));
+        let counts_from =
+            if schedule.in_flight.is_some() { CountsFrom::Start } else { CountsFrom::Due };
+        let ledger = RefCell::new(Ledger::new(schedule.plan, counts_from, kinds));
         let run = Rc::new(Run { workload, connections, ledger, fault: RefCell::new(None) });
         self.runtime.block_on(async {
             for (index, inbox) in inboxes.into_iter().enumerate() {
@@ -142,8 +147,8 @@ impl Driver {
             }
             // Tasks run in order, so all reads are in flight before the schedule starts.
             let _ = tokio_uring::spawn(poll_ring()).await;
-            let plan = Plan::new(sys::now_ns(), schedule.rate, schedule.duration_ns);
-            run.ledger.replace(Ledger::new(plan, kinds));
+            let plan = schedule.plan.starting_at(sys::now_ns());
+            run.ledger.replace(Ledger::new(plan, counts_from, kinds));
             let fault = run.pace(schedule, progress).await.err();
             Ok(run.ledger.borrow().outcome(fault))
         })
@@ -163,7 +168,9 @@ impl Run {
     /// Starts operations when they are due. It spins, because tokio's timers have a resolution of a
     /// millisecond, which would be added to the latencies.
     async fn pace(&self, schedule: Schedule, progress: &Progress) -> Result<(), Fault> {
-        let in_flight_max = IN_FLIGHT_BYTES_MAX / (schedule.payload_bytes + OVERHEAD_BYTES);
+        let fitting = IN_FLIGHT_BYTES_MAX / (schedule.payload_bytes + OVERHEAD_BYTES);
+        let requested = schedule.in_flight.and_then(|count| usize::try_from(count).ok());
+        let in_flight_max = requested.map_or(fitting, |count| count.min(fitting));
         while !self.ledger.borrow().is_complete() {
             self.start_due(in_flight_max);
             poll_ring().await?;

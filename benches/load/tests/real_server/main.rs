@@ -4,6 +4,7 @@
 
 mod server;
 mod tls;
+mod unix;
 mod workloads;
 
 use server::{Server, check, check_fails, load, runs, tempfile};
@@ -46,6 +47,28 @@ fn every_delivery_of_a_throughput_run_is_awaited() {
 }
 
 #[test]
+fn varied_messages_arrive() {
+    let Some(server) = Server::start(&[]) else { return };
+    for vary in ["sizes,requests", "sizes,headers,requests"] {
+        let flood = ["throughput", "--count", "5000", "--subs", "2", "--vary", vary];
+        check(&runs(&server, &flood)[0], &[("delivered", 10_000.0)]);
+    }
+    let paced =
+        ["latency", "--duration", "50ms", "--subs", "2", "--vary", "sizes,headers,requests"];
+    check(&runs(&server, &paced)[0], &[("delivered", 100.0)]);
+}
+
+#[test]
+fn progress_lines_have_the_time_the_count_and_the_phase() {
+    let Some(server) = Server::start(&[]) else { return };
+    let done = load(&["request", "--count", "10", "--progress-lines", "--server", &server.url]);
+    let stderr = String::from_utf8(done.stderr).unwrap();
+    let fields: Vec<_> = stderr.lines().next().unwrap().split(' ').collect();
+    assert!(fields[0].parse::<u64>().unwrap() > 0 && fields[1].parse::<u64>().unwrap() <= 10);
+    assert_eq!(fields[2..], ["requests"]);
+}
+
+#[test]
 fn pings_in_the_middle_of_a_run_are_answered() {
     let directory = tempfile();
     let config = directory.join("ping.conf");
@@ -61,11 +84,12 @@ fn pings_in_the_middle_of_a_run_are_answered() {
 #[test]
 fn idle_connections_and_storms_are_counted() {
     let Some(server) = Server::start(&[]) else { return };
-    let idle = ["idle", "--connections", "40", "--settle", "100ms", "--duration", "100ms"];
+    let idle =
+        ["idle", "--connections", "40", "--subs", "3", "--settle", "100ms", "--duration", "100ms"];
     let found = runs(&server, &idle);
     check(&found[0], &[("connections", 40.0)]);
     assert!(found[0]["figures"]["server_rss_kib"].as_f64().unwrap() > 0.0);
-    let storm = ["storm", "--count", "100", "--at-once", "8"];
+    let storm = ["storm", "--count", "100", "--at-once", "8", "--rate", "1k", "--burst", "50"];
     check(&runs(&server, &storm)[0], &[("connections", 100.0)]);
 }
 

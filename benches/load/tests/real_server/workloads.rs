@@ -54,6 +54,18 @@ fn jetstream_workloads_complete_and_delete_their_streams() {
 }
 
 #[test]
+fn closed_loops_and_backlogs_complete() {
+    let Some((server, _directory)) = start("") else { return };
+    for line in [
+        "js-publish -k 1 -n 300 --in-flight 50",
+        "kv -k 1 --keys 4100 -r 3k -d 100ms --burst 100 --in-flight 10",
+        "js-backlog -n 150 --batch 40 --passes 2",
+    ] {
+        check(&runs(&server, &words(line))[0], &[("completed", 300.0)]);
+    }
+}
+
+#[test]
 fn a_server_that_loses_messages_or_acknowledgements_fails_the_run() {
     let config = r#"mappings { "lose.>": "void.>", "$JS.ACK.>": "void.>" }"#;
     let Some((server, _directory)) = start(config) else { return };

@@ -1,17 +1,23 @@
 //! The JetStream API, for setting up and verifying workloads.
 
-use super::{dial, unexpected, unique_token};
-use crate::args::{Storage, StreamArgs, WorkloadArgs};
-use crate::client::Client;
+use super::{Payload, unexpected, unique_token};
+use crate::args::{PayloadArgs, Storage, StreamArgs, WorkloadArgs};
+use crate::client::{Client, Traffic};
 use crate::error::Fault;
 use crate::modes::Bench;
 use crate::server::Server;
-use crate::sys;
+use crate::sys::{self, SECOND_NS};
 use crate::wire::{Message, encode_pub};
 use serde_json::{Value, json};
 
 /// The interval between polls of a count that has not been reached.
 const POLL_NS: u64 = 10_000_000;
+/// Long enough that a redelivery is a duplicate, and not the result of a slow run.
+const ACK_WAIT_NS: u64 = 3600 * SECOND_NS;
+/// The most messages in flight while a stream is filled.
+const FILL_MESSAGES_MAX: usize = 4000;
+/// The most payload bytes in flight while a stream is filled, unless one message has more.
+const FILL_BYTES_MAX: usize = 1 << 20;
 
 /// A stream of this run. Dropping it deletes the stream and its consumers.
 pub(super) struct Stream {
@@ -53,8 +59,60 @@ impl Stream {
     }
 
     /// Opens a new connection, because an idle one would go stale during the run.
-    pub(super) fn api(&self) -> Result<Api, Fault> {
+    fn api(&self) -> Result<Api, Fault> {
         Api::dial(&self.server)
+    }
+
+    /// Stores `count` messages, each with its number in the payload and a subject from `subject`.
+    pub(super) fn fill(
+        &self,
+        count: u64,
+        payload: &mut Payload,
+        subject: impl Fn(u64) -> String,
+    ) -> Result<(), Fault> {
+        let mut api = self.api()?;
+        let mut out = Vec::new();
+        let window = (FILL_BYTES_MAX / payload.0.len()).clamp(1, FILL_MESSAGES_MAX);
+        for first in (0..count).step_by(window) {
+            let numbers = (first..count).take(window);
+            out.clear();
+            for number in numbers.clone() {
+                let inbox = Some(api.inbox.as_bytes());
+                encode_pub(&mut out, subject(number).as_bytes(), inbox, payload.numbered(number));
+            }
+            api.client.send_all(&out)?;
+            for _ in numbers {
+                api.client.await_message(check_pub_ack)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Creates a durable pull consumer for `workers` connections that acknowledge every message.
+    /// Returns the subject of its pull requests.
+    ///
+    /// # Errors
+    /// [`Fault::Usage`] if the server rejects it.
+    pub(super) fn create_consumer(&self, name: &str, workers: u32) -> Result<String, Fault> {
+        let config = json!({
+            "durable_name": name, "ack_policy": "explicit", "ack_wait": ACK_WAIT_NS,
+            "max_ack_pending": -1, "max_waiting": 4 * workers,
+        });
+        let request = json!({ "stream_name": self.name, "config": config });
+        self.api()?
+            .request(&format!("CONSUMER.CREATE.{}.{name}", self.name), &request)
+            .map_err(|fault| Fault::Usage(format!("cannot create a consumer: {fault}")))?;
+        Ok(format!("$JS.API.CONSUMER.MSG.NEXT.{}.{name}", self.name))
+    }
+
+    /// Checks that a consumer has delivered `count` messages, and that all are acknowledged.
+    pub(super) fn verify_consumer(&self, name: &str, count: u64) -> Result<(), Fault> {
+        let counts = [
+            ("/delivered/consumer_seq", count),
+            ("/ack_floor/stream_seq", count),
+            ("/num_ack_pending", 0),
+        ];
+        self.await_counts(&format!("CONSUMER.INFO.{}.{name}", self.name), &counts)
     }
 
     /// Checks the stream's message count and last sequence.
@@ -67,7 +125,7 @@ impl Stream {
     ///
     /// # Errors
     /// [`Fault::Unexpected`] if one still differs after `--lost-after`.
-    pub(super) fn await_counts(&self, endpoint: &str, counts: &[(&str, u64)]) -> Result<(), Fault> {
+    fn await_counts(&self, endpoint: &str, counts: &[(&str, u64)]) -> Result<(), Fault> {
         let (mut api, deadline) = (self.api()?, sys::now_ns() + self.lost_after_ns);
         loop {
             let info = api.request(endpoint, &json!({}))?;
@@ -96,7 +154,7 @@ impl Drop for Stream {
 }
 
 /// A connection for blocking requests.
-pub(super) struct Api {
+struct Api {
     client: Client,
     inbox: String,
 }
@@ -104,26 +162,21 @@ pub(super) struct Api {
 impl Api {
     fn dial(server: &Server) -> Result<Self, Fault> {
         let inbox = format!("_INBOX.{}", unique_token());
-        Ok(Self { client: dial(server, "a JetStream API client", &inbox)?, inbox })
+        let mut client = Client::dial(server, "a JetStream API client", Traffic::Busy)?;
+        client.subscribe(&inbox)?;
+        Ok(Self { client, inbox })
     }
 
     /// Sends a request to `$JS.API.<endpoint>`. A null `body` is sent as an empty payload.
     ///
     /// # Errors
     /// [`Fault::Unexpected`] if the response is an error.
-    pub(super) fn request(&mut self, endpoint: &str, body: &Value) -> Result<Value, Fault> {
+    fn request(&mut self, endpoint: &str, body: &Value) -> Result<Value, Fault> {
         let body = if body.is_null() { String::new() } else { body.to_string() };
-        self.send(&format!("$JS.API.{endpoint}"), body.as_bytes())?;
-        self.receive()
-    }
-
-    pub(super) fn send(&mut self, subject: &str, body: &[u8]) -> Result<(), Fault> {
+        let subject = format!("$JS.API.{endpoint}");
         let mut out = Vec::new();
-        encode_pub(&mut out, subject.as_bytes(), Some(self.inbox.as_bytes()), body);
-        self.client.send_all(&out)
-    }
-
-    pub(super) fn receive(&mut self) -> Result<Value, Fault> {
+        encode_pub(&mut out, subject.as_bytes(), Some(self.inbox.as_bytes()), body.as_bytes());
+        self.client.send_all(&out)?;
         self.client.await_message(parse_response)
     }
 }
@@ -147,8 +200,8 @@ pub(super) fn check_pub_ack(message: &Message<'_>) -> Result<(), Fault> {
 }
 
 /// "128 B, file storage, R1", for the report.
-pub(super) fn describe(common: &WorkloadArgs, stream: &StreamArgs) -> String {
-    format!("{} B, {} storage, R{}", common.payload.size, stream.storage.name(), stream.replicas)
+pub(super) fn describe(payload: &PayloadArgs, stream: &StreamArgs) -> String {
+    format!("{} B, {} storage, R{}", payload.size, stream.storage.name(), stream.replicas)
 }
 
 /// # Errors

@@ -11,9 +11,6 @@ use crate::uring::Workload;
 use crate::wire::{Message, encode_pub};
 use serde_json::json;
 
-/// Puts in flight while the bucket is filled.
-const PRELOAD_WINDOW: usize = 64;
-
 /// Measures the time from an operation's due time to its response, for gets and puts separately.
 ///
 /// # Errors
@@ -21,7 +18,7 @@ const PRELOAD_WINDOW: usize = 64;
 pub(crate) fn run(args: &KvArgs) -> Result<Report, Fault> {
     let KvArgs { publish: PublishArgs { ref common, ref stream, connections }, keys, gets } = *args;
     reject_subscribe_server(common)?;
-    let stream = describe(common, stream);
+    let stream = describe(&common.payload, stream);
     let load = format!("{stream}, {connections} clients, {keys} keys, {gets} % gets");
     let cpu_key = "cpu_per_request_us";
     let description = Description { mode: "kv", load, connections, cpu_key };
@@ -51,16 +48,7 @@ impl Bucket {
         let stream = Stream::create(bench, &args.publish.stream, format!("KV_{bucket}"), config)?;
         let (keys, gets_percent) = (u64::from(args.keys), u64::from(args.gets));
         let mut payload = Payload::new(&args.publish.common);
-        let mut api = stream.api()?;
-        for first in (0..keys).step_by(PRELOAD_WINDOW) {
-            let window = (first..keys).take(PRELOAD_WINDOW);
-            for key in window.clone() {
-                api.send(&format!("{prefix}.{key}"), payload.numbered(key))?;
-            }
-            for _ in window {
-                api.receive()?;
-            }
-        }
+        stream.fill(keys, &mut payload, |key| format!("{prefix}.{key}"))?;
         let (requesters, clients) = Requesters::dial(&bench.server, args.publish.connections)?;
         Ok((Self { stream, requesters, payload, prefix, keys, gets_percent, puts: 0 }, clients))
     }

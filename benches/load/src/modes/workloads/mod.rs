@@ -1,5 +1,7 @@
 //! Application-like workloads on many connections, which run on the [`uring`](crate::uring) driver.
+//! Only [`backlog`] has a single connection, and needs no driver.
 
+pub(crate) mod backlog;
 pub(crate) mod connections;
 mod jetstream;
 pub(crate) mod kv;
@@ -37,7 +39,10 @@ fn sweep<W: Workload + 'static>(
     description: Description,
     set_up: impl Fn(&Bench) -> Result<(W, Vec<Client>), Fault>,
 ) -> Result<Report, Fault> {
-    let Description { mode, load, connections, cpu_key } = description;
+    let Description { mode, mut load, connections, cpu_key } = description;
+    if let Some(count) = args.in_flight {
+        load = format!("{load}, {} in flight", show(count as f64));
+    }
     let bench = Bench::new(&args.target, &args.output.print)?;
     let mut report = bench.report(mode, &publisher(&bench.server, &args.payload)?, load);
     for &rate in &args.rate.0 {
@@ -46,21 +51,34 @@ fn sweep<W: Workload + 'static>(
         let kinds = workload.kinds();
         let workload = Rc::new(RefCell::new(workload));
         settle();
-        let (duration_ns, lost_after_ns) = (args.duration, bench.lost_after_ns);
-        let payload_bytes = args.payload.size as usize;
-        let schedule = Schedule { rate, duration_ns, lost_after_ns, payload_bytes };
-        let name = format!("{}/s", show(rate));
-        let progress = bench.display.start(&name, Plan::new(0, rate, duration_ns).count);
+        let (name, plan) = match args.count {
+            Some(count) => ("full speed".into(), Plan::at_once(count)),
+            None => (
+                format!("{}/s", show(rate)),
+                Plan::new(0, rate, args.duration).in_bursts(args.burst),
+            ),
+        };
+        let schedule = Schedule {
+            plan,
+            in_flight: args.in_flight,
+            lost_after_ns: bench.lost_after_ns,
+            payload_bytes: args.payload.size as usize,
+        };
+        let progress = bench.display.start(&name, plan.count);
         let meter = Meter::start(&bench.processes);
         let Outcome { sent, completed, latencies, send_lag, fault } =
             driver.run(workload.clone(), clients, schedule, &progress)?;
+        let elapsed_s = meter.elapsed_s();
         for (kind, latencies) in kinds.iter().zip(latencies) {
             // Counts and CPU time cover all kinds.
             let mut run = Run::new(format!("{kind} {name}").trim_start());
             run.add_count("sent", sent);
             run.add_count("completed", completed);
+            run.add("completed_per_s", completed as f64 / elapsed_s);
             run.add_latencies(latencies);
-            run.add("send_lag_p99_us", send_lag.percentile_us(99.0));
+            if args.in_flight.is_none() {
+                run.add("send_lag_p99_us", send_lag.percentile_us(99.0));
+            }
             meter.add_to(&mut run, &[(cpu_key, completed)]);
             report.runs.push(run);
         }

@@ -17,7 +17,7 @@ use crate::wire::{Message, encode_pub};
 pub(crate) fn run(args: &PublishArgs) -> Result<Report, Fault> {
     let PublishArgs { ref common, ref stream, connections } = *args;
     reject_subscribe_server(common)?;
-    let load = format!("{}, {connections} publishers", describe(common, stream));
+    let load = format!("{}, {connections} publishers", describe(&common.payload, stream));
     let cpu_key = "cpu_per_message_us";
     let description = Description { mode: "js-publish", load, connections, cpu_key };
     sweep(common, description, |bench| Publishers::set_up(bench, args))

@@ -8,14 +8,10 @@ use crate::client::Client;
 use crate::error::Fault;
 use crate::modes::Bench;
 use crate::report::Report;
-use crate::sys::SECOND_NS;
 use crate::uring::Workload;
 use crate::wire::{Message, encode_pub};
-use serde_json::json;
 
 const CONSUMER: &str = "workers";
-/// Long enough that a redelivery is a duplicate, and not the result of a slow run.
-const ACK_WAIT_NS: u64 = 3600 * SECOND_NS;
 
 /// Measures the time from a message's due time at the publisher to its delivery to a worker.
 ///
@@ -24,7 +20,7 @@ const ACK_WAIT_NS: u64 = 3600 * SECOND_NS;
 pub(crate) fn run(args: &PullArgs) -> Result<Report, Fault> {
     let PullArgs { publish: PublishArgs { ref common, ref stream, connections }, workers, batch } =
         *args;
-    let stream = describe(common, stream);
+    let stream = describe(&common.payload, stream);
     let description = Description {
         mode: "js-pull",
         load: format!("{stream}, {connections} publishers, {workers} workers, batch {batch}"),
@@ -51,17 +47,7 @@ struct Worker {
 impl Pull {
     fn set_up(bench: &Bench, args: &PullArgs) -> Result<(Self, Vec<Client>), Fault> {
         let (publishers, mut clients) = Publishers::set_up(bench, &args.publish)?;
-        let stream = &publishers.stream;
-        let config = json!({
-            "durable_name": CONSUMER, "ack_policy": "explicit", "ack_wait": ACK_WAIT_NS,
-            "max_ack_pending": -1, "max_waiting": 4 * args.workers,
-        });
-        let request = json!({ "stream_name": stream.name, "config": config });
-        stream
-            .api()?
-            .request(&format!("CONSUMER.CREATE.{}.{CONSUMER}", stream.name), &request)
-            .map_err(|fault| Fault::Usage(format!("cannot create a consumer: {fault}")))?;
-        let next_subject = format!("$JS.API.CONSUMER.MSG.NEXT.{}.{CONSUMER}", stream.name);
+        let next_subject = publishers.stream.create_consumer(CONSUMER, args.workers)?;
         let server = bench.subscribe_server(&args.publish.common.payload)?;
         let (token, mut workers) = (unique_token(), Vec::new());
         for index in 0..args.workers {
@@ -122,12 +108,6 @@ impl Workload for Pull {
 
     fn verify(&self, count: u64) -> Result<(), Fault> {
         self.publishers.verify(count)?;
-        let stream = &self.publishers.stream;
-        let counts = [
-            ("/delivered/consumer_seq", count),
-            ("/ack_floor/stream_seq", count),
-            ("/num_ack_pending", 0),
-        ];
-        stream.await_counts(&format!("CONSUMER.INFO.{}.{CONSUMER}", stream.name), &counts)
+        self.publishers.stream.verify_consumer(CONSUMER, count)
     }
 }
