@@ -245,7 +245,10 @@ impl Inspection<'_> {
         Ok(directory)
     }
 
-    /// Groups the live sequences that were not found into ranges without a survivor.
+    /// Groups the live sequences that were not found into ranges.
+    ///
+    /// The ranges leave out removed messages, or a repair from a replica that has missed their
+    /// removal would bring them back. Beyond [`EXACT_RANGES_MAX`], only a survivor ends a range.
     fn finish(mut self, live: &LiveSet) -> Salvaged {
         let missing = live.to_bitmap() - &self.found.live;
         let mut bytes = self.segment.summary.usage.bytes.saturating_sub(self.found.usage.bytes);
@@ -253,13 +256,16 @@ impl Inspection<'_> {
         let mut next = missing.min();
         while let Some(first) = next {
             let end = live::next(&self.found.live, first).unwrap_or(u64::MAX);
-            let last = live::previous(&missing, end).expect("`first` is missing");
+            let mut last = live::previous(&missing, end).expect("`first` is missing");
+            if self.found.lost.len() < EXACT_RANGES_MAX {
+                last = (first..last).find(|seq| !missing.contains(seq + 1)).unwrap_or(last);
+            }
             let messages = missing.range_cardinality(first..=last);
             let share = bytes * messages / count;
             self.found.lost.push(Lost { first, last, bytes: share });
             bytes -= share;
             count -= messages;
-            next = live::next(&missing, end);
+            next = live::next(&missing, last + 1);
             self.found.error.get_or_insert_with(|| self.reader.malformed(0));
         }
         self.found
@@ -294,6 +300,8 @@ fn plausible_batch(offset: u64, bytes: &[u8]) -> Option<Entry> {
     Some(Entry { first: 0, last: 0, last_time: 0, offset, records_len, bodies_len })
 }
 
+/// The lost ranges of a segment that leave out its removed messages. The manifest holds them all.
+const EXACT_RANGES_MAX: usize = 1024;
 const READ_ATTEMPTS: u32 = 8;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 const SCAN_BYTES: usize = 16 << 10;

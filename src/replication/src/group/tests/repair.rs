@@ -194,6 +194,46 @@ fn a_stale_replica_is_the_last_resort_of_a_repair() {
     assert!(cluster.partition(0, 0).totals().messages >= 224);
 }
 
+#[test]
+fn a_repair_from_the_only_intact_replica_keeps_the_removals_that_it_has_missed() {
+    let mut cluster = cluster(0, 1, true, true);
+    (0..24).for_each(|_| _ = commit(&mut cluster, 0, 200));
+    cluster.run(5000);
+    cluster.crash(1, false);
+    (0..9).for_each(|_| _ = commit(&mut cluster, 0, 200));
+    cluster.messages_max = usize::MAX;
+    (0..200).for_each(|_| _ = commit(&mut cluster, 0, 4000));
+    cluster.run(5000);
+    // Both current replicas lose every batch of the messages that server 1 has.
+    let bodies: BTreeSet<_> = (0..24).map(|id| body(id, 200)).collect();
+    for server in [0, 2] {
+        cluster.crash(server, false);
+        let disk = &cluster.servers[server].drive.disk;
+        let files = disk.files().into_iter();
+        for (path, _) in files.filter(|file| file.0.extension() == Some("seg".as_ref())) {
+            let content = disk.content(&path);
+            let found = content.windows(200).enumerate().filter(|(_, at)| bodies.contains(*at));
+            found.for_each(|(at, _)| disk.damage(&path, at));
+        }
+        cluster.boot(server);
+    }
+    cluster.run(2000);
+    for server in [0, 2] {
+        let partition = cluster.partition(server, 0);
+        for seq in 1..=24 {
+            storage::blocking(|| partition.read_body(seq, &mut Vec::new()));
+        }
+        assert!(!partition.lost().is_empty());
+        cluster.process(server);
+    }
+    cluster.boot(1);
+    cluster.run(60_000);
+    repair(&mut cluster, 0);
+    for server in ALL {
+        assert!(cluster.groups[0].model.check_messages(cluster.partition(server, 0)));
+    }
+}
+
 /// Two replicas with 2,200 messages. Every other one up to `last[server]` is corrupt and found so.
 fn cluster_with_many_lost_ranges(last: [usize; 2]) -> Cluster {
     let mut cluster = Cluster::new(0, 2, true);
