@@ -166,7 +166,12 @@ impl Stream {
         }
         let is_confirmed =
             self.commits.confirmed_at == Some(core.now) && consumer.sends_before_recording();
-        if consumer.is_counted() && consumer.persistence.is_some() && self.awaits_commits(core) {
+        let needs_record = consumer.is_counted() && consumer.persistence.is_some();
+        // A rollback would bring the removed message back, behind the client's position.
+        let reveals_removal = consumer.has_passed_removal
+            && consumer.is_resumed_by_client()
+            && self.commits.removed_at > self.visible_ticket();
+        if (needs_record || reveals_removal) && self.awaits_commits(core) {
             Needs::Commit
         } else if self.commits.is_replicated && !is_confirmed {
             Needs::Leadership
@@ -353,6 +358,8 @@ impl Stream {
         };
         consumer.apply(change, core.clocks());
         consumer.num_pending = left;
+        // Later deliveries follow this one, so they need not wait for the removal themselves.
+        consumer.has_passed_removal = false;
         consumer.update_pace(core.now, stored.time, size);
         if consumer.config.ack_policy == AckPolicy::None {
             acked.push(seq);
@@ -420,6 +427,14 @@ impl Consumer {
         (self.config.max_deliver > 0 && !is_ordered_pull)
             || !self.redeliveries.is_empty()
             || self.keys.is_some()
+    }
+
+    /// Whether the client continues after the last sequence that it has received, as mirrors, sources
+    /// and ordered consumers do. After a crash, any other consumer returns to an earlier message.
+    fn is_resumed_by_client(&self) -> bool {
+        self.persistence.is_none()
+            || self.config.is_ordered()
+            || self.config.ack_policy == AckPolicy::FlowControl
     }
 
     /// Whether a new message must commit before its delivery is recorded. If both were in one log

@@ -8,6 +8,8 @@
 //! - A redelivery, or a delivery under `max_deliver`, must not be forgotten in a crash or failover.
 //!   Its record must commit.
 //! - So must that of a delivery in key order, and with it the release of the key.
+//! - A mirror, source or ordered consumer never returns to a message that it has passed. If that
+//!   message was removed, the removal must commit.
 //!
 //! A delivery that waits anyway is decided as soon as its message is stored. It then shares the
 //! message's log entry, whose commit also confirms the leader, and costs no further round trip.

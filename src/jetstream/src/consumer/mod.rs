@@ -107,6 +107,8 @@ pub(crate) struct Consumer {
     is_counted: bool,
     /// The message at its cursor, which a limit has evicted before it could be delivered.
     pub(crate) evicted: Option<Rc<Evicted>>,
+    /// A message that it had yet to deliver was removed since its last delivery.
+    has_passed_removal: bool,
     /// Waiting pull requests.
     pub(crate) waiting: VecDeque<Pull>,
     pub(crate) pins: Vec<Pin>,
@@ -204,6 +206,7 @@ impl Consumer {
             num_pending: 0,
             is_counted: false,
             evicted: None,
+            has_passed_removal: false,
             waiting: VecDeque::new(),
             pins: Vec::new(),
             inboxes: Inboxes::default(),
@@ -316,6 +319,7 @@ impl Consumer {
             return self.mark_acked(seq);
         }
         self.num_pending = self.num_pending.saturating_sub(1);
+        self.has_passed_removal = true;
         false
     }
 
@@ -328,6 +332,7 @@ impl Consumer {
         }
         self.listed.clear();
         self.charge_start_list();
+        self.has_passed_removal |= self.num_pending > 0;
         (self.num_pending, self.evicted) = (0, None);
     }
 

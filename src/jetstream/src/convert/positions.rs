@@ -102,7 +102,7 @@ fn matches<'a>(header: &[u8], keys: &'a [String]) -> Vec<(&'a str, SourceProgres
         return Vec::new();
     };
     let keys = keys.iter().filter(|key| key.split(' ').next() == Some(name));
-    keys.map(|key| (key.as_str(), SourceProgress { seq, identity: Box::default() })).collect()
+    keys.map(|key| (key.as_str(), SourceProgress { seq, ..Default::default() })).collect()
 }
 
 impl Saved {
@@ -115,7 +115,7 @@ impl Saved {
             let key = read_text(&mut rest)?;
             let seq = read_varint(&mut rest).ok()??;
             let identity = read_text(&mut rest)?.into();
-            by_key.insert(key.to_owned(), SourceProgress { seq, identity });
+            by_key.insert(key.to_owned(), SourceProgress { seq, identity, latest: 0 });
         }
         Some(Self { last_seq: u64::from_le_bytes(*next_seq).checked_sub(1)?, by_key })
     }

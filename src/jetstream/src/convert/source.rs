@@ -359,7 +359,7 @@ impl SourceStream {
             )));
         }
         for key in &self.emptied_sources {
-            by_key.insert(key.clone(), SourceProgress { seq: 0, identity: Box::default() });
+            by_key.insert(key.clone(), SourceProgress::default());
         }
         Ok(by_key)
     }

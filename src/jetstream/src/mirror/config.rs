@@ -376,6 +376,9 @@ pub(crate) struct SourceProgress {
     pub(crate) seq: u64,
     /// Detects that the origin was recreated.
     pub(crate) identity: Box<str>,
+    /// The latest timestamp of the origin's messages so far, or 0 if it is unknown. It detects
+    /// reused sequences under the same identity.
+    pub(crate) latest: u64,
 }
 
 impl SourceTracker {
@@ -422,7 +425,7 @@ pub(crate) fn read_header(value: &[u8]) -> Option<(String, SourceProgress)> {
     let (filter, destination) = (fields.next()?, fields.next()?);
     let identity = fields.nth(1).unwrap_or_default().into();
     let key = format!("{name} {filter} {destination}");
-    Some((key, SourceProgress { seq, identity }))
+    Some((key, SourceProgress { seq, identity, latest: 0 }))
 }
 
 /// Formats `Nats-Stream-Source`. `subject` is the subject in the origin stream.

@@ -8,6 +8,9 @@
 //! recreated or restarts empty. A source then starts over. A mirror cannot store a sequence twice,
 //! so it stops rather than acknowledge or skip such a message.
 //!
+//! An origin on nats-server keeps its identity when it restarts empty. A source therefore resumes at
+//! the timestamp of its latest message, and copies any later message, whatever its sequence.
+//!
 //! Flow control bounds the data in flight, and failed requests are retried with exponential
 //! backoff.
 
@@ -23,6 +26,7 @@ use auth::permissions::namespace::Namespace;
 use base::subject::{self, Subject};
 use proto::headers;
 use routing::router::Delivered;
+use storage::blocking;
 
 use self::config::{Source, SourceProgress, SourceTracker, hash, write_header};
 use self::upstream::{CreateResponse, Delivery, Event, Phase, Upstream};
@@ -85,6 +89,7 @@ impl Stream {
             let mut upstream = Upstream::new(number, source, is_mirror, requested_name);
             if let Some(progress) = self.source_tracker.get(&upstream.key).filter(|_| !is_mirror) {
                 upstream.seq = progress.seq;
+                upstream.latest = progress.latest;
                 upstream.identity.clone_from(&progress.identity);
             }
             self.upstreams.insert(number, upstream);
@@ -166,6 +171,12 @@ impl Stream {
 
     /// Requests a consumer on the origin that starts after the last message received.
     fn request_consumer(&mut self, core: &mut Core, bus: &mut GatedBus<'_>, number: u32) {
+        let Some(upstream) = self.upstreams.get_mut(&number) else { return };
+        upstream.starts_by_time = upstream.latest > 0;
+        self.send_request(core, bus, number);
+    }
+
+    fn send_request(&mut self, core: &mut Core, bus: &mut GatedBus<'_>, number: u32) {
         let (own, last_seq) = (self.account, self.messages.last_seq());
         let Some(upstream) = self.upstreams.get_mut(&number) else { return };
         if upstream.is_mirror {
@@ -259,8 +270,10 @@ impl Stream {
             // The message is newer than the mirror's last, so it is not the one that was copied.
             Event::Repeated(delivery)
                 if upstream.is_mirror
-                    && has_other_history(&self.source_tracker, upstream)
-                    && delivery.time > self.messages.last_time() =>
+                    && delivery.time > self.messages.last_time()
+                    && (has_other_history(&self.source_tracker, upstream)
+                        || blocking(|| self.messages.get(delivery.stream_seq))
+                            .is_some_and(|own| own.time != delivery.time)) =>
             {
                 upstream.halt(core, bus, ApiError::new(500, 10029, SEQUENCES_REUSED));
                 upstream.arm(core, self.slot);
@@ -306,7 +319,8 @@ impl Stream {
                 return self.request_consumer(core, bus, number);
             }
             if error.err_code == IDENTITY_MISMATCH && !upstream.identity.is_empty() {
-                (upstream.seq, upstream.identity) = (0, Box::default());
+                upstream.start_over();
+                upstream.identity = Box::default();
                 return self.request_consumer(core, bus, number);
             }
             upstream.fail(core, bus, Some(error));
@@ -343,13 +357,21 @@ impl Stream {
             {
                 // The origin has its messages again, as when a missing volume returns.
                 upstream.seq = stored.seq;
+                upstream.latest = stored.latest;
             } else if !before.is_empty() {
-                upstream.seq = 0;
+                upstream.start_over();
             }
         }
-        upstream.succeed(core.now, response.name);
         // A consumer that has delivered already does not reveal where it started.
         let SequencePair { consumer_seq, stream_seq, .. } = response.delivered;
+        // Timestamps need not ascend, so a start by time counts only if it has passed no new sequence.
+        // A durable consumer resumes from its acknowledgements.
+        let may_have_skipped = consumer_seq > 0 || stream_seq > upstream.seq;
+        if upstream.starts_by_time && may_have_skipped && config.ack_policy == AckPolicy::None {
+            upstream.starts_by_time = false;
+            return self.send_request(core, bus, number);
+        }
+        upstream.succeed(core.now, response.name);
         let start = if consumer_seq == 0 { stream_seq } else { 0 };
         upstream.seq = upstream.seq.max(start);
         upstream.delivered_seq = start;
@@ -435,7 +457,11 @@ impl Stream {
         let mut body = Vec::with_capacity(message.body.len() + 128);
         let header_len = copy_headers(&mut body, block, source.as_deref());
         body.extend_from_slice(payload);
-        let origin = if is_mirror { Origin::Mirror(seq, delivery.time) } else { Origin::Source };
+        let origin = if is_mirror {
+            Origin::Mirror(seq, delivery.time)
+        } else {
+            Origin::Source(upstream.latest.max(delivery.time))
+        };
         let arrival = Arrival {
             subject: stored,
             header_len,
@@ -453,7 +479,7 @@ impl Stream {
                 if is_mirror { stored() != Some(&upstream.identity) } else { !accepted.is_stored };
             if is_unrecorded {
                 let identity = upstream.identity.clone();
-                let progress = SourceProgress { seq, identity };
+                let progress = SourceProgress { seq, identity, latest: upstream.latest };
                 let key = upstream.key.clone();
                 self.set_source_progress(&key, progress);
             }

@@ -40,6 +40,10 @@ pub(crate) struct Upstream {
     pub(crate) phase: Phase,
     /// The last origin sequence received.
     pub(crate) seq: u64,
+    /// See [`SourceProgress::latest`](super::config::SourceProgress::latest). A mirror has none.
+    pub(crate) latest: u64,
+    /// The consumer was requested to start at `latest` instead of after `seq`.
+    pub(crate) starts_by_time: bool,
     /// The last consumer sequence received.
     pub(crate) consumer_seq: u64,
     /// The origin sequence of that delivery, or the consumer's start. It is below `seq` while the
@@ -196,6 +200,8 @@ impl Upstream {
             consumer: String::new(),
             phase: Phase::Backoff,
             seq: 0,
+            latest: 0,
+            starts_by_time: false,
             consumer_seq: 0,
             delivered_seq: 0,
             identity: Box::default(),
@@ -423,6 +429,8 @@ impl Upstream {
         let source = &self.source;
         let (deliver_policy, opt_start_seq, opt_start_time) = if self.rereads {
             (DeliverPolicy::All, 0, None)
+        } else if self.starts_by_time {
+            (DeliverPolicy::ByStartTime, 0, Some(Stamp(self.latest)))
         } else if self.seq > 0 {
             (DeliverPolicy::ByStartSequence, self.seq.saturating_add(1), None)
         } else if source.opt_start_seq > 0 {
@@ -479,7 +487,7 @@ impl Upstream {
             return Event::Ignored;
         }
         let is_next = delivery.consumer_seq == self.consumer_seq + 1;
-        let is_copied = delivery.stream_seq <= self.seq;
+        let is_copied = delivery.stream_seq <= self.seq && !self.is_reused(delivery);
         match (is_next, is_copied) {
             // First deliveries ascend, unless the origin has lost its state. Only a new request
             // shows whether its sequences still mean the same messages.
@@ -491,8 +499,29 @@ impl Upstream {
         }
     }
 
+    /// Whether a source has had the sequence of a delivery, but for another message: this one is
+    /// later than all that it has copied.
+    const fn is_reused(&self, delivery: Delivery<'_>) -> bool {
+        self.latest > 0
+            && delivery.time > self.latest
+            && delivery.stream_seq <= self.seq
+            && delivery.stream_seq >= self.source.opt_start_seq
+    }
+
+    /// Forgets the position in an origin that has another identity.
+    pub(crate) const fn start_over(&mut self) {
+        self.seq = 0;
+        self.latest = 0;
+    }
+
     /// Notes that a delivery has been copied, now or before.
     pub(crate) fn advance(&mut self, delivery: Delivery<'_>) {
+        if self.is_reused(delivery) {
+            self.seq = delivery.stream_seq;
+        }
+        if !self.is_mirror && delivery.stream_seq >= self.seq {
+            self.latest = self.latest.max(delivery.time);
+        }
         self.consumer_seq = delivery.consumer_seq;
         self.delivered_seq = delivery.stream_seq;
         self.seq = self.seq.max(delivery.stream_seq);

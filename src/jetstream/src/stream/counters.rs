@@ -141,7 +141,7 @@ impl Stream {
             before.map_or_else(|| self.last_count(subject), |before| Ok(before.clone()))?;
         let mut sources = before.sources;
         let mut block = header_block.to_vec();
-        if let Some(source) = headers.source.filter(|_| origin == Origin::Source) {
+        if let Some(source) = headers.source.filter(|_| matches!(origin, Origin::Source(_))) {
             let sum = read_sum(payload).ok_or(COUNTER_BROKEN)?;
             let mut decoded = serde_json::from_slice(&sources).unwrap_or_default();
             increment = &sum - update_source(&mut decoded, source, subject, &sum);

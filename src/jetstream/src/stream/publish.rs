@@ -47,8 +47,8 @@ pub(crate) struct Arrival<'a> {
 pub(crate) enum Origin {
     /// Published by a client.
     Publisher,
-    /// Copied from a source.
-    Source,
+    /// Copied from a source, with its [`SourceProgress::latest`].
+    Source(u64),
     /// Produced by a schedule.
     Schedule,
     /// Copied by a mirror, with its original sequence and timestamp.
@@ -249,7 +249,10 @@ impl Stream {
             self.check_last_id(&headers)?;
             self.check_rollup(&headers)?;
         }
-        let effects = self.effects_of(&headers);
+        let mut effects = self.effects_of(&headers);
+        if let (Origin::Source(latest), Some((_, progress))) = (origin, &mut effects.source) {
+            progress.latest = latest;
+        }
         let rewritten = self.rewrite(&headers, subject, None, header_len, &body, origin)?;
         let (header_len, len) = rewritten
             .as_ref()
@@ -261,7 +264,7 @@ impl Stream {
         self.check_disk(core, size)?;
         let (seq, time) = match origin {
             Origin::Mirror(seq, time) => (seq, time),
-            Origin::Publisher | Origin::Source | Origin::Schedule => {
+            Origin::Publisher | Origin::Source(_) | Origin::Schedule => {
                 (self.messages.last_seq() + 1, self.messages.next_time(core.date()))
             }
         };

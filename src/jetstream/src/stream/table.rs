@@ -185,6 +185,9 @@ impl Stream {
         if let Some(table) = self.table() {
             let mut value = Vec::new();
             Fields(&mut value).number(progress.seq).bytes(progress.identity.as_bytes());
+            if progress.latest > 0 {
+                Fields(&mut value).number(progress.latest);
+            }
             table.put(&Key::Source(key).encode(), &value);
         }
         self.source_tracker.update(key, progress);
@@ -225,7 +228,8 @@ impl Stream {
             Key::Consumer(name) => self.load_consumer(core, name, fields)?,
             Key::Source(key) => {
                 let (seq, identity) = (fields.number()?, fields.text()?.into());
-                self.source_tracker.update(key, SourceProgress { seq, identity });
+                let latest = if fields.0.is_empty() { 0 } else { fields.number()? };
+                self.source_tracker.update(key, SourceProgress { seq, identity, latest });
             }
             Key::LastMessageId => self.last_msg_id = value.into(),
             Key::Ids(page) => self.ids.load_page(page, fields)?,

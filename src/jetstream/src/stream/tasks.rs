@@ -525,7 +525,7 @@ impl Stream {
         };
         if meta.header_len > 0 && meta.expires == 0 && self.read_uncommitted_body(core, &meta)? {
             let headers = PublishHeaders::of(&core.body[..meta.header_len as usize]);
-            let expires = self.expiry_of(meta.time, &headers, Origin::Source).unwrap_or(0);
+            let expires = self.expiry_of(meta.time, &headers, Origin::Source(0)).unwrap_or(0);
             self.index_ttl(meta.seq, expires);
         }
         *from = meta.seq + 1;

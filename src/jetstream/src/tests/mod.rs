@@ -16,6 +16,7 @@ pub(super) mod process;
 mod quotas;
 mod redelivery;
 mod redrive;
+mod resumption;
 mod tasks;
 mod timers;
 mod updates;

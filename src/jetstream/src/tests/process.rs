@@ -177,20 +177,29 @@ impl Process {
 
     /// Like [`send`](Self::send), with a header block.
     pub(crate) fn send_with(&mut self, subject: &[u8], headers: &str, body: &str) {
+        // Deliveries do not count as responses.
+        let is_pull = subject.starts_with(b"$JS.API.CONSUMER.MSG.NEXT.");
+        let reply = format!("in.{}.{}", if is_pull { "pull" } else { "answer" }, self.requests);
+        self.send_with_reply(subject, &reply, headers, body);
+    }
+
+    pub(crate) fn send_with_reply(
+        &mut self,
+        subject: &[u8],
+        reply: &str,
+        headers: &str,
+        body: &str,
+    ) {
         let mut all = self.bus.subscriptions.iter().flatten();
         let found = all.find(|(filter, _)| base::subject::matches(filter, subject));
         let api = subject.starts_with(b"$JS.API.").then_some(API_ID);
         self.requests += 1;
         let Some(subscription) = found.map(|(_, id)| *id).or(api) else { return };
-        // Deliveries do not count as responses.
-        let is_pull = subject.starts_with(b"$JS.API.CONSUMER.MSG.NEXT.");
-        let reply =
-            format!("in.{}.{}", if is_pull { "pull" } else { "answer" }, self.last_request());
         let message = Delivered {
             subscription,
             account: AccountId::GLOBAL,
             subject: subject.into(),
-            reply: Some(reply.into_bytes().into()),
+            reply: Some(reply.as_bytes().into()),
             header_len: u32::try_from(headers.len()).unwrap(),
             body: format!("{headers}{body}\r\n").into_bytes().into(),
             requester: None,
