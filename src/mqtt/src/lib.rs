@@ -26,6 +26,7 @@
 //! | `session` | phases, responses, barriers and timeouts |
 //! | `pending`, `jobs` | the unanswered requests of a session, and those that outlive one |
 //! | `publish`, `outbound` | the QoS 1 and 2 exchanges with publishers, and with subscribers |
+//! | `releases` | QoS 2 messages that outlive their publisher's connection |
 //! | `subscribe` | subscriptions and their consumers |
 //! | `retained`, `scans` | retained messages |
 //! | `disconnect` | wills and session cleanup |
@@ -52,6 +53,7 @@ mod outbound;
 mod pending;
 mod publish;
 mod registry;
+mod releases;
 mod request;
 mod response;
 mod retained;

@@ -8,6 +8,7 @@ use proto::route::node_hash;
 use ring::Time;
 
 use crate::jobs::{Jobs, Target};
+use crate::releases::Releases;
 use crate::response::{RESPONSES, TAKEOVERS};
 use crate::{Action, Attempt, Job, JobTag, Reply, SessionKey};
 
@@ -26,6 +27,7 @@ pub struct Node {
     /// The default replica count of new streams.
     pub(crate) replicas: u8,
     pub(crate) jobs: Jobs,
+    pub(crate) releases: Releases,
 }
 
 impl Node {
@@ -41,6 +43,7 @@ impl Node {
             ready: Vec::new(),
             replicas,
             jobs: Jobs::default(),
+            releases: Releases::default(),
         }
     }
 

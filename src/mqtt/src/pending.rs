@@ -136,6 +136,11 @@ impl Requests {
         self.pending.get(&tag.0).map(|pending| &pending.purpose)
     }
 
+    /// The ids and purposes of all unanswered requests.
+    pub(crate) fn purposes(&self) -> impl Iterator<Item = (u64, &Purpose)> {
+        self.pending.iter().map(|(id, pending)| (*id, &pending.purpose))
+    }
+
     /// Ends a request; `None` if it has ended before.
     pub(crate) fn finish(&mut self, tag: Tag) -> Option<Pending> {
         let pending = self.pending.remove(&tag.0)?;

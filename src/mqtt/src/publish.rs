@@ -324,8 +324,11 @@ impl Session {
     }
 
     pub(crate) fn unstage_up_to(&mut self, env: &mut Env<'_>, packet: u16, seq: u64) {
-        let request = Request::purge("$MQTT_qos2in", &self.staging_subject(packet), seq);
-        self.requests.send(env, Purpose::Unstage(packet), request);
+        self.requests.send(env, Purpose::Unstage(packet), self.unstage_request(packet, seq));
+    }
+
+    pub(crate) fn unstage_request(&self, packet: u16, seq: u64) -> Request<'static> {
+        Request::purge("$MQTT_qos2in", &self.staging_subject(packet), seq)
     }
 
     /// Sends PUBCOMP. That frees the packet id, so the removal of the staged message must have

@@ -440,6 +440,33 @@ fn qos_2_message_is_staged_once_and_completed_after_it_is_unstaged() {
 }
 
 #[test]
+fn qos_2_message_is_unstaged_if_it_is_stored_after_its_publisher_has_left() {
+    let stored = json!({ "seq": 1 });
+    for (retained, is_unstaged) in [(stored.clone(), true), (error(10047), false)] {
+        let mut rig = Rig::open(CONNECT, &mut Registry::default());
+        rig.call(|session, env| session.on_pubrel(env, 1));
+        rig.respond(FIND_STAGED, &json!({ "message": { "seq": 8, "data": "eA==" } }));
+        let Some(Action::Publish(released)) = rig.actions.pop() else { panic!("not released") };
+        let publish = Publish { is_retained: true, ..released.packet() };
+        let replies =
+            rig.call(|session, env| session.on_published(env, "a", &publish, Some(&released)));
+        rig.session.hand_over_releases(&mut rig.node, rig.account, conn(0, 7).token);
+        for (reply, body) in [(replies.retain, &retained), (replies.store, &stored)] {
+            assert_eq!(rig.node.next_deadline(), None);
+            let response = rig.response(&reply.unwrap(), body);
+            let Some(Recipient::Requester(token, tag)) = Recipient::of(&response, &rig.node) else {
+                panic!("no requester");
+            };
+            rig.node.on_late_reply(rig.now, rig.account, (token, tag), &Reply::of(&response));
+        }
+        let attempt = rig.node.poll_jobs(rig.now, Duration::from_secs(5));
+        let purge = Request::purge("$MQTT_qos2in", "$MQTT.qos2.in.dev.1", 8);
+        let is_purge = matches!(attempt, Some(Attempt::Send { request, .. }) if *request == purge);
+        assert_eq!(is_purge, is_unstaged);
+    }
+}
+
+#[test]
 fn qos_2_messages_are_published_in_order_if_their_loads_are_answered_in_reverse() {
     let mut rig = Rig::open(CONNECT, &mut Registry::default());
     for id in 1..=3 {

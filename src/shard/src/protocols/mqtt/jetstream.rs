@@ -175,11 +175,11 @@ fn on_response(engine: &mut Engine, response: &Delivered) {
     match Recipient::of(response, &engine.mqtt.node) {
         Some(Recipient::Requester(token, tag)) => {
             let slot = ConnSlot::of(token);
+            let reply = Reply::of(response);
+            engine.mqtt.node.on_late_reply(engine.now, response.account, (token, tag), &reply);
             // Another account can publish to the same subject.
             if engine.links.is_live(token) && account_at(engine, slot) == Some(response.account) {
-                drive(engine, slot, |session, env| {
-                    session.on_reply(env, tag, &Reply::of(response))
-                });
+                drive(engine, slot, |session, env| session.on_reply(env, tag, &reply));
                 flush_acks(engine, slot);
                 resume_if_unblocked(engine, slot);
             }

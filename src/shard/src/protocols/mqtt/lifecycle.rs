@@ -85,6 +85,7 @@ pub(crate) fn detach_session(engine: &mut Engine, slot: ConnSlot) {
     let Some(session) = client.state.take_mqtt() else { return };
     let link = engine.links.at_mut(slot).and_then(|link| link.kind.take_mqtt());
     let conn = ConnId { shard: engine.mail.shard, token: engine.links.token(slot) };
+    session.hand_over_releases(&mut engine.mqtt.node, account, conn.token);
     let closed = session.close(&mut registry(&engine.shared), account, conn, link);
     if let Some(mut closed) = closed {
         closed.will = closed.will.and_then(|will| authorize_will(engine, slot, will));

@@ -1,0 +1,73 @@
+//! QoS 2 messages that were being stored when their publisher's connection closed.
+//!
+//! The publisher repeats PUBREL when it returns, which may be long after the duplicate window of
+//! `$MQTT_msgs`. A message that is still staged would then be published again, so the shard takes
+//! over the responses, and unstages each message once it is stored.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use base::ids::AccountId;
+use ring::{Time, Token};
+
+use crate::pending::Purpose;
+use crate::{Job, Node, Reply, Request, Session, Tag};
+
+/// The writes that a shard waits for. Only those whose responses were lost accumulate.
+const WRITES_MAX: usize = 8192;
+
+/// The unanswered writes of closed connections, by connection and request id.
+#[derive(Debug, Default)]
+pub(crate) struct Releases(BTreeMap<(Token, u64), Release>);
+
+#[derive(Debug)]
+struct Release {
+    account: AccountId,
+    /// The ids of all writes of the message.
+    writes: Range<u64>,
+    unstage: Request<'static>,
+}
+
+impl Session {
+    /// Leaves the messages that are being released to the shard. Call it before
+    /// [`close`](Self::close).
+    pub fn hand_over_releases(&self, node: &mut Node, account: AccountId, conn: Token) {
+        let releases = &mut node.releases.0;
+        for (id, purpose) in self.requests.purposes() {
+            let Purpose::StoreReleased { packet, staged_seq, writes } = purpose else { continue };
+            let unstage = self.unstage_request(*packet, *staged_seq);
+            releases.insert((conn, id), Release { account, writes: writes.clone(), unstage });
+        }
+        while releases.len() > WRITES_MAX
+            && let Some(((conn, _), release)) = releases.pop_first()
+        {
+            release.writes.for_each(|id| drop(releases.remove(&(conn, id))));
+        }
+    }
+}
+
+impl Node {
+    /// Handles the response to a connection's request, if the connection has handed it over.
+    pub fn on_late_reply(
+        &mut self,
+        now: Time,
+        account: AccountId,
+        (conn, Tag(id)): (Token, Tag),
+        reply: &Reply,
+    ) {
+        let releases = &mut self.releases.0;
+        // Another account can publish to the same subject.
+        if releases.get(&(conn, id)).is_none_or(|release| release.account != account) {
+            return;
+        }
+        let Some(Release { mut writes, unstage, .. }) = releases.remove(&(conn, id)) else {
+            return;
+        };
+        if reply.error.is_some() {
+            // The message stays staged, for the publisher's next PUBREL.
+            writes.for_each(|id| drop(releases.remove(&(conn, id))));
+        } else if !writes.any(|id| releases.contains_key(&(conn, id))) {
+            self.submit(now, account, Job::new(unstage));
+        }
+    }
+}
