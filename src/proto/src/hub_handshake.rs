@@ -74,6 +74,9 @@ pub struct HubInfo {
     pub ringmesh_extension: Option<ExtensionVerdict>,
     /// See [`MemberInfo`](super::leaf_handshake::MemberInfo).
     pub ringmesh_member: Option<String>,
+    /// The hub confirms [`HubConnect::ringmesh_fences`].
+    #[serde(deserialize_with = "lenient")]
+    pub ringmesh_fences: bool,
 }
 
 impl HubInfo {
@@ -146,6 +149,9 @@ pub struct HubConnect {
     /// The request to extend the hub's JetStream.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ringmesh_extension: Option<ExtensionRequest>,
+    /// This server wants to exchange the fence groups of streams.
+    #[serde(skip_serializing_if = "is_default")]
+    pub ringmesh_fences: bool,
 }
 
 impl Default for HubConnect {
@@ -171,6 +177,7 @@ impl Default for HubConnect {
             remote_account: String::new(),
             protocol: MESSAGE_TRACES,
             ringmesh_extension: None,
+            ringmesh_fences: false,
         }
     }
 }

@@ -77,6 +77,9 @@ pub struct LeafConnect {
     pub domain: String,
     /// Set by a Ringmesh server that is configured to extend this server's JetStream.
     pub ringmesh_extension: Option<ExtensionRequest>,
+    /// The server wants to exchange the fence groups of streams.
+    #[serde(deserialize_with = "lenient")]
+    pub ringmesh_fences: bool,
 }
 
 /// A leaf node's request to extend the JetStream of its hub.
@@ -240,6 +243,9 @@ pub struct LeafBinding {
     /// The response to the leaf node's request to extend JetStream, if it made one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ringmesh_extension: Option<ExtensionVerdict>,
+    /// Confirms [`LeafConnect::ringmesh_fences`].
+    #[serde(skip_serializing_if = "is_default")]
+    pub ringmesh_fences: bool,
 }
 
 impl LeafInfo {

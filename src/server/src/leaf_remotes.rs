@@ -289,6 +289,8 @@ impl Dialler {
                 isolate: self.remote.requests_isolation,
                 remote_account: self.remote.account.clone(),
                 ringmesh_extension: self.extends.then_some(ExtensionRequest { is_system }),
+                // A hub sends only one copy of a message to a leaf node without a cluster.
+                ringmesh_fences: options.has_routes() || self.remote.is_hub,
                 ..HubConnect::default()
             },
             key,

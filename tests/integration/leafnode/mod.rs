@@ -5,6 +5,7 @@ mod combinations;
 mod compression;
 mod domains;
 mod extension;
+mod fences;
 mod handshake;
 mod hubs;
 mod limits;

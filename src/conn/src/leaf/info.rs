@@ -38,6 +38,7 @@ pub(super) fn send_binding(
         binding.export = subject_rules(&permissions.rules().publish);
     }
     binding.ringmesh_extension = verdict;
+    binding.ringmesh_fences = session.state.leaf().is_some_and(|leaf| leaf.connect.ringmesh_fences);
     send_info(session, view, out, |info| info.joined = Some(binding));
 }
 

@@ -13,7 +13,7 @@ use base::subject::{self, FilterBuf};
 use proto::route::Interest;
 use ring::Token;
 use routing::router::{
-    InterestKey, LocalInterest, OriginClusters, Sum, is_jetstream_subject, must_announce,
+    InterestKey, LocalInterest, OriginClusters, Sum, fence, is_jetstream_subject, must_announce,
 };
 
 use super::permissions::{GATEWAY_REPLIES, has_queue_rule, may_publish_to};
@@ -79,10 +79,11 @@ impl<'a> Recipient<'a> {
         })
     }
 
-    /// Whether the peer may learn of this interest. A fence concerns only this cluster.
+    /// Whether the peer may learn of this interest. Only a hub needs fences: a leaf node sends one
+    /// copy of a message, and a hub sends one to each member of this cluster.
     fn may_see(&self, key: &InterestKey<'_>) -> bool {
         key.account == self.account
-            && !key.is_fence()
+            && (!key.is_fence() || (self.is_hub && self.leaf.connect.ringmesh_fences))
             && may_publish_to(self.leaf, self.permissions, key)
     }
 
@@ -256,8 +257,8 @@ pub fn judge_interest<'a>(
     let Ok(key) = InterestKey::new(session.account, interest.subject, interest.queue) else {
         return InterestVerdict::Invalid;
     };
-    // A leaf node must not compete with a stream for its messages.
-    if key.is_fence() {
+    // The clients of a nats-server must not compete with a stream for its messages.
+    if key.is_fence() && !leaf.connect.ringmesh_fences {
         return InterestVerdict::Ignore;
     }
     if interest.add {
@@ -289,7 +290,7 @@ fn refusal(
     // Wildcards, and all subscriptions of a hub, are filtered on delivery instead.
     if session.kind == ConnectionKind::OutboundLeaf
         || subject::has_wildcard(subject)
-        || permissions.may_subscribe_as_leaf(subject, queue)
+        || permissions.may_subscribe_as_leaf(subject, fence::for_permissions(queue))
     {
         return None;
     }

@@ -9,7 +9,7 @@ use proto::hub_handshake::HubInfo;
 use proto::route_info::SubjectRules;
 use routing::outbound::LeafLink;
 use routing::router::{
-    InterestKey, SESSIONS, is_jetstream_subject, is_mqtt_session_subject, jetstream_subjects,
+    InterestKey, SESSIONS, fence, is_jetstream_subject, is_mqtt_session_subject, jetstream_subjects,
 };
 
 use super::options::Hub;
@@ -38,6 +38,7 @@ pub(super) fn link_rules(leaf: &Leaf, view: &View<'_>) -> LeafLink {
         is_hub: leaf.connect.is_hub,
         hub_cluster: Name::parse(leaf.connect.cluster.as_bytes()).ok().map(Into::into),
         denied: denied_subjects(leaf, view),
+        supports_fences: leaf.connect.ringmesh_fences,
         ..LeafLink::default()
     }
 }
@@ -77,8 +78,8 @@ pub(super) fn may_publish_to(
         return true;
     }
     let is_granted = |granted: &Permissions| {
-        subject::has_wildcard(key.subject)
-            || granted.may_subscribe_as_leaf(key.subject, key.queue.map(Name::as_bytes))
+        let queue = fence::for_permissions(key.queue.map(Name::as_bytes));
+        subject::has_wildcard(key.subject) || granted.may_subscribe_as_leaf(key.subject, queue)
     };
     (!is_local_only(leaf, key.account, key.subject) || leaf.replicates(key.subject))
         && permissions.is_none_or(|permissions| permissions.may_publish_to_some(key.subject))

@@ -251,7 +251,7 @@ impl RouteInterest {
             // Each server advertises only its own leaf nodes.
             let weight = if leafs.is_some() { sum.own } else { sum.all() };
             if weight > 0
-                && key.is_fence() == (pass.source == Source::Fences)
+                && (leafs.is_some() || key.is_fence() == (pass.source == Source::Fences))
                 && self.sends(&key)
                 && view.import.permits(key.subject)
             {
@@ -387,12 +387,13 @@ mod tests {
         let id = origins.acquire(Some(Name::from_static("edge")));
         let leafs = &mut origins.get_mut(id).unwrap().interest;
         leafs.change(Part::Own, key("ours"), 1);
+        leafs.change(Part::Own, key("s _js_fence_1"), 1);
         leafs.change(Part::Others, key("theirs"), 1);
         let view =
             InterestView { clients: &table(&["a"]), origins: &origins, import: &denying("x") };
         let mut interest = opened(true);
         interest.start_sync(ROUTE, &origins, false);
-        assert_eq!(drain(&mut interest, &view).0, "a=1 edge:ours=1");
+        assert_eq!(drain(&mut interest, &view).0, "a=1 edge:ours=1 edge:s=1");
     }
 
     #[test]

@@ -91,7 +91,7 @@ impl LinkKind {
         matches!(self, Self::Route(RouteLink { supports_queues_only: true, .. }))
     }
 
-    /// See [`RouteLink::supports_fences`].
+    /// Whether the peer is a route that [supports fences](RouteLink::supports_fences).
     #[must_use]
     pub const fn supports_fences(&self) -> bool {
         matches!(self, Self::Route(RouteLink { supports_fences: true, .. }))
@@ -153,6 +153,8 @@ pub struct LeafLink {
     /// The prefix of the replication subjects that cross despite `denied` and `max_payload`. Set
     /// only in the system account, while the connection extends JetStream.
     pub replication: Option<Box<str>>,
+    /// Whether the remote understands the fence groups of streams.
+    pub supports_fences: bool,
     /// Whether the remote understands trace-only messages, and so does not deliver them.
     pub supports_trace_only: bool,
 }

@@ -8,9 +8,9 @@
 //! name acts as a fencing token. A routed message reaches only the groups that it names, so a
 //! leader accepts only messages routed after its election, which no earlier leader can commit.
 //!
-//! Fence groups are advertised only to other Ringmesh servers of the cluster. Everything else sees
-//! a plain subscription that delivers nothing ([`INTEREST_ONLY`]), and the first Ringmesh server of
-//! the cluster that a message reaches selects the groups for it.
+//! Fence groups are advertised only to Ringmesh servers: those of the cluster, and hubs, which also
+//! send a copy to each member. Everything else sees a plain subscription that delivers nothing
+//! ([`INTEREST_ONLY`]), and the first of those servers that a message reaches selects its groups.
 
 use auth::account::imports::StreamImport;
 use base::secrets::Secrets;
@@ -34,6 +34,13 @@ pub fn group(secrets: &mut Secrets) -> NameBuf {
 #[inline]
 pub fn is_group(name: &[u8]) -> bool {
     name.starts_with(PREFIX.as_bytes())
+}
+
+/// The queue group to which permissions apply. A fence group stands for a plain subscription.
+#[must_use]
+#[inline]
+pub fn for_permissions(queue: Option<&[u8]>) -> Option<&[u8]> {
+    queue.filter(|name| !is_group(name))
 }
 
 /// The fence group in the exporting account. It differs between imports, because a stream that

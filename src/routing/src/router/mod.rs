@@ -140,6 +140,9 @@ pub enum Origin<'a> {
         cluster: Option<&'a Name>,
         /// The queue groups to serve, separated by spaces; `None` for all.
         groups: Option<&'a [u8]>,
+        /// The peer is a hub that knows of [`fence`] groups, and has named those that the message
+        /// is for.
+        names_fences: bool,
     },
     /// A hub of this shard, whose request a service import has republished in another account.
     HubRequest {

@@ -795,6 +795,7 @@ pub(super) fn may_go_to_leaf(
     }
     let subject = message.subject;
     let is_allowed = link.guard.as_ref().is_none_or(|guard| {
+        let queue = fence::for_permissions(queue);
         guard.may_forward(subject, message.reply.map(Subject::as_bytes), queue)
     });
     let subject = namespace::strip_gateway_prefix(subject);

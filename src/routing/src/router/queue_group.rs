@@ -81,7 +81,7 @@ impl Router {
 impl Allowed {
     fn of(origin: &Origin<'_>, name: &[u8], skips_routes: bool) -> Self {
         let leaves = !skips_routes && (origin.may_leave() || origin.is_redirected());
-        // Only Ringmesh servers of this cluster can name fence groups. Other peers match them all.
+        // Only Ringmesh routes and hubs can name fence groups. Other peers match them all.
         let is_fence = fence::is_group(name);
         let (here, shards, routes, shard_routes) = match *origin {
             Origin::Client { .. }
@@ -89,7 +89,8 @@ impl Allowed {
             | Origin::HubRequest { .. }
             | Origin::Internal => (true, true, leaves, leaves),
             Origin::Leaf { groups: Some(groups), .. } | Origin::Gateway { groups } => {
-                let named = is_fence || is_named(groups, name);
+                let names_fences = matches!(origin, Origin::Leaf { names_fences: true, .. });
+                let named = (is_fence && !names_fences) || is_named(groups, name);
                 (named, named, named && leaves, named && leaves)
             }
             Origin::Route { groups, names_fences, .. } => {

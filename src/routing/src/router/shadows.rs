@@ -104,6 +104,7 @@ impl Router {
         let account = self.accounts.find(import.exporter.as_bytes())?;
         let queue = own.queue.as_deref().map(|name| match importer {
             Importer::Stream(_) => fence::imported_group(name, import),
+            Importer::Leaf(..) if fence::is_group(name) => fence::imported_group(name, import),
             Importer::Client(_) | Importer::Leaf(..) => name.into(),
         });
         let interest = WeightedInterest { account, subject, queue, weight: own.weight };
@@ -209,7 +210,14 @@ impl FanOut<'_> {
         slot: ConnSlot,
         message: &Message<'_>,
     ) -> bool {
-        let queue = self.subscriptions[id.index()].queue.as_deref();
+        let mut queue = self.subscriptions[id.index()].queue.as_deref();
+        if queue.is_some_and(|name| fence::is_group(name)) {
+            // The shadow's group has a suffix that the leaf node does not know.
+            let shadow = self.shadows.by_id.get(&id);
+            let own = shadow.and_then(|shadow| self.subscriptions.get(shadow.of.index()));
+            let Some(own) = own else { return false };
+            queue = own.queue.as_deref();
+        }
         let renamed = self.rename_for_leaf((id, slot), message, queue);
         let Some((account, subject)) = renamed else { return false };
         let leafs = &mut self.targets.importing_leafs;

@@ -129,9 +129,10 @@ impl Reporter<'_> {
 
     pub(super) fn subscription_at(&self, id: usize) -> Option<SubscriptionReport> {
         let subscription = self.router.subscriptions.get(id)?;
-        if matches!(subscription.owner, Owner::Internal(id) if is_stream_id(id))
-            && !subscription.key().is_fence()
-        {
+        if subscription.key().is_fence() {
+            return None;
+        }
+        if matches!(subscription.owner, Owner::Internal(id) if is_stream_id(id)) {
             return Some(self.subscription(subscription, 0));
         }
         let (Owner::Client(slot)

@@ -205,7 +205,7 @@ fn redirected_message_reaches_only_its_queue_group() {
 }
 
 #[test]
-fn a_fence_group_must_be_named_only_by_ringmesh_routes() {
+fn a_fence_group_must_be_named_only_by_ringmesh_routes_and_hubs() {
     let mut secrets = base::secrets::Secrets::simulated(1);
     let current = fence::group(&mut secrets);
     let earlier = fence::group(&mut secrets);
@@ -228,13 +228,22 @@ fn a_fence_group_must_be_named_only_by_ringmesh_routes() {
         leaf_cluster: None,
         names_fences,
     };
+    let hub = |groups, names_fences| Origin::Leaf {
+        slot: NOBODY,
+        cluster: None,
+        groups: Some(groups),
+        names_fences,
+    };
     for (origin, deliveries) in [
         (route(current.as_bytes(), true), 1),
         (route(earlier.as_bytes(), true), 0),
         (route(b"", true), 0),
         (route(b"", false), 1),
         (Origin::Gateway { groups: b"" }, 1),
-        (Origin::Leaf { slot: NOBODY, cluster: None, groups: Some(b"") }, 1),
+        (hub(current.as_bytes(), true), 1),
+        (hub(earlier.as_bytes(), true), 0),
+        (hub(b"", true), 0),
+        (hub(b"", false), 1),
         (Origin::Internal, 1),
     ] {
         let delivery = shard.router.publish(&mut shard.links, &message(origin));

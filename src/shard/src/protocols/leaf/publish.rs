@@ -47,8 +47,10 @@ pub(crate) fn on_message(
         return Ok(());
     };
     let cluster = leaf.cluster_name.clone();
-    let origin =
-        Origin::Leaf { slot, cluster: cluster.as_deref(), groups: Some(routed.queues.raw()) };
+    // A hub is the peer without an origin cluster.
+    let names_fences = leaf.supports_fences && cluster.is_none();
+    let groups = Some(routed.queues.raw());
+    let origin = Origin::Leaf { slot, cluster: cluster.as_deref(), groups, names_fences };
     let Some(message) = frame.message(session.account, origin, policy) else {
         engine.refuse(slot, ErrorText::InvalidPublishSubject);
         return Ok(());
