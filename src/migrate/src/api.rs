@@ -15,7 +15,7 @@ use crate::error::{Error, Kind, Result};
 use crate::info::{Config, ConsumerInfo, StreamInfo, nanos};
 use crate::message::Message;
 
-const STREAM_NOT_FOUND: u16 = 10059;
+pub(crate) const STREAM_NOT_FOUND: u16 = 10059;
 const CONSUMER_NOT_FOUND: u16 = 10014;
 const MESSAGE_NOT_FOUND: u16 = 10037;
 /// The errors of a cluster that has no leader at the moment, or is busy.

@@ -2,11 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use futures_util::{StreamExt, TryStreamExt, stream};
 use serde::{Deserialize, Serialize};
 
-use crate::api::{PATIENCE, System};
-use crate::error::{Error, Kind, Result};
+use crate::api::System;
+use crate::error::{Error, Result};
 use crate::info::{Config, ConsumerInfo, Cursor};
+use crate::pending::Probe;
 use crate::plan::Move;
 use crate::transfer::Snapshot;
 use crate::{Migration, verify};
@@ -47,6 +49,21 @@ impl Consumer {
         let ceiling = state.pending.keys().next().map_or(u64::MAX, |first| first - 1);
         state.ack_floor.stream_seq = state.ack_floor.stream_seq.max(floor).min(ceiling);
         state.delivered.stream_seq = state.delivered.stream_seq.max(state.ack_floor.stream_seq);
+        // nats-server moves the floor to the delivery with the lowest number when that is
+        // acknowledged. It would pass an earlier message that had the number of a redelivery.
+        let mut numbers: Vec<u64> = state.pending.values().map(|entry| entry.sequence).collect();
+        numbers.sort_unstable();
+        for (pending, number) in state.pending.values_mut().zip(numbers) {
+            pending.sequence = number;
+        }
+    }
+
+    /// Whether the consumer is done with a message that its filters accept.
+    pub(crate) fn has_finished(&self, seq: u64) -> bool {
+        let Progress { delivered, pending, redelivered, .. } = &self.state;
+        seq <= delivered.stream_seq
+            && !pending.contains_key(&seq)
+            && !redelivered.contains_key(&seq)
     }
 
     /// Whether `max_deliver` may have ended some deliveries, whose messages the stream keeps.
@@ -63,81 +80,65 @@ pub(crate) async fn read(migration: &Migration, step: &Move) -> Result<Vec<Consu
         return Ok(Vec::new());
     }
     let saved = Snapshot::open(origin, name, true).await?.consumers;
-    let mut consumers = Vec::new();
-    for info in step.origin.consumers.iter().filter(|info| !info.config.has("direct")) {
+    let infos = step.origin.consumers.iter().filter(|info| !info.config.has("direct"));
+    let reads = stream::iter(infos).map(|info| async {
         let Some(mut consumer) =
             saved.iter().find(|saved| saved.config.name() == info.name).cloned()
         else {
             if info.is_transient() {
-                continue;
+                return Ok(None);
             }
             return Err(Error::unavailable(format!("a snapshot lacks the consumer {}", info.name)));
         };
         consumer.config = migration.adapt(&info.config);
         consumer.config.set("name", &*info.name);
+        // Such a backup has gone back to the floor of acknowledgements.
         let is_summary = consumer.state.pending.is_empty() && info.num_ack_pending > 0;
-        let takes_acks = matches!(info.config.text("ack_policy"), "explicit" | "all");
-        if is_summary && takes_acks && !info.is_transient() {
-            consumer.state = probe(origin, step, &info.name).await?;
+        if is_summary && info.config.takes_acks() && !info.is_transient() {
+            if origin.is_nats_server() {
+                consumer.state = probe(origin, name, &info.name).await?;
+            } else {
+                let (consumer, floor) = (&info.name, info.ack_floor.stream_seq);
+                let text = format!("the acknowledgements of {consumer} after sequence {floor}");
+                migration.report.loss(name, text);
+            }
         }
         if info.config.number("max_deliver") > 1 && consumer.may_have_given_up(info) {
             migration.report.loss(name, format!("the delivery counts of {}", info.name));
         }
-        consumers.push(consumer);
-    }
-    Ok(consumers)
+        Ok(Some(consumer))
+    });
+    let consumers: Vec<_> = reads.buffered(8).try_collect().await?;
+    Ok(consumers.into_iter().flatten().collect())
 }
 
-/// Finds the pending deliveries of a consumer in a nats-server cluster, whose backups omit them.
-///
-/// The acknowledgement "in progress" extends the deadline of a pending delivery, which shows in
-/// `delivered.last_active`, and does nothing otherwise. Bisection finds the sequences that react.
-async fn probe(origin: &System, step: &Move, name: &str) -> Result<Progress> {
-    let stream = step.name();
-    let live = verify::sequences(origin, stream).await?;
-    let start = origin.consumer(stream, name).await?;
-    let range = start.ack_floor.stream_seq + 1..=start.delivered.stream_seq;
-    let candidates: Vec<u64> = live.iter().filter(|seq| range.contains(seq)).collect();
-    let mut found = Vec::new();
-    let mut groups: Vec<&[u64]> = candidates.chunks(64).rev().collect();
-    if candidates.len() as u64 == start.num_ack_pending {
-        found.clone_from(&candidates);
-    }
-    let mut last_active = start.delivered.last_active.clone();
-    while (found.len() as u64) < start.num_ack_pending
-        && let Some(group) = groups.pop()
-        && let Some((last, others)) = group.split_last()
-    {
-        let subject = |seq: &u64| format!("$JS.ACK.{stream}.{name}.1.{seq}.1.1.0");
-        for seq in others {
-            origin.client.publish(subject(seq), "+WPI".into()).await.map_err(Error::unavailable)?;
-        }
-        origin.request(&subject(last), b"+WPI".into(), PATIENCE / 6).await?;
-        let now = origin.consumer(stream, name).await?.delivered;
-        if now.consumer_seq != start.delivered.consumer_seq {
-            let text = format!("the consumer {name} still delivers: stop its workers");
-            return Err(Error::new(Kind::OriginChanged, text));
-        }
-        if now.last_active != last_active && others.is_empty() {
-            found.push(*last);
-        } else if now.last_active != last_active {
-            let (low, high) = group.split_at(group.len() / 2);
-            groups.extend([high, low]);
-        }
-        last_active = now.last_active;
-    }
-    // Deliveries of deleted messages are counted until their deadline, and do not matter.
-    let is_complete =
-        found.len() as u64 == start.num_ack_pending || !range.clone().all(|seq| live.contains(seq));
-    if !is_complete || origin.consumer(stream, name).await?.ack_floor != start.ack_floor {
-        return Err(Error::unavailable(format!("the pending messages of {name} are unclear")));
-    }
-    let numbers = start.ack_floor.consumer_seq + 1..;
+/// The state of a consumer whose backup has only its floor of acknowledgements.
+async fn probe(origin: &System, stream: &str, name: &str) -> Result<Progress> {
+    let present = verify::sequences(origin, stream).await?;
+    let info = origin.consumer(stream, name).await?;
+    let found = Probe::new(origin, stream, &info, &present).find().await?;
+    let numbers = info.ack_floor.consumer_seq + 1..;
     let pending = numbers.map(|sequence| Pending { sequence, timestamp: crate::now() });
     Ok(Progress {
         pending: found.into_iter().zip(pending).collect(),
-        delivered: start.delivered,
-        ack_floor: start.ack_floor,
+        delivered: info.delivered,
+        ack_floor: info.ack_floor,
         redelivered: BTreeMap::new(),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pending_deliveries_are_numbered_in_the_order_of_the_stream() {
+        let mut consumer = Consumer::default();
+        consumer.state.delivered = Cursor { consumer_seq: 9, stream_seq: 7, last_active: None };
+        for (seq, sequence) in [(3, 9), (5, 5), (7, 7)] {
+            consumer.state.pending.insert(seq, Pending { sequence, timestamp: 0 });
+        }
+        consumer.start_at(1);
+        assert!(consumer.state.pending.values().map(|pending| pending.sequence).eq([5, 7, 9]));
+    }
 }

@@ -89,9 +89,24 @@ impl Config {
         self.has("max_age") || self.has("allow_msg_ttl") || self.has("allow_msg_schedules")
     }
 
+    /// Whether a stream's new messages may displace old ones.
+    pub(crate) fn has_size_limit(&self) -> bool {
+        ["max_msgs", "max_bytes", "max_msgs_per_subject"].iter().any(|key| self.number(key) > 0)
+    }
+
     /// Whether a stream gains messages without any client.
     pub(crate) fn generates_messages(&self) -> bool {
         self.has("allow_msg_schedules") || self.has("subject_delete_marker_ttl")
+    }
+
+    /// Whether a consumer belongs to a mirror or a source, whose server acknowledges for it.
+    pub(crate) fn is_flow_controlled(&self) -> bool {
+        self.text("ack_policy") == "flow_control"
+    }
+
+    /// Whether workers acknowledge the deliveries of a consumer.
+    pub(crate) fn takes_acks(&self) -> bool {
+        matches!(self.text("ack_policy"), "explicit" | "all")
     }
 
     /// Whether a consumer's filters accept a subject.
@@ -204,6 +219,7 @@ impl State {
 #[serde(default)]
 pub(crate) struct Cluster {
     pub(crate) leader: String,
+    pub(crate) leader_since: Option<String>,
     replicas: Vec<Replica>,
 }
 
@@ -223,9 +239,18 @@ pub(crate) struct ConsumerInfo {
     pub(crate) num_ack_pending: u64,
     pub(crate) num_redelivered: u64,
     pub(crate) num_pending: u64,
+    pub(crate) cluster: Option<Cluster>,
 }
 
 impl ConsumerInfo {
+    /// Whether the consumer has a leader, and all its replicas run. Until then any server of a
+    /// nats-server cluster may respond for it, even with a state of zeros.
+    pub(crate) fn is_replicated(&self) -> bool {
+        self.cluster.as_ref().is_some_and(|cluster| {
+            !cluster.leader.is_empty() && cluster.replicas.iter().all(|replica| replica.current)
+        })
+    }
+
     /// Whether the consumer belongs to a connected client, and ends soon after that client does.
     /// Watchers of buckets and ordered consumers are examples.
     pub(crate) fn is_transient(&self) -> bool {

@@ -22,6 +22,7 @@
 //! | `staging` | the configuration and the mark of an unfinished copy |
 //! | `whole`, `live` | the two kinds of copy |
 //! | `consumers`, `replay` | reading consumer state; establishing it without a restore |
+//! | `pending` | the pending deliveries of a nats-server cluster, which does not report them |
 //! | `sources` | the positions of sources |
 //! | `verify` | the comparison of a copy with its origin |
 //! | `phases`, `quiet` | the two runs, and the check that the origin stands still |
@@ -38,6 +39,7 @@ mod error;
 mod info;
 mod live;
 mod message;
+mod pending;
 mod phases;
 mod plan;
 mod quiet;
@@ -52,7 +54,7 @@ mod whole;
 use std::ffi::OsString;
 use std::io::Write;
 
-use clap::Parser;
+use clap::{CommandFactory, Parser};
 
 use crate::api::System;
 use crate::cli::Options;
@@ -65,6 +67,11 @@ struct Migration {
     destination: System,
     options: Options,
     report: Report,
+}
+
+/// The definition of the command line, for the man page and the shell completions.
+pub fn command() -> clap::Command {
+    Options::command().name("migrate")
 }
 
 /// Runs the command with the arguments that follow `migrate`, and returns its exit code.

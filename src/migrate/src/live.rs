@@ -8,6 +8,7 @@
 
 use std::time::Duration;
 
+use futures_util::future::try_join;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
@@ -17,6 +18,7 @@ use crate::consumers::{self, Consumer, Progress};
 use crate::error::{Error, Result};
 use crate::info::{Config, State, StreamInfo};
 use crate::message::Message;
+use crate::phases::persist;
 use crate::plan::Move;
 use crate::staging::{self, MARK, VERIFIED, feed_name};
 use crate::transfer::Snapshot;
@@ -266,10 +268,14 @@ pub(crate) async fn reconcile(migration: &Migration, step: &Move) -> Result<()> 
 /// Completes the live copy of a stream that stands still.
 pub(crate) async fn finish(migration: &Migration, step: &Move) -> Result<verify::Copied> {
     let (destination, name, info) = (&migration.destination, step.name(), &step.origin.info);
-    catch_up(migration, step, &info.state).await?;
-    reconcile(migration, step).await?;
-    check_positions(destination, info).await?;
-    let mut consumers = consumers::read(migration, step).await?;
+    let messages = async {
+        catch_up(migration, step, &info.state).await?;
+        reconcile(migration, step).await?;
+        check_positions(destination, info).await
+    };
+    let ((), mut consumers) = try_join(messages, consumers::read(migration, step)).await?;
+    // A consumer's leader counts the messages of its own replica.
+    let last_seq = staging::await_replicas(destination, name).await?.state.last_seq;
     for info in step.origin.consumers.iter().filter(|info| info.is_transient()) {
         consumers.retain(|consumer| consumer.config.name() != info.name);
         migration.report.note(name, "clients must create their ephemeral consumers again");
@@ -288,12 +294,14 @@ pub(crate) async fn finish(migration: &Migration, step: &Move) -> Result<verify:
                 .loss(name, format!("the delivery counts of {}", consumer.config.name()));
         }
     }
-    let replays =
-        stream::iter(&consumers).map(|consumer| replay::establish(destination, name, consumer));
+    let replays = stream::iter(&consumers).map(|consumer| {
+        // An election interrupts a replay, which is no reason to copy the whole stream again.
+        persist(migration, name, async || replay::establish(destination, name, consumer).await)
+    });
     replays.buffer_unordered(8).try_collect::<()>().await?;
-    verify::consumers(migration, step, &consumers).await?;
-    let last_seq = staging::await_replicas(destination, name).await?.state.last_seq;
-    Ok(verify::Copied { last_seq, consumers })
+    let copied = verify::Copied { last_seq, consumers };
+    verify::state(migration, step, &copied).await?;
+    Ok(copied)
 }
 
 /// Checks that the copy still has the last message of each source, since it has no bookmarks.

@@ -5,12 +5,12 @@ use std::collections::BTreeSet;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use tokio::time::{Instant, sleep};
 
-use crate::api::{PATIENCE, POLL_INTERVAL};
+use crate::api::{PATIENCE, POLL_INTERVAL, STREAM_NOT_FOUND};
 use crate::error::{Error, Kind, Result};
-use crate::info::ConsumerInfo;
+use crate::info::{Config, ConsumerInfo};
 use crate::plan::{Method, Move};
 use crate::verify::Copied;
-use crate::{Migration, live, quiet, report, staging, verify, whole};
+use crate::{Migration, consumers, live, quiet, report, sources, staging, verify, whole};
 
 /// Streams that are copied at once. Ringmesh allows an account eight restores.
 const PARALLEL: usize = 6;
@@ -69,7 +69,7 @@ async fn remove_orphans(migration: &Migration, moves: &[Move]) -> Result<()> {
 }
 
 /// Repeats a step that has failed for a reason which may pass.
-async fn persist<T>(
+pub(crate) async fn persist<T>(
     migration: &Migration,
     name: &str,
     step: impl AsyncFn() -> Result<T>,
@@ -77,9 +77,12 @@ async fn persist<T>(
     let mut attempt = 1;
     loop {
         match step().await {
+            // A cluster removes a stream whose restore has failed, and may do so late.
             Err(error)
-                if matches!(error.kind, Kind::Unavailable | Kind::Diverged)
-                    && attempt < ATTEMPTS =>
+                if matches!(
+                    error.kind,
+                    Kind::Unavailable | Kind::Diverged | Kind::Api(STREAM_NOT_FOUND)
+                ) && attempt < ATTEMPTS =>
             {
                 migration.report.line(format!("{name}: trying again: {error}"));
             }
@@ -133,13 +136,12 @@ async fn follow(migration: &Migration, step: &Move) -> Result<()> {
 
 async fn cut_over(migration: &Migration, moves: &[Move]) -> Result<()> {
     let destination = &migration.destination;
-    let left: Vec<&Move> = moves.iter().filter(|step| step.method != Method::Done).collect();
     // An old copy with sources would take messages from the new copy of a work queue.
-    for step in left.iter().filter(|step| step.method == Method::Whole && step.level > 0) {
+    for step in moves.iter().filter(|step| step.method == Method::Whole && step.level > 0) {
         staging::remove(destination, step.name()).await?;
     }
-    let levels: BTreeSet<usize> = left.iter().map(|step| step.level).collect();
-    let at = |level: usize| stream::iter(left.iter().filter(move |step| step.level == level));
+    let levels: BTreeSet<usize> = moves.iter().map(|step| step.level).collect();
+    let at = |level: usize| stream::iter(moves.iter().filter(move |step| step.level == level));
     let mut ends = Vec::new();
     let copied = async {
         for level in &levels {
@@ -157,17 +159,22 @@ async fn cut_over(migration: &Migration, moves: &[Move]) -> Result<()> {
     migration.report.check_consent()?;
     for level in levels {
         let updates = at(level).map(|step| async {
+            if step.method == Method::Done {
+                return Ok(());
+            }
             staging::remove(destination, &staging::feed_name(step.name())).await?;
             destination.update_stream(&step.target).await.map_err(|error| error.about(step.name()))
         });
         updates.buffer_unordered(PARALLEL).try_collect::<()>().await?;
     }
-    let checks = stream::iter(ends).map(|(step, copied)| check_open(migration, step, copied));
-    checks.buffer_unordered(PARALLEL).try_collect::<()>().await?;
+    let links = stream::iter(moves).map(|step| await_links(migration, step));
+    links.buffer_unordered(PARALLEL).try_collect::<()>().await?;
     for step in moves {
         remove_replaced_consumers(migration, step).await?;
     }
-    Ok(())
+    // Each step since the first check could have removed messages, so this one comes last.
+    let checks = stream::iter(&ends).map(|(step, copied)| check_open(migration, step, copied));
+    checks.buffer_unordered(PARALLEL).try_collect().await
 }
 
 /// Removes the consumers by which the origin's mirrors and sources held messages, if those of the
@@ -209,9 +216,22 @@ async fn remove_replaced_consumers(migration: &Migration, step: &Move) -> Result
 /// Makes a copy complete, without opening it.
 async fn complete<'a>(migration: &Migration, step: &'a Move) -> Result<(&'a Move, Copied)> {
     let name = step.name();
+    if step.method == Method::Done {
+        // The run that opened the copy may have been killed before its last check.
+        let read = async || consumers::read(migration, step).await;
+        let mut consumers = persist(migration, name, read).await?;
+        consumers.iter_mut().for_each(|consumer| consumer.start_at(step.origin.info.state.start()));
+        let last_seq = migration.destination.stream(name).await?.state.last_seq;
+        return Ok((step, Copied { last_seq, consumers }));
+    }
     let mut finished = None;
     if step.method == Method::Live {
-        match live::finish(migration, step).await {
+        let finish = async || match live::finish(migration, step).await {
+            Err(error) if error.kind == Kind::Unavailable => Err(error),
+            // Another attempt would find the same difference.
+            result => Ok(result),
+        };
+        match persist(migration, name, finish).await? {
             Ok(copied) if copied.last_seq == step.origin.info.state.last_seq => {
                 finished = Some(copied)
             }
@@ -231,27 +251,52 @@ async fn complete<'a>(migration: &Migration, step: &'a Move) -> Result<(&'a Move
     Ok((step, copied))
 }
 
-/// Checks that an opened stream has resumed its sources without copying anything twice, and that
-/// its consumers have kept their state.
-async fn check_open(migration: &Migration, step: &Move, copied: Copied) -> Result<()> {
-    let Copied { last_seq, consumers } = copied;
-    let (name, deadline) = (step.name(), Instant::now() + PATIENCE / 12);
-    let copy = loop {
+/// Waits until an opened stream has resumed its mirror or its sources, at the origin's positions.
+async fn await_links(migration: &Migration, step: &Move) -> Result<()> {
+    let (name, origin) = (step.name(), &step.origin.info);
+    let is_left_behind =
+        |upstream: Config| upstream.has("external") || !migration.options.selects(upstream.name());
+    let is_broken = |link: &Config| link.has("error") || link.get("active").as_i64() == Some(-1);
+    if step.target.upstreams().any(is_left_behind) || origin.links().any(is_broken) {
+        return Ok(());
+    }
+    let (wanted, deadline) = (sources::positions(origin), Instant::now() + PATIENCE);
+    loop {
         let copy = migration.destination.stream(name).await?;
-        let is_connected = copy.links().all(|link| link.get("active").as_i64() != Some(-1));
-        if is_connected || verify::may_grow(&step.origin.info) || Instant::now() >= deadline {
-            break copy;
+        let found = sources::positions(&copy);
+        if copy.links().count() == origin.links().count()
+            && !copy.links().any(is_broken)
+            && wanted.iter().all(|(key, seq)| found.get(key).is_some_and(|found| found >= seq))
+        {
+            return Ok(());
+        }
+        if Instant::now() >= deadline {
+            return Err(Error::failed(format!(
+                "{name} has not resumed the streams that it copies. Run this again"
+            )));
         }
         sleep(POLL_INTERVAL).await;
-    };
-    if copy.state.last_seq != last_seq && !verify::may_grow(&step.origin.info) {
-        return Err(Error::failed(format!(
-            "{name} ends at sequence {} instead of {last_seq}. Unless an application has published \
-             there already, delete it at the destination and run this again",
-            copy.state.last_seq
-        )));
     }
-    verify::consumers(migration, step, &consumers).await.map_err(|error| {
-        Error::failed(format!("{name}: {error}. Unless it is in use, delete it and run this again"))
+}
+
+/// Checks that an opened stream has copied nothing twice, and has kept its messages and the state
+/// of its consumers.
+async fn check_open(migration: &Migration, step: &Move, copied: &Copied) -> Result<()> {
+    let name = step.name();
+    let checked = async {
+        verify::state(migration, step, copied).await?;
+        let (end, wanted) =
+            (migration.destination.stream(name).await?.state.last_seq, copied.last_seq);
+        if end != wanted && !verify::may_grow(&step.origin.info) {
+            return Err(Error::diverged(format!("it ends at sequence {end} instead of {wanted}")));
+        }
+        Ok(())
+    };
+    checked.await.map_err(|error: Error| match error.kind {
+        Kind::Diverged => Error::failed(format!(
+            "{name}: {error}. Unless an application has used it already, delete it at the \
+             destination and run this again"
+        )),
+        _ => error.about(name),
     })
 }

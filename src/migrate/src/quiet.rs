@@ -64,7 +64,8 @@ fn is_same(old: &Stream, new: &Stream) -> bool {
     let consumers = |stream: &Stream| {
         let lasting = stream.consumers.iter().filter(|consumer| !consumer.is_transient());
         let states = lasting.map(|consumer| {
-            let acks = (!has_expired)
+            // A source acknowledges what it has copied at its next heartbeat.
+            let acks = (!has_expired && !consumer.config.is_flow_controlled())
                 .then_some((consumer.ack_floor.consumer_seq, consumer.num_ack_pending));
             let config = consumer.config.clone().without_server_metadata();
             (consumer.name.clone(), config, consumer.delivered.consumer_seq, acks)
@@ -74,7 +75,9 @@ fn is_same(old: &Stream, new: &Stream) -> bool {
     let config = |stream: &Stream| stream.info.config.clone().without_server_metadata();
     old.info.created == new.info.created
         && config(old) == config(new)
-        && (!has_shrunk || has_expired)
+        // nats-server removes some consumed messages late. Any other removal from such a stream is
+        // noticed when its copy is verified.
+        && (!has_shrunk || has_expired || !new.info.config.has_limits_retention())
         && sources::positions(&old.info) == sources::positions(&new.info)
         && consumers(old) == consumers(new)
 }

@@ -1,6 +1,6 @@
 //! The configuration and the mark of an unfinished copy.
 
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use crate::api::{PATIENCE, POLL_INTERVAL, System};
@@ -39,6 +39,8 @@ pub(crate) fn config(target: &Config, created: &str) -> Config {
 /// Deletes an unfinished copy, and refuses to delete any other stream.
 pub(crate) async fn remove(destination: &System, name: &str) -> Result<()> {
     match destination.find_stream(name).await? {
+        // A nats-server cluster keeps the name of a failed restore, but reports no such stream.
+        None if name.starts_with(FEED_PREFIX) => destination.delete_stream(name).await,
         None => Ok(()),
         Some(stream) if is_marked(&stream) => destination.delete_stream(name).await,
         Some(_) => Err(Error::failed("the destination has another stream of this name")),
@@ -47,14 +49,23 @@ pub(crate) async fn remove(destination: &System, name: &str) -> Result<()> {
 
 /// Starts a restore in the place of an unfinished copy.
 pub(crate) async fn replace<'a>(destination: &'a System, config: &Config) -> Result<Restore<'a>> {
-    let deadline = Instant::now() + PATIENCE;
+    let start = Instant::now();
     loop {
         remove(destination, config.name()).await?;
         if let Some(restore) = Restore::open(destination, config).await? {
             return Ok(restore);
         }
-        if Instant::now() >= deadline {
-            return Err(Error::failed("another restore of this stream is in progress"));
+        if start.elapsed() >= PATIENCE {
+            return Err(Error::failed(
+                "another restore of this stream is in progress, or has failed. In that case, \
+                 delete the stream at the destination",
+            ));
+        }
+        // The name of a failed restore stays taken in a nats-server cluster. Creating the stream
+        // succeeds only if that restore had this configuration, and makes the mark visible.
+        if destination.is_nats_server() && start.elapsed() >= PATIENCE / 10 {
+            let call = format!("STREAM.CREATE.{}", config.name());
+            _ = destination.call_once::<Value>(&call, &json!(config), PATIENCE / 30).await;
         }
         sleep(3 * POLL_INTERVAL).await;
     }

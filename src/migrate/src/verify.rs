@@ -1,14 +1,16 @@
 //! Compares a copy with its origin.
 
+use futures_util::{StreamExt, TryStreamExt, stream};
 use roaring::RoaringTreemap;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
-use crate::api::{PATIENCE, POLL_INTERVAL, System};
+use crate::api::{PATIENCE, PIPELINE, POLL_INTERVAL, System};
 use crate::consumers::Consumer;
-use crate::error::{Error, Result};
-use crate::info::{Config, ConsumerInfo, StreamInfo};
+use crate::error::{Error, Kind, Result};
+use crate::info::{Config, ConsumerInfo, State, StreamInfo};
 use crate::message::Message;
+use crate::pending::Probe;
 use crate::plan::{Move, Stream};
 use crate::transfer::Snapshot;
 use crate::{Migration, staging};
@@ -140,39 +142,160 @@ fn has_same_position(copy: &ConsumerInfo, origin: &ConsumerInfo) -> bool {
             && crate::replay::counts_messages(&origin.config))
 }
 
-/// Waits until the copy has each lasting consumer, in the state that was read from the origin.
-pub(crate) async fn consumers(migration: &Migration, step: &Move, read: &[Consumer]) -> Result<()> {
-    let (stream, deadline) = (step.name(), Instant::now() + PATIENCE / 3);
-    // The servers at the destination move these consumers themselves.
-    let is_sourcing = |config: &Config| config.text("ack_policy") == "flow_control";
+/// Waits until the copy has the origin's sequences on all replicas, and each lasting consumer in
+/// the state that was read from the origin. The digests were compared when the messages arrived.
+pub(crate) async fn state(migration: &Migration, step: &Move, copied: &Copied) -> Result<()> {
+    staging::await_replicas(&migration.destination, step.name()).await?;
+    let deadline = Instant::now() + PATIENCE / 3;
+    loop {
+        let compared = async {
+            compare_consumers(migration, step, &copied.consumers).await?;
+            compare_sequences(migration, step, copied).await
+        };
+        match compared.await {
+            // A cluster elects the leaders of restored consumers after it has responded.
+            Err(error)
+                if matches!(error.kind, Kind::Diverged | Kind::Unavailable)
+                    && Instant::now() < deadline =>
+            {
+                sleep(2 * POLL_INTERVAL).await;
+            }
+            result => return result,
+        }
+    }
+}
+
+/// Fails if only one side has a message, unless either side may remove it at any time.
+async fn compare_sequences(migration: &Migration, step: &Move, copied: &Copied) -> Result<()> {
+    let (origin, destination, name) = (&migration.origin, &migration.destination, step.name());
+    let ours = destination.stream(name).await?.state;
+    let theirs = origin.stream(name).await?.state;
+    if ours.last_seq < copied.last_seq {
+        return Err(Error::diverged("the copy ends too early"));
+    }
+    let summary = |state: &State| (state.start(), state.last_seq, state.messages);
+    let keeps_all = step.target.has_limits_retention();
+    // What a schedule or a lagging source adds to the copy may displace older messages.
+    let has_grown = ours.last_seq > copied.last_seq && may_grow(&step.origin.info);
+    // Listing very many sequences would prolong the pause, and reading the copy back has done it.
+    let is_too_long = ours.holes() > 100_000 && summary(&ours) == summary(&theirs);
+    if keeps_all && (has_grown || is_too_long) {
+        return Ok(());
+    }
+    let present = sequences(destination, name).await?;
+    let mut different = &present ^ sequences(origin, name).await?;
+    different.remove_range(step.origin.info.state.last_seq + 1..);
+    let checks = stream::iter(different).map(|seq| {
+        let is_extra = present.contains(seq);
+        async move {
+            let holder = if is_extra { destination } else { origin };
+            let Some(message) = holder.message(name, seq).await? else { return Ok(()) };
+            if may_expire(&message, &step.target)
+                || is_consumed(&message, step, &copied.consumers)
+                || (has_grown && step.target.has_size_limit())
+            {
+                return Ok(());
+            }
+            let how = if is_extra { "is gone at the origin" } else { "is missing" };
+            Err(Error::diverged(format!("message {seq} {how}")))
+        }
+    });
+    checks.buffer_unordered(PIPELINE).try_collect().await
+}
+
+/// Whether a work queue or an interest stream no longer needs a message. nats-server may keep it
+/// for minutes. The positions of mirrors and sources are checked at their own streams.
+fn is_consumed(message: &Message, step: &Move, consumers: &[Consumer]) -> bool {
+    let mut readers =
+        consumers.iter().filter(|consumer| consumer.config.accepts(&message.subject)).peekable();
+    let is_unread_job = step.target.text("retention") == "workqueue" && readers.peek().is_none();
+    let is_transient = |consumer: &Consumer| {
+        let mut infos = step.origin.consumers.iter();
+        infos.any(|info| info.name == consumer.config.name() && info.is_transient())
+    };
+    !step.target.has_limits_retention()
+        && !is_unread_job
+        && readers.all(|consumer| {
+            consumer.has_finished(message.seq)
+                || consumer.config.is_flow_controlled()
+                || is_transient(consumer)
+        })
+}
+
+async fn compare_consumers(migration: &Migration, step: &Move, read: &[Consumer]) -> Result<()> {
+    let (destination, stream) = (&migration.destination, step.name());
+    let mut with_pending = Vec::new();
     for origin in step.origin.consumers.iter().filter(|origin| !origin.is_transient()) {
         let name = &origin.name;
-        let Some(wanted) = read.iter().find(|wanted| wanted.config.name() == name) else {
-            continue;
+        let wanted = read.iter().find(|wanted| wanted.config.name() == name);
+        let wanted = wanted.expect("every lasting consumer was read");
+        let Some(copy) = destination.find_consumer(stream, name).await? else {
+            // The consumer of a source is replaced if the account has another name.
+            if origin.config.has("sourcing")
+                && !staging::is_marked(&destination.stream(stream).await?)
+            {
+                continue;
+            }
+            return Err(Error::diverged(format!("the consumer {name} is missing")));
         };
-        let copy = loop {
-            let copy = migration.destination.find_consumer(stream, name).await?.filter(|copy| {
-                let pending = wanted.state.pending.len() as u64;
-                let has_position = copy.delivered.stream_seq == wanted.state.delivered.stream_seq
-                    || has_same_position(copy, origin);
-                let has_pending = copy.num_ack_pending == pending
-                    || (copy.num_ack_pending < pending && step.target.expires_messages());
-                (has_position && has_pending) || is_sourcing(&copy.config)
-            });
-            match copy {
-                Some(copy) => break copy,
-                None if Instant::now() < deadline => sleep(POLL_INTERVAL).await,
-                None => return Err(Error::diverged(format!("the consumer {name} differs"))),
+        if step.target.number("num_replicas") > 1 && !copy.is_replicated() {
+            return Err(Error::unavailable(format!("the consumer {name} lacks a replica")));
+        }
+        for key in wanted.config.missing_in(&copy.config) {
+            // A source chooses a new deliver subject and start whenever it connects.
+            if !origin.config.has("sourcing") {
+                migration.report.loss(stream, format!("the setting {key} of {name}"));
+            }
+        }
+        // The servers at the destination move these consumers themselves.
+        if copy.config.is_flow_controlled() {
+            continue;
+        }
+        let (position, expected) = (copy.delivered.stream_seq, wanted.state.delivered.stream_seq);
+        if position != expected && !has_same_position(&copy, origin) {
+            let text = format!("the consumer {name} is at {position} instead of {expected}");
+            return Err(Error::diverged(text));
+        }
+        if copy.num_ack_pending > 0 || !wanted.state.pending.is_empty() {
+            with_pending.push((wanted, copy));
+        }
+    }
+    if with_pending.is_empty() {
+        return Ok(());
+    }
+    let saved = Snapshot::open(destination, stream, true).await?.consumers;
+    // This is read last, so that a delivery which has expired meanwhile is not missed.
+    let present = sequences(destination, stream).await?;
+    for (wanted, copy) in with_pending {
+        let existing = |consumer: &Consumer| -> RoaringTreemap {
+            consumer.state.pending.keys().filter(|seq| present.contains(**seq)).collect()
+        };
+        let (name, expected) = (&copy.name, existing(wanted));
+        let saved = saved.iter().find(|saved| saved.config.name() == name);
+        let is_same = match saved.filter(|saved| !saved.state.pending.is_empty()) {
+            Some(saved) => existing(saved) == expected,
+            None if copy.num_ack_pending < expected.len() => false,
+            None if copy.num_ack_pending == 0 => true,
+            None => {
+                let probe = Probe::new(destination, stream, &copy, &present);
+                let first = expected.min().unwrap_or(u64::MAX);
+                copy.ack_floor.stream_seq < first
+                    && probe.has_only(|seq| expected.contains(seq)).await?
             }
         };
-        for key in wanted.config.missing_in(&copy.config) {
-            migration.report.loss(stream, format!("the setting {key} of {name}"));
+        if !is_same {
+            return Err(Error::diverged(format!(
+                "the {} pending messages of {name} are not the origin's {}",
+                copy.num_ack_pending,
+                expected.len()
+            )));
         }
     }
     Ok(())
 }
 
-/// Whether a stream without the mark is a finished copy, to which nothing has happened since.
+/// Whether a stream without the mark looks like a finished copy, to which nothing has happened
+/// since. The cutover then checks its [`state`] like that of any other copy.
 pub(crate) async fn is_finished(
     migration: &Migration,
     origin: &Stream,
@@ -182,9 +305,11 @@ pub(crate) async fn is_finished(
     let (state, name) = (&origin.info.state, target.name());
     // Each bookmark may have taken a new sequence.
     let ends = state.last_seq..=state.last_seq + target.sources().count() as u64;
+    // The two sides need not remove consumed messages at the same time.
+    let may_shrink = target.expires_messages() || !target.has_limits_retention();
     if !target.missing_in(&copy.config).is_empty()
         || !(ends.contains(&copy.state.last_seq) || target.generates_messages())
-        || !(copy.state.messages == state.messages || target.expires_messages())
+        || !(copy.state.messages == state.messages || may_shrink)
     {
         return Ok(false);
     }
@@ -192,7 +317,7 @@ pub(crate) async fn is_finished(
         if let Some(message) = migration.origin.next_message(name, seq).await? {
             let found = migration.destination.message(name, message.seq).await?;
             if !found.map_or_else(
-                || may_expire(&message, target),
+                || may_expire(&message, target) || !target.has_limits_retention(),
                 |found| found.digest() == message.digest(),
             ) {
                 return Ok(false);
@@ -208,8 +333,7 @@ pub(crate) async fn is_finished(
                     || (has_same_position(copy, consumer)
                         && (copy.num_ack_pending == consumer.num_ack_pending
                             || (copy.num_ack_pending < consumer.num_ack_pending
-                                && state.holes() > 0
-                                && target.has_limits_retention()))))
+                                && state.messages < state.last_seq))))
         })
     }))
 }

@@ -31,16 +31,18 @@ pub(crate) async fn copy(migration: &Migration, step: &Move) -> Result<Copied> {
         config.set("retention", "limits");
     }
     let last_seq = transfer(migration, step, &config, &mut consumers, &bookmarks).await?;
-    verify::consumers(migration, step, &consumers).await?;
+    let copied = Copied { last_seq, consumers };
+    verify::state(migration, step, &copied).await?;
     if defers_interest {
         config.set("retention", "interest");
         migration.destination.update_stream(&config).await?;
+        verify::state(migration, step, &copied).await?;
     }
     if last_seq > info.state.last_seq && !bookmarks.is_empty() {
         let text = format!("continues after sequence {last_seq}, to keep its sources' positions");
         migration.report.note(name, text);
     }
-    Ok(Copied { last_seq, consumers })
+    Ok(copied)
 }
 
 /// Reads the stream, if that is needed to find its bookmarks or the messages that a consumer has

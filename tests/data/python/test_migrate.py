@@ -41,6 +41,7 @@ STREAMS = {
     "ALL": {"sources": [{"name": "IN"}, {"name": "EVENTS"}]},
     "COPY": {"subjects": [], "mirror": {"name": "MEMORY"}},
 }
+OBJECTS = "OBJ_files"
 # The streams that must keep every message that was published to the others.
 KEEPERS = {
     "LOG": ["LOG"],
@@ -73,6 +74,10 @@ async def eventually(attempt):
 async def ask(client, api, body=None):
     """An idempotent call. A cluster drops requests while it elects a leader."""
     return await eventually(lambda: asyncio.wait_for(call(client, api, body), 3))
+
+
+async def bucket(client):
+    return await client.jetstream(timeout=LIMIT).object_store("files")
 
 
 async def fetch(client, stream, consumer, batch):
@@ -108,6 +113,7 @@ class Migrate(unittest.IsolatedAsyncioTestCase):
         self.rng = random.Random(1)
         self.ids = itertools.count()
         self.acknowledged = {}
+        self.objects = {}
         self.finished = {name: [] for name in WORKERS}
         self.held = {name: set() for name in WORKERS}
 
@@ -157,6 +163,19 @@ class Migrate(unittest.IsolatedAsyncioTestCase):
         self.acknowledged[name] = (subject, seq)
         return name
 
+    async def put_object(self, client, name, size):
+        """Replacing an object purges the chunks of its predecessor."""
+        data = os.urandom(size)
+        await (await bucket(client)).put(name, data)
+        self.objects[name] = hashlib.sha1(data).digest()
+
+    async def check_objects(self, client):
+        files = await bucket(client)
+        for name, digest in self.objects.items():
+            self.assertEqual(hashlib.sha1((await files.get(name)).data).digest(), digest, name)
+        listed = await files.list(ignore_deletes=True)
+        self.assertEqual(sorted(info.name for info in listed), sorted(self.objects))
+
     async def work(self, client, name, skip):
         """Finishes some jobs, and leaves a share of `skip` unacknowledged."""
         messages = await fetch(client, WORKERS[name][0], name, 50)
@@ -174,10 +193,12 @@ class Migrate(unittest.IsolatedAsyncioTestCase):
         subjects += [f"KV_config.{self.rng.randrange(20)}" for _ in range(5)]
         await asyncio.gather(*[self.publish(client, subject) for subject in subjects])
         await asyncio.gather(*[self.work(client, name, skip) for name in WORKERS])
+        await self.put_object(client, f"small{self.rng.randrange(3)}", 100)
 
     async def fill(self, client):
         for name, config in STREAMS.items():
             await eventually(lambda n=name, c=config: asyncio.wait_for(create(client, n, num_replicas=SERVERS, **c), 5))
+        await eventually(lambda: client.jetstream().create_object_store("files", replicas=SERVERS))
         for name, (stream, _, settings) in WORKERS.items():
             config = {"durable_name": name, "ack_policy": "explicit", "ack_wait": HOUR, **settings}
             config["max_ack_pending"] = 100_000
@@ -188,25 +209,33 @@ class Migrate(unittest.IsolatedAsyncioTestCase):
 
         await eventually(has_sources)
         for megabyte in range(MEGABYTES):
-            subjects = [f"KV_config.big{megabyte}-{key}" for key in range(16)] + ["LOG.big"] * 48
+            subjects = [f"KV_config.big{megabyte}-{key}" for key in range(16)] + ["LOG.big"] * 40
             await asyncio.gather(*[self.publish(client, subject, 16384) for subject in subjects])
+            if megabyte % 16 == 0:
+                await self.put_object(client, f"big{megabyte}", min(16, MEGABYTES - megabyte) << 17 | 1)
         for _ in range(3):
             await self.round(client)
 
     async def remove_some(self, client):
-        """Deletes the last message of LOG, and purges one of its subjects."""
+        """Deletes the last message of LOG and an object, and purges one of LOG's subjects."""
+        name = min(name for name in self.objects if name.startswith("small"))
+        await (await bucket(client)).delete(name)
+        del self.objects[name]
         last = await self.publish(client, "LOG.c")
         await call(client, "STREAM.MSG.DELETE.LOG", {"seq": self.acknowledged.pop(last)[1]})
         await call(client, "STREAM.PURGE.LOG", {"filter": "LOG.b"})
         self.acknowledged = {name: at for name, at in self.acknowledged.items() if at[0] != "LOG.b"}
 
-    async def describe(self, client, streams=STREAMS, consumers=WORKERS):
+    async def describe(self, client, streams=(*STREAMS, OBJECTS), consumers=WORKERS):
         found = {}
         for name in streams:
             info = await ask(client, f"STREAM.INFO.{name}")
             config = {key: value for key, value in info["config"].items() if value}
             config["metadata"] = [key for key in config.get("metadata", {}) if not key.startswith("_nats")]
             found[name] = (config, *(info["state"][key] for key in ["messages", "last_seq", "consumer_count"]))
+            if name == OBJECTS:
+                # Its readers leave ephemeral consumers behind.
+                found[name] = found[name][:-1]
         for name, (stream, *_) in consumers.items():
             info = await ask(client, f"CONSUMER.INFO.{stream}.{name}")
             config = {key: value for key, value in info["config"].items() if value and key != "metadata"}
@@ -235,17 +264,20 @@ class Migrate(unittest.IsolatedAsyncioTestCase):
         await self.round(old.client)
         await self.remove_some(old.client)
 
+        stopped = time.monotonic()
         for _ in range(KILLS):
             await self.tool(CUTOVER, old, new, kill_after=self.rng.uniform(1, 8))
         started = time.monotonic()
         output = await self.tool(CUTOVER, old, new)
-        print(f"The cutover took {time.monotonic() - started:.1f} s.", file=sys.stderr)
+        took, pause = time.monotonic() - started, time.monotonic() - stopped
+        print(f"The cutover took {took:.1f} s, and {pause:.1f} s with the killed ones.", file=sys.stderr)
         self.assertNotIn("copying it again", output)
         self.assertIn("has moved already", await self.tool(CUTOVER, old, new))
 
         self.maxDiff = None
         self.assertEqual(await self.describe(new.client), await self.describe(old.client))
-        self.assertEqual(sorted((await ask(new.client, "STREAM.NAMES"))["streams"]), sorted(STREAMS))
+        self.assertEqual(sorted((await ask(new.client, "STREAM.NAMES"))["streams"]), sorted([*STREAMS, OBJECTS]))
+        await self.check_objects(new.client)
         for name in [*KEEPERS, "KV_config"]:
             self.assertTrue(await dump(new.client, name) == await dump(old.client, name), name)
         if new.command == COMMAND:
@@ -288,10 +320,31 @@ class Migrate(unittest.IsolatedAsyncioTestCase):
         new = await self.serve(COMMAND, "new")
         await self.fill(old.client)
         await self.move(old, new)
-        for name in reversed(STREAMS):
+        for name in [OBJECTS, *reversed(STREAMS)]:
             await call(old.client, f"STREAM.DELETE.{name}")
         await self.move(new, old)
         await self.check(old.client)
+        await self.check_objects(old.client)
+
+    @unittest.skipUnless(KILLS, "the tool waits long for a copy to become right")
+    async def test_other_pending_messages_are_refused(self):
+        async def attempt(name, old, new):
+            await eventually(lambda: asyncio.wait_for(create(old.client, name, num_replicas=SERVERS), 5))
+            config = {"durable_name": "worker", "ack_policy": "explicit", "ack_wait": HOUR}
+            await ask(old.client, f"CONSUMER.CREATE.{name}.worker", {"stream_name": name, "config": config})
+            for _ in range(5):
+                await self.publish(old.client, f"{name}.a")
+            messages = await fetch(old.client, name, "worker", 5)
+            await self.tool(f"{CUTOVER} --stream {name}", old, new)
+            # Both sides keep the same positions and counts.
+            await old.client.request(messages[2].reply, b"+ACK", timeout=LIMIT)
+            await new.client.request(f"$JS.ACK.{name}.worker.1.4.4.1.0", b"+ACK", timeout=LIMIT)
+            output = await self.tool(f"{CUTOVER} --stream {name}", old, new, expect=1)
+            self.assertIn("pending messages of worker", output)
+
+        peer = await self.serve(PEER, "old")
+        broker = await self.serve(COMMAND, "new")
+        await asyncio.gather(attempt("THERE", peer, broker), attempt("BACK", broker, peer))
 
     async def test_unusual_streams_and_consumers(self):
         old = await self.serve(PEER, "old")
