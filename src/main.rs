@@ -41,6 +41,10 @@ fn main() -> ExitCode {
             print(&mut std::io::stdout(), &format!("ringmesh: v{version}{commit}\n"));
             0
         }
+        Invocation::Manual(manual) => {
+            print(&mut std::io::stdout(), &manual.render(&[migrate::command()]));
+            0
+        }
         Invocation::Doctor(options) => {
             let (text, can_serve) = doctor::examine(&options);
             print(&mut std::io::stdout(), &text);

@@ -77,7 +77,7 @@ pub use cluster::route_url::RouteUrl;
 pub use cluster::{ClusterOptions, PING_INTERVAL_MAX, RouteAuthorization};
 pub use dedicated::CpuList;
 pub use default_js_domain::domain_mappings;
-pub use flags::{Flags, StoreCommand};
+pub use flags::{Flags, Manual, StoreCommand};
 pub use gateway::{GatewayLogin, GatewayOptions, GatewayRemote};
 pub use io::Io;
 pub use jetstream::JetStreamConfig;
@@ -121,6 +121,8 @@ pub enum Invocation {
     },
     /// Print the version and the commit, which only the executable knows.
     Version,
+    /// Print the man page or shell completions. Only the executable knows all commands.
+    Manual(Manual),
     /// Run the system checks of `--doctor`, for a server with these options.
     Doctor(Box<Options>),
     /// Send a signal to a running server.
@@ -194,6 +196,7 @@ pub fn command_line(args: impl Iterator<Item = OsString>) -> Invocation {
         CommandLine::Version => Invocation::Version,
         CommandLine::Help => help(program, String::new()),
         CommandLine::Print(stdout) => Invocation::Exit { stdout, stderr: String::new(), code: 0 },
+        CommandLine::Manual(manual) => Invocation::Manual(manual),
         CommandLine::Doctor(flags, config) => match run(program, *flags, config, false) {
             Invocation::Run(loaded) => Invocation::Doctor(Box::new(loaded.options)),
             failed => failed,

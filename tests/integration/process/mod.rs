@@ -152,6 +152,15 @@ fn help_and_manual_say_what_the_program_is() {
 }
 
 #[test]
+fn manual_and_completions_cover_the_migration() {
+    let dir = tempfile::tempdir().unwrap();
+    for args in [&["--man"][..], &["--completions", "bash"], &["--completions", "zsh"]] {
+        let stdout = String::from_utf8(RINGMESH.run(args, dir.path()).stdout).unwrap();
+        assert!(stdout.contains("cutover"), "{args:?}: {stdout}");
+    }
+}
+
+#[test]
 fn binary_named_ringmesh_prints_its_own_version() {
     let dir = tempfile::tempdir().unwrap();
     let output = RINGMESH.run(&["-v"], dir.path());

@@ -167,8 +167,10 @@ pub(super) enum CommandLine {
     Version,
     /// `--help`.
     Help,
-    /// `--help_tls`, `--completions` or `--man`: the text to print.
+    /// `--help_tls`: the text to print.
     Print(String),
+    /// `--completions` or `--man`.
+    Manual(Manual),
     /// `--doctor`, with the flags and the file of the server that the host is checked for.
     Doctor(Box<Flags>, Option<String>),
     /// A flag syntax error: print it with the usage and exit with 0, as nats-server does.
@@ -193,9 +195,9 @@ pub(super) fn parse(program: &'static str, args: &[String]) -> CommandLine {
     } else if cli.doctor {
         CommandLine::Doctor(Box::new(cli.flags), cli.config.filter(|path| !path.is_empty()))
     } else if cli.man {
-        CommandLine::Print(man_page(program))
+        CommandLine::Manual(Manual { program, shell: None })
     } else if let Some(shell) = cli.completions {
-        CommandLine::Print(completions(program, shell))
+        CommandLine::Manual(Manual { program, shell: Some(shell) })
     } else if let Some(word) = word {
         match word.to_lowercase().as_str() {
             "version" => CommandLine::Version,
@@ -239,9 +241,29 @@ pub(super) fn usage(program: &'static str) -> String {
     documented(program).render_help().to_string()
 }
 
-fn completions(program: &'static str, shell: Shell) -> String {
+/// A request for the man page, or for the completions of a shell.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Manual {
+    program: &'static str,
+    shell: Option<Shell>,
+}
+
+impl Manual {
+    /// The text to print. It also covers `tools`, the subcommands that other crates define.
+    pub fn render(&self, tools: &[Command]) -> String {
+        let program = self.program;
+        if let Some(shell) = self.shell {
+            return completions(program, shell, tools);
+        }
+        let tools = Command::new(program).bin_name(program).subcommands(tools);
+        man_page(program) + &man_section("OTHER COMMANDS", tools)
+    }
+}
+
+fn completions(program: &'static str, shell: Shell, tools: &[Command]) -> String {
     let mut script = Vec::new();
-    let mut command = documented(program).subcommand(StoreCli::command().name("store"));
+    let store = StoreCli::command().name("store");
+    let mut command = documented(program).subcommand(store).subcommands(tools);
     clap_complete::generate(shell, &mut command, program, &mut script);
     String::from_utf8_lossy(&script).into_owned()
 }
@@ -313,7 +335,7 @@ mod tests {
     #[test]
     fn every_supported_flag_is_in_the_help_the_man_page_and_the_completions() {
         let mut texts = vec![usage("ringmesh"), man_page("ringmesh").replace("\\-", "-")];
-        texts.extend([Shell::Bash, Shell::Zsh].map(|shell| completions("ringmesh", shell)));
+        texts.extend([Shell::Bash, Shell::Zsh].map(|shell| completions("ringmesh", shell, &[])));
         for arg in Cli::command().get_arguments().filter(|arg| !arg.is_hide_set()) {
             assert!(arg.get_help().is_some(), "{} has no help", arg.get_id());
             for long in arg.get_long_and_visible_aliases().unwrap_or_default() {
@@ -329,7 +351,7 @@ mod tests {
     fn the_store_commands_are_in_the_man_page_and_the_completions() {
         let page = man_page("ringmesh").replace("\\-", "-");
         let scripts =
-            [Shell::Bash, Shell::Fish, Shell::Zsh].map(|shell| completions("ringmesh", shell));
+            [Shell::Bash, Shell::Fish, Shell::Zsh].map(|shell| completions("ringmesh", shell, &[]));
         for command in StoreCli::command().get_subcommands() {
             assert!(page.contains(&format!("ringmesh store {}", command.get_name())), "{page}");
             let flags = command.get_arguments().filter_map(clap::Arg::get_long);
