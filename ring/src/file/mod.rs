@@ -246,7 +246,7 @@ pub enum Durable {
     No,
     /// By an `fdatasync` after the write.
     Flushed,
-    /// By a synchronous write (`RWF_DSYNC`), which suits disks without a volatile cache.
+    /// By a synchronous write (`RWF_DSYNC`). It need not make any other write durable.
     Synced,
 }
 

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use ring::file::{Access, Durable};
+use ring::file::Access;
 
 use crate::Encryption;
 
@@ -18,8 +18,6 @@ pub struct Options {
     pub encryption: Option<Encryption>,
     /// The WAL's I/O mode. [`Access::Direct`] falls back to buffered I/O where it is unsupported.
     pub wal_access: Access,
-    /// How a WAL write becomes durable.
-    pub wal_durable: Durable,
     /// The size of a WAL file under light load, a multiple of the page size.
     pub wal_file_bytes_min: u64,
     /// The size of a WAL file under heavy load, a multiple of the page size.
@@ -69,8 +67,7 @@ impl Options {
             directory,
             seed,
             encryption: None,
-            wal_access: Access::Cached,
-            wal_durable: Durable::Flushed,
+            wal_access: Access::Direct,
             wal_file_bytes_min: 256 << 10,
             wal_file_bytes_max: 16 << 20,
             wal_block_bytes: 1 << 20,

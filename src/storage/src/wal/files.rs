@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use ring::file::{PAGE, Preallocation};
+use ring::file::{Durable, PAGE, Preallocation};
 use ring::{Errno, Time};
 
 use crate::Options;
@@ -29,6 +29,8 @@ const BULK_BLOCK_BYTES: u64 = 32 << 10;
 /// A zero-filled file is at most this fraction of what the burst has written. The files that are
 /// ready when it ends were filled in vain.
 const ZERO_FILL_DIVISOR: u64 = 4;
+/// The size of a direct write of zeros. A larger one would delay the blocks that share the disk.
+const ZERO_FILL_BYTES: usize = 256 << 10;
 const TEMPORARY: &str = "new";
 
 /// The directory of one WAL.
@@ -46,6 +48,8 @@ pub(super) struct WalFile {
     /// A second descriptor for the other write in flight. The kernel reports a writeback error once
     /// per descriptor, so of two concurrent fsyncs on the same one, the wrong one might fail.
     pub(super) twin: File,
+    /// How a write to the file becomes durable.
+    pub(super) durable: Durable,
 }
 
 pub(super) struct Files {
@@ -154,14 +158,13 @@ impl Location {
 
 impl WalFile {
     fn open(fs: &Fs, path: &Path, number: u64, access: Access) -> Result<Self> {
-        let open = || match fs.open(path, access) {
-            // The file system does not support direct I/O.
-            Err(Error::Io { errno: Errno::INVALID, .. }) => fs.open(path, Access::Cached),
-            result => result,
+        let direct = if access == Access::Direct { open_direct(fs, path)? } else { None };
+        let (access, durable, (file, size)) = match direct {
+            Some(opened) => (Access::Direct, Durable::Synced, opened),
+            None => (Access::Cached, Durable::Flushed, fs.open(path, Access::Cached)?),
         };
-        let (file, size) = open()?;
-        let (twin, _) = open()?;
-        Ok(Self { number, size: size - size % PAGE as u64, file, twin })
+        let (twin, _) = fs.open(path, access)?;
+        Ok(Self { number, size: size - size % PAGE as u64, file, twin, durable })
     }
 }
 
@@ -364,18 +367,44 @@ impl Files {
     }
 }
 
+/// Opens a file for direct I/O, unless its file system does not support that in units of a page.
+/// The probe only reads, so it works on a full disk.
+fn open_direct(fs: &Fs, path: &Path) -> Result<Option<(File, u64)>> {
+    let (file, size) = match fs.open(path, Access::Direct) {
+        Err(error) if is_unsupported(&error) => return Ok(None),
+        result => result?,
+    };
+    // Some file systems accept the flag and reject the transfer. Any other error is left to the
+    // reads and writes that matter.
+    let probe = file.read_into(0, &mut Pages::zeroed(PAGE));
+    Ok((!probe.is_err_and(|error| is_unsupported(&error))).then_some((file, size)))
+}
+
 fn allocate(fs: &Fs, path: &Path, size: u64, preallocation: Preallocation) -> Result<File> {
     if preallocation == Preallocation::Reserved {
         return fs.preallocate(path, size, preallocation, Access::Cached);
     }
-    let file = fs.create(path, Access::Cached)?;
-    // Larger writes make larger folios, which each small fsync would write back whole.
-    let zeros = [0; PAGE];
-    for at in (0..size).step_by(zeros.len()) {
-        let len = usize::try_from(size - at).map_or(zeros.len(), |left| left.min(zeros.len()));
-        file.write(at, &zeros[..len])?;
+    match zero_fill(fs, path, size, Access::Direct, ZERO_FILL_BYTES) {
+        // Larger buffered writes make larger folios, which each small fsync would write back whole.
+        Err(error) if is_unsupported(&error) => zero_fill(fs, path, size, Access::Cached, PAGE),
+        result => result,
+    }
+}
+
+/// Creates a file of zeros with writes of `step` bytes.
+fn zero_fill(fs: &Fs, path: &Path, size: u64, access: Access, step: usize) -> Result<File> {
+    let file = fs.create(path, access)?;
+    let len_at = |at: u64| usize::try_from(size - at).map_or(step, |left| left.min(step));
+    let zeros = Pages::zeroed(len_at(0));
+    for at in (0..size).step_by(step) {
+        file.write(at, &zeros[..len_at(at)])?;
     }
     Ok(file)
+}
+
+/// Whether an error is how a file system refuses direct I/O.
+const fn is_unsupported(error: &Error) -> bool {
+    matches!(error, Error::Io { errno: Errno::INVALID, .. })
 }
 
 /// The size in a file's header, or `None` if that is corrupt. A corrupt header loses nothing else,

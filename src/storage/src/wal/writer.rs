@@ -68,7 +68,6 @@ pub(super) struct Writer {
     pub(super) files: Files,
     sealer: Sealer,
     session: u32,
-    durability: Durable,
     block_bytes: usize,
     queue: VecDeque<Record>,
     /// The bytes of the first queued record that are in earlier blocks.
@@ -104,6 +103,7 @@ struct Write {
     partitions: Vec<PartitionId>,
     file: File,
     offset: u64,
+    durable: Durable,
     submitted_at: Time,
     state: WriteState,
 }
@@ -131,7 +131,6 @@ impl Writer {
             io,
             files,
             sealer,
-            durability: options.wal_durable,
             block_bytes: options.wal_block_bytes.min(BLOCK_BYTES_MAX),
             queue: VecDeque::new(),
             sent: 0,
@@ -319,13 +318,15 @@ impl Writer {
         let active = self.files.active();
         // Consecutive blocks alternate between two descriptors; see `WalFile::twin`.
         let file = if at.block.is_multiple_of(2) { &active.file } else { &active.twin }.clone();
+        let durable = active.durable;
         self.in_flight.push_back(Write {
             block: at.block,
             record: last_record - u64::from(self.sent > 0),
             partitions,
-            state: submit(&self.io, &file, at.offset, pages, self.durability),
+            state: submit(&self.io, &file, at.offset, pages, durable),
             file,
             offset: at.offset,
+            durable,
             submitted_at: self.io.now(),
         });
         true
@@ -413,7 +414,7 @@ impl Writer {
                     &write.file,
                     write.offset,
                     std::mem::take(pages),
-                    self.durability,
+                    write.durable,
                 );
             }
         }

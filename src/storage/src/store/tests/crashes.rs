@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use fastrand::Rng;
-use ring::file::Disk;
+use ring::file::{Access, Disk};
 use ring::{FileOp, Op, Token};
 
 use super::{Server, apply, encryption, entries};
@@ -227,6 +227,8 @@ impl World {
             if self.rng.u32(..4) == 0 {
                 disk.cut_power_after(self.rng.u64(..40));
             }
+            self.server.options.wal_access =
+                if self.rng.bool() { Access::Direct } else { Access::Cached };
             let opened = self.server.open(shards);
             if !disk.is_off() {
                 opened.unwrap();

@@ -3,6 +3,7 @@
 mod crashes;
 mod damage;
 mod descriptors;
+mod direct_io;
 mod encryption;
 mod erasure;
 mod resources;
@@ -14,6 +15,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use ring::Time;
+use ring::file::Access;
 use ring::sim::SimDisk;
 
 use crate::{
@@ -342,9 +344,8 @@ fn the_old_journal_is_refused() {
 fn a_real_disk_works_with_direct_and_synchronous_writes() {
     let home = tempfile::tempdir().unwrap();
     let mut options = Options::tiny(home.path().join("a/b"), 1);
-    options.wal_access = ring::file::Access::Direct;
-    options.wal_durable = ring::file::Durable::Synced;
-    for round in 0..2 {
+    for (round, access) in (0..).zip([Access::Direct, Access::Cached, Access::Direct]) {
+        options.wal_access = access;
         let directory =
             Directory::open(Arc::new(ring::file::LocalDisk), options.clone(), 1).unwrap();
         let mut store = Store::open(&directory, 0, Time::ZERO).unwrap();
