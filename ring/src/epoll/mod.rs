@@ -20,7 +20,7 @@ use crate::block::LeasePool;
 use crate::buffer_pool::{self, BufferPool};
 use crate::busy_poll::PollPolicy;
 use crate::clock::{clock, clocks_at};
-use crate::file::Worker;
+use crate::file::{FileOp, FileOutcome, Worker, read_cached};
 use crate::send_buffer::SendBuffers;
 use crate::socket::{self, close};
 use crate::{
@@ -101,6 +101,13 @@ impl Epoll {
     fn finish(&mut self, token: Token, outcome: Outcome) {
         self.has_early_event = true;
         self.early.push(Completion { token, outcome });
+    }
+
+    /// Passes a file operation to a thread, because the disk would hold up the turn.
+    fn push_file(&mut self, token: Token, op: FileOp) {
+        if let Err(refused) = self.files.push(token, op) {
+            self.finish(token, refused.outcome);
+        }
     }
 
     fn watch(&mut self, socket: Socket) -> Result<(), Errno> {
@@ -472,12 +479,14 @@ impl Ring for Epoll {
                 self.sockets.remove(socket.id());
                 close(socket);
             }
-            // The disk would hold up the turn.
-            Op::File(op) => {
-                if let Err(refused) = self.files.push(token, op) {
-                    self.finish(token, refused.outcome);
+            Op::File(FileOp::Read { file, at, mut bytes }) => {
+                if read_cached(file, at, &mut bytes) {
+                    self.finish(token, Outcome::File(FileOutcome::Read { bytes, result: Ok(()) }));
+                } else {
+                    self.push_file(token, FileOp::Read { file, at, bytes });
                 }
             }
+            Op::File(op) => self.push_file(token, op),
         }
     }
 

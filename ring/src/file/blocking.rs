@@ -146,6 +146,15 @@ fn read(file: File, at: u64, bytes: &mut [u8]) -> io::Result<usize> {
     Ok(filled)
 }
 
+/// Fills `bytes` from the page cache without waiting for the disk. Returns whether it had them all.
+pub(crate) fn read_cached(file: File, at: u64, bytes: &mut [u8]) -> bool {
+    let Ok(at) = libc::off_t::try_from(at) else { return false };
+    let buffer = libc::iovec { iov_base: bytes.as_mut_ptr().cast(), iov_len: bytes.len() };
+    // SAFETY: the descriptor is open, and the buffer is borrowed for the call.
+    let read = || unsafe { libc::preadv2(file.fd, &raw const buffer, 1, at, libc::RWF_NOWAIT) };
+    file.is_open() && usize::try_from(read()) == Ok(bytes.len())
+}
+
 fn create(
     path: &Path,
     size: u64,

@@ -17,6 +17,7 @@ use std::path::{Path, PathBuf};
 use std::{fmt, io};
 
 pub use blocking::LocalDisk;
+pub(crate) use blocking::read_cached;
 pub use pages::{PAGE, Pages};
 pub use worker::Worker;
 
@@ -80,7 +81,8 @@ pub enum FileOp {
         durable: Durable,
     },
     /// Reads as many bytes as `bytes` has, or up to the end of the file. Completes with
-    /// [`FileOutcome::Read`].
+    /// [`FileOutcome::Read`]. What the page cache holds is copied on the ring's thread, and epoll
+    /// also waits there for a file with [`Access::Direct`].
     Read {
         /// An open file.
         file: File,

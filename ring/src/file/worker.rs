@@ -73,14 +73,16 @@ impl Worker {
 }
 
 /// The names of the threads, by [`thread_index`].
-const THREAD_NAMES: [&str; 5] = ["files", "preallocate", "short-jobs", "long-jobs", "write-jobs"];
+const THREAD_NAMES: [&str; 6] =
+    ["files", "preallocate", "short-jobs", "long-jobs", "write-jobs", "flushes"];
 
 const fn thread_index(op: &FileOp) -> usize {
     match op {
         FileOp::Create { .. } | FileOp::Job { queue: Queue::Allocation, .. } => 1,
-        FileOp::Job { queue: Queue::Short, .. } => 2,
+        FileOp::Read { .. } | FileOp::Job { queue: Queue::Short, .. } => 2,
         FileOp::Job { queue: Queue::Long, .. } => 3,
         FileOp::Job { queue: Queue::Write, .. } => 4,
+        FileOp::Flush { .. } => 5,
         _ => 0,
     }
 }

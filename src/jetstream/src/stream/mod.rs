@@ -234,7 +234,8 @@ impl Stream {
         self.save_definition();
         let retained_bytes_hint = u64::try_from(self.config.max_bytes).ok().filter(|max| *max > 0);
         let compress = self.config.compression == Compression::S2;
-        self.messages.configure(Settings { compress, retained_bytes_hint });
+        let has_random_reads = self.config.max_msgs_per_subject > 0;
+        self.messages.configure(Settings { compress, retained_bytes_hint, has_random_reads });
     }
 
     /// Applies a newer definition, and starts to enforce its limits.

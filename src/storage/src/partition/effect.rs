@@ -67,7 +67,7 @@ impl<'a> Effect<'a> {
                 encode_varint(out, seq);
             }
             Self::Configure(settings) => {
-                out.extend([CONFIGURE, settings.compress.into()]);
+                out.extend([CONFIGURE, settings.flags()]);
                 let hint = settings.retained_bytes_hint;
                 encode_varint(out, hint.map_or(0, |bytes| bytes.saturating_add(1)));
             }
@@ -96,10 +96,10 @@ impl<'a> Effect<'a> {
             ERASE => Self::Erase(parse_seq(input)?),
             CLEAR => Self::Clear,
             SKIP => Self::Skip(parse_seq(input)?),
-            CONFIGURE => Self::Configure(Settings {
-                compress: input.byte()? != 0,
-                retained_bytes_hint: input.varint()?.checked_sub(1),
-            }),
+            CONFIGURE => {
+                let flags = input.byte()?;
+                Self::Configure(Settings::from_stored(flags, input.varint()?.checked_sub(1)))
+            }
             PUT => Self::Put(input.bytes(KEY_BYTES_MAX)?, input.bytes(VALUE_BYTES_MAX)?),
             EXTEND => Self::Extend(input.bytes(KEY_BYTES_MAX)?, input.bytes(VALUE_BYTES_MAX)?),
             DELETE => Self::Delete(input.bytes(KEY_BYTES_MAX)?),

@@ -105,6 +105,27 @@ pub struct Settings {
     pub compress: bool,
     /// About how many bytes the partition will hold at most. It sizes the segments.
     pub retained_bytes_hint: Option<u64>,
+    /// Messages are mostly read one at a time and in no order, so new batches are small.
+    pub has_random_reads: bool,
+}
+
+impl Settings {
+    const COMPRESS: u8 = 1;
+    const RANDOM_READS: u8 = 2;
+
+    /// The boolean settings, as log entries and checkpoints store them.
+    pub(crate) fn flags(self) -> u8 {
+        (u8::from(self.compress) * Self::COMPRESS)
+            | (u8::from(self.has_random_reads) * Self::RANDOM_READS)
+    }
+
+    pub(crate) const fn from_stored(flags: u8, retained_bytes_hint: Option<u64>) -> Self {
+        Self {
+            compress: flags & Self::COMPRESS != 0,
+            retained_bytes_hint,
+            has_random_reads: flags & Self::RANDOM_READS != 0,
+        }
+    }
 }
 
 /// What replication stores with checkpoints and snapshots.

@@ -151,7 +151,7 @@ fn mutated_entries_requests_and_chunks_never_panic() {
     assert!(leader.remove(7).is_some() && leader.erase(9).is_some());
     leader.skip_to(u64::MAX);
     leader.extend(b"key", b"value");
-    leader.configure(Settings { compress: true, retained_bytes_hint: Some(1) });
+    leader.configure(Settings::from_stored(u8::MAX, Some(1)));
     let entry = leader.take_changes(1).unwrap();
     leader.commit(1);
     let request = replicated().begin_snapshot().request();

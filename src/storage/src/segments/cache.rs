@@ -15,6 +15,7 @@ use roaring::RoaringTreemap;
 use super::batch::Records;
 use super::directory::{Directory, Entry};
 use super::load::Run;
+use super::reader::Loaded;
 use super::segment::{Part, Segment};
 use crate::PartitionId;
 
@@ -77,6 +78,13 @@ impl Caches {
         let lease = Rc::new(());
         self.leases.push_back((self.records.turn, Rc::downgrade(&lease)));
         Lease(lease)
+    }
+
+    pub(super) fn insert_batch(&mut self, key: u64, Loaded { offset, records, bodies }: Loaded) {
+        self.records.insert((key, offset), Arc::new(records));
+        if let Some(bodies) = bodies {
+            self.bodies.insert((key, offset), Arc::new(bodies));
+        }
     }
 
     /// The [recent](Self::recent) batch, if it is of this segment and has what is wanted.

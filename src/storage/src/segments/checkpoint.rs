@@ -47,7 +47,8 @@ pub(super) struct Image {
 struct Header {
     last_seq: u64,
     last_time: u64,
-    compress: bool,
+    /// See [`Settings::flags`].
+    flags: u8,
     retained_bytes_hint: Option<u64>,
     lost: Vec<Lost>,
     is_erasing: bool,
@@ -148,8 +149,7 @@ impl State {
         self.obsolete.extend(obsolete.into_values());
         self.last_seq = 0;
         tail.messages().for_each(|message| self.append(&message));
-        let Header { compress, retained_bytes_hint, .. } = header;
-        self.settings = Settings { compress, retained_bytes_hint };
+        self.settings = Settings::from_stored(header.flags, header.retained_bytes_hint);
         self.last_seq = header.last_seq;
         self.last_time = header.last_time;
         self.lost = header.lost;
@@ -191,7 +191,7 @@ impl State {
         Header {
             last_seq: self.last_seq,
             last_time: self.last_time,
-            compress: self.settings.compress,
+            flags: self.settings.flags(),
             retained_bytes_hint: self.settings.retained_bytes_hint,
             lost: self.lost.clone(),
             is_erasing: self.is_erasing(),

@@ -1,4 +1,4 @@
-//! The names of segment files, and a cache of their descriptors. All methods block.
+//! The names of segment files, and a cache of their descriptors. Most methods block.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -82,6 +82,12 @@ impl Files {
             open.insert((partition, file, is_sequential), handle.clone());
         }
         Ok(handle)
+    }
+
+    /// The descriptor for random reads of a file, if it is in the cache. This never blocks.
+    pub(super) fn cached(&self, partition: PartitionId, file: u64) -> Option<File> {
+        // A job may hold the lock while it waits for the disk.
+        self.open.try_lock().ok()?.get(&(partition, file, false)).cloned()
     }
 
     pub(super) fn open_or_create(&self, partition: PartitionId, file: u64) -> Result<File> {

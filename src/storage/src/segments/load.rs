@@ -54,6 +54,7 @@ enum Request {
 enum Response {
     Footer(u64, Directory),
     Bitmap(u64, RoaringTreemap),
+    Batch(Loaded),
     Batches(Vec<Loaded>),
 }
 
@@ -140,21 +141,30 @@ impl State {
     pub(super) fn request(&mut self, Miss { index, request }: Miss) {
         let Some(request) = request else { return self.mark_damaged(index) };
         let key = self.segments[index].key;
-        let summary = &self.segments[index].summary;
         let in_flight = &self.loads.in_flight;
         if in_flight.len() >= LOADS_MAX
             || in_flight.iter().any(|load| load.key == key && load.request.covers(&request))
         {
             return;
         }
-        let mut reader = self.writer.reader(summary);
-        let copy = request.clone();
-        reader.is_sequential = request.is_sequential(self.shared.options.batch_bytes as u64);
-        let task = self.io.spawn(Queue::Short, move |_| copy.run(&reader));
+        let task = self.start_load(index, &request);
         self.shared.loading_bytes.update(|bytes| bytes + request.len());
         let lease = self.shared.caches.borrow_mut().lease();
         self.loads.in_flight.push(Load { key, request, task, _lease: lease });
         self.shared.schedule(self.id);
+    }
+
+    fn start_load(&mut self, index: usize, request: &Request) -> Task<Response> {
+        if let Request::Batches { entries, with_bodies } = request
+            && let [entry] = entries[..]
+            && let Some(task) = self.read_on_ring(index, entry, *with_bodies, Response::Batch)
+        {
+            return task;
+        }
+        let mut reader = self.writer.reader(&self.segments[index].summary);
+        reader.is_sequential = request.is_sequential(self.shared.options.batch_bytes as u64);
+        let request = request.clone();
+        self.io.spawn(Queue::Short, move |_| request.run(&reader))
     }
 
     /// Resolves a miss synchronously. An error means that the disk has failed.
@@ -196,13 +206,9 @@ impl State {
             Response::Bitmap(offset, bitmap) => {
                 caches.bitmaps.insert((key, offset), Arc::new(bitmap))
             }
+            Response::Batch(batch) => caches.insert_batch(key, batch),
             Response::Batches(batches) => {
-                for Loaded { offset, records, bodies } in batches {
-                    caches.records.insert((key, offset), Arc::new(records));
-                    if let Some(bodies) = bodies {
-                        caches.bodies.insert((key, offset), Arc::new(bodies));
-                    }
-                }
+                batches.into_iter().for_each(|batch| caches.insert_batch(key, batch));
             }
         }
     }

@@ -18,6 +18,7 @@ mod load;
 mod query;
 mod reader;
 mod repair;
+mod ring_reads;
 mod salvage;
 mod scrub;
 mod segment;

@@ -272,9 +272,14 @@ impl State {
     }
 
     /// The size at which a batch is closed. Compression gains from larger batches, which still take
-    /// few bytes to read.
+    /// few bytes to read. Random reads gain from smaller ones, but only while the cache holds their
+    /// directories: a footer costs more to load than a large batch.
     pub(super) fn batch_limit(&self) -> usize {
-        self.shared.options.batch_bytes * if self.settings.compress { 4 } else { 1 }
+        let options = &self.shared.options;
+        let is_small = self.settings.has_random_reads
+            && self.usage.weight() < options.cache_bytes * SMALL_BATCHES_CACHES_MAX;
+        let bytes = options.batch_bytes * if self.settings.compress { 4 } else { 1 };
+        if is_small { bytes / 4 } else { bytes }
     }
 
     /// The size at which to seal. Removed messages at the front stay until their whole segment is
@@ -347,6 +352,9 @@ impl State {
 
 /// Bounds the directory, which is resident while the segment is active.
 const BATCHES_MAX: usize = 4096;
+/// Batches are small in a partition of up to this many times the cache's budget. Their directories
+/// then take a third of the cache for directories.
+const SMALL_BATCHES_CACHES_MAX: u64 = 8;
 const CACHE_CREDIT_INITIAL: u64 = 2 << 20;
 /// A byte of a changed bitmap is pinned in memory, so it counts as so many bytes of the WAL.
 const BITMAP_DEBT: u64 = 8;

@@ -11,6 +11,7 @@ use super::Segments;
 use super::cache::Caches;
 use super::checkpoint::Image;
 use super::files::{Files, Spare};
+use super::ring_reads::RingReads;
 use super::scrub::Scrubber;
 use super::state::State;
 use crate::error::Result;
@@ -37,6 +38,7 @@ pub(super) struct Shared {
     pub(super) files: Arc<Files>,
     pub(super) spare: Spare,
     pub(super) caches: RefCell<Caches>,
+    pub(super) ring_reads: Rc<RingReads>,
     /// Bytes that are too few to write yet.
     pub(super) buffered_bytes: Cell<u64>,
     pub(super) queued_bytes: Cell<u64>,
@@ -67,6 +69,7 @@ impl SegmentStore {
             files,
             spare: Spare::new(io.fs(), options),
             caches: RefCell::new(Caches::new(options.cache_bytes)),
+            ring_reads: Rc::default(),
             buffered_bytes: Cell::new(0),
             queued_bytes: Cell::new(0),
             loading_bytes: Cell::new(0),
@@ -172,6 +175,11 @@ impl SegmentStore {
 
     pub(crate) fn allow_direct_writes(&self, is_allowed: bool) {
         self.shared.allows_direct_writes.set(is_allowed);
+    }
+
+    /// While the disk is slow, all loads are jobs, so that none can hold up the shard.
+    pub(crate) fn set_disk_slow(&self, is_slow: bool) {
+        self.shared.ring_reads.is_suspended.set(is_slow);
     }
 
     pub(crate) fn set_free_bytes(&self, bytes: u64) {

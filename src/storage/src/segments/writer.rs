@@ -190,6 +190,16 @@ impl Writer {
         self.shared.schedule(self.partition);
     }
 
+    /// Whether the bytes of a file below `end` have reached the kernel.
+    pub(super) fn has_written(&self, file: u64, end: u64) -> bool {
+        let Buffer { file: buffered, offset, bytes, .. } = &self.buffer;
+        let is_buffered = *buffered == file && !bytes.is_empty() && *offset < end;
+        let is_queued = self.queue.iter().any(|(_, op)| {
+            op.file() == Some(file) && matches!(op, Op::Write { offset, .. } if *offset < end)
+        });
+        !is_buffered && !is_queued
+    }
+
     pub(super) fn reader(&mut self, summary: &Summary) -> Reader {
         self.file_reader(summary.file, summary.fingerprint)
     }

@@ -1,6 +1,7 @@
 //! The part of a store that needs a disk.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use ring::Time;
 
@@ -19,6 +20,9 @@ use crate::segments::SegmentStore;
 use crate::subjects::SubjectStore;
 use crate::wal::{Log, Recovered, Wal};
 use crate::{Directory, Options, Partition, PartitionId};
+
+/// The age of a WAL write from which the disk counts as too slow for reads on the ring.
+const SLOW_WRITE: Duration = Duration::from_millis(50);
 
 pub(super) struct Durable {
     pub(super) io: Io,
@@ -125,6 +129,9 @@ impl Durable {
             self.wal.poll_files();
             let may_probe = !self.is_full() && !self.schedule.is_closing;
             self.watchdog.poll(&self.io, &self.wal, may_probe);
+            let pending_since = self.wal.stats().pending_since;
+            let is_late = pending_since.is_some_and(|at| at + SLOW_WRITE <= self.io.now());
+            self.segments.set_disk_slow(is_late || self.watchdog.is_stalled());
             self.maintain();
             self.advance_rotation();
             self.segments.end_turn();

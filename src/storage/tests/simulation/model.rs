@@ -47,7 +47,7 @@ impl Model {
             }
             146..148 => {
                 let retained_bytes_hint = random.bool().then(|| random.u64(..1 << 20));
-                partition.configure(Settings { compress: random.bool(), retained_bytes_hint });
+                partition.configure(Settings { compress: random.bool(), retained_bytes_hint, has_random_reads: random.bool() });
             }
             148..165 => {
                 partition.put(&key, &value);

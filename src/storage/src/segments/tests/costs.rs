@@ -78,7 +78,7 @@ fn quiet_partition_needs_no_file() {
 #[test]
 fn segments_that_die_between_checkpoints_are_never_synced() {
     let mut shard = shard();
-    shard.segments.configure(Settings { compress: false, retained_bytes_hint: Some(2 << 20) });
+    shard.segments.configure(Settings { retained_bytes_hint: Some(2 << 20), ..Settings::default() });
     let before = shard.disk.counts().syncs;
     for seq in 1..=10_000 {
         shard.fill(1, 1024);
@@ -127,7 +127,7 @@ fn caches_do_not_grow_with_the_messages_that_were_removed() {
 fn compression_shrinks_json() {
     let mut shard = shard();
     let mut rng = fastrand::Rng::with_seed(1);
-    shard.segments.configure(Settings { compress: true, retained_bytes_hint: None });
+    shard.segments.configure(Settings { compress: true, ..Settings::default() });
     for seq in 1..=500 {
         let reading = |_| {
             let sensor = rng.u32(..100);

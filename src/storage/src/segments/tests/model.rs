@@ -274,7 +274,7 @@ impl Run {
             }
             2..4 => {
                 let retained_bytes_hint = self.rng.bool().then(|| self.rng.u64(..100_000));
-                segments.configure(Settings { compress: self.rng.bool(), retained_bytes_hint });
+                segments.configure(Settings::from_stored(self.rng.u8(..), retained_bytes_hint));
             }
             _ => {
                 let file = self.rng.choice(self.shard.files()).filter(|(_, len)| *len > 0);

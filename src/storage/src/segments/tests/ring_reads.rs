@@ -1,0 +1,80 @@
+//! Which loads are operations of the ring, and what happens when they fail.
+
+use ring::FileOp;
+
+use super::{Shard, body};
+use crate::{Options, Settings};
+
+/// A restarted shard with one segment, whose directory and descriptor are cached.
+fn cold(settings: Settings, count: u64, len: usize) -> Shard {
+    let mut shard = Shard::new(Options::new("/store".into(), 1));
+    shard.segments.configure(settings);
+    shard.fill(count, len);
+    shard.checkpoint();
+    let mut shard = shard.lose_power();
+    assert_eq!(shard.segments.settings(), settings);
+    assert_eq!(shard.body(1), Some(body(1, len)));
+    shard.settle();
+    shard
+}
+
+/// Requests a body that is not cached, and returns the size of the ring's read, if there is one.
+fn miss(shard: &mut Shard, seq: u64) -> Option<usize> {
+    let before = shard.ops.len();
+    assert!(shard.segments.read_body(seq, &mut Vec::new()).is_err());
+    shard.submit();
+    shard.ops[before..].iter().find_map(|(_, op)| match op {
+        FileOp::Read { bytes, .. } => Some(bytes.len()),
+        _ => None,
+    })
+}
+
+#[test]
+fn random_reads_of_small_batches_are_in_flight_together() {
+    let settings = Settings { has_random_reads: true, ..Settings::default() };
+    let mut shard = cold(settings, 20_000, 128);
+    let seqs = (1..=64).map(|step| step * 300);
+    for seq in seqs.clone() {
+        assert!(miss(&mut shard, seq).is_some_and(|len| len < 4500), "{seq}");
+    }
+    for index in (0..shard.ops.len()).rev() {
+        shard.complete(index);
+    }
+    for seq in seqs {
+        let mut read = Vec::new();
+        assert_eq!(shard.segments.read_body(seq, &mut read), Ok(true));
+        assert_eq!(read, body(seq, 128));
+    }
+}
+
+#[test]
+fn large_and_compressed_batches_and_a_slow_disk_need_a_job() {
+    let plain = Settings::default();
+    assert!(miss(&mut cold(plain, 2000, 128), 1000).is_some());
+    assert_eq!(miss(&mut cold(plain, 20, 64 << 10), 10), None);
+    let compressed = Settings { compress: true, has_random_reads: true, ..plain };
+    assert_eq!(miss(&mut cold(compressed, 2000, 128), 1000), None);
+    let mut shard = cold(plain, 2000, 128);
+    shard.store.set_disk_slow(true);
+    assert_eq!(miss(&mut shard, 1000), None);
+    assert_eq!(shard.body(1000), Some(body(1000, 128)));
+}
+
+#[test]
+fn a_failed_read_loses_nothing_and_a_corrupt_batch_is_never_returned() {
+    let mut shard = cold(Settings::default(), 2000, 128);
+    assert!(miss(&mut shard, 500).is_some());
+    shard.disk.set_error_rate(10_000);
+    shard.complete(0);
+    shard.disk.set_error_rate(0);
+    assert_eq!(shard.body(500), Some(body(500, 128)));
+    assert_eq!(shard.segments.take_losses(), []);
+
+    let mut shard = cold(Settings::default(), 2000, 128);
+    let path = shard.files().remove(0).0;
+    let at = memchr::memmem::find(&shard.disk.content(&path), &body(1500, 128)).unwrap();
+    shard.disk.damage(&path, at);
+    assert!(miss(&mut shard, 1500).is_some());
+    assert_eq!(shard.body(1500), None);
+    assert_eq!(shard.segments.take_losses().len(), 1);
+}
