@@ -38,8 +38,8 @@ const DIFFERENCES: &[Difference] = &[
     Difference {
         path: "jetstream.sync_interval|sync",
         applies: |_, node| !text_of(node).eq_ignore_ascii_case("always"),
-        text: "every write is synced before it is acknowledged: for a stream that should not wait \
-               for the disk, set persist_mode to async",
+        text: "only streams with one replica acknowledge writes before they are synced: remove the \
+               option unless a power failure may take their latest messages",
     },
     Difference {
         path: "jetstream.strict",

@@ -38,6 +38,7 @@ pub(super) struct JetStreamSettings {
     unique_tag: Option<String>,
     max_outstanding_catchup: Option<i64>,
     failure_timeout: Option<Duration>,
+    sync_interval: Option<Duration>,
     key: Option<String>,
     previous_key: Option<String>,
     cipher: Algorithm,
@@ -77,6 +78,9 @@ pub struct JetStreamConfig {
     pub max_outstanding_catchup: usize,
     /// `failure_timeout`: the silence after which another server counts as failed.
     pub failure_timeout: Duration,
+    /// `sync_interval`: how long an acknowledged write to an unreplicated stream may go without an
+    /// fsync. `None`, the default and `always`, syncs it first.
+    pub sync_interval: Option<Duration>,
     /// `key`, `prev_key` and `cipher`: encryption at rest.
     pub encryption: Option<Encryption>,
     /// `defer_to_nats_server`: the server is healthy while nats-server members store the streams.
@@ -121,6 +125,7 @@ impl JetStreamSettings {
             unique_tag: self.unique_tag.unwrap_or_default().trim().to_lowercase(),
             max_outstanding_catchup: positive(self.max_outstanding_catchup).unwrap_or(64 << 20),
             failure_timeout: self.failure_timeout.unwrap_or(Duration::from_millis(700)),
+            sync_interval: self.sync_interval,
             encryption,
             defers_to_nats_server: self.defer_to_nats_server.unwrap_or(false),
         })
@@ -252,8 +257,9 @@ impl ConfigReader {
                     self.settings.jetstream.cipher = cipher;
                 }
             }
-            // Writes are durable before they are acknowledged, which satisfies any interval.
-            "sync_interval" | "sync" => {}
+            "sync_interval" | "sync" => {
+                self.settings.jetstream.sync_interval = self.sync_interval(node);
+            }
             // The catalog's log is compacted with the checkpoints of its shard.
             "meta_compact" | "meta_compact_size" | "meta_compact_sync" => {}
             // nats-server limits the threads that block on disk I/O, which are fixed here.
@@ -279,6 +285,15 @@ impl ConfigReader {
             "strict" => self.set(node, |s| &mut s.jetstream.strict),
             name => self.unknown(key, name, node, unsupported::JETSTREAM),
         }
+    }
+
+    /// `None` for `always`, and for an interval that is not positive.
+    fn sync_interval(&mut self, node: &Node) -> Option<Duration> {
+        if matches!(&node.value, Value::Text(text) if text.eq_ignore_ascii_case("always")) {
+            return None;
+        }
+        let nanos = u64::try_from(self.duration("sync_interval", node)?).ok()?;
+        (nanos > 0).then(|| Duration::from_nanos(nanos))
     }
 
     fn jetstream_limit(&mut self, key: &str, node: &Node) {

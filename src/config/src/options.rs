@@ -194,6 +194,11 @@ impl Options {
         self.jetstream.as_ref()?.encryption.as_ref()
     }
 
+    /// JetStream's `sync_interval`, unless every write is synced before it is acknowledged.
+    pub fn sync_interval(&self) -> Option<Duration> {
+        self.jetstream.as_ref()?.sync_interval
+    }
+
     /// All users, each with the name of its account.
     pub fn users(&self) -> impl Iterator<Item = (&str, &User)> {
         let global = self.authorization.users.iter().map(|user| (GLOBAL_ACCOUNT, user));

@@ -679,7 +679,7 @@ impl Control {
         }
         let shards = self.shards.borrow().count();
         let options = derived::jetstream(new, &self.identity, &self.derived().bindings);
-        let store_dir = StoreDir::open(options, new.encryption(), shards)?;
+        let store_dir = StoreDir::open(options, new.encryption(), new.sync_interval(), shards)?;
         store_dir.iter().try_for_each(|store| store.check(shards, Clocks::read()))?;
         Ok(store_dir)
     }

@@ -134,6 +134,7 @@ impl Shards {
             store_dir: StoreDir::open(
                 engine_options.jetstream.clone(),
                 options.encryption(),
+                options.sync_interval(),
                 count,
             )?,
             recovering: AtomicU16::new(count),

@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io::Write;
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use base::ids::ShardId;
 use base::jetstream::JetStreamOptions;
@@ -157,6 +158,7 @@ impl StoreDir {
     pub(super) fn open(
         options: Option<Arc<JetStreamOptions>>,
         encryption: Option<&storage::Encryption>,
+        sync_interval: Option<Duration>,
         shards: u16,
     ) -> Result<Option<Self>, String> {
         let Some(options) = options else { return Ok(None) };
@@ -176,10 +178,14 @@ impl StoreDir {
         if let Some(encryption) = encryption {
             tracing::info!("  Encryption:      {}", encryption.algorithm);
         }
+        if let Some(interval) = sync_interval {
+            tracing::info!("  Sync Interval:   {interval:?}, for streams with one replica");
+        }
         let mut secrets = Secrets::from_os().map_err(cannot_start)?;
         let defaults = storage::Options::new(path.join(STORE), secrets.number());
         let settings = storage::Options {
             encryption: encryption.cloned(),
+            sync_interval,
             open_files_max: Shares::current().segments_per_shard(shards.into()),
             ..defaults
         };

@@ -47,7 +47,8 @@
 //!
 //! - An entry that was reported durable survives any crash, once and in order, or is reported as
 //!   lost ([`Partition::is_damaged`], [`Partition::lost`]).
-//! - A partition's log writes become durable in order; see [`LogMark`].
+//! - A partition's log writes become durable in order; see [`LogMark`]. Only with an
+//!   [`Options::sync_interval`] is any [persisted](Partition::persisted_mark) before it is durable.
 //! - Only committed state is published in a checkpoint or leaves in a snapshot.
 //! - A segment file is unlinked only when no checkpoint and no log entry can still name it.
 //! - Every frame's checksum covers its file and offset, so misdirected and stale data is detected.

@@ -18,6 +18,9 @@ pub struct Options {
     pub encryption: Option<Encryption>,
     /// The WAL's I/O mode. [`Access::Direct`] falls back to buffered I/O where it is unsupported.
     pub wal_access: Access,
+    /// The longest time that an [unreplicated entry](crate::Partition::append_unreplicated) stays
+    /// in the page cache without an fsync. With `None` it is synced at once, like any other.
+    pub sync_interval: Option<Duration>,
     /// The size of a WAL file under light load, a multiple of the page size.
     pub wal_file_bytes_min: u64,
     /// The size of a WAL file under heavy load, a multiple of the page size.
@@ -68,6 +71,7 @@ impl Options {
             seed,
             encryption: None,
             wal_access: Access::Direct,
+            sync_interval: None,
             wal_file_bytes_min: 256 << 10,
             wal_file_bytes_max: 16 << 20,
             wal_block_bytes: 1 << 20,
@@ -88,6 +92,12 @@ impl Options {
             scrub_bytes_per_second: 2 << 20,
             direct_write_bytes_min: 128 << 10,
         }
+    }
+
+    /// The access mode of all WAL files. Unsynced writes need the page cache, and direct writes are
+    /// never mixed with them.
+    pub(crate) const fn wal_file_access(&self) -> Access {
+        if self.sync_interval.is_some() { Access::Cached } else { self.wal_access }
     }
 
     /// Tiny sizes, with which a short simulation rotates, evicts and checkpoints often.

@@ -3,6 +3,7 @@
 mod api;
 mod backup;
 mod deletion;
+mod durability;
 mod encryption;
 mod import;
 mod metrics;

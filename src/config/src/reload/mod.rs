@@ -469,6 +469,7 @@ impl Changes {
             unique_tag,
             max_outstanding_catchup,
             failure_timeout,
+            sync_interval,
         } = new;
         require_unchanged("JetStreamUniqueTag", &old.unique_tag, unique_tag)?;
 
@@ -479,6 +480,9 @@ impl Changes {
         )?;
         if old.failure_timeout != *failure_timeout {
             return Err(needs_restart("JetStreamFailureTimeout", "failure_timeout"));
+        }
+        if old.sync_interval != *sync_interval {
+            return Err(needs_restart("SyncInterval", "sync_interval"));
         }
         require_unchanged("JetStreamDomain", &old.domain, domain)?;
         if old.will_extend != *will_extend {

@@ -212,6 +212,17 @@ fn the_failure_timeout_is_a_duration_within_bounds() {
 }
 
 #[test]
+fn the_sync_interval_is_a_duration_or_always() {
+    let text = |value: &str| format!("jetstream {{ sync_interval: {value} }}");
+    let interval = |value: &str| options(&text(value)).unwrap().sync_interval();
+    assert_eq!(interval("\"2m\""), Some(Duration::from_secs(120)));
+    for value in ["Always", "\"0s\"", "\"-1s\""] {
+        assert_eq!(interval(value), None, "{value}");
+    }
+    assert!(diagnostics(&text("never")).contains("error parsing sync_interval"));
+}
+
+#[test]
 fn jetstream_is_on_or_off_and_has_limits() {
     let jetstream = |text: &str| options(text).unwrap().jetstream;
     for off in ["", "jetstream: disabled", "jetstream { enabled: false }", "store_dir: /a"] {
@@ -238,6 +249,7 @@ fn jetstream_is_on_or_off_and_has_limits() {
         max_ha_assets: 0,
         max_outstanding_catchup: 64 << 20,
         failure_timeout: Duration::from_millis(700),
+        sync_interval: None,
         unique_tag: String::new(),
         encryption: Some(Encryption {
             algorithm: Algorithm::Aes256Gcm,

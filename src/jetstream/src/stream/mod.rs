@@ -41,7 +41,7 @@ use storage::{Message, Meta, Partition, Settings};
 use self::atomic_batch::Batches;
 use self::bodies::Readers;
 use self::commit::Commits;
-use self::config::{Compression, Retention, Storage, StreamConfig};
+use self::config::{Compression, PersistMode, Retention, Storage, StreamConfig};
 use self::dedup::DedupWindow;
 use self::fast_batch::FastBatches;
 use self::messages::{Incoming, MARKER, Messages, message_size};
@@ -235,7 +235,13 @@ impl Stream {
         let retained_bytes_hint = u64::try_from(self.config.max_bytes).ok().filter(|max| *max > 0);
         let compress = self.config.compression == Compression::S2;
         let has_random_reads = self.config.max_msgs_per_subject > 0;
-        self.messages.configure(Settings { compress, retained_bytes_hint, has_random_reads });
+        let is_async = self.config.persist_mode == PersistMode::Async;
+        self.messages.configure(Settings {
+            compress,
+            retained_bytes_hint,
+            has_random_reads,
+            is_async,
+        });
     }
 
     /// Applies a newer definition, and starts to enforce its limits.

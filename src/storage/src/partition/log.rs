@@ -7,13 +7,23 @@ use bytes::Bytes;
 
 use super::Partition;
 use crate::types::{Entry, LogMark, Lost, Pending};
-use crate::wal::Log;
+use crate::wal::{Log, Urgency};
 
 impl Partition {
     /// Appends consecutive entries to the log, replacing those from the first one's index on.
     /// Durable partitions only, like the other log methods.
     pub fn append_entries(&self, entries: &[Entry]) {
-        self.log().append(entries);
+        self.log().append(entries, Urgency::Sync);
+    }
+
+    /// Like [`append_entries`](Self::append_entries), for entries that no other replica depends on.
+    /// With a [`sync_interval`](crate::Options::sync_interval) they are
+    /// [persisted](Self::persisted_mark) before they are durable, and a power failure may leave
+    /// only a prefix of them. Their write is delayed if the partition
+    /// [is asynchronous](super::Settings::is_async).
+    pub fn append_unreplicated(&self, entries: &[Entry]) {
+        let urgency = if self.state().settings.is_async { Urgency::Delay } else { Urgency::Write };
+        self.log().append(entries, urgency);
     }
 
     /// Persists an opaque state, in order with the entries.
@@ -60,6 +70,13 @@ impl Partition {
     /// names the partition when the mark advances.
     pub fn durable_mark(&self) -> LogMark {
         self.log().durable_mark()
+    }
+
+    /// The mark up to which writes may be acknowledged. It exceeds the
+    /// [durable mark](Self::durable_mark) only by [unreplicated](Self::append_unreplicated) entries
+    /// that survive a crash of the process. `take_ready` names the partition when it advances.
+    pub fn persisted_mark(&self) -> LogMark {
+        self.log().persisted_mark()
     }
 
     /// Whether damage to the WAL may have taken entries or hard states that were durable. It

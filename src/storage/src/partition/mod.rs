@@ -107,16 +107,20 @@ pub struct Settings {
     pub retained_bytes_hint: Option<u64>,
     /// Messages are mostly read one at a time and in no order, so new batches are small.
     pub has_random_reads: bool,
+    /// Nothing waits for a commit, so the unreplicated entries of 10 ms share a write.
+    pub is_async: bool,
 }
 
 impl Settings {
     const COMPRESS: u8 = 1;
     const RANDOM_READS: u8 = 2;
+    const ASYNC: u8 = 4;
 
     /// The boolean settings, as log entries and checkpoints store them.
     pub(crate) fn flags(self) -> u8 {
         (u8::from(self.compress) * Self::COMPRESS)
             | (u8::from(self.has_random_reads) * Self::RANDOM_READS)
+            | (u8::from(self.is_async) * Self::ASYNC)
     }
 
     pub(crate) const fn from_stored(flags: u8, retained_bytes_hint: Option<u64>) -> Self {
@@ -124,6 +128,7 @@ impl Settings {
             compress: flags & Self::COMPRESS != 0,
             retained_bytes_hint,
             has_random_reads: flags & Self::RANDOM_READS != 0,
+            is_async: flags & Self::ASYNC != 0,
         }
     }
 }

@@ -125,6 +125,11 @@ impl Checkpointer {
         !matches!(self.phase, Phase::Idle)
     }
 
+    /// Whether the checkpoint waits for its captures, whose entries must become durable.
+    pub(super) const fn is_collecting(&self) -> bool {
+        matches!(self.phase, Phase::Collecting(_))
+    }
+
     pub(super) fn begin(&mut self) {
         self.phase = Phase::Collecting(Collection {
             uncaptured: self.wal.active().into(),

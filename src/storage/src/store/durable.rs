@@ -124,7 +124,9 @@ impl Durable {
             self.wal.limit_file_size(self.space.checkpoint_bytes() / 4);
             // On a full disk, a direct write that is stuck would hold up the removals behind it.
             let has_space = self.space.checkpoint_bytes() >= self.options.checkpoint_bytes / 4;
-            self.segments.allow_direct_writes(has_space && !self.is_full());
+            // An entry with a direct write waits for an fsync, whatever the interval.
+            let always_syncs = self.options.sync_interval.is_none();
+            self.segments.allow_direct_writes(has_space && always_syncs && !self.is_full());
             self.segments.set_free_bytes(self.space.free);
             self.wal.poll_files();
             let may_probe = !self.is_full() && !self.schedule.is_closing;
@@ -149,7 +151,8 @@ impl Durable {
         let retry = retry.into_iter().chain(self.subjects.next_deadline()).min();
         let maintenance = self.next_maintenance().into_iter().chain(self.rotation_deadline()).min();
         let sample = self.watchdog.next_deadline(&self.io);
-        [maintenance, self.space.next_deadline(), self.segments.next_deadline(), retry, sample]
+        let wal = self.wal.next_deadline();
+        [maintenance, wal, self.space.next_deadline(), self.segments.next_deadline(), retry, sample]
             .into_iter()
             .flatten()
             .min()

@@ -88,6 +88,11 @@ impl Durable {
         };
         if let Some(report) = self.checkpointer.poll(&self.members, conditions) {
             self.on_checkpoint(report);
+            // A scrub waits for the records up to this point.
+            self.wal.request_sync();
+        }
+        if self.checkpointer.is_collecting() || self.schedule.relocation.is_some() {
+            self.wal.request_sync();
         }
         self.advance_erasures();
     }

@@ -14,7 +14,7 @@ use std::time::Duration;
 use ring::Time;
 
 use crate::io::Io;
-use crate::wal::{Wal, WriteStats};
+use crate::wal::Wal;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
 /// The disk is stalled when the WAL has waited 3 s without completing a write.
@@ -34,7 +34,7 @@ pub(super) struct Watchdog {
     stalled_stores: StalledStores,
     next_sample: Time,
     next_probe: Time,
-    /// The number of completed WAL writes at the last sample.
+    /// The WAL's [progress](Wal::progress) at the last sample.
     completed: u64,
     /// Consecutive samples at which the WAL was waiting for the same write.
     waiting_samples: u32,
@@ -69,7 +69,8 @@ impl Watchdog {
             return;
         }
         self.next_sample = now + SAMPLE_INTERVAL;
-        let WriteStats { count: completed, pending_since, .. } = wal.stats();
+        let pending_since = wal.stats().pending_since;
+        let completed = wal.progress();
         let has_progress = mem::replace(&mut self.completed, completed) != completed;
         // A WAL that lacks space waits for that, and not for the disk.
         let is_waiting = !wal.is_flushed() && wal.retry_at().is_none();

@@ -181,7 +181,7 @@ impl Files {
         Self {
             io,
             location,
-            access: options.wal_access,
+            access: options.wal_file_access(),
             used: used.into(),
             ready: ready.into(),
             pool: Vec::new(),

@@ -2,7 +2,8 @@
 //!
 //! Each partition writes through its [`Log`]. The records of one turn form one block, written and
 //! fsynced as soon as fewer than two writes are in flight. A lone publisher never waits for a timer,
-//! and concurrent publishers share an fsync.
+//! and concurrent publishers share an fsync. A record of a lower [`Urgency`] lets its write or its
+//! fsync wait.
 
 mod block;
 mod files;
@@ -10,6 +11,7 @@ mod log;
 mod reader;
 mod replay;
 mod scan;
+mod syncer;
 mod writer;
 
 use std::cell::{Cell, RefCell};
@@ -26,9 +28,9 @@ pub(crate) use self::files::{Location, RETRY_INTERVAL};
 use self::log::Cached;
 pub(crate) use self::log::{Log, LogState};
 pub(crate) use self::replay::{Recovered, RecoveredLog, recover};
-pub(crate) use self::writer::Cursor;
 pub use self::writer::WriteStats;
 use self::writer::Writer;
+pub(crate) use self::writer::{Cursor, Urgency};
 use crate::error::Result;
 use crate::frame::Codec;
 use crate::io::Io;
@@ -72,7 +74,7 @@ impl Wal {
             1,
             options.wal_file_bytes_min,
             Preallocation::Written,
-            options.wal_access,
+            options.wal_file_access(),
         )?;
         let files = Files::new(io.clone(), location, options, vec![file], Vec::new());
         let cursor = Cursor { file: 1, offset: FIRST_BLOCK, block: 1, checksum: 0, record };
@@ -122,7 +124,8 @@ impl Wal {
         self.evict(self.0.cache_bytes_max);
     }
 
-    /// Handles completed writes, and passes the partitions with newly durable records to `wake`.
+    /// Handles completions, and passes the partitions with newly written or durable records to
+    /// `wake`.
     pub(crate) fn poll(&self, wake: impl FnMut(PartitionId)) {
         self.0.writer.borrow_mut().poll(wake);
     }
@@ -130,6 +133,21 @@ impl Wal {
     /// Takes the results of the jobs that prepare and remove files.
     pub(crate) fn poll_files(&self) {
         self.0.writer.borrow_mut().poll_files();
+    }
+
+    /// Makes all records so far durable as soon as possible.
+    pub(crate) fn request_sync(&self) {
+        self.0.writer.borrow_mut().request_sync();
+    }
+
+    /// When [`flush`](Self::flush) has a delayed write or a sync to start.
+    pub(crate) fn next_deadline(&self) -> Option<Time> {
+        self.0.writer.borrow().next_deadline()
+    }
+
+    /// A counter that grows while the disk completes the WAL's operations.
+    pub(crate) fn progress(&self) -> u64 {
+        self.0.writer.borrow().progress
     }
 
     pub(crate) fn confirm(&self) {
@@ -143,7 +161,7 @@ impl Wal {
         writer.confirm();
     }
 
-    /// Whether no record is queued and no block is in flight.
+    /// Whether no record is queued and every block is durable.
     pub(crate) fn is_flushed(&self) -> bool {
         self.0.writer.borrow().is_flushed()
     }

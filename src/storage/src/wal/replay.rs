@@ -59,7 +59,7 @@ pub(crate) fn recover(fs: &Fs, options: &Options, manifest: &Manifest) -> Result
     let shard = manifest.shard();
     let codec = &manifest.wal_codec();
     let location = Location::new(manifest.directory(), shard.wal_id);
-    let files = location.open_from(fs, shard.start.file, options.wal_access)?;
+    let files = location.open_from(fs, shard.start.file, options.wal_file_access())?;
     let logs = manifest
         .partitions()
         .map(|(id, state, image)| (id, RecoveredLog::new(id, state.clone(), image.clone())));
@@ -122,16 +122,18 @@ impl Recovered {
     /// Makes the replayed blocks durable. After a process crash they may only be in the page cache,
     /// and after a failed fsync there even as clean pages, so they are written again.
     pub(super) fn sync(&self, fs: &Fs) -> Result<()> {
-        for block in self.blocks.iter().filter(|block| block.at.block > self.confirmed) {
-            let Some(WalFile { file, .. }) =
-                self.files.iter().find(|file| file.number == block.at.file)
-            else {
-                continue;
-            };
-            let mut pages = Pages::zeroed(block.len);
-            file.read_into(block.at.offset, &mut pages)?;
-            file.write(block.at.offset, &pages)?;
-            file.sync()?;
+        let first = self.blocks.partition_point(|block| block.at.block <= self.confirmed);
+        for WalFile { number, file, .. } in &self.files {
+            let mut is_written = false;
+            for block in self.blocks.range(first..).filter(|block| block.at.file == *number) {
+                let mut pages = Pages::zeroed(block.len);
+                file.read_into(block.at.offset, &mut pages)?;
+                file.write(block.at.offset, &pages)?;
+                is_written = true;
+            }
+            if is_written {
+                file.sync()?;
+            }
         }
         fs.sync_directory(&self.location.directory)
     }

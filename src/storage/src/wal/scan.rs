@@ -1,7 +1,7 @@
 //! Finds the chain of blocks at recovery, and distinguishes a torn tail from corruption.
 //!
 //! A block that cannot be read is corrupt if a later block says that it was durable. Otherwise it
-//! was in flight at the crash, and nothing in it or after it was acknowledged.
+//! was in flight or unsynced at the crash, and nothing in it or after it was reported durable.
 
 use std::collections::VecDeque;
 

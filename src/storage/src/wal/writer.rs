@@ -1,6 +1,7 @@
 //! Group commit: records are queued during a turn, and leave as blocks at its end.
 //!
-//! Invariants: records become durable in order, and at most two blocks are in flight.
+//! Invariants: records are written in order and become durable in order, and at most two blocks
+//! are in flight. Without a [`Syncer`], a record that is written is durable.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -15,6 +16,7 @@ use super::block::{
     PartHeader, Record, RecordHeader,
 };
 use super::files::{FIRST_BLOCK, Files, RETRY_INTERVAL};
+use super::syncer::{Syncer, Written};
 use crate::error::Error;
 use crate::frame::{FRAME_HEADER, Sealer};
 use crate::io::{File, Io, Pages, Task};
@@ -25,6 +27,20 @@ const WRITES_MAX: usize = 2;
 const LATENCIES_MAX: usize = 16;
 /// The smallest block that is written from the registered pool.
 const REGISTERED_BYTES_MIN: usize = 64 << 10;
+/// How long records of [`Urgency::Delay`] stay in the queue, unless they fill a part of a block.
+const WRITE_DELAY: Duration = Duration::from_millis(10);
+const DELAYED_BLOCK_FRACTION: usize = 4;
+
+/// How soon a record must reach the disk. It takes all earlier records with it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Urgency {
+    /// The record is written and synced at once.
+    Sync,
+    /// The record is written at once, and synced within the sync interval if there is one.
+    Write,
+    /// Like `Write`, after a short delay in which later records can join the same block.
+    Delay,
+}
 
 /// A position between blocks, with all that a replay needs to start there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -52,14 +68,14 @@ pub(super) struct BlockLocation {
     pub(super) is_complete: bool,
 }
 
-/// Counters of WAL writes. Each write includes an fsync.
+/// Counters of WAL writes. Without a sync interval, each write includes an fsync.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WriteStats {
     /// Completed writes.
     pub count: u64,
     /// The bytes of those writes, with padding.
     pub bytes: u64,
-    /// When the oldest write in flight was submitted. It shows a stalled disk.
+    /// When the oldest write or fsync in flight was submitted. It shows a stalled disk.
     pub pending_since: Option<Time>,
 }
 
@@ -74,7 +90,17 @@ pub(super) struct Writer {
     sent: usize,
     pub(super) queued_bytes: u64,
     pub(super) next_record: u64,
+    /// The last record that must not be delayed, and the last whose fsync must not.
+    urgent_record: u64,
+    awaited_record: u64,
+    /// When the delay of the queued records ends.
+    delayed_until: Option<Time>,
+    /// The last record that has reached the kernel.
+    pub(super) written_record: u64,
     pub(super) durable_record: u64,
+    syncer: Option<Syncer>,
+    /// Counts the completions that show a working disk.
+    pub(super) progress: u64,
     durable_block: u64,
     pub(super) cursor: Cursor,
     pub(super) blocks: VecDeque<BlockLocation>,
@@ -103,6 +129,7 @@ struct Write {
     partitions: Vec<PartitionId>,
     file: File,
     offset: u64,
+    len: u64,
     durable: Durable,
     submitted_at: Time,
     state: WriteState,
@@ -113,7 +140,7 @@ enum WriteState {
     /// A copy-on-write file system had no space. Writing the block again dirties all its pages, so
     /// this is not the retry of an fsync.
     Refused(Pages, Time),
-    Durable,
+    Done,
 }
 
 impl Writer {
@@ -136,7 +163,13 @@ impl Writer {
             sent: 0,
             queued_bytes: 0,
             next_record: cursor.record,
+            urgent_record: 0,
+            awaited_record: 0,
+            delayed_until: None,
+            written_record: cursor.record - 1,
             durable_record: cursor.record - 1,
+            syncer: Syncer::new(options),
+            progress: 0,
             durable_block: cursor.block - 1,
             cursor,
             sealed_bytes: blocks.back().map_or(0, |last| last.bytes_before + last.len as u64),
@@ -162,9 +195,15 @@ impl Writer {
         previous: u64,
         kind: Kind,
         data: Bytes,
+        urgency: Urgency,
     ) -> u64 {
         let number = self.next_record;
         self.next_record += 1;
+        match urgency {
+            Urgency::Sync => self.request_sync(),
+            Urgency::Write => self.urgent_record = number,
+            Urgency::Delay => {}
+        }
         self.is_in_use = true;
         if !self.has_failed {
             self.queued_bytes += (data.len() + PART_HEADER_MAX) as u64;
@@ -176,6 +215,12 @@ impl Writer {
         number
     }
 
+    /// Makes all records so far durable as soon as possible.
+    pub(super) const fn request_sync(&mut self) {
+        self.urgent_record = self.next_record - 1;
+        self.awaited_record = self.next_record - 1;
+    }
+
     /// Submits as many blocks as may be in flight.
     pub(super) fn flush(&mut self) {
         self.record_latencies();
@@ -184,7 +229,15 @@ impl Writer {
         }
         self.poll_files();
         self.retry_refused();
-        while !self.queue.is_empty() && self.in_flight.len() < WRITES_MAX && self.write_block() {}
+        let now = self.io.now();
+        if self.is_delaying() && *self.delayed_until.get_or_insert(now + WRITE_DELAY) <= now {
+            self.urgent_record = self.next_record - 1;
+        }
+        while self.has_block_due() && self.write_block() {}
+        self.delayed_until = self.delayed_until.filter(|_| self.is_delaying());
+        if let Some(syncer) = &mut self.syncer {
+            syncer.start_if_due(&self.io, self.awaited_record > self.durable_record);
+        }
         self.files.poll(self.is_in_use);
     }
 
@@ -195,15 +248,18 @@ impl Writer {
         }
     }
 
-    /// Writes an empty block, after which corruption of the last records no longer looks torn.
+    /// Makes the last records durable, and then writes an empty block, after which their corruption
+    /// no longer looks torn. Call it until the WAL is flushed.
     pub(super) fn confirm(&mut self) {
+        self.request_sync();
         if self.is_unconfirmed && self.is_flushed() && !self.has_failed {
             self.write_block();
         }
         self.is_unconfirmed &= !self.is_flushed();
     }
 
-    /// Handles completed writes, and passes the partitions with newly durable records to `wake`.
+    /// Handles completions, and passes the partitions with newly written or durable records to
+    /// `wake`.
     pub(super) fn poll(&mut self, mut wake: impl FnMut(PartitionId)) {
         for index in 0..self.in_flight.len() {
             if let WriteState::Submitted(task) = &self.in_flight[index].state
@@ -212,12 +268,41 @@ impl Writer {
                 self.on_written(index, pages, result);
             }
         }
-        while self.in_flight.front().is_some_and(|write| matches!(write.state, WriteState::Durable))
-        {
+        while self.in_flight.front().is_some_and(|write| matches!(write.state, WriteState::Done)) {
             let Some(write) = self.in_flight.pop_front() else { break };
-            self.durable_block = write.block;
-            self.durable_record = write.record;
+            let Write { block, record, submitted_at, .. } = write;
+            match &mut self.syncer {
+                None => {
+                    self.durable_block = block;
+                    self.durable_record = record;
+                }
+                // No sync will follow, so the block must not be acknowledged.
+                Some(_) if self.has_failed => continue,
+                Some(syncer) => syncer.add(&Written {
+                    block,
+                    record,
+                    partitions: &write.partitions,
+                    file: &write.file,
+                    bytes: write.len,
+                    submitted_at,
+                }),
+            }
+            self.written_record = record;
             write.partitions.into_iter().for_each(&mut wake);
+        }
+        match self.syncer.as_mut().and_then(Syncer::take_synced) {
+            None => {}
+            Some(Ok((blocks, started_at))) => {
+                self.durable_block = blocks.last_block;
+                self.durable_record = blocks.last_record;
+                self.progress += 1;
+                self.completed.push(started_at);
+                blocks.partitions.into_iter().for_each(wake);
+            }
+            Some(Err(error)) => {
+                self.fail();
+                self.io.report(error);
+            }
         }
     }
 
@@ -229,23 +314,29 @@ impl Writer {
     }
 
     pub(super) fn is_flushed(&self) -> bool {
-        self.queue.is_empty() && self.in_flight.is_empty()
+        self.queue.is_empty() && self.durable_block + 1 == self.cursor.block
+    }
+
+    /// When [`flush`](Self::flush) has a delayed write or a sync to start.
+    pub(super) fn next_deadline(&self) -> Option<Time> {
+        let write = self.is_delaying().then(|| self.delayed_until.unwrap_or(Time::ZERO));
+        let is_awaited = self.awaited_record > self.durable_record;
+        let sync = self.syncer.as_ref().and_then(|syncer| syncer.due_at(is_awaited));
+        write.into_iter().chain(sync).min().filter(|_| !self.has_failed)
     }
 
     /// When to try again, if the disk is full.
     pub(super) fn retry_at(&self) -> Option<Time> {
         let refused = self.in_flight.iter().filter_map(|write| match write.state {
             WriteState::Refused(_, at) => Some(at),
-            WriteState::Submitted(_) | WriteState::Durable => None,
+            WriteState::Submitted(_) | WriteState::Done => None,
         });
         refused.chain(self.files.retry_at).min()
     }
 
     /// Whether [`flush`](Self::flush) would submit a block.
     pub(super) fn can_write(&self) -> bool {
-        !self.queue.is_empty()
-            && self.in_flight.len() < WRITES_MAX
-            && self.cursor.offset < self.files.active().size
+        self.has_block_due() && self.cursor.offset < self.files.active().size
     }
 
     /// Where a replay must start to see the records from `record` on.
@@ -261,8 +352,9 @@ impl Writer {
     }
 
     pub(super) fn stats(&self) -> WriteStats {
+        let write = self.in_flight.front().map(|write| write.submitted_at);
         WriteStats {
-            pending_since: self.in_flight.front().map(|write| write.submitted_at),
+            pending_since: write.into_iter().chain(self.syncing_since()).min(),
             ..self.stats
         }
     }
@@ -271,6 +363,23 @@ impl Writer {
         self.spare = Vec::new();
         self.queue.shrink_to_fit();
         self.blocks.shrink_to_fit();
+    }
+
+    fn syncing_since(&self) -> Option<Time> {
+        self.syncer.as_ref()?.running_since()
+    }
+
+    /// Whether the queue has records, all of which may wait for more.
+    fn is_delaying(&self) -> bool {
+        self.queue.front().is_some_and(|first| first.header.number > self.urgent_record)
+            && self.queued_bytes < (self.block_bytes / DELAYED_BLOCK_FRACTION) as u64
+    }
+
+    fn has_block_due(&self) -> bool {
+        !self.queue.is_empty()
+            && self.in_flight.len() < WRITES_MAX
+            && !self.is_delaying()
+            && !self.syncer.as_ref().is_some_and(Syncer::is_full)
     }
 
     fn rotate(&mut self, blocks: u64) -> bool {
@@ -318,7 +427,7 @@ impl Writer {
         let active = self.files.active();
         // Consecutive blocks alternate between two descriptors; see `WalFile::twin`.
         let file = if at.block.is_multiple_of(2) { &active.file } else { &active.twin }.clone();
-        let durable = active.durable;
+        let durable = if self.syncer.is_some() { Durable::No } else { active.durable };
         self.in_flight.push_back(Write {
             block: at.block,
             record: last_record - u64::from(self.sent > 0),
@@ -326,6 +435,7 @@ impl Writer {
             state: submit(&self.io, &file, at.offset, pages, durable),
             file,
             offset: at.offset,
+            len: len as u64,
             durable,
             submitted_at: self.io.now(),
         });
@@ -386,12 +496,17 @@ impl Writer {
     }
 
     fn on_written(&mut self, index: usize, pages: Pages, result: Result<(), Errno>) {
+        // The page cache also takes writes while the disk hangs.
+        let is_progress = self.syncing_since().is_none();
         let write = &mut self.in_flight[index];
         let Err(errno) = result else {
-            write.state = WriteState::Durable;
+            write.state = WriteState::Done;
             self.stats.count += 1;
             self.stats.bytes += pages.len() as u64;
-            self.completed.push(write.submitted_at);
+            self.progress += u64::from(is_progress);
+            if self.syncer.is_none() {
+                self.completed.push(write.submitted_at);
+            }
             self.spare.extend(Some(pages).filter(|pages| !pages.is_registered()));
             self.spare.truncate(WRITES_MAX);
             return;

@@ -47,7 +47,12 @@ impl Model {
             }
             146..148 => {
                 let retained_bytes_hint = random.bool().then(|| random.u64(..1 << 20));
-                partition.configure(Settings { compress: random.bool(), retained_bytes_hint, has_random_reads: random.bool() });
+                partition.configure(Settings {
+                    compress: random.bool(),
+                    retained_bytes_hint,
+                    has_random_reads: random.bool(),
+                    is_async: false,
+                });
             }
             148..165 => {
                 partition.put(&key, &value);

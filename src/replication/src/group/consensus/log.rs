@@ -122,8 +122,9 @@ impl Log {
         }
     }
 
-    /// Appends consecutive entries, replacing those from the first one's index on.
-    pub(super) fn append(&mut self, entries: &[Entry]) {
+    /// Appends consecutive entries, replacing those from the first one's index on. See
+    /// [`Partition::append_unreplicated`] for `is_unreplicated`.
+    pub(super) fn append(&mut self, entries: &[Entry], is_unreplicated: bool) {
         let Some(first) = entries.first() else { return };
         assert!(first.index > self.applied, "applied entries are never replaced");
         let base = self.link(first.index - 1).expect("entries leave no gap in the log");
@@ -139,8 +140,10 @@ impl Log {
         if first.index <= self.base.index {
             self.base = base;
         }
-        if let Some(wal) = &self.wal {
-            wal.append_entries(entries);
+        match &self.wal {
+            Some(wal) if is_unreplicated => wal.append_unreplicated(entries),
+            Some(wal) => wal.append_entries(entries),
+            None => {}
         }
         self.backlog.add(entries.iter().map(size).sum());
         self.tail.extend(entries.iter().cloned());

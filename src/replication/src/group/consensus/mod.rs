@@ -334,8 +334,8 @@ impl Consensus {
     }
 
     /// Writes consecutive entries of a [`Ready`] to the log.
-    pub(super) fn store(&mut self, entries: &[Entry]) {
-        self.node.mut_store().append(entries);
+    pub(super) fn store(&mut self, entries: &[Entry], is_unreplicated: bool) {
+        self.node.mut_store().append(entries, is_unreplicated);
     }
 
     /// Returns the number to pass to [`on_persisted`](Self::on_persisted) when the writes of the

@@ -112,7 +112,8 @@ impl Replica {
                 self.save_commit(self.committed().min(run[0].index - 1));
                 self.membership_index_max = self.membership_index_max.max(run[0].index);
             }
-            self.consensus.store(run);
+            let is_unreplicated = self.is_unreplicated(run);
+            self.consensus.store(run, is_unreplicated);
         }
         if (self.is_watched && !self.is_alone()) || self.membership_index_max > self.hard.commit {
             self.save_commit(self.committed());
@@ -121,6 +122,19 @@ impl Replica {
             self.hard.commit = self.committed();
             self.partition.set_hard_state(self.hard.encode());
         }
+    }
+
+    /// Whether entries may commit before their fsync, if the store has a sync interval.
+    ///
+    /// No other replica may ever hold an entry that this one can lose, so that ends with the
+    /// proposal of a membership, whose fsync covers all earlier entries. The catalog is watched, and
+    /// always synced.
+    fn is_unreplicated(&self, entries: &[Entry]) -> bool {
+        self.is_alone()
+            && !self.is_watched
+            && self.membership_index_max <= self.applied
+            && self.target.as_ref().is_none_or(|target| target.voters.len() == 1)
+            && entries.iter().all(|entry| entry.kind == KIND_CHANGES && !entry.data.is_empty())
     }
 
     /// Whether the replica would forget in a restart that some of its entries are committed.
@@ -172,8 +186,10 @@ impl Replica {
         if self.partition.is_durable() { self.partition.log_mark() } else { LogMark(0) }
     }
 
+    /// Whether the writes up to `mark` are durable, or are [unreplicated](Self::is_unreplicated)
+    /// entries that need not be yet.
     pub(super) fn is_durable(&self, mark: LogMark) -> bool {
-        mark == LogMark(0) || mark <= self.partition.durable_mark()
+        mark == LogMark(0) || mark <= self.partition.persisted_mark()
     }
 
     fn send_raft(&mut self, message: Message, shard: &mut Shard) {

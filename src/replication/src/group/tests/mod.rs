@@ -11,3 +11,4 @@ mod repair;
 mod scenarios;
 mod server;
 mod stalls;
+mod sync_interval;

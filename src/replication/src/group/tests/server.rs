@@ -21,6 +21,8 @@ pub(super) struct Server {
     pub(super) health: Option<DiskHealth>,
     /// Until the next crash.
     pub(super) has_disk_errors: bool,
+    /// Applies from the next boot.
+    pub(super) sync_interval: Option<std::time::Duration>,
 }
 
 pub(super) struct Process {
@@ -54,6 +56,7 @@ impl Server {
             deaf_until: Time::ZERO,
             health: None,
             has_disk_errors: false,
+            sync_interval: None,
         }
     }
 
@@ -66,6 +69,7 @@ impl Server {
         now: Time,
     ) {
         let options = if is_tiny { Options::tiny } else { Options::new }("/store".into(), seed);
+        let options = Options { sync_interval: self.sync_interval, ..options };
         let directory = Directory::open(Arc::new(self.drive.disk.clone()), options, 1).unwrap();
         let address = Address { node, shard: 0 };
         self.process = Some(Process {

@@ -78,7 +78,9 @@ fn quiet_partition_needs_no_file() {
 #[test]
 fn segments_that_die_between_checkpoints_are_never_synced() {
     let mut shard = shard();
-    shard.segments.configure(Settings { retained_bytes_hint: Some(2 << 20), ..Settings::default() });
+    shard
+        .segments
+        .configure(Settings { retained_bytes_hint: Some(2 << 20), ..Settings::default() });
     let before = shard.disk.counts().syncs;
     for seq in 1..=10_000 {
         shard.fill(1, 1024);

@@ -11,7 +11,9 @@ use ring::file::{Access, Disk};
 use ring::{FileOp, Op, Token};
 
 use super::{Server, apply, encryption, entries};
-use crate::{Entry, Health, LogMark, Options, Partition, PartitionId};
+use crate::{Entry, Health, LogMark, Options, Partition, PartitionId, Settings};
+
+const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A log as of one write.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -24,6 +26,8 @@ struct Version {
 struct Model {
     /// The last durable version and all later ones. Recovery must find one of them.
     versions: Vec<(LogMark, Version)>,
+    /// The mark that a crash of the process alone must not lose.
+    persisted: LogMark,
     is_created: bool,
     committed: usize,
 }
@@ -35,6 +39,7 @@ struct World {
     rng: Rng,
     term: u64,
     has_errors: bool,
+    has_lost_power: bool,
 }
 
 #[test]
@@ -67,13 +72,21 @@ fn every_class_of_fsync_is_needed() {
 fn fails(seed: u64, is_ignored: fn(&Path) -> bool) -> bool {
     catch_unwind(|| {
         let encryption = seed.is_multiple_of(4).then(|| encryption("key", None));
-        let server =
-            Server::with(Options { encryption, ..Options::tiny("/store".into(), seed) }, 1);
+        let sync_interval = (seed % 2 == 1).then_some(SYNC_INTERVAL);
+        let options = Options { encryption, sync_interval, ..Options::tiny("/store".into(), seed) };
+        let server = Server::with(options, 1);
         server.disk.ignore_syncs(is_ignored);
         let models = BTreeMap::new();
         let rng = Rng::with_seed(seed);
-        let mut world =
-            World { server, models, in_flight: Vec::new(), rng, term: 1, has_errors: false };
+        let mut world = World {
+            server,
+            models,
+            in_flight: Vec::new(),
+            rng,
+            term: 1,
+            has_errors: false,
+            has_lost_power: false,
+        };
         for _ in 0..1500 {
             world.step();
         }
@@ -135,6 +148,8 @@ impl World {
         source.set_replicated(true);
         let len = if self.rng.u32(..20) == 0 { 20_000 } else { 200 };
         source.put(&[self.rng.u8(..4)], &vec![self.rng.u8(..); self.rng.usize(..len)]);
+        // The hint makes the settings differ from the source's, so that the entry has them.
+        source.configure(Settings::from_stored(self.rng.u8(..), Some(1 << 20)));
         let entry = Entry {
             index,
             term: self.term,
@@ -142,7 +157,11 @@ impl World {
             hash: self.term << 32 | index,
             data: source.take_changes(1).unwrap(),
         };
-        partition.append_entries(std::slice::from_ref(&entry));
+        if self.rng.u32(..8) == 0 {
+            partition.append_entries(std::slice::from_ref(&entry));
+        } else {
+            partition.append_unreplicated(std::slice::from_ref(&entry));
+        }
         self.write(partition, |version| {
             version.entries.retain(|entry| entry.index < index);
             version.entries.push(entry);
@@ -193,6 +212,7 @@ impl World {
         }
         for (id, model) in &mut self.models {
             let mark = self.server.partition(*id).durable_mark();
+            model.persisted = self.server.partition(*id).persisted_mark();
             let count = model.versions.partition_point(|(other, _)| *other <= mark);
             model.is_created |= count > 0;
             model.versions.drain(..count.saturating_sub(1));
@@ -212,14 +232,16 @@ impl World {
             }
         }
         disk.set_error_rate(0);
-        self.has_errors = false;
+        // A failed fsync may lose what a power failure would.
+        self.has_lost_power = std::mem::take(&mut self.has_errors);
         if self.rng.u32(..5) == 0 {
             shards = self.rng.usize(1..4);
             disk.set_free_space(None);
         }
         loop {
             self.server.stores.clear();
-            if self.rng.bool() {
+            if self.rng.bool() || disk.is_off() {
+                self.has_lost_power = true;
                 disk.lose_power()
             } else {
                 disk.crash()
@@ -229,6 +251,9 @@ impl World {
             }
             self.server.options.wal_access =
                 if self.rng.bool() { Access::Direct } else { Access::Cached };
+            if self.rng.u32(..4) == 0 {
+                self.server.options.sync_interval = self.rng.bool().then_some(SYNC_INTERVAL);
+            }
             let opened = self.server.open(shards);
             if !disk.is_off() {
                 opened.unwrap();
@@ -251,19 +276,18 @@ impl World {
                 version.entries.get(applied..) == Some(&tail)
                     && version.hard_state == partition.hard_state()
             };
-            let version = model
-                .versions
-                .into_iter()
-                .map(|(_, version)| version)
-                .rfind(is_match)
-                .expect("a recent version");
+            let found = model.versions.into_iter().rfind(|(_, version)| is_match(version));
+            let (mark, version) = found.expect("a recent version");
+            assert!(self.has_lost_power || mark >= model.persisted, "a written entry is lost");
             let expected = Partition::volatile(id);
             for entry in &version.entries[..applied] {
                 apply(&expected, entry);
             }
             assert!((0..4).all(|key| partition.value(&[key]) == expected.value(&[key])));
             let versions = vec![(partition.log_mark(), version)];
-            self.models.insert(id, Model { versions, is_created: true, committed: applied });
+            let model =
+                Model { versions, is_created: true, committed: applied, ..Model::default() };
+            self.models.insert(id, model);
         }
     }
 }

@@ -78,7 +78,8 @@ fn blocks_are_written_directly_where_the_file_system_can() {
         (Support::RejectsTransfer, Durable::Flushed),
     ] {
         let mut server = Server::new();
-        let disk = FileSystem { disk: server.disk.clone(), support, direct_files: Mutex::default() };
+        let disk =
+            FileSystem { disk: server.disk.clone(), support, direct_files: Mutex::default() };
         server.stores.clear();
         let directory = Directory::open(Arc::new(disk), server.options.clone(), 1).unwrap();
         server.stores.push(Store::open(&directory, 0, server.now).unwrap());

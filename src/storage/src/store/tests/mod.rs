@@ -8,6 +8,7 @@ mod encryption;
 mod erasure;
 mod resources;
 mod stalls;
+mod sync_interval;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

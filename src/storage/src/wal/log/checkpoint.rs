@@ -95,6 +95,7 @@ impl Log {
         let mut state = self.0.state.borrow_mut();
         let first_needed = state.first_needed(state.durable.index);
         state.mark += 1;
+        state.sync_mark = state.mark;
         state.reset = Some(Reset { index, mark: state.mark, first_needed });
         state.base = (index, term);
         state.base_hash = hash;

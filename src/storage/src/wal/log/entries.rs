@@ -13,6 +13,7 @@ use super::{Log, Shared, State, UNWRITTEN};
 use crate::error::{Error, Result};
 use crate::io::{Queue, Task};
 use crate::types::is_blocking;
+use crate::wal::Urgency;
 use crate::wal::block::Kind;
 use crate::wal::reader::ReadPlan;
 use crate::{Entry, Pending};
@@ -95,7 +96,8 @@ impl Log {
                 state.slot(index).map(|slot| slot.record).filter(|record| *record < before)
             {
                 state.pin(record);
-                self.submit(&mut state, Kind::Relocated { index, term, kind, hash }, data, 0);
+                let kind = Kind::Relocated { index, term, kind, hash };
+                self.submit(&mut state, kind, data, 0, Urgency::Sync);
             }
         }
         Ok(entries.last().map(|last| last.index + 1))

@@ -15,7 +15,7 @@ use self::checkpoint::{CaptureState, Erasure, Repair, Reset};
 use self::entries::Read;
 pub(super) use self::entries::{Cached, Slot};
 use super::block::{Kind, PART_HEADER_MAX};
-use super::{RecoveredLog, Wal};
+use super::{RecoveredLog, Urgency, Wal};
 use crate::manifest::SharedImage;
 use crate::segments::SyncMark;
 use crate::{Entry, LogMark, PartitionId};
@@ -48,6 +48,10 @@ struct State {
     durable: LogState,
     mark: u64,
     durable_mark: u64,
+    /// The mark of the last write that counts only once it is durable.
+    sync_mark: u64,
+    /// See [`Log::persisted_mark`].
+    persisted_mark: u64,
     unsynced: VecDeque<Unsynced>,
     /// Writes that wait for a reset or a gate, with their marks.
     deferred: VecDeque<(Kind, Bytes, u64)>,
@@ -79,7 +83,7 @@ impl Log {
     pub(crate) fn create(wal: &Wal, id: PartitionId) -> Self {
         let log = Self::new(wal, id, SharedImage::default(), State::default());
         let mut state = log.0.state.borrow_mut();
-        log.write(&mut state, Kind::Create, Bytes::new());
+        log.write(&mut state, Kind::Create, Bytes::new(), Urgency::Sync);
         state.durable.since = state.last_record;
         drop(state);
         log
@@ -110,7 +114,7 @@ impl Log {
         let mut last_record = 0;
         for (index, slot) in &recovered.slots {
             let (kind, data) = slot.relocated(*index).expect("recovery keeps entries in memory");
-            last_record = writer.append(recovered.id, last_record, kind, data);
+            last_record = writer.append(recovered.id, last_record, kind, data, Urgency::Sync);
         }
         LogState { since: 0, last_record, ..recovered.state.clone() }
     }
@@ -127,7 +131,7 @@ impl Log {
     ///
     /// # Panics
     /// If they would leave a gap.
-    pub(crate) fn append(&self, entries: &[Entry]) {
+    pub(crate) fn append(&self, entries: &[Entry], urgency: Urgency) {
         let mut state = self.0.state.borrow_mut();
         for &Entry { index, term, kind, hash, ref data } in entries {
             assert!(index <= state.last_index() + 1, "log entries are consecutive");
@@ -137,7 +141,7 @@ impl Log {
             }
             state.truncate(index);
             state.slots.push_back(Slot::new(term, kind, hash, UNWRITTEN, data.clone()));
-            self.write(&mut state, Kind::Entry { index, term, kind, hash }, data.clone());
+            self.write(&mut state, Kind::Entry { index, term, kind, hash }, data.clone(), urgency);
         }
     }
 
@@ -145,7 +149,7 @@ impl Log {
     pub(crate) fn set_hard_state(&self, hard_state: Bytes) {
         let mut state = self.0.state.borrow_mut();
         state.hard_state = hard_state.clone();
-        self.write(&mut state, Kind::HardState, hard_state);
+        self.write(&mut state, Kind::HardState, hard_state, Urgency::Sync);
     }
 
     pub(crate) fn hard_state(&self) -> Bytes {
@@ -183,6 +187,21 @@ impl Log {
         LogMark(state.durable_mark)
     }
 
+    /// Writes up to this mark have reached the kernel, and those of [`Urgency::Sync`] are durable.
+    pub(crate) fn persisted_mark(&self) -> LogMark {
+        let writer = self.0.wal.0.writer.borrow();
+        let state = &mut *self.0.state.borrow_mut();
+        state.settle(writer.durable_record);
+        if state.durable_mark >= state.sync_mark {
+            let written =
+                state.unsynced.partition_point(|write| write.record <= writer.written_record);
+            // Relocated entries have no mark.
+            let last = state.unsynced.range(..written).rfind(|write| write.mark > 0);
+            state.persisted_mark = last.map_or(state.persisted_mark, |write| write.mark);
+        }
+        LogMark(state.persisted_mark.max(state.durable_mark))
+    }
+
     /// Keeps the entry at `index`, which is yet to be appended, out of the WAL until the `bytes`
     /// that it refers to are durable.
     pub(crate) fn gate(&self, index: u64, mark: SyncMark, bytes: u64) {
@@ -203,7 +222,7 @@ impl Log {
     pub(crate) fn remove(&self) {
         let mut state = self.0.state.borrow_mut();
         let mark = state.mark;
-        self.submit(&mut state, Kind::Remove, Bytes::new(), mark);
+        self.submit(&mut state, Kind::Remove, Bytes::new(), mark, Urgency::Sync);
         drop(state);
         self.forget();
     }
@@ -216,16 +235,19 @@ impl Log {
         self.0.wal.0.active.borrow_mut().remove(&self.0.id);
     }
 
-    fn write(&self, state: &mut State, kind: Kind, data: Bytes) {
+    fn write(&self, state: &mut State, kind: Kind, data: Bytes, urgency: Urgency) {
         if state.is_removed {
             return;
         }
         state.mark += 1;
+        if urgency == Urgency::Sync {
+            state.sync_mark = state.mark;
+        }
         self.0.wal.0.appended_bytes.update(|bytes| bytes + (data.len() + PART_HEADER_MAX) as u64);
         if state.must_defer(kind) || !state.deferred.is_empty() {
             state.deferred.push_back((kind, data, state.mark));
         } else {
-            self.submit(state, kind, data, state.mark);
+            self.submit(state, kind, data, state.mark, urgency);
         }
     }
 
@@ -233,15 +255,16 @@ impl Log {
         while state.deferred.front().is_some_and(|(kind, ..)| !state.must_defer(*kind))
             && let Some((kind, data, mark)) = state.deferred.pop_front()
         {
-            self.submit(state, kind, data, mark);
+            self.submit(state, kind, data, mark, Urgency::Sync);
         }
     }
 
     /// Hands a record to the WAL. `mark` is durable with it.
-    fn submit(&self, state: &mut State, kind: Kind, data: Bytes, mark: u64) {
+    fn submit(&self, state: &mut State, kind: Kind, data: Bytes, mark: u64, urgency: Urgency) {
         let wal = &self.0.wal;
         let hard_state = (kind == Kind::HardState).then(|| data.clone());
-        let record = wal.0.writer.borrow_mut().append(self.0.id, state.last_record, kind, data);
+        let record =
+            wal.0.writer.borrow_mut().append(self.0.id, state.last_record, kind, data, urgency);
         state.settle(wal.durable_record());
         state.unsynced.push_back(Unsynced { record, mark, hard_state });
         state.last_record = record;

@@ -1,0 +1,162 @@
+//! Unreplicated entries whose fsync or write may wait. `crashes` has them too, with more faults.
+
+use ring::file::Disk;
+use ring::{FileOp, Op};
+
+use super::*;
+use crate::{Health, Settings};
+
+const INTERVAL: Duration = Duration::from_millis(500);
+const MILLISECOND: Duration = Duration::from_millis(1);
+
+fn start(seed: u64, sync_interval: Option<Duration>) -> (Server, Partition) {
+    let mut server =
+        Server::with(Options { sync_interval, ..Options::new("/store".into(), seed) }, 1);
+    let partition = server.store(A).create(A);
+    server.wait(Duration::from_secs(2));
+    (server, partition)
+}
+
+fn log(partition: &Partition, body: &[u8]) -> u64 {
+    append(partition, body);
+    let index = partition.last_index() + 1;
+    let data = partition.take_changes(index).unwrap();
+    partition.append_unreplicated(&[Entry { index, term: 1, kind: 0, hash: 0, data }]);
+    index
+}
+
+fn publish(server: &mut Server, partition: &Partition, body: &[u8]) {
+    let index = log(partition, body);
+    server.run();
+    assert_eq!(partition.persisted_mark(), partition.log_mark());
+    partition.commit(index);
+}
+
+fn is_durable(partition: &Partition) -> bool {
+    partition.durable_mark() == partition.log_mark()
+}
+
+#[test]
+fn without_an_interval_an_entry_is_persisted_only_by_its_fsync() {
+    let (mut server, partition) = start(1, None);
+    publish(&mut server, &partition, b"body");
+    server.restart();
+    assert_eq!(server.partition(A).totals().messages, 1);
+}
+
+#[test]
+fn a_steady_writer_is_synced_once_per_interval() {
+    let (mut server, partition) = start(1, Some(INTERVAL));
+    let mut marks = Vec::new();
+    for step in 0..45 {
+        publish(&mut server, &partition, b"body");
+        marks.push(partition.log_mark());
+        server.wait(INTERVAL / 10);
+        let is_synced = marks[step] <= partition.durable_mark();
+        assert_eq!(is_synced, step % 10 == 9, "step {step}");
+    }
+    assert!(!server.stores[0].is_stalled());
+}
+
+#[test]
+fn a_pause_a_checkpoint_a_shutdown_and_any_other_write_sync_at_once() {
+    let causes: [fn(&mut Server); 4] = [
+        |server| server.wait(server.options.idle_timeout),
+        |server| server.stores[0].request_checkpoint(),
+        Server::shut_down,
+        |server| drop(server.create(B)),
+    ];
+    for (number, cause) in causes.into_iter().enumerate() {
+        let (mut server, partition) = start(1, Some(Duration::MAX));
+        // An entry of this size would otherwise be a direct write.
+        publish(&mut server, &partition, &vec![7; 130 << 10]);
+        assert!(!is_durable(&partition));
+        cause(&mut server);
+        server.run();
+        assert!(is_durable(&partition), "cause {number}");
+        server.restart();
+        assert_eq!(server.partition(A).totals().messages, 1);
+    }
+}
+
+#[test]
+fn a_crash_loses_nothing_and_a_power_failure_leaves_a_prefix() {
+    let mut has_lost = false;
+    for seed in 0..12 {
+        let (mut server, partition) = start(seed, Some(INTERVAL));
+        // These span several files.
+        for _ in 0..150 {
+            publish(&mut server, &partition, b"body");
+        }
+        let loses_power = seed % 3 > 0;
+        if !loses_power {
+            server.stores.clear();
+            server.disk.crash();
+            server.open(1).unwrap();
+        }
+        server.restart();
+        let recovered = server.partition(A);
+        let totals = recovered.totals();
+        assert!(server.stores[0].damage().is_empty() && !recovered.is_damaged());
+        assert_eq!(totals.messages, totals.last_seq);
+        assert!(loses_power || totals.messages == 150);
+        has_lost |= totals.messages < 150;
+    }
+    assert!(has_lost);
+}
+
+/// Runs a turn in which no fsync of the WAL completes.
+fn turn_without_fsyncs(server: &mut Server, held: &mut Vec<(ring::Token, FileOp)>) {
+    let store = &mut server.stores[0];
+    let mut ops = Vec::new();
+    store.end_turn(server.now);
+    store.take_ops(server.now, &mut ops);
+    for (token, op) in ops {
+        match op {
+            Op::File(op @ FileOp::Flush { .. }) => held.push((token, op)),
+            Op::File(op) => store.complete(token, server.disk.run(op)),
+            other => panic!("{other:?}"),
+        }
+    }
+}
+
+#[test]
+fn a_hung_fsync_delays_only_what_needs_it_and_is_a_stall() {
+    let (mut server, partition) = start(1, Some(INTERVAL));
+    let replicated = server.create(B);
+    server.run();
+    let before = replicated.persisted_mark();
+    append(&replicated, b"body");
+    propose(&replicated);
+    let mut held = Vec::new();
+    for _ in 0..80 {
+        log(&partition, b"body");
+        turn_without_fsyncs(&mut server, &mut held);
+        assert_eq!(partition.persisted_mark(), partition.log_mark());
+        server.now = server.now + 50 * MILLISECOND;
+    }
+    assert_eq!(replicated.persisted_mark(), before);
+    assert!(server.stores[0].is_stalled());
+
+    for (token, op) in held.drain(..) {
+        server.stores[0].complete(token, op.refused(ring::Errno::NO_SPACE));
+    }
+    assert!(matches!(server.stores[0].health(), Health::Failed(_)));
+    log(&partition, b"body");
+    server.wait(2 * INTERVAL);
+    assert_eq!(replicated.persisted_mark(), before, "a failed fsync is not retried");
+    assert!(partition.persisted_mark() < partition.log_mark());
+}
+
+#[test]
+fn the_entries_of_an_asynchronous_partition_share_writes() {
+    let (mut server, partition) = start(1, None);
+    partition.configure(Settings { is_async: true, ..Settings::default() });
+    let before = server.stores[0].stats().wal_writes.count;
+    for _ in 0..100 {
+        log(&partition, b"body");
+        server.wait(MILLISECOND);
+    }
+    assert!(is_durable(&partition));
+    assert_eq!(server.stores[0].stats().wal_writes.count - before, 10);
+}

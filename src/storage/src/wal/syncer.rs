@@ -1,0 +1,123 @@
+//! The fsyncs of a WAL with a [`sync_interval`](crate::Options::sync_interval).
+//!
+//! Such a WAL writes every block to the page cache alone. One sync at a time then makes durable all
+//! blocks whose writes had completed when it began, while later blocks are being written.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use ring::{FileOp, Time};
+
+use crate::error::{Error, Result};
+use crate::io::{File, Io, Task};
+use crate::{Options, PartitionId};
+
+pub(super) struct Syncer {
+    interval: Duration,
+    /// The unsynced bytes at which writes pause. A quarter of them starts a sync, so that neither
+    /// a checkpoint nor a replicated partition waits for a long one.
+    bytes_max: u64,
+    /// The blocks that no sync covers yet.
+    waiting: Option<Blocks>,
+    running: Option<Running>,
+}
+
+/// Consecutive blocks that have been written.
+pub(super) struct Blocks {
+    pub(super) last_block: u64,
+    /// The last record that is complete with these blocks.
+    pub(super) last_record: u64,
+    pub(super) partitions: BTreeSet<PartitionId>,
+    files: Vec<File>,
+    bytes: u64,
+    due_at: Time,
+}
+
+/// A block whose write has completed.
+pub(super) struct Written<'a> {
+    pub(super) block: u64,
+    pub(super) record: u64,
+    pub(super) partitions: &'a [PartitionId],
+    pub(super) file: &'a File,
+    pub(super) bytes: u64,
+    pub(super) submitted_at: Time,
+}
+
+struct Running {
+    blocks: Blocks,
+    /// One fsync for each file.
+    tasks: Vec<Task<()>>,
+    started_at: Time,
+}
+
+impl Syncer {
+    /// `None` if every write is durable by itself.
+    pub(super) fn new(options: &Options) -> Option<Self> {
+        Some(Self {
+            interval: options.sync_interval?.min(options.checkpoint_interval),
+            bytes_max: options.checkpoint_bytes / 2,
+            waiting: None,
+            running: None,
+        })
+    }
+
+    pub(super) fn add(&mut self, written: &Written<'_>) {
+        let blocks = self.waiting.get_or_insert_with(|| Blocks {
+            last_block: 0,
+            last_record: 0,
+            partitions: BTreeSet::new(),
+            files: Vec::new(),
+            bytes: 0,
+            due_at: written.submitted_at + self.interval,
+        });
+        blocks.last_block = written.block;
+        blocks.last_record = written.record;
+        blocks.partitions.extend(written.partitions);
+        blocks.bytes += written.bytes;
+        if blocks.files.last().is_none_or(|last| last.path() != written.file.path()) {
+            blocks.files.push(written.file.clone());
+        }
+        // An empty block confirms the earlier ones or probes the disk, and does so only on the disk.
+        if written.partitions.is_empty() || blocks.bytes >= self.bytes_max / 4 {
+            blocks.due_at = Time::ZERO;
+        }
+    }
+
+    /// Whether writes must wait for a sync.
+    pub(super) fn is_full(&self) -> bool {
+        let running = self.running.as_ref().map(|running| &running.blocks);
+        self.waiting.iter().chain(running).map(|blocks| blocks.bytes).sum::<u64>() >= self.bytes_max
+    }
+
+    /// When the running sync began.
+    pub(super) fn running_since(&self) -> Option<Time> {
+        self.running.as_ref().map(|running| running.started_at)
+    }
+
+    /// When the next sync can and must start. `is_awaited` means that something waits for it.
+    pub(super) fn due_at(&self, is_awaited: bool) -> Option<Time> {
+        let blocks = self.waiting.as_ref().filter(|_| self.running.is_none())?;
+        Some(if is_awaited { Time::ZERO } else { blocks.due_at })
+    }
+
+    pub(super) fn start_if_due(&mut self, io: &Io, is_awaited: bool) {
+        let is_due = self.due_at(is_awaited).is_some_and(|at| at <= io.now());
+        let Some(blocks) = self.waiting.take_if(|_| is_due) else { return };
+        let sync = |file: &File| {
+            let file = file.clone();
+            io.submit(FileOp::Flush { file: file.id() }, move |outcome| {
+                outcome.error().map_or(Ok(()), |errno| Err(Error::fsync(file.path(), errno)))
+            })
+        };
+        let tasks = blocks.files.iter().map(sync).collect();
+        self.running = Some(Running { blocks, tasks, started_at: io.now() });
+    }
+
+    /// The blocks that have become durable, and when their sync began. After an error no sync may
+    /// be started again, because it would succeed without the lost pages.
+    pub(super) fn take_synced(&mut self) -> Option<Result<(Blocks, Time)>> {
+        let running = self.running.take_if(|running| running.tasks.iter().all(Task::is_done))?;
+        let result = running.tasks.iter().filter_map(Task::take).collect::<Result<()>>();
+        Some(result.map(|()| (running.blocks, running.started_at)))
+    }
+}

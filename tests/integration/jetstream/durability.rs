@@ -1,0 +1,37 @@
+//! `sync_interval`, on a real disk.
+
+use serde_json::json;
+use support::{Broker, Listener, http};
+
+const MESSAGES: u64 = 200;
+
+fn fsyncs(broker: &Broker) -> u64 {
+    let body = http::text(broker.dial(Listener::Monitor), "/metrics").unwrap();
+    let body = String::from_utf8(body).unwrap();
+    let counts =
+        body.lines().filter(|line| line.starts_with("ringmesh_fsync_latency_seconds_count"));
+    counts.map(|line| line.rsplit(' ').next().unwrap().parse::<u64>().unwrap()).sum()
+}
+
+#[test]
+fn a_sync_interval_saves_fsyncs_and_a_killed_server_loses_nothing() {
+    let config =
+        |interval| format!("jetstream {{ store_dir: {{dir}}, sync_interval: {interval} }}");
+    for (interval, always_syncs) in [("always", true), ("\"1m\"", false)] {
+        let mut broker = Broker::new(&config(interval));
+        let mut client = broker.client();
+        client.js_ok("STREAM.CREATE.S", json!({"name": "S", "subjects": ["s"]}));
+        for seq in 1..=MESSAGES {
+            assert_eq!(client.request("s", "hello").json()["seq"], seq);
+        }
+        let count = fsyncs(&broker);
+        assert_eq!(count >= MESSAGES, always_syncs, "{count} fsyncs with {interval}");
+        assert_eq!(client.request("s", "hello").json()["seq"], MESSAGES + 1);
+        broker.kill();
+        broker.restart();
+        let info = broker.client().js_ok("STREAM.INFO.S", json!({}));
+        assert_eq!(info["state"]["messages"], MESSAGES + 1);
+        let error = broker.try_reload(&config("\"5s\"")).unwrap_err();
+        assert!(error.contains("sync_interval needs a restart"), "{error}");
+    }
+}
