@@ -14,14 +14,17 @@ use routing::router::Delivered;
 use storage::Pending;
 
 use super::api::SuspendedRequest;
+use super::api::streams::prefetch_request;
 use super::bus::{
     ACK_ID, API_ID, CONSUMER_ID, DEAD_LETTER_ID, DIRECT_ID, DISCARDED_ID, FLOW_ID, MIRROR_GETS,
     MessageBus, SNAPSHOTS, STREAMS, UPSTREAMS, is_direct_get,
 };
 use super::consumer::dead_letter::ReplySubject;
 use super::core::{MESSAGE_VISITS, Timer};
+use super::lease::awaits_lease;
 use super::overload::{Charge, StreamBacklog, Tally};
 use super::stream::Stream;
+use super::stream::prefetch::prefetch_publish;
 use super::stream::table::Definition;
 use super::streams::Streams;
 
@@ -119,7 +122,7 @@ impl Streams {
         if is_loaded && !is_blocked && !self.is_busy(slot) && !self.must_wait(slot, &message) {
             return Some(message);
         }
-        self.streams[slot as usize].set_busy(&mut self.core);
+        self.streams[slot as usize].runner().set_busy(&mut self.core);
         let backlog = self.backlogs.streams.entry(slot).or_default();
         let tally =
             backlog.tally.get_or_insert_with(|| Tally::new(&mut self.core.quotas, message.account));
@@ -138,7 +141,7 @@ impl Streams {
         if self.core.is_budget_spent()
             && let Some(slot) = self.stream_for(&message)
         {
-            self.streams[slot as usize].set_busy(&mut self.core);
+            self.streams[slot as usize].runner().set_busy(&mut self.core);
         }
         self.handle(message, bus);
     }
@@ -151,15 +154,20 @@ impl Streams {
         }
         let (block, size) = (&message.body[..message.header_len as usize], message.body.len());
         match message.subscription {
-            STREAMS..SNAPSHOTS => {
-                stream.prefetch_publish(&mut self.core, &message.subject, block, size)
-            }
+            STREAMS..SNAPSHOTS => prefetch_publish(
+                &mut self.core,
+                &stream.log,
+                &stream.intake,
+                &message.subject,
+                block,
+                size,
+            ),
             UPSTREAMS.. => {
                 let (subject, _) =
                     subject::delivered_as(&message.subject, message.reply.as_deref());
-                stream.prefetch_publish(&mut self.core, subject, block, size)
+                prefetch_publish(&mut self.core, &stream.log, &stream.intake, subject, block, size)
             }
-            API_ID => stream.prefetch_request(message),
+            API_ID => prefetch_request(&stream.messages, message),
             _ => Ok(()),
         }
     }
@@ -168,13 +176,14 @@ impl Streams {
     /// this requests.
     fn must_wait(&mut self, slot: u32, message: &Delivered) -> bool {
         let stream = &mut self.streams[slot as usize];
-        if stream.awaits_lease(&mut self.core, message) {
+        if awaits_lease(&mut self.core, &stream.log, message) {
             return true;
         }
         let block = &message.body[..message.header_len as usize];
         match message.subscription {
             STREAMS..SNAPSHOTS => {
-                stream.is_congested(&self.core) || stream.resolve_condition(&mut self.core, block)
+                stream.is_congested(&self.core)
+                    || stream.runner().resolve_condition(&mut self.core, block)
             }
             UPSTREAMS.. => stream.is_congested(&self.core),
             // It may define a large consumer.
@@ -297,11 +306,11 @@ impl Streams {
                 return core.busy.push_back(slot);
             }
             if is_running {
-                self.apply(slot, bus, |stream, core, _| stream.run_tasks(core));
+                self.apply(slot, bus, |stream, core, _| stream.runner().run(core));
                 has_run_tasks = true;
             } else if let Some(request) = backlog.request.take() {
                 stream.tasks.has_request = false;
-                stream.wake_deferred_consumers(core);
+                stream.runner().wake_deferred_consumers(core);
                 has_run_tasks = true;
                 self.operate(Some(slot), bus, |streams, bus| streams.resume_request(&request, bus));
             } else if has_run_tasks && !backlog.queue.is_empty() {

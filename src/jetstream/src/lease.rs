@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use super::bus::{SNAPSHOTS, STREAMS, UPSTREAMS};
 use super::core::Core;
 use super::quotas::Resource;
-use super::stream::Stream;
+use super::stream::log::MessageLog;
 use super::stream::messages::message_size;
 use super::streams::Streams;
 
@@ -239,23 +239,21 @@ impl Leases {
     }
 }
 
-impl Stream {
-    /// Whether a message must wait until the shard's lease is renewed, which this requests.
-    pub(crate) fn awaits_lease(&self, core: &mut Core, message: &Delivered) -> bool {
-        if !matches!(message.subscription, STREAMS..SNAPSHOTS | UPSTREAMS..) {
-            return false;
-        }
-        let Some(terms) = core.ledger.lease_terms(self.account, &self.config) else { return false };
-        let block = &message.body[..message.header_len as usize];
-        let len = message.body.len().saturating_sub(2);
-        let mut bytes = message_size(self.config.storage, message.subject.len(), block.len(), len);
-        let staged = core.quotas.used(self.account, Resource::StagedBytes);
-        if staged > 0 && memchr::memmem::find(block, b"Nats-Batch-Commit").is_some() {
-            // Its batch is among the staged ones.
-            bytes += staged as u64;
-        }
-        core.ledger.awaits_lease(terms, &self.config, bytes)
+/// Whether a message must wait until the shard's lease is renewed, which this requests.
+pub(crate) fn awaits_lease(core: &mut Core, log: &MessageLog, message: &Delivered) -> bool {
+    if !matches!(message.subscription, STREAMS..SNAPSHOTS | UPSTREAMS..) {
+        return false;
     }
+    let Some(terms) = core.ledger.lease_terms(log.account, &log.config) else { return false };
+    let block = &message.body[..message.header_len as usize];
+    let len = message.body.len().saturating_sub(2);
+    let mut bytes = message_size(log.config.storage, message.subject.len(), block.len(), len);
+    let staged = core.quotas.used(log.account, Resource::StagedBytes);
+    if staged > 0 && memchr::memmem::find(block, b"Nats-Batch-Commit").is_some() {
+        // Its batch is among the staged ones.
+        bytes += staged as u64;
+    }
+    core.ledger.awaits_lease(terms, &log.config, bytes)
 }
 
 impl Streams {

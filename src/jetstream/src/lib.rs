@@ -23,9 +23,9 @@
 //! | `node` | [`JetStream`]: routes requests to leaders, and starts and stops streams |
 //! | `streams`, `core` | the streams that a shard serves, and the state that they share |
 //! | `api` | request handlers and response encoding |
-//! | `stream` | a stream on its leader: publishing, limits, tasks and persisted state |
-//! | `consumer` | delivery, acknowledgements and pull requests |
-//! | `mirror` | mirrors and sources |
+//! | `stream` | a stream on its leader, composed of its log, retention, tasks, batches and schedules |
+//! | `consumer` | a stream's `Consumers`: delivery, acknowledgements and pull requests |
+//! | `mirror` | a stream's `Sources`: the links of a mirror or of sources |
 //! | `backup`, `jobs` | backup and restore in nats-server's formats, run in steps |
 //! | [`abandoned`] | the abandoned replicas of a stopped server |
 //! | `operation`, `outbox` | the only way to produce output, and the output that waits for a commit |

@@ -1,6 +1,6 @@
 //! Admission of messages and consumers within the configured limits.
 //!
-//! [`Stream::put`] requires an [`Admission`], which only this module can issue, so every way into a
+//! [`Contents::put`](super::stream::contents::Contents::put) requires an [`Admission`], which only this module can issue, so every way into a
 //! stream is checked. Lowering a limit deletes nothing; it applies to later allocations.
 
 use auth::account::StorageLimits;
@@ -8,11 +8,12 @@ use auth::permissions::Principal;
 use storage::Health;
 
 use super::consumer::config::{ConsumerConfig, DeliverPolicy};
+use super::consumer::table::Consumers;
 use super::core::Core;
-use super::error::{ACCOUNT_MAX, ApiError, CONSUMERS_MAX, INSUFFICIENT};
+use super::error::{ACCOUNT_MAX, ApiError, CONSUMERS_MAX, INSUFFICIENT, STORAGE_MAX};
 use super::quotas::{Permit, Resource, metadata_size};
-use super::stream::Stream;
 use super::stream::config::Storage;
+use super::stream::log::MessageLog;
 use super::stream::messages::index_bytes;
 
 /// Consumers of a stream, including those of mirrors and sources, unless a limit is higher.
@@ -38,16 +39,16 @@ pub(crate) struct Admission {
 
 impl Admission {
     /// Enters a stored message in the ledger.
-    pub(crate) fn spend(&mut self, core: &mut Core, stream: &mut Stream, bytes: u64) {
+    pub(crate) fn spend(&mut self, core: &mut Core, log: &mut MessageLog, bytes: u64) {
         debug_assert!(bytes <= self.bytes, "stored more than was admitted");
         self.bytes = self.bytes.saturating_sub(bytes);
-        stream.charged_bytes += bytes;
-        core.ledger.spend(stream.account, &stream.config, bytes);
-        stream.charge_index(core);
+        log.charged_bytes += bytes;
+        core.ledger.spend(log.account, &log.config, bytes);
+        log.charge_index(core);
     }
 }
 
-impl Stream {
+impl MessageLog {
     /// Checks a demand against the limits of the server and of the account.
     pub(crate) fn admit(&self, core: &Core, demand: Demand) -> Result<Admission, ApiError> {
         let Demand { bytes, ids } = demand;
@@ -72,62 +73,15 @@ impl Stream {
         Ok(Admission { bytes })
     }
 
-    /// Checks one more consumer against the limits of the stream and of the account.
-    pub(crate) fn admit_consumer(
-        &self,
-        core: &Core,
-        config: &ConsumerConfig,
-        creator: Principal,
-    ) -> Result<(), ApiError> {
-        let of_account = self.account_consumers_max(core, config)?;
-        let limit = positive(self.config.max_consumers).into_iter().chain(of_account).min();
-        let limit = limit.unwrap_or(core.options.stream_limits.default_max_consumers);
-        let total = self.consumers.len();
-        if total >= limit {
-            core.charge(total);
-            let ordinary = self.consumers.iter().filter(|it| !it.config.is_sourcing());
-            let ceiling = of_account.unwrap_or_else(|| limit.max(CONSUMERS_CEILING));
-            let is_rejected = if config.is_sourcing() {
-                creator == Principal::User
-            } else {
-                ordinary.count() >= limit
-            };
-            if is_rejected || total >= ceiling + SOURCING_ALLOWANCE {
-                return Err(CONSUMERS_MAX);
-            }
+    /// Checks that the disk accepts `size` bytes of messages.
+    pub(crate) fn check_disk(&self, core: &Core, size: u64) -> Result<(), ApiError> {
+        match &core.health {
+            _ if !self.messages.is_durable() => Ok(()),
+            Health::Ok | Health::Congested if self.commits.is_full => Err(STORAGE_MAX),
+            Health::Ok | Health::Congested if size <= core.message_bytes_max => Ok(()),
+            Health::Ok | Health::Congested | Health::Full => Err(STORAGE_MAX),
+            Health::Failed(_) => Err(ApiError::store("disk I/O error")),
         }
-        // The length of a start list is known only after a scan, so the last one may overshoot.
-        if config.deliver_policy == DeliverPolicy::LastPerSubject
-            && !core.quotas.allows(self.account, Resource::StartListBytes, 1)
-        {
-            return Err(ACCOUNT_MAX);
-        }
-        let fits = core.quotas.allows(self.account, Resource::MetadataBytes, config.memory_size());
-        if fits { Ok(()) } else { Err(ACCOUNT_MAX) }
-    }
-
-    /// The account's `max_consumers` for a new consumer, raised by the consumers that count towards
-    /// other tiers. An update can overfill a tier, which raises nothing.
-    fn account_consumers_max(
-        &self,
-        core: &Core,
-        config: &ConsumerConfig,
-    ) -> Result<Option<usize>, ApiError> {
-        let limits = core.ledger.limits_of(self.account, &self.config)?;
-        let Some(tiers) = core.ledger.tiers(self.account) else {
-            return Ok(positive(limits.max_consumers));
-        };
-        let tier_of = |it: &ConsumerConfig| core.ledger.tier_of(self.account, &self.config, it);
-        let share = |(tier, limits): (&i64, &StorageLimits)| {
-            let max = positive(limits.max_consumers);
-            if *tier == tier_of(config) {
-                return max;
-            }
-            core.charge(self.consumers.len());
-            let count = self.consumers.iter().filter(|it| tier_of(&it.config) == *tier).count();
-            Some(max.map_or(count, |max| max.min(count)))
-        };
-        Ok(tiers.iter().map(share).sum())
     }
 
     /// Takes the account's slot for one more batch of a kind.
@@ -136,23 +90,6 @@ impl Stream {
             return None;
         }
         core.quotas.acquire(self.account, kind, 1)
-    }
-
-    /// Admits the creation, update or deletion of a consumer on a disk that may be full.
-    pub(crate) fn resize_consumer(
-        &self,
-        core: &Core,
-        old: Option<&ConsumerConfig>,
-        new: Option<&ConsumerConfig>,
-    ) -> Result<(), ApiError> {
-        if core.health != Health::Full || !self.messages.is_durable() {
-            return Ok(());
-        }
-        let [old, new] = [old, new].map(|config| {
-            let config = config.filter(|config| self.persists(core, config));
-            config.map_or(0, metadata_size)
-        });
-        core.margin.resize(old, new)
     }
 
     /// Brings the ledger up to date with the stream's messages, regardless of limits.
@@ -177,6 +114,86 @@ impl Stream {
         core.ledger.release(self.account, &self.config, std::mem::take(&mut self.charged_bytes));
         core.ledger.resize_index(std::mem::take(&mut self.charged_index_bytes), 0);
     }
+}
+
+impl Consumers {
+    /// Checks one more consumer against the limits of the stream and of the account.
+    pub(crate) fn admit(
+        &self,
+        core: &Core,
+        log: &MessageLog,
+        config: &ConsumerConfig,
+        creator: Principal,
+    ) -> Result<(), ApiError> {
+        let of_account = self.account_consumers_max(core, log, config)?;
+        let limit = positive(log.config.max_consumers).into_iter().chain(of_account).min();
+        let limit = limit.unwrap_or(core.options.stream_limits.default_max_consumers);
+        let total = self.len();
+        if total >= limit {
+            core.charge(total);
+            let ordinary = self.iter().filter(|consumer| !consumer.config.is_sourcing());
+            let ceiling = of_account.unwrap_or_else(|| limit.max(CONSUMERS_CEILING));
+            let is_rejected = if config.is_sourcing() {
+                creator == Principal::User
+            } else {
+                ordinary.count() >= limit
+            };
+            if is_rejected || total >= ceiling + SOURCING_ALLOWANCE {
+                return Err(CONSUMERS_MAX);
+            }
+        }
+        // The length of a start list is known only after a scan, so the last one may overshoot.
+        if config.deliver_policy == DeliverPolicy::LastPerSubject
+            && !core.quotas.allows(log.account, Resource::StartListBytes, 1)
+        {
+            return Err(ACCOUNT_MAX);
+        }
+        let fits = core.quotas.allows(log.account, Resource::MetadataBytes, config.memory_size());
+        if fits { Ok(()) } else { Err(ACCOUNT_MAX) }
+    }
+
+    /// The account's `max_consumers` for a new consumer, raised by the consumers that count towards
+    /// other tiers. An update can overfill a tier, which raises nothing.
+    fn account_consumers_max(
+        &self,
+        core: &Core,
+        log: &MessageLog,
+        config: &ConsumerConfig,
+    ) -> Result<Option<usize>, ApiError> {
+        let limits = core.ledger.limits_of(log.account, &log.config)?;
+        let Some(tiers) = core.ledger.tiers(log.account) else {
+            return Ok(positive(limits.max_consumers));
+        };
+        let tier_of =
+            |consumer: &ConsumerConfig| core.ledger.tier_of(log.account, &log.config, consumer);
+        let share = |(tier, limits): (&i64, &StorageLimits)| {
+            let max = positive(limits.max_consumers);
+            if *tier == tier_of(config) {
+                return max;
+            }
+            core.charge(self.len());
+            let count = self.iter().filter(|consumer| tier_of(&consumer.config) == *tier).count();
+            Some(max.map_or(count, |max| max.min(count)))
+        };
+        Ok(tiers.iter().map(share).sum())
+    }
+}
+
+/// Admits the creation, update or deletion of a consumer on a disk that may be full.
+pub(crate) fn resize_consumer(
+    core: &Core,
+    log: &MessageLog,
+    old: Option<&ConsumerConfig>,
+    new: Option<&ConsumerConfig>,
+) -> Result<(), ApiError> {
+    if core.health != Health::Full || !log.messages.is_durable() {
+        return Ok(());
+    }
+    let [old, new] = [old, new].map(|config| {
+        let config = config.filter(|config| config.is_persisted_in(core, log));
+        config.map_or(0, metadata_size)
+    });
+    core.margin.resize(old, new)
 }
 
 fn positive(limit: i64) -> Option<usize> {

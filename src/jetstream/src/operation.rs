@@ -33,6 +33,7 @@ use super::mirror::origin::OriginApi;
 use super::outbox::{Gate, Outbox, Outgoing};
 use super::stream::Stream;
 use super::stream::commit::Visible;
+use super::stream::log::MessageLog;
 use super::streams::Streams;
 
 /// The output of an operation that waits for its stream.
@@ -81,7 +82,9 @@ impl Streams {
         let result = act(self, &mut gated);
         let GatedBus { bus, mut staged } = gated;
         match slot.and_then(|slot| self.streams.get_mut(slot as usize)) {
-            Some(stream) => stream.settle(&mut self.core, bus, &mut staged),
+            Some(stream) => {
+                stream.log.settle(&mut self.core, bus, &mut stream.consumers, &mut staged)
+            }
             None => staged.responses.send_all(bus),
         }
         assert!(staged.deliveries.is_empty(), "a consumer has sent outside its stream's operation");
@@ -162,8 +165,8 @@ impl GatedBus<'_> {
 
     /// Sends the responses so far if the stream's disk has failed. They are errors then, which must
     /// not wait for changes that never commit.
-    pub(crate) fn flush_if_failed(&mut self, core: &Core, stream: &Stream) {
-        if stream.has_failed(core) {
+    pub(crate) fn flush_if_failed(&mut self, core: &Core, log: &MessageLog) {
+        if log.has_failed(core) {
             self.staged.responses.send_all(self.bus);
         }
     }

@@ -23,7 +23,7 @@ use super::streams::Streams;
 use super::time::SECOND;
 
 /// The uncommitted changes, and the held responses, that a stream may have beyond its share.
-const SHARE_BYTES_MIN: usize = 256 << 10;
+pub(crate) const SHARE_BYTES_MIN: usize = 256 << 10;
 /// The least that a deferred request is charged, which bounds their number.
 const REQUEST_BYTES_MIN: usize = 1024;
 /// A backlog is stuck when it has waited this long for the disk or a quorum without progress.
@@ -153,15 +153,6 @@ impl Core {
     }
 }
 
-impl Stream {
-    /// Whether the stream must wait for its changes to commit.
-    pub(crate) fn is_write_blocked(&self, core: &Core) -> bool {
-        self.commits.held_bytes.has_its_share(SHARE_BYTES_MIN)
-            || self.commits.uncommitted_bytes.has_its_share(SHARE_BYTES_MIN)
-            || core.is_rationed(self.account)
-    }
-}
-
 impl Streams {
     /// Whether all messages of an account should stay queued.
     pub(crate) fn is_blocked(&self, account: AccountId) -> bool {
@@ -206,7 +197,8 @@ impl Streams {
             id @ STREAMS..SNAPSHOTS => {
                 let stream = self.streams.get((id - STREAMS) as usize);
                 if let Some(stream) = stream.filter(|stream| stream.account == message.account) {
-                    stream.send_pub_ack(&mut self.core, bus, reply, Err(TOO_MANY_REQUESTS));
+                    let refusal = Err(TOO_MANY_REQUESTS);
+                    stream.intake.send_pub_ack(&mut self.core, bus, &stream.log, reply, refusal);
                 }
             }
             // Any response would confirm an acknowledgement or a delivery. Redelivery and gap

@@ -23,7 +23,6 @@ use super::bus::{
     ACK_ID, API_ID, CONSUMER_ID, DEAD_LETTER_ID, DIRECT_ID, DISCARDED_ID, FLOW_ID, MIRROR_GETS,
     MessageBus, SNAPSHOTS, STREAMS, UPSTREAMS,
 };
-use super::consumer::StreamRef;
 use super::consumer::acks::AckSubject;
 use super::core::{Core, Event, MESSAGE_VISITS, Timer};
 use super::jobs::Jobs;
@@ -100,7 +99,9 @@ impl Streams {
                 self.apply(slot, bus, |stream, core, bus| match (was_enabled, account.jetstream) {
                     (false, true) => stream.open(core, bus),
                     (true, false) => stream.suspend(core, bus, "409 JetStream Not Enabled"),
-                    _ if has_new_imports => stream.reconnect_imported_sources(core, bus),
+                    _ if has_new_imports => {
+                        stream.inputs.sources.reconnect_imported(core, bus, &stream.log)
+                    }
                     _ => {}
                 });
             }
@@ -150,9 +151,9 @@ impl Streams {
         }
         if matches!(self.core.health, Health::Failed(_)) {
             self.apply_to_all(bus, |stream, core, _| {
-                stream.unpersist_ordered_if_failed(core);
+                stream.consumers.unpersist_ordered_if_failed(core, &stream.log);
                 // A consumer may wait for a response that will never be sent.
-                stream.readers.wake(core, Wait::Commit);
+                stream.log.readers.wake(core, Wait::Commit);
             });
         }
     }
@@ -160,16 +161,16 @@ impl Streams {
     /// Reports whether a disk that a group's quorum needs is full.
     pub(crate) fn set_full(&mut self, group: u64, is_full: bool) {
         if let Some(slot) = self.groups.get(&group) {
-            self.streams[*slot as usize].commits.is_full = is_full;
+            self.streams[*slot as usize].log.commits.is_full = is_full;
         }
     }
 
-    /// See [`Stream::encode_consumers`]. `None` unless this shard leads the stream in a cluster.
+    /// See [`Consumers::encode`](super::consumer::table::Consumers::encode). `None` unless this shard leads the stream in a cluster.
     pub(crate) fn encode_consumers(&mut self, group: u64, bytes_max: usize) -> Option<String> {
         let stream = &mut self.streams[*self.groups.get(&group)? as usize];
         stream
             .backs_up_consumers(&self.core)
-            .then(|| stream.encode_consumers(&self.core, bytes_max))
+            .then(|| stream.consumers.encode(&self.core, &stream.log, bytes_max))
     }
 
     /// Starts serving a stream. The newer of `definition` and the one in the partition applies.
@@ -226,7 +227,7 @@ impl Streams {
         definition: &Definition,
     ) -> Result<(), String> {
         let (stream, is_restoring) = (&mut self.streams[slot as usize], definition.is_restoring);
-        stream.charge_bytes(&mut self.core);
+        stream.log.charge_bytes(&mut self.core);
         if is_new {
             stream.messages.skip_to(stream.config.first_seq.saturating_sub(1));
             stream.persist_config();
@@ -234,7 +235,7 @@ impl Streams {
             stream.recreate_consumers(&mut self.core, &definition.consumers);
         } else {
             stream.load(&mut self.core)?;
-            stream.unpersist_ordered_if_failed(&self.core);
+            stream.consumers.unpersist_ordered_if_failed(&self.core, &stream.log);
             stream.add_interim_consumers(&mut self.core, definition);
         }
         // The former leader may not have saved its last change.
@@ -262,7 +263,7 @@ impl Streams {
     /// Withdraws a stream's interest before a leadership transfer, so that its writes can drain.
     pub(crate) fn drain(&mut self, group: u64, bus: &mut dyn MessageBus) {
         self.apply_to_group(group, bus, |stream, _, bus| {
-            stream.commits.is_draining = true;
+            stream.log.commits.is_draining = true;
             stream.unsubscribe(bus);
         });
     }
@@ -270,7 +271,7 @@ impl Streams {
     /// Undoes [`drain`](Self::drain) for a reader that has caught up.
     pub(crate) fn reopen(&mut self, group: u64, bus: &mut dyn MessageBus) {
         self.apply_to_group(group, bus, |stream, core, bus| {
-            stream.commits.is_draining = false;
+            stream.log.commits.is_draining = false;
             stream.open(core, bus);
         });
     }
@@ -284,14 +285,14 @@ impl Streams {
         let Self { core, streams, accounts, .. } = self;
         let mut stream = streams.remove(slot as usize);
         accounts[stream.account.index()].streams.remove(&*stream.config.name);
-        stream.release_bytes(core);
-        core.timers.cancel(Timer::Stream { stream: slot, id: stream.id });
+        stream.log.release_bytes(core);
+        core.timers.cancel(stream.timer_key());
         for consumer in stream.consumers.iter() {
             core.unbound.remove(stream.account, slot, consumer);
             core.timers.cancel(consumer.timer_key(slot));
         }
-        stream.readers.wake(core, Wait::Disk);
-        stream.readers.wake(core, Wait::Commit);
+        stream.log.readers.wake(core, Wait::Disk);
+        stream.log.readers.wake(core, Wait::Commit);
         if reason != Stop::Deleted {
             // A retry would report that the stream does not exist.
             core.ready_readers
@@ -304,7 +305,7 @@ impl Streams {
             Stop::Shutdown => "409 Server Shutdown",
         };
         let consumers = (stream.account, &mut stream.consumers);
-        stream.commits.deliveries.abandon(core, bus, consumers, status);
+        stream.log.commits.deliveries.abandon(core, bus, consumers, status);
         self.operate(None, bus, |streams, bus| {
             if reason == Stop::Deleted && !stream.is_reader {
                 stream.on_deleted(&mut streams.core, bus);
@@ -317,8 +318,8 @@ impl Streams {
     /// Handles progress of a group's commit index.
     pub(crate) fn on_commit(&mut self, group: u64, bus: &mut dyn MessageBus) {
         self.apply_to_group(group, bus, |stream, core, _| {
-            stream.commits.held_get_bytes = 0;
-            stream.readers.wake(core, Wait::Commit);
+            stream.log.commits.held_get_bytes = 0;
+            stream.log.readers.wake(core, Wait::Commit);
         });
     }
 
@@ -326,7 +327,7 @@ impl Streams {
     pub(crate) fn on_ready(&mut self, group: u64, bus: &mut dyn MessageBus) {
         self.apply_to_group(group, bus, |stream, core, _| {
             stream.tasks.is_waiting = false;
-            stream.readers.wake(core, Wait::Disk);
+            stream.log.readers.wake(core, Wait::Disk);
             stream.check_for_losses(core);
         });
     }
@@ -334,8 +335,8 @@ impl Streams {
     /// Handles the confirmation of an [`Event::ReadBarrier`].
     pub(crate) fn on_read_confirmed(&mut self, group: u64, number: u64, bus: &mut dyn MessageBus) {
         self.apply_to_group(group, bus, |stream, core, _| {
-            stream.commits.confirm_read(number);
-            stream.readers.wake(core, Wait::Commit);
+            stream.log.commits.confirm_read(number);
+            stream.log.readers.wake(core, Wait::Commit);
         });
     }
 
@@ -491,7 +492,8 @@ impl Streams {
                 }
             }
             (id @ UPSTREAMS.., Some(stream)) => {
-                stream.on_upstream(core, bus, id - UPSTREAMS, message)
+                let (inputs, mut target) = stream.split();
+                inputs.sources.on_message(core, bus, &mut target, id - UPSTREAMS, message);
             }
             (STREAMS..SNAPSHOTS, Some(stream)) => {
                 stream.ingest(core, bus, message);
@@ -563,7 +565,7 @@ impl Streams {
             }
             Timer::Upstream { stream, number } => {
                 if let Some(stream) = streams.get_mut(stream as usize) {
-                    stream.on_upstream_timer(core, bus, number);
+                    stream.inputs.sources.on_timer(core, bus, &stream.log, number);
                 }
             }
             Timer::Job(job) => self.jobs.wake(job),
@@ -577,7 +579,7 @@ impl Streams {
     fn on_consumer_timer(&mut self, stream_slot: u32, slot: u32, id: u32, bus: &mut GatedBus<'_>) {
         let Self { core, streams, .. } = self;
         let Some(stream) = streams.get_mut(stream_slot as usize) else { return };
-        let parent = StreamRef { account: stream.account, name: &stream.config.name };
+        let parent = stream.log.stream_ref();
         let Some(consumer) = stream.consumers.get_mut(slot).filter(|consumer| consumer.id == id)
         else {
             return;
@@ -608,7 +610,7 @@ impl Streams {
         self.core.charge(slots.len());
         for (stream_slot, slot) in slots {
             self.apply(stream_slot, bus, |stream, core, bus| {
-                stream.consumers[slot].bind(core, bus, stream.account, stream_slot);
+                stream.consumers[slot].bind(core, bus, stream.log.account, stream_slot);
             });
         }
     }

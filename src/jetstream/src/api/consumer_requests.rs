@@ -2,10 +2,12 @@
 
 use base::api::JsOp;
 use base::duration::show_signed;
+use base::ids::AccountId;
 use proto::headers;
 use routing::router::Delivered;
 use serde::{Deserialize, Serialize};
 
+use super::consumers::ConsumerInfo;
 use super::handle::ConsumerHandle;
 use super::{ApiResult, Request, json_response};
 use crate::bus::Destination;
@@ -68,36 +70,55 @@ fn reset(
     handle.reset(request, seq, bus)
 }
 
-impl Stream {
-    /// Validates and queues a pull request.
-    pub(crate) fn pull(
+pub(super) fn reset_response(
+    stream: &Stream,
+    core: &Core,
+    bus: &mut GatedBus<'_>,
+    slot: u32,
+    reset_seq: u64,
+) -> ApiResult {
+    #[derive(Serialize)]
+    struct Reset<'a> {
+        #[serde(flatten)]
+        info: ConsumerInfo<'a>,
+        reset_seq: u64,
+    }
+    json_response(&Reset { info: ConsumerInfo::new(stream, core, bus, slot), reset_seq })
+}
+
+/// Pull requests that may wait at a consumer, whatever its `max_waiting`.
+const WAITING_MAX: usize = 65_536;
+const EXCEEDED_WAITING: &str = "409 Exceeded MaxWaiting";
+const REQUESTS_PENDING: &str = "408 Requests Pending";
+
+impl Consumer {
+    /// Validates a pull request and charges it to the account, or sends the status that rejects it.
+    pub(crate) fn admit_pull(
         &mut self,
         core: &mut Core,
         bus: &mut GatedBus<'_>,
-        slot: u32,
+        account: AccountId,
         body: &[u8],
         reply: &[u8],
-    ) {
-        let account = self.account;
-        let consumer = &mut self.consumers[slot];
-        consumer.active_at = core.now;
+    ) -> Option<Pull> {
+        self.active_at = core.now;
         core.charge(body.len() / 16);
-        let rejected = match consumer.parse_pull(body) {
+        let rejected = match self.parse_pull(body) {
             Err(text) => Err(format!("400 Bad Request - {text}")),
             Ok(request) => {
                 let has_heartbeat = request.idle_heartbeat > 0;
-                let mut checked = consumer.check_pull(core, &request);
+                let mut checked = self.check_pull(core, &request);
                 let is_crowded =
                     |text: &String| text == EXCEEDED_WAITING || text == REQUESTS_PENDING;
                 if checked.as_ref().is_err_and(is_crowded) {
                     // Nothing else notices abandoned requests while there is no message for them.
-                    core.charge(consumer.waiting.len());
-                    consumer.waiting.retain(|pull| pull.has_interest(bus, account, core.now));
-                    checked = consumer.check_pull(core, &request);
+                    core.charge(self.waiting.len());
+                    self.waiting.retain(|pull| pull.has_interest(bus, account, core.now));
+                    checked = self.check_pull(core, &request);
                 }
                 match checked {
                     // The client would mistake the status for a heartbeat.
-                    Err(text) if text == EXCEEDED_WAITING && has_heartbeat => return,
+                    Err(text) if text == EXCEEDED_WAITING && has_heartbeat => return None,
                     checked => checked.map(|()| request),
                 }
             }
@@ -105,6 +126,7 @@ impl Stream {
         match rejected {
             Err(status) => {
                 core.send_status(bus, Destination::response(account, reply), &status, "");
+                None
             }
             Ok(request) => {
                 let is_expired = request.expires < 0;
@@ -112,7 +134,7 @@ impl Stream {
                 if is_expired {
                     let to = Destination::response(account, reply);
                     core.send_status(bus, to, "408 Request Timeout", &pull.pending_headers());
-                    return;
+                    return None;
                 }
                 pull.permit = core.quotas.acquire(account, Resource::PullBytes, pull.memory_size());
                 if pull.permit.is_none() {
@@ -122,47 +144,13 @@ impl Stream {
                         EXCEEDED_WAITING,
                         "",
                     );
-                    return;
+                    return None;
                 }
-                // Only a replicated stream can have a successor while the client stays connected.
-                let is_recorded = self.commits.is_replicated && pull.is_recorded();
-                consumer.waiting.push_back(pull);
-                if consumer.config.priority_policy == PriorityPolicy::Prioritized {
-                    // A request with a higher priority may arrive in the same turn.
-                    consumer.wake(core, self.slot);
-                } else {
-                    self.serve(slot, core, bus);
-                }
-                if is_recorded {
-                    self.consumers[slot].record_inbox(core, reply);
-                }
+                Some(pull)
             }
         }
     }
 
-    pub(super) fn reset_response(
-        &self,
-        core: &Core,
-        bus: &mut GatedBus<'_>,
-        slot: u32,
-        reset_seq: u64,
-    ) -> ApiResult {
-        #[derive(Serialize)]
-        struct Reset<'a> {
-            #[serde(flatten)]
-            info: super::consumers::ConsumerInfo<'a>,
-            reset_seq: u64,
-        }
-        json_response(&Reset { info: self.consumer_info(core, bus, slot), reset_seq })
-    }
-}
-
-/// Pull requests that may wait at a consumer, whatever its `max_waiting`.
-const WAITING_MAX: usize = 65_536;
-const EXCEEDED_WAITING: &str = "409 Exceeded MaxWaiting";
-const REQUESTS_PENDING: &str = "408 Requests Pending";
-
-impl Consumer {
     /// Parses a pull request. One that cannot name a priority group joins the first.
     fn parse_pull(&self, body: &[u8]) -> Result<PullRequest, String> {
         let mut request = PullRequest::parse(body)?;

@@ -2,35 +2,26 @@
 
 use std::borrow::Cow;
 
-use auth::permissions::Principal;
 use proto::headers;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use storage::Health;
 
 use super::handle::{ConsumerHandle, ReadHandle};
 use super::streams::{INFOS_PER_PAGE, NAMES_PER_PAGE};
 use super::{ApiResult, Page, PageRequest, Request, json_response};
-use crate::bus::{CONSUMER_ID, Destination};
-use crate::consumer::config::{
-    AckPolicy, ConsumerConfig, DeliverPolicy, PriorityPolicy, is_group_name,
-};
-use crate::consumer::persist::Persistence;
-use crate::consumer::{Announcement, Consumer, SequencePair, StreamRef};
+use crate::consumer::config::{AckPolicy, ConsumerConfig, PriorityPolicy, is_group_name};
+use crate::consumer::{Consumer, SequencePair, StreamRef};
 use crate::core::Core;
 use crate::error::{
-    ACCOUNT_MAX, ApiError, CONSUMER_EXISTS, CONSUMER_MISSING, CONSUMER_NAME_IN_USE,
-    CONSUMER_NOT_FOUND, CONSUMER_REPLICAS_DIFFER, DURABLE_NOT_IN_SUBJECT, DURABLE_NOT_SET,
-    EPHEMERAL_WITH_DURABLE, FILTER_IS_NOT_SUBJECTS, FILTERS_WITH_SUBJECT, GROUP_INVALID,
-    GROUP_UNKNOWN, NAME_IS_NOT_SUBJECTS, NOT_EMPTY, REPLICAS, STREAM_NAME_MISMATCH, WORKQUEUE_ACK,
-    WORKQUEUE_DELIVER_ALL, WORKQUEUE_FILTERS, WORKQUEUE_UNFILTERED,
+    ApiError, CONSUMER_EXISTS, CONSUMER_MISSING, CONSUMER_NAME_IN_USE, CONSUMER_NOT_FOUND,
+    CONSUMER_REPLICAS_DIFFER, DURABLE_NOT_IN_SUBJECT, DURABLE_NOT_SET, EPHEMERAL_WITH_DURABLE,
+    FILTER_IS_NOT_SUBJECTS, FILTERS_WITH_SUBJECT, GROUP_INVALID, GROUP_UNKNOWN,
+    NAME_IS_NOT_SUBJECTS, NOT_EMPTY, REPLICAS, STREAM_NAME_MISMATCH,
 };
 use crate::json::{self, Stamp, is_default};
 use crate::operation::GatedBus;
-use crate::quotas::Resource;
 use crate::stream::Stream;
 use crate::stream::config::{Retention, require_level};
-use crate::stream::filters::OverlapIndex;
 
 #[derive(Serialize)]
 pub(crate) struct ConsumerInfo<'a> {
@@ -63,14 +54,6 @@ struct GroupInfo<'a> {
     #[serde(skip_serializing_if = "str::is_empty")]
     pinned_client_id: &'a str,
     pinned_ts: Stamp,
-}
-
-/// The advisory for a created or deleted consumer.
-#[derive(Serialize)]
-pub(crate) struct ConsumerAdvisory<'a> {
-    pub(crate) stream: &'a str,
-    pub(crate) consumer: &'a str,
-    pub(crate) action: &'a str,
 }
 
 #[derive(Serialize)]
@@ -221,227 +204,24 @@ fn name_consumer(
     Ok(config)
 }
 
-impl Stream {
+impl<'a> ConsumerInfo<'a> {
     /// The body of a `CONSUMER.INFO` response.
-    pub(crate) fn consumer_info<'a>(
-        &'a self,
+    pub(crate) fn new(
+        stream: &'a Stream,
         core: &'a Core,
         bus: &mut GatedBus<'_>,
         slot: u32,
-    ) -> ConsumerInfo<'a> {
-        let consumer = &self.consumers[slot];
-        let is_bound = consumer.has_push_interest(&**bus, self.account);
-        let mut info = consumer.info(core, &self.config.name, is_bound);
+    ) -> Self {
+        let consumer = &stream.consumers[slot];
+        let is_bound = consumer.has_push_interest(&**bus, stream.account);
+        let mut info = consumer.info(core, &stream.config.name, is_bound);
         // Clients poll this count after unsubscribing, so exclude requests without interest.
         core.charge(consumer.waiting.len());
         let waiting = consumer.waiting.iter();
         info.num_waiting =
-            waiting.filter(|pull| pull.has_interest(bus, self.account, core.now)).count();
-        info.cluster = self.cluster_info(core).map(|it| consumer.cluster_info(it));
+            waiting.filter(|pull| pull.has_interest(bus, stream.account, core.now)).count();
+        info.cluster = stream.view.cluster_info(core).map(|cluster| consumer.cluster_info(cluster));
         info
-    }
-
-    /// Enforces the work queue rules: explicit acks, deliver all, and disjoint filters.
-    fn check_work_queue(&self, config: &ConsumerConfig, own: Option<u32>) -> Result<(), ApiError> {
-        if self.config.retention != Retention::WorkQueue || config.direct || config.sourcing {
-            return Ok(());
-        }
-        if !matches!(config.ack_policy, AckPolicy::Explicit | AckPolicy::FlowControl) {
-            return Err(WORKQUEUE_ACK);
-        }
-        if config.deliver_policy != DeliverPolicy::All {
-            return Err(WORKQUEUE_DELIVER_ALL);
-        }
-        let filters = config.filters();
-        let index = OverlapIndex::new(&filters);
-        let others = self.consumers.iter();
-        let others = others.filter(|it| Some(it.slot) != own && !it.config.direct);
-        for other in others.filter(|it| !it.config.sourcing) {
-            if filters.is_empty() {
-                return Err(WORKQUEUE_UNFILTERED);
-            }
-            if other.filters.is_empty() {
-                return Err(WORKQUEUE_FILTERS);
-            }
-            self.messages.charge(other.filters.len());
-            if index.overlaps(&other.filters)? {
-                return Err(WORKQUEUE_FILTERS);
-            }
-        }
-        Ok(())
-    }
-
-    /// The names and slots of all consumers except direct ones, which are hidden.
-    fn visible_consumers(&self) -> impl Iterator<Item = (&str, u32)> {
-        self.messages.charge(self.consumers.len());
-        self.consumers.by_name().filter(|it| !it.config.direct).map(|it| (&*it.name, it.slot))
-    }
-
-    pub(crate) fn consumer_count(&self) -> usize {
-        self.consumers.visible()
-    }
-
-    /// Adds a new consumer if the limits allow it. It has no position and no subscriptions yet.
-    pub(crate) fn add_consumer(
-        &mut self,
-        core: &mut Core,
-        name: &str,
-        config: ConsumerConfig,
-        creator: Principal,
-    ) -> Result<u32, ApiError> {
-        self.admit_consumer(core, &config, creator)?;
-        self.check_work_queue(&config, None)?;
-        self.resize_consumer(core, None, Some(&config))?;
-        Ok(self.insert_consumer(core, name, config))
-    }
-
-    /// Inserts a consumer that [`add_consumer`](Self::add_consumer) has admitted, possibly before a
-    /// restart or on another server.
-    pub(crate) fn insert_consumer(
-        &mut self,
-        core: &mut Core,
-        name: &str,
-        config: ConsumerConfig,
-    ) -> u32 {
-        let is_persisted = self.persists(core, &config);
-        let permit =
-            core.quotas.charge(self.account, Resource::MetadataBytes, config.memory_size());
-        let id = core.next_id();
-        let mut consumer = Consumer::new(core, &self.config.name, id, name, config, permit);
-        consumer.persistence = is_persisted.then(|| Persistence::new(&self.messages, name));
-        self.on_consumer_changed(core, &consumer.config);
-        self.consumers.insert(consumer)
-    }
-
-    /// Whether the state of a consumer with `config` goes into the stream's table.
-    pub(crate) fn persists(&self, core: &Core, config: &ConsumerConfig) -> bool {
-        // Clients read buckets with ordered consumers, which must work on a full or failed disk.
-        let is_writable =
-            matches!(core.health, Health::Ok | Health::Congested) && !self.commits.is_full;
-        self.is_persisted
-            && config.is_persisted(core.options.is_replicated)
-            && (is_writable || !config.is_ordered())
-            && !(config.is_ordered() && base::planted::is("a step-down drops ordered consumers"))
-    }
-
-    /// Subscribes to the consumer's request subjects and starts push delivery if there is interest.
-    pub(crate) fn open_consumer(&mut self, core: &mut Core, bus: &mut GatedBus<'_>, slot: u32) {
-        self.subscribe_to_acks(bus);
-        let consumer = &mut self.consumers[slot];
-        let serves_requests = !core.options.requires_domain_prefix && !consumer.config.direct;
-        for call in ["MSG.NEXT", "RESET"].into_iter().filter(|_| serves_requests) {
-            let subject = format!("$JS.API.CONSUMER.{call}.{}.{}", self.config.name, consumer.name);
-            consumer.subscriptions.extend(bus.subscribe(self.account, &subject, None, CONSUMER_ID));
-        }
-        consumer.end_inherited_pulls(core, bus, self.account);
-        consumer.bind(core, bus, self.account, self.slot);
-        consumer.arm(core, self.slot);
-        self.open_dead_letters(core, bus, slot);
-    }
-
-    /// Adds a consumer at its start position, and announces it. Returns its slot.
-    pub(super) fn create_consumer(
-        &mut self,
-        core: &mut Core,
-        bus: &mut GatedBus<'_>,
-        config: ConsumerConfig,
-        creator: Principal,
-    ) -> Result<u32, ApiError> {
-        let name = if config.name.is_empty() { core.random_name(8) } else { config.name.clone() };
-        let slot = self.add_consumer(core, &name, config, creator)?;
-        self.consumers[slot].announcement = Announcement::Due;
-        self.seek_to_start(core, slot);
-        self.open_consumer(core, bus, slot);
-        let advisory =
-            ConsumerAdvisory { stream: &self.config.name, consumer: &name, action: "create" };
-        let subject = format!("ADVISORY.CONSUMER.CREATED.{}.{name}", self.config.name);
-        core.send_advisory(bus, self.account, &subject, "advisory.v1.consumer_action", &advisory);
-        let consumer = &self.consumers[slot];
-        if consumer.is_paused(core.date()) {
-            let parent = StreamRef { account: self.account, name: &self.config.name };
-            consumer.send_pause_advisory(core, bus, parent, consumer.config.pause_until);
-        }
-        Ok(slot)
-    }
-
-    /// Applies a new configuration to the consumer in `slot`, if the change is allowed.
-    pub(super) fn update_consumer(
-        &mut self,
-        core: &mut Core,
-        bus: &mut GatedBus<'_>,
-        slot: u32,
-        config: ConsumerConfig,
-    ) -> Result<(), ApiError> {
-        let stream_slot = self.slot;
-        let before = &self.consumers[slot];
-        config.check_update(&before.config)?;
-        self.check_work_queue(&config, Some(slot))?;
-        let changes_subject = config.deliver_subject != before.config.deliver_subject;
-        if changes_subject && before.has_push_interest(&**bus, self.account) {
-            // The new leader of a mirror or source replaces one that no longer responds.
-            let parent = StreamRef { account: self.account, name: &self.config.name };
-            let consumer = &mut self.consumers[slot];
-            let is_sourcing = config.sourcing && config.flow_control;
-            if !(is_sourcing && consumer.is_subscriber_silent(core, bus, parent)) {
-                return Err(CONSUMER_NAME_IN_USE);
-            }
-        }
-        let before = &self.consumers[slot];
-        self.resize_consumer(core, Some(&before.config), Some(&config))?;
-        let (account, is_persisted) = (self.account, self.persists(core, &config));
-        let consumer = &mut self.consumers[slot];
-        if !consumer.permit.try_resize(config.memory_size()) {
-            return Err(ACCOUNT_MAX);
-        }
-        core.unbound.remove(account, stream_slot, consumer);
-        let old_filters = self.consumers.configure(slot, config);
-        let consumer = &mut self.consumers[slot];
-        let is_reset = consumer.config.sourcing;
-        if is_reset {
-            // Redeliver what the sourcing stream has not acknowledged.
-            consumer.reset(0, core.clocks());
-        } else if changes_subject {
-            consumer.redeliver_pending();
-            consumer.reset_flow_control();
-        }
-        consumer.bind(core, bus, account, stream_slot);
-        consumer.wake(core, stream_slot);
-        if is_persisted {
-            // An ordered consumer that was created on a full disk is not persisted yet.
-            let table = &self.messages;
-            consumer.persistence.get_or_insert_with(|| Persistence::new(table, &consumer.name));
-        }
-        consumer.log_state(core);
-        self.on_consumer_changed(core, &self.consumers[slot].config);
-        if is_reset || old_filters.is_some() {
-            self.recount(core, slot);
-        }
-        if let Some(filters) = old_filters {
-            self.release_matching(core, filters);
-        }
-        Ok(())
-    }
-
-    /// Deletes a consumer, fails its pull requests and removes messages that only it retained.
-    pub(crate) fn remove_consumer(&mut self, core: &mut Core, bus: &mut GatedBus<'_>, slot: u32) {
-        let stream_slot = self.slot;
-        let Some(mut consumer) = self.consumers.remove(slot) else { return };
-        core.unbound.remove(self.account, stream_slot, &consumer);
-        core.timers.cancel(consumer.timer_key(stream_slot));
-        _ = self.resize_consumer(core, Some(&consumer.config), None);
-        consumer.log_deleted();
-        self.on_consumer_changed(core, &consumer.config);
-        self.release_matching(core, std::mem::take(&mut consumer.filters));
-        consumer.subscriptions.drain(..).for_each(|id| bus.unsubscribe(id));
-        for pull in consumer.waiting.drain(..) {
-            let to = Destination::response(self.account, &pull.reply);
-            core.send_status_when_committed(bus, to, "409 Consumer Deleted", "");
-        }
-        let name = &self.config.name;
-        let advisory =
-            ConsumerAdvisory { stream: name, consumer: &consumer.name, action: "delete" };
-        let subject = format!("ADVISORY.CONSUMER.DELETED.{name}.{}", consumer.name);
-        core.send_advisory(bus, self.account, &subject, "advisory.v1.consumer_action", &advisory);
     }
 }
 
@@ -494,7 +274,7 @@ pub(super) fn create(
                 && requested_threshold == 0
                 && consumer.config.inactive_threshold > 0;
             if *consumer.config == config && !is_new {
-                return json_response(&stream.consumer_info(core, bus, slot));
+                return json_response(&ConsumerInfo::new(stream, core, bus, slot));
             }
             if action == Action::Create {
                 return Err(CONSUMER_EXISTS);
@@ -522,7 +302,7 @@ pub(super) fn names(mut handle: ReadHandle<'_>, request: &Request<'_>) -> ApiRes
     }
     let params: PageRequest = json::read_optional(request.body)?;
     let (stream, _) = handle.get()?;
-    let names: Vec<_> = stream.visible_consumers().map(|(name, _)| name).collect();
+    let names: Vec<_> = stream.consumers.listed(&stream.log).map(|(name, _)| name).collect();
     let page = Page::new(names.len(), params.offset, NAMES_PER_PAGE);
     let consumers = page.of(names);
     json_response(&Names { page, consumers })
@@ -541,12 +321,12 @@ pub(super) fn list(
     }
     let params: PageRequest = json::read_optional(request.body)?;
     let (stream, core) = handle.get()?;
-    let slots: Vec<_> = stream.visible_consumers().map(|(_, slot)| slot).collect();
+    let slots: Vec<_> = stream.consumers.listed(&stream.log).map(|(_, slot)| slot).collect();
     let mut page = Page::new(slots.len(), params.offset, INFOS_PER_PAGE);
     let slots = page.of(slots).into_iter();
     let consumers = slots.map(|slot| ConsumerInfo {
         config: (*stream.consumers[slot].config).clone(),
-        ..stream.consumer_info(core, bus, slot)
+        ..ConsumerInfo::new(stream, core, bus, slot)
     });
     let consumers = page.fill(consumers, json::encoded_len);
     json_response(&List { page, consumers })
@@ -562,7 +342,7 @@ pub(super) fn info(
     }
     let (stream, core) = handle.get()?;
     let slot = stream.consumers.slot_of(request.consumer()).ok_or(CONSUMER_NOT_FOUND)?;
-    json_response(&stream.consumer_info(core, bus, slot))
+    json_response(&ConsumerInfo::new(stream, core, bus, slot))
 }
 
 pub(super) fn delete(

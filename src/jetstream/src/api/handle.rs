@@ -117,7 +117,7 @@ impl ReadHandle<'_> {
     ) -> ApiResult {
         if !filter.is_empty() {
             let (stream, core) = self.0.get()?;
-            stream.list_subjects(core, filter.as_bytes(), page);
+            stream.runner().list_subjects(core, filter.as_bytes(), page);
         }
         self.0.complete(request, Completion::StreamInfo, bus)
     }
@@ -137,7 +137,7 @@ impl ConsumerHandle<'_> {
     /// The consumer.
     pub(crate) fn get(&mut self) -> Result<(&mut Consumer, StreamRef<'_>, &mut Core), ApiError> {
         let (stream, core, slot) = self.parts()?;
-        let parent = StreamRef { account: stream.account, name: &stream.config.name };
+        let parent = stream.log.stream_ref();
         Ok((&mut stream.consumers[slot], parent, core))
     }
 
@@ -161,7 +161,7 @@ impl ConsumerHandle<'_> {
             return Err(CONSUMER_NAME_IN_USE);
         }
         let slot = stream.create_consumer(core, bus, config, request.principal)?;
-        stream.await_relay(slot, request, bus);
+        stream.consumers[slot].await_relay(bus, &stream.log, request);
         self.slot = Some(slot);
         Ok(())
     }
@@ -180,14 +180,14 @@ impl ConsumerHandle<'_> {
     pub(crate) fn save(&mut self) -> Result<(), ApiError> {
         let (stream, core, slot) = self.parts()?;
         stream.consumers[slot].log_state(core);
-        stream.on_consumer_changed(core, &stream.consumers[slot].config);
+        stream.consumers[slot].on_changed(core, &stream.log);
         Ok(())
     }
 
     /// Lets the consumer deliver what a change has made available.
     pub(crate) fn wake(&mut self) -> Result<(), ApiError> {
         let (stream, core, slot) = self.parts()?;
-        stream.consumers[slot].wake(core, stream.slot);
+        stream.consumers[slot].wake(core, stream.log.slot);
         Ok(())
     }
 
@@ -209,11 +209,12 @@ impl ConsumerHandle<'_> {
         let consumer = &mut stream.consumers[slot];
         let reset_seq = consumer.reset(seq, core.clocks());
         consumer.log_state(core);
-        consumer.wake(core, stream.slot);
-        stream.recount(core, slot);
+        consumer.wake(core, stream.log.slot);
+        stream.runner().recount(core, slot);
         if seq > 0 {
             // The consumer may have skipped messages that only it retained.
-            stream.release_matching(core, stream.consumers[slot].filters.clone());
+            let filters = stream.consumers[slot].filters.clone();
+            stream.runner().release_matching(core, filters);
         }
         self.parent.complete(request, Completion::ConsumerReset(slot, reset_seq), bus)
     }
@@ -226,7 +227,8 @@ impl ConsumerHandle<'_> {
         bus: &mut GatedBus<'_>,
     ) -> ApiResult {
         let (stream, core, slot) = self.parts()?;
-        stream.redrive(core, bus, slot, params)?;
+        let redrive = stream.consumers[slot].plan_redrive(core, bus, &stream.log, params)?;
+        stream.runner().start_redrive(core, slot, redrive);
         self.parent.complete(request, Completion::Redriven, bus)
     }
 

@@ -131,7 +131,7 @@ impl Stream {
     fn plan(&self, params: &GetRequest) -> Result<Option<Selection>, Pending> {
         let (filters, query) = if !params.multi_last.is_empty() {
             let mut filters: Vec<Box<[u8]>> =
-                params.multi_last.iter().map(|it| it.as_bytes().into()).collect();
+                params.multi_last.iter().map(|filter| filter.as_bytes().into()).collect();
             filters.sort_unstable();
             filters.dedup();
             if check_scans(&filters).is_err() {
@@ -391,7 +391,7 @@ impl Stream {
                     }
                 }
                 Some(Err(wait)) if core.may_wait(self.account) => {
-                    return self.park(core, wait, Reader::Batched(get));
+                    return self.log.park(core, wait, Reader::Batched(get));
                 }
                 // A partial batch reports the rest as pending.
                 Some(Err(_)) | None if get.batch.last_seq > 0 => break,
@@ -442,7 +442,7 @@ impl Stream {
         visible: Option<Visible>,
     ) -> bool {
         let Some(visible) = visible else {
-            self.commits.held_get_bytes += body.len();
+            self.log.commits.held_get_bytes += body.len();
             bus.send(to, *header_len, body);
             return false;
         };
@@ -521,7 +521,7 @@ impl Streams {
         let Ok(selection) = stream.plan(&params) else { return Some(Err(slot)) };
         let mut selection = selection?;
         selection.selected.pin = stream.is_reader.then(|| stream.messages.pin());
-        self.streams[slot as usize].select(&mut self.core, selection);
+        self.streams[slot as usize].runner().select(&mut self.core, selection);
         Some(Ok(slot))
     }
 
@@ -536,7 +536,11 @@ impl Streams {
         if self.core.may_wait(message.account) {
             // The caller completes the trace.
             let message = Box::new(Delivered { traced: None, ..message.clone() });
-            self.streams[slot as usize].park(&mut self.core, wait, Reader::Request(message, slot));
+            self.streams[slot as usize].log.park(
+                &mut self.core,
+                wait,
+                Reader::Request(message, slot),
+            );
         } else {
             self.refuse(message, bus);
         }
@@ -563,7 +567,7 @@ impl Streams {
             self.streams.get(index as usize).filter(|stream| {
                 stream.account == message.account
                     && stream.config.mirror_direct
-                    && stream.config.mirror.as_ref().is_some_and(|it| it.name == name)
+                    && stream.config.mirror.as_ref().is_some_and(|origin| origin.name == name)
             })
         });
         mirror.or_else(|| {
@@ -689,9 +693,9 @@ pub(super) fn delete(mut handle: StreamHandle<'_>, request: &Request<'_>) -> Api
         return Err(ApiError::new(500, 10057, "no message found"));
     }
     let taken = if params.no_erase {
-        stream.take(core, params.seq)
+        stream.contents().take(core, params.seq)
     } else {
-        stream.erase(core, params.seq)
+        stream.contents().erase(core, params.seq)
     };
     match taken {
         Some(_) => success(),

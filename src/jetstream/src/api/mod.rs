@@ -84,8 +84,12 @@ impl Completion {
             Self::Purged => streams::complete_purge(stream, core, request),
             Self::StreamUpdated => streams::describe(stream, core),
             Self::StreamInfo => streams::complete_info(stream, core, request),
-            Self::ConsumerInfo(slot) => json_response(&stream.consumer_info(core, bus, slot)),
-            Self::ConsumerReset(slot, seq) => stream.reset_response(core, bus, slot, seq),
+            Self::ConsumerInfo(slot) => {
+                json_response(&consumers::ConsumerInfo::new(stream, core, bus, slot))
+            }
+            Self::ConsumerReset(slot, seq) => {
+                consumer_requests::reset_response(stream, core, bus, slot, seq)
+            }
         }
     }
 }

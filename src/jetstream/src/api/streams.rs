@@ -15,6 +15,7 @@ use super::{ApiResult, Completion, Page, Request, json_response};
 use crate::bus::MessageBus;
 use crate::consumer::Consumer;
 use crate::consumer::state::Change;
+use crate::consumer::table::Consumers;
 use crate::core::Core;
 use crate::error::{ApiError, BAD_REQUEST, SEALED};
 use crate::json::{self, Stamp, is_default};
@@ -93,12 +94,6 @@ struct StreamInfo<'a> {
     did_create: bool,
 }
 
-#[derive(Serialize)]
-struct StreamAdvisory<'a> {
-    stream: &'a str,
-    action: &'a str,
-}
-
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 struct InfoRequest {
@@ -122,6 +117,10 @@ struct Purged {
 }
 
 impl StreamState {
+    pub(crate) fn of(stream: &Stream) -> Self {
+        Self::new(&stream.messages, stream.consumers.visible())
+    }
+
     /// The state of a replica, which need not be the leader.
     pub(crate) fn new(messages: &Messages, consumer_count: usize) -> Self {
         let first_seq = messages.first_seq();
@@ -145,28 +144,25 @@ impl StreamState {
 
 fn lost_data(messages: &Messages) -> Option<LostData> {
     let ranges = messages.lost();
-    let msgs = ranges.iter().flat_map(|it| it.first..=it.last).take(LOST_MAX).collect();
-    let bytes = ranges.iter().map(|it| it.bytes).sum();
+    let msgs = ranges.iter().flat_map(|range| range.first..=range.last).take(LOST_MAX).collect();
+    let bytes = ranges.iter().map(|range| range.bytes).sum();
     (!ranges.is_empty()).then_some(LostData { msgs, bytes })
 }
 
-impl Stream {
-    pub(crate) fn state(&self) -> StreamState {
-        StreamState::new(&self.messages, self.consumer_count())
-    }
-
-    fn info<'a>(&'a self, core: &'a Core) -> StreamInfo<'a> {
+impl<'a> StreamInfo<'a> {
+    fn new(stream: &'a Stream, core: &'a Core) -> Self {
         let upstreams = |is_mirror| {
-            let upstreams = self.upstreams.values().filter(move |it| it.is_mirror == is_mirror);
+            let upstreams =
+                stream.inputs.sources.links().filter(move |link| link.is_mirror == is_mirror);
             upstreams.map(|upstream| upstream.info(core.now))
         };
-        StreamInfo {
+        Self {
             page: None,
-            config: self.config.with_server_metadata(),
-            created: Stamp(self.created),
-            state: self.state(),
+            config: stream.config.with_server_metadata(),
+            created: Stamp(stream.created),
+            state: StreamState::of(stream),
             domain: &core.options.domain,
-            cluster: self.cluster_info(core),
+            cluster: stream.view.cluster_info(core),
             mirror: upstreams(true).next(),
             sources: upstreams(false).collect(),
             alternates: None,
@@ -174,10 +170,16 @@ impl Stream {
             did_create: false,
         }
     }
+}
 
+impl Consumers {
     /// Rejects new consumer limits that existing consumers would violate.
-    pub(crate) fn check_consumers(&self, config: &StreamConfig) -> Result<(), ApiError> {
-        let (old, new) = (&self.config.consumer_limits, &config.consumer_limits);
+    pub(crate) fn check_limits(
+        &self,
+        old: &StreamConfig,
+        config: &StreamConfig,
+    ) -> Result<(), ApiError> {
+        let (old, new) = (&old.consumer_limits, &config.consumer_limits);
         let is_changed = |old: i64, new: i64| new > 0 && new != old;
         if !is_changed(old.inactive_threshold, new.inactive_threshold)
             && !is_changed(old.max_ack_pending, new.max_ack_pending)
@@ -185,7 +187,7 @@ impl Stream {
             return Ok(());
         }
         let is_over = |value: i64, max: i64| max > 0 && value > max;
-        let consumers = self.consumers.iter();
+        let consumers = self.iter();
         let wrong: Vec<&str> = consumers
             .filter(|consumer| {
                 is_over(consumer.config.inactive_threshold, new.inactive_threshold)
@@ -200,73 +202,42 @@ impl Stream {
         let text = format!("change to limits violates consumers: {}", wrong.join(", "));
         Err(ApiError::new(500, 10069, text))
     }
+}
 
-    /// The lowest deleted sequences after the first message. A gap may span 2^63 of them.
-    fn deleted(&self) -> Vec<u64> {
-        let messages = &self.messages;
-        let (mut deleted, mut seq, end) =
-            (Vec::new(), messages.first_seq(), messages.last_seq() + 1);
-        let count_from = |seq| blocking(|| messages.count_from(seq));
-        while deleted.len() < DELETED_MAX && !messages.is_empty() && count_from(seq) < end - seq {
-            // Bisect for the end of the run of live messages, which may be very long.
-            let (live, mut low, mut high) = (count_from(seq), seq, end);
-            let mut step = 1;
-            while low + 1 < high {
-                messages.charge(4);
-                let middle = low.saturating_add(step).min(low.midpoint(high));
-                if live - count_from(middle) == middle - seq {
-                    (low, step) = (middle, step * 2);
-                } else {
-                    high = middle;
-                }
+/// The lowest deleted sequences after the first message. A gap may span 2^63 of them.
+fn deleted(messages: &Messages) -> Vec<u64> {
+    let (mut deleted, mut seq, end) = (Vec::new(), messages.first_seq(), messages.last_seq() + 1);
+    let count_from = |seq| blocking(|| messages.count_from(seq));
+    while deleted.len() < DELETED_MAX && !messages.is_empty() && count_from(seq) < end - seq {
+        // Bisect for the end of the run of live messages, which may be very long.
+        let (live, mut low, mut high) = (count_from(seq), seq, end);
+        let mut step = 1;
+        while low + 1 < high {
+            messages.charge(4);
+            let middle = low.saturating_add(step).min(low.midpoint(high));
+            if live - count_from(middle) == middle - seq {
+                (low, step) = (middle, step * 2);
+            } else {
+                high = middle;
             }
-            seq = blocking(|| messages.next_seq(low)).unwrap_or(end).max(low + 1);
-            deleted.extend((low..seq).take(DELETED_MAX - deleted.len()));
         }
-        deleted
+        seq = blocking(|| messages.next_seq(low)).unwrap_or(end).max(low + 1);
+        deleted.extend((low..seq).take(DELETED_MAX - deleted.len()));
     }
+    deleted
+}
 
-    /// The `cluster` block of responses; none on a standalone server.
-    pub(super) fn cluster_info(&self, core: &Core) -> Option<&Value> {
-        Some(&self.view.cluster).filter(|it| core.options.is_replicated && !it.is_null())
-    }
-
-    /// Loads what the response to a request will read.
-    pub(crate) fn prefetch_request(&self, message: &Delivered) -> Result<(), Pending> {
-        match Request::parse(message) {
-            Some((JsOp::MessageDelete, request)) => {
-                let params: DeleteRequest = json::read(request.body).unwrap_or_default();
-                self.messages.get(params.seq).map(drop)
-            }
-            Some((JsOp::StreamInfo | JsOp::StreamUpdate | JsOp::StreamSnapshot, _)) => {
-                self.prefetch_state()
-            }
-            Some(_) | None => Ok(()),
+/// Loads what the response to a request will read.
+pub(crate) fn prefetch_request(messages: &Messages, message: &Delivered) -> Result<(), Pending> {
+    match Request::parse(message) {
+        Some((JsOp::MessageDelete, request)) => {
+            let params: DeleteRequest = json::read(request.body).unwrap_or_default();
+            messages.get(params.seq).map(drop)
         }
-    }
-
-    pub(crate) fn send_action_advisory(
-        &self,
-        core: &mut Core,
-        bus: &mut GatedBus<'_>,
-        subject: &str,
-        action: &str,
-    ) {
-        let name = &self.config.name;
-        let subject = format!("ADVISORY.STREAM.{subject}.{name}");
-        let advisory = StreamAdvisory { stream: name, action };
-        core.send_advisory(bus, self.account, &subject, "advisory.v1.stream_action", &advisory);
-    }
-
-    /// Handles the committed deletion of the stream, which supersedes its uncommitted changes.
-    pub(crate) fn on_deleted(&mut self, core: &mut Core, bus: &mut GatedBus<'_>) {
-        bus.on_catalog_commit(&mut self.commits.outbox);
-        bus.on_catalog_commit(&mut self.commits.erasures);
-        bus.on_catalog_commit(&mut self.commits.after_restore);
-        self.stop_sourcing(core, bus);
-        if self.is_complete {
-            self.send_action_advisory(core, bus, "DELETED", "delete");
+        Some((JsOp::StreamInfo | JsOp::StreamUpdate | JsOp::StreamSnapshot, _)) => {
+            messages.prefetch_state()
         }
+        Some(_) | None => Ok(()),
     }
 }
 
@@ -274,7 +245,11 @@ impl Streams {
     /// A stream's entry in the response to `STREAM.LIST`.
     pub(crate) fn list_entry(&self, group: u64) -> Option<Vec<u8>> {
         let stream = self.stream(group).filter(|stream| stream.is_complete)?;
-        json_response(&StreamInfo { config: stream.config.clone(), ..stream.info(&self.core) }).ok()
+        json_response(&StreamInfo {
+            config: stream.config.clone(),
+            ..StreamInfo::new(stream, &self.core)
+        })
+        .ok()
     }
 
     /// A stream's entry in `/jsz`.
@@ -285,7 +260,7 @@ impl Streams {
         bus: &dyn MessageBus,
     ) -> Option<Value> {
         let stream = self.stream(group).filter(|stream| stream.is_complete)?;
-        let info = stream.info(&self.core);
+        let info = StreamInfo::new(stream, &self.core);
         let mut detail = json!({
             "name": stream.config.name,
             "created": Stamp(stream.created).to_string(),
@@ -305,7 +280,10 @@ impl Streams {
             let info = |consumer: &Consumer| {
                 let is_bound = consumer.has_push_interest(bus, stream.account);
                 let mut info = consumer.info(&self.core, &stream.config.name, is_bound);
-                info.cluster = stream.cluster_info(&self.core).map(|it| consumer.cluster_info(it));
+                info.cluster = stream
+                    .view
+                    .cluster_info(&self.core)
+                    .map(|cluster| consumer.cluster_info(cluster));
                 json!(info)
             };
             let is_selected = |consumer: &&Consumer| {
@@ -324,7 +302,7 @@ pub(super) fn confirm_creation(mut handle: StreamHandle<'_>, bus: &mut GatedBus<
     if std::mem::take(&mut stream.is_new) {
         stream.send_action_advisory(core, bus, "CREATED", "create");
     }
-    json_response(&StreamInfo { did_create: true, domain: "", ..stream.info(core) })
+    json_response(&StreamInfo { did_create: true, domain: "", ..StreamInfo::new(stream, core) })
 }
 
 /// Responds to the request that has updated a stream.
@@ -340,7 +318,7 @@ pub(super) fn confirm_update(
 
 /// The stream's info as a response.
 pub(crate) fn describe(stream: &Stream, core: &Core) -> ApiResult {
-    json_response(&stream.info(core))
+    json_response(&StreamInfo::new(stream, core))
 }
 
 pub(super) fn info(
@@ -357,12 +335,12 @@ pub(super) fn info(
 pub(super) fn complete_info(stream: &mut Stream, core: &Core, request: &Request<'_>) -> ApiResult {
     let params: InfoRequest = json::read_optional(request.body)?;
     let listing = std::mem::take(&mut stream.tasks.listing);
-    let mut info = stream.info(core);
-    info.cluster = Some(&stream.view.cluster).filter(|it| !it.is_null());
-    info.alternates = Some(&stream.view.alternates).filter(|it| !it.is_null());
+    let mut info = StreamInfo::new(stream, core);
+    info.cluster = Some(&stream.view.cluster).filter(|cluster| !cluster.is_null());
+    info.alternates = Some(&stream.view.alternates).filter(|alternates| !alternates.is_null());
     let mut page = Page { total: 0, offset: 0, limit: 0 };
     if params.deleted_details {
-        info.state.deleted = stream.deleted();
+        info.state.deleted = deleted(&stream.messages);
     }
     if !listing.subjects.is_empty() {
         page = Page::new(listing.total, params.offset, SUBJECTS_PER_PAGE);
@@ -386,7 +364,7 @@ pub(super) fn complete_purge(
         for consumer in stream.consumers.iter_mut() {
             core.charge(1 + consumer.filters.len());
             let is_covered = !consumer.filters.is_empty()
-                && consumer.filters.iter().all(|it| subject::covers(filter.as_bytes(), it));
+                && consumer.filters.iter().all(|own| subject::covers(filter.as_bytes(), own));
             if is_covered && consumer.is_drained() {
                 consumer.record(core, Change::Purged { first });
             }
@@ -411,6 +389,6 @@ pub(super) fn purge(
     if params.seq > 0 && params.keep > 0 {
         return Err(BAD_REQUEST);
     }
-    stream.purge(core, params.filter.as_bytes(), params.seq, params.keep);
+    stream.runner().purge(core, params.filter.as_bytes(), params.seq, params.keep);
     handle.complete(request, Completion::Purged, bus)
 }

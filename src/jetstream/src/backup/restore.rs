@@ -22,6 +22,7 @@ use crate::api::streams::describe;
 use crate::api::{ApiResult, Client, Request, encode_response, json_response};
 use crate::bus::RESTORES;
 use crate::consumer::state::Progress;
+use crate::consumer::table::Consumers;
 use crate::core::{Core, Event, Job, Timer};
 use crate::error::{
     ACCOUNT_MAX, ApiError, INSUFFICIENT, NAME_TAKEN_FOR_RESTORE, NOT_ENABLED, STORAGE_MAX,
@@ -35,8 +36,9 @@ use crate::operation::GatedBus;
 use crate::quotas::{Permit, Resource, metadata_size};
 use crate::stream::Stream;
 use crate::stream::headers::{PublishHeaders, Ttl, ttl};
+use crate::stream::log::MessageLog;
 use crate::stream::messages::{Incoming, NEVER, message_size};
-use crate::stream::publish::HEADERS_MAX;
+use crate::stream::publish::{Appender, HEADERS_MAX};
 use crate::streams::Streams;
 use crate::time::SECOND;
 
@@ -103,8 +105,6 @@ struct RestoreAdvisory<'a> {
 
 /// The timeout for the client's next chunk.
 const CHUNK_TIMEOUT: u64 = 5 * SECOND;
-/// How long a new stream waits for the request that it was created for.
-const REQUEST_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
 /// The retry interval while the disk is busy.
 const RETRY_INTERVAL: u64 = SECOND / 200;
 /// The limit on buffered compressed bytes.
@@ -180,18 +180,21 @@ pub(crate) fn begin(
 impl Streams {
     /// Ends the restore of a stream that this shard stops serving.
     pub(crate) fn abort_restore(&mut self, stream_slot: u32, bus: &mut GatedBus<'_>) {
-        let found = self.jobs.restores.iter().find(|(_, it)| it.stream == stream_slot);
+        let found = self.jobs.restores.iter().find(|(_, restore)| restore.stream == stream_slot);
         if let Some(slot) = found.and_then(|(key, _)| u32::try_from(key).ok()) {
             self.end_restore(slot, Err(failed("the stream's leader has changed")), bus);
-            bus.on_catalog_commit(&mut self.streams[stream_slot as usize].commits.after_restore);
+            bus.on_catalog_commit(
+                &mut self.streams[stream_slot as usize].log.commits.after_restore,
+            );
         }
     }
 
     /// The restore that a chunk is for. Its slot may have been reused while the chunk was queued.
     fn restore_of<'a>(jobs: &'a mut Jobs, slot: u32, chunk: &Delivered) -> Option<&'a mut Restore> {
         let restore = jobs.restores.get_mut(slot as usize);
-        restore
-            .filter(|it| it.account == chunk.account && *it.inbox.as_bytes() == chunk.subject[..])
+        restore.filter(|restore| {
+            restore.account == chunk.account && *restore.inbox.as_bytes() == chunk.subject[..]
+        })
     }
 
     /// Aborts a restore, since it would otherwise continue with a gap.
@@ -307,13 +310,13 @@ impl Streams {
         let subject = format!("ADVISORY.STREAM.RESTORE_COMPLETE.{name}");
         self.core.send_advisory(bus, account, &subject, "advisory.v1.restore_complete", &completed);
         let stream = &mut self.streams[stream_slot as usize];
-        bus.await_catalog(&mut stream.commits.after_restore);
+        bus.await_catalog(&mut stream.log.commits.after_restore);
     }
 
     fn open_restored(&mut self, restore: &Restore, bus: &mut GatedBus<'_>) {
         let (core, stream) = (&mut self.core, &mut self.streams[restore.stream as usize]);
-        stream.is_complete = true;
-        stream.expire(core);
+        stream.log.is_complete = true;
+        stream.reaper().expire(core);
         stream.arm(core);
         // No client could use them during the upload.
         stream.consumers.iter_mut().for_each(|consumer| consumer.active_at = core.now);
@@ -339,8 +342,8 @@ impl Restore {
                 return Ok(Pause::Disk);
             }
             if let Some(message) = self.next_message.take() {
-                stream.check_disk(core, stream.size_of(&message))?;
-                stream.restore_message(core, message, &mut self.source_bytes)?;
+                stream.check_disk(core, stored_size(&stream.log, &message))?;
+                restore_message(core, &mut stream.appender(), message, &mut self.source_bytes)?;
             } else if self.is_read {
                 // No consumer is removed during a restore, so their slots are consecutive.
                 let consumer = stream.consumers.get_mut(self.reconciled);
@@ -349,7 +352,7 @@ impl Restore {
                 work += consumer.permit.amount()
                     + MESSAGE_OVERHEAD * (consumer.pending.len() + consumer.deliveries.len());
                 consumer.log_state(core);
-                stream.reconcile(core, self.reconciled - 1);
+                stream.runner().reconcile(core, self.reconciled - 1);
             } else {
                 let step = self.unpacker.step().map_err(failed)?;
                 let Some(Unpacked { entry, bytes }) = step else { return Ok(Pause::Input) };
@@ -386,16 +389,16 @@ impl Restore {
                 return Err(failed("stream names do not match"));
             }
             Entry::Created { created, .. } => {
-                stream.created = created;
+                stream.log.created = created;
                 stream.messages.skip_to(self.state.first_seq.saturating_sub(1));
             }
             Entry::Consumer(consumer) => {
                 if !self.memory.try_resize(self.memory.amount() + consumer.state.memory_size()) {
                     return Err(ACCOUNT_MAX);
                 }
-                stream.restore_consumer(core, *consumer)?;
+                stream.consumers.restore(core, &stream.log, *consumer)?;
             }
-            Entry::Removed(seq) => drop(stream.take(core, seq)),
+            Entry::Removed(seq) => drop(stream.contents().take(core, seq)),
             Entry::Message(message)
                 if self.unpacker.has_raw_blocks() && message.seq < self.state.first_seq => {}
             Entry::Message(message) => {
@@ -406,7 +409,7 @@ impl Restore {
                 if message.seq >= SEQUENCE_MAX || i64::try_from(message.time).is_err() {
                     return Err(failed("message sequence or timestamp out of range"));
                 }
-                stream.check_size(message.header_len, len)?;
+                stream.appender().validator().check_size(message.header_len, len)?;
                 self.next_message = Some(message);
             }
         }
@@ -414,118 +417,113 @@ impl Restore {
     }
 }
 
-impl Stream {
-    /// Starts the timeout of a stream that was created for a restore.
-    pub(crate) fn await_restore(&mut self, core: &mut Core) {
-        self.restore_deadline = Some(core.clocks().now + REQUEST_TIMEOUT);
-        self.arm(core);
-    }
+fn stored_size(log: &MessageLog, message: &StoredMessage) -> u64 {
+    let StoredMessage { subject, header_len, body, .. } = message;
+    message_size(log.config.storage, subject.len(), *header_len as usize, body.len() - 2)
+}
 
-    fn size_of(&self, message: &StoredMessage) -> u64 {
-        let StoredMessage { subject, header_len, body, .. } = message;
-        message_size(self.config.storage, subject.len(), *header_len as usize, body.len() - 2)
+/// When the TTL in these headers expires: 0 without one, or [`NEVER`].
+fn restored_expiry(log: &MessageLog, headers: &PublishHeaders<'_>, time: u64) -> u64 {
+    match headers.ttl.filter(|_| log.config.allow_msg_ttl).map(ttl) {
+        Some(Ok(Ttl::Nanos(nanos))) => time.saturating_add(nanos),
+        Some(Ok(Ttl::Never)) => NEVER,
+        Some(Err(_)) | None => 0,
     }
+}
 
-    /// When the TTL in these headers expires: 0 without one, or [`NEVER`].
-    fn restored_expiry(&self, headers: &PublishHeaders<'_>, time: u64) -> u64 {
-        match headers.ttl.filter(|_| self.config.allow_msg_ttl).map(ttl) {
-            Some(Ok(Ttl::Nanos(nanos))) => time.saturating_add(nanos),
-            Some(Ok(Ttl::Never)) => NEVER,
-            Some(Err(_)) | None => 0,
+/// Stores a message of a backup, unless it has expired.
+fn restore_message(
+    core: &mut Core,
+    target: &mut Appender<'_>,
+    message: StoredMessage,
+    source_bytes: &mut usize,
+) -> Result<(), ApiError> {
+    let headers = PublishHeaders::of(&message.body[..message.header_len as usize]);
+    if (1..=core.date()).contains(&restored_expiry(target.log(), &headers, message.time))
+        && message.seq > target.log().messages.last_seq()
+    {
+        target.log().messages.skip_to(message.seq);
+        return Ok(());
+    }
+    check_restored(core, target, &message, source_bytes)?;
+    store_restored(core, target, message)
+}
+
+/// Validates a message of a backup or a conversion, and records the progress of its source.
+pub(crate) fn check_restored(
+    core: &Core,
+    target: &mut Appender<'_>,
+    message: &StoredMessage,
+    source_bytes: &mut usize,
+) -> Result<(), ApiError> {
+    let StoredMessage { seq, time, ref subject, header_len, ref body } = *message;
+    // A stored subject may contain wildcards.
+    Subject::parse(subject).map_err(|error| failed(format!("subject of message {seq} {error}")))?;
+    if seq <= target.log().messages.last_seq() {
+        return Err(failed(format!("message sequence {seq} out of order")));
+    }
+    let headers = PublishHeaders::of(&body[..header_len as usize]);
+    if target.log().config.allow_msg_schedules
+        && headers.schedule.is_some_and(|pattern| !pattern.is_empty())
+    {
+        target.contents.schedules.check(target.log(), &headers, subject, time.min(core.date()))?;
+    }
+    if let Some((key, progress)) = headers.source.and_then(read_header) {
+        let before = target
+            .log()
+            .source_tracker
+            .get(&key)
+            .map_or(0, |known| key.len() + known.identity.len());
+        *source_bytes += (key.len() + progress.identity.len()).saturating_sub(before);
+        if *source_bytes > SOURCE_BYTES_MAX {
+            return Err(failed("messages name too many sources"));
         }
+        target.contents.log.set_source_progress(&key, progress);
     }
+    Ok(())
+}
 
-    /// Stores a message of a backup, unless it has expired.
-    fn restore_message(
+/// Stores a [checked](check_restored) message with its original sequence and timestamp.
+pub(crate) fn store_restored(
+    core: &mut Core,
+    target: &mut Appender<'_>,
+    message: StoredMessage,
+) -> Result<(), ApiError> {
+    let bytes = stored_size(target.log(), &message);
+    let StoredMessage { seq, time, subject, header_len, body } = message;
+    let headers = PublishHeaders::of(&body[..header_len as usize]);
+    let expires = restored_expiry(target.log(), &headers, time);
+    let id = headers.msg_id.unwrap_or_default();
+    let window = target.log().config.duplicate_window.unsigned_abs();
+    let tracks_id = !id.is_empty() && window > 0 && time.saturating_add(window) > core.date();
+    let mut admission = target
+        .log()
+        .admit(core, Demand { bytes, ids: usize::from(tracks_id) })
+        .map_err(|error| if error == INSUFFICIENT { STORAGE_MAX } else { error })?;
+    if tracks_id {
+        target.contents.ids.insert(target.contents.log.table(), time.min(core.date()), id, seq);
+    }
+    target.intake.set_last_msg_id(target.contents.log, id.into());
+    target.log().messages.skip_to(seq - 1);
+    let is_marker = headers.marker.is_some();
+    let (subject, body) = (&*subject, &*body);
+    let message = Incoming { time, subject, header_len, expires, is_marker, body };
+    target.contents.put(core, message, &mut admission);
+    target.reaper().enforce(core, subject);
+    target.reaper().enforce_totals(core);
+    Ok(())
+}
+
+impl Consumers {
+    fn restore(
         &mut self,
         core: &mut Core,
-        message: StoredMessage,
-        source_bytes: &mut usize,
-    ) -> Result<(), ApiError> {
-        let headers = PublishHeaders::of(&message.body[..message.header_len as usize]);
-        if (1..=core.date()).contains(&self.restored_expiry(&headers, message.time))
-            && message.seq > self.messages.last_seq()
-        {
-            self.messages.skip_to(message.seq);
-            return Ok(());
-        }
-        self.check_restored(core, &message, source_bytes)?;
-        self.store_restored(core, message)
-    }
-
-    /// Validates a message of a backup or a conversion, and records the progress of its source.
-    pub(crate) fn check_restored(
-        &mut self,
-        core: &Core,
-        message: &StoredMessage,
-        source_bytes: &mut usize,
-    ) -> Result<(), ApiError> {
-        let StoredMessage { seq, time, ref subject, header_len, ref body } = *message;
-        // A stored subject may contain wildcards.
-        Subject::parse(subject)
-            .map_err(|error| failed(format!("subject of message {seq} {error}")))?;
-        if seq <= self.messages.last_seq() {
-            return Err(failed(format!("message sequence {seq} out of order")));
-        }
-        let headers = PublishHeaders::of(&body[..header_len as usize]);
-        if self.config.allow_msg_schedules && headers.schedule.is_some_and(|it| !it.is_empty()) {
-            self.check_schedule(&headers, subject, time.min(core.date()))?;
-        }
-        if let Some((key, progress)) = headers.source.and_then(read_header) {
-            let before =
-                self.source_tracker.get(&key).map_or(0, |it| key.len() + it.identity.len());
-            *source_bytes += (key.len() + progress.identity.len()).saturating_sub(before);
-            if *source_bytes > SOURCE_BYTES_MAX {
-                return Err(failed("messages name too many sources"));
-            }
-            self.set_source_progress(&key, progress);
-        }
-        Ok(())
-    }
-
-    /// Stores a [checked](Self::check_restored) message with its original sequence and timestamp.
-    pub(crate) fn store_restored(
-        &mut self,
-        core: &mut Core,
-        message: StoredMessage,
-    ) -> Result<(), ApiError> {
-        let bytes = self.size_of(&message);
-        let StoredMessage { seq, time, subject, header_len, body } = message;
-        let headers = PublishHeaders::of(&body[..header_len as usize]);
-        let expires = self.restored_expiry(&headers, time);
-        let id = headers.msg_id.unwrap_or_default();
-        let window = self.config.duplicate_window.unsigned_abs();
-        let tracks_id = !id.is_empty() && window > 0 && time.saturating_add(window) > core.date();
-        let mut admission = self
-            .admit(core, Demand { bytes, ids: usize::from(tracks_id) })
-            .map_err(|error| if error == INSUFFICIENT { STORAGE_MAX } else { error })?;
-        if tracks_id {
-            self.ids.insert(
-                self.is_persisted.then_some(&self.messages),
-                time.min(core.date()),
-                id,
-                seq,
-            );
-        }
-        self.set_last_msg_id(id.into());
-        self.messages.skip_to(seq - 1);
-        let is_marker = headers.marker.is_some();
-        let (subject, body) = (&*subject, &*body);
-        let message = Incoming { time, subject, header_len, expires, is_marker, body };
-        self.put(core, message, &mut admission);
-        self.enforce(core, subject);
-        self.enforce_totals(core);
-        Ok(())
-    }
-
-    fn restore_consumer(
-        &mut self,
-        core: &mut Core,
+        log: &MessageLog,
         consumer: StoredConsumer,
     ) -> Result<(), ApiError> {
         let StoredConsumer { name, created, mut config, state } = consumer;
         let bad = |text: &str| failed(format!("failed to add consumer \"{name}\": {text}"));
-        if !crate::stream::config::is_name(&name) || self.consumers.slot_of(&name).is_some() {
+        if !crate::stream::config::is_name(&name) || self.slot_of(&name).is_some() {
             return Err(bad("invalid or duplicate name"));
         }
         if !state.is_valid() {
@@ -537,16 +535,16 @@ impl Stream {
         let rejected = |error: ApiError| bad(&error.description);
         // The checks of a configuration cover its name, and that `durable_name` agrees with it.
         config.name.clone_from(&name);
-        core.ledger.limit_consumer(self.account, &self.config, &mut config).map_err(rejected)?;
-        let config = config.check(&self.config, false).map_err(rejected)?;
+        core.ledger.limit_consumer(log.account, &log.config, &mut config).map_err(rejected)?;
+        let config = config.check(&log.config, false).map_err(rejected)?;
         // Sourcing consumers are exempt from the stream's limit, as at their creation. A backup
         // can be forged, so they are not exempt from the account's.
         let limit =
-            core.ledger.limits_of(self.account, &self.config).map_err(rejected)?.max_consumers;
-        let is_full = usize::try_from(limit).is_ok_and(|it| it > 0 && self.consumers.len() >= it);
+            core.ledger.limits_of(log.account, &log.config).map_err(rejected)?.max_consumers;
+        let is_full = usize::try_from(limit).is_ok_and(|max| max > 0 && self.len() >= max);
         let creator = if is_full { Principal::User } else { Principal::Source };
-        let slot = self.add_consumer(core, &name, config, creator).map_err(rejected)?;
-        let consumer = &mut self.consumers[slot];
+        let slot = self.add(core, log, &name, config, creator).map_err(rejected)?;
+        let consumer = &mut self[slot];
         consumer.restore_backup(Progress::from(state), core.clocks());
         if created > 0 {
             consumer.created = created;

@@ -19,6 +19,7 @@ use crate::api::streams::StreamState;
 use crate::api::{ApiResult, Client, Request, json_response};
 use crate::bus::{Destination, PublishOutcome, SNAPSHOTS};
 use crate::consumer::config::ConsumerConfig;
+use crate::consumer::table::Consumers;
 use crate::core::{Core, Job};
 use crate::error::{BAD_REQUEST, DELIVER_NOT_VALID, TOO_MANY_REQUESTS};
 use crate::jobs::{MESSAGE_OVERHEAD, STEP_BYTES, Step};
@@ -147,14 +148,14 @@ pub(crate) fn begin(
     let snapshot = Snapshot::new(core, bus, slot, stream, &params, client);
     let advisory = SnapshotAdvisory {
         stream: &stream.config.name,
-        state: stream.state(),
+        state: StreamState::of(stream),
         client: &snapshot.client,
     };
     let subject = format!("ADVISORY.STREAM.SNAPSHOT_CREATE.{}", stream.config.name);
     core.send_advisory(bus, stream.account, &subject, "advisory.v1.snapshot_create", &advisory);
     entry.insert(snapshot);
     jobs.wake(Job::Snapshot(slot));
-    json_response(&SnapshotResponse { config: &stream.config, state: stream.state() })
+    json_response(&SnapshotResponse { config: &stream.config, state: StreamState::of(stream) })
 }
 
 impl Streams {
@@ -206,8 +207,11 @@ impl Snapshot {
         let name = stream.config.name.clone();
         let ack_prefix = format!("$JS.SNAPSHOT.ACK.{name}.{}.", core.random_name(22));
         let subject = format!("{ack_prefix}>");
-        let consumers =
-            if params.no_consumers { Vec::new() } else { stream.stored_consumers(core) };
+        let consumers = if params.no_consumers {
+            Vec::new()
+        } else {
+            stored_consumers(&stream.consumers, core)
+        };
         let messages = &stream.messages;
         let state = StoredState {
             messages: messages.len(),
@@ -220,7 +224,7 @@ impl Snapshot {
         archive::begin(&mut plain, core.date(), &state);
         let copied = consumers.iter().map(|(name, _, state)| {
             let consumer = stream.consumers.slot_of(name).map(|slot| &stream.consumers[slot]);
-            state.memory_size() + consumer.map_or(0, |it| it.permit.amount())
+            state.memory_size() + consumer.map_or(0, |consumer| consumer.permit.amount())
         });
         let copied: usize = copied.sum();
         core.charge(copied / 64);
@@ -264,7 +268,7 @@ impl Snapshot {
         let outbox = &stream.commits.outbox;
         let has_responded = outbox.has_passed(*self.response.get_or_insert_with(|| outbox.end()));
         let Some(visible) = stream.visible(0, self.ticket).filter(|_| has_responded) else {
-            stream.park(core, Wait::Commit, Reader::Job(Job::Snapshot(self.slot)));
+            stream.log.park(core, Wait::Commit, Reader::Job(Job::Snapshot(self.slot)));
             return Ok(Step::Blocked(u64::MAX));
         };
         // A client's wildcard inbox subscription matches before it has subscribed for the chunks.
@@ -334,7 +338,7 @@ impl Snapshot {
                     break;
                 }
                 Err(wait) => {
-                    stream.park(core, wait, Reader::Job(Job::Snapshot(self.slot)));
+                    stream.log.park(core, wait, Reader::Job(Job::Snapshot(self.slot)));
                     self.is_blocked = true;
                     break;
                 }
@@ -400,18 +404,18 @@ impl Snapshot {
     }
 }
 
-impl Stream {
-    /// Copies the state of all consumers except direct ones.
-    fn stored_consumers(&self, core: &Core) -> Vec<(Rc<str>, ConsumerConfig, ConsumerState)> {
-        let consumers = self.consumers.iter();
-        let known = consumers.filter(|consumer| !consumer.config.direct);
-        let stored = known.map(|it| {
-            (
-                Rc::clone(&it.name),
-                (*it.config).clone(),
-                ConsumerState::from(it.backup_progress(core.clocks())),
-            )
-        });
-        stored.collect()
-    }
+/// Copies the state of all consumers except direct ones.
+fn stored_consumers(
+    consumers: &Consumers,
+    core: &Core,
+) -> Vec<(Rc<str>, ConsumerConfig, ConsumerState)> {
+    let known = consumers.iter().filter(|consumer| !consumer.config.direct);
+    let stored = known.map(|consumer| {
+        (
+            Rc::clone(&consumer.name),
+            (*consumer.config).clone(),
+            ConsumerState::from(consumer.backup_progress(core.clocks())),
+        )
+    });
+    stored.collect()
 }

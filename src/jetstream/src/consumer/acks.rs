@@ -1,5 +1,6 @@
 //! Consumer acknowledgements: ACK, NAK, in-progress, TERM and NXT.
 
+use base::ids::AccountId;
 use routing::router::Delivered;
 
 use super::config::AckPolicy;
@@ -9,7 +10,7 @@ use super::{Consumer, StreamRef};
 use crate::bus::Destination;
 use crate::core::{Core, MESSAGE_VISITS};
 use crate::operation::GatedBus;
-use crate::stream::Stream;
+use crate::stream::log::MessageLog;
 use crate::time::duration;
 
 /// Advisories about removed messages that a consumer sends before yielding.
@@ -102,86 +103,79 @@ fn delay(text: &[u8]) -> u64 {
     std::str::from_utf8(text).ok().and_then(duration).unwrap_or(0)
 }
 
-impl Stream {
-    /// Applies an acknowledgement, and confirms it if it has a reply subject.
-    pub(crate) fn on_ack(
+/// What an acknowledgement leaves for the stream to do.
+pub(crate) struct Applied<'a> {
+    /// The messages that the consumer no longer needs.
+    pub(crate) acked: Vec<u64>,
+    /// The pull request of a `+NXT`.
+    pub(crate) pull: Option<&'a [u8]>,
+}
+
+/// Sends "no responders", so that a synchronous ack need not time out.
+pub(crate) fn send_no_responders(
+    core: &mut Core,
+    bus: &mut GatedBus<'_>,
+    account: AccountId,
+    message: &Delivered,
+) {
+    let Some(reply) = &message.reply else { return };
+    let line = format!("Nats-Subject: {}\r\n", String::from_utf8_lossy(&message.subject));
+    core.send_status_when_committed(bus, Destination::response(account, reply), "503", &line);
+}
+
+impl Consumer {
+    /// Applies an acknowledgement, unless it must not be confirmed.
+    pub(crate) fn on_ack<'a>(
         &mut self,
         core: &mut Core,
         bus: &mut GatedBus<'_>,
+        log: &MessageLog,
         ack: AckSubject<'_>,
-        message: &Delivered,
-    ) {
-        let slot = self.consumers.slot_of(ack.consumer);
-        let expects_acks = |slot: u32| self.consumers[slot].config.ack_policy != AckPolicy::None;
-        let Some(slot) = slot.filter(|slot| expects_acks(*slot)) else {
-            return self.send_no_responders(core, bus, message);
-        };
-        let consumer = &mut self.consumers[slot];
+        message: &'a Delivered,
+    ) -> Option<Applied<'a>> {
         let seq = ack.stream_seq;
         let kind = AckKind::of(&message.body[message.header_len as usize..message.body.len() - 2]);
         // A crash may have undone the record of its delivery. The message will be delivered again,
         // so the client must not get a confirmation.
-        let is_unknown =
-            seq > consumer.delivered.stream_seq || consumer.may_be_skipped(&self.messages, seq);
+        let is_unknown = seq > self.delivered.stream_seq || self.may_be_skipped(&log.messages, seq);
         if is_unknown && matches!(kind, AckKind::Ack | AckKind::Next(_) | AckKind::Term(_)) {
-            return;
+            return None;
         }
-        consumer.active_at = core.now;
-        let is_pending = consumer.pending.contains_key(&seq) && !consumer.has_failed(seq);
-        let parent = StreamRef { account: self.account, name: &self.config.name };
+        self.active_at = core.now;
+        let is_pending = self.pending.contains_key(&seq) && !self.has_failed(seq);
+        let parent = log.stream_ref();
         let (mut acked, at) = (Vec::new(), core.date());
         match kind {
             AckKind::Ack | AckKind::Next(_) => {
-                consumer.sample(core, bus, parent, ack);
-                acked = consumer.acknowledge(core, seq, at);
+                self.sample(core, bus, parent, ack);
+                acked = self.acknowledge(core, seq, at);
             }
             AckKind::Nak(delay) if is_pending => {
-                consumer.record(core, Change::Delayed { seq, at, delay });
-                consumer.send_ack_advisory(core, bus, parent, ack, None);
+                self.record(core, Change::Delayed { seq, at, delay });
+                self.send_ack_advisory(core, bus, parent, ack, None);
             }
-            AckKind::Gone => consumer.on_holder_gone(core, seq, ack.deliveries),
+            AckKind::Gone => self.on_holder_gone(core, seq, ack.deliveries),
             AckKind::InProgress if is_pending => {
-                consumer.record(core, Change::InProgress { seq, at });
+                self.record(core, Change::InProgress { seq, at });
             }
             AckKind::Term(reason) => {
-                if !consumer.fail_on_term(core, seq, reason) {
-                    acked = consumer.acknowledge(core, seq, consumer.ack_floor.last_active.0);
+                if !self.fail_on_term(core, seq, reason) {
+                    acked = self.acknowledge(core, seq, self.ack_floor.last_active.0);
                 }
                 let reason = String::from_utf8_lossy(reason);
-                consumer.send_ack_advisory(core, bus, parent, ack, Some(&reason));
+                self.send_ack_advisory(core, bus, parent, ack, Some(&reason));
             }
             AckKind::Nak(_) | AckKind::InProgress | AckKind::Unknown => {}
         }
-        if consumer.has_demand() || consumer.has_own_work(core.now) {
-            consumer.wake(core, self.slot);
+        if self.has_demand() || self.has_own_work(core.now) {
+            self.wake(core, log.slot);
         }
-        consumer.arm(core, self.slot);
-        self.release(core, &acked);
-        match (kind, &message.reply) {
-            (AckKind::Next(request), Some(reply)) => {
-                self.pull(core, bus, slot, request.trim_ascii(), reply);
-            }
-            (_, Some(reply)) => {
-                bus.reply(self.account, reply, b"\r\n");
-            }
-            (_, None) => {}
-        }
+        self.arm(core, log.slot);
+        let pull =
+            if let AckKind::Next(request) = kind { Some(request.trim_ascii()) } else { None };
+        Some(Applied { acked, pull })
     }
 
-    /// Sends "no responders", so that a synchronous ack need not time out.
-    fn send_no_responders(&self, core: &mut Core, bus: &mut GatedBus<'_>, message: &Delivered) {
-        let Some(reply) = &message.reply else { return };
-        let line = format!("Nats-Subject: {}\r\n", String::from_utf8_lossy(&message.subject));
-        core.send_status_when_committed(
-            bus,
-            Destination::response(self.account, reply),
-            "503",
-            &line,
-        );
-    }
-}
-
-impl Consumer {
     /// Applies an ACK or a TERM. Returns the messages that it covers.
     fn acknowledge(&mut self, core: &mut Core, seq: u64, at: u64) -> Vec<u64> {
         if self.config.ack_policy != AckPolicy::All {

@@ -17,15 +17,16 @@ use serde::Deserialize;
 
 use super::Consumer;
 use super::state::{Change, Progress};
+use super::table::Consumers;
 use crate::bus::{DEAD_LETTER_ID, Destination};
 use crate::core::{Core, MESSAGE_VISITS};
 use crate::error::ApiError;
 use crate::operation::GatedBus;
 use crate::outbox::Outgoing;
 use crate::quotas::{Permit, Resource};
-use crate::stream::Stream;
 use crate::stream::bodies::{LoadedMessage, Wait};
 use crate::stream::headers::{extend_headers, line, number};
+use crate::stream::log::MessageLog;
 use crate::time::SECOND;
 
 /// The copies of one consumer that may await their PubAck, and their size in bytes. The copy that
@@ -327,52 +328,62 @@ impl Consumer {
     }
 }
 
-impl Stream {
+impl Consumer {
     /// Subscribes to the PubAcks of a consumer's copies, if it has any use for them. Doing so before
     /// the first failure lets the interest reach the other shards and servers in time.
-    pub(crate) fn open_dead_letters(&mut self, core: &mut Core, bus: &mut GatedBus<'_>, slot: u32) {
-        let consumer = &mut self.consumers[slot];
-        if consumer.options.dead_letter.is_none() && consumer.dead_letters.is_none() {
+    pub(crate) fn open_dead_letters(
+        &mut self,
+        core: &mut Core,
+        bus: &mut GatedBus<'_>,
+        log: &MessageLog,
+    ) {
+        if self.options.dead_letter.is_none() && self.dead_letters.is_none() {
             return;
         }
-        if consumer.dead_letters_mut().inbox.is_none() {
-            let inbox = format!("{REPLY_PREFIX}{}.{}.{slot}.", core.random_name(22), self.slot);
-            let id = bus.subscribe(self.account, &format!("{inbox}*.*"), None, DEAD_LETTER_ID);
-            consumer.subscriptions.extend(id);
-            consumer.dead_letters_mut().inbox = Some(inbox);
-            consumer.wake(core, self.slot);
+        if self.dead_letters_mut().inbox.is_none() {
+            let inbox =
+                format!("{REPLY_PREFIX}{}.{}.{}.", core.random_name(22), log.slot, self.slot);
+            let id = bus.subscribe(log.account, &format!("{inbox}*.*"), None, DEAD_LETTER_ID);
+            self.subscriptions.extend(id);
+            self.dead_letters_mut().inbox = Some(inbox);
+            self.wake(core, log.slot);
         }
     }
 
-    /// Sends the copies that are due, within the turn's budget.
-    pub(super) fn send_dead_letters(&mut self, core: &mut Core, bus: &mut GatedBus<'_>, slot: u32) {
-        self.open_dead_letters(core, bus, slot);
-        let Some(dead) = &mut self.consumers[slot].dead_letters else { return };
+    /// Sends the copies that are due, within the turn's budget. Returns the messages that turn out
+    /// to need no copy, and now count as acknowledged.
+    pub(crate) fn send_dead_letters(
+        &mut self,
+        core: &mut Core,
+        bus: &mut GatedBus<'_>,
+        log: &mut MessageLog,
+    ) -> Vec<u64> {
+        self.open_dead_letters(core, bus, log);
+        let Some(dead) = &mut self.dead_letters else { return Vec::new() };
         dead.expire(core.now);
         let mut acked = Vec::new();
-        while let Some(seq) = self.consumers[slot].dead_letters_mut().next_due(core.now) {
-            if let Err(wait) = self.send_dead_letter(core, bus, (slot, seq), &mut acked) {
-                self.park_consumer(core, slot, wait);
+        while let Some(seq) = self.dead_letters_mut().next_due(core.now) {
+            if let Err(wait) = self.send_dead_letter(core, bus, log, seq, &mut acked) {
+                self.park(core, log, wait);
                 break;
             }
             core.charge(4 * MESSAGE_VISITS);
             if core.is_budget_spent() {
-                self.consumers[slot].wake(core, self.slot);
+                self.wake(core, log.slot);
                 break;
             }
         }
-        self.release(core, &acked);
-        let consumer = &mut self.consumers[slot];
-        if let Some(warning) = consumer.dead_letters_mut().warning.take() {
+        if let Some(warning) = self.dead_letters_mut().warning.take() {
             tracing::warn!(
                 "JetStream consumer '{} > {} > {}' cannot store a dead letter under '{}.>', and \
                  keeps trying: {warning}",
-                self.account_name,
-                self.config.name,
-                consumer.name,
-                consumer.options.dead_letter.as_deref().unwrap_or_default(),
+                log.account_name,
+                log.config.name,
+                self.name,
+                self.options.dead_letter.as_deref().unwrap_or_default(),
             );
         }
+        acked
     }
 
     /// Makes one attempt. A message that turns out to need no copy may be added to `acked`.
@@ -380,101 +391,105 @@ impl Stream {
         &mut self,
         core: &mut Core,
         bus: &mut GatedBus<'_>,
-        (slot, seq): (u32, u64),
+        log: &MessageLog,
+        seq: u64,
         acked: &mut Vec<u64>,
     ) -> Result<(), Wait> {
         // While nothing commits, the retries of all consumers would pile up.
-        if self.commits.outbox.memory_size() >= IN_FLIGHT_BYTES_MAX {
+        if log.commits.outbox.memory_size() >= IN_FLIGHT_BYTES_MAX {
             return Err(Wait::Commit);
         }
-        let Some(stored) = self.messages.get(seq)? else {
-            let consumer = &mut self.consumers[slot];
-            consumer.mark_acked(seq);
-            consumer.log_removed(core, seq);
-            consumer.wake(core, self.slot);
+        let Some(stored) = log.messages.get(seq)? else {
+            self.mark_acked(seq);
+            self.log_removed(core, seq);
+            self.wake(core, log.slot);
             return Ok(());
         };
-        let is_intact = self.read_uncommitted_body(core, &stored)?;
+        let is_intact = log.read_uncommitted_body(core, &stored)?;
         let message = LoadedMessage { stored: &stored, body: &core.body };
         let block = if is_intact { message.headers() } else { b"" };
         let hops = headers::value(block, HOPS.as_bytes()).and_then(number).unwrap_or(0);
-        let consumer = &mut self.consumers[slot];
-        let failure = consumer.dead_letters_mut().letters[&seq].failure.clone();
-        let Some(prefix) = consumer.options.dead_letter.as_ref().filter(|_| hops < HOPS_MAX) else {
+        let failure = self.dead_letters_mut().letters[&seq].failure.clone();
+        let Some(prefix) = self.options.dead_letter.as_ref().filter(|_| hops < HOPS_MAX) else {
             // The failure has the effect that it would have had without the option.
             if failure.term.is_some() {
-                consumer.mark_acked(seq);
-                consumer.log_removed(core, seq);
+                self.mark_acked(seq);
+                self.log_removed(core, seq);
                 acked.push(seq);
             } else {
-                consumer.record(core, Change::Exhausted { seq });
+                self.record(core, Change::Exhausted { seq });
             }
-            consumer.wake(core, self.slot);
+            self.wake(core, log.slot);
             return Ok(());
         };
         let subject = [prefix.as_bytes(), b".", &stored.subject].concat();
         let problem = if !is_intact {
             Some("it is corrupt")
-        } else if !bus.has_interest(self.account, &subject, None) {
+        } else if !bus.has_interest(log.account, &subject, None) {
             Some("no stream of the account has its subject")
         } else {
             None
         };
         if let Some(problem) = problem {
-            let dead = consumer.dead_letters_mut();
+            let dead = self.dead_letters_mut();
             dead.start(seq, 0, core.now);
             dead.fail(seq, problem, core.now);
             return Ok(());
         }
         let origin = Origin {
-            stream: &self.config.name,
-            consumer: &consumer.name,
-            deliveries: consumer.delivery_count(seq),
+            stream: &log.config.name,
+            consumer: &self.name,
+            deliveries: self.delivery_count(seq),
             hops,
             failure: &failure,
         };
         let (header_len, body) = encode_copy(message, &origin);
-        let dead = consumer.dead_letters_mut();
+        let dead = self.dead_letters_mut();
         let inbox = dead.inbox.as_ref().expect("the consumer is subscribed");
         let reply = format!("{inbox}{seq}.{}", failure.at);
-        let to = Destination::new(Principal::Delivery, self.account, &subject);
+        let to = Destination::new(Principal::Delivery, log.account, &subject);
         bus.request(Outgoing { to, reply: Some(reply.as_bytes()), header_len, body: &body });
         dead.start(seq, body.len(), core.now);
         Ok(())
     }
+}
 
+impl Consumers {
     /// Handles the reply to a copy. Other subscribers of the copy's subject may reply too, so
-    /// anything but a PubAck is ignored.
-    pub(crate) fn on_dead_letter_reply(&mut self, core: &mut Core, message: &Delivered) {
-        let Some(ReplySubject { consumer, seq, at, .. }) = ReplySubject::parse(&message.subject)
-        else {
-            return;
-        };
-        let Some(consumer) = self.consumers.get_mut(consumer) else { return };
-        let Some(dead) = &mut consumer.dead_letters else { return };
+    /// anything but a PubAck is ignored. Returns the message that now counts as acknowledged.
+    pub(crate) fn on_dead_letter_reply(
+        &mut self,
+        core: &mut Core,
+        log: &MessageLog,
+        message: &Delivered,
+    ) -> Option<u64> {
+        let ReplySubject { consumer, seq, at, .. } = ReplySubject::parse(&message.subject)?;
+        let consumer = self.get_mut(consumer)?;
+        let dead = consumer.dead_letters.as_mut()?;
         // The slots may have been reused, or the message redriven, while the reply was queued.
         let is_current =
             dead.inbox.as_ref().is_some_and(|inbox| message.subject.starts_with(inbox.as_bytes()))
                 && dead.letters.get(&seq).is_some_and(|letter| letter.failure.at == at);
         if !is_current {
-            return;
+            return None;
         }
         let payload = &message.body[message.header_len as usize..];
         core.charge(payload.len() / 16);
         match serde_json::from_slice(payload).unwrap_or_default() {
             PubAck { error: Some(error), .. } => {
                 dead.fail(seq, &printable(error.description.as_bytes()), core.now);
-                consumer.wake(core, self.slot);
+                consumer.wake(core, log.slot);
             }
             PubAck { stream, seq: 1.., .. } if !stream.is_empty() => {
                 dead.metrics.total += 1;
                 consumer.mark_acked(seq);
                 consumer.log_removed(core, seq);
-                consumer.wake(core, self.slot);
-                self.release(core, &[seq]);
+                consumer.wake(core, log.slot);
+                return Some(seq);
             }
             PubAck { .. } => {}
         }
+        None
     }
 }
 

@@ -21,9 +21,9 @@ use crate::bus::{Destination, PublishOutcome};
 use crate::core::{Core, MESSAGE_VISITS};
 use crate::operation::GatedBus;
 use crate::outbox::Outgoing;
-use crate::stream::Stream;
 use crate::stream::bodies::{Evicted, LoadedMessage, Reader, Wait};
 use crate::stream::headers::{extend_headers, line};
+use crate::stream::log::MessageLog;
 
 /// Messages that a consumer delivers before yielding.
 const DELIVERIES_PER_TURN: usize = 256;
@@ -76,74 +76,71 @@ pub(crate) struct PinAdvisory<'a> {
     pub(crate) reason: &'a str,
 }
 
-impl Stream {
-    /// Delivers a consumer's available messages, within the turn's budget.
-    pub(crate) fn serve(&mut self, slot: u32, core: &mut Core, bus: &mut GatedBus<'_>) {
-        self.check_for_losses(core);
-        let stream_slot = self.slot;
-        let has_failed = self.has_failed(core);
-        let Some(consumer) = self.consumers.get_mut(slot) else { return };
-        consumer.is_ready = self.tasks.is_running() || self.tasks.has_request;
-        if consumer.is_ready {
-            return self.tasks.deferred_consumers.push(slot);
+impl Consumer {
+    /// Delivers the available messages, within the turn's budget. Returns those that need no
+    /// acknowledgement, or `None` if the account has no JetStream.
+    pub(crate) fn deliver(
+        &mut self,
+        core: &mut Core,
+        bus: &mut GatedBus<'_>,
+        log: &mut MessageLog,
+    ) -> Option<Vec<u64>> {
+        let parent = log.stream_ref();
+        self.report_terminated(core, bus, parent, log.slot);
+        if core.ledger.is_disabled(log.account) {
+            return None;
         }
-        let parent = StreamRef { account: self.account, name: &self.config.name };
-        consumer.report_terminated(core, bus, parent, stream_slot);
-        if core.ledger.is_disabled(self.account) {
-            return;
-        }
-        consumer.check_binding(core, bus, self.account, stream_slot);
-        consumer.drop_abandoned_pulls(core);
-        let is_due = !consumer.is_paused(core.date()) && consumer.delayed_until <= core.now;
+        self.check_binding(core, bus, log.account, log.slot);
+        self.drop_abandoned_pulls(core);
+        let is_due = !self.is_paused(core.date()) && self.delayed_until <= core.now;
         // A failed disk records no acknowledgement. After a restart, a message would then follow
         // its successor.
-        let may_reorder = consumer.keys.is_some() && has_failed;
+        let has_failed = log.has_failed(core);
+        let may_reorder = self.keys.is_some() && has_failed;
         // Nor does it record a redelivery. The messages stay pending until the restart.
         if has_failed
-            && consumer.persistence.is_some()
+            && self.persistence.is_some()
             && !base::planted::is("a failed store redelivers")
         {
-            consumer.redeliveries.clear();
+            self.redeliveries.clear();
         }
         let mut acked = Vec::new();
-        if is_due && !may_reorder && !self.is_leaving(core) && self.is_announced(core, slot) {
+        if is_due && !may_reorder && !log.is_leaving(core) && self.is_announced(core, log) {
             let mut served = 0;
-            while self.deliver_one(slot, core, bus, &mut acked) == Flow::Continue {
+            while self.deliver_one(core, bus, log, &mut acked) == Flow::Continue {
                 served += 1;
                 core.charge_work(base::work::STREAM_DELIVERY);
-                core.charge(self.consumers[slot].waiting.len() / 32);
+                core.charge(self.waiting.len() / 32);
                 if served == DELIVERIES_PER_TURN || core.is_budget_spent() {
-                    self.consumers[slot].wake(core, stream_slot);
+                    self.wake(core, log.slot);
                     break;
                 }
             }
         } else {
-            self.consumers[slot].evicted = None;
+            self.evicted = None;
         }
         if !acked.is_empty() {
             // One record covers all deliveries of the turn.
-            let consumer = &mut self.consumers[slot];
-            let last = consumer.delivered;
+            let last = self.delivered;
             let (seq, consumer_seq, at) = (last.stream_seq, last.consumer_seq, last.last_active.0);
-            consumer.log(core, Change::Advanced { seq, consumer_seq, at });
+            self.log(core, Change::Advanced { seq, consumer_seq, at });
         }
-        self.release(core, &acked);
-        if self.is_complete && !self.is_leaving(core) && !self.has_failed(core) {
-            self.search_backlogs(core, slot);
-            self.send_dead_letters(core, bus, slot);
-        }
-        let consumer = &mut self.consumers[slot];
-        if self.config.num_replicas > 1 {
-            consumer.record_skipped(core);
-        }
-        consumer.end_no_wait_pulls(core, bus, self.account);
-        consumer.arm(core, stream_slot);
+        Some(acked)
     }
 
-    /// Whether the response to a consumer's creation has been sent. If not, parks the consumer.
-    fn is_announced(&mut self, core: &mut Core, slot: u32) -> bool {
-        let outbox = &self.commits.outbox;
-        let announcement = &mut self.consumers[slot].announcement;
+    /// Ends a round of deliveries, once retention has been applied to them, and arms the timer.
+    pub(crate) fn end_round(&mut self, core: &mut Core, bus: &mut GatedBus<'_>, log: &MessageLog) {
+        if log.config.num_replicas > 1 {
+            self.record_skipped(core);
+        }
+        self.end_no_wait_pulls(core, bus, log.account);
+        self.arm(core, log.slot);
+    }
+
+    /// Whether the response to the consumer's creation has been sent. If not, parks the consumer.
+    fn is_announced(&mut self, core: &mut Core, log: &mut MessageLog) -> bool {
+        let outbox = &log.commits.outbox;
+        let announcement = &mut self.announcement;
         let position = match *announcement {
             Announcement::Sent => return true,
             Announcement::Relayed => return false,
@@ -155,25 +152,25 @@ impl Stream {
             return true;
         }
         *announcement = Announcement::Held(position);
-        self.park_consumer(core, slot, Wait::Commit);
+        self.park(core, log, Wait::Commit);
         false
     }
 
-    /// What a consumer's next delivery needs if its message has committed.
-    fn needs_of(&self, core: &Core, consumer: &Consumer) -> Needs {
+    /// What the next delivery needs if its message has committed.
+    fn next_needs(&self, core: &Core, log: &MessageLog) -> Needs {
         if base::planted::is("a delivery waits for no quorum") {
             return Needs::Order;
         }
         let is_confirmed =
-            self.commits.confirmed_at == Some(core.now) && consumer.sends_before_recording();
-        let needs_record = consumer.is_counted() && consumer.persistence.is_some();
+            log.commits.confirmed_at == Some(core.now) && self.sends_before_recording();
+        let needs_record = self.is_counted() && self.persistence.is_some();
         // A rollback would bring the removed message back, behind the client's position.
-        let reveals_removal = consumer.has_passed_removal
-            && consumer.is_resumed_by_client()
-            && self.commits.removed_at > self.visible_ticket();
-        if (needs_record || reveals_removal) && self.awaits_commits(core) {
+        let reveals_removal = self.has_passed_removal
+            && self.is_resumed_by_client()
+            && log.commits.removed_at > log.visible_ticket();
+        if (needs_record || reveals_removal) && log.awaits_commits(core) {
             Needs::Commit
-        } else if self.commits.is_replicated && !is_confirmed {
+        } else if log.commits.is_replicated && !is_confirmed {
             Needs::Leadership
         } else {
             Needs::Order
@@ -183,79 +180,78 @@ impl Stream {
     /// Selects the next message and reads its body into `core.body`.
     fn find_next(
         &mut self,
-        slot: u32,
         core: &mut Core,
         bus: &mut GatedBus<'_>,
+        log: &mut MessageLog,
     ) -> Result<Next, Flow> {
-        let needs = self.needs_of(core, &self.consumers[slot]);
-        let consumer = &mut self.consumers[slot];
-        let evicted = consumer.evicted.take().filter(|evicted| evicted.meta.seq == consumer.next);
-        let pull_index = match &consumer.push {
+        let needs = self.next_needs(core, log);
+        let evicted = self.evicted.take().filter(|evicted| evicted.meta.seq == self.next);
+        let pull_index = match &self.push {
             Some(push) if !push.is_bound || push.is_stalled() => return Err(Flow::Stop),
             Some(_) => None,
-            None => Some(consumer.next_pull().ok_or(Flow::Stop)?),
+            None => Some(self.next_pull().ok_or(Flow::Stop)?),
         };
         // Timers fire up to a millisecond late, when the client has already abandoned the request.
         if let Some(pull_index) = pull_index
-            && consumer.waiting[pull_index].is_expired(core.now)
+            && self.waiting[pull_index].is_expired(core.now)
         {
-            consumer.end_pull(core, bus, self.account, pull_index, "408 Request Timeout");
+            self.end_pull(core, bus, log.account, pull_index, "408 Request Timeout");
             return Err(Flow::Continue);
         }
-        let is_held = needs != Needs::Order || !consumer.window.is_empty();
-        let deliveries = &self.commits.deliveries;
+        let is_held = needs != Needs::Order || !self.window.is_empty();
+        let deliveries = &log.commits.deliveries;
         if is_held
-            && (consumer.available() > 0 || evicted.is_some())
-            && !deliveries.has_room(core, self.account, &consumer.window, bus)
+            && (self.available() > 0 || evicted.is_some())
+            && !deliveries.has_room(core, log.account, &self.window, bus)
         {
-            consumer.evicted = evicted;
-            return Err(self.park_consumer(core, slot, Wait::Commit));
+            self.evicted = evicted;
+            return Err(self.park(core, log, Wait::Commit));
         }
-        if let Some(evicted) = evicted.filter(|copy| consumer.may_deliver(core.now, &copy.meta)) {
-            return self.next_evicted(core, slot, pull_index, evicted, needs);
+        if let Some(evicted) = evicted.filter(|copy| self.may_deliver(core.now, &copy.meta)) {
+            return self.next_evicted(core, log, pull_index, evicted, needs);
         }
-        let Ok(pick) = consumer.pick(core, &self.messages) else {
-            return Err(self.park_consumer(core, slot, Wait::Disk));
+        let Ok(pick) = self.pick(core, &log.messages) else {
+            return Err(self.park(core, log, Wait::Disk));
         };
         let (seq, deliveries, stored) = match pick {
             Pick::Nothing => return Err(Flow::Stop),
             Pick::Blocked => {
-                consumer.end_blocked_pulls(core, bus, self.account);
+                self.end_blocked_pulls(core, bus, log.account);
                 return Err(Flow::Stop);
             }
             Pick::Skipped => return Err(Flow::Continue),
             Pick::Removed { seq } => {
-                consumer.log_removed(core, seq);
+                self.log_removed(core, seq);
                 return Err(Flow::Continue);
             }
             Pick::Exhausted { seq } => {
-                let parent = StreamRef { account: self.account, name: &self.config.name };
-                consumer.exhaust(core, bus, parent, seq);
+                let parent = log.stream_ref();
+                self.exhaust(core, bus, parent, seq);
                 return Err(Flow::Continue);
             }
             Pick::Message { seq, deliveries, stored } => (seq, deliveries, stored),
         };
-        if let Some(at) = consumer.paced_until(core.now, stored.time) {
-            consumer.delayed_until = at;
+        if let Some(at) = self.paced_until(core.now, stored.time) {
+            self.delayed_until = at;
             return Err(Flow::Stop);
         }
-        let shares_entry = is_held && !consumer.sends_before_recording();
-        let (found, needs) = if shares_entry && !self.is_visible(seq) && !self.has_failed(core) {
-            (self.read_uncommitted_body(core, &stored).map_err(Wait::from), Needs::Commit)
+        let shares_entry = is_held && !self.sends_before_recording();
+        let (found, needs) = if shares_entry && !log.is_visible(seq) && !log.has_failed(core) {
+            (log.read_uncommitted_body(core, &stored).map_err(Wait::from), Needs::Commit)
         } else {
-            (self.read_body(core, &stored), needs)
+            (log.read_body(core, &stored), needs)
         };
         match found {
             Ok(true) => Ok(Next { pull_index, seq, deliveries, stored, is_evicted: false, needs }),
             Ok(false) => {
-                self.consumers[slot].skip(seq, &stored.subject);
+                self.skip(seq, &stored.subject);
                 Err(Flow::Continue)
             }
             Err(wait) => {
                 if wait == Wait::Commit {
-                    self.await_commit(seq);
+                    log.await_commit(seq);
                 }
-                Err(self.park_consumer(core, slot, wait))
+                Err(self.park(core, log, wait))
             }
         }
     }
@@ -264,114 +260,113 @@ impl Stream {
     fn next_evicted(
         &mut self,
         core: &mut Core,
-        slot: u32,
+        log: &mut MessageLog,
         pull_index: Option<usize>,
         evicted: Rc<Evicted>,
         needs: Needs,
     ) -> Result<Next, Flow> {
         let seq = evicted.meta.seq;
-        if !self.is_visible(seq) {
-            self.consumers[slot].evicted = Some(evicted);
-            return Err(self.park_consumer(core, slot, Wait::Commit));
+        if !log.is_visible(seq) {
+            self.evicted = Some(evicted);
+            return Err(self.park(core, log, Wait::Commit));
         }
         core.body.clone_from(&evicted.body);
         let stored = evicted.meta.clone();
         Ok(Next { pull_index, seq, deliveries: 1, stored, is_evicted: true, needs })
     }
 
-    /// Parks a consumer once, although it may run again before it is woken.
-    pub(super) fn park_consumer(&mut self, core: &mut Core, slot: u32, wait: Wait) -> Flow {
-        if !std::mem::replace(&mut self.consumers[slot].is_parked[wait as usize], true) {
-            self.park(core, wait, Reader::Consumer(self.slot, slot, wait));
+    /// Parks the consumer once, although it may run again before it is woken.
+    pub(super) fn park(&mut self, core: &mut Core, log: &mut MessageLog, wait: Wait) -> Flow {
+        if !std::mem::replace(&mut self.is_parked[wait as usize], true) {
+            log.park(core, wait, Reader::Consumer(log.slot, self.slot, wait));
         }
         Flow::Stop
     }
 
     fn deliver_one(
         &mut self,
-        slot: u32,
         core: &mut Core,
         bus: &mut GatedBus<'_>,
+        log: &mut MessageLog,
         acked: &mut Vec<u64>,
     ) -> Flow {
         let Next { pull_index, seq, deliveries, stored, is_evicted, needs } =
-            match self.find_next(slot, core, bus) {
+            match self.find_next(core, bus, log) {
                 Ok(next) => next,
                 Err(flow) => return flow,
             };
-        let (account, name) = (self.account, &*self.config.name);
-        let consumer = &mut self.consumers[slot];
+        let (account, name) = (log.account, &*log.config.name);
         if let Some(pull_index) = pull_index
-            && consumer.has_lost_pin(pull_index)
+            && self.has_lost_pin(pull_index)
         {
-            consumer.end_pull(core, bus, account, pull_index, "423 Nats-Wrong-Pin-Id");
+            self.end_pull(core, bus, account, pull_index, "423 Nats-Wrong-Pin-Id");
             return Flow::Continue;
         }
         // A held delivery finds out too late that nobody receives it, so check once per turn.
-        let is_held = needs != Needs::Order || !consumer.window.is_empty();
+        let is_held = needs != Needs::Order || !self.window.is_empty();
         if let Some(pull_index) = pull_index
-            && let pull = &consumer.waiting[pull_index]
+            && let pull = &self.waiting[pull_index]
             && ((is_held && (pull.sent == 0 || pull.last_sent != core.now))
-                || consumer.is_pinned_next(pull_index)
+                || self.is_pinned_next(pull_index)
                 || pull.has_gateway_prefix())
             && !pull.has_interest(bus, account, core.now)
         {
-            return consumer.on_no_interest(core, account, self.slot, Some(pull_index));
+            return self.on_no_interest(core, account, log.slot, Some(pull_index));
         }
         // A redriven message is pending, although its delivery count starts again.
-        let is_new = deliveries == 1 && !consumer.pending.contains_key(&seq);
-        let left = consumer.num_pending.saturating_sub(u64::from(is_new && !is_evicted));
-        let (reply, size) = consumer.encode_reply(core, &stored, deliveries, left);
-        let holder_len = consumer.holder_header_len(&stored, bus.max_payload());
+        let is_new = deliveries == 1 && !self.pending.contains_key(&seq);
+        let left = self.num_pending.saturating_sub(u64::from(is_new && !is_evicted));
+        let (reply, size) = self.encode_reply(core, &stored, deliveries, left);
+        let holder_len = self.holder_header_len(&stored, bus.max_payload());
         let size = size + holder_len.unwrap_or(0) as u64;
         if let Some(pull_index) = pull_index
-            && consumer.waiting[pull_index].bytes_left.is_some_and(|left| left < size)
+            && self.waiting[pull_index].bytes_left.is_some_and(|left| left < size)
         {
             core.scratch = reply;
-            consumer.end_pull(core, bus, account, pull_index, "409 Message Size Exceeds MaxBytes");
+            self.end_pull(core, bus, account, pull_index, "409 Message Size Exceeds MaxBytes");
             return Flow::Continue;
         }
         let pin = pull_index.and_then(|pull_index| {
-            consumer.pin_for(pull_index, core, bus, StreamRef { account, name })
+            self.pin_for(pull_index, core, bus, StreamRef { account, name })
         });
         let to = match pull_index {
-            Some(pull_index) => Destination::response(account, &consumer.waiting[pull_index].reply),
+            Some(pull_index) => Destination::response(account, &self.waiting[pull_index].reply),
             None => {
-                let subject = consumer.config.deliver_subject.as_bytes();
+                let subject = self.config.deliver_subject.as_bytes();
                 Destination::new(Principal::Delivery, account, subject)
             }
         };
         let found = LoadedMessage { stored: &stored, body: &core.body };
         let (header_len, body) =
-            encode_body(found, consumer.config.headers_only, pin.as_deref(), holder_len.is_some());
+            encode_body(found, self.config.headers_only, pin.as_deref(), holder_len.is_some());
         let message = Outgoing { to, reply: Some(&reply), header_len, body: &body };
         let kind = if is_new { Kind::Delivery } else { Kind::Redelivery };
-        let sent = consumer.window.send(core.now, bus, message, kind, needs);
+        let sent = self.window.send(core.now, bus, message, kind, needs);
         core.scratch = reply;
         if sent == PublishOutcome::NoInterest {
-            return consumer.on_no_interest(core, account, self.slot, pull_index);
+            return self.on_no_interest(core, account, log.slot, pull_index);
         }
         let at = core.date();
-        let change = match consumer.keys.as_ref().filter(|_| is_new) {
+        let change = match self.keys.as_ref().filter(|_| is_new) {
             Some(keys) => Change::DeliveredWithKey { seq, at, key: keys.key_of(&stored.subject) },
             None => Change::Delivered { seq, deliveries, at },
         };
-        consumer.apply(change, core.clocks());
-        consumer.num_pending = left;
+        self.apply(change, core.clocks());
+        self.num_pending = left;
         // Later deliveries follow this one, so they need not wait for the removal themselves.
-        consumer.has_passed_removal = false;
-        consumer.update_pace(core.now, stored.time, size);
-        if consumer.config.ack_policy == AckPolicy::None {
+        self.has_passed_removal = false;
+        self.update_pace(core.now, stored.time, size);
+        if self.config.ack_policy == AckPolicy::None {
             acked.push(seq);
         } else {
-            consumer.log(core, change);
+            self.log(core, change);
         }
         match pull_index {
-            Some(pull_index) => consumer.charge_pull(core, bus, account, pull_index, size),
-            None => consumer.charge_window(core, bus, StreamRef { account, name }, size),
+            Some(pull_index) => self.charge_pull(core, bus, account, pull_index, size),
+            None => self.charge_window(core, bus, StreamRef { account, name }, size),
         }
         if sent == PublishOutcome::Slow {
-            consumer.delayed_until = core.now + SLOW_BACKOFF;
+            self.delayed_until = core.now + SLOW_BACKOFF;
             return Flow::Stop;
         }
         Flow::Continue

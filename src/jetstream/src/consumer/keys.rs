@@ -23,9 +23,9 @@ use super::state::{Change, Progress};
 use super::{Consumer, Pick};
 use crate::core::{Core, MESSAGE_VISITS};
 use crate::quotas::{Permit, Resource};
-use crate::stream::Stream;
 use crate::stream::bodies::Wait;
 use crate::stream::filters::any_matches;
+use crate::stream::log::MessageLog;
 use crate::stream::messages::Messages;
 use crate::stream::scan::SEARCH_EFFORT_MAX;
 
@@ -411,22 +411,19 @@ impl Consumer {
         let open = keys.consumer_seqs.first().map(|(seq, _)| seq.saturating_sub(1));
         self.raise_floor(open.unwrap_or(self.delivered.consumer_seq), stream_seq);
     }
-}
 
-impl Stream {
     /// Finds the first message of each backlog, within the turn's budget. Doing so without a waiting
     /// worker keeps the ack floor exact, and takes disk reads off the path of the next delivery.
-    pub(super) fn search_backlogs(&mut self, core: &mut Core, slot: u32) {
-        let consumer = &mut self.consumers[slot];
+    pub(crate) fn search_backlogs(&mut self, core: &mut Core, log: &mut MessageLog) {
         loop {
-            match consumer.search_backlog(core, &self.messages) {
-                Ok(true) if core.is_budget_spent() => return consumer.wake(core, self.slot),
+            match self.search_backlog(core, &log.messages) {
+                Ok(true) if core.is_budget_spent() => return self.wake(core, log.slot),
                 Ok(true) => {}
                 Ok(false) => return,
                 Err(Pending) => break,
             }
         }
-        self.park_consumer(core, slot, Wait::Disk);
+        self.park(core, log, Wait::Disk);
     }
 }
 

@@ -12,6 +12,7 @@ mod disconnect;
 pub(super) mod handover;
 pub(super) mod held;
 mod keys;
+pub(super) mod lifecycle;
 pub(super) mod options;
 pub(super) mod pacing;
 pub(super) mod persist;

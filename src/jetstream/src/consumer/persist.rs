@@ -5,18 +5,19 @@
 
 use base::fields::{Fields, Reader};
 use base::ids::AccountId;
-use storage::Partition;
+use storage::{Health, Partition};
 
 use super::config::{ConsumerConfig, DeliverPolicy};
 use super::dead_letter::Failure;
 use super::keys::KeyAt;
 use super::state::{Change, Progress};
+use super::table::Consumers;
 use super::{Consumer, SequencePair};
-use crate::core::{Core, Event};
+use crate::core::Core;
 use crate::json::Stamp;
 use crate::quotas::Resource;
-use crate::stream::Stream;
-use crate::stream::table::{Definition, Key};
+use crate::stream::log::MessageLog;
+use crate::stream::table::Key;
 
 /// The fewest changes between two checkpoints.
 const CHANGES_MIN: usize = 256;
@@ -45,9 +46,27 @@ impl ConsumerConfig {
     const fn is_backed_up(&self) -> bool {
         !self.durable_name.is_empty() && !self.direct
     }
+
+    /// Whether the state of a consumer with this configuration goes into the stream's table.
+    pub(crate) fn is_persisted_in(&self, core: &Core, log: &MessageLog) -> bool {
+        // Clients read buckets with ordered consumers, which must work on a full or failed disk.
+        let is_writable =
+            matches!(core.health, Health::Ok | Health::Congested) && !log.commits.is_full;
+        log.is_persisted
+            && self.is_persisted(core.options.is_replicated)
+            && (is_writable || !self.is_ordered())
+            && !(self.is_ordered() && base::planted::is("a step-down drops ordered consumers"))
+    }
 }
 
 impl Consumer {
+    /// Schedules a catalog update after a change of the definition, if the catalog keeps it.
+    pub(crate) fn on_changed(&self, core: &mut Core, log: &MessageLog) {
+        if self.config.is_backed_up() {
+            log.request_consumer_backup(core);
+        }
+    }
+
     /// Persists a change that has been applied.
     pub(crate) fn log(&mut self, core: &Core, change: Change<'_>) {
         // The interval grows with the state, so checkpoints add a constant cost per change.
@@ -130,32 +149,13 @@ impl Consumer {
     }
 }
 
-impl Stream {
-    /// Whether this is the leader of a clustered stream, whose consumer definitions the catalog
-    /// keeps.
-    pub(crate) fn backs_up_consumers(&self, core: &Core) -> bool {
-        self.is_persisted && core.options.is_replicated
-    }
-
-    /// Schedules a catalog update if consumers with `config` are backed up.
-    pub(crate) fn on_consumer_changed(&self, core: &mut Core, config: &ConsumerConfig) {
-        if config.is_backed_up() {
-            self.request_consumer_backup(core);
-        }
-    }
-
-    pub(crate) fn request_consumer_backup(&self, core: &mut Core) {
-        if self.backs_up_consumers(core) {
-            core.events.push(Event::ConsumersChanged(self.group));
-        }
-    }
-
+impl Consumers {
     /// The definitions of the durable consumers in name order, one line of JSON each. Those that do
     /// not fit in `bytes_max` are omitted, with one warning.
-    pub(crate) fn encode_consumers(&mut self, core: &Core, bytes_max: usize) -> String {
+    pub(crate) fn encode(&mut self, core: &Core, log: &MessageLog, bytes_max: usize) -> String {
         let (mut lines, mut omitted) = (String::new(), 0);
-        core.charge(self.consumers.len());
-        for consumer in self.consumers.by_name().filter(|it| it.config.is_backed_up()) {
+        core.charge(self.len());
+        for consumer in self.by_name().filter(|consumer| consumer.config.is_backed_up()) {
             // This bounds the work for a stream with very many consumers.
             if omitted == OMITTED_MAX {
                 break;
@@ -169,60 +169,52 @@ impl Stream {
                 omitted += 1;
             }
         }
-        if !std::mem::replace(&mut self.has_omitted_consumers, omitted > 0) && omitted > 0 {
+        if !std::mem::replace(&mut self.has_omitted, omitted > 0) && omitted > 0 {
             tracing::warn!(
                 "JetStream stream '{} > {}' has too many or too large durable consumers. Some will \
                  not survive the loss of all its replicas",
-                self.account_name,
-                self.config.name
+                log.account_name,
+                log.config.name
             );
         }
         lines
     }
 
-    /// Gives a stream that has restarted empty the consumers from
-    /// [`encode_consumers`](Self::encode_consumers).
-    pub(crate) fn recreate_consumers(&mut self, core: &mut Core, lines: &str) {
-        for line in lines.lines() {
-            match serde_json::from_str::<(u64, ConsumerConfig)>(line) {
-                Ok((created, mut config)) if self.consumers.slot_of(name_of(&config)).is_none() => {
-                    if config.sourcing {
-                        // Its start was a sequence of the lost messages.
-                        (config.deliver_policy, config.opt_start_seq) = (DeliverPolicy::All, 0);
-                        config.opt_start_time = None;
-                        // Its subscriber would take the new messages for those that it has copied,
-                        // and acknowledge them. It must ask again, and learn the new identity.
-                        config.deliver_subject = format!("$JS.S.{}", core.random_name(8));
-                    }
-                    let name = name_of(&config).to_owned();
-                    let slot = self.insert_consumer(core, &name, config);
-                    self.consumers[slot].created = created;
-                    self.seek_to_start(core, slot);
-                }
-                Ok(_) => {}
-                Err(error) => {
-                    tracing::error!("Stream {} has lost a consumer: {error}", self.config.name);
-                }
-            }
+    /// Inserts the consumer of one line from [`encode`](Self::encode), unless it exists. Returns its
+    /// slot. It has no position yet.
+    pub(crate) fn recreate(
+        &mut self,
+        core: &mut Core,
+        log: &MessageLog,
+        line: &str,
+    ) -> Option<u32> {
+        let (created, mut config) = serde_json::from_str::<(u64, ConsumerConfig)>(line)
+            .inspect_err(|error| {
+                tracing::error!("Stream {} has lost a consumer: {error}", log.config.name);
+            })
+            .ok()?;
+        let name = name_of(&config).to_owned();
+        if self.slot_of(&name).is_some() {
+            return None;
         }
-    }
-
-    /// Gives a replica that was abandoned the consumers that were created in its absence. That is
-    /// done once, because the catalog may still list a consumer that has been deleted since.
-    pub(crate) fn add_interim_consumers(&mut self, core: &mut Core, definition: &Definition) {
-        let Some(epoch) = definition.restored_epoch.map(u64::to_le_bytes) else { return };
-        let key = Key::RestoredEpoch.encode();
-        if self.messages.value(&key).is_none_or(|seen| seen != epoch) {
-            self.messages.put(&key, &epoch);
-            self.recreate_consumers(core, &definition.consumers);
+        if config.sourcing {
+            // Its start was a sequence of the lost messages.
+            (config.deliver_policy, config.opt_start_seq) = (DeliverPolicy::All, 0);
+            config.opt_start_time = None;
+            // Its subscriber would take the new messages for those that it has copied,
+            // and acknowledge them. It must ask again, and learn the new identity.
+            config.deliver_subject = format!("$JS.S.{}", core.random_name(8));
         }
+        let slot = self.insert(core, log, &name, config);
+        self[slot].created = created;
+        Some(slot)
     }
 
     /// Keeps ordered consumers in memory only, if the disk of the only replica has failed. One more
     /// change would never commit, and no later read of the stream would get its response.
-    pub(crate) fn unpersist_ordered_if_failed(&mut self, core: &Core) {
-        if self.has_failed(core) && !self.commits.is_replicated {
-            for consumer in self.consumers.iter_mut() {
+    pub(crate) fn unpersist_ordered_if_failed(&mut self, core: &Core, log: &MessageLog) {
+        if log.has_failed(core) && !log.commits.is_replicated {
+            for consumer in self.iter_mut() {
                 if consumer.config.is_ordered() {
                     consumer.persistence = None;
                 }
@@ -231,21 +223,22 @@ impl Stream {
     }
 
     /// Adds a consumer from its value in the table. Its `num_pending` is not known yet.
-    pub(crate) fn load_consumer(
+    pub(crate) fn load(
         &mut self,
         core: &mut Core,
+        log: &MessageLog,
         name: &str,
         mut fields: Reader<'_>,
     ) -> Result<(), String> {
         let created = fields.number()?;
         let config: ConsumerConfig = serde_json::from_slice(fields.0)
             .map_err(|error| format!("consumer {name}: {error}"))?;
-        let slot = self.insert_consumer(core, name, config);
-        let consumer = &mut self.consumers[slot];
+        let slot = self.insert(core, log, name, config);
+        let consumer = &mut self[slot];
         consumer.created = created;
-        let changes = consumer.load_progress(core, &self.messages)?;
+        let changes = consumer.load_progress(core, &log.messages)?;
         // A consumer that was persisted in a cluster stays so.
-        let persistence = Persistence::new(&self.messages, name);
+        let persistence = Persistence::new(&log.messages, name);
         consumer.persistence = Some(Persistence { changes: Some(changes), ..persistence });
         consumer.take_over(core);
         Ok(())

@@ -9,13 +9,13 @@ use std::ops::ControlFlow;
 use serde::{Deserialize, Serialize};
 use storage::{Meta, Pending};
 
+use super::Consumer;
 use super::config::{AckPolicy, DeliverPolicy};
 use super::state::Change;
-use super::{Consumer, StreamRef};
 use crate::core::{Core, MESSAGE_VISITS};
 use crate::error::ApiError;
 use crate::operation::GatedBus;
-use crate::stream::Stream;
+use crate::stream::log::MessageLog;
 use crate::stream::messages::Messages;
 
 #[derive(Default, Deserialize)]
@@ -111,33 +111,29 @@ impl Consumer {
             && self.matches(&stored.subject)
             && !self.needs(stored.seq, &stored.subject)
     }
-}
 
-impl Stream {
-    /// Starts a redrive, which leaves its result in [`Tasks`](crate::stream::tasks::Tasks).
-    pub(crate) fn redrive(
+    /// Validates a redrive request, and returns the task that carries it out.
+    pub(crate) fn plan_redrive(
         &mut self,
         core: &mut Core,
         bus: &mut GatedBus<'_>,
-        slot: u32,
+        log: &MessageLog,
         RedriveRequest { seqs }: RedriveRequest,
-    ) -> Result<(), ApiError> {
-        let consumer = &mut self.consumers[slot];
-        if !matches!(consumer.config.ack_policy, AckPolicy::Explicit | AckPolicy::All) {
+    ) -> Result<Redrive, ApiError> {
+        if !matches!(self.config.ack_policy, AckPolicy::Explicit | AckPolicy::All) {
             return Err(ApiError::new(400, 10003, "redrive requires ack policy explicit or all"));
         }
         // After a NAK of its last delivery, a message is queued until a worker asks for one.
-        core.charge(consumer.redeliveries.len());
-        let queued = consumer.redeliveries.iter().copied();
-        let spent: Vec<u64> = queued.filter(|seq| consumer.has_reached_max_deliver(*seq)).collect();
-        let parent = StreamRef { account: self.account, name: &self.config.name };
+        core.charge(self.redeliveries.len());
+        let queued = self.redeliveries.iter().copied();
+        let spent: Vec<u64> = queued.filter(|seq| self.has_reached_max_deliver(*seq)).collect();
+        let parent = log.stream_ref();
         for seq in spent {
-            consumer.exhaust(core, bus, parent, seq);
+            self.exhaust(core, bus, parent, seq);
         }
-        consumer.wake(core, self.slot);
-        let is_delivered = |seq: &u64| *seq < consumer.next;
+        self.wake(core, log.slot);
+        let is_delivered = |seq: &u64| *seq < self.next;
         let named = seqs.map(|seqs| seqs.into_iter().filter(is_delivered).collect());
-        self.start_redrive(core, slot, Redrive { named, from: 0, result: Redriven::default() });
-        Ok(())
+        Ok(Redrive { named, from: 0, result: Redriven::default() })
     }
 }

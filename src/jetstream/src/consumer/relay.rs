@@ -6,21 +6,25 @@
 
 use routing::router::Delivered;
 
-use super::Announcement;
+use super::{Announcement, Consumer};
 use crate::bus::{MessageBus, Waiter};
 use crate::operation::GatedBus;
-use crate::stream::Stream;
+use crate::stream::log::MessageLog;
 use crate::streams::Streams;
 
-impl Stream {
+impl Consumer {
     /// Suspends a new push consumer if another shard will publish the response to `request`.
-    pub(crate) fn await_relay(&mut self, slot: u32, request: &Delivered, bus: &mut GatedBus<'_>) {
-        let consumer = &mut self.consumers[slot];
-        let waiter = Waiter { group: self.group, slot, id: consumer.id };
-        if let Some(reply) = request.reply.as_deref().filter(|_| consumer.push.is_some())
+    pub(crate) fn await_relay(
+        &mut self,
+        bus: &mut GatedBus<'_>,
+        log: &MessageLog,
+        request: &Delivered,
+    ) {
+        let waiter = Waiter { group: log.group, slot: self.slot, id: self.id };
+        if let Some(reply) = request.reply.as_deref().filter(|_| self.push.is_some())
             && bus.await_relay(request.account, reply, waiter)
         {
-            consumer.announcement = Announcement::Relayed;
+            self.announcement = Announcement::Relayed;
         }
     }
 }
@@ -33,7 +37,7 @@ impl Streams {
             let consumer = stream.consumers.get_mut(waiter.slot);
             if let Some(consumer) = consumer.filter(|consumer| consumer.id == waiter.id) {
                 consumer.announcement = Announcement::Sent;
-                consumer.wake(core, stream.slot);
+                consumer.wake(core, stream.log.slot);
             }
         });
     }

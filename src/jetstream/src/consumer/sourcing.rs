@@ -7,40 +7,30 @@
 use proto::headers;
 use routing::router::Delivered;
 
+use super::Consumer;
 use super::config::AckPolicy;
 use super::state::Change;
 use crate::core::Core;
-use crate::json::Stamp;
-use crate::mirror::config::hash;
-use crate::operation::GatedBus;
-use crate::stream::Stream;
 use crate::stream::headers::number;
 
-impl Stream {
-    /// A hash that distinguishes this stream from a recreated one of the same name.
-    pub(crate) fn identity(&self) -> String {
-        hash(&Stamp(self.created).to_string())
-    }
-
-    /// Handles a flow control response, which may also acknowledge messages.
-    pub(crate) fn on_flow_response(
+impl Consumer {
+    /// Handles a flow control response. Returns the messages that it acknowledges, or `None` if it is
+    /// not the response that the consumer awaits.
+    pub(crate) fn on_flow_message(
         &mut self,
         core: &mut Core,
-        bus: &mut GatedBus<'_>,
-        slot: u32,
         message: &Delivered,
-    ) {
-        let consumer = &mut self.consumers[slot];
-        if !consumer.on_flow_response(&message.subject) {
-            return;
+    ) -> Option<Vec<u64>> {
+        if !self.on_flow_response(&message.subject) {
+            return None;
         }
-        if consumer.config.ack_policy == AckPolicy::FlowControl {
-            let block = &message.body[..message.header_len as usize];
-            let last = headers::value(block, b"Nats-Last-Stream").and_then(number).unwrap_or(0);
-            let acked = consumer.unacked_up_to(last);
-            consumer.record(core, Change::AckedUpTo { seq: last, at: core.date() });
-            self.release(core, &acked);
+        if self.config.ack_policy != AckPolicy::FlowControl {
+            return Some(Vec::new());
         }
-        self.serve(slot, core, bus);
+        let block = &message.body[..message.header_len as usize];
+        let last = headers::value(block, b"Nats-Last-Stream").and_then(number).unwrap_or(0);
+        let acked = self.unacked_up_to(last);
+        self.record(core, Change::AckedUpTo { seq: last, at: core.date() });
+        Some(acked)
     }
 }

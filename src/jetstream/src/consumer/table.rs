@@ -13,10 +13,18 @@ use base::subject::Filter;
 use base::work;
 use routing::sublist::{Member, Sublist};
 use slab::Slab;
+use storage::Meta;
 
 use super::Consumer;
 use super::config::ConsumerConfig;
 use super::held::Window;
+use super::state::Change;
+use crate::bus::{ACK_ID, Destination, FLOW_ID};
+use crate::core::Core;
+use crate::operation::GatedBus;
+use crate::stream::config::Retention;
+use crate::stream::log::MessageLog;
+use crate::stream::messages::Messages;
 
 /// The consumer table of a stream.
 pub(crate) struct Consumers {
@@ -31,6 +39,10 @@ pub(crate) struct Consumers {
     /// Numbers the searches, to visit a consumer once even if several of its filters match.
     search: u64,
     seed: u64,
+    /// Subscriptions to acknowledgements and flow control, from the first consumer on.
+    ack_subscriptions: Vec<SubscriptionId>,
+    /// The last backup of the definitions was incomplete, and a warning was logged.
+    pub(super) has_omitted: bool,
 }
 
 impl Consumers {
@@ -43,11 +55,13 @@ impl Consumers {
             direct: 0,
             search: 0,
             seed,
+            ack_subscriptions: Vec::new(),
+            has_omitted: false,
         }
     }
 
     /// Adds a consumer and assigns its slot.
-    pub(crate) fn insert(&mut self, mut consumer: Consumer) -> u32 {
+    pub(super) fn attach(&mut self, mut consumer: Consumer) -> u32 {
         let slot = u32::try_from(self.slots.vacant_key()).expect("slots fit in u32");
         consumer.slot = slot;
         consumer.window = Window::of(&consumer);
@@ -57,7 +71,7 @@ impl Consumers {
         slot
     }
 
-    pub(crate) fn remove(&mut self, slot: u32) -> Option<Consumer> {
+    pub(super) fn detach(&mut self, slot: u32) -> Option<Consumer> {
         self.slots.get(slot as usize)?;
         self.unlink(slot);
         let consumer = self.slots.remove(slot as usize);
@@ -66,7 +80,7 @@ impl Consumers {
     }
 
     /// Applies a validated configuration. Returns the previous filters if they have changed.
-    pub(crate) fn configure(
+    pub(super) fn configure(
         &mut self,
         slot: u32,
         config: ConsumerConfig,
@@ -97,7 +111,7 @@ impl Consumers {
         }
         let member = Member { id: SubscriptionId::at(slot as usize), weight: 1 };
         // Only a corrupt record has an invalid filter. It matches nothing.
-        for filter in consumer.filters.iter().filter_map(|it| Filter::parse(it).ok()) {
+        for filter in consumer.filters.iter().filter_map(|filter| Filter::parse(filter).ok()) {
             let index = self.by_filter.get_or_insert_with(|| {
                 let mut index = Sublist::new(self.seed);
                 // A cache for every stream would be memory that no quota covers.
@@ -191,9 +205,136 @@ impl Consumers {
         self.slots.is_empty()
     }
 
+    /// The names and slots of all consumers except direct ones, which are hidden.
+    pub(crate) fn listed(&self, log: &MessageLog) -> impl Iterator<Item = (&str, u32)> {
+        log.messages.charge(self.len());
+        self.by_name()
+            .filter(|consumer| !consumer.config.direct)
+            .map(|consumer| (&*consumer.name, consumer.slot))
+    }
+
     /// The number of consumers that clients can see.
     pub(crate) fn visible(&self) -> usize {
         self.slots.len() - self.direct
+    }
+}
+
+/// The events of a stream that concern several of its consumers. `stream` is the stream's slot.
+impl Consumers {
+    /// Handles a new message. Returns the cost in subject visits.
+    pub(crate) fn on_stored(
+        &mut self,
+        core: &mut Core,
+        stream: u32,
+        seq: u64,
+        subject: &[u8],
+    ) -> usize {
+        self.for_each_matching(subject, |consumer| {
+            consumer.on_stored(seq);
+            if consumer.has_demand() {
+                consumer.wake(core, stream);
+            }
+        })
+    }
+
+    /// Handles the removal of a message; a purge causes no advisories. Returns the cost in subject
+    /// visits.
+    pub(crate) fn on_removed(
+        &mut self,
+        core: &mut Core,
+        stream: u32,
+        meta: &Meta,
+        is_purged: bool,
+    ) -> usize {
+        self.for_each_matching(&meta.subject, |consumer| {
+            let is_terminated = !is_purged && consumer.note_terminated(meta.seq);
+            if consumer.on_removed(meta.seq, &meta.subject) {
+                consumer.log_removed(core, meta.seq);
+                if is_terminated || consumer.has_demand() {
+                    consumer.wake(core, stream);
+                }
+            }
+            if consumer.has_own_work(core.now) {
+                consumer.wake(core, stream);
+            }
+        })
+    }
+
+    /// Handles the removal of all messages.
+    pub(crate) fn on_cleared(&mut self, core: &mut Core, stream: u32) {
+        for consumer in self.iter_mut() {
+            consumer.on_purged(core);
+            if consumer.has_demand() {
+                consumer.wake(core, stream);
+            }
+        }
+    }
+
+    /// Moves the consumers that are behind the first message up to it, as nats-server does after a
+    /// purge.
+    pub(crate) fn skip_purged(&mut self, core: &mut Core, messages: &Messages) {
+        let first = messages.first_seq();
+        core.charge(self.len());
+        let last = first.saturating_sub(1);
+        for consumer in self.iter_mut().filter(|consumer| consumer.ack_floor.stream_seq < last) {
+            consumer.record(core, Change::Purged { first });
+        }
+    }
+
+    /// Gives consumers the stream's `num_replicas` if theirs is higher, or if its retention admits
+    /// no other count.
+    pub(crate) fn align_replicas(&mut self, core: &Core, log: &MessageLog) {
+        let (replicas, retention) = (log.config.num_replicas, log.config.retention);
+        let is_invalid = |config: &ConsumerConfig| {
+            // The client of an ordered consumer has asked for one replica, whatever the retention.
+            let must_match =
+                retention != Retention::Limits && !config.direct && !config.is_ordered();
+            config.num_replicas > replicas
+                || (must_match && (1..replicas).contains(&config.num_replicas))
+        };
+        for consumer in self.iter_mut().filter(|consumer| is_invalid(&consumer.config)) {
+            consumer.config.num_replicas = replicas;
+            consumer.log_state(core);
+        }
+    }
+
+    /// Subscribes to the acknowledgements and flow control responses of all consumers.
+    pub(super) fn subscribe_to_acks(&mut self, bus: &mut GatedBus<'_>, log: &MessageLog) {
+        if self.ack_subscriptions.is_empty() {
+            for (prefix, id) in [("ACK", ACK_ID), ("FC", FLOW_ID)] {
+                let subject = format!("$JS.{prefix}.{}.>", log.config.name);
+                self.ack_subscriptions.extend(bus.subscribe(log.account, &subject, None, id));
+            }
+        }
+    }
+
+    /// Removes the subscriptions of all consumers.
+    pub(crate) fn unsubscribe(&mut self, bus: &mut GatedBus<'_>) {
+        self.ack_subscriptions.drain(..).for_each(|id| bus.unsubscribe(id));
+        for consumer in self.iter_mut() {
+            consumer.subscriptions.drain(..).for_each(|id| bus.unsubscribe(id));
+            consumer.close_dead_letters();
+        }
+    }
+
+    /// Ends waiting pull requests with `status`.
+    pub(crate) fn suspend(
+        &mut self,
+        core: &mut Core,
+        bus: &mut GatedBus<'_>,
+        log: &MessageLog,
+        status: &str,
+    ) {
+        for consumer in self.iter_mut() {
+            while !consumer.waiting.is_empty() {
+                consumer.end_pull(core, bus, log.account, 0, status);
+            }
+            if consumer.config.direct && consumer.config.sourcing {
+                // The consumer ends with this leader, so its mirror or source must request another.
+                let to = consumer.config.deliver_subject.as_bytes();
+                core.send_status(bus, Destination::response(log.account, to), status, "");
+            }
+        }
     }
 }
 

@@ -23,6 +23,7 @@ use super::blocks::Event;
 use super::source::{End, MemoryStream, SourceConsumer, SourceStream};
 use super::{Error, Progress, Result};
 use crate::backup::archive::ConsumerState;
+use crate::backup::restore::{check_restored, store_restored};
 use crate::consumer::config::{ConsumerConfig, DeliverPolicy};
 use crate::consumer::seek::Seek;
 use crate::core::Core;
@@ -109,7 +110,7 @@ impl Writer {
         }
         self.expire(&mut core, &mut stream)?;
         // A resumed conversion skips complete streams, and would not ask for consent again.
-        stream.is_complete = self.accepts_loss || !has_loss;
+        stream.log.is_complete = self.accepts_loss || !has_loss;
         stream.save_definition();
         self.commit(&stream.messages)?;
         let messages = stream.messages.len();
@@ -192,24 +193,26 @@ impl Writer {
                 Event::Message(message) => {
                     bytes += message.subject.len() + message.body.len();
                     // What had expired by then did not count towards the limits.
-                    stream.remove_expired_by(core, message.time.min(core.date()));
-                    if stream.check_restored(core, &message, &mut source_bytes).is_err() {
+                    stream.reaper().remove_expired_by(core, message.time.min(core.date()));
+                    if check_restored(core, &mut stream.appender(), &message, &mut source_bytes)
+                        .is_err()
+                    {
                         invalid.insert(message.seq);
                         return Ok(());
                     }
-                    stream.store_restored(core, message).map_err(|error| {
+                    store_restored(core, &mut stream.appender(), message).map_err(|error| {
                         Error::Unsupported(source.directory.clone(), error.description.to_string())
                     })?;
                 }
                 Event::Removed(seq) => {
                     invalid.remove(seq);
-                    stream.take(core, seq);
+                    stream.contents().take(core, seq);
                 }
                 // The message with the header was skipped.
                 Event::RolledUp(_) if invalid.max() > Some(stream.messages.last_seq()) => {}
                 Event::RolledUp(subject) => {
                     while let Some(seq) = replaced(&stream.messages, subject.as_deref()) {
-                        stream.take(core, seq);
+                        stream.contents().take(core, seq);
                         self.commit_if_full(&stream.messages, &mut bytes)?;
                     }
                 }
@@ -220,7 +223,7 @@ impl Writer {
         source.report_skipped(&invalid, "schedule or source headers", report);
         stream.messages.skip_to(last_seq.max(stream.config.first_seq.saturating_sub(1)));
         for (key, progress) in positions {
-            stream.set_source_progress(&key, progress);
+            stream.log.set_source_progress(&key, progress);
         }
         Ok(())
     }
@@ -233,7 +236,7 @@ impl Writer {
         loop {
             core.visited.set(0);
             blocking(|| {
-                stream.expire(core);
+                stream.reaper().expire(core);
                 Ok(())
             });
             if core.visited.get() == 0 {
@@ -361,9 +364,9 @@ fn add_consumer(core: &mut Core, stream: &mut Stream, source: SourceConsumer) {
         }
     }
     let name = config.name.clone();
-    let slot = stream.insert_consumer(core, &name, config);
+    let slot = stream.consumers.insert(core, &stream.log, &name, config);
     let consumer = &mut stream.consumers[slot];
-    let messages = &stream.messages;
+    let messages = &stream.log.messages;
     consumer.created = created;
     if seeks_last {
         let mut seek = Seek::start(consumer);

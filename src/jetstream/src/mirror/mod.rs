@@ -23,6 +23,7 @@ use std::collections::BTreeMap;
 use auth::account::crossing::Admission;
 use auth::permissions::Principal;
 use auth::permissions::namespace::Namespace;
+use base::ids::SubscriptionId;
 use base::subject::{self, Subject};
 use proto::headers;
 use routing::router::Delivered;
@@ -30,15 +31,16 @@ use storage::blocking;
 
 use self::config::{Source, SourceProgress, SourceTracker, hash, write_header};
 use self::upstream::{CreateResponse, Delivery, Event, Phase, Upstream};
-use super::bus::{Destination, PublishOutcome};
+use super::bus::{Destination, MIRROR_GETS, PublishOutcome};
 use super::consumer::SequencePair;
 use super::consumer::config::AckPolicy;
 use super::core::{Core, Timer};
 use super::error::{ApiError, MIRROR_NEEDS_FLOW_CONTROL, SOURCE_NEEDS_FLOW_CONTROL};
 use super::operation::GatedBus;
-use super::stream::Stream;
+use super::stream::direct_get_subjects;
 use super::stream::headers::line;
-use super::stream::publish::{Arrival, Origin, invalid_subject};
+use super::stream::log::MessageLog;
+use super::stream::publish::{Appender, Arrival, Origin, invalid_subject};
 use super::stream::table::Key;
 use super::time::SECOND;
 
@@ -58,130 +60,119 @@ const SEQUENCES_REUSED: &str = "the origin was recreated or has restarted empty,
 /// Bytes that are retained from an origin's response, which any subscriber can forge.
 const RETAINED_BYTES_MAX: usize = 1024;
 
-impl Stream {
+/// A stream's links to its mirror origin or to its sources. Each link has a timer.
+#[derive(Default)]
+pub(crate) struct Sources {
+    /// By link number.
+    upstreams: BTreeMap<u32, Upstream>,
+    /// A mirror's subscriptions to direct gets on its origin.
+    origin_gets: Vec<SubscriptionId>,
+}
+
+impl Sources {
+    pub(crate) fn links(&self) -> impl ExactSizeIterator<Item = &Upstream> {
+        self.upstreams.values()
+    }
+
     /// Reconciles the upstream links with the configuration.
-    pub(crate) fn start_sourcing(&mut self, core: &mut Core, bus: &mut GatedBus<'_>) {
-        if self.is_reader {
+    pub(crate) fn start(&mut self, core: &mut Core, bus: &mut GatedBus<'_>, log: &MessageLog) {
+        if log.is_reader {
             return;
         }
-        let mirror = self.config.mirror.iter().map(|source| (true, source.clone()));
-        let sources = self.config.sources.iter().map(|source| (false, source.clone()));
+        let mirror = log.config.mirror.iter().map(|source| (true, source.clone()));
+        let sources = log.config.sources.iter().map(|source| (false, source.clone()));
         let wanted: Vec<(bool, Source)> = mirror.chain(sources).collect();
         core.charge(wanted.len() * wanted.len());
-        let is_wanted = |it: &Upstream| wanted.iter().any(|(_, source)| *source == it.source);
+        let is_wanted =
+            |upstream: &Upstream| wanted.iter().any(|(_, source)| *source == upstream.source);
         let all = std::mem::take(&mut self.upstreams).into_iter();
         let (kept, removed) = all.partition(|(_, upstream)| is_wanted(upstream));
         self.upstreams = kept;
         let removed: BTreeMap<u32, Upstream> = removed;
         for (number, upstream) in removed {
             if !upstream.is_mirror {
-                self.delete_key(Key::SourceConsumer(&upstream.key));
+                log.delete_key(Key::SourceConsumer(&upstream.key));
             }
-            self.close_upstream(core, bus, number, upstream);
+            close_upstream(core, bus, log, number, upstream);
         }
         for (is_mirror, source) in wanted {
             if self.upstreams.values().any(|upstream| upstream.source == source) {
                 continue;
             }
-            let requested_name = self.name_consumer(core, is_mirror, &source);
+            let requested_name = name_consumer(core, log, is_mirror, &source);
             let number =
-                u32::try_from(core.upstream_owners.insert(self.slot)).expect("slots fit in u32");
+                u32::try_from(core.upstream_owners.insert(log.slot)).expect("slots fit in u32");
             let mut upstream = Upstream::new(number, source, is_mirror, requested_name);
-            if let Some(progress) = self.source_tracker.get(&upstream.key).filter(|_| !is_mirror) {
+            if let Some(progress) = log.source_tracker.get(&upstream.key).filter(|_| !is_mirror) {
                 upstream.seq = progress.seq;
                 upstream.latest = progress.latest;
                 upstream.identity.clone_from(&progress.identity);
             }
             self.upstreams.insert(number, upstream);
-            self.request_consumer(core, bus, number);
+            self.request_consumer(core, bus, log, number);
         }
     }
 
     /// Closes all upstream links and deletes their durable consumers.
-    pub(crate) fn stop_sourcing(&mut self, core: &mut Core, bus: &mut GatedBus<'_>) {
+    pub(crate) fn stop(&mut self, core: &mut Core, bus: &mut GatedBus<'_>, log: &MessageLog) {
         for (number, upstream) in std::mem::take(&mut self.upstreams) {
-            self.close_upstream(core, bus, number, upstream);
+            close_upstream(core, bus, log, number, upstream);
         }
-        self.serve_origin_gets(core, bus, false);
+        self.serve_origin_gets(core, bus, log, false);
     }
 
     /// Disconnects from all origins, but keeps the durable consumers there: without its consumer,
     /// an origin with interest retention would drop the messages that are not copied yet.
-    pub(crate) fn pause_sourcing(&mut self, core: &mut Core, bus: &mut GatedBus<'_>) {
+    pub(crate) fn pause(&mut self, core: &mut Core, bus: &mut GatedBus<'_>, log: &MessageLog) {
         for (number, mut upstream) in std::mem::take(&mut self.upstreams) {
             core.upstream_owners.remove(number as usize);
-            core.timers.cancel(Timer::Upstream { stream: self.slot, number });
+            core.timers.cancel(Timer::Upstream { stream: log.slot, number });
             upstream.stop(bus);
         }
-        self.serve_origin_gets(core, bus, false);
+        self.serve_origin_gets(core, bus, log, false);
     }
 
     /// Resolves sources in other accounts again. They subscribe in the exporter's account, and
     /// would otherwise outlive the imports that allowed that.
-    pub(crate) fn reconnect_imported_sources(&mut self, core: &mut Core, bus: &mut GatedBus<'_>) {
-        let imported = self.upstreams.iter().filter(|(_, it)| it.account != self.account);
-        let imported: Vec<u32> = imported.map(|(number, _)| *number).collect();
-        for number in imported {
-            self.request_consumer(core, bus, number);
-        }
-    }
-
-    fn close_upstream(
-        &self,
+    pub(crate) fn reconnect_imported(
+        &mut self,
         core: &mut Core,
         bus: &mut GatedBus<'_>,
-        number: u32,
-        mut upstream: Upstream,
+        log: &MessageLog,
     ) {
-        core.upstream_owners.remove(number as usize);
-        core.timers.cancel(Timer::Upstream { stream: self.slot, number });
-        upstream.stop(bus);
-        if upstream.is_durable() {
-            let (stream, consumer) = (&upstream.source.name, &upstream.consumer);
-            let call = format!("CONSUMER.DELETE.{stream}.{consumer}");
-            if let Ok(api) = upstream.api(core, self.account, &call) {
-                bus.call_origin(&api, &core.accounts, None, 0, b"\r\n");
-            }
+        let imported =
+            self.upstreams.iter().filter(|(_, upstream)| upstream.account != log.account);
+        let imported: Vec<u32> = imported.map(|(number, _)| *number).collect();
+        for number in imported {
+            self.request_consumer(core, bus, log, number);
         }
-    }
-
-    /// The name is deterministic, so that a durable consumer is resumed after a restart.
-    fn name_consumer(&self, core: &Core, is_mirror: bool, source: &Source) -> String {
-        let mut id = format!("{} {}", self.config.name, self.account_name);
-        if !core.options.domain.is_empty() {
-            id = format!("{id} {}", core.options.domain);
-        }
-        id = hash(&id);
-        if is_mirror {
-            return format!("JS_MIRROR_{id}");
-        }
-        // The name depends on the other sources, so it is persisted. A later leader could otherwise
-        // derive a different one, and orphan a consumer that retains messages forever.
-        let key = Key::SourceConsumer(&source.key()).encode();
-        if let Some(name) = self.table().and_then(|table| table.value(&key)) {
-            return String::from_utf8_lossy(&name).into_owned();
-        }
-        if self.config.sources.iter().filter(|other| other.name == source.name).count() > 1 {
-            id = format!("{id} {}", source.key());
-        }
-        let name = format!("JS_SRC_{}", hash(&id));
-        self.table().inspect(|table| table.put(&key, name.as_bytes()));
-        name
     }
 
     /// Requests a consumer on the origin that starts after the last message received.
-    fn request_consumer(&mut self, core: &mut Core, bus: &mut GatedBus<'_>, number: u32) {
+    fn request_consumer(
+        &mut self,
+        core: &mut Core,
+        bus: &mut GatedBus<'_>,
+        log: &MessageLog,
+        number: u32,
+    ) {
         let Some(upstream) = self.upstreams.get_mut(&number) else { return };
         upstream.starts_by_time = upstream.latest > 0;
-        self.send_request(core, bus, number);
+        self.send_request(core, bus, log, number);
     }
 
-    fn send_request(&mut self, core: &mut Core, bus: &mut GatedBus<'_>, number: u32) {
-        let (own, last_seq) = (self.account, self.messages.last_seq());
+    fn send_request(
+        &mut self,
+        core: &mut Core,
+        bus: &mut GatedBus<'_>,
+        log: &MessageLog,
+        number: u32,
+    ) {
+        let (own, last_seq) = (log.account, log.messages.last_seq());
         let Some(upstream) = self.upstreams.get_mut(&number) else { return };
         if upstream.is_mirror {
             upstream.seq = last_seq;
-            upstream.rereads = has_other_history(&self.source_tracker, upstream);
+            upstream.rereads = has_other_history(&log.source_tracker, upstream);
         }
         upstream.inbox = format!("$JSC.R.{}", core.random_name(8));
         (upstream.phase, upstream.due) = (Phase::Requested, core.now + REQUEST_TIMEOUT);
@@ -202,17 +193,18 @@ impl Stream {
             }
             Err(error) => upstream.fail(core, bus, Some(error)),
         }
-        upstream.arm(core, self.slot);
+        upstream.arm(core, log.slot);
     }
 
     /// Handles a link's timer: retry, request timeout or missed heartbeats.
-    pub(crate) fn on_upstream_timer(
+    pub(crate) fn on_timer(
         &mut self,
         core: &mut Core,
         bus: &mut GatedBus<'_>,
+        log: &MessageLog,
         number: u32,
     ) {
-        let has_rival = self.has_rival_for_origin_gets(bus);
+        let has_rival = has_rival_for_origin_gets(bus, log);
         let Some(upstream) = self.upstreams.get_mut(&number) else { return };
         if upstream.phase == Phase::Active
             && let Some(last_seen) = upstream.last_seen
@@ -223,30 +215,32 @@ impl Stream {
             match upstream.phase {
                 Phase::Backoff => {
                     if upstream.is_origin_offline() && upstream.lag < DIRECT_GET_LAG_MAX {
-                        self.update_origin_gets(core, bus, !has_rival);
+                        self.update_origin_gets(core, bus, log, !has_rival);
                     }
-                    return self.request_consumer(core, bus, number);
+                    return self.request_consumer(core, bus, log, number);
                 }
                 Phase::Active => {
                     if has_rival {
-                        self.serve_origin_gets(core, bus, false);
+                        self.serve_origin_gets(core, bus, log, false);
                     }
-                    return self.request_consumer(core, bus, number);
+                    return self.request_consumer(core, bus, log, number);
                 }
                 Phase::Requested => upstream.fail(core, bus, None),
             }
         }
-        upstream.arm(core, self.slot);
+        upstream.arm(core, log.slot);
     }
 
     /// Handles a message on a link: the create response, a delivery or a control message.
-    pub(crate) fn on_upstream(
+    pub(crate) fn on_message(
         &mut self,
         core: &mut Core,
         bus: &mut GatedBus<'_>,
+        target: &mut Appender<'_>,
         number: u32,
         message: Delivered,
     ) {
+        let log = target.log();
         let Some(upstream) = self.upstreams.get_mut(&number) else { return };
         if upstream.account != message.account {
             // The link's number was reused since the message was queued.
@@ -255,40 +249,40 @@ impl Stream {
         let is_response = *message.subject == *upstream.inbox.as_bytes();
         match upstream.phase {
             Phase::Requested if is_response => {
-                return self.on_create_response(core, bus, number, &message);
+                return self.on_create_response(core, bus, target, number, &message);
             }
             Phase::Active if *message.subject == *upstream.deliver.as_bytes() => {}
             Phase::Requested if *message.subject == *upstream.deliver.as_bytes() => {
-                return upstream.buffer_early(core, self.account, message);
+                return upstream.buffer_early(core, log.account, message);
             }
             Phase::Backoff | Phase::Requested | Phase::Active => return,
         }
         upstream.last_seen = Some(core.now);
-        let (subject, reply) = subject::delivered_as(&message.subject, message.reply.as_deref());
+        let (_, reply) = subject::delivered_as(&message.subject, message.reply.as_deref());
         match upstream.read(&message, reply) {
             Event::Ignored => {}
             // The message is newer than the mirror's last, so it is not the one that was copied.
             Event::Repeated(delivery)
                 if upstream.is_mirror
-                    && delivery.time > self.messages.last_time()
-                    && (has_other_history(&self.source_tracker, upstream)
-                        || blocking(|| self.messages.get(delivery.stream_seq))
+                    && delivery.time > log.messages.last_time()
+                    && (has_other_history(&log.source_tracker, upstream)
+                        || blocking(|| log.messages.get(delivery.stream_seq))
                             .is_some_and(|own| own.time != delivery.time)) =>
             {
                 upstream.halt(core, bus, ApiError::new(500, 10029, SEQUENCES_REUSED));
-                upstream.arm(core, self.slot);
+                upstream.arm(core, log.slot);
             }
             Event::Repeated(delivery) => upstream.advance(delivery),
-            Event::Gap => self.request_consumer(core, bus, number),
+            Event::Gap => self.request_consumer(core, bus, log, number),
             Event::FlowControl(to) => self.respond_to_flow_control(bus, number, to),
             Event::Message(delivery) => {
-                let copied = self.copy(core, bus, number, delivery, subject, &message);
+                let copied = self.copy(core, bus, target, number, delivery, &message);
                 if let Some(upstream) = self.upstreams.get_mut(&number) {
                     match copied {
                         Ok(()) => upstream.lag = delivery.pending.saturating_sub(1),
                         Err(error) => upstream.fail(core, bus, Some(error)),
                     }
-                    upstream.arm(core, self.slot);
+                    upstream.arm(core, target.log().slot);
                 }
             }
         }
@@ -298,58 +292,60 @@ impl Stream {
         &mut self,
         core: &mut Core,
         bus: &mut GatedBus<'_>,
+        target: &mut Appender<'_>,
         number: u32,
         message: &Delivered,
     ) {
+        let log = target.log();
         let Some(upstream) = self.upstreams.get_mut(&number) else { return };
         let (block, body) = message.body.split_at(message.header_len as usize);
-        let parsed = serde_json::from_slice::<CreateResponse>(body).ok().filter(|it| {
-            let error_len = it.error.as_ref().map_or(0, |error| error.description.len());
+        let parsed = serde_json::from_slice::<CreateResponse>(body).ok().filter(|response| {
+            let error_len = response.error.as_ref().map_or(0, |error| error.description.len());
             let identity = headers::value(block, b"Nats-Stream-Identity").unwrap_or_default();
-            it.name.len() + identity.len() + error_len <= RETAINED_BYTES_MAX
+            response.name.len() + identity.len() + error_len <= RETAINED_BYTES_MAX
         });
         let Some(response) = parsed else {
             let is_no_responders = body.trim_ascii().is_empty();
             upstream.fail(core, bus, (!is_no_responders).then(|| upstream.invalid_response()));
-            return upstream.arm(core, self.slot);
+            return upstream.arm(core, log.slot);
         };
         if let Some(error) = response.error {
             if UNSUPPORTED_LEVEL.contains(&error.err_code) && upstream.level > 0 {
                 upstream.level = if upstream.level == 5 { 4 } else { 0 };
-                return self.request_consumer(core, bus, number);
+                return self.request_consumer(core, bus, log, number);
             }
             if error.err_code == IDENTITY_MISMATCH && !upstream.identity.is_empty() {
                 upstream.start_over();
                 upstream.identity = Box::default();
-                return self.request_consumer(core, bus, number);
+                return self.request_consumer(core, bus, log, number);
             }
             upstream.fail(core, bus, Some(error));
-            return upstream.arm(core, self.slot);
+            return upstream.arm(core, log.slot);
         }
         let Some(config) = response.config else {
             upstream.fail(core, bus, Some(upstream.invalid_response()));
-            return upstream.arm(core, self.slot);
+            return upstream.arm(core, log.slot);
         };
         if upstream.source.consumer.is_some() && config.ack_policy != AckPolicy::FlowControl {
             let is_mirror = upstream.is_mirror;
             let error =
                 if is_mirror { MIRROR_NEEDS_FLOW_CONTROL } else { SOURCE_NEEDS_FLOW_CONTROL };
             upstream.fail(core, bus, Some(error));
-            return upstream.arm(core, self.slot);
+            return upstream.arm(core, log.slot);
         }
         let identity = headers::value(block, b"Nats-Stream-Identity").unwrap_or_default();
         let before =
             std::mem::replace(&mut upstream.identity, String::from_utf8_lossy(identity).into());
         if before != upstream.identity && !upstream.identity.is_empty() {
-            let stored = self.source_tracker.get(&upstream.key);
+            let stored = log.source_tracker.get(&upstream.key);
             if upstream.is_mirror {
-                if has_other_history(&self.source_tracker, upstream) {
-                    let (account, name) = (&self.account_name, &self.config.name);
+                if has_other_history(&log.source_tracker, upstream) {
+                    let (account, name) = (&log.account_name, &log.config.name);
                     tracing::warn!("JetStream mirror '{account} > {name}': {SEQUENCES_REUSED}");
                     // This consumer starts after the reused sequences. A durable one has not
                     // skipped them, because it resumes from its acknowledgements.
                     if !upstream.rereads && config.ack_policy != AckPolicy::FlowControl {
-                        return self.request_consumer(core, bus, number);
+                        return self.request_consumer(core, bus, log, number);
                     }
                 }
             } else if let Some(stored) =
@@ -369,40 +365,62 @@ impl Stream {
         let may_have_skipped = consumer_seq > 0 || stream_seq > upstream.seq;
         if upstream.starts_by_time && may_have_skipped && config.ack_policy == AckPolicy::None {
             upstream.starts_by_time = false;
-            return self.send_request(core, bus, number);
+            return self.send_request(core, bus, log, number);
         }
         upstream.succeed(core.now, response.name);
         let start = if consumer_seq == 0 { stream_seq } else { 0 };
         upstream.seq = upstream.seq.max(start);
         upstream.delivered_seq = start;
         upstream.due = core.now + HEARTBEAT_TIMEOUT;
-        upstream.arm(core, self.slot);
+        upstream.arm(core, log.slot);
         let early = upstream.take_early();
         if upstream.is_mirror {
-            self.messages.skip_to(start);
-            self.update_origin_gets(core, bus, response.num_pending < DIRECT_GET_LAG_MAX);
+            log.messages.skip_to(start);
+            self.update_origin_gets(core, bus, log, response.num_pending < DIRECT_GET_LAG_MAX);
         }
-        early.for_each(|message| self.on_upstream(core, bus, number, message));
+        early.for_each(|message| self.on_message(core, bus, target, number, message));
+    }
+
+    /// Starts or stops serving direct gets for a mirror's origin.
+    pub(crate) fn serve_origin_gets(
+        &mut self,
+        core: &Core,
+        bus: &mut GatedBus<'_>,
+        log: &MessageLog,
+        serves: bool,
+    ) {
+        if !serves {
+            return self.origin_gets.drain(..).for_each(|id| bus.unsubscribe(id));
+        }
+        let Some(mirror) = log.config.mirror.as_ref().filter(|_| self.origin_gets.is_empty())
+        else {
+            return;
+        };
+        if core.options.requires_domain_prefix {
+            return;
+        }
+        for subject in direct_get_subjects(&mirror.name) {
+            let queue = Some(subject::RESERVED_QUEUE);
+            self.origin_gets.extend(bus.subscribe(
+                log.account,
+                &subject,
+                queue,
+                MIRROR_GETS + log.slot,
+            ));
+        }
     }
 
     /// Serves the origin's direct gets if the mirror has messages and is not known to lag. A new
     /// leader cannot wait for a delivery to find that out: the origin may be idle or unreachable.
-    fn update_origin_gets(&mut self, core: &Core, bus: &mut GatedBus<'_>, is_current: bool) {
-        let serves = is_current && self.config.mirror_direct && self.messages.totals().messages > 0;
-        self.serve_origin_gets(core, bus, serves);
-    }
-
-    /// Whether something else in this cluster serves the origin's direct gets. A mirror that has
-    /// lost its link may be far behind, so it only stands in where nothing else does.
-    fn has_rival_for_origin_gets(&self, bus: &mut GatedBus<'_>) -> bool {
-        self.config.mirror.as_ref().filter(|_| self.config.mirror_direct).is_some_and(|origin| {
-            let subject = format!("$JS.API.DIRECT.GET.{}", origin.name);
-            bus.has_get_responder(
-                self.account,
-                subject.as_bytes(),
-                crate::bus::MIRROR_GETS + self.slot,
-            )
-        })
+    fn update_origin_gets(
+        &mut self,
+        core: &Core,
+        bus: &mut GatedBus<'_>,
+        log: &MessageLog,
+        is_current: bool,
+    ) {
+        let serves = is_current && log.config.mirror_direct && log.messages.totals().messages > 0;
+        self.serve_origin_gets(core, bus, log, serves);
     }
 
     /// Responds to flow control. The origin may delete the messages that this acknowledges.
@@ -426,13 +444,15 @@ impl Stream {
         &mut self,
         core: &mut Core,
         bus: &mut GatedBus<'_>,
+        target: &mut Appender<'_>,
         number: u32,
         delivery: Delivery<'_>,
-        subject: &[u8],
         message: &Delivered,
     ) -> Result<(), ApiError> {
+        let (subject, _) = subject::delivered_as(&message.subject, message.reply.as_deref());
+        let log = target.log();
         let Some(upstream) = self.upstreams.get_mut(&number) else { return Ok(()) };
-        let admission = upstream.admit(self.account, subject, message);
+        let admission = upstream.admit(log.account, subject, message);
         let (block, payload) = match &admission {
             Admission::Unchanged => message.body.split_at(message.header_len as usize),
             Admission::Rewritten(header_len, body) => body.split_at(*header_len as usize),
@@ -469,27 +489,80 @@ impl Stream {
             origin,
             is_trace_only: false,
         };
-        let accepted = self.accept(core, bus, arrival)?;
+        let accepted = target.accept(core, bus, arrival)?;
+        let log = &mut *target.contents.log;
         let is_near = delivery.pending < DIRECT_GET_LAG_MAX;
         if let Some(upstream) = self.upstreams.get_mut(&number) {
             upstream.advance(delivery);
             // A mirror stores no header with its progress, and needs only the origin's identity.
-            let stored = || self.source_tracker.get(&upstream.key).map(|stored| &stored.identity);
+            let stored = || log.source_tracker.get(&upstream.key).map(|stored| &stored.identity);
             let is_unrecorded =
                 if is_mirror { stored() != Some(&upstream.identity) } else { !accepted.is_stored };
             if is_unrecorded {
                 let identity = upstream.identity.clone();
                 let progress = SourceProgress { seq, identity, latest: upstream.latest };
                 let key = upstream.key.clone();
-                self.set_source_progress(&key, progress);
+                log.set_source_progress(&key, progress);
             }
         }
-        if is_mirror && is_near && self.config.mirror_direct {
-            self.serve_origin_gets(core, bus, true);
+        if is_mirror && is_near && log.config.mirror_direct {
+            self.serve_origin_gets(core, bus, log, true);
         }
-        self.arm(core);
+        target.contents.arm(core);
         Ok(())
     }
+}
+
+fn close_upstream(
+    core: &mut Core,
+    bus: &mut GatedBus<'_>,
+    log: &MessageLog,
+    number: u32,
+    mut upstream: Upstream,
+) {
+    core.upstream_owners.remove(number as usize);
+    core.timers.cancel(Timer::Upstream { stream: log.slot, number });
+    upstream.stop(bus);
+    if upstream.is_durable() {
+        let (stream, consumer) = (&upstream.source.name, &upstream.consumer);
+        let call = format!("CONSUMER.DELETE.{stream}.{consumer}");
+        if let Ok(api) = upstream.api(core, log.account, &call) {
+            bus.call_origin(&api, &core.accounts, None, 0, b"\r\n");
+        }
+    }
+}
+
+/// The name is deterministic, so that a durable consumer is resumed after a restart.
+fn name_consumer(core: &Core, log: &MessageLog, is_mirror: bool, source: &Source) -> String {
+    let mut id = format!("{} {}", log.config.name, log.account_name);
+    if !core.options.domain.is_empty() {
+        id = format!("{id} {}", core.options.domain);
+    }
+    id = hash(&id);
+    if is_mirror {
+        return format!("JS_MIRROR_{id}");
+    }
+    // The name depends on the other sources, so it is persisted. A later leader could otherwise
+    // derive a different one, and orphan a consumer that retains messages forever.
+    let key = Key::SourceConsumer(&source.key()).encode();
+    if let Some(name) = log.table().and_then(|table| table.value(&key)) {
+        return String::from_utf8_lossy(&name).into_owned();
+    }
+    if log.config.sources.iter().filter(|other| other.name == source.name).count() > 1 {
+        id = format!("{id} {}", source.key());
+    }
+    let name = format!("JS_SRC_{}", hash(&id));
+    log.table().inspect(|table| table.put(&key, name.as_bytes()));
+    name
+}
+
+/// Whether something else in this cluster serves the origin's direct gets. A mirror that has
+/// lost its link may be far behind, so it only stands in where nothing else does.
+fn has_rival_for_origin_gets(bus: &mut GatedBus<'_>, log: &MessageLog) -> bool {
+    log.config.mirror.as_ref().filter(|_| log.config.mirror_direct).is_some_and(|origin| {
+        let subject = format!("$JS.API.DIRECT.GET.{}", origin.name);
+        bus.has_get_responder(log.account, subject.as_bytes(), MIRROR_GETS + log.slot)
+    })
 }
 
 /// Whether the last message was copied from an origin with another identity than the current one.

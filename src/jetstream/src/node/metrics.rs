@@ -235,7 +235,7 @@ fn leader_metrics(stream: &Stream, followers: Vec<FollowerMetrics>) -> LeaderMet
         max_messages: stream.config.max_msgs,
         max_bytes: stream.config.max_bytes,
         followers,
-        source_count: stream.upstreams.len() as u64,
+        source_count: stream.inputs.sources.links().len() as u64,
         children: Children::default(),
     }
 }
@@ -243,7 +243,7 @@ fn leader_metrics(stream: &Stream, followers: Vec<FollowerMetrics>) -> LeaderMet
 /// Describes at most `limit` sources and consumers.
 fn children(stream: &Stream, limit: usize, core: &Core) -> Children {
     let sources: Vec<_> =
-        stream.upstreams.values().take(limit).map(|it| source_metrics(it, core.now)).collect();
+        stream.inputs.sources.links().take(limit).map(|it| source_metrics(it, core.now)).collect();
     let consumers = stream.consumers.by_name().filter(|it| !it.config.direct);
     let consumers =
         consumers.take(limit - sources.len()).map(|it| consumer_metrics(it, core.date()));

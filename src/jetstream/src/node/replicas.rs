@@ -301,7 +301,7 @@ impl Replicas {
         self.check_leader(group, 0, ctx)?;
         let stream = ctx.streams.stream(group.0).ok_or(Outcome::Retry(None))?;
         let config = serde_json::from_slice(config).map_err(|_| Outcome::Unavailable)?;
-        let error = stream.check_consumers(&config).err();
+        let error = stream.consumers.check_limits(&stream.config, &config).err();
         Ok(error.and_then(|error| serde_json::to_vec(&error).ok()).unwrap_or_default().into())
     }
 

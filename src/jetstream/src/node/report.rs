@@ -169,7 +169,7 @@ pub(super) fn add_totals(
     report.streams_led += u64::from(leads);
     let stream = ctx.streams.stream(assignment.group.0).filter(|_| leads);
     report.consumers +=
-        stream.map_or_else(|| consumer_count(partition), |it| it.consumer_count()) as u64;
+        stream.map_or_else(|| consumer_count(partition), |it| it.consumers.visible()) as u64;
     if let Some(account) = report.details.get_mut(&assignment.namespace) {
         *if assignment.spec.durable { &mut account.storage } else { &mut account.memory } += bytes;
     }

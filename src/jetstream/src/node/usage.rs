@@ -48,7 +48,7 @@ impl ShardUsage {
         for stream in ctx.streams.of_account(account) {
             core.charge(1);
             if core.ledger.tiers(account).is_none() {
-                usage.consumers[replicas(&stream.config)] += stream.consumer_count();
+                usage.consumers[replicas(&stream.config)] += stream.consumers.visible();
                 continue;
             }
             core.charge(stream.consumers.len());

@@ -11,12 +11,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use routing::router::Delivered;
 use serde::Serialize;
 
-use super::Stream;
 use super::config::{Discard, LEVEL};
 use super::counters::Count;
 use super::headers::{PublishHeaders, has_level, number, with_header};
+use super::log::MessageLog;
 use super::messages::{Incoming, message_size};
-use super::publish::{Effects, Origin};
+use super::publish::{Appender, Origin};
+use super::validate::Effects;
 use crate::core::{Core, VISITS_PER_REQUEST};
 use crate::error::{
     API_LEVEL, ApiError, BATCH_COMMIT, BATCH_DUPLICATE, BATCH_ID, BATCH_INCOMPLETE, BATCH_SEQUENCE,
@@ -113,34 +114,29 @@ struct AbandonedAdvisory<'a> {
 }
 
 impl Batches {
-    /// When the next batch times out.
-    pub(crate) fn deadline(&self) -> u64 {
-        self.open.values().map(|batch| batch.deadline).min().unwrap_or(u64::MAX)
-    }
-}
-
-impl Stream {
     /// Stages a message. The response is empty until the batch commits or fails.
     pub(crate) fn stage(
         &mut self,
         core: &mut Core,
         bus: &mut GatedBus<'_>,
+        target: &mut Appender<'_>,
         mut message: Delivered,
     ) {
-        let reply = message.reply.take().filter(|_| !self.config.no_ack);
-        let outcome = self.stage_one(core, bus, message);
-        self.arm(core);
+        let reply = message.reply.take().filter(|_| !target.log().config.no_ack);
+        let outcome = self.stage_one(core, bus, target, message);
+        target.contents.arm(core);
+        self.arm(core, target.log());
         let Some(reply) = reply else { return };
         let mut text = std::mem::take(&mut core.scratch);
         text.clear();
         match outcome {
             Ok(None) => text.extend_from_slice(b"\r\n"),
             Ok(Some(Committed { seq, count, id })) => {
-                self.write_batch_ack(&mut text, seq, false, &id, count as u64);
+                target.intake.write_batch_ack(&mut text, seq, false, &id, count as u64);
             }
-            Err(error) => self.write_error(&mut text, &error),
+            Err(error) => target.intake.write_error(&mut text, &error),
         }
-        bus.reply(self.account, &reply, &text);
+        bus.reply(target.log().account, &reply, &text);
         core.scratch = text;
     }
 
@@ -148,84 +144,66 @@ impl Stream {
         &mut self,
         core: &mut Core,
         bus: &mut GatedBus<'_>,
+        target: &mut Appender<'_>,
         message: Delivered,
     ) -> Result<Option<Committed>, ApiError> {
         let Delivered { subject, header_len, body, .. } = message;
         let headers = PublishHeaders::of(&body[..header_len as usize]);
         let id: Box<[u8]> = headers.batch.unwrap_or_default().into();
-        self.check_staged(core, &subject, header_len, &body)?;
+        check_staged(core, target.log(), &subject, header_len, &body)?;
         if id.len() > ID_MAX {
             return Err(BATCH_ID);
         }
         let part = BatchHeaders::of(&headers)?;
-        self.open_batch(core, &id, &part)?;
+        self.open_batch(core, target.log(), &id, &part)?;
         let mut staged = self.check_part(core, &id, &part, &body[..header_len as usize]);
         if staged.is_ok() && part.end != CommitMode::EndOfBatch {
             staged = self.add_to_batch(core, &id, Staged { subject, header_len, body });
         }
         if let Err((error, reason)) = staged {
-            self.batches.open.remove(&id);
-            self.send_abandoned_advisory(core, bus, &id, reason);
+            self.open.remove(&id);
+            send_abandoned_advisory(core, bus, target.log(), &id, reason);
             return Err(error);
         }
         if part.end == CommitMode::None {
             return Ok(None);
         }
-        let mut messages = self.batches.open.remove(&id).ok_or(BATCH_INCOMPLETE)?.messages;
+        let mut messages = self.open.remove(&id).ok_or(BATCH_INCOMPLETE)?.messages;
         if let Some(last) = messages.last_mut().filter(|_| part.end == CommitMode::EndOfBatch) {
             (last.header_len, last.body) =
                 with_header(&last.body, last.header_len, "Nats-Batch-Commit", "1");
         }
         let count = messages.len();
-        let seq = self.commit(core, bus, messages)?;
+        let seq = commit(core, bus, target, messages)?;
         Ok(Some(Committed { seq, count, id }))
-    }
-
-    /// Rejects early a message that could never be stored.
-    pub(crate) fn check_staged(
-        &self,
-        core: &Core,
-        subject: &[u8],
-        header_len: u32,
-        body: &[u8],
-    ) -> Result<(), ApiError> {
-        let (storage, len) = (self.config.storage, body.len() - 2);
-        let size = message_size(storage, subject.len(), header_len as usize, len);
-        if self.config.sealed {
-            return Err(SEALED);
-        }
-        self.admit(core, Demand { bytes: size, ids: 0 })?;
-        if usize::try_from(self.config.max_msg_size).is_ok_and(|max| len > max) {
-            return Err(MESSAGE_TOO_LARGE);
-        }
-        Ok(())
     }
 
     /// Opens the batch if this is its first message.
     fn open_batch(
         &mut self,
         core: &mut Core,
+        log: &MessageLog,
         id: &[u8],
         part: &BatchHeaders,
     ) -> Result<(), ApiError> {
         let limits = core.options.stream_limits;
-        if !self.batches.open.contains_key(id) {
+        if !self.open.contains_key(id) {
             if part.seq != 1 {
                 let is_large = part.size > limits.batch_messages;
                 return Err(if is_large { too_large(core) } else { BATCH_INCOMPLETE });
             }
-            if self.batches.open.len() >= limits.batches_per_stream.unwrap_or(PER_STREAM_MAX) {
+            if self.open.len() >= limits.batches_per_stream.unwrap_or(PER_STREAM_MAX) {
                 return Err(BATCHES_MAX);
             }
-            let slot = self.admit_batch(core, Resource::AtomicBatches);
+            let slot = log.admit_batch(core, Resource::AtomicBatches);
             let batch = Batch {
                 _slot: slot.ok_or(BATCHES_MAX)?,
-                memory: core.quotas.charge(self.account, Resource::StagedBytes, 0),
+                memory: core.quotas.charge(log.account, Resource::StagedBytes, 0),
                 messages: Vec::new(),
                 bytes: 0,
                 deadline: core.now.saturating_add(limits.batch_timeout),
             };
-            self.batches.open.insert(id.into(), batch);
+            self.open.insert(id.into(), batch);
         }
         Ok(())
     }
@@ -238,7 +216,7 @@ impl Stream {
         part: &BatchHeaders,
         headers: &[u8],
     ) -> Result<(), Failure> {
-        let before = self.batches.open.get(id).map_or(0, |batch| batch.messages.len() as u64);
+        let before = self.open.get(id).map_or(0, |batch| batch.messages.len() as u64);
         if part.end == CommitMode::Unknown {
             Err((BATCH_COMMIT, None))
         } else if !has_level(headers, LEVEL) {
@@ -254,7 +232,7 @@ impl Stream {
 
     fn add_to_batch(&mut self, core: &Core, id: &[u8], staged: Staged) -> Result<(), Failure> {
         let bytes = staged.subject.len() + staged.body.len();
-        let batch = self.batches.open.get_mut(id);
+        let batch = self.open.get_mut(id);
         let batch = batch.filter(|batch| batch.bytes + bytes <= BATCH_BYTES_MAX);
         let batch = batch.ok_or_else(|| (too_large(core), Some("large")))?;
         if !batch.memory.try_resize(batch.memory.amount() + size_of::<Staged>() + bytes) {
@@ -267,167 +245,91 @@ impl Stream {
     }
 
     /// Abandons idle batches.
-    pub(crate) fn expire_batches(&mut self, core: &mut Core, bus: &mut GatedBus<'_>) {
-        let expired = self.batches.open.iter().filter(|(_, batch)| batch.deadline <= core.now);
+    pub(crate) fn expire(&mut self, core: &mut Core, bus: &mut GatedBus<'_>, log: &MessageLog) {
+        let expired = self.open.iter().filter(|(_, batch)| batch.deadline <= core.now);
         let expired: Vec<Box<[u8]>> = expired.map(|(id, _)| id.clone()).collect();
         for id in expired {
-            self.batches.open.remove(&id);
-            self.send_abandoned_advisory(core, bus, &id, Some("timeout"));
+            self.open.remove(&id);
+            send_abandoned_advisory(core, bus, log, &id, Some("timeout"));
         }
     }
 
-    fn send_abandoned_advisory(
-        &self,
-        core: &mut Core,
-        bus: &mut GatedBus<'_>,
-        id: &[u8],
-        reason: Option<&str>,
-    ) {
-        let Some(reason) = reason else { return };
-        let stream = &self.config.name;
-        let advisory = AbandonedAdvisory { stream, batch: &String::from_utf8_lossy(id), reason };
-        let subject = format!("ADVISORY.STREAM.BATCH_ABANDONED.{stream}");
-        core.send_advisory(
-            bus,
-            self.account,
-            &subject,
-            "advisory.v1.stream_batch_abandoned",
-            &advisory,
-        );
+    /// Arms the stream's timer for the next batch that times out.
+    pub(super) fn arm(&self, core: &mut Core, log: &MessageLog) {
+        if let Some(at) = self.open.values().map(|batch| batch.deadline).min() {
+            log.arm(core, at);
+        }
     }
+}
 
-    /// Validates and stores a whole batch. Returns the last sequence.
-    fn commit(
-        &mut self,
-        core: &mut Core,
-        bus: &mut GatedBus<'_>,
-        messages: Vec<Staged>,
-    ) -> Result<u64, ApiError> {
-        let mut draft = Draft::default();
-        let mut checked = Vec::with_capacity(messages.len());
-        self.expire_ids(core.date());
-        let visits_max =
-            core.visited.get() + VISITS_PER_REQUEST + self.messages.recent_subject_count();
-        for mut message in messages {
-            // Each wildcard in a condition or roll-up scans the subject index.
-            if core.visited.get() > visits_max {
-                return Err(INSUFFICIENT);
-            }
-            if let Some(subject) = self.stored_subject(core, &message.subject)? {
-                message.subject = subject.as_bytes().into();
-            }
-            checked.push(self.check_in_batch(core, &mut draft, message)?);
-        }
-        let mut admission =
-            self.admit(core, Demand { bytes: draft.bytes, ids: draft.ids.len() })?;
-        self.check_disk(core, draft.bytes)?;
-        for Checked { message, expires, is_marker, effects } in checked {
-            let Staged { subject, header_len, body } = message;
-            let (time, subject) = (core.date(), &*subject);
-            let message = Incoming { time, subject, header_len, expires, is_marker, body: &body };
-            let admission = self.has_interest(subject).then_some(&mut admission);
-            self.store_checked(
-                core,
-                bus,
-                self.messages.last_seq() + 1,
-                message,
-                effects,
-                admission,
-            );
-        }
-        Ok(self.messages.last_seq())
+/// Rejects early a message that could never be stored.
+pub(super) fn check_staged(
+    core: &Core,
+    log: &MessageLog,
+    subject: &[u8],
+    header_len: u32,
+    body: &[u8],
+) -> Result<(), ApiError> {
+    let (storage, len) = (log.config.storage, body.len() - 2);
+    let size = message_size(storage, subject.len(), header_len as usize, len);
+    if log.config.sealed {
+        return Err(SEALED);
     }
+    log.admit(core, Demand { bytes: size, ids: 0 })?;
+    if usize::try_from(log.config.max_msg_size).is_ok_and(|max| len > max) {
+        return Err(MESSAGE_TOO_LARGE);
+    }
+    Ok(())
+}
 
-    /// Validates a message against the stream and its predecessors. Returns its stored form.
-    fn check_in_batch(
-        &self,
-        core: &Core,
-        draft: &mut Draft,
-        message: Staged,
-    ) -> Result<Checked, ApiError> {
-        let Staged { subject, mut header_len, mut body } = message;
-        let headers = PublishHeaders::of(&body[..header_len as usize]);
-        if headers.last_msg_id.is_some() {
-            let text = "atomic publish unsupported header used: Nats-Expected-Last-Msg-Id";
-            return Err(ApiError::new(400, 10177, text));
-        }
-        self.check_shape(header_len, body.len() - 2)?;
-        self.check_headers(&headers, body.len() - 2 > header_len as usize)?;
-        let expires = self.expiry_of(core.date(), &headers, Origin::Publisher)?;
-        if let Some(id) = headers.msg_id
-            && (self.ids.find(id).is_some() || !draft.ids.insert(id.into()))
-        {
-            return Err(BATCH_DUPLICATE);
-        }
-        self.check_order(draft, &headers, &subject)?;
-        self.check_schedule(&headers, &subject, core.date())?;
-        self.check_rollup(&headers)?;
-        let failed = |text: &str| Err(ApiError::new(500, 10111, text));
-        match headers.rollup {
-            Some(b"sub") if draft.subjects.contains_key(&subject) => {
-                return failed("batch rollup sub invalid");
-            }
-            Some(b"all") if draft.messages > 0 => return failed("batch rollup all invalid"),
-            Some(_) | None => {}
-        }
-        let (effects, rolls_up) = (self.effects_of(&headers), headers.rollup.is_some());
-        let (before, is_marker) = (draft.counts.get(&subject), headers.marker.is_some());
-        let rewritten =
-            self.rewrite(&headers, &subject, before, header_len, &body, Origin::Publisher)?;
-        if let Some(rewritten) = rewritten {
-            (header_len, body) = (rewritten.header_len, rewritten.body);
-            draft.counts.extend(rewritten.count.map(|count| (subject.clone(), count)));
-        }
-        let (storage, len) = (self.config.storage, body.len() - 2);
-        draft.add(&subject, message_size(storage, subject.len(), header_len as usize, len));
-        self.check_batch_discard_new(draft, &subject, rolls_up)?;
-        let message = Staged { subject, header_len, body };
-        Ok(Checked { message, expires, is_marker, effects })
-    }
+fn send_abandoned_advisory(
+    core: &mut Core,
+    bus: &mut GatedBus<'_>,
+    log: &MessageLog,
+    id: &[u8],
+    reason: Option<&str>,
+) {
+    let Some(reason) = reason else { return };
+    let stream = &log.config.name;
+    let advisory = AbandonedAdvisory { stream, batch: &String::from_utf8_lossy(id), reason };
+    let subject = format!("ADVISORY.STREAM.BATCH_ABANDONED.{stream}");
+    core.send_advisory(bus, log.account, &subject, "advisory.v1.stream_batch_abandoned", &advisory);
+}
 
-    /// Checks the expected sequences. They may not refer to a subject that the batch has written.
-    fn check_order(
-        &self,
-        draft: &Draft,
-        headers: &PublishHeaders<'_>,
-        subject: &[u8],
-    ) -> Result<(), ApiError> {
-        let condition = headers.last_subject.unwrap_or(subject);
-        let is_written =
-            headers.last_subject_seq.is_some() && draft.subjects.contains_key(condition);
-        let last = self.messages.last_seq() + draft.messages;
-        self.check_sequences(headers, subject, last, is_written)?;
-        if headers.last_seq.is_some() && draft.messages > 0 { Err(WRONG_SEQUENCE) } else { Ok(()) }
+/// Validates and stores a whole batch. Returns the last sequence.
+fn commit(
+    core: &mut Core,
+    bus: &mut GatedBus<'_>,
+    target: &mut Appender<'_>,
+    messages: Vec<Staged>,
+) -> Result<u64, ApiError> {
+    let mut draft = Draft::default();
+    let mut checked = Vec::with_capacity(messages.len());
+    target.contents.expire_ids(core.date());
+    let visits_max =
+        core.visited.get() + VISITS_PER_REQUEST + target.log().messages.recent_subject_count();
+    for mut message in messages {
+        // Each wildcard in a condition or roll-up scans the subject index.
+        if core.visited.get() > visits_max {
+            return Err(INSUFFICIENT);
+        }
+        if let Some(subject) = target.intake.stored_subject(core, &message.subject)? {
+            message.subject = subject.as_bytes().into();
+        }
+        checked.push(draft.check(core, target, message)?);
     }
-
-    /// Enforces the stream limits under `discard: new`.
-    fn check_batch_discard_new(
-        &self,
-        draft: &Draft,
-        subject: &[u8],
-        rolls_up: bool,
-    ) -> Result<(), ApiError> {
-        let config = &self.config;
-        if config.discard == Discard::Old {
-            return Ok(());
-        }
-        let is_over = |max: i64, sum: u64| u64::try_from(max).is_ok_and(|max| sum > max);
-        if is_over(config.max_msgs, self.messages.len() + draft.messages) {
-            return Err(ApiError::store("maximum messages exceeded"));
-        }
-        if is_over(config.max_bytes, self.messages.bytes() + draft.bytes) {
-            return Err(ApiError::store("maximum bytes exceeded"));
-        }
-        if !config.discard_new_per_subject || rolls_up {
-            return Ok(());
-        }
-        let before = self.messages.of_subject(subject).map_or(0, |state| state.count);
-        let of_subject = before + draft.subjects.get(subject).copied().unwrap_or(0);
-        if is_over(config.max_msgs_per_subject, of_subject) {
-            return Err(ApiError::store("maximum messages per subject exceeded"));
-        }
-        Ok(())
+    let mut admission =
+        target.log().admit(core, Demand { bytes: draft.bytes, ids: draft.ids.len() })?;
+    target.log().check_disk(core, draft.bytes)?;
+    for Checked { message, expires, is_marker, effects } in checked {
+        let Staged { subject, header_len, body } = message;
+        let (time, subject) = (core.date(), &*subject);
+        let message = Incoming { time, subject, header_len, expires, is_marker, body: &body };
+        let admission = target.has_interest(subject).then_some(&mut admission);
+        let seq = target.log().messages.last_seq() + 1;
+        target.store_checked(core, bus, seq, message, effects, admission);
     }
+    Ok(target.log().messages.last_seq())
 }
 
 impl BatchHeaders {
@@ -445,6 +347,99 @@ impl BatchHeaders {
 }
 
 impl Draft {
+    /// Validates a message against the stream and its predecessors. Adds it to the draft, and
+    /// returns its stored form.
+    fn check(
+        &mut self,
+        core: &Core,
+        target: &Appender<'_>,
+        message: Staged,
+    ) -> Result<Checked, ApiError> {
+        let Staged { subject, mut header_len, mut body } = message;
+        let headers = PublishHeaders::of(&body[..header_len as usize]);
+        if headers.last_msg_id.is_some() {
+            let text = "atomic publish unsupported header used: Nats-Expected-Last-Msg-Id";
+            return Err(ApiError::new(400, 10177, text));
+        }
+        let validator = target.validator();
+        validator.check_shape(header_len, body.len() - 2)?;
+        validator.check_headers(&headers, body.len() - 2 > header_len as usize)?;
+        let expires = target.log().config.expiry_of(core.date(), &headers, Origin::Publisher)?;
+        if let Some(id) = headers.msg_id
+            && (target.contents.ids.find(id).is_some() || !self.ids.insert(id.into()))
+        {
+            return Err(BATCH_DUPLICATE);
+        }
+        self.check_order(target, &headers, &subject)?;
+        target.contents.schedules.check(target.log(), &headers, &subject, core.date())?;
+        validator.check_rollup(&headers)?;
+        let failed = |text: &str| Err(ApiError::new(500, 10111, text));
+        match headers.rollup {
+            Some(b"sub") if self.subjects.contains_key(&subject) => {
+                return failed("batch rollup sub invalid");
+            }
+            Some(b"all") if self.messages > 0 => return failed("batch rollup all invalid"),
+            Some(_) | None => {}
+        }
+        let (effects, rolls_up) = (validator.effects_of(&headers), headers.rollup.is_some());
+        let (before, is_marker) = (self.counts.get(&subject), headers.marker.is_some());
+        let rewritten =
+            validator.rewrite(&headers, &subject, before, header_len, &body, Origin::Publisher)?;
+        if let Some(rewritten) = rewritten {
+            (header_len, body) = (rewritten.header_len, rewritten.body);
+            self.counts.extend(rewritten.count.map(|count| (subject.clone(), count)));
+        }
+        let (storage, len) = (target.log().config.storage, body.len() - 2);
+        self.add(&subject, message_size(storage, subject.len(), header_len as usize, len));
+        self.check_discard_new(target, &subject, rolls_up)?;
+        let message = Staged { subject, header_len, body };
+        Ok(Checked { message, expires, is_marker, effects })
+    }
+
+    /// Checks the expected sequences. They may not refer to a subject that the batch has written.
+    fn check_order(
+        &self,
+        target: &Appender<'_>,
+        headers: &PublishHeaders<'_>,
+        subject: &[u8],
+    ) -> Result<(), ApiError> {
+        let condition = headers.last_subject.unwrap_or(subject);
+        let is_written =
+            headers.last_subject_seq.is_some() && self.subjects.contains_key(condition);
+        let last = target.log().messages.last_seq() + self.messages;
+        target.validator().check_sequences(headers, subject, last, is_written)?;
+        if headers.last_seq.is_some() && self.messages > 0 { Err(WRONG_SEQUENCE) } else { Ok(()) }
+    }
+
+    /// Enforces the stream limits under `discard: new`.
+    fn check_discard_new(
+        &self,
+        target: &Appender<'_>,
+        subject: &[u8],
+        rolls_up: bool,
+    ) -> Result<(), ApiError> {
+        let config = &target.log().config;
+        if config.discard == Discard::Old {
+            return Ok(());
+        }
+        let is_over = |max: i64, sum: u64| u64::try_from(max).is_ok_and(|max| sum > max);
+        if is_over(config.max_msgs, target.log().messages.len() + self.messages) {
+            return Err(ApiError::store("maximum messages exceeded"));
+        }
+        if is_over(config.max_bytes, target.log().messages.bytes() + self.bytes) {
+            return Err(ApiError::store("maximum bytes exceeded"));
+        }
+        if !config.discard_new_per_subject || rolls_up {
+            return Ok(());
+        }
+        let before = target.log().messages.of_subject(subject).map_or(0, |state| state.count);
+        let of_subject = before + self.subjects.get(subject).copied().unwrap_or(0);
+        if is_over(config.max_msgs_per_subject, of_subject) {
+            return Err(ApiError::store("maximum messages per subject exceeded"));
+        }
+        Ok(())
+    }
+
     fn add(&mut self, subject: &[u8], size: u64) {
         *self.subjects.entry(subject.into()).or_default() += 1;
         self.messages += 1;
@@ -499,7 +494,7 @@ mod tests {
         (0..3000).for_each(|_| process.send("s.a", ""));
         // The batch fits only once most of the older messages are gone.
         let stream = &mut process.jetstream.streams[0];
-        stream.config.max_bytes = i64::try_from(stream.messages.bytes()).unwrap();
+        stream.log.config.max_bytes = i64::try_from(stream.messages.bytes()).unwrap();
         process.end_turn();
         send_batch(&mut process, &format!("Nats-Rollup: sub\r\nA: {}", "x".repeat(64_000)));
         (0..10).for_each(|_| _ = process.end_turn());

@@ -8,7 +8,6 @@
 //! Parked requests count against a per-account quota.
 
 use std::collections::{BTreeSet, VecDeque};
-use std::rc::Rc;
 use std::time::Duration;
 
 use base::ids::AccountId;
@@ -16,8 +15,8 @@ use ring::Time;
 use routing::router::Delivered;
 use storage::{Meta, Pending, Ticket};
 
-use super::Stream;
 use super::get_flow::Flow;
+use super::log::MessageLog;
 use crate::core::{Core, Job, Timer};
 use crate::quotas::{Permit, Resource};
 
@@ -68,6 +67,11 @@ impl Readers {
         self.waiting.iter().all(Vec::is_empty)
     }
 
+    /// Whether a consumer has waited for the commit of a message that is about to be removed.
+    pub(super) fn take_awaited(&mut self, seq: u64) -> bool {
+        self.awaited.remove(&seq)
+    }
+
     /// Schedules the readers that wait for an event. They may have to wait again.
     pub(crate) fn wake(&mut self, core: &mut Core, event: Wait) {
         core.ready_readers.extend(std::mem::take(&mut self.waiting[event as usize]));
@@ -108,9 +112,9 @@ impl<'a> LoadedMessage<'a> {
 const REQUEST_BYTES_MIN: usize = 4096;
 /// Bytes of a body that cost as much to copy as one subject visit. The router charges only for
 /// bytes that reach a subscriber.
-const COPIED_BYTES_PER_VISIT: usize = 512;
+pub(super) const COPIED_BYTES_PER_VISIT: usize = 512;
 
-impl Stream {
+impl MessageLog {
     /// Reads a committed message into `core.body`. Returns false if it was lost to corruption.
     pub(crate) fn read_body(&self, core: &mut Core, meta: &Meta) -> Result<bool, Wait> {
         if !self.is_visible(meta.seq) {
@@ -129,7 +133,7 @@ impl Stream {
         let is_found = self.messages.read_body(meta.seq, &mut core.body)?;
         // The storage engine and the replicas treat bodies as opaque.
         let payload = core.body.get(meta.header_len as usize..);
-        Ok(is_found && payload.is_some_and(|it| it.ends_with(b"\r\n")))
+        Ok(is_found && payload.is_some_and(|payload| payload.ends_with(b"\r\n")))
     }
 
     /// Records that a consumer waits for the commit of a message.
@@ -138,24 +142,6 @@ impl Stream {
             self.readers.awaited.pop_first();
         }
         self.readers.awaited.insert(seq);
-    }
-
-    /// Removes a message to enforce a limit. Consumers that wait for its commit get a copy.
-    pub(super) fn evict(&mut self, core: &mut Core, seq: u64) -> bool {
-        let mut body = Vec::new();
-        let is_copied = self.readers.awaited.remove(&seq)
-            && self.messages.read_body(seq, &mut body) == Ok(true);
-        let Some(meta) = self.take(core, seq) else { return false };
-        if is_copied {
-            let evicted = Rc::new(Evicted { meta, body });
-            let visits = self.consumers.for_each_matching(&evicted.meta.subject, |consumer| {
-                if consumer.next == seq && consumer.has_demand() {
-                    consumer.evicted = Some(Rc::clone(&evicted));
-                }
-            });
-            core.charge(visits + evicted.body.len() / COPIED_BYTES_PER_VISIT);
-        }
-        true
     }
 
     /// Parks a reader.

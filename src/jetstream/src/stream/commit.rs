@@ -5,14 +5,16 @@ use std::collections::VecDeque;
 
 use storage::{ErasureMark, Health, Ticket};
 
-use super::Stream;
 use super::bodies::Wait;
 use super::config::PersistMode;
+use super::log::MessageLog;
 use crate::bus::MessageBus;
 use crate::consumer::held::{CONFIRMATION_TIME_MAX, HeldDeliveries, Needs, Tag};
+use crate::consumer::table::Consumers;
 use crate::core::{Core, Event};
 use crate::operation::Staged;
 use crate::outbox::{Gate, Outbox};
+use crate::overload::SHARE_BYTES_MIN;
 use crate::quotas::{Permit, Resource};
 
 /// The turns per stream whose commit latency is measured at once.
@@ -86,11 +88,11 @@ impl Commits {
     }
 }
 
-/// Proof that some data of a stream has committed. Only [`Stream::visible`] issues it.
+/// Proof that some data of a stream has committed. Only [`MessageLog::visible`] issues it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Visible(());
 
-impl Stream {
+impl MessageLog {
     /// Permits output at once that reveals only the messages up to `seq` and the changes up to
     /// `ticket`, if those have committed.
     pub(crate) fn visible(&self, seq: u64, ticket: Ticket) -> Option<Visible> {
@@ -121,6 +123,7 @@ impl Stream {
         &mut self,
         core: &mut Core,
         bus: &mut dyn MessageBus,
+        consumers: &mut Consumers,
         staged: &mut Staged,
     ) {
         let has_erased = std::mem::take(&mut self.commits.has_erased);
@@ -130,7 +133,7 @@ impl Stream {
             self.hold_deliveries(core, &mut staged.deliveries);
         }
         if !self.commits.deliveries.is_empty() {
-            self.release_deliveries(core, bus, reached);
+            self.release_deliveries(core, bus, consumers, reached);
             if let Some(ticket) = self.commits.deliveries.first_redelivery() {
                 reached.ticket = reached.ticket.min(ticket);
             }
@@ -186,16 +189,20 @@ impl Stream {
         }
     }
 
-    fn release_deliveries(&mut self, core: &mut Core, bus: &mut dyn MessageBus, reached: Gate) {
+    fn release_deliveries(
+        &mut self,
+        core: &mut Core,
+        bus: &mut dyn MessageBus,
+        consumers: &mut Consumers,
+        reached: Gate,
+    ) {
         // A handover does not wait for a barrier that is requested after the last commit.
         let doubts_stale = self.commits.is_replicated && !self.commits.is_draining;
         let has_failed = self.has_failed(core) && !self.commits.is_replicated;
         let deliveries = &mut self.commits.deliveries;
-        let consumers = (self.slot, &mut self.consumers);
-        let has_sent = deliveries.release(core, bus, consumers, reached, doubts_stale);
+        let has_sent = deliveries.release(core, bus, (self.slot, consumers), reached, doubts_stale);
         if has_failed {
-            let consumers = (self.account, &mut self.consumers);
-            deliveries.abandon(core, bus, consumers, "409 Leadership Change");
+            deliveries.abandon(core, bus, (self.account, consumers), "409 Leadership Change");
         } else if deliveries.needs_recheck(reached) {
             let read_barrier = self.request_read_barrier(core);
             self.commits.deliveries.recheck(read_barrier, core.now);
@@ -274,6 +281,13 @@ impl Stream {
     /// Whether nothing will commit any more, because the disk has failed.
     pub(crate) fn has_failed(&self, core: &Core) -> bool {
         matches!(core.health, Health::Failed(_)) && self.messages.is_durable()
+    }
+
+    /// Whether the stream must wait for its changes to commit.
+    pub(crate) fn is_write_blocked(&self, core: &Core) -> bool {
+        self.commits.held_bytes.has_its_share(SHARE_BYTES_MIN)
+            || self.commits.uncommitted_bytes.has_its_share(SHARE_BYTES_MIN)
+            || core.is_rationed(self.account)
     }
 
     fn charge_uncommitted(&mut self, core: &Core) {

@@ -12,9 +12,9 @@ use proto::headers;
 use serde::Deserialize;
 use storage::blocking;
 
-use super::Stream;
 use super::headers::PublishHeaders;
-use super::publish::{Origin, Rewritten};
+use super::publish::Origin;
+use super::validate::{Rewritten, Validator};
 use crate::error::{
     ApiError, COUNTER_BROKEN, COUNTER_DISABLED, COUNTER_INVALID, COUNTER_MISSING, COUNTER_PAYLOAD,
     MESSAGE_TOO_LARGE,
@@ -81,14 +81,16 @@ fn read_sum(payload: &[u8]) -> Option<BigInt> {
     (text.len() <= NUMBER_LEN_MAX).then(|| parse_integer(text).unwrap_or_default())
 }
 
-impl Stream {
+impl Validator<'_> {
     /// Validates `Nats-Incr` and rejects the headers that conflict with it.
     pub(crate) fn check_increment(
         &self,
         headers: &PublishHeaders<'_>,
         has_payload: bool,
     ) -> Result<(), ApiError> {
-        let Some(increment) = headers.increment.filter(|it| !it.is_empty()) else { return Ok(()) };
+        let Some(increment) = headers.increment.filter(|text| !text.is_empty()) else {
+            return Ok(());
+        };
         let others = [
             headers.rollup,
             headers.stream,
@@ -103,7 +105,7 @@ impl Stream {
             Err(COUNTER_DISABLED)
         } else if has_payload {
             Err(COUNTER_PAYLOAD)
-        } else if others.iter().any(|it| it.is_some_and(|value| !value.is_empty())) {
+        } else if others.iter().any(|header| header.is_some_and(|value| !value.is_empty())) {
             Err(COUNTER_INVALID)
         } else {
             Ok(())
@@ -135,7 +137,7 @@ impl Stream {
         origin: Origin,
     ) -> Result<Rewritten, ApiError> {
         let (header_block, payload) = body[..body.len() - 2].split_at(header_len as usize);
-        let increment = headers.increment.filter(|it| !it.is_empty()).ok_or(COUNTER_MISSING)?;
+        let increment = headers.increment.filter(|text| !text.is_empty()).ok_or(COUNTER_MISSING)?;
         let mut increment = parse_integer(increment).ok_or(COUNTER_INVALID)?;
         let before =
             before.map_or_else(|| self.last_count(subject), |before| Ok(before.clone()))?;
@@ -180,7 +182,7 @@ mod tests {
 
     #[test]
     fn integers_are_signed_decimals_of_bounded_length() {
-        let read = |text: &str| parse_integer(text.as_bytes()).map(|it| it.to_string());
+        let read = |text: &str| parse_integer(text.as_bytes()).map(|number| number.to_string());
         assert_eq!(read("+007"), Some("7".into()));
         assert_eq!(read("-0"), Some("0".into()));
         let longest = "9".repeat(NUMBER_LEN_MAX);

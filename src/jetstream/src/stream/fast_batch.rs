@@ -11,9 +11,10 @@ use std::collections::BTreeMap;
 use routing::router::Delivered;
 use serde::Serialize;
 
-use super::Stream;
+use super::atomic_batch::check_staged;
 use super::headers::{has_level, number};
-use super::publish::{Accepted, Arrival, Origin};
+use super::log::MessageLog;
+use super::publish::{Accepted, Appender, Arrival, Origin};
 use crate::core::Core;
 use crate::error::{
     API_LEVEL, ApiError, FAST_BATCH_ID, FAST_BATCH_PATTERN, FAST_BATCH_UNKNOWN, FAST_BATCHES_MAX,
@@ -133,9 +134,218 @@ impl<'a> BatchReply<'a> {
 }
 
 impl FastBatches {
-    /// The earliest time at which a batch can time out.
-    pub(crate) fn deadline(&self) -> u64 {
-        self.check_at.unwrap_or(u64::MAX)
+    /// Handles a message of a fast batch.
+    pub(crate) fn ingest(
+        &mut self,
+        core: &mut Core,
+        bus: &mut GatedBus<'_>,
+        target: &mut Appender<'_>,
+        mut message: Delivered,
+    ) {
+        let Some(reply) = message.reply.take() else { return };
+        if let Err(error) = self.try_ingest(core, bus, target, &reply, message) {
+            let mut text = Vec::new();
+            target.intake.write_error(&mut text, &error);
+            Responder { target, reply: &reply }.send(bus, &text);
+        }
+        target.contents.arm(core);
+        self.arm(core, target.log());
+    }
+
+    fn try_ingest(
+        &mut self,
+        core: &mut Core,
+        bus: &mut GatedBus<'_>,
+        target: &mut Appender<'_>,
+        reply: &[u8],
+        message: Delivered,
+    ) -> Result<(), ApiError> {
+        check_staged(core, target.log(), &message.subject, message.header_len, &message.body)?;
+        if !target.log().config.allow_batched {
+            return Err(FAST_DISABLED);
+        }
+        let part = BatchReply::parse(reply).ok_or(FAST_BATCH_PATTERN)?;
+        self.open_batch(core, target.log(), &part)?;
+        let headers = &message.body[..message.header_len as usize];
+        if !has_level(headers, super::config::LEVEL) {
+            self.open.remove(part.id);
+            return Err(API_LEVEL);
+        }
+        if !self.handle_control(bus, Responder { target, reply }, &part) {
+            return Ok(());
+        }
+        let Delivered { subject, header_len, body, .. } = message;
+        let arrival = Arrival {
+            subject: &subject,
+            header_len,
+            body,
+            origin: Origin::Publisher,
+            is_trace_only: false,
+        };
+        match target.accept(core, bus, arrival) {
+            Ok(accepted) => self.advance(bus, Responder { target, reply }, &part, &accepted),
+            Err(error) => return self.fail(bus, Responder { target, reply }, &part, error),
+        }
+        Ok(())
+    }
+
+    fn open_batch(
+        &mut self,
+        core: &mut Core,
+        log: &MessageLog,
+        part: &BatchReply<'_>,
+    ) -> Result<(), ApiError> {
+        if part.id.len() > ID_MAX {
+            return Err(FAST_BATCH_ID);
+        }
+        let (others, limits) = (self.open.len(), core.options.stream_limits);
+        if let Some(batch) = self.open.get_mut(part.id) {
+            batch.last_activity = core.now;
+            return Ok(());
+        }
+        if part.seq != 1 || part.operation == Operation::Ping {
+            return Err(FAST_BATCH_UNKNOWN);
+        }
+        let slot = log.admit_batch(core, Resource::FastBatches);
+        if others >= limits.batches_per_stream.unwrap_or(PER_STREAM_MAX) || slot.is_none() {
+            return Err(FAST_BATCHES_MAX);
+        }
+        let batch = FastBatch {
+            _slot: slot,
+            // Slow start when other batches are open.
+            flow: if others > 0 { 1 } else { part.flow.min(FLOW_MAX) },
+            flow_max: part.flow,
+            allows_gaps: part.allows_gaps,
+            last_activity: core.now,
+            ..FastBatch::default()
+        };
+        self.open.insert(part.id.into(), batch);
+        self.check_at.get_or_insert_with(|| core.now.saturating_add(limits.batch_timeout));
+        Ok(())
+    }
+
+    /// Handles gaps, pings and end markers. Returns whether the message should be stored.
+    fn handle_control(
+        &mut self,
+        bus: &mut GatedBus<'_>,
+        to: Responder<'_>,
+        part: &BatchReply<'_>,
+    ) -> bool {
+        let share = self.share();
+        let Some(batch) = self.open.get_mut(part.id) else { return false };
+        let is_ping = part.operation == Operation::Ping;
+        let expected = batch.last + 1;
+        let is_missing = if is_ping { part.seq >= expected } else { part.seq != expected };
+        if is_missing {
+            let seq = if is_ping { part.seq + 1 } else { part.seq };
+            let fits = batch.allows_gaps && part.seq >= expected;
+            batch.last = if fits { part.seq - u64::from(!is_ping) } else { batch.last };
+            to.send_flow_message(bus, &FlowMessage::Gap { last_seq: expected, seq });
+            if !fits {
+                self.commit(bus, to, part.id);
+                return false;
+            }
+        }
+        let Some(batch) = self.open.get_mut(part.id) else { return false };
+        match part.operation {
+            Operation::Ping => {
+                let update = batch.progress(share).unwrap_or_else(|| batch.ack());
+                to.send_flow_message(bus, &update);
+                return false;
+            }
+            Operation::End => {
+                self.commit(bus, to, part.id);
+                return false;
+            }
+            Operation::Start | Operation::Append | Operation::Commit => batch.last = part.seq,
+        }
+        if part.seq == 1 && part.operation != Operation::Commit {
+            let update = batch.ack();
+            to.send_flow_message(bus, &update);
+        }
+        true
+    }
+
+    /// Advances the batch after a message was stored or deduplicated.
+    fn advance(
+        &mut self,
+        bus: &mut GatedBus<'_>,
+        to: Responder<'_>,
+        part: &BatchReply<'_>,
+        accepted: &Accepted,
+    ) {
+        let share = self.share();
+        let Some(batch) = self.open.get_mut(part.id) else { return };
+        let is_last = part.operation == Operation::Commit;
+        // nats-server reports a batch of one duplicate message as a duplicate.
+        let is_duplicate = accepted.is_duplicate && part.seq == 1 && !part.allows_gaps;
+        if !accepted.is_duplicate || (is_duplicate && is_last) {
+            batch.stored = accepted.seq;
+        }
+        batch.is_duplicate = is_duplicate;
+        let update = if is_last && !accepted.is_duplicate { None } else { batch.progress(share) };
+        if let Some(update) = update {
+            to.send_flow_message(bus, &update);
+        }
+        if is_last {
+            self.commit(bus, to, part.id);
+        }
+    }
+
+    /// Reports a rejected message, which ends the batch unless gaps are allowed.
+    fn fail(
+        &mut self,
+        bus: &mut GatedBus<'_>,
+        to: Responder<'_>,
+        part: &BatchReply<'_>,
+        error: ApiError,
+    ) -> Result<(), ApiError> {
+        if part.seq == 1 && !part.allows_gaps {
+            self.open.remove(part.id);
+            return Err(error);
+        }
+        to.send_flow_message(bus, &FlowMessage::Err { seq: part.seq, error: &error });
+        if part.allows_gaps && part.operation != Operation::Commit {
+            return Ok(());
+        }
+        if let Some(batch) = self.open.get_mut(part.id) {
+            batch.last -= 1;
+        }
+        self.commit(bus, to, part.id);
+        Ok(())
+    }
+
+    /// Ends a batch and sends the final PubAck.
+    fn commit(&mut self, bus: &mut GatedBus<'_>, to: Responder<'_>, id: &[u8]) {
+        if let Some(batch) = self.open.remove(id) {
+            let mut text = Vec::new();
+            to.target.intake.write_batch_ack(
+                &mut text,
+                batch.stored,
+                batch.is_duplicate,
+                id,
+                batch.last,
+            );
+            to.send(bus, &text);
+        }
+    }
+
+    /// Drops idle batches.
+    pub(crate) fn expire(&mut self, core: &Core) {
+        if self.check_at.is_none_or(|at| at > core.now) {
+            return;
+        }
+        let timeout = core.options.stream_limits.batch_timeout;
+        let end = |batch: &FastBatch| batch.last_activity.saturating_add(timeout);
+        self.open.retain(|_, batch| end(batch) > core.now);
+        self.check_at = self.open.values().map(end).min();
+    }
+
+    /// Arms the stream's timer for the earliest time at which a batch can time out.
+    pub(super) fn arm(&self, core: &mut Core, log: &MessageLog) {
+        if let Some(at) = self.check_at {
+            log.arm(core, at);
+        }
     }
 
     /// The maximum ack interval of each open batch.
@@ -163,213 +373,26 @@ impl FastBatch {
     }
 }
 
-impl Stream {
-    /// Handles a message of a fast batch.
-    pub(crate) fn ingest_fast(
-        &mut self,
-        core: &mut Core,
-        bus: &mut GatedBus<'_>,
-        mut message: Delivered,
-    ) {
-        let Some(reply) = message.reply.take() else { return };
-        if let Err(error) = self.try_ingest_fast(core, bus, &reply, message) {
-            let mut text = Vec::new();
-            self.write_error(&mut text, &error);
-            self.send_fast_response(bus, &reply, &text);
-        }
-        self.arm(core);
-    }
+/// Sends the responses to one message of a batch, unless the stream has `no_ack`.
+#[derive(Clone, Copy)]
+struct Responder<'a> {
+    target: &'a Appender<'a>,
+    reply: &'a [u8],
+}
 
-    fn try_ingest_fast(
-        &mut self,
-        core: &mut Core,
-        bus: &mut GatedBus<'_>,
-        reply: &[u8],
-        message: Delivered,
-    ) -> Result<(), ApiError> {
-        self.check_staged(core, &message.subject, message.header_len, &message.body)?;
-        if !self.config.allow_batched {
-            return Err(FAST_DISABLED);
-        }
-        let part = BatchReply::parse(reply).ok_or(FAST_BATCH_PATTERN)?;
-        self.open_fast(core, &part)?;
-        let headers = &message.body[..message.header_len as usize];
-        if !has_level(headers, super::config::LEVEL) {
-            self.fast_batches.open.remove(part.id);
-            return Err(API_LEVEL);
-        }
-        if !self.handle_control(bus, reply, &part) {
-            return Ok(());
-        }
-        let Delivered { subject, header_len, body, .. } = message;
-        let arrival = Arrival {
-            subject: &subject,
-            header_len,
-            body,
-            origin: Origin::Publisher,
-            is_trace_only: false,
-        };
-        match self.accept(core, bus, arrival) {
-            Ok(accepted) => self.advance_fast(bus, reply, &part, &accepted),
-            Err(error) => return self.fail_fast(bus, reply, &part, error),
-        }
-        Ok(())
-    }
-
-    fn open_fast(&mut self, core: &mut Core, part: &BatchReply<'_>) -> Result<(), ApiError> {
-        if part.id.len() > ID_MAX {
-            return Err(FAST_BATCH_ID);
-        }
-        let (others, limits) = (self.fast_batches.open.len(), core.options.stream_limits);
-        if let Some(batch) = self.fast_batches.open.get_mut(part.id) {
-            batch.last_activity = core.now;
-            return Ok(());
-        }
-        if part.seq != 1 || part.operation == Operation::Ping {
-            return Err(FAST_BATCH_UNKNOWN);
-        }
-        let slot = self.admit_batch(core, Resource::FastBatches);
-        if others >= limits.batches_per_stream.unwrap_or(PER_STREAM_MAX) || slot.is_none() {
-            return Err(FAST_BATCHES_MAX);
-        }
-        let batch = FastBatch {
-            _slot: slot,
-            // Slow start when other batches are open.
-            flow: if others > 0 { 1 } else { part.flow.min(FLOW_MAX) },
-            flow_max: part.flow,
-            allows_gaps: part.allows_gaps,
-            last_activity: core.now,
-            ..FastBatch::default()
-        };
-        let batches = &mut self.fast_batches;
-        batches.open.insert(part.id.into(), batch);
-        batches.check_at.get_or_insert_with(|| core.now.saturating_add(limits.batch_timeout));
-        Ok(())
-    }
-
-    /// Handles gaps, pings and end markers. Returns whether the message should be stored.
-    fn handle_control(
-        &mut self,
-        bus: &mut GatedBus<'_>,
-        reply: &[u8],
-        part: &BatchReply<'_>,
-    ) -> bool {
-        let share = self.fast_batches.share();
-        let Some(batch) = self.fast_batches.open.get_mut(part.id) else { return false };
-        let is_ping = part.operation == Operation::Ping;
-        let expected = batch.last + 1;
-        let is_missing = if is_ping { part.seq >= expected } else { part.seq != expected };
-        if is_missing {
-            let seq = if is_ping { part.seq + 1 } else { part.seq };
-            let fits = batch.allows_gaps && part.seq >= expected;
-            batch.last = if fits { part.seq - u64::from(!is_ping) } else { batch.last };
-            self.send_flow_message(bus, reply, &FlowMessage::Gap { last_seq: expected, seq });
-            if !fits {
-                self.commit_fast(bus, reply, part.id);
-                return false;
-            }
-        }
-        let Some(batch) = self.fast_batches.open.get_mut(part.id) else { return false };
-        match part.operation {
-            Operation::Ping => {
-                let update = batch.progress(share).unwrap_or_else(|| batch.ack());
-                self.send_flow_message(bus, reply, &update);
-                return false;
-            }
-            Operation::End => {
-                self.commit_fast(bus, reply, part.id);
-                return false;
-            }
-            Operation::Start | Operation::Append | Operation::Commit => batch.last = part.seq,
-        }
-        if part.seq == 1 && part.operation != Operation::Commit {
-            let update = batch.ack();
-            self.send_flow_message(bus, reply, &update);
-        }
-        true
-    }
-
-    /// Advances the batch after a message was stored or deduplicated.
-    fn advance_fast(
-        &mut self,
-        bus: &mut GatedBus<'_>,
-        reply: &[u8],
-        part: &BatchReply<'_>,
-        accepted: &Accepted,
-    ) {
-        let share = self.fast_batches.share();
-        let Some(batch) = self.fast_batches.open.get_mut(part.id) else { return };
-        let is_last = part.operation == Operation::Commit;
-        // nats-server reports a batch of one duplicate message as a duplicate.
-        let is_duplicate = accepted.is_duplicate && part.seq == 1 && !part.allows_gaps;
-        if !accepted.is_duplicate || (is_duplicate && is_last) {
-            batch.stored = accepted.seq;
-        }
-        batch.is_duplicate = is_duplicate;
-        let update = if is_last && !accepted.is_duplicate { None } else { batch.progress(share) };
-        if let Some(update) = update {
-            self.send_flow_message(bus, reply, &update);
-        }
-        if is_last {
-            self.commit_fast(bus, reply, part.id);
-        }
-    }
-
-    /// Reports a rejected message, which ends the batch unless gaps are allowed.
-    fn fail_fast(
-        &mut self,
-        bus: &mut GatedBus<'_>,
-        reply: &[u8],
-        part: &BatchReply<'_>,
-        error: ApiError,
-    ) -> Result<(), ApiError> {
-        if part.seq == 1 && !part.allows_gaps {
-            self.fast_batches.open.remove(part.id);
-            return Err(error);
-        }
-        self.send_flow_message(bus, reply, &FlowMessage::Err { seq: part.seq, error: &error });
-        if part.allows_gaps && part.operation != Operation::Commit {
-            return Ok(());
-        }
-        if let Some(batch) = self.fast_batches.open.get_mut(part.id) {
-            batch.last -= 1;
-        }
-        self.commit_fast(bus, reply, part.id);
-        Ok(())
-    }
-
-    /// Ends a batch and sends the final PubAck.
-    fn commit_fast(&mut self, bus: &mut GatedBus<'_>, reply: &[u8], id: &[u8]) {
-        if let Some(batch) = self.fast_batches.open.remove(id) {
-            let mut text = Vec::new();
-            self.write_batch_ack(&mut text, batch.stored, batch.is_duplicate, id, batch.last);
-            self.send_fast_response(bus, reply, &text);
-        }
-    }
-
-    fn send_flow_message(&self, bus: &mut GatedBus<'_>, reply: &[u8], update: &FlowMessage<'_>) {
+impl Responder<'_> {
+    fn send_flow_message(self, bus: &mut GatedBus<'_>, update: &FlowMessage<'_>) {
         let mut text = Vec::new();
         json::write(&mut text, update);
         text.extend_from_slice(b"\r\n");
-        self.send_fast_response(bus, reply, &text);
+        self.send(bus, &text);
     }
 
-    fn send_fast_response(&self, bus: &mut GatedBus<'_>, reply: &[u8], text: &[u8]) {
-        if !self.config.no_ack {
-            bus.reply(self.account, reply, text);
+    fn send(self, bus: &mut GatedBus<'_>, text: &[u8]) {
+        let log = self.target.log();
+        if !log.config.no_ack {
+            bus.reply(log.account, self.reply, text);
         }
-    }
-
-    /// Drops idle batches.
-    pub(crate) fn expire_fast_batches(&mut self, core: &Core) {
-        let batches = &mut self.fast_batches;
-        if batches.deadline() > core.now {
-            return;
-        }
-        let timeout = core.options.stream_limits.batch_timeout;
-        let end = |batch: &FastBatch| batch.last_activity.saturating_add(timeout);
-        batches.open.retain(|_, batch| end(batch) > core.now);
-        batches.check_at = batches.open.values().map(end).min();
     }
 }
 

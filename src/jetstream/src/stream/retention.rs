@@ -1,12 +1,16 @@
 //! Which messages a stream removes by itself: by limits, by age, by TTL and by interest.
 
+use std::collections::BTreeSet;
+
 use base::fields::Fields;
 use storage::{Meta, Pending, blocking};
 
-use super::Stream;
-use super::config::{Discard, Retention};
+use super::config::{Discard, Retention, StreamConfig};
+use super::contents::Contents;
+use super::log::MessageLog;
 use super::messages::{Incoming, MARKER, NEVER, message_size};
 use super::table::Key;
+use super::tasks::{Runner, Tasks};
 use crate::core::Core;
 use crate::limits::Demand;
 use crate::time::SECOND;
@@ -20,21 +24,130 @@ const RELEASED_AT_ONCE_MAX: usize = 256;
 /// The same for the small messages that a large one displaces.
 const EVICTED_AT_ONCE_MAX: usize = 256;
 
-impl Stream {
+/// When the messages of a stream expire, by `max_age` or by their TTL.
+pub(super) struct Expiry {
+    /// The deadline and sequence of each message with a TTL.
+    ttls: BTreeSet<(u64, u64)>,
+    /// No message that `max_age` applies to is older than this, or has a lower sequence.
+    oldest: Option<(u64, u64)>,
+    /// Expiry waits for the disk until this monotonic time.
+    resumes_at: u64,
+}
+
+impl Expiry {
+    /// Expiry for a log whose TTLs are yet to be [loaded](Self::load).
+    pub(super) fn new(log: &MessageLog) -> Self {
+        let oldest = (!log.messages.is_empty()).then_some((0, 0));
+        Self { ttls: BTreeSet::new(), oldest, resumes_at: 0 }
+    }
+
+    /// Adds a TTL from the table.
+    pub(super) fn load(&mut self, seq: u64, expires: u64) {
+        self.ttls.insert((expires, seq));
+    }
+
+    /// Records when a new message expires.
+    pub(super) fn index(&mut self, log: &MessageLog, seq: u64, message: &Incoming<'_>) {
+        if message.expires == NEVER {
+            return;
+        }
+        // After a step back of the clock, a new message can have the earliest timestamp.
+        let (time, _) = self.oldest.get_or_insert((message.time, seq));
+        *time = message.time.min(*time);
+        self.index_ttl(log, seq, message.expires);
+    }
+
+    pub(super) fn index_ttl(&mut self, log: &MessageLog, seq: u64, expires: u64) {
+        if expires != 0 && expires != NEVER {
+            self.ttls.insert((expires, seq));
+            if let Some(table) = log.table() {
+                let mut value = Vec::new();
+                Fields(&mut value).number(expires);
+                table.put(&Key::Expiry(seq).encode(), &value);
+            }
+        }
+    }
+
+    pub(super) fn unindex(&mut self, log: &MessageLog, expires: u64, seq: u64) {
+        if expires != 0 && self.ttls.remove(&(expires, seq)) {
+            log.delete_key(Key::Expiry(seq));
+        }
+    }
+
+    /// Forgets all messages. Returns the deadline and sequence of those with a key in the table.
+    pub(super) fn clear(&mut self) -> BTreeSet<(u64, u64)> {
+        self.oldest = None;
+        std::mem::take(&mut self.ttls)
+    }
+
+    /// Arms the stream's timer for the next expiry.
+    pub(super) fn arm(&self, core: &mut Core, log: &mut MessageLog) {
+        if self.resumes_at > core.now {
+            log.arm(core, self.resumes_at);
+        } else {
+            log.arm_date(core, self.next_date(&log.config));
+        }
+    }
+
+    /// The date on which a message expires next, at the earliest.
+    fn next_date(&self, config: &StreamConfig) -> u64 {
+        let age = config.max_age.unsigned_abs();
+        let by_age = self.oldest.filter(|_| age > 0).map(|(time, _)| time.saturating_add(age));
+        let by_ttl = self.ttls.first().map(|(at, _)| *at);
+        by_age.into_iter().chain(by_ttl).min().unwrap_or(u64::MAX)
+    }
+
+    /// The deadline and sequence of the first message whose TTL has expired by `date`.
+    fn first_due(&self, date: u64) -> Option<(u64, u64)> {
+        self.ttls.first().copied().filter(|(at, _)| *at <= date)
+    }
+}
+
+/// The oldest message of a subject, if it exceeds `max_msgs_per_subject`.
+pub(super) fn excess_of_subject(log: &MessageLog, subject: &[u8]) -> Result<Option<u64>, Pending> {
+    let max = u64::try_from(log.config.max_msgs_per_subject).ok().filter(|max| *max > 0);
+    let Some(max) = max else { return Ok(None) };
+    Ok(log.messages.subject(subject)?.filter(|state| state.count > max).map(|state| state.first))
+}
+
+/// Whether the stream would exceed `max_msgs` or `max_bytes` with these additions.
+pub(super) fn is_over_limits(log: &MessageLog, messages: u64, bytes: u64) -> bool {
+    let (max_msgs, max_bytes) = (log.config.max_msgs, log.config.max_bytes);
+    u64::try_from(max_msgs).is_ok_and(|max| log.messages.len() + messages > max)
+        || u64::try_from(max_bytes).is_ok_and(|max| log.messages.bytes() + bytes > max)
+}
+
+/// Applies a stream's retention to its contents. What is too much for one turn becomes a task.
+pub(crate) struct Reaper<'a> {
+    contents: Contents<'a>,
+    tasks: &'a mut Tasks,
+}
+
+impl<'a> Reaper<'a> {
+    pub(super) const fn new(contents: Contents<'a>, tasks: &'a mut Tasks) -> Self {
+        Self { contents, tasks }
+    }
+
+    const fn runner(&mut self) -> Runner<'_> {
+        Runner::new(self.contents.reborrow(), self.tasks)
+    }
+
     /// Enforces the limits after a message was stored on `subject`.
     pub(crate) fn enforce(&mut self, core: &mut Core, subject: &[u8]) {
-        while let Some(seq) = blocking(|| self.excess_of_subject(subject))
-            && self.evict(core, seq)
+        while let Some(seq) = blocking(|| excess_of_subject(self.contents.log, subject))
+            && self.contents.evict(core, seq)
         {}
-        if self.config.discard == Discard::Old && self.is_over_limits(0, 0) {
+        if self.contents.log.config.discard == Discard::Old
+            && is_over_limits(self.contents.log, 0, 0)
+        {
             // An unfinished roll-up may still free enough capacity.
             let mut left = if self.tasks.is_running() { 0 } else { EVICTED_AT_ONCE_MAX };
-            while self.is_over_limits(0, 0) {
+            while is_over_limits(self.contents.log, 0, 0) {
                 if left == 0 {
-                    return self.enforce_limits(core, false);
+                    return self.runner().enforce_limits(core, false);
                 }
                 left -= 1;
-                if !self.evict(core, self.messages.first_seq()) {
+                if !self.contents.evict(core, self.contents.log.messages.first_seq()) {
                     break;
                 }
             }
@@ -43,65 +156,17 @@ impl Stream {
 
     /// Removes the oldest messages until `max_msgs` and `max_bytes` hold.
     pub(crate) fn enforce_totals(&mut self, core: &mut Core) {
-        while self.is_over_limits(0, 0) && self.evict(core, self.messages.first_seq()) {}
-    }
-
-    /// The oldest message of a subject, if it exceeds `max_msgs_per_subject`.
-    pub(super) fn excess_of_subject(&self, subject: &[u8]) -> Result<Option<u64>, Pending> {
-        let max = u64::try_from(self.config.max_msgs_per_subject).ok().filter(|max| *max > 0);
-        let Some(max) = max else { return Ok(None) };
-        Ok(self.messages.subject(subject)?.filter(|state| state.count > max).map(|it| it.first))
-    }
-
-    /// Whether the stream would exceed `max_msgs` or `max_bytes` with these additions.
-    pub(super) fn is_over_limits(&self, messages: u64, bytes: u64) -> bool {
-        let (max_msgs, max_bytes) = (self.config.max_msgs, self.config.max_bytes);
-        u64::try_from(max_msgs).is_ok_and(|max| self.messages.len() + messages > max)
-            || u64::try_from(max_bytes).is_ok_and(|max| self.messages.bytes() + bytes > max)
-    }
-
-    /// Records when a new message expires.
-    pub(super) fn index_expiry(&mut self, seq: u64, message: &Incoming<'_>) {
-        if message.expires == NEVER {
-            return;
-        }
-        // After a step back of the clock, a new message can have the earliest timestamp.
-        let (time, _) = self.oldest.get_or_insert((message.time, seq));
-        *time = message.time.min(*time);
-        self.index_ttl(seq, message.expires);
-    }
-
-    pub(super) fn index_ttl(&mut self, seq: u64, expires: u64) {
-        if expires != 0 && expires != NEVER {
-            self.expiring.insert((expires, seq));
-            if let Some(table) = self.table() {
-                let mut value = Vec::new();
-                Fields(&mut value).number(expires);
-                table.put(&Key::Expiry(seq).encode(), &value);
-            }
-        }
-    }
-
-    pub(super) fn unindex_expiry(&mut self, expires: u64, seq: u64) {
-        if expires != 0 && self.expiring.remove(&(expires, seq)) {
-            self.delete_key(Key::Expiry(seq));
-        }
+        while is_over_limits(self.contents.log, 0, 0)
+            && self.contents.evict(core, self.contents.log.messages.first_seq())
+        {}
     }
 
     /// Removes the messages whose TTL had expired by `time`, without delete markers.
     pub(crate) fn remove_expired_by(&mut self, core: &mut Core, time: u64) {
-        while let Some((at, seq)) = self.expiring.first().copied().filter(|(at, _)| *at <= time) {
-            self.take(core, seq);
-            self.unindex_expiry(at, seq);
+        while let Some((at, seq)) = self.contents.expiry.first_due(time) {
+            self.contents.take(core, seq);
+            self.contents.expiry.unindex(self.contents.log, at, seq);
         }
-    }
-
-    /// The date on which a message expires next, at the earliest.
-    pub(super) fn next_expiry(&self) -> u64 {
-        let age = self.config.max_age.unsigned_abs();
-        let by_age = self.oldest.filter(|_| age > 0).map(|(time, _)| time.saturating_add(age));
-        let by_ttl = self.expiring.first().map(|(at, _)| *at);
-        by_age.into_iter().chain(by_ttl).min().unwrap_or(u64::MAX)
     }
 
     /// Expires messages by `max_age` and by TTL. The timer fires again for what exceeds the budget.
@@ -116,101 +181,91 @@ impl Stream {
                 Ok(true) => core.charge(1),
                 Ok(false) => break,
                 Err(Pending) => {
-                    self.expiry_resumes_at = core.now + EXPIRY_RETRY_INTERVAL;
+                    self.contents.expiry.resumes_at = core.now + EXPIRY_RETRY_INTERVAL;
                     break;
                 }
             }
         }
-        self.expire_ids(core.date());
+        self.contents.expire_ids(core.date());
     }
 
     /// Removes at most one expired message. Returns whether there may be more.
     pub(super) fn expire_one(&mut self, core: &mut Core) -> Result<bool, Pending> {
-        let age = self.config.max_age.unsigned_abs();
+        let age = self.contents.log.config.max_age.unsigned_abs();
         let is_old = |time: u64| age > 0 && time.saturating_add(age) <= core.date();
-        if let Some((time, from)) = self.oldest.filter(|(time, _)| is_old(*time)) {
-            match self.messages.next_from(from)? {
-                None => self.oldest = None,
+        if let Some((time, from)) = self.contents.expiry.oldest.filter(|(time, _)| is_old(*time)) {
+            self.contents.expiry.oldest = match self.contents.log.messages.next_from(from)? {
+                None => None,
                 // Exempt messages accumulate at the front, so they are skipped only once.
-                Some(meta) if meta.expires == NEVER => self.oldest = Some((time, meta.seq + 1)),
+                Some(meta) if meta.expires == NEVER => Some((time, meta.seq + 1)),
                 Some(meta) if is_old(meta.time) => {
                     self.remove_expired(core, &meta)?;
-                    self.oldest = Some((time, meta.seq + 1));
+                    Some((time, meta.seq + 1))
                 }
                 // A message from the future may be removed before it expires, and those behind it
                 // must then not wait for its date.
-                Some(meta) => self.oldest = Some((meta.time.min(core.date()), meta.seq)),
-            }
+                Some(meta) => Some((meta.time.min(core.date()), meta.seq)),
+            };
             return Ok(true);
         }
-        let due = self.expiring.first().copied().filter(|(at, _)| *at <= core.date());
-        let Some((at, seq)) = due else { return Ok(false) };
-        if let Some(meta) = self.messages.get(seq)? {
+        let Some((at, seq)) = self.contents.expiry.first_due(core.date()) else { return Ok(false) };
+        if let Some(meta) = self.contents.log.messages.get(seq)? {
             self.remove_expired(core, &meta)?;
         }
-        self.unindex_expiry(at, seq);
+        self.contents.expiry.unindex(self.contents.log, at, seq);
         Ok(true)
     }
 
     /// Removes a message. If it was the last of its subject, a delete marker may replace it.
     fn remove_expired(&mut self, core: &mut Core, meta: &Meta) -> Result<(), Pending> {
-        let needs_marker = self.config.subject_delete_marker_ttl > 0
+        let needs_marker = self.contents.log.config.subject_delete_marker_ttl > 0
             && meta.flags & MARKER == 0
-            && self.messages.subject(&meta.subject)?.is_some_and(|state| state.count == 1);
-        if self.take(core, meta.seq).is_some() && needs_marker {
+            && self
+                .contents
+                .log
+                .messages
+                .subject(&meta.subject)?
+                .is_some_and(|state| state.count == 1);
+        if self.contents.take(core, meta.seq).is_some() && needs_marker {
             self.store_delete_marker(core, &meta.subject);
         }
         Ok(())
     }
 
-    /// Expires the message ids that are outside the duplicate window at `now`.
-    pub(crate) fn expire_ids(&mut self, now: u64) {
-        let table = self.is_persisted.then_some(&*self.messages);
-        self.ids.expire(table, now, self.config.duplicate_window.unsigned_abs());
-    }
-
     fn store_delete_marker(&mut self, core: &mut Core, subject: &[u8]) {
-        let seconds = self.config.subject_delete_marker_ttl.unsigned_abs() / SECOND;
+        let log = &*self.contents.log;
+        let seconds = log.config.subject_delete_marker_ttl.unsigned_abs() / SECOND;
         let headers = format!(
             "NATS/1.0\r\nNats-Marker-Reason: MaxAge\r\nNats-TTL: {seconds}s\r\nNats-Rollup: sub\r\n\r\n"
         );
-        let bytes = message_size(self.config.storage, subject.len(), headers.len(), headers.len());
-        let Ok(mut admission) = self.admit(core, Demand { bytes, ids: 0 }) else { return };
+        let bytes = message_size(log.config.storage, subject.len(), headers.len(), headers.len());
+        let Ok(mut admission) = log.admit(core, Demand { bytes, ids: 0 }) else {
+            return;
+        };
         let message = Incoming {
-            time: self.messages.next_time(core.date()),
+            time: log.messages.next_time(core.date()),
             subject,
             header_len: u32::try_from(headers.len()).unwrap_or(u32::MAX),
             expires: core.date() + seconds * SECOND,
             is_marker: true,
             body: &[headers.as_bytes(), b"\r\n"].concat(),
         };
-        self.put(core, message, &mut admission);
+        self.contents.put(core, message, &mut admission);
         self.enforce(core, subject);
     }
 
     /// Applies interest or work queue retention to messages that a consumer has acknowledged.
     pub(crate) fn release(&mut self, core: &mut Core, seqs: &[u64]) {
-        if self.config.retention == Retention::Limits {
+        if self.contents.log.config.retention == Retention::Limits {
             return;
         }
         for (index, seq) in seqs.iter().enumerate() {
-            match self.messages.get(*seq) {
+            match self.contents.log.messages.get(*seq) {
                 Ok(meta) if index < RELEASED_AT_ONCE_MAX => {
-                    meta.inspect(|meta| self.release_one(core, meta));
+                    meta.inspect(|meta| self.contents.release_one(core, meta));
                 }
-                Ok(_) | Err(Pending) => return self.release_later(core, &seqs[index..]),
+                Ok(_) | Err(Pending) => return self.runner().release_later(core, &seqs[index..]),
             }
-        }
-    }
-
-    /// Removes a message unless a consumer needs it.
-    pub(super) fn release_one(&mut self, core: &mut Core, meta: &Meta) {
-        let (is_needed, visits) = self
-            .consumers
-            .any_matching(&meta.subject, |consumer| consumer.needs(meta.seq, &meta.subject));
-        core.charge(2 + visits);
-        if !is_needed {
-            self.take(core, meta.seq);
         }
     }
 }

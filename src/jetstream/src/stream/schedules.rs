@@ -14,11 +14,12 @@ use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use storage::{Meta, Pending};
 
-use super::Stream;
+use super::contents::Contents;
 use super::cron::Cron;
 use super::headers::{PublishHeaders, extend_headers, line, ttl};
+use super::log::MessageLog;
 use super::messages::Incoming;
-use super::publish::{Arrival, Origin};
+use super::publish::{Appender, Arrival, Origin};
 use super::table::Key;
 use crate::core::Core;
 use crate::error::{
@@ -42,7 +43,7 @@ pub(crate) struct Schedules {
     /// Subjects ordered by their next firing time.
     due: BTreeSet<(u64, Box<[u8]>)>,
     /// Nothing fires before this monotonic time, because a message is being read.
-    pub(super) retry_at: u64,
+    retry_at: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -119,9 +120,13 @@ impl Pattern {
 }
 
 impl Schedules {
-    /// The date of the next firing.
-    pub(crate) fn next_firing(&self) -> u64 {
-        self.due.first().map_or(u64::MAX, |(at, _)| *at)
+    /// Arms the stream's timer for the next firing.
+    pub(super) fn arm(&self, core: &mut Core, log: &mut MessageLog) {
+        if self.retry_at > core.now {
+            log.arm(core, self.retry_at);
+        } else if let Some((at, _)) = self.due.first() {
+            log.arm_date(core, *at);
+        }
     }
 
     fn insert(&mut self, subject: &[u8], schedule: Schedule) {
@@ -152,40 +157,39 @@ impl Schedules {
     pub(crate) fn is_empty(&self) -> bool {
         self.by_subject.is_empty()
     }
-}
 
-impl Stream {
-    fn set_schedule(&mut self, subject: &[u8], schedule: Schedule) {
-        self.schedules.insert(subject, schedule);
-        if let Some(table) = self.table() {
+    fn set(&mut self, log: &MessageLog, subject: &[u8], schedule: Schedule) {
+        self.insert(subject, schedule);
+        if let Some(table) = log.table() {
             let mut value = Vec::new();
             Fields(&mut value).number(schedule.at).bytes(subject);
             table.put(&Key::Schedule(schedule.seq).encode(), &value);
         }
     }
 
-    fn cancel_schedule(&mut self, subject: &[u8]) {
-        if let Some(schedule) = self.schedules.remove(subject) {
-            self.delete_key(Key::Schedule(schedule.seq));
+    fn cancel(&mut self, log: &MessageLog, subject: &[u8]) {
+        if let Some(schedule) = self.remove(subject) {
+            log.delete_key(Key::Schedule(schedule.seq));
         }
     }
 
-    fn postpone_schedule(&mut self, subject: &[u8], at: u64) {
-        if let Some(schedule) = self.schedules.by_subject.get(subject).copied() {
-            self.set_schedule(subject, Schedule { at, ..schedule });
+    fn postpone(&mut self, log: &MessageLog, subject: &[u8], at: u64) {
+        if let Some(schedule) = self.by_subject.get(subject).copied() {
+            self.set(log, subject, Schedule { at, ..schedule });
         }
     }
 
     /// Cancels the schedule, if any, that a removed message defined.
-    pub(crate) fn unindex_schedule(&mut self, meta: &Meta) {
-        if self.schedules.by_subject.get(&*meta.subject).is_some_and(|it| it.seq == meta.seq) {
-            self.cancel_schedule(&meta.subject);
+    pub(crate) fn unindex(&mut self, log: &MessageLog, meta: &Meta) {
+        if self.by_subject.get(&*meta.subject).is_some_and(|schedule| schedule.seq == meta.seq) {
+            self.cancel(log, &meta.subject);
         }
     }
 
     /// Validates the schedule headers of a published message.
-    pub(crate) fn check_schedule(
+    pub(crate) fn check(
         &self,
+        log: &MessageLog,
         headers: &PublishHeaders<'_>,
         subject: &[u8],
         now: u64,
@@ -193,11 +197,11 @@ impl Stream {
         if headers.schedule.or(headers.scheduler).or(headers.schedule_next).is_none() {
             return Ok(());
         }
-        let config = &self.config;
-        self.messages.charge(config.subjects.len());
+        let config = &log.config;
+        log.messages.charge(config.subjects.len());
         let is_ours = |name: &[u8]| {
             // A schedule in a backup may be older than the stream's current subjects.
-            !self.is_complete
+            !log.is_complete
                 || config.subjects.iter().any(|filter| subject::overlap(filter.as_bytes(), name))
         };
         let pattern = Pattern::of(headers);
@@ -236,12 +240,13 @@ impl Stream {
                 return Err(SCHEDULE_ROLLUP);
             }
         }
-        self.check_scheduler(headers, subject)
+        self.check_scheduler(log, headers, subject)
     }
 
     /// Publishers may set `Nats-Scheduler` only to cancel a schedule.
     fn check_scheduler(
         &self,
+        log: &MessageLog,
         headers: &PublishHeaders<'_>,
         subject: &[u8],
     ) -> Result<(), ApiError> {
@@ -253,17 +258,17 @@ impl Stream {
         if next != b"purge" || name == subject || !subject::is_valid_literal(name) {
             return Err(SCHEDULER_INVALID);
         }
-        if !self.config.allow_msg_schedules {
+        if !log.config.allow_msg_schedules {
             return Err(SCHEDULES_DISABLED);
         }
-        let exists = self.messages.of_subject(name).is_some();
-        let is_schedule = self.schedules.by_subject.contains_key(name);
+        let exists = log.messages.of_subject(name).is_some();
+        let is_schedule = self.by_subject.contains_key(name);
         if exists && !is_schedule { Err(SCHEDULER_INVALID) } else { Ok(()) }
     }
 
     /// Indexes the schedule that a stored message defines or advances.
-    pub(crate) fn index_schedule(&mut self, seq: u64, message: &Incoming<'_>) {
-        if !self.config.allow_msg_schedules {
+    pub(crate) fn index(&mut self, log: &MessageLog, seq: u64, message: &Incoming<'_>) {
+        if !log.config.allow_msg_schedules {
             return;
         }
         let Incoming { time, subject, header_len, body, .. } = *message;
@@ -271,81 +276,46 @@ impl Stream {
         let scheduler = headers.scheduler.unwrap_or_default();
         let pattern = Pattern::of(&headers).ok().flatten();
         if let Some(at) = pattern.and_then(|pattern| pattern.next(time, time)) {
-            self.cancel_schedule(subject);
-            self.set_schedule(subject, Schedule { seq, at });
+            self.cancel(log, subject);
+            self.set(log, subject, Schedule { seq, at });
         } else if scheduler.is_empty() {
-            self.cancel_schedule(subject);
+            self.cancel(log, subject);
         }
         // In a backup, only the messages that a schedule produced show how far it has got.
         let next = headers.schedule_next.and_then(|text| std::str::from_utf8(text).ok());
         let next = next.and_then(|text| text.parse::<Timestamp>().ok());
-        if let Some(next) = next.and_then(|it| u64::try_from(it.as_nanosecond()).ok())
-            && self.schedules.by_subject.get(scheduler).is_some_and(|it| it.at < next)
+        if let Some(next) = next.and_then(|time| u64::try_from(time.as_nanosecond()).ok())
+            && self.by_subject.get(scheduler).is_some_and(|schedule| schedule.at < next)
         {
-            self.postpone_schedule(scheduler, next);
-        }
-    }
-
-    /// Fires the schedules that are due.
-    pub(crate) fn fire_schedules(&mut self, core: &mut Core, bus: &mut GatedBus<'_>) {
-        let due = self.schedules.due.iter().take_while(|(at, _)| *at <= core.date());
-        let mut due: Vec<(u64, Box<[u8]>)> = due
-            .take(FIRED_PER_TURN)
-            .filter_map(|(_, name)| Some((self.schedules.by_subject.get(name)?.seq, name.clone())))
-            .collect();
-        due.sort_unstable();
-        for (index, (_, name)) in due.into_iter().enumerate() {
-            if index > 0 && core.is_budget_spent() {
-                break;
-            }
-            let Firing { target, header_len, body, next } = match self.scheduled(core, &name) {
-                Ok(Some(firing)) => firing,
-                Ok(None) => {
-                    self.cancel_schedule(&name);
-                    continue;
-                }
-                Err(Pending) => {
-                    self.schedules.retry_at = core.now + RETRY_INTERVAL;
-                    break;
-                }
-            };
-            core.charge(body.len() / 64);
-            let arrival = Arrival {
-                subject: &target,
-                header_len,
-                body,
-                origin: Origin::Schedule,
-                is_trace_only: false,
-            };
-            // Storing the message would advance the schedule, but interest retention may drop it.
-            match (self.accept(core, bus, arrival), next) {
-                (Ok(_), Some(next)) => self.postpone_schedule(&name, next),
-                (Ok(_), None) => {
-                    self.purge(core, &name, 0, 0);
-                }
-                // Retry: the stream may have capacity later.
-                (Err(_), _) => self.postpone_schedule(&name, core.date() + SECOND),
-            }
+            self.postpone(log, scheduler, next);
         }
     }
 
     /// Builds the message that a due schedule publishes; `None` if it has ended.
-    fn scheduled(&self, core: &mut Core, name: &[u8]) -> Result<Option<Firing>, Pending> {
-        let Some(schedule) = self.schedules.by_subject.get(name) else { return Ok(None) };
+    fn firing(
+        &self,
+        core: &mut Core,
+        log: &MessageLog,
+        name: &[u8],
+    ) -> Result<Option<Firing>, Pending> {
+        let Some(schedule) = self.by_subject.get(name) else { return Ok(None) };
         let mut own = Vec::new();
-        let Some(own_len) = self.load_message(schedule.seq, &mut own)? else { return Ok(None) };
+        let Some(own_len) = load_message(log, schedule.seq, &mut own)? else { return Ok(None) };
         let block = &own[..own_len as usize];
         core.charge(block.len() / 4);
         let headers = PublishHeaders::of(block);
         let pattern = Pattern::of(&headers).ok().flatten();
-        let next = pattern.filter(Pattern::is_repeated).map(|it| it.next(schedule.at, core.date()));
+        let next = pattern
+            .filter(Pattern::is_repeated)
+            .map(|pattern| pattern.next(schedule.at, core.date()));
         if next == Some(None) {
             return Ok(None);
         }
         let next = next.flatten();
         let source = headers.schedule_source.filter(|name| !name.is_empty());
-        let source = source.map(|name| self.messages.subject(name)).transpose()?.flatten();
-        let source = source.map(|it| self.load_message(it.last, &mut core.body)).transpose()?;
+        let source = source.map(|name| log.messages.subject(name)).transpose()?.flatten();
+        let source =
+            source.map(|state| load_message(log, state.last, &mut core.body)).transpose()?;
         let (len, content) = source.flatten().map_or((own_len, &own), |len| (len, &core.body));
         let (block, payload) = content.split_at(len as usize);
         let mut body = Vec::with_capacity(content.len() + 128);
@@ -369,12 +339,58 @@ impl Stream {
             next,
         }))
     }
+}
 
-    /// Reads a message into `body`. Returns its header length, unless it is absent.
-    fn load_message(&self, seq: u64, body: &mut Vec<u8>) -> Result<Option<u32>, Pending> {
-        let Some(meta) = self.messages.get(seq)? else { return Ok(None) };
-        Ok(self.messages.read_body(seq, body)?.then_some(meta.header_len))
+/// Fires the schedules that are due.
+pub(super) fn fire(core: &mut Core, bus: &mut GatedBus<'_>, target: &mut Appender<'_>) {
+    let schedules = &target.contents.schedules;
+    let due = schedules.due.iter().take_while(|(at, _)| *at <= core.date());
+    let mut due: Vec<(u64, Box<[u8]>)> = due
+        .take(FIRED_PER_TURN)
+        .filter_map(|(_, name)| Some((schedules.by_subject.get(name)?.seq, name.clone())))
+        .collect();
+    due.sort_unstable();
+    for (index, (_, name)) in due.into_iter().enumerate() {
+        if index > 0 && core.is_budget_spent() {
+            break;
+        }
+        let Contents { log, schedules, .. } = &mut target.contents;
+        let Firing { target: subject, header_len, body, next } =
+            match schedules.firing(core, log, &name) {
+                Ok(Some(firing)) => firing,
+                Ok(None) => {
+                    schedules.cancel(log, &name);
+                    continue;
+                }
+                Err(Pending) => {
+                    schedules.retry_at = core.now + RETRY_INTERVAL;
+                    break;
+                }
+            };
+        core.charge(body.len() / 64);
+        let arrival = Arrival {
+            subject: &subject,
+            header_len,
+            body,
+            origin: Origin::Schedule,
+            is_trace_only: false,
+        };
+        // Storing the message would advance the schedule, but interest retention may drop it.
+        let accepted = target.accept(core, bus, arrival);
+        let Contents { log, schedules, .. } = &mut target.contents;
+        match (accepted, next) {
+            (Ok(_), Some(next)) => schedules.postpone(log, &name, next),
+            (Ok(_), None) => target.runner().purge(core, &name, 0, 0),
+            // Retry: the stream may have capacity later.
+            (Err(_), _) => schedules.postpone(log, &name, core.date() + SECOND),
+        }
     }
+}
+
+/// Reads a message into `body`. Returns its header length, unless it is absent.
+fn load_message(log: &MessageLog, seq: u64, body: &mut Vec<u8>) -> Result<Option<u32>, Pending> {
+    let Some(meta) = log.messages.get(seq)? else { return Ok(None) };
+    Ok(log.messages.read_body(seq, body)?.then_some(meta.header_len))
 }
 
 /// Strips the schedule's own headers, and those that could cause a rejection.

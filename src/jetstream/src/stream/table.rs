@@ -4,16 +4,12 @@
 //! the messages. A new leader, or the same server after a restart, loads the stream from it. The
 //! keys are listed in `docs/storage.md`.
 
-use base::fields::{Fields, Reader};
 use base::secrets::Secrets;
 use serde::{Deserialize, Serialize};
 use storage::Partition;
 
-use super::Stream;
 use super::config::StreamConfig;
 use super::messages::Messages;
-use crate::core::Core;
-use crate::mirror::config::SourceProgress;
 
 /// What the catalog knows of a stream.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -27,7 +23,7 @@ pub(crate) struct Definition {
     pub(crate) version: u64,
     /// It is hidden until a backup has been uploaded.
     pub(crate) is_restoring: bool,
-    /// What [`Stream::encode_consumers`] has returned, in case the stream restarts
+    /// What [`Consumers::encode`](crate::consumer::table::Consumers::encode) has returned, in case the stream restarts
     /// empty. Only the catalog has it, and treats it as opaque.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub(crate) consumers: String,
@@ -69,7 +65,7 @@ pub(crate) enum Key<'a> {
 }
 
 /// The prefix of the keys whose number grows with the messages. They are loaded incrementally.
-const PER_MESSAGE: u8 = b'm';
+pub(super) const PER_MESSAGE: u8 = b'm';
 
 impl<'a> Key<'a> {
     pub(crate) fn encode(self) -> Vec<u8> {
@@ -134,7 +130,8 @@ impl Messages {
 
     /// The timestamp of the last message, even if that was [skipped](Self::skip).
     pub(crate) fn last_time(&self) -> u64 {
-        let skipped = self.value(&Key::LastSkipped.encode()).and_then(|it| it.try_into().ok());
+        let skipped =
+            self.value(&Key::LastSkipped.encode()).and_then(|value| value.try_into().ok());
         self.totals().last_time.max(skipped.map_or(0, u64::from_le_bytes))
     }
 }
@@ -150,106 +147,6 @@ pub(super) fn digest_key(table: Option<&Partition>, secrets: &mut Secrets) -> [u
     });
     let (halves, _) = bytes.as_chunks();
     [u64::from_le_bytes(halves[0]), u64::from_le_bytes(halves[1])]
-}
-
-/// Keys that one step of [`Stream::load_step`] visits.
-const KEYS_PER_STEP: usize = 16;
-
-impl Stream {
-    /// The partition, unless nothing would ever read its table: that of a memory stream on a
-    /// standalone server.
-    pub(crate) fn table(&self) -> Option<&Partition> {
-        self.is_persisted.then_some(&self.messages)
-    }
-
-    pub(crate) fn delete_key(&self, key: Key<'_>) {
-        self.table().inspect(|table| table.delete(&key.encode()));
-    }
-
-    pub(crate) fn save_definition(&self) {
-        let Some(table) = self.table() else { return };
-        let definition = Definition {
-            account: self.account_name.clone(),
-            config: self.config.clone(),
-            created: self.created,
-            version: self.version,
-            is_restoring: !self.is_complete,
-            consumers: String::new(),
-            restored_epoch: None,
-        };
-        let json = serde_json::to_vec(&definition).expect("a definition has only string keys");
-        table.put(&Key::Definition.encode(), &json);
-    }
-
-    pub(crate) fn set_source_progress(&mut self, key: &str, progress: SourceProgress) {
-        if let Some(table) = self.table() {
-            let mut value = Vec::new();
-            Fields(&mut value).number(progress.seq).bytes(progress.identity.as_bytes());
-            if progress.latest > 0 {
-                Fields(&mut value).number(progress.latest);
-            }
-            table.put(&Key::Source(key).encode(), &value);
-        }
-        self.source_tracker.update(key, progress);
-    }
-
-    /// Loads the consumers and sources, and starts the tasks that load the rest.
-    pub(crate) fn load(&mut self, core: &mut Core) -> Result<(), String> {
-        let table: Partition = self.messages.clone();
-        let mut entries = Vec::new();
-        for prefix in [Key::Consumer(""), Key::Source(""), Key::LastMessageId] {
-            table.for_each(&prefix.encode(), &mut |key, value| {
-                entries.push((key.to_vec(), value.to_vec()));
-            });
-        }
-        for (key, value) in entries {
-            self.load_entry(core, &key, &value)?;
-        }
-        self.resume_tasks(core, &table.value(&Key::Intents.encode()).unwrap_or_default())
-    }
-
-    /// Loads a few of the per-message keys after `after`. Returns whether there are more.
-    pub(super) fn load_step(&mut self, core: &mut Core, after: &mut Vec<u8>) -> bool {
-        let entries = self.messages.values_after(&[PER_MESSAGE], after, KEYS_PER_STEP);
-        let has_more = entries.len() == KEYS_PER_STEP;
-        for (key, value) in entries {
-            core.charge(4 + value.len() / 16);
-            if let Err(error) = self.load_entry(core, &key, &value) {
-                tracing::error!("Stream {} ignores a part of its state: {error}", self.config.name);
-            }
-            *after = key;
-        }
-        has_more
-    }
-
-    fn load_entry(&mut self, core: &mut Core, key: &[u8], value: &[u8]) -> Result<(), String> {
-        let mut fields = Reader(value);
-        match Key::decode(key).ok_or("unknown key")? {
-            Key::Consumer(name) => self.load_consumer(core, name, fields)?,
-            Key::Source(key) => {
-                let (seq, identity) = (fields.number()?, fields.text()?.into());
-                let latest = if fields.0.is_empty() { 0 } else { fields.number()? };
-                self.source_tracker.update(key, SourceProgress { seq, identity, latest });
-            }
-            Key::LastMessageId => self.last_msg_id = value.into(),
-            Key::Ids(page) => self.ids.load_page(page, fields)?,
-            // The former leader had not finished deleting it after a purge.
-            key @ (Key::Expiry(seq) | Key::Schedule(seq)) if seq < self.messages.first_seq() => {
-                self.delete_key(key);
-            }
-            Key::Expiry(seq) => drop(self.expiring.insert((fields.number()?, seq))),
-            Key::Schedule(seq) => self.schedules.load(seq, fields)?,
-            Key::Definition
-            | Key::DigestSecret
-            | Key::Intents
-            | Key::LastSkipped
-            | Key::RestoredEpoch
-            | Key::Progress(_)
-            | Key::Inboxes(_)
-            | Key::SourceConsumer(_) => {}
-        }
-        Ok(())
-    }
 }
 
 #[cfg(test)]

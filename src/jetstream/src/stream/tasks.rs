@@ -14,19 +14,20 @@ use std::collections::{BTreeSet, BinaryHeap, VecDeque};
 use std::ops::ControlFlow;
 
 use base::fields::{Fields, Reader};
+use base::subject;
 use storage::Pending;
 
-use super::Stream;
 use super::config::{Discard, Retention};
+use super::contents::{Contents, StaleKeys};
 use super::headers::PublishHeaders;
+use super::prefetch::has_lookups;
 use super::publish::Origin;
+use super::retention::{Reaper, excess_of_subject, is_over_limits};
 use super::scan::{MessageScan, Scanned, SubjectScan};
-use super::schedules::Schedules;
-use super::select::{Selected, Selection};
+use super::select::{Query, Selected, Selection};
 use super::table::Key;
 use crate::consumer::redrive::{Redrive, Redriven};
 use crate::consumer::seek::Seek;
-use crate::consumer::state::Change;
 use crate::core::{Core, MESSAGE_VISITS};
 
 /// The unfinished tasks of a stream.
@@ -43,7 +44,7 @@ pub(crate) struct Tasks {
     /// mirror or source takes a consumer's position in the response as its own.
     pub(crate) has_request: bool,
     /// Consumers whose deliveries wait for the tasks, or for that response.
-    pub(crate) deferred_consumers: Vec<u32>,
+    deferred_consumers: Vec<u32>,
     /// The result of the last purge.
     pub(crate) purged: u64,
     /// The result of the last redrive.
@@ -94,10 +95,7 @@ enum Task {
     /// Applies the TTLs of the messages from this sequence on, which were stored without them.
     ApplyTtls(u64),
     /// Deletes the keys of purged messages.
-    Sweep {
-        expiring: BTreeSet<(u64, u64)>,
-        schedules: Schedules,
-    },
+    Sweep(StaleKeys),
     /// Finds the last message for [`Tasks::condition`].
     Condition(Box<[u8]>, Selection),
     /// Positions a consumer and counts its pending messages.
@@ -124,6 +122,15 @@ impl Tasks {
     pub(crate) fn is_running(&self) -> bool {
         !self.queue.is_empty()
     }
+
+    /// Whether the deliveries of the consumer in `slot` must wait. If so, it is woken later.
+    pub(super) fn defer_consumer(&mut self, slot: u32) -> bool {
+        let must_wait = self.is_running() || self.has_request;
+        if must_wait {
+            self.deferred_consumers.push(slot);
+        }
+        must_wait
+    }
 }
 
 impl Task {
@@ -147,7 +154,7 @@ impl Task {
             Self::KeepAny(_)
             | Self::Keep { .. }
             | Self::Load(_)
-            | Self::Sweep { .. }
+            | Self::Sweep(_)
             | Self::Condition(..)
             | Self::Seek { .. }
             | Self::Redrive { .. }
@@ -169,19 +176,33 @@ fn scan_of(filter: &[u8], below: u64) -> MessageScan {
     MessageScan::new(filters, below)
 }
 
-impl Stream {
+/// Starts and continues a stream's tasks on its contents.
+pub(crate) struct Runner<'a> {
+    contents: Contents<'a>,
+    tasks: &'a mut Tasks,
+}
+
+impl<'a> Runner<'a> {
+    pub(super) const fn new(contents: Contents<'a>, tasks: &'a mut Tasks) -> Self {
+        Self { contents, tasks }
+    }
+
+    const fn reaper(&mut self) -> Reaper<'_> {
+        Reaper::new(self.contents.reborrow(), self.tasks)
+    }
+
     /// Purges the messages that match `filter`: those below `seq`, or all but the newest `keep`. An
     /// empty or zero argument is unset. The number removed accumulates in [`Tasks::purged`].
     pub(crate) fn purge(&mut self, core: &mut Core, filter: &[u8], seq: u64, keep: u64) {
         let filter = if filter == b">" { b"" } else { filter };
-        let end = self.messages.last_seq() + 1;
+        let end = self.contents.log.messages.last_seq() + 1;
         let below = if seq > 0 { seq.min(end) } else { end };
         self.tasks.purged = 0;
         let task = match (filter, keep) {
             (b"", 0) if below == end => {
                 self.tasks.purged = self.take_all(core);
-                self.messages.skip_to(seq.saturating_sub(1));
-                return self.skip_consumers(core);
+                self.contents.log.messages.skip_to(seq.saturating_sub(1));
+                return self.contents.consumers.skip_purged(core, &self.contents.log.messages);
             }
             (_, 0) => Task::purge(filter, below),
             (b"", _) => Task::KeepAny(keep),
@@ -193,15 +214,16 @@ impl Stream {
         self.start(core, task);
     }
 
-    /// Moves the consumers that are behind the first message up to it, as nats-server does after a
-    /// purge.
-    fn skip_consumers(&mut self, core: &mut Core) {
-        let first = self.messages.first_seq();
-        core.charge(self.consumers.len());
-        let last = first.saturating_sub(1);
-        for consumer in self.consumers.iter_mut().filter(|it| it.ack_floor.stream_seq < last) {
-            consumer.record(core, Change::Purged { first });
+    /// Removes all messages and notifies the consumers. Returns the number removed.
+    fn take_all(&mut self, core: &mut Core) -> u64 {
+        let count = self.contents.log.messages.len();
+        if count > 0 {
+            if let Some(keys) = self.contents.clear(core) {
+                self.start(core, Task::Sweep(keys));
+            }
+            self.contents.consumers.on_cleared(core, self.contents.log.slot);
         }
+        count
     }
 
     /// Enforces the limits once the removals that are queued so far have finished.
@@ -212,16 +234,16 @@ impl Stream {
     }
 
     fn limits_task(&self, per_subject: bool) -> Task {
-        let is_limited = per_subject && self.config.max_msgs_per_subject > 0;
+        let is_limited = per_subject && self.contents.log.config.max_msgs_per_subject > 0;
         Task::Limits { subjects: is_limited.then(|| SubjectScan::new(Vec::new())), subject: None }
     }
 
     /// Applies interest retention to the messages that a consumer with these filters has given up.
     pub(crate) fn release_matching(&mut self, core: &mut Core, filters: Vec<Box<[u8]>>) {
-        if self.config.retention != Retention::Interest {
+        if self.contents.log.config.retention != Retention::Interest {
             return;
         }
-        if self.consumers.is_empty() {
+        if self.contents.consumers.is_empty() {
             return self.purge(core, b"", 0, 0);
         }
         self.start(core, Task::Interest { scan: MessageScan::new(filters, u64::MAX) });
@@ -229,21 +251,22 @@ impl Stream {
 
     /// Removes what the consumers had acknowledged before the stream got interest retention.
     pub(super) fn release_acknowledged(&mut self, core: &mut Core) {
-        core.charge(self.consumers.len());
-        let filters: BTreeSet<_> = self.consumers.iter().flat_map(|it| &it.filters).collect();
-        let covers_all = self.consumers.iter().any(|it| it.filters.is_empty());
+        core.charge(self.contents.consumers.len());
+        let filters: BTreeSet<_> =
+            self.contents.consumers.iter().flat_map(|consumer| &consumer.filters).collect();
+        let covers_all = self.contents.consumers.iter().any(|consumer| consumer.filters.is_empty());
         let filters = filters.into_iter().filter(|_| !covers_all).cloned().collect();
         self.release_matching(core, filters);
     }
 
     /// Positions a new consumer according to its deliver policy, then persists it.
     pub(crate) fn seek_to_start(&mut self, core: &mut Core, slot: u32) {
-        self.start(core, Task::Seek { slot, seek: Seek::start(&self.consumers[slot]) });
+        self.start(core, Task::Seek { slot, seek: Seek::start(&self.contents.consumers[slot]) });
     }
 
     /// Recomputes a consumer's `num_pending`.
     pub(crate) fn recount(&mut self, core: &mut Core, slot: u32) {
-        self.start(core, Task::Seek { slot, seek: Seek::recount(&self.consumers[slot]) });
+        self.start(core, Task::Seek { slot, seek: Seek::recount(&self.contents.consumers[slot]) });
     }
 
     /// Runs a redrive, and leaves its result in [`Tasks::redriven`].
@@ -267,9 +290,23 @@ impl Stream {
         self.start(core, Task::Select(selection));
     }
 
-    /// Runs the scan for the wildcard in the condition of a publish.
-    pub(super) fn find_last(&mut self, core: &mut Core, filter: &[u8], selection: Selection) {
-        self.start(core, Task::Condition(filter.into(), selection));
+    /// Starts the scan for a publish that expects the last sequence of a wildcard. Returns whether
+    /// the publish has to wait for it.
+    pub(crate) fn resolve_condition(&mut self, core: &mut Core, block: &[u8]) -> bool {
+        if self.tasks.condition.is_some() || !has_lookups(block) {
+            return false;
+        }
+        let filter =
+            PublishHeaders::of(block).last_subject.filter(|filter| subject::has_wildcard(filter));
+        let Some(filter) = filter else { return false };
+        match self.contents.log.messages.recent_matching(filter) {
+            Ok(Some(last)) => self.tasks.condition = Some((filter.into(), last)),
+            Ok(None) | Err(Pending) => {
+                let selection = Selection::new(vec![filter.into()], Query::Last);
+                self.start(core, Task::Condition(filter.into(), selection));
+            }
+        }
+        self.tasks.is_running()
     }
 
     pub(super) fn release_later(&mut self, core: &mut Core, seqs: &[u64]) {
@@ -279,15 +316,6 @@ impl Stream {
     /// Applies the `Nats-TTL` of the messages that were copied before TTLs were enabled.
     pub(super) fn apply_ttls(&mut self, core: &mut Core) {
         self.start(core, Task::ApplyTtls(0));
-    }
-
-    /// Drops the TTLs and schedules of all messages.
-    pub(super) fn sweep_table(&mut self, core: &mut Core) {
-        if !self.expiring.is_empty() || !self.schedules.is_empty() {
-            let expiring = std::mem::take(&mut self.expiring);
-            let schedules = std::mem::take(&mut self.schedules);
-            self.start(core, Task::Sweep { expiring, schedules });
-        }
     }
 
     /// Restarts the persisted removals, and rebuilds the state that is not persisted.
@@ -312,19 +340,24 @@ impl Stream {
 
     /// Reconciles every consumer with the messages.
     pub(super) fn recount_all(&mut self, core: &mut Core) {
-        let slots: Vec<u32> = self.consumers.iter().map(|it| it.slot).collect();
+        let slots: Vec<u32> =
+            self.contents.consumers.iter().map(|consumer| consumer.slot).collect();
         slots.into_iter().for_each(|slot| self.reconcile(core, slot));
     }
 
     /// Drops a consumer's state of messages that are gone, and recomputes `num_pending`.
     pub(crate) fn reconcile(&mut self, core: &mut Core, slot: u32) {
-        self.start(core, Task::Seek { slot, seek: Seek::reconcile(&self.consumers[slot]) });
+        self.start(
+            core,
+            Task::Seek { slot, seek: Seek::reconcile(&self.contents.consumers[slot]) },
+        );
     }
 
     fn start(&mut self, core: &mut Core, mut task: Task) {
         // Purges commute, which lets each roll-up of a batch take effect at once.
-        let is_purge = |task: &Task| matches!(task, Task::Purge { .. } | Task::Sweep { .. });
-        let may_run = self.tasks.queue.front().is_none_or(|it| is_purge(it) && is_purge(&task));
+        let is_purge = |task: &Task| matches!(task, Task::Purge { .. } | Task::Sweep(_));
+        let may_run =
+            self.tasks.queue.front().is_none_or(|first| is_purge(first) && is_purge(&task));
         if !(may_run && self.advance(core, &mut task) == Ok(true)) {
             self.persist_intent(&task);
             self.enqueue(core, task);
@@ -334,7 +367,7 @@ impl Stream {
     fn persist_intent(&mut self, task: &Task) {
         let mut intent = Vec::new();
         task.encode_intent(&mut intent);
-        if let Some(table) = self.table().filter(|_| !intent.is_empty()) {
+        if let Some(table) = self.contents.log.table().filter(|_| !intent.is_empty()) {
             table.extend(&Key::Intents.encode(), &intent);
             self.tasks.has_intents = true;
         }
@@ -348,12 +381,12 @@ impl Stream {
     /// Defers the stream's messages and timers until its backlog has run.
     pub(crate) fn set_busy(&mut self, core: &mut Core) {
         if !std::mem::replace(&mut self.tasks.is_busy, true) {
-            core.busy.push_back(self.slot);
+            core.busy.push_back(self.contents.log.slot);
         }
     }
 
     /// Continues the tasks until the turn's budget is spent or they wait for the disk.
-    pub(crate) fn run_tasks(&mut self, core: &mut Core) {
+    pub(crate) fn run(&mut self, core: &mut Core) {
         while !core.is_budget_spent()
             && !self.tasks.is_waiting
             && let Some(mut task) = self.tasks.queue.pop_front()
@@ -371,7 +404,7 @@ impl Stream {
         if !self.tasks.is_running() {
             // The stream accepts no change until now, so finished intents could stay meanwhile.
             if std::mem::take(&mut self.tasks.has_intents) {
-                self.delete_key(Key::Intents);
+                self.contents.log.delete_key(Key::Intents);
             }
             self.wake_deferred_consumers(core);
         }
@@ -379,7 +412,7 @@ impl Stream {
 
     pub(crate) fn wake_deferred_consumers(&mut self, core: &mut Core) {
         let waiting = self.tasks.deferred_consumers.drain(..);
-        core.ready.extend(waiting.map(|slot| (self.slot, slot)));
+        core.ready.extend(waiting.map(|slot| (self.contents.log.slot, slot)));
     }
 
     /// Runs a task until the turn's budget is spent. Returns whether it has finished.
@@ -397,7 +430,8 @@ impl Stream {
     fn step(&mut self, core: &mut Core, task: &mut Task) -> Result<ControlFlow<()>, Pending> {
         let is_done = match task {
             Task::KeepAny(keep) => {
-                *task = Task::purge(b"", self.messages.nth_newest(*keep)?.unwrap_or(0));
+                *task =
+                    Task::purge(b"", self.contents.log.messages.nth_newest(*keep)?.unwrap_or(0));
                 false
             }
             Task::Keep { filter, keep, scan, newest } => {
@@ -412,27 +446,33 @@ impl Stream {
             Task::Release(seqs) => self.step_release(core, seqs)?,
             Task::Load(after) => self.step_load(core, after)?,
             Task::ApplyTtls(from) => self.step_apply_ttls(core, from)?,
-            Task::Sweep { expiring, schedules } => {
+            Task::Sweep(keys) => {
                 core.charge(4);
-                let expiry = expiring.pop_first().map(|(_, seq)| Key::Expiry(seq));
-                let key = expiry.or_else(|| schedules.pop().map(Key::Schedule));
-                key.inspect(|key| self.delete_key(*key)).is_none()
+                keys.pop().inspect(|key| self.contents.log.delete_key(*key)).is_none()
             }
             Task::Seek { slot, seek } => {
-                return seek.step(core, &mut self.consumers[*slot], &self.messages);
+                return seek.step(
+                    core,
+                    &mut self.contents.consumers[*slot],
+                    &self.contents.log.messages,
+                );
             }
             Task::Redrive { slot, redrive } => {
-                let flow = redrive.step(core, &mut self.consumers[*slot], &self.messages)?;
+                let flow = redrive.step(
+                    core,
+                    &mut self.contents.consumers[*slot],
+                    &self.contents.log.messages,
+                )?;
                 return Ok(flow.map_break(|result| self.tasks.redriven = result));
             }
             Task::Condition(filter, selection) => {
-                let is_done = selection.step(&self.messages)?.is_break();
+                let is_done = selection.step(&self.contents.log.messages)?.is_break();
                 let last = selection.selected.seqs.last().copied().unwrap_or(0);
                 self.tasks.condition = is_done.then(|| (filter.clone(), last));
                 is_done
             }
             Task::Select(selection) => {
-                let is_done = selection.step(&self.messages)?.is_break();
+                let is_done = selection.step(&self.contents.log.messages)?.is_break();
                 if is_done {
                     self.tasks.selected = std::mem::take(&mut selection.selected);
                 }
@@ -450,16 +490,16 @@ impl Stream {
         keep: u64,
         newest: &mut BinaryHeap<Reverse<u64>>,
     ) -> Result<Option<u64>, Pending> {
-        match scan.step(&self.messages)? {
+        match scan.step(&self.contents.log.messages)? {
             Scanned::Message(meta) => {
-                self.messages.charge(2);
+                self.contents.log.messages.charge(2);
                 newest.push(Reverse(meta.seq));
                 if newest.len() as u64 > keep {
                     newest.pop();
                 }
             }
             Scanned::Paused => {}
-            Scanned::Done => return Ok(Some(newest.peek().map_or(0, |it| it.0))),
+            Scanned::Done => return Ok(Some(newest.peek().map_or(0, |oldest| oldest.0))),
         }
         Ok(None)
     }
@@ -470,14 +510,14 @@ impl Stream {
         filter: &[u8],
         scan: &mut MessageScan,
     ) -> Result<bool, Pending> {
-        match scan.step(&self.messages)? {
+        match scan.step(&self.contents.log.messages)? {
             Scanned::Message(meta) => {
-                self.tasks.purged += u64::from(self.take_purged(core, meta.seq));
+                self.tasks.purged += u64::from(self.contents.take_purged(core, meta.seq));
             }
             Scanned::Paused => {}
             Scanned::Done => {
                 if filter.is_empty() && self.tasks.purged > 0 {
-                    self.skip_consumers(core);
+                    self.contents.consumers.skip_purged(core, &self.contents.log.messages);
                 }
                 return Ok(true);
             }
@@ -486,9 +526,9 @@ impl Stream {
     }
 
     fn step_interest(&mut self, core: &mut Core, scan: &mut MessageScan) -> Result<bool, Pending> {
-        let scanned = scan.step(&self.messages)?;
+        let scanned = scan.step(&self.contents.log.messages)?;
         if let Scanned::Message(meta) = &scanned {
-            self.release_one(core, meta);
+            self.contents.release_one(core, meta);
         }
         Ok(scanned == Scanned::Done)
     }
@@ -496,7 +536,7 @@ impl Stream {
     fn step_release(&mut self, core: &mut Core, seqs: &mut VecDeque<u64>) -> Result<bool, Pending> {
         let Some(seq) = seqs.front() else { return Ok(true) };
         core.charge(1);
-        self.messages.get(*seq)?.inspect(|meta| self.release_one(core, meta));
+        self.contents.log.messages.get(*seq)?.inspect(|meta| self.contents.release_one(core, meta));
         seqs.pop_front();
         Ok(false)
     }
@@ -504,29 +544,37 @@ impl Stream {
     fn step_load(&mut self, core: &mut Core, after: &mut Option<Vec<u8>>) -> Result<bool, Pending> {
         core.charge(1);
         if let Some(key) = after {
-            if !self.load_step(core, key) {
+            if !self.contents.load_step(core, key) {
                 *after = None;
             }
             return Ok(false);
         }
         // Nobody may see what has expired while the stream had no leader.
-        let is_done = !self.expire_one(core)?;
+        let is_done = !self.reaper().expire_one(core)?;
         if is_done {
-            self.arm(core);
+            self.contents.arm(core);
         }
         Ok(is_done)
     }
 
     fn step_apply_ttls(&mut self, core: &mut Core, from: &mut u64) -> Result<bool, Pending> {
         core.charge(MESSAGE_VISITS);
-        let Some(meta) = self.messages.next_from(*from)? else {
+        let Some(meta) = self.contents.log.messages.next_from(*from)? else {
             // The scan is over: expire what is due, as after loading.
             return self.step_load(core, &mut None);
         };
-        if meta.header_len > 0 && meta.expires == 0 && self.read_uncommitted_body(core, &meta)? {
+        if meta.header_len > 0
+            && meta.expires == 0
+            && self.contents.log.read_uncommitted_body(core, &meta)?
+        {
             let headers = PublishHeaders::of(&core.body[..meta.header_len as usize]);
-            let expires = self.expiry_of(meta.time, &headers, Origin::Source(0)).unwrap_or(0);
-            self.index_ttl(meta.seq, expires);
+            let expires = self
+                .contents
+                .log
+                .config
+                .expiry_of(meta.time, &headers, Origin::Source(0))
+                .unwrap_or(0);
+            self.contents.expiry.index_ttl(self.contents.log, meta.seq, expires);
         }
         *from = meta.seq + 1;
         Ok(false)
@@ -538,7 +586,7 @@ impl Stream {
         page: &std::ops::Range<usize>,
     ) -> Result<bool, Pending> {
         let listing = &mut self.tasks.listing;
-        scan.step::<()>(&self.messages, |subject, state| {
+        scan.step::<()>(&self.contents.log.messages, |subject, state| {
             if page.contains(&listing.total) {
                 listing.subjects.push((subject.into(), state.count));
             }
@@ -555,16 +603,20 @@ impl Stream {
         subject: &mut Option<Box<[u8]>>,
     ) -> Result<bool, Pending> {
         core.charge(1);
-        if let Some(seq) =
-            subject.as_ref().map(|it| self.excess_of_subject(it)).transpose()?.flatten()
+        if let Some(seq) = subject
+            .as_ref()
+            .map(|subject| excess_of_subject(self.contents.log, subject))
+            .transpose()?
+            .flatten()
         {
-            self.messages.get(seq)?;
-            if self.take(core, seq).is_none() {
+            self.contents.log.messages.get(seq)?;
+            if self.contents.take(core, seq).is_none() {
                 *subject = None;
             }
-        } else if let Some(scan) = subjects.as_mut().filter(|it| !it.is_done()) {
-            let max = u64::try_from(self.config.max_msgs_per_subject).unwrap_or(u64::MAX);
-            *subject = scan.step(&self.messages, |subject, state| {
+        } else if let Some(scan) = subjects.as_mut().filter(|scan| !scan.is_done()) {
+            let max =
+                u64::try_from(self.contents.log.config.max_msgs_per_subject).unwrap_or(u64::MAX);
+            *subject = scan.step(&self.contents.log.messages, |subject, state| {
                 let is_over = state.count > max;
                 Ok(if is_over {
                     ControlFlow::Break(subject.into())
@@ -572,11 +624,12 @@ impl Stream {
                     ControlFlow::Continue(())
                 })
             })?;
-        } else if self.config.discard == Discard::Old
-            && self.is_over_limits(0, 0)
-            && let Some(first) = self.messages.next_from(self.messages.first_seq())?
+        } else if self.contents.log.config.discard == Discard::Old
+            && is_over_limits(self.contents.log, 0, 0)
+            && let Some(first) =
+                self.contents.log.messages.next_from(self.contents.log.messages.first_seq())?
         {
-            self.take(core, first.seq);
+            self.contents.take(core, first.seq);
         } else {
             return Ok(true);
         }

@@ -4,79 +4,86 @@ use base::report::Step;
 use proto::headers::{self, TRACE_DEST, TRACE_DISABLED};
 use routing::router::Delivered;
 
-use super::Stream;
 use super::headers::PublishHeaders;
-use super::publish::{Arrival, Origin};
+use super::publish::{Appender, Arrival, Origin};
+use super::validate::Validator;
 use crate::core::Core;
 use crate::error::{ApiError, MESSAGE_TOO_LARGE, SEALED};
 use crate::operation::GatedBus;
 
-impl Stream {
-    /// Records the outcome of a dry run, then stores the message unless it is trace-only.
-    pub(crate) fn ingest_traced(
-        &mut self,
-        core: &mut Core,
-        bus: &mut GatedBus<'_>,
-        incoming: Delivered,
-        is_trace_only: bool,
-    ) {
-        let Delivered { subject, header_len, body, .. } = &incoming;
-        let renamed = self.stored_subject(core, subject).ok().flatten();
-        let stored_as = renamed.as_ref().map_or(&**subject, |renamed| renamed.as_bytes());
-        let stored_as = String::from_utf8_lossy(stored_as).into_owned();
-        let arrival = Arrival {
-            subject,
-            header_len: *header_len,
-            body: body.clone(),
-            origin: Origin::Publisher,
-            is_trace_only: true,
-        };
-        let accepted = self.accept(core, bus, arrival);
-        let (subject, is_unwanted, error) = match &accepted {
-            Ok(accepted) if accepted.is_duplicate => {
-                (String::new(), false, "msgid is duplicate".to_owned())
-            }
-            Ok(accepted) => (stored_as, !accepted.is_stored, String::new()),
-            Err(error) => {
-                (String::new(), false, self.rejection(error, &incoming, stored_as.as_bytes()))
-            }
-        };
-        let would_be_stored = error.is_empty();
-        let (ts, stream) = (core.wall, self.config.name.clone());
-        core.trace_event = Some(Step::Stream { ts, stream, subject, is_unwanted, error });
-        if !is_trace_only {
-            // Later deliveries to consumers must not be traced.
-            let (header_len, body) =
-                headers::with(&incoming.body, incoming.header_len, TRACE_DEST, TRACE_DISABLED);
-            let incoming = Delivered { header_len, body: body.into(), traced: None, ..incoming };
-            self.ingest(core, bus, incoming);
-        } else if let Some(reply) = incoming.reply.filter(|_| !would_be_stored) {
-            self.send_pub_ack(core, bus, &reply, accepted);
+/// Records the outcome of a dry run. Returns the message to store, unless it is trace-only.
+pub(super) fn dry_run(
+    core: &mut Core,
+    bus: &mut GatedBus<'_>,
+    target: &mut Appender<'_>,
+    incoming: Delivered,
+    is_trace_only: bool,
+) -> Option<Delivered> {
+    let Delivered { subject, header_len, body, .. } = &incoming;
+    let renamed = target.intake.stored_subject(core, subject).ok().flatten();
+    let stored_as = renamed.as_ref().map_or(&**subject, |renamed| renamed.as_bytes());
+    let stored_as = String::from_utf8_lossy(stored_as).into_owned();
+    let arrival = Arrival {
+        subject,
+        header_len: *header_len,
+        body: body.clone(),
+        origin: Origin::Publisher,
+        is_trace_only: true,
+    };
+    let accepted = target.accept(core, bus, arrival);
+    let (subject, is_unwanted, error) = match &accepted {
+        Ok(accepted) if accepted.is_duplicate => {
+            (String::new(), false, "msgid is duplicate".to_owned())
         }
+        Ok(accepted) => (stored_as, !accepted.is_stored, String::new()),
+        Err(error) => (
+            String::new(),
+            false,
+            rejection(target.validator(), error, &incoming, stored_as.as_bytes()),
+        ),
+    };
+    let would_be_stored = error.is_empty();
+    let (ts, stream) = (core.wall, target.log().config.name.clone());
+    core.trace_event = Some(Step::Stream { ts, stream, subject, is_unwanted, error });
+    if !is_trace_only {
+        // Later deliveries to consumers must not be traced.
+        let (header_len, body) =
+            headers::with(&incoming.body, incoming.header_len, TRACE_DEST, TRACE_DISABLED);
+        return Some(Delivered { header_len, body: body.into(), traced: None, ..incoming });
     }
+    if let Some(reply) = incoming.reply.filter(|_| !would_be_stored) {
+        target.intake.send_pub_ack(core, bus, target.log(), &reply, accepted);
+    }
+    None
+}
 
-    /// The text of a rejection. That of the PubAck does not say which expectation has failed.
-    fn rejection(&self, error: &ApiError, incoming: &Delivered, subject: &[u8]) -> String {
-        let headers = PublishHeaders::of(&incoming.body[..incoming.header_len as usize]);
-        let found = error.description.split_once(": ").map_or("", |(_, found)| found);
-        let text = |it: Option<&[u8]>| String::from_utf8_lossy(it.unwrap_or_default()).into_owned();
-        match error.err_code {
-            WRONG_LAST_ID => {
-                format!("last msgid mismatch: {:?} vs {found:?}", text(headers.last_msg_id))
-            }
-            WRONG_LAST_SEQUENCE => {
-                let of_stream = text(headers.last_seq);
-                let rest = PublishHeaders { last_seq: None, source: None, ..headers };
-                if self.check_sequences(&rest, subject, 0, false).is_ok() {
-                    return format!("last sequence mismatch: {of_stream} vs {found}");
-                }
-                let of_subject = text(rest.last_subject_seq);
-                format!("last sequence by subject mismatch: {of_subject} vs {found}")
-            }
-            code if code == MESSAGE_TOO_LARGE.err_code => "maximum payload exceeded".to_owned(),
-            code if code == SEALED.err_code => format!("{} ({code})", error.description),
-            _ => error.description.to_string(),
+/// The text of a rejection. That of the PubAck does not say which expectation has failed.
+fn rejection(
+    validator: Validator<'_>,
+    error: &ApiError,
+    incoming: &Delivered,
+    subject: &[u8],
+) -> String {
+    let headers = PublishHeaders::of(&incoming.body[..incoming.header_len as usize]);
+    let found = error.description.split_once(": ").map_or("", |(_, found)| found);
+    let text =
+        |value: Option<&[u8]>| String::from_utf8_lossy(value.unwrap_or_default()).into_owned();
+    match error.err_code {
+        WRONG_LAST_ID => {
+            format!("last msgid mismatch: {:?} vs {found:?}", text(headers.last_msg_id))
         }
+        WRONG_LAST_SEQUENCE => {
+            let of_stream = text(headers.last_seq);
+            let rest = PublishHeaders { last_seq: None, source: None, ..headers };
+            if validator.check_sequences(&rest, subject, 0, false).is_ok() {
+                return format!("last sequence mismatch: {of_stream} vs {found}");
+            }
+            let of_subject = text(rest.last_subject_seq);
+            format!("last sequence by subject mismatch: {of_subject} vs {found}")
+        }
+        code if code == MESSAGE_TOO_LARGE.err_code => "maximum payload exceeded".to_owned(),
+        code if code == SEALED.err_code => format!("{} ({code})", error.description),
+        _ => error.description.to_string(),
     }
 }
 

@@ -71,7 +71,8 @@ fn the_end_of_a_pause_is_announced_once() {
     server.consumer("C", &json!({"pause_until": until}));
     (0..5).for_each(|_| server.advance(SECOND));
     let sent = server.take_sent(subject);
-    let paused: Vec<_> = sent.iter().map(|it| it.body.contains("\"paused\":true")).collect();
+    let paused: Vec<_> =
+        sent.iter().map(|message| message.body.contains("\"paused\":true")).collect();
     assert_eq!(paused, [true, false]);
 }
 
@@ -152,7 +153,7 @@ fn a_replicated_stream_leaves_time_for_a_repair_before_it_skips_corrupt_messages
         let mut server = Server::cold(&("<corrupt>".to_owned() + &"x".repeat(100_000)));
         let disk = server.process.ring.disk();
         for (path, _) in disk.files() {
-            let at = disk.content(&path).windows(9).position(|it| it == b"<corrupt>");
+            let at = disk.content(&path).windows(9).position(|window| window == b"<corrupt>");
             at.into_iter().for_each(|at| disk.damage(&path, at));
         }
         server.publish(["s.b"]);
@@ -160,9 +161,9 @@ fn a_replicated_stream_leaves_time_for_a_repair_before_it_skips_corrupt_messages
         // The API of a standalone server accepts only one replica.
         let jetstream = &mut server.process.jetstream;
         let (stream, core) = (&mut jetstream.streams[0], &mut jetstream.core);
-        stream.release_bytes(core);
-        stream.config.num_replicas = replicas;
-        stream.charge_bytes(core);
+        stream.log.release_bytes(core);
+        stream.log.config.num_replicas = replicas;
+        stream.log.charge_bytes(core);
         assert_eq!(server.pull("C", 2), at_once, "{replicas} replicas");
         server.advance(SECOND / 10);
         assert_eq!(server.pull("C", 2), later, "{replicas} replicas");

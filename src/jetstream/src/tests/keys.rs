@@ -277,7 +277,7 @@ impl Server {
         consumer.restore_backup(consumer.backup_progress(core.clocks()), core.clocks());
         consumer.log_state(core);
         consumer.wake(core, 0);
-        stream.reconcile(core, 0);
+        stream.runner().reconcile(core, 0);
         self.settle();
     }
 }

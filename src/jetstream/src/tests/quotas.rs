@@ -105,7 +105,7 @@ fn start_lists_are_charged_until_they_are_delivered() {
         let config = json!({"deliver_policy": "last_per_subject", "filter_subject": "S"});
         let request = json!({"stream_name": "S", "config": config}).to_string();
         process.send(&format!("$JS.API.CONSUMER.CREATE.S.{name}"), &request);
-        process.jetstream.streams[0].consumer_count()
+        process.jetstream.streams[0].consumers.visible()
     };
     assert_eq!([create(&mut process, "D"), create(&mut process, "E")], [2, 2]);
     process.send("$JS.API.CONSUMER.MSG.NEXT.S.D", "1");
@@ -122,7 +122,11 @@ fn held_responses_to_direct_gets_are_bounded() {
     assert!(server.process.jetstream.streams[0].commits.outbox.memory_size() < 5 << 20);
     server.settle();
     assert_eq!(
-        server.take_sent("in.answer.").iter().filter(|it| it.body.len() > 500_000).count(),
+        server
+            .take_sent("in.answer.")
+            .iter()
+            .filter(|message| message.body.len() > 500_000)
+            .count(),
         40
     );
 }

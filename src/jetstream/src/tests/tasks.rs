@@ -157,7 +157,7 @@ fn roll_up_in_batch(subjects: u64) -> Server {
     server.publish(["s.first"]);
     server.publish((0..MESSAGES).map(|seq| format!("s.{}", seq % subjects)));
     let stream = &mut server.process.jetstream.streams[0];
-    stream.config.max_bytes = i64::try_from(stream.messages.bytes()).unwrap();
+    stream.log.config.max_bytes = i64::try_from(stream.messages.bytes()).unwrap();
     // Leaves each roll-up only its minimum budget.
     server.process.jetstream.core.charge(20_000);
     for number in 1..=subjects {
@@ -270,7 +270,10 @@ fn gets_with_wildcards_take_several_turns() {
         server.settle();
         let sent = server.take_sent("in.answer.");
         assert_eq!(sent.len(), expected.len(), "{api} {body}");
-        assert!(sent.iter().zip(expected).all(|(it, text)| it.body.contains(text)), "{sent:?}");
+        assert!(
+            sent.iter().zip(expected).all(|(message, text)| message.body.contains(text)),
+            "{sent:?}"
+        );
     }
 }
 

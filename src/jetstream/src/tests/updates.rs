@@ -105,7 +105,7 @@ fn nothing_expires_during_a_restore() {
     let config = json!({"max_age": SECOND, "subject_delete_marker_ttl": 100 * SECOND});
     let mut server = Server::new(&config);
     server.publish(["s.a"]);
-    server.process.jetstream.streams[0].is_complete = false;
+    server.process.jetstream.streams[0].log.is_complete = false;
     server.advance(10 * SECOND);
     assert_eq!(server.process.seqs(0), [1]);
 }

@@ -1,0 +1,229 @@
+//! The creation, update and deletion of a stream's consumers.
+
+use auth::permissions::Principal;
+use serde::Serialize;
+
+use super::config::{AckPolicy, ConsumerConfig, DeliverPolicy};
+use super::persist::Persistence;
+use super::table::Consumers;
+use super::{Consumer, StreamRef};
+use crate::bus::{CONSUMER_ID, Destination};
+use crate::core::Core;
+use crate::error::{
+    ACCOUNT_MAX, ApiError, CONSUMER_NAME_IN_USE, WORKQUEUE_ACK, WORKQUEUE_DELIVER_ALL,
+    WORKQUEUE_FILTERS, WORKQUEUE_UNFILTERED,
+};
+use crate::limits::resize_consumer;
+use crate::operation::GatedBus;
+use crate::quotas::Resource;
+use crate::stream::config::Retention;
+use crate::stream::filters::OverlapIndex;
+use crate::stream::log::MessageLog;
+
+/// The advisory for a created or deleted consumer.
+#[derive(Serialize)]
+struct ConsumerAdvisory<'a> {
+    stream: &'a str,
+    consumer: &'a str,
+    action: &'a str,
+}
+
+/// What the update of a consumer leaves for its stream to do.
+pub(crate) struct Updated {
+    pub(crate) needs_recount: bool,
+    /// The previous filters, if they have changed.
+    pub(crate) old_filters: Option<Vec<Box<[u8]>>>,
+}
+
+impl Consumers {
+    /// Enforces the work queue rules: explicit acks, deliver all, and disjoint filters.
+    fn check_work_queue(
+        &self,
+        log: &MessageLog,
+        config: &ConsumerConfig,
+        own: Option<u32>,
+    ) -> Result<(), ApiError> {
+        if log.config.retention != Retention::WorkQueue || config.direct || config.sourcing {
+            return Ok(());
+        }
+        if !matches!(config.ack_policy, AckPolicy::Explicit | AckPolicy::FlowControl) {
+            return Err(WORKQUEUE_ACK);
+        }
+        if config.deliver_policy != DeliverPolicy::All {
+            return Err(WORKQUEUE_DELIVER_ALL);
+        }
+        let filters = config.filters();
+        let index = OverlapIndex::new(&filters);
+        let others = self.iter();
+        let others = others.filter(|other| Some(other.slot) != own && !other.config.direct);
+        for other in others.filter(|other| !other.config.sourcing) {
+            if filters.is_empty() {
+                return Err(WORKQUEUE_UNFILTERED);
+            }
+            if other.filters.is_empty() {
+                return Err(WORKQUEUE_FILTERS);
+            }
+            log.messages.charge(other.filters.len());
+            if index.overlaps(&other.filters)? {
+                return Err(WORKQUEUE_FILTERS);
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds a new consumer if the limits allow it. It has no position and no subscriptions yet.
+    pub(crate) fn add(
+        &mut self,
+        core: &mut Core,
+        log: &MessageLog,
+        name: &str,
+        config: ConsumerConfig,
+        creator: Principal,
+    ) -> Result<u32, ApiError> {
+        self.admit(core, log, &config, creator)?;
+        self.check_work_queue(log, &config, None)?;
+        resize_consumer(core, log, None, Some(&config))?;
+        Ok(self.insert(core, log, name, config))
+    }
+
+    /// Inserts a consumer that [`add`](Self::add) has admitted, possibly before a restart or on
+    /// another server.
+    pub(crate) fn insert(
+        &mut self,
+        core: &mut Core,
+        log: &MessageLog,
+        name: &str,
+        config: ConsumerConfig,
+    ) -> u32 {
+        let is_persisted = config.is_persisted_in(core, log);
+        let permit = core.quotas.charge(log.account, Resource::MetadataBytes, config.memory_size());
+        let id = core.next_id();
+        let mut consumer = Consumer::new(core, &log.config.name, id, name, config, permit);
+        consumer.persistence = is_persisted.then(|| Persistence::new(&log.messages, name));
+        consumer.on_changed(core, log);
+        self.attach(consumer)
+    }
+
+    /// Subscribes to the consumer's request subjects and starts push delivery if there is interest.
+    pub(crate) fn open(
+        &mut self,
+        core: &mut Core,
+        bus: &mut GatedBus<'_>,
+        log: &MessageLog,
+        slot: u32,
+    ) {
+        self.subscribe_to_acks(bus, log);
+        let consumer = &mut self[slot];
+        let serves_requests = !core.options.requires_domain_prefix && !consumer.config.direct;
+        for call in ["MSG.NEXT", "RESET"].into_iter().filter(|_| serves_requests) {
+            let subject = format!("$JS.API.CONSUMER.{call}.{}.{}", log.config.name, consumer.name);
+            consumer.subscriptions.extend(bus.subscribe(log.account, &subject, None, CONSUMER_ID));
+        }
+        consumer.end_inherited_pulls(core, bus, log.account);
+        consumer.bind(core, bus, log.account, log.slot);
+        consumer.arm(core, log.slot);
+        consumer.open_dead_letters(core, bus, log);
+    }
+
+    /// Applies a new configuration to the consumer in `slot`, if the change is allowed.
+    pub(crate) fn update(
+        &mut self,
+        core: &mut Core,
+        bus: &mut GatedBus<'_>,
+        log: &MessageLog,
+        slot: u32,
+        config: ConsumerConfig,
+    ) -> Result<Updated, ApiError> {
+        let before = &self[slot];
+        config.check_update(&before.config)?;
+        self.check_work_queue(log, &config, Some(slot))?;
+        let changes_subject = config.deliver_subject != before.config.deliver_subject;
+        if changes_subject && before.has_push_interest(&**bus, log.account) {
+            // The new leader of a mirror or source replaces one that no longer responds.
+            let parent = log.stream_ref();
+            let consumer = &mut self[slot];
+            let is_sourcing = config.sourcing && config.flow_control;
+            if !(is_sourcing && consumer.is_subscriber_silent(core, bus, parent)) {
+                return Err(CONSUMER_NAME_IN_USE);
+            }
+        }
+        let before = &self[slot];
+        resize_consumer(core, log, Some(&before.config), Some(&config))?;
+        let (account, is_persisted) = (log.account, config.is_persisted_in(core, log));
+        let consumer = &mut self[slot];
+        if !consumer.permit.try_resize(config.memory_size()) {
+            return Err(ACCOUNT_MAX);
+        }
+        core.unbound.remove(account, log.slot, consumer);
+        let old_filters = self.configure(slot, config);
+        let consumer = &mut self[slot];
+        let is_reset = consumer.config.sourcing;
+        if is_reset {
+            // Redeliver what the sourcing stream has not acknowledged.
+            consumer.reset(0, core.clocks());
+        } else if changes_subject {
+            consumer.redeliver_pending();
+            consumer.reset_flow_control();
+        }
+        consumer.bind(core, bus, account, log.slot);
+        consumer.wake(core, log.slot);
+        if is_persisted {
+            // An ordered consumer that was created on a full disk is not persisted yet.
+            let table = &log.messages;
+            consumer.persistence.get_or_insert_with(|| Persistence::new(table, &consumer.name));
+        }
+        consumer.log_state(core);
+        self[slot].on_changed(core, log);
+        Ok(Updated { needs_recount: is_reset || old_filters.is_some(), old_filters })
+    }
+
+    /// Deletes a consumer from the stream. The caller must [`close`](Consumer::close) it.
+    pub(crate) fn delete(
+        &mut self,
+        core: &mut Core,
+        log: &MessageLog,
+        slot: u32,
+    ) -> Option<Consumer> {
+        let mut consumer = self.detach(slot)?;
+        core.unbound.remove(log.account, log.slot, &consumer);
+        core.timers.cancel(consumer.timer_key(log.slot));
+        _ = resize_consumer(core, log, Some(&consumer.config), None);
+        consumer.log_deleted();
+        consumer.on_changed(core, log);
+        Some(consumer)
+    }
+}
+
+impl Consumer {
+    /// Publishes the advisories for a new consumer.
+    pub(crate) fn announce(&self, core: &mut Core, bus: &mut GatedBus<'_>, parent: StreamRef<'_>) {
+        self.send_action_advisory(core, bus, parent, "CREATED", "create");
+        if self.is_paused(core.date()) {
+            self.send_pause_advisory(core, bus, parent, self.config.pause_until);
+        }
+    }
+
+    /// Unsubscribes a deleted consumer, fails its pull requests, and publishes the advisory.
+    pub(crate) fn close(mut self, core: &mut Core, bus: &mut GatedBus<'_>, parent: StreamRef<'_>) {
+        self.subscriptions.drain(..).for_each(|id| bus.unsubscribe(id));
+        for pull in self.waiting.drain(..) {
+            let to = Destination::response(parent.account, &pull.reply);
+            core.send_status_when_committed(bus, to, "409 Consumer Deleted", "");
+        }
+        self.send_action_advisory(core, bus, parent, "DELETED", "delete");
+    }
+
+    fn send_action_advisory(
+        &self,
+        core: &mut Core,
+        bus: &mut GatedBus<'_>,
+        parent: StreamRef<'_>,
+        subject: &str,
+        action: &str,
+    ) {
+        let StreamRef { account, name: stream } = parent;
+        let advisory = ConsumerAdvisory { stream, consumer: &self.name, action };
+        let subject = format!("ADVISORY.CONSUMER.{subject}.{stream}.{}", self.name);
+        core.send_advisory(bus, account, &subject, "advisory.v1.consumer_action", &advisory);
+    }
+}

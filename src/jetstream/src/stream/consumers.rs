@@ -1,0 +1,172 @@
+//! The requests to a consumer that also involve its stream's retention or tasks.
+//!
+//! A [`Consumer`](crate::consumer::Consumer) only reads the [log](super::log), and returns what the
+//! rest of the stream has to do: release acknowledged messages, or run a scan.
+
+use auth::permissions::Principal;
+use routing::router::Delivered;
+
+use super::Stream;
+use super::table::{Definition, Key};
+use crate::consumer::Announcement;
+use crate::consumer::acks::{AckSubject, Applied, send_no_responders};
+use crate::consumer::config::{AckPolicy, ConsumerConfig, PriorityPolicy};
+use crate::consumer::lifecycle::Updated;
+use crate::core::Core;
+use crate::error::ApiError;
+use crate::operation::GatedBus;
+
+impl Stream {
+    /// Adds a consumer at its start position, and announces it. Returns its slot.
+    pub(crate) fn create_consumer(
+        &mut self,
+        core: &mut Core,
+        bus: &mut GatedBus<'_>,
+        config: ConsumerConfig,
+        creator: Principal,
+    ) -> Result<u32, ApiError> {
+        let name = if config.name.is_empty() { core.random_name(8) } else { config.name.clone() };
+        let slot = self.consumers.add(core, &self.log, &name, config, creator)?;
+        self.consumers[slot].announcement = Announcement::Due;
+        self.runner().seek_to_start(core, slot);
+        self.consumers.open(core, bus, &self.log, slot);
+        self.consumers[slot].announce(core, bus, self.log.stream_ref());
+        Ok(slot)
+    }
+
+    /// Applies a new configuration to the consumer in `slot`, if the change is allowed.
+    pub(crate) fn update_consumer(
+        &mut self,
+        core: &mut Core,
+        bus: &mut GatedBus<'_>,
+        slot: u32,
+        config: ConsumerConfig,
+    ) -> Result<(), ApiError> {
+        let Updated { needs_recount, old_filters } =
+            self.consumers.update(core, bus, &self.log, slot, config)?;
+        if needs_recount {
+            self.runner().recount(core, slot);
+        }
+        if let Some(filters) = old_filters {
+            self.runner().release_matching(core, filters);
+        }
+        Ok(())
+    }
+
+    /// Deletes a consumer, fails its pull requests and removes messages that only it retained.
+    pub(crate) fn remove_consumer(&mut self, core: &mut Core, bus: &mut GatedBus<'_>, slot: u32) {
+        let Some(mut consumer) = self.consumers.delete(core, &self.log, slot) else { return };
+        self.runner().release_matching(core, std::mem::take(&mut consumer.filters));
+        consumer.close(core, bus, self.log.stream_ref());
+    }
+
+    /// Gives a stream that has restarted empty the consumers of its [`Definition`].
+    pub(crate) fn recreate_consumers(&mut self, core: &mut Core, lines: &str) {
+        for line in lines.lines() {
+            if let Some(slot) = self.consumers.recreate(core, &self.log, line) {
+                self.runner().seek_to_start(core, slot);
+            }
+        }
+    }
+
+    /// Gives a replica that was abandoned the consumers that were created in its absence. That is
+    /// done once, because the catalog may still list a consumer that has been deleted since.
+    pub(crate) fn add_interim_consumers(&mut self, core: &mut Core, definition: &Definition) {
+        let Some(epoch) = definition.restored_epoch.map(u64::to_le_bytes) else { return };
+        let key = Key::RestoredEpoch.encode();
+        if self.log.messages.value(&key).is_none_or(|seen| seen != epoch) {
+            self.log.messages.put(&key, &epoch);
+            self.recreate_consumers(core, &definition.consumers);
+        }
+    }
+
+    /// Lets a consumer deliver its available messages and dead letters, within the turn's budget.
+    pub(crate) fn serve(&mut self, slot: u32, core: &mut Core, bus: &mut GatedBus<'_>) {
+        self.check_for_losses(core);
+        let Some(consumer) = self.consumers.get_mut(slot) else { return };
+        consumer.is_ready = self.tasks.defer_consumer(slot);
+        if consumer.is_ready {
+            return;
+        }
+        let Some(acked) = consumer.deliver(core, bus, &mut self.log) else { return };
+        self.reaper().release(core, &acked);
+        if self.log.is_complete && !self.log.is_leaving(core) && !self.log.has_failed(core) {
+            let consumer = &mut self.consumers[slot];
+            consumer.search_backlogs(core, &mut self.log);
+            let acked = consumer.send_dead_letters(core, bus, &mut self.log);
+            self.reaper().release(core, &acked);
+        }
+        self.consumers[slot].end_round(core, bus, &self.log);
+    }
+
+    /// Validates and queues a pull request.
+    pub(crate) fn pull(
+        &mut self,
+        core: &mut Core,
+        bus: &mut GatedBus<'_>,
+        slot: u32,
+        body: &[u8],
+        reply: &[u8],
+    ) {
+        let consumer = &mut self.consumers[slot];
+        let Some(pull) = consumer.admit_pull(core, bus, self.log.account, body, reply) else {
+            return;
+        };
+        // Only a replicated stream can have a successor while the client stays connected.
+        let is_recorded = self.log.commits.is_replicated && pull.is_recorded();
+        consumer.waiting.push_back(pull);
+        if consumer.config.priority_policy == PriorityPolicy::Prioritized {
+            // A request with a higher priority may arrive in the same turn.
+            consumer.wake(core, self.log.slot);
+        } else {
+            self.serve(slot, core, bus);
+        }
+        if is_recorded {
+            self.consumers[slot].record_inbox(core, reply);
+        }
+    }
+
+    /// Applies an acknowledgement, and confirms it if it has a reply subject.
+    pub(crate) fn on_ack(
+        &mut self,
+        core: &mut Core,
+        bus: &mut GatedBus<'_>,
+        ack: AckSubject<'_>,
+        message: &Delivered,
+    ) {
+        let slot = self.consumers.slot_of(ack.consumer);
+        let expects_acks = |slot: u32| self.consumers[slot].config.ack_policy != AckPolicy::None;
+        let Some(slot) = slot.filter(|slot| expects_acks(*slot)) else {
+            return send_no_responders(core, bus, self.log.account, message);
+        };
+        let applied = self.consumers[slot].on_ack(core, bus, &self.log, ack, message);
+        let Some(Applied { acked, pull }) = applied else { return };
+        self.reaper().release(core, &acked);
+        match (pull, &message.reply) {
+            (Some(request), Some(reply)) => self.pull(core, bus, slot, request, reply),
+            (None, Some(reply)) => bus.reply(self.log.account, reply, b"\r\n"),
+            (_, None) => {}
+        }
+    }
+
+    /// Handles a flow control response, which may also acknowledge messages.
+    pub(crate) fn on_flow_response(
+        &mut self,
+        core: &mut Core,
+        bus: &mut GatedBus<'_>,
+        slot: u32,
+        message: &Delivered,
+    ) {
+        if let Some(acked) = self.consumers[slot].on_flow_message(core, message) {
+            self.reaper().release(core, &acked);
+            self.serve(slot, core, bus);
+        }
+    }
+
+    /// Handles the reply to a dead letter, whose PubAck acknowledges the original.
+    pub(crate) fn on_dead_letter_reply(&mut self, core: &mut Core, message: &Delivered) {
+        if let Some(seq) = self.consumers.on_dead_letter_reply(core, &self.log, message) {
+            self.reaper().release(core, &[seq]);
+        }
+    }
+}

@@ -1,0 +1,206 @@
+//! The only way to add a message to a stream, or to remove one.
+//!
+//! Each change reaches everything that refers to messages: the consumers, the indexes of TTLs and
+//! schedules, and the storage ledger.
+
+use std::collections::BTreeSet;
+use std::rc::Rc;
+
+use base::fields::Reader;
+use storage::{Message, Meta};
+
+use super::bodies::{COPIED_BYTES_PER_VISIT, Evicted};
+use super::dedup::DedupWindow;
+use super::log::MessageLog;
+use super::messages::{Incoming, MARKER, message_size};
+use super::retention::Expiry;
+use super::schedules::Schedules;
+use super::table::{Key, PER_MESSAGE};
+use crate::consumer::table::Consumers;
+use crate::core::Core;
+use crate::limits::Admission;
+
+/// The cost of removing a message from the partition, in subject visits.
+const REMOVAL_VISITS: usize = 12;
+/// Keys that one step of [`Contents::load_step`] visits.
+const KEYS_PER_STEP: usize = 16;
+
+/// A stream's messages and what refers to them, borrowed for a change.
+pub(crate) struct Contents<'a> {
+    pub(crate) log: &'a mut MessageLog,
+    pub(super) consumers: &'a mut Consumers,
+    pub(super) expiry: &'a mut Expiry,
+    pub(crate) schedules: &'a mut Schedules,
+    pub(crate) ids: &'a mut DedupWindow,
+}
+
+/// The TTLs and schedules of purged messages, whose keys are still in the table.
+pub(super) struct StaleKeys {
+    ttls: BTreeSet<(u64, u64)>,
+    schedules: Schedules,
+}
+
+impl StaleKeys {
+    pub(super) fn pop(&mut self) -> Option<Key<'static>> {
+        let expiry = self.ttls.pop_first().map(|(_, seq)| Key::Expiry(seq));
+        expiry.or_else(|| self.schedules.pop().map(Key::Schedule))
+    }
+}
+
+impl Contents<'_> {
+    pub(super) const fn reborrow(&mut self) -> Contents<'_> {
+        let Self { log, consumers, expiry, schedules, ids } = self;
+        Contents { log, consumers, expiry, schedules, ids }
+    }
+
+    /// Appends a message and notifies the consumers. Returns its sequence.
+    pub(crate) fn put(
+        &mut self,
+        core: &mut Core,
+        message: Incoming<'_>,
+        admission: &mut Admission,
+    ) -> u64 {
+        let seq = self.log.messages.last_seq() + 1;
+        let Incoming { time, subject, header_len, expires, is_marker, body } = message;
+        let flags = if is_marker { MARKER } else { 0 };
+        self.log.messages.append(Message { seq, time, subject, header_len, expires, flags, body });
+        let visits = self.consumers.on_stored(core, self.log.slot, seq, subject);
+        core.charge(1 + visits + header_len as usize / 16);
+        self.expiry.index(self.log, seq, &message);
+        self.schedules.index(self.log, seq, &message);
+        let size = message_size(
+            self.log.config.storage,
+            subject.len(),
+            header_len as usize,
+            body.len() - 2,
+        );
+        admission.spend(core, self.log, size);
+        self.log.commits.stored.0 += 1;
+        self.log.commits.stored.1 += size;
+        seq
+    }
+
+    /// Removes a message and notifies the consumers.
+    pub(crate) fn take(&mut self, core: &mut Core, seq: u64) -> Option<Meta> {
+        let meta = self.log.messages.remove(seq)?;
+        self.on_removed(core, &meta, false);
+        Some(meta)
+    }
+
+    /// Like [`take`](Self::take), without advisories. Returns whether the message existed.
+    pub(super) fn take_purged(&mut self, core: &mut Core, seq: u64) -> bool {
+        self.log.messages.remove(seq).inspect(|meta| self.on_removed(core, meta, true)).is_some()
+    }
+
+    /// Like [`take`](Self::take), and also overwrites the message on disk before the response.
+    pub(crate) fn erase(&mut self, core: &mut Core, seq: u64) -> Option<Meta> {
+        let meta = self.log.messages.erase(seq)?;
+        self.log.commits.has_erased = self.log.messages.is_durable();
+        if seq == self.log.messages.last_seq() {
+            // It is one of the message's headers.
+            self.log.delete_key(Key::LastMessageId);
+        }
+        self.on_removed(core, &meta, false);
+        Some(meta)
+    }
+
+    fn on_removed(&mut self, core: &mut Core, meta: &Meta, is_purged: bool) {
+        self.schedules.unindex(self.log, meta);
+        self.expiry.unindex(self.log, meta.expires, meta.seq);
+        self.log.commits.removed_at = self.log.messages.ticket();
+        let size = self.log.messages.size_of(meta).min(self.log.charged_bytes);
+        self.log.charged_bytes -= size;
+        core.ledger.remove(self.log.account, &self.log.config, size);
+        self.log.charge_index(core);
+        let visits = self.consumers.on_removed(core, self.log.slot, meta, is_purged);
+        core.charge(REMOVAL_VISITS + visits);
+    }
+
+    /// Removes a message to enforce a limit. Consumers that wait for its commit get a copy.
+    pub(super) fn evict(&mut self, core: &mut Core, seq: u64) -> bool {
+        let mut body = Vec::new();
+        let is_copied = self.log.readers.take_awaited(seq)
+            && self.log.messages.read_body(seq, &mut body) == Ok(true);
+        let Some(meta) = self.take(core, seq) else { return false };
+        if is_copied {
+            let evicted = Rc::new(Evicted { meta, body });
+            let visits = self.consumers.for_each_matching(&evicted.meta.subject, |consumer| {
+                if consumer.next == seq && consumer.has_demand() {
+                    consumer.evicted = Some(Rc::clone(&evicted));
+                }
+            });
+            core.charge(visits + evicted.body.len() / COPIED_BYTES_PER_VISIT);
+        }
+        true
+    }
+
+    /// Removes a message unless a consumer needs it.
+    pub(super) fn release_one(&mut self, core: &mut Core, meta: &Meta) {
+        let (is_needed, visits) = self
+            .consumers
+            .any_matching(&meta.subject, |consumer| consumer.needs(meta.seq, &meta.subject));
+        core.charge(2 + visits);
+        if !is_needed {
+            self.take(core, meta.seq);
+        }
+    }
+
+    /// Removes all messages. The caller must delete the returned keys, and notify the consumers.
+    pub(super) fn clear(&mut self, core: &mut Core) -> Option<StaleKeys> {
+        self.log.release_bytes(core);
+        self.log.messages.clear();
+        self.log.commits.removed_at = self.log.messages.ticket();
+        let ttls = self.expiry.clear();
+        let has_keys = !ttls.is_empty() || !self.schedules.is_empty();
+        has_keys.then(|| StaleKeys { ttls, schedules: std::mem::take(self.schedules) })
+    }
+
+    /// Expires the message ids that are outside the duplicate window at `now`.
+    pub(crate) fn expire_ids(&mut self, now: u64) {
+        self.ids.expire(self.log.table(), now, self.log.config.duplicate_window.unsigned_abs());
+    }
+
+    /// Arms the stream's timer for the next message id, message or schedule that is due.
+    pub(crate) fn arm(&mut self, core: &mut Core) {
+        if let Some(oldest) = self.ids.oldest() {
+            let window = self.log.config.duplicate_window.unsigned_abs();
+            self.log.arm_date(core, oldest.saturating_add(window));
+        }
+        self.expiry.arm(core, self.log);
+        self.schedules.arm(core, self.log);
+    }
+
+    /// Loads a few of the per-message keys after `after`. Returns whether there are more.
+    pub(super) fn load_step(&mut self, core: &Core, after: &mut Vec<u8>) -> bool {
+        let entries = self.log.messages.values_after(&[PER_MESSAGE], after, KEYS_PER_STEP);
+        let has_more = entries.len() == KEYS_PER_STEP;
+        for (key, value) in entries {
+            core.charge(4 + value.len() / 16);
+            if let Err(error) = self.load_entry(&key, &value) {
+                tracing::error!(
+                    "Stream {} ignores a part of its state: {error}",
+                    self.log.config.name
+                );
+            }
+            *after = key;
+        }
+        has_more
+    }
+
+    fn load_entry(&mut self, key: &[u8], value: &[u8]) -> Result<(), String> {
+        let mut fields = Reader(value);
+        match Key::decode(key) {
+            Some(Key::Ids(page)) => self.ids.load_page(page, fields)?,
+            // The former leader had not finished deleting it after a purge.
+            Some(key @ (Key::Expiry(seq) | Key::Schedule(seq)))
+                if seq < self.log.messages.first_seq() =>
+            {
+                self.log.delete_key(key);
+            }
+            Some(Key::Expiry(seq)) => self.expiry.load(seq, fields.number()?),
+            Some(Key::Schedule(seq)) => self.schedules.load(seq, fields)?,
+            Some(_) | None => return Err("unknown key".into()),
+        }
+        Ok(())
+    }
+}

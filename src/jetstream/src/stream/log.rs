@@ -1,0 +1,218 @@
+//! The part of a stream that all others build on: its definition, its messages and their commits.
+
+use std::rc::Rc;
+
+use base::fields::Fields;
+use base::ids::AccountId;
+use ring::WallTime;
+use serde::Serialize;
+use storage::{Health, Partition, Settings};
+
+use super::bodies::Readers;
+use super::commit::Commits;
+use super::config::{Compression, PersistMode, Storage, StreamConfig};
+use super::messages::Messages;
+use super::table::{Definition, Key};
+use super::{Identity, Role};
+use crate::consumer::StreamRef;
+use crate::core::{Core, Event, Timer};
+use crate::json::Stamp;
+use crate::mirror::config::{SourceProgress, SourceTracker, hash};
+use crate::operation::GatedBus;
+use crate::quotas::{Permit, Resource};
+
+/// A stream's definition and messages, and the output and readers that wait for them.
+///
+/// This is all that consumers, sources and schedules borrow to read their stream. Messages are
+/// added and removed through [`Contents`](super::contents::Contents).
+pub(crate) struct MessageLog {
+    /// The stream's slot in the stream table. Slots are reused; ids are not.
+    pub(crate) slot: u32,
+    pub(crate) id: u32,
+    /// The replication group.
+    pub(crate) group: u64,
+    pub(crate) account: AccountId,
+    pub(crate) account_name: Box<str>,
+    pub(crate) config: StreamConfig,
+    pub(crate) created: u64,
+    /// The version of the definition.
+    pub(crate) version: u64,
+    pub(crate) messages: Messages,
+    /// The bytes that the ledger counts for the stream.
+    pub(crate) charged_bytes: u64,
+    /// What the ledger counts for the index of a memory stream.
+    pub(crate) charged_index_bytes: u64,
+    pub(crate) commits: Commits,
+    pub(crate) readers: Readers,
+    /// The last sequence stored from each source.
+    pub(crate) source_tracker: SourceTracker,
+    /// The stream's state goes into the table, because it is a file stream or in a cluster.
+    pub(crate) is_persisted: bool,
+    /// The stream serves only direct gets, from a replica that is not the leader.
+    pub(crate) is_reader: bool,
+    /// False while a restore is in progress.
+    pub(crate) is_complete: bool,
+    /// The date for which the stream's timer is scheduled.
+    armed_date: Option<u64>,
+}
+
+#[derive(Serialize)]
+struct StreamAdvisory<'a> {
+    stream: &'a str,
+    action: &'a str,
+}
+
+impl MessageLog {
+    /// The log on `partition`. Its quotas are those of the account of `permit`.
+    pub(super) fn new(
+        core: &mut Core,
+        identity: Identity,
+        partition: Partition,
+        definition: Definition,
+        permit: &Permit,
+    ) -> Self {
+        let Identity { slot, group, account, role } = identity;
+        let is_reader = role == Role::Reader;
+        let Definition { account: account_name, config, created, version, is_restoring, .. } =
+            definition;
+        Self {
+            slot,
+            id: core.next_id(),
+            group,
+            account,
+            account_name,
+            created,
+            version,
+            messages: Messages::new(partition, config.storage, Rc::clone(&core.visited)),
+            charged_bytes: 0,
+            charged_index_bytes: 0,
+            commits: Commits::new(permit, role == Role::FencedLeader),
+            readers: Readers::default(),
+            source_tracker: SourceTracker::new(permit.sibling(Resource::SourceProgressBytes)),
+            is_persisted: !is_reader
+                && (config.storage == Storage::File || core.options.is_replicated),
+            is_reader,
+            is_complete: !is_restoring,
+            armed_date: None,
+            config,
+        }
+    }
+
+    pub(crate) fn stream_ref(&self) -> StreamRef<'_> {
+        StreamRef { account: self.account, name: &self.config.name }
+    }
+
+    /// A hash that distinguishes this stream from a recreated one of the same name.
+    pub(crate) fn identity(&self) -> String {
+        hash(&Stamp(self.created).to_string())
+    }
+
+    /// Whether a publish must wait for a checkpoint to catch up.
+    pub(crate) fn is_congested(&self, core: &Core) -> bool {
+        matches!(core.health, Health::Congested) && self.messages.is_durable()
+    }
+
+    /// The partition, unless nothing would ever read its table: that of a memory stream on a
+    /// standalone server.
+    pub(crate) fn table(&self) -> Option<&Partition> {
+        self.is_persisted.then_some(&self.messages)
+    }
+
+    pub(crate) fn delete_key(&self, key: Key<'_>) {
+        self.table().inspect(|table| table.delete(&key.encode()));
+    }
+
+    /// Persists the definition, and passes the settings on to the storage engine.
+    pub(crate) fn persist_config(&self) {
+        self.save_definition();
+        let retained_bytes_hint = u64::try_from(self.config.max_bytes).ok().filter(|max| *max > 0);
+        let compress = self.config.compression == Compression::S2;
+        let has_random_reads = self.config.max_msgs_per_subject > 0;
+        let is_async = self.config.persist_mode == PersistMode::Async;
+        self.messages.configure(Settings {
+            compress,
+            retained_bytes_hint,
+            has_random_reads,
+            is_async,
+        });
+    }
+
+    pub(crate) fn save_definition(&self) {
+        let Some(table) = self.table() else { return };
+        let definition = Definition {
+            account: self.account_name.clone(),
+            config: self.config.clone(),
+            created: self.created,
+            version: self.version,
+            is_restoring: !self.is_complete,
+            consumers: String::new(),
+            restored_epoch: None,
+        };
+        let json = serde_json::to_vec(&definition).expect("a definition has only string keys");
+        table.put(&Key::Definition.encode(), &json);
+    }
+
+    pub(crate) fn set_source_progress(&mut self, key: &str, progress: SourceProgress) {
+        if let Some(table) = self.table() {
+            let mut value = Vec::new();
+            Fields(&mut value).number(progress.seq).bytes(progress.identity.as_bytes());
+            if progress.latest > 0 {
+                Fields(&mut value).number(progress.latest);
+            }
+            table.put(&Key::Source(key).encode(), &value);
+        }
+        self.source_tracker.update(key, progress);
+    }
+
+    /// Whether this is the leader of a clustered stream, whose consumer definitions the catalog
+    /// keeps.
+    pub(crate) fn backs_up_consumers(&self, core: &Core) -> bool {
+        self.is_persisted && core.options.is_replicated
+    }
+
+    pub(crate) fn request_consumer_backup(&self, core: &mut Core) {
+        if self.backs_up_consumers(core) {
+            core.events.push(Event::ConsumersChanged(self.group));
+        }
+    }
+
+    pub(crate) fn send_action_advisory(
+        &self,
+        core: &mut Core,
+        bus: &mut GatedBus<'_>,
+        subject: &str,
+        action: &str,
+    ) {
+        let name = &self.config.name;
+        let subject = format!("ADVISORY.STREAM.{subject}.{name}");
+        let advisory = StreamAdvisory { stream: name, action };
+        core.send_advisory(bus, self.account, &subject, "advisory.v1.stream_action", &advisory);
+    }
+
+    /// The stream's timer, which its batches, expiry, message ids and schedules share. Each of them
+    /// arms it for its own deadline, and checks what is due when it fires.
+    pub(crate) const fn timer_key(&self) -> Timer {
+        Timer::Stream { stream: self.slot, id: self.id }
+    }
+
+    /// Makes the timer fire no later than the monotonic time `at`, unless a restore is in progress.
+    pub(super) fn arm(&self, core: &mut Core, at: u64) {
+        if self.is_complete {
+            core.arm(self.timer_key(), at);
+        }
+    }
+
+    /// Like [`arm`](Self::arm), for a date.
+    pub(super) fn arm_date(&mut self, core: &mut Core, date: u64) {
+        if self.is_complete && date < self.armed_date.unwrap_or(u64::MAX) {
+            self.armed_date = Some(date);
+            let date = WallTime::from_unix_nanos(date);
+            core.calendar.schedule((self.slot, None), date, self.timer_key());
+        }
+    }
+
+    /// Notes that the timer has fired, so that any date arms it again.
+    pub(super) const fn disarm(&mut self) {
+        self.armed_date = None;
+    }
+}

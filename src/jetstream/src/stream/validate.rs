@@ -1,0 +1,264 @@
+//! Checks a message against a stream's configuration and messages, without changing anything.
+
+use storage::blocking;
+
+use super::config::{Discard, Storage, StreamConfig};
+use super::counters::Count;
+use super::headers::{PublishHeaders, Ttl, number, ttl, with_header};
+use super::messages::{Messages, NEVER, message_size};
+use super::publish::{HEADERS_MAX, Origin};
+use crate::error::{
+    ApiError, BATCH_DISABLED, HEADERS_TOO_LARGE, LAST_SUBJECT_WITHOUT_SEQUENCE, MESSAGE_TOO_LARGE,
+    OTHER_STREAM, SEALED, SOURCE_HEADER, TTL_DISABLED, WRONG_SEQUENCE,
+};
+use crate::mirror::config::{SourceProgress, read_header};
+use crate::time::SECOND;
+
+/// What decides whether a message may be stored, and in which form.
+#[derive(Clone, Copy)]
+pub(crate) struct Validator<'a> {
+    pub(super) config: &'a StreamConfig,
+    pub(super) messages: &'a Messages,
+    /// See [`Tasks::condition`](super::tasks::Tasks::condition).
+    pub(super) condition: Option<&'a (Box<[u8]>, u64)>,
+}
+
+/// Which earlier messages a `Nats-Rollup` header replaces.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Rollup {
+    Subject,
+    All,
+}
+
+/// The side effects of storing a message.
+pub(crate) struct Effects {
+    pub(super) id: Option<Box<[u8]>>,
+    pub(super) rollup: Option<Rollup>,
+    pub(super) source: Option<(String, SourceProgress)>,
+    /// The subject of the schedule that it cancels.
+    pub(super) cancelled_schedule: Option<Box<[u8]>>,
+}
+
+/// A message that the stream rewrote before storing it.
+pub(crate) struct Rewritten {
+    pub(crate) header_len: u32,
+    pub(crate) body: Box<[u8]>,
+    /// The updated counter.
+    pub(crate) count: Option<Count>,
+}
+
+fn is_schedule(headers: &PublishHeaders<'_>) -> bool {
+    headers.schedule.is_some_and(|pattern| !pattern.is_empty())
+}
+
+impl Validator<'_> {
+    /// Rewrites counters, schedules and TTLs that are too short. `before` overrides the stored
+    /// counter state within an atomic batch.
+    pub(crate) fn rewrite(
+        &self,
+        headers: &PublishHeaders<'_>,
+        subject: &[u8],
+        before: Option<&Count>,
+        header_len: u32,
+        body: &[u8],
+        origin: Origin,
+    ) -> Result<Option<Rewritten>, ApiError> {
+        let rewritten = if self.config.allow_msg_counter {
+            self.count(headers, subject, before, header_len, body, origin)?
+        } else if origin == Origin::Publisher && is_schedule(headers) && headers.rollup.is_none() {
+            // A new schedule replaces the previous one on its subject.
+            let (header_len, body) = with_header(body, header_len, "Nats-Rollup", "sub");
+            Rewritten { header_len, body, count: None }
+        } else if origin == Origin::Publisher && self.raises_ttl(headers) {
+            // Mirrors and sources take the TTL from the header.
+            let seconds = self.config.ttl_min().div_ceil(SECOND).to_string();
+            let (header_len, body) = proto::headers::without(body, header_len, "Nats-TTL");
+            let (header_len, body) = with_header(&body, header_len, "Nats-TTL", &seconds);
+            Rewritten { header_len, body, count: None }
+        } else {
+            return Ok(None);
+        };
+        if rewritten.header_len > HEADERS_MAX {
+            Err(HEADERS_TOO_LARGE)
+        } else {
+            Ok(Some(rewritten))
+        }
+    }
+
+    /// Derives a message's side effects from its headers.
+    pub(crate) fn effects_of(&self, headers: &PublishHeaders<'_>) -> Effects {
+        let rollup = headers.rollup.or_else(|| is_schedule(headers).then_some(b"sub"));
+        let cancelled_schedule =
+            headers.scheduler.filter(|_| headers.schedule_next == Some(b"purge"));
+        Effects {
+            id: headers.msg_id.map(Into::into),
+            rollup: rollup
+                .filter(|_| self.may_roll_up())
+                .map(|value| if value == b"all" { Rollup::All } else { Rollup::Subject }),
+            cancelled_schedule: cancelled_schedule
+                .filter(|_| self.config.allow_msg_schedules)
+                .map(Into::into),
+            source: headers.source.and_then(read_header),
+        }
+    }
+
+    /// Enforces the record size limit of nats-server's file store, so that it can restore backups.
+    pub(super) fn check_record_size(
+        &self,
+        subject: &[u8],
+        header_len: u32,
+        len: usize,
+    ) -> Result<(), ApiError> {
+        const FILE_RECORD_BYTES_MAX: u64 = 32 << 20;
+        let size = message_size(self.config.storage, subject.len(), header_len as usize, len);
+        if size > FILE_RECORD_BYTES_MAX && self.config.storage == Storage::File {
+            return Err(ApiError::store("message too large"));
+        }
+        Ok(())
+    }
+
+    pub(crate) fn check_shape(&self, header_len: u32, size: usize) -> Result<(), ApiError> {
+        if self.config.sealed {
+            return Err(SEALED);
+        }
+        self.check_size(header_len, size)
+    }
+
+    /// Refuses a message whose headers, or whose `size` including them, are too large.
+    pub(crate) fn check_size(&self, header_len: u32, size: usize) -> Result<(), ApiError> {
+        if usize::try_from(self.config.max_msg_size).is_ok_and(|max| size > max) {
+            return Err(MESSAGE_TOO_LARGE);
+        }
+        if header_len > HEADERS_MAX { Err(HEADERS_TOO_LARGE) } else { Ok(()) }
+    }
+
+    pub(crate) fn check_headers(
+        &self,
+        headers: &PublishHeaders<'_>,
+        has_payload: bool,
+    ) -> Result<(), ApiError> {
+        self.check_increment(headers, has_payload)?;
+        if headers.batch.is_some() && !self.config.allow_atomic {
+            return Err(BATCH_DISABLED);
+        }
+        if headers.stream.is_some_and(|name| name != self.config.name.as_bytes()) {
+            return Err(OTHER_STREAM);
+        }
+        if headers.ttl.is_some() && !self.config.allow_msg_ttl { Err(TTL_DISABLED) } else { Ok(()) }
+    }
+
+    /// Checks the expected-sequence headers against `last`. `is_written_by_batch` means that the
+    /// current batch has already written to the expected subject.
+    pub(crate) fn check_sequences(
+        &self,
+        headers: &PublishHeaders<'_>,
+        subject: &[u8],
+        last: u64,
+        is_written_by_batch: bool,
+    ) -> Result<(), ApiError> {
+        let wrong =
+            |seq: u64| Err(ApiError::new(400, 10071, format!("wrong last sequence: {seq}")));
+        if let Some(expected) = headers.last_subject_seq {
+            let last = self.last_of(headers.last_subject.unwrap_or(subject));
+            if is_written_by_batch {
+                return Err(WRONG_SEQUENCE);
+            }
+            if number(expected) != Some(last) {
+                return wrong(last);
+            }
+        } else if headers.last_subject.is_some() {
+            return Err(LAST_SUBJECT_WITHOUT_SEQUENCE);
+        }
+        if let Some(expected) = headers.last_seq
+            && number(expected) != Some(last)
+        {
+            return wrong(last);
+        }
+        if headers.source.is_some() { Err(SOURCE_HEADER) } else { Ok(()) }
+    }
+
+    pub(super) fn last_of(&self, filter: &[u8]) -> u64 {
+        match self.condition {
+            Some((known, last)) if **known == *filter => *last,
+            Some(_) | None => blocking(|| self.messages.last_matching(filter)).unwrap_or(0),
+        }
+    }
+
+    const fn may_roll_up(&self) -> bool {
+        self.config.allow_rollup_hdrs && !self.config.deny_purge
+    }
+
+    pub(crate) fn check_rollup(&self, headers: &PublishHeaders<'_>) -> Result<(), ApiError> {
+        let Some(value) = headers.rollup else { return Ok(()) };
+        if !self.may_roll_up() {
+            return Err(ApiError::new(500, 10111, "rollup not permitted"));
+        }
+        if matches!(value, b"sub" | b"all") {
+            return Ok(());
+        }
+        let value = String::from_utf8_lossy(value);
+        Err(ApiError::new(500, 10111, format!("rollup value invalid: \"{value}\"")))
+    }
+
+    fn raises_ttl(&self, headers: &PublishHeaders<'_>) -> bool {
+        matches!(headers.ttl.map(ttl), Some(Ok(Ttl::Nanos(nanos))) if nanos < self.config.ttl_min())
+    }
+
+    /// Enforces the stream limits under `discard: new`.
+    pub(super) fn check_discard_new(
+        &self,
+        subject: &[u8],
+        size: u64,
+        rolls_up: bool,
+    ) -> Result<(), ApiError> {
+        let config = &self.config;
+        if config.discard == Discard::Old {
+            return Ok(());
+        }
+        let max = u64::try_from(config.max_msgs_per_subject).ok();
+        let full = max
+            .and_then(|max| self.messages.of_subject(subject).filter(|state| state.count >= max));
+        if full.is_some() && config.discard_new_per_subject && !rolls_up {
+            return Err(ApiError::store("maximum messages per subject exceeded"));
+        }
+        // The per-subject limit evicts the oldest message, which frees capacity.
+        let evicted = full.and_then(|state| blocking(|| self.messages.get(state.first)));
+        let freed = evicted.as_ref().map_or(0, |meta| self.messages.size_of(meta));
+        if u64::try_from(config.max_msgs)
+            .is_ok_and(|max| self.messages.len() >= max && evicted.is_none())
+        {
+            return Err(ApiError::store("maximum messages exceeded"));
+        }
+        if u64::try_from(config.max_bytes)
+            .is_ok_and(|max| self.messages.bytes() + size - freed > max)
+        {
+            return Err(ApiError::store("maximum bytes exceeded"));
+        }
+        Ok(())
+    }
+}
+
+impl StreamConfig {
+    /// The expiry time from `Nats-TTL`, or 0 without one.
+    pub(crate) fn expiry_of(
+        &self,
+        time: u64,
+        headers: &PublishHeaders<'_>,
+        origin: Origin,
+    ) -> Result<u64, ApiError> {
+        if origin != Origin::Publisher && !self.allow_msg_ttl {
+            return Ok(0);
+        }
+        Ok(match headers.ttl.map(ttl).transpose()? {
+            None => 0,
+            Some(Ttl::Never) => NEVER,
+            Some(Ttl::Nanos(nanos)) => time.saturating_add(nanos.max(self.ttl_min())),
+        })
+    }
+
+    /// A message must outlive the delete marker before it, unless it replaces that.
+    const fn ttl_min(&self) -> u64 {
+        let marker_ttl = self.subject_delete_marker_ttl.unsigned_abs();
+        if self.max_msgs_per_subject == 1 { 0 } else { marker_ttl }
+    }
+}
