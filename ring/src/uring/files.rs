@@ -86,13 +86,12 @@ impl Files {
                 } else {
                     opcode::Write::new(fd, address, len).offset(at).rw_flags(flags).build()
                 };
+                // The kernel would start a direct write on this thread, and can sleep there for the
+                // journal, a frozen file system or a full request queue.
+                let write =
+                    if durable == Durable::No { write } else { write.flags(squeue::Flags::ASYNC) };
                 match durable {
-                    Durable::No => [Some((write, slot, PRIMARY)), None],
-                    // The kernel would start a direct write on this thread, and can sleep there for
-                    // the journal, a frozen file system or a full request queue.
-                    Durable::Synced => {
-                        [Some((write.flags(squeue::Flags::ASYNC), slot, PRIMARY)), None]
-                    }
+                    Durable::No | Durable::Synced => [Some((write, slot, PRIMARY)), None],
                     Durable::Flushed => {
                         // Exactly one of the two produces a completion: a failed or short write
                         // cancels the fsync.

@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use ring::file::{Durable, PAGE, Preallocation};
+use ring::file::{PAGE, Preallocation};
 use ring::{Errno, Time};
 
 use crate::Options;
@@ -48,8 +48,6 @@ pub(super) struct WalFile {
     /// A second descriptor for the other write in flight. The kernel reports a writeback error once
     /// per descriptor, so of two concurrent fsyncs on the same one, the wrong one might fail.
     pub(super) twin: File,
-    /// How a write to the file becomes durable.
-    pub(super) durable: Durable,
 }
 
 pub(super) struct Files {
@@ -159,12 +157,12 @@ impl Location {
 impl WalFile {
     fn open(fs: &Fs, path: &Path, number: u64, access: Access) -> Result<Self> {
         let direct = if access == Access::Direct { open_direct(fs, path)? } else { None };
-        let (access, durable, (file, size)) = match direct {
-            Some(opened) => (Access::Direct, Durable::Synced, opened),
-            None => (Access::Cached, Durable::Flushed, fs.open(path, Access::Cached)?),
+        let (access, (file, size)) = match direct {
+            Some(opened) => (Access::Direct, opened),
+            None => (Access::Cached, fs.open(path, Access::Cached)?),
         };
         let (twin, _) = fs.open(path, access)?;
-        Ok(Self { number, size: size - size % PAGE as u64, file, twin, durable })
+        Ok(Self { number, size: size - size % PAGE as u64, file, twin })
     }
 }
 

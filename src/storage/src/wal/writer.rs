@@ -427,7 +427,9 @@ impl Writer {
         let active = self.files.active();
         // Consecutive blocks alternate between two descriptors; see `WalFile::twin`.
         let file = if at.block.is_multiple_of(2) { &active.file } else { &active.twin }.clone();
-        let durable = if self.syncer.is_some() { Durable::No } else { active.durable };
+        // `Durable::Synced` would take less CPU time, but a direct write then completes on a kernel
+        // thread that is bound to one CPU, and waits for milliseconds if that CPU is busy.
+        let durable = if self.syncer.is_some() { Durable::No } else { Durable::Flushed };
         self.in_flight.push_back(Write {
             block: at.block,
             record: last_record - u64::from(self.sent > 0),

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Mutex;
 
-use ring::file::{Disk, Durable};
+use ring::file::Disk;
 use ring::{Errno, File, FileOp, FileOutcome, Op};
 
 use super::*;
@@ -72,16 +72,13 @@ impl Disk for FileSystem {
 
 #[test]
 fn blocks_are_written_directly_where_the_file_system_can() {
-    for (support, expected) in [
-        (Support::Full, Durable::Synced),
-        (Support::RejectsOpen, Durable::Flushed),
-        (Support::RejectsTransfer, Durable::Flushed),
-    ] {
+    for support in [Support::Full, Support::RejectsOpen, Support::RejectsTransfer] {
         let mut server = Server::new();
         let disk =
             FileSystem { disk: server.disk.clone(), support, direct_files: Mutex::default() };
+        let disk = Arc::new(disk);
         server.stores.clear();
-        let directory = Directory::open(Arc::new(disk), server.options.clone(), 1).unwrap();
+        let directory = Directory::open(disk.clone(), server.options.clone(), 1).unwrap();
         server.stores.push(Store::open(&directory, 0, server.now).unwrap());
         let partition = server.create(A);
         // These fill several files.
@@ -93,8 +90,9 @@ fn blocks_are_written_directly_where_the_file_system_can() {
         let mut ops = Vec::new();
         server.stores[0].take_ops(server.now, &mut ops);
         let (_, Op::File(write)) = ops.remove(0) else { panic!("a file operation") };
-        assert!(matches!(write, FileOp::Write { durable, .. } if durable == expected), "{write:?}");
-        assert_eq!(directory.disk.run(write).error(), None);
+        let FileOp::Write { file, .. } = write else { panic!("{write:?}") };
+        assert_eq!(disk.direct_files.lock().unwrap().contains(&file), support == Support::Full);
+        assert_eq!(disk.run(write).error(), None);
         server.restart();
         assert_eq!(server.partition(A).totals().messages, 51, "{support:?}");
     }

@@ -342,7 +342,7 @@ fn the_old_journal_is_refused() {
 }
 
 #[test]
-fn a_real_disk_works_with_direct_and_synchronous_writes() {
+fn a_real_disk_works_with_direct_and_buffered_writes() {
     let home = tempfile::tempdir().unwrap();
     let mut options = Options::tiny(home.path().join("a/b"), 1);
     for (round, access) in (0..).zip([Access::Direct, Access::Cached, Access::Direct]) {
