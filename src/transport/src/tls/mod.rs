@@ -7,6 +7,7 @@
 mod chain;
 pub mod names;
 mod options;
+mod roots;
 mod stand_in;
 #[cfg(test)]
 mod stand_in_tests;

@@ -14,17 +14,15 @@ use rustls::crypto::CryptoProvider;
 use rustls::server::danger::ClientCertVerifier as _;
 use rustls::server::{ClientHello, NoServerSessionStorage, ResolvesServerCert};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
-use rustls::{
-    ClientConfig, InconsistentKeys, RootCertStore, ServerConfig, SupportedProtocolVersion,
-};
+use rustls::{ClientConfig, InconsistentKeys, ServerConfig, SupportedProtocolVersion};
 use rustls_pki_types::pem::{self, PemObject as _};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 
 use super::names;
+use super::roots::Roots;
 use super::stand_in::parsable;
 use super::verify::{
-    Anchors, ClientPaths, ClientVerifier, P521_UNSUPPORTED, Pins, ServerVerifier, has_p521_key,
-    is_for_name,
+    Anchors, ClientPaths, ClientVerifier, Pins, ServerVerifier, check_key, is_for_name,
 };
 
 /// A `tls {}` block.
@@ -160,16 +158,14 @@ impl TlsOptions {
         let key = PrivateKeyDer::from_pem_file(&self.key_file)
             .map_err(|error| unreadable(&self.key_file, &error))?;
         let chain = certificates(&self.cert_file)?;
-        if has_p521_key(&chain[0]) {
-            return Err(self.bad_pair(&rustls::Error::General(P521_UNSUPPORTED.to_owned())));
-        }
+        check_key(&chain[0]).map_err(|error| self.bad_pair(&error))?;
         let leaf = parsable(&chain[0]).into_owned();
         let checked = CertifiedKey::from_der(vec![leaf], key, provider);
         Ok(CertifiedKey::new(chain, checked.map_err(|error| self.bad_pair(&error))?.key))
     }
 
-    fn roots(&self) -> Result<(Arc<RootCertStore>, Anchors), TlsFileError> {
-        let mut roots = RootCertStore::empty();
+    fn roots(&self) -> Result<(Roots, Anchors), TlsFileError> {
+        let mut roots = Roots::empty();
         let mut anchors = Anchors::default();
         let bad = |reason: String| TlsFileError::BadCa { file: self.ca_file.clone(), reason };
         if let Some(file) = &self.ca_file {
@@ -178,17 +174,16 @@ impl TlsOptions {
                 roots.add(certificate).map_err(|error| bad(error.to_string()))?;
             }
         } else {
-            let system = rustls_native_certs::load_native_certs().certs;
-            for certificate in &system {
-                anchors.add_system_root(certificate);
+            for certificate in rustls_native_certs::load_native_certs().certs {
+                anchors.add_system_root(&certificate);
+                // Skip system roots that cannot be parsed.
+                let _ = roots.add(certificate);
             }
-            // Skip system roots that cannot be parsed.
-            roots.add_parsable_certificates(system);
         }
-        if roots.is_empty() {
+        if roots.all().is_empty() {
             return Err(bad("no CA certificate found".to_owned()));
         }
-        Ok((roots.into(), anchors))
+        Ok((roots, anchors))
     }
 
     /// Loads all certificate and key pairs.
@@ -336,7 +331,6 @@ impl TlsConnector {
         } else {
             let (roots, anchors) = options.roots()?;
             ServerVerifier::new(roots, anchors, &provider, pins)
-                .map_err(|error| options.bad_ca(&error))?
         };
         let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
             .with_protocol_versions(options.versions())

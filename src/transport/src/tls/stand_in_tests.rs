@@ -1,11 +1,11 @@
-//! Handshakes with certificates that need a stand-in, and the errors for P-521.
+//! Handshakes with certificates that need a stand-in, outdated roots and unsupported keys.
 
 use std::time::Duration;
 
 use data_encoding::BASE64;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    SigningKey as _, date_time_ymd,
+    PublicKeyData, SignatureAlgorithm, SigningKey as _, date_time_ymd,
 };
 use rustls::CertificateError;
 use rustls_pki_types::CertificateDer;
@@ -196,4 +196,73 @@ fn a_p521_key_is_named_in_the_error() {
     let options = Party::new("a.test", Some(&large), |_| ()).options(&dir, &large);
     let error = Pair::new(&options, &options, "a.test").settle(usize::MAX).unwrap_err();
     assert!(error.to_string().starts_with("tls: P-521 keys are not supported"), "{error}");
+}
+
+#[test]
+fn a_short_rsa_key_is_named_in_the_error() {
+    struct RsaKey(Vec<u8>);
+
+    impl PublicKeyData for RsaKey {
+        fn der_bytes(&self) -> &[u8] {
+            &self.0
+        }
+
+        fn algorithm(&self) -> &'static SignatureAlgorithm {
+            &rcgen::PKCS_RSA_SHA256
+        }
+    }
+
+    let dir = tempfile::tempdir().unwrap();
+    let root = Party::new("root", None, as_ca);
+    // The header of the modulus ends with the zero that keeps it positive.
+    let with_modulus = |header: &[u8], len: usize| {
+        let key = RsaKey(sequence(&[header, &vec![0xff; len], &[0x02, 0x03, 0x01, 0x00, 0x01]]));
+        let party = Party::new("a.test", Some(&root), |_| ());
+        let signed = party.params.signed_by(&key, &Issuer::from_params(&root.params, &root.key));
+        Party { der: signed.unwrap().into(), ..party }
+    };
+    let short = with_modulus(&[0x02, 0x81, 0x81, 0], 128);
+    let error = TlsAcceptor::new(&short.options(&dir, &root)).err().unwrap();
+    assert!(error.to_string().contains("RSA keys below 2048 bits are not supported"), "{error}");
+
+    let acceptor = TlsAcceptor::new(&root.options(&dir, &root)).unwrap();
+    let now = Duration::from_secs(1_800_000_000);
+    assert!(!acceptor.accepts(&[short.der], now));
+    assert!(acceptor.accepts(&[with_modulus(&[0x02, 0x82, 0x01, 0x01, 0], 256).der], now));
+}
+
+#[test]
+fn a_root_is_trusted_only_within_its_validity_period() {
+    let dir = tempfile::tempdir().unwrap();
+    let root = Party::new("root", None, |params| {
+        as_ca(params);
+        params.not_before = date_time_ymd(2000, 1, 1);
+        params.not_after = date_time_ymd(2010, 1, 1);
+    });
+    let leaf = Party::new("a.test", Some(&root), |_| ());
+    let options = leaf.options(&dir, &root);
+    let acceptor = TlsAcceptor::new(&options).unwrap();
+    for chain in [[leaf.der.clone()], [Party::version1("ann", &root).der]] {
+        let accepts_in = |year| {
+            let seconds = date_time_ymd(year, 1, 1).unix_timestamp();
+            acceptor.accepts(&chain, Duration::from_secs(seconds.try_into().unwrap()))
+        };
+        assert_eq!([1999, 2005, 2011].map(accepts_in), [false, true, false]);
+    }
+    let insecure = TlsOptions { insecure: true, ..options.clone() };
+    for connects in [&options, &insecure] {
+        let error = Pair::new(&options, connects, "a.test").settle(usize::MAX).unwrap_err();
+        assert!(error.to_string().contains("CA of the peer's certificate has expired"), "{error}");
+    }
+
+    // A renewed certificate of the CA has the same name and key, and may follow the expired one.
+    let mut params = root.params.clone();
+    params.not_after = date_time_ymd(4000, 1, 1);
+    let renewed = params.self_signed(&root.key).unwrap();
+    let ca_file = options.ca_file.as_ref().unwrap();
+    std::fs::write(ca_file, std::fs::read_to_string(ca_file).unwrap() + &renewed.pem()).unwrap();
+    Pair::new(&options, &options, "a.test").settle(usize::MAX).unwrap();
+    let now = Duration::from_secs(1_800_000_000);
+    let path = TlsAcceptor::new(&options).unwrap().verified_path(&[leaf.der], now);
+    assert_eq!(path[1], **renewed.der());
 }

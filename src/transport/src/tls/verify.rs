@@ -5,9 +5,8 @@ use std::fmt::{self, Write as _};
 use std::sync::Arc;
 
 use base::report::CertificateReport;
-use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::verify_server_name;
+use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use rustls::crypto::{
     CryptoProvider, WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature,
 };
@@ -21,7 +20,9 @@ use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use sha2::{Digest as _, Sha256};
 use webpki::KeyUsage;
 use x509_parser::prelude::{ASN1Time, FromDer as _, X509Certificate};
+use x509_parser::public_key::PublicKey;
 
+use super::roots::Roots;
 use super::stand_in::{StandIn, parsable};
 use super::{TlsFileError, user};
 
@@ -29,9 +30,13 @@ use super::{TlsFileError, user};
 const PIN_LEN: usize = 64;
 /// Bounds the work that the certificates of one peer cause outside path validation.
 const INTERMEDIATES_MAX: usize = 8;
-/// The error for a key on a curve that the crypto provider lacks.
-pub(super) const P521_UNSUPPORTED: &str =
+/// The shortest RSA modulus that the crypto provider accepts.
+const RSA_BYTES_MIN: usize = 2048 / 8;
+/// The errors for keys that Go accepts and the crypto provider does not.
+const P521_UNSUPPORTED: &str =
     "P-521 keys are not supported: issue the certificate with a P-256, P-384, RSA or Ed25519 key";
+const SHORT_RSA_UNSUPPORTED: &str =
+    "RSA keys below 2048 bits are not supported: issue the certificate with a longer key";
 
 /// Pinned public key digests. An empty set allows any key.
 #[derive(Clone, Debug, Default)]
@@ -125,15 +130,13 @@ impl Anchors {
         leaf: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
     ) -> Error {
-        let is_unsupported = |certificate: &CertificateDer<'_>| {
+        let check_keys = |certificate: &CertificateDer<'_>| {
             let issuer = names(certificate).map(|(_, issuer)| issuer).unwrap_or_default();
-            has_p521_key(certificate) || self.named(&issuer).any(|ca| has_p521_key(&ca))
+            check_key(certificate)?;
+            self.named(&issuer).try_for_each(|ca| check_key(&ca))
         };
-        if is_unsupported(leaf) || intermediates.iter().take(INTERMEDIATES_MAX).any(is_unsupported)
-        {
-            return Error::General(P521_UNSUPPORTED.to_owned());
-        }
-        map_unknown_issuer(error)
+        let mut chain = std::iter::once(leaf).chain(intermediates.iter().take(INTERMEDIATES_MAX));
+        chain.try_for_each(check_keys).err().unwrap_or_else(|| map_unknown_issuer(error))
     }
 
     /// Whether the certificate is itself a trust anchor. If so, checks its validity period and
@@ -185,32 +188,39 @@ fn map_unknown_issuer(error: Error) -> Error {
     }
 }
 
-/// Whether a certificate has a key on the curve P-521.
-pub(super) fn has_p521_key(certificate: &[u8]) -> bool {
+/// Fails, with the remedy, if the crypto provider cannot use a certificate's key.
+pub(super) fn check_key(certificate: &[u8]) -> Result<(), Error> {
     /// The OID 1.3.132.0.35.
     const P521: &[u8] = &[0x2b, 0x81, 0x04, 0x00, 0x23];
-    X509Certificate::from_der(certificate).is_ok_and(|(_, parsed)| {
-        let curve = parsed.public_key().algorithm.parameters.as_ref();
-        curve.is_some_and(|curve| curve.data == P521)
-    })
+    let Ok((_, parsed)) = X509Certificate::from_der(certificate) else { return Ok(()) };
+    let key = parsed.public_key();
+    if key.algorithm.parameters.as_ref().is_some_and(|curve| curve.data == P521) {
+        return Err(Error::General(P521_UNSUPPORTED.to_owned()));
+    }
+    if let Ok(PublicKey::RSA(rsa)) = key.parsed()
+        && rsa.modulus.iter().skip_while(|byte| **byte == 0).count() < RSA_BYTES_MIN
+    {
+        return Err(Error::General(SHORT_RSA_UNSUPPORTED.to_owned()));
+    }
+    Ok(())
 }
 
 /// Validates the certification paths of clients.
 #[derive(Debug)]
 pub(super) struct ClientPaths {
+    /// Names the CAs to clients and verifies handshake signatures. It ignores the dates of roots,
+    /// and so must not validate paths.
     regular: Arc<dyn ClientCertVerifier>,
-    roots: Arc<RootCertStore>,
-    algorithms: WebPkiSupportedAlgorithms,
+    roots: Roots,
+    provider: Arc<CryptoProvider>,
 }
 
 impl ClientPaths {
     pub(super) fn new(
-        roots: Arc<RootCertStore>,
+        roots: Roots,
         provider: Arc<CryptoProvider>,
     ) -> Result<Self, VerifierBuilderError> {
-        let algorithms = provider.signature_verification_algorithms;
-        let builder = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), provider);
-        Ok(Self { regular: builder.build()?, roots, algorithms })
+        Ok(Self { regular: client_verifier(roots.all(), &provider)?, roots, provider })
     }
 
     fn verify(
@@ -219,11 +229,25 @@ impl ClientPaths {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<(), Error> {
-        let Some(leaf) = StandIn::parse(leaf) else {
-            return self.regular.verify_client_cert(leaf, intermediates, now).map(drop);
-        };
-        leaf.verify(intermediates, &self.roots, &self.algorithms, KeyUsage::client_auth(), now)
+        let stand_in = StandIn::parse(leaf);
+        self.roots.verify(now, |roots| {
+            if let Some(leaf) = &stand_in {
+                let algorithms = &self.provider.signature_verification_algorithms;
+                return leaf.verify(intermediates, roots, algorithms, KeyUsage::client_auth(), now);
+            }
+            // Only an empty set of roots is an error here.
+            let verifier = client_verifier(roots, &self.provider)
+                .map_err(|_| CertificateError::UnknownIssuer)?;
+            verifier.verify_client_cert(leaf, intermediates, now).map(drop)
+        })
     }
+}
+
+fn client_verifier(
+    roots: &Arc<RootCertStore>,
+    provider: &Arc<CryptoProvider>,
+) -> Result<Arc<dyn ClientCertVerifier>, VerifierBuilderError> {
+    WebPkiClientVerifier::builder_with_provider(Arc::clone(roots), Arc::clone(provider)).build()
 }
 
 /// Verifies client certificates against the CAs and any pins.
@@ -269,11 +293,10 @@ impl ClientVerifier {
         }
         // Several CAs may have the same name.
         let is_root = |ca: &CertificateDer<'_>| {
-            let mut roots = RootCertStore::empty();
-            roots.add_parsable_certificates([ca.clone()]);
-            let provider = rustls::crypto::ring::default_provider().into();
-            ClientPaths::new(roots.into(), provider)
-                .is_ok_and(|paths| paths.verify(leaf, &needed, now).is_ok())
+            let mut roots = Roots::empty();
+            roots.add(ca.clone()).is_ok()
+                && ClientPaths::new(roots, Arc::clone(&self.paths.provider))
+                    .is_ok_and(|paths| paths.verify(leaf, &needed, now).is_ok())
         };
         let root = self.anchors.named(&issuer).find(|ca| **ca != **leaf && is_root(ca));
         path.extend(root.map(|ca| ca.to_vec()));
@@ -298,6 +321,8 @@ impl ClientCertVerifier for ClientVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
+        // The signature of the handshake would fail too, but without a remedy.
+        check_key(end_entity)?;
         if !self.anchors.trusts(end_entity, now, true)? {
             let verified = self.paths.verify(end_entity, intermediates, now);
             verified.map_err(|error| self.anchors.explain(error, end_entity, intermediates))?;
@@ -339,22 +364,18 @@ pub(super) struct ServerVerifier {
 }
 
 struct ServerTrust {
-    regular: Arc<WebPkiServerVerifier>,
-    roots: Arc<RootCertStore>,
+    roots: Roots,
     anchors: Anchors,
 }
 
 impl ServerVerifier {
     pub(super) fn new(
-        roots: Arc<RootCertStore>,
+        roots: Roots,
         anchors: Anchors,
-        provider: &Arc<CryptoProvider>,
+        provider: &CryptoProvider,
         pins: Pins,
-    ) -> Result<Self, VerifierBuilderError> {
-        let builder =
-            WebPkiServerVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(provider));
-        let trust = ServerTrust { regular: builder.build()?, roots, anchors };
-        Ok(Self { trust: Some(trust), ..Self::insecure(provider, pins) })
+    ) -> Self {
+        Self { trust: Some(ServerTrust { roots, anchors }), ..Self::insecure(provider, pins) }
     }
 
     pub(super) fn insecure(provider: &CryptoProvider, pins: Pins) -> Self {
@@ -378,23 +399,30 @@ impl ServerCertVerifier for ServerVerifier {
         end_entity: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         server_name: &ServerName<'_>,
-        ocsp_response: &[u8],
+        _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        if let Some(ServerTrust { regular, roots, anchors }) = &self.trust {
+        // The signature of the handshake would fail too, but without a remedy.
+        check_key(end_entity)?;
+        if let Some(ServerTrust { roots, anchors }) = &self.trust {
             let verify_name = || {
                 let leaf = parsable(end_entity);
                 verify_server_name(&ParsedCertificate::try_from(&leaf)?, server_name)
             };
+            let verify_path = |roots: &Arc<RootCertStore>| {
+                let algorithms = &self.algorithms;
+                if let Some(leaf) = StandIn::parse(end_entity) {
+                    let usage = KeyUsage::server_auth();
+                    return leaf.verify(intermediates, roots, algorithms, usage, now);
+                }
+                let leaf = ParsedCertificate::try_from(end_entity)?;
+                let all = algorithms.all;
+                verify_server_cert_signed_by_trust_anchor(&leaf, roots, intermediates, now, all)
+            };
             let verified = if anchors.trusts(end_entity, now, false)? {
                 verify_name()
-            } else if let Some(leaf) = StandIn::parse(end_entity) {
-                leaf.verify(intermediates, roots, &self.algorithms, KeyUsage::server_auth(), now)
-                    .and_then(|()| verify_name())
             } else {
-                regular
-                    .verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now)
-                    .map(drop)
+                roots.verify(now, verify_path).and_then(|()| verify_name())
             };
             verified.map_err(|error| anchors.explain(error, end_entity, intermediates))?;
         }
