@@ -577,10 +577,21 @@ impl Lexer<'_> {
                     self.back();
                     return self.emit(Token::Integer);
                 }
-                // Any other character makes the token a string and becomes part of it, even `]`.
+                // nats-server reads on here, and then fails because the array has no end.
+                ']' if self.is_last_bracket() => {
+                    self.back();
+                    return self.emit(Token::Integer);
+                }
+                // Any other character makes the token a string and becomes part of it.
                 _ => return self.bare_text(),
             }
         }
+    }
+
+    /// Whether the `]` that was just consumed closes an array, and is not inside a bare string.
+    fn is_last_bracket(&self) -> bool {
+        self.outer.last() == Some(&State::ArrayValueEnd)
+            && matches!(self.peek(), '\n' | '\r' | END | '}' | ';' | ',' | ' ' | '\t')
     }
 
     /// Lexes a number whose minus sign has been consumed.

@@ -31,6 +31,7 @@ const PAIRS: &[(&str, &str)] = &[
     ("--shards 2", "shards: 2"),
     ("--busy_poll always", "busy_poll: always"),
     ("--shard_cpus 2-3", "shard_cpus: \"2,3\""),
+    ("--shard_cpus 2-3", "shard_cpus: [2, 3]"),
     ("--unix_socket /run/a.sock", "unix_socket: \"/run/a.sock\""),
     ("--io epoll", "io: epoll"),
     ("--cluster_listen nats://h:5", "cluster { listen: \"h:5\" }"),

@@ -107,6 +107,7 @@ pub(super) const VALUES: &[(&str, &str)] = &[
     ),
     ("a: (\nx\n)", "{\"a\":\"\\nx\\n)\"}"),
     ("a: [1, 2,]\nb: [\n x\n y # c\n \"z\"\n]", "{\"a\":[1,2],\"b\":[\"x\",\"y\",\"z\"]}"),
+    ("a: [2, 3]\nb: 4]x\nc: [5]x, 6]", "{\"a\":[2,3],\"b\":\"4]x\",\"c\":[\"5]x\",6]}"),
     ("a: x # c\n# c\nb: y // c\n// c\nc: 1", "{\"a\":\"x\",\"b\":\"y\",\"c\":1}"),
     (
         "x: 5\na: $x\nm { x: 6, a: $x, n { b: $x } }",
@@ -233,7 +234,7 @@ pub(super) const SYNTAX_ERRORS: &[(&str, &str)] = &[
     ("m { \"x", "Parse error on line 1: 'Unexpected EOF processing double quoted map key.'"),
     ("m { x", "Parse error on line 1: 'Unexpected EOF processing map key.'"),
     (
-        "a: [1 / 2]",
+        "a: [1 / 2 ",
         "Parse error on line 1: 'Expected an array value terminator \",\" or an array terminator \"]\", but got '\0' instead.'",
     ),
 ];
@@ -252,10 +253,7 @@ pub(super) const WRONG_VALUES: &[(&str, &str)] = &[
         "x.conf:1:17: expected a string, got a number: put the value in quotes",
     ),
     ("port: 1.5", "x.conf:1:0: expected a number, got a decimal number: use a whole number"),
-    (
-        "port: [1]",
-        "Parse error on line 1: 'Expected an array value terminator \",\" or an array terminator \"]\", but got '\0' instead.'",
-    ),
+    ("port: [1]", "x.conf:1:0: expected a number, got a list"),
     ("port: {a: 1}", "x.conf:1:0: expected a number, got a block"),
     ("port: 2026-01-02T03:04:05Z", "x.conf:1:0: expected a number, got a date"),
     (
