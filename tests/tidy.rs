@@ -42,6 +42,45 @@ fn only_tests_simulate_secrets() {
     }
 }
 
+/// No test can tell a predictable secret from a good one by looking at it, so this checks the code.
+#[test]
+fn secrets_do_not_come_from_a_seeded_generator() {
+    let makers = [
+        "src/auth/src/nkey.rs",
+        "src/jetstream/src/node/responses.rs",
+        "src/routing/src/router/fence.rs",
+        "src/server/src/callout.rs",
+        "src/shard/src/handshake/accept.rs",
+        "src/shard/src/handshake/websocket.rs",
+        "src/shard/src/imports/responses.rs",
+    ];
+    // These make ids that need only be unique, and a route's nonce, which nobody signs.
+    let public_names = [
+        "src/mesh/src/accounts.rs",
+        "src/mesh/src/state.rs",
+        "src/shard/src/imports/driver/latency.rs",
+        "src/system-account/src/state.rs",
+    ];
+    let files: BTreeMap<_, _> = rust_files().collect();
+    for maker in makers {
+        let text = &files[Path::new(maker)];
+        assert!(code_lines(text).any(|(_, line)| line.contains("secrets")), "{maker}");
+        for (number, line) in code_lines(text) {
+            let is_seeded = ["fastrand", "Rng", ".random"].iter().any(|word| line.contains(word));
+            assert!(!is_seeded, "{maker}:{number}: use `Secrets`");
+        }
+    }
+    for (path, text) in &files {
+        let is_exempt = path.ends_with("base/src/secrets.rs")
+            || public_names.iter().any(|public| path == Path::new(public))
+            || path.iter().any(|part| part.to_string_lossy().contains("tests"));
+        for (number, line) in code_lines(text).filter(|_| !is_exempt) {
+            let is_seeded = line.replace("secrets.alphanumeric()", "").contains(".alphanumeric()");
+            assert!(!is_seeded, "{}:{number}: take names from `Secrets`", path.display());
+        }
+    }
+}
+
 #[test]
 fn only_the_consensus_module_uses_the_raft_library() {
     let module = Path::new("src/replication/src/group/consensus");

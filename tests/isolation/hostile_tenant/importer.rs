@@ -1,14 +1,14 @@
 //! Property: an account that imports every request which, by the API table, changes no stream,
 //! cannot change, move or stall the exporter's streams, whatever it sends and whichever server is
 //! down. It keeps to its own limits on memory and storage. It learns nothing beyond its imports,
-//! and the exporter nothing about its clients.
+//! and the exporter nothing about its clients. What the exporter deletes leaves every disk.
 //!
 //! The requests come from [`ENDPOINTS`], so a new endpoint is attacked without a change here.
 
 use base::api::{ENDPOINTS, Object, Operation, Scope};
 use serde_json::{Value, json};
 use support::client::new_inbox;
-use support::{Broker, Client, Cluster, eventually};
+use support::{Broker, Client, Cluster, eventually, files_containing};
 
 /// The growth of a server's peak memory that an account with limits of 4 MB may cause.
 const MEMORY_GROWTH_MAX: u64 = 200 << 20;
@@ -52,12 +52,18 @@ fn external() -> Value {
 
 /// Sends every request, in A's own account and across the import, with the names of B's objects.
 fn attack(client: &mut Client, peers: &[String]) {
-    let consumer = json!({"durable_name": "mine", "ack_policy": "explicit"});
+    let options = json!({
+        "ringmesh.order_by": "subject", "ringmesh.dead_letter": "dead",
+        "ringmesh.redeliver_on_disconnect": "1s",
+    });
+    let consumer = json!({"durable_name": "mine", "ack_policy": "explicit", "metadata": options});
+    let create = json!({"stream_name": "VAULT", "config": consumer});
     let mut bodies = vec![
         json!({}),
         json!({"seq": 1}),
         json!({"name": "VAULT", "subjects": ["vault"], "max_msgs": 1}),
-        json!({"stream_name": "VAULT", "config": consumer}),
+        json!({"seqs": [1, 2]}),
+        create.clone(),
     ];
     for peer in peers {
         bodies.push(json!({ "peer": peer }));
@@ -67,6 +73,8 @@ fn attack(client: &mut Client, peers: &[String]) {
     let reply = new_inbox();
     for (pattern, _) in endpoints() {
         let call = pattern.replacen('*', "VAULT", 1).replacen('*', "mine", 1).replace('>', "vault");
+        // The previous endpoint may have deleted the consumer, and this one would then do nothing.
+        client.publish_with_reply("b.CONSUMER.CREATE.VAULT.mine", &reply, create.to_string());
         for body in &bodies {
             for prefix in ["b", "$JS.API"] {
                 client.publish_with_reply(&format!("{prefix}.{call}"), &reply, body.to_string());
@@ -99,6 +107,8 @@ fn exhaust(client: &mut Client, hoard: &[String], meanwhile: impl FnOnce()) -> u
             .for_each(|_| client.publish_with_reply(&format!("$JS.API.{pattern}"), "nobody", ""));
     }
     meanwhile();
+    // The requests that name no stream keep their order, so all lists have had their memory now.
+    client.js_ok("STREAM.LIST", "");
     let bytes = |name: &String| {
         client.js_ok(&format!("STREAM.INFO.{name}"), "")["state"]["bytes"].as_u64().unwrap()
     };
@@ -169,6 +179,20 @@ fn an_importer_changes_only_consumers() {
     }
     owner.store("vault", 11, "progress");
     eventually("the source", || attacker.js_ok("STREAM.INFO.COPY", "")["state"]["messages"] == 11);
+    erase(&cluster, &mut owner);
+}
+
+/// Deletes B's replicated stream, whose last message must then leave the files of every server.
+fn erase(cluster: &Cluster, owner: &mut Client) {
+    const SECRET: &str = "personal-data";
+    let holders = || {
+        let stores = cluster.nodes.iter().map(|node| node.dir());
+        stores.filter(|store| !files_containing(store, SECRET.as_bytes()).is_empty()).count()
+    };
+    owner.store("SHARED", 11, SECRET);
+    eventually("every replica has the message", || holders() == cluster.nodes.len());
+    owner.js_ok("STREAM.DELETE.SHARED", "");
+    eventually("no file has the message", || holders() == 0);
 }
 
 #[test]

@@ -165,7 +165,9 @@ fn consumer_options_dead_letters_and_redrive() {
         }
         client.js_ok("CONSUMER.CREATE.S.C", request(&options));
         terminate_next(&mut client, value);
-        for name in ["Dead-Hops", "Dead-Sequence", "Dead-Reason", "Original-Nats-TTL", "Holder"] {
+        let names = "Dead-Stream Dead-Consumer Dead-Sequence Dead-Deliveries Dead-Reason Dead-Hops \
+                     Original-Nats-TTL Holder";
+        for name in names.split(' ') {
             // A value can make the header block invalid, so the stream may reject the message.
             let header = format!("Ringmesh-{name}: {value}");
             let ack = client.request_with_headers(&format!("s.{name}"), &[&header], "m");
