@@ -149,3 +149,24 @@ fn compression_shrinks_the_segments() {
     let (plain, compressed) = (segment_bytes("none"), segment_bytes("s2"));
     assert!(plain >= 1_500_000 && compressed < 500_000, "{plain} {compressed}");
 }
+
+/// A turn describes about 25 streams with a consumer, so each shard needs several pages.
+#[test]
+fn jsz_describes_every_stream_across_pages_and_shards() {
+    let config = "jetstream { store_dir: {dir} }";
+    let broker = Broker::with_args(Kind::Ringmesh { shards: 2 }, config, &["-m", "-1"]);
+    let mut client = broker.client();
+    let names: Vec<_> = (0..130).map(|number| format!("S{number:03}")).collect();
+    for name in &names {
+        let stream = json!({ "name": name, "storage": "memory" });
+        client.js_ok(&format!("STREAM.CREATE.{name}"), stream);
+        let consumer = json!({ "stream_name": name, "config": { "durable_name": "C" } });
+        client.js_ok(&format!("CONSUMER.CREATE.{name}.C"), consumer);
+    }
+    let jsz = broker.monitor("/jsz?consumers=1");
+    assert_eq!([&jsz["streams"], &jsz["consumers"]], [names.len(); 2], "totals count once");
+    let details = jsz["account_details"][0]["stream_detail"].as_array().unwrap();
+    let described: Vec<_> = details.iter().map(|stream| stream["name"].as_str().unwrap()).collect();
+    assert_eq!(described, names);
+    assert!(details.iter().all(|stream| stream["consumer_detail"][0]["name"] == "C"));
+}
