@@ -8,10 +8,9 @@ use serde::{Deserialize, Serialize};
 use crate::api::System;
 use crate::error::{Error, Result};
 use crate::info::{Config, ConsumerInfo, Cursor};
-use crate::pending::Probe;
 use crate::plan::Move;
 use crate::transfer::Snapshot;
-use crate::{Migration, verify};
+use crate::{Migration, pending, verify};
 
 /// A consumer as a backup has it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -116,7 +115,7 @@ pub(crate) async fn read(migration: &Migration, step: &Move) -> Result<Vec<Consu
 async fn probe(origin: &System, stream: &str, name: &str) -> Result<Progress> {
     let present = verify::sequences(origin, stream).await?;
     let info = origin.consumer(stream, name).await?;
-    let found = Probe::new(origin, stream, &info, &present).find().await?;
+    let found = pending::find(origin, stream, &info, &present).await? & present;
     let numbers = info.ack_floor.consumer_seq + 1..;
     let pending = numbers.map(|sequence| Pending { sequence, timestamp: crate::now() });
     Ok(Progress {
@@ -134,7 +133,7 @@ mod tests {
     #[test]
     fn pending_deliveries_are_numbered_in_the_order_of_the_stream() {
         let mut consumer = Consumer::default();
-        consumer.state.delivered = Cursor { consumer_seq: 9, stream_seq: 7, last_active: None };
+        consumer.state.delivered = Cursor { consumer_seq: 9, stream_seq: 7 };
         for (seq, sequence) in [(3, 9), (5, 5), (7, 7)] {
             consumer.state.pending.insert(seq, Pending { sequence, timestamp: 0 });
         }

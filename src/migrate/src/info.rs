@@ -219,7 +219,6 @@ impl State {
 #[serde(default)]
 pub(crate) struct Cluster {
     pub(crate) leader: String,
-    pub(crate) leader_since: Option<String>,
     replicas: Vec<Replica>,
 }
 
@@ -269,8 +268,6 @@ impl ConsumerInfo {
 pub(crate) struct Cursor {
     pub(crate) consumer_seq: u64,
     pub(crate) stream_seq: u64,
-    #[serde(skip_serializing)]
-    pub(crate) last_active: Option<String>,
 }
 
 #[cfg(test)]

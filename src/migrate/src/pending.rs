@@ -1,145 +1,68 @@
 //! Finds the pending deliveries of a consumer in a nats-server cluster, whose backups omit them.
 //!
-//! The acknowledgement "in progress" extends the deadline of a pending delivery, which shows in
-//! `delivered.last_active`, and does nothing otherwise. The server sets that time at once, and
-//! again when its replicas have confirmed the change. A reaction may therefore be the echo of an
-//! earlier one, and proves nothing. Only the *absence* of a reaction is evidence, so sequences are
-//! ruled out until as many are left as the server counts.
+//! A negative acknowledgement with a delay of `ack_wait` only restarts the deadline of a pending
+//! delivery, and the server then publishes an advisory with its sequence. For any other sequence
+//! it does nothing. The result is exact, because it must have as many entries as the server counts.
 
-use std::time::Duration;
-
+use futures_util::{FutureExt, StreamExt};
 use roaring::RoaringTreemap;
-use tokio::time::sleep;
+use serde::Deserialize;
+use tokio::task::unconstrained;
 
 use crate::api::{PATIENCE, System};
 use crate::error::{Error, Kind, Result};
 use crate::info::ConsumerInfo;
 
-/// The most acknowledgements that are sent before a response is awaited.
-const GROUP_MAX: usize = 4096;
-/// For each pass over the suspects, the milliseconds that an echo is given to arrive.
-const PAUSES: [u64; 7] = [0, 0, 1, 4, 16, 64, 256];
+/// The acknowledgements that are sent before a response is awaited.
+const BATCH: usize = 2048;
 
-pub(crate) struct Probe<'a> {
-    system: &'a System,
-    stream: &'a str,
-    /// The consumer as it was last seen. Only its `last_active` may change.
-    info: ConsumerInfo,
-    /// The sequences of the stream's messages that may be pending, in ascending order.
-    candidates: Vec<u64>,
+#[derive(Deserialize)]
+struct Advisory {
+    stream_seq: u64,
 }
 
-impl<'a> Probe<'a> {
-    /// `present` has the sequences of the stream's messages.
-    pub(crate) fn new(
-        system: &'a System,
-        stream: &'a str,
-        info: &ConsumerInfo,
-        present: &RoaringTreemap,
-    ) -> Self {
-        let range = info.ack_floor.stream_seq + 1..=info.delivered.stream_seq;
-        let candidates = present.iter().filter(|seq| range.contains(seq)).collect();
-        Self { system, stream, info: info.clone(), candidates }
-    }
+/// The pending sequences of a consumer that stands still. `present` has those of the messages.
+pub(crate) async fn find(
+    system: &System,
+    stream: &str,
+    info: &ConsumerInfo,
+    present: &RoaringTreemap,
+) -> Result<RoaringTreemap> {
+    let (name, number) = (&info.name, info.delivered.consumer_seq);
+    let events = format!("$JS.EVENT.ADVISORY.CONSUMER.MSG_NAKED.{stream}.{name}");
+    let mut advisories =
+        system.client.subscribe(events.clone()).await.map_err(Error::unavailable)?;
+    let subject = |seq: &u64| format!("$JS.ACK.{stream}.{name}.1.{seq}.{number}.1.0");
+    let body = format!(r#"-NAK {{"delay":{}}}"#, info.config.number("ack_wait"));
 
-    /// The pending sequences that have a message, in ascending order.
-    pub(crate) async fn find(mut self) -> Result<Vec<u64>> {
-        let found = self.narrow().await?;
-        // The server also counts deliveries of removed messages, until their deadline. A lost
-        // acknowledgement would look the same, but not twice.
-        if found.len() < self.count() && self.narrow().await? != found {
-            return Err(self.unclear());
-        }
-        Ok(found)
-    }
-
-    /// Whether it is certain that only sequences which `is_expected` accepts are pending.
-    pub(crate) async fn has_only(mut self, is_expected: impl Fn(u64) -> bool) -> Result<bool> {
-        let mut others = std::mem::take(&mut self.candidates);
-        others.retain(|seq| !is_expected(*seq));
-        for group in others.chunks(GROUP_MAX) {
-            if self.reacts(group).await? {
-                return Ok(false);
-            }
-        }
-        Ok(true)
-    }
-
-    fn count(&self) -> usize {
-        usize::try_from(self.info.num_ack_pending).unwrap_or(usize::MAX)
-    }
-
-    fn unclear(&self) -> Error {
-        let (role, name) = (self.system.role, &self.info.name);
-        Error::unavailable(format!("{role}: the pending messages of {name} are unclear"))
-    }
-
-    /// Rules out candidates by bisection, until no more are left than are pending.
-    async fn narrow(&mut self) -> Result<Vec<u64>> {
-        let mut suspects = self.candidates.clone();
-        // A group of this size has about one pending message.
-        let size = (suspects.len() / self.count().max(1)).clamp(1, GROUP_MAX);
-        if suspects.len() > self.count() {
-            suspects.clear();
-            let candidates = self.candidates.clone();
-            let mut groups: Vec<&[u64]> = candidates.chunks(size).collect();
-            while let Some(group) = groups.pop() {
-                match group {
-                    _ if !self.reacts(group).await? => {}
-                    [seq] => suspects.push(*seq),
-                    _ => groups.extend(<[_; 2]>::from(group.split_at(group.len() / 2))),
-                }
-            }
-        }
-        for pause in PAUSES {
-            // Each pass reverses the order, so that a suspect follows another neighbor.
-            let mut kept = Vec::new();
-            while suspects.len() + kept.len() > self.count()
-                && let Some(seq) = suspects.pop()
-            {
-                if self.reacts(&[seq]).await? {
-                    kept.push(seq);
-                    if pause > 0 {
-                        sleep(Duration::from_millis(pause)).await;
-                        self.has_changed().await?;
-                    }
-                }
-            }
-            suspects.extend(kept);
-        }
-        suspects.sort_unstable();
-        if suspects.len() > self.count() { Err(self.unclear()) } else { Ok(suspects) }
-    }
-
-    /// False if none of these sequences is pending.
-    async fn reacts(&mut self, group: &[u64]) -> Result<bool> {
-        let Some((last, others)) = group.split_last() else { return Ok(false) };
-        let subject =
-            |seq: &u64| format!("$JS.ACK.{}.{}.1.{seq}.1.1.0", self.stream, self.info.name);
+    let range = info.ack_floor.stream_seq + 1..=info.delivered.stream_seq;
+    // The server may still count the delivery of a removed message, so those come last.
+    let removed = range.clone().filter(|seq| !present.contains(*seq));
+    let mut candidates = present.iter().filter(|seq| range.contains(seq)).chain(removed);
+    let mut found = RoaringTreemap::new();
+    while found.len() < info.num_ack_pending {
+        let batch: Vec<u64> = candidates.by_ref().take(BATCH).collect();
+        let Some((last, others)) = batch.split_last() else { break };
         for seq in others {
-            let sent = self.system.client.publish(subject(seq), "+WPI".into()).await;
+            let sent = system.client.publish(subject(seq), body.clone().into()).await;
             sent.map_err(Error::unavailable)?;
         }
-        self.system.request(&subject(last), b"+WPI".into(), PATIENCE / 6).await?;
-        self.has_changed().await
+        // The advisories precede this response.
+        system.request(&subject(last), body.clone().into(), PATIENCE / 6).await?;
+        while let Some(Some(message)) = unconstrained(advisories.next()).now_or_never() {
+            let advisory = serde_json::from_slice::<Advisory>(&message.payload);
+            found.insert(advisory.map_err(Error::failed)?.stream_seq);
+        }
     }
 
-    /// Whether `last_active` has changed since it was last read.
-    async fn has_changed(&mut self) -> Result<bool> {
-        let new = self.system.consumer(self.stream, &self.info.name).await?;
-        let old = std::mem::replace(&mut self.info, new);
-        let new = &self.info;
-        if new.delivered.consumer_seq != old.delivered.consumer_seq {
-            let text = format!("the consumer {} still delivers: stop its workers", new.name);
-            return Err(Error::new(Kind::OriginChanged, text));
-        }
-        // Acknowledgements are lost during an election.
-        let term = |info: &ConsumerInfo| {
-            info.cluster.as_ref().map(|group| (group.leader.clone(), group.leader_since.clone()))
-        };
-        if term(new) != term(&old) || new.num_ack_pending > old.num_ack_pending {
-            return Err(self.unclear());
-        }
-        Ok(new.delivered.last_active != old.delivered.last_active)
+    let after = system.consumer(stream, name).await?;
+    if after.delivered.consumer_seq > number {
+        let text = format!("the consumer {name} still delivers: stop its workers");
+        return Err(Error::new(Kind::OriginChanged, text));
     }
+    // An election loses acknowledgements, and a permission may withhold the advisories.
+    if found.len() < after.num_ack_pending || after.delivered.consumer_seq != number {
+        return Err(system.silence(&events));
+    }
+    Ok(found)
 }

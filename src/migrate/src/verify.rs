@@ -10,10 +10,9 @@ use crate::consumers::Consumer;
 use crate::error::{Error, Kind, Result};
 use crate::info::{Config, ConsumerInfo, State, StreamInfo};
 use crate::message::Message;
-use crate::pending::Probe;
 use crate::plan::{Move, Stream};
 use crate::transfer::Snapshot;
-use crate::{Migration, staging};
+use crate::{Migration, pending, staging};
 
 /// What a complete copy has, and must still have once it is open.
 pub(crate) struct Copied {
@@ -274,14 +273,10 @@ async fn compare_consumers(migration: &Migration, step: &Move, read: &[Consumer]
         let saved = saved.iter().find(|saved| saved.config.name() == name);
         let is_same = match saved.filter(|saved| !saved.state.pending.is_empty()) {
             Some(saved) => existing(saved) == expected,
-            None if copy.num_ack_pending < expected.len() => false,
-            None if copy.num_ack_pending == 0 => true,
-            None => {
-                let probe = Probe::new(destination, stream, &copy, &present);
-                let first = expected.min().unwrap_or(u64::MAX);
-                copy.ack_floor.stream_seq < first
-                    && probe.has_only(|seq| expected.contains(seq)).await?
+            None if copy.num_ack_pending > 0 && destination.is_nats_server() => {
+                pending::find(destination, stream, &copy, &present).await? & &present == expected
             }
+            None => copy.num_ack_pending == expected.len(),
         };
         if !is_same {
             return Err(Error::diverged(format!(
