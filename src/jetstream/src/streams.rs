@@ -93,8 +93,9 @@ impl Streams {
             let ours = &mut self.accounts[id.index()];
             let was_enabled = std::mem::replace(&mut ours.is_enabled, account.jetstream);
             let before = (id.index() < previous.len()).then(|| previous.get(id));
-            let has_new_imports = before
-                .is_some_and(|it| it.services != account.services || it.streams != account.streams);
+            let has_new_imports = before.is_some_and(|old| {
+                old.services != account.services || old.streams != account.streams
+            });
             for slot in ours.streams.values().copied().collect::<Vec<_>>() {
                 self.apply(slot, bus, |stream, core, bus| match (was_enabled, account.jetstream) {
                     (false, true) => stream.open(core, bus),
@@ -296,7 +297,7 @@ impl Streams {
         if reason != Stop::Deleted {
             // A retry would report that the stream does not exist.
             core.ready_readers
-                .retain(|it| !matches!(it.reader, Reader::Request(_, of) if of == slot));
+                .retain(|waiting| !matches!(waiting.reader, Reader::Request(_, of) if of == slot));
         }
         bus.discard_queued(stream.account, STREAMS + slot);
         let status = match reason {
@@ -368,14 +369,19 @@ impl Streams {
 
     /// The streams of one account.
     pub(crate) fn of_account(&self, account: AccountId) -> impl Iterator<Item = &Stream> {
-        let slots =
-            self.accounts.get(account.index()).into_iter().flat_map(|it| it.streams.values());
+        let slots = self
+            .accounts
+            .get(account.index())
+            .into_iter()
+            .flat_map(|account| account.streams.values());
         slots.map(|slot| &self.streams[*slot as usize])
     }
 
     /// The API requests of an account that this shard has responded to, and the errors among them.
     pub(crate) fn request_counts(&self, account: AccountId) -> (u64, u64) {
-        self.accounts.get(account.index()).map_or((0, 0), |it| (it.requests, it.errors))
+        self.accounts
+            .get(account.index())
+            .map_or((0, 0), |account| (account.requests, account.errors))
     }
 
     /// The slot of an account's stream. An account without JetStream has none.
@@ -385,11 +391,16 @@ impl Streams {
 
     /// Like [`find`](Self::find), including a stream that is being restored.
     pub(super) fn find_any(&self, account: AccountId, name: &str) -> Option<u32> {
-        self.accounts.get(account.index()).filter(|it| it.is_enabled)?.streams.get(name).copied()
+        self.accounts
+            .get(account.index())
+            .filter(|account| account.is_enabled)?
+            .streams
+            .get(name)
+            .copied()
     }
 
     pub(super) fn is_enabled(&self, account: AccountId) -> bool {
-        self.accounts.get(account.index()).is_some_and(|it| it.is_enabled)
+        self.accounts.get(account.index()).is_some_and(|account| account.is_enabled)
     }
 
     /// Like [`apply`](Self::apply), for the stream of a group.
@@ -485,8 +496,9 @@ impl Streams {
             }
             (DEAD_LETTER_ID, Some(stream)) => stream.on_dead_letter_reply(core, &message),
             (FLOW_ID, Some(stream)) => {
-                let name =
-                    std::str::from_utf8(&message.subject).ok().and_then(|it| it.split('.').nth(3));
+                let name = std::str::from_utf8(&message.subject)
+                    .ok()
+                    .and_then(|subject| subject.split('.').nth(3));
                 if let Some(slot) = name.and_then(|name| stream.consumers.slot_of(name)) {
                     stream.on_flow_response(core, bus, slot, &message);
                 }
@@ -601,7 +613,8 @@ impl Streams {
                 subjects.insert((account, Box::<[u8]>::from(subject)));
             }
         });
-        let slots = subjects.iter().flat_map(|(account, it)| unbound.on_subject(*account, it));
+        let slots =
+            subjects.iter().flat_map(|(account, subject)| unbound.on_subject(*account, subject));
         let slots = slots.collect();
         self.bind_push_consumers(slots, bus);
     }
@@ -619,13 +632,14 @@ impl Streams {
     fn wake_readers(&mut self, bus: &mut dyn MessageBus) {
         let visited = self.core.visited.take();
         while !self.core.is_budget_spent()
-            && let Some(reader) = self.core.ready_readers.pop_front().map(|it| it.reader)
+            && let Some(reader) = self.core.ready_readers.pop_front().map(|waiting| waiting.reader)
         {
             self.core.charge(1);
             match reader {
                 Reader::Consumer(stream_slot, slot, wait) => {
                     let stream = self.streams.get_mut(stream_slot as usize);
-                    if let Some(consumer) = stream.and_then(|it| it.consumers.get_mut(slot)) {
+                    if let Some(consumer) = stream.and_then(|stream| stream.consumers.get_mut(slot))
+                    {
                         consumer.is_parked[wait as usize] = false;
                         consumer.wake(&mut self.core, stream_slot);
                     }

@@ -199,7 +199,8 @@ impl Consumers {
         }
         if config.sourcing {
             // Its start was a sequence of the lost messages.
-            (config.deliver_policy, config.opt_start_seq) = (DeliverPolicy::All, 0);
+            config.deliver_policy = DeliverPolicy::All;
+            config.opt_start_seq = 0;
             config.opt_start_time = None;
             // Its subscriber would take the new messages for those that it has copied,
             // and acknowledge them. It must ask again, and learn the new identity.

@@ -175,7 +175,8 @@ impl Sources {
             upstream.rereads = has_other_history(&log.source_tracker, upstream);
         }
         upstream.inbox = format!("$JSC.R.{}", core.random_name(8));
-        (upstream.phase, upstream.due) = (Phase::Requested, core.now + REQUEST_TIMEOUT);
+        upstream.phase = Phase::Requested;
+        upstream.due = core.now + REQUEST_TIMEOUT;
         let mut body = Vec::new();
         upstream.write_headers(&mut body);
         let header_len = u32::try_from(body.len()).unwrap_or(0);

@@ -34,7 +34,7 @@ pub(super) fn page(
         MetricsRequest::Streams(cursors) => cursors,
         MetricsRequest::Children(limits) => {
             let children = limits.iter().filter_map(|&(group, limit)| {
-                let stream = ctx.streams.stream(group).filter(|it| !it.is_reader)?;
+                let stream = ctx.streams.stream(group).filter(|stream| !stream.is_reader)?;
                 Some((group, children(stream, limit, &ctx.streams.core)))
             });
             return Some(MetricsPage { children: children.collect(), ..MetricsPage::default() });
@@ -136,14 +136,15 @@ fn store_metrics(ctx: &mut Context) -> StoreMetrics {
 
 fn server_metrics(ctx: &Context) -> ServerMetrics {
     let core = &ctx.streams.core;
-    let enabled = core.accounts.iter().filter(|(id, it)| it.jetstream && *id != AccountId::SYSTEM);
+    let enabled =
+        core.accounts.iter().filter(|(id, account)| account.jetstream && *id != AccountId::SYSTEM);
     let accounts = enabled.take(METRICS_ACCOUNTS_MAX).map(|(id, account)| {
         let limits = core.ledger.limits(id);
         (account.name.to_string(), limits.max_memory, limits.max_storage)
     });
     ServerMetrics {
         is_metadata_current: matches!(ctx.node.health(), Ok(()) | Err(Unhealthy::Storage)),
-        offline_servers: ctx.node.servers().iter().filter(|it| !it.online).count() as u64,
+        offline_servers: ctx.node.servers().iter().filter(|server| !server.online).count() as u64,
         accounts: accounts.collect(),
     }
 }
@@ -160,11 +161,11 @@ fn add_replica(
     report::add_totals(&mut own, assignment, replicas, ctx);
     let status = ctx.node.status(assignment.group);
     let followers = check_health(&mut page.health, assignment, status.as_ref(), replicas, ctx);
-    let stream = ctx.streams.stream(assignment.group.0).filter(|it| !it.is_reader);
+    let stream = ctx.streams.stream(assignment.group.0).filter(|stream| !stream.is_reader);
     // A follower has scanned its table to count the consumers.
     let work = 2 + if stream.is_none() { own.consumers / 8 } else { 0 };
     if let Some(metrics) = stream_metrics(assignment, status.as_ref(), &own, ctx) {
-        let led = stream.map(|it| leader_metrics(it, followers));
+        let led = stream.map(|stream| leader_metrics(stream, followers));
         page.streams.push(StreamMetrics { led, ..metrics });
     }
     page.totals = std::mem::take(&mut page.totals).merge(own);
@@ -180,25 +181,27 @@ fn check_health(
     ctx: &Context,
 ) -> Vec<FollowerMetrics> {
     let group = assignment.group;
-    let has_leader = status.is_some_and(|it| it.leader.is_some());
+    let has_leader = status.is_some_and(|status| status.leader.is_some());
     health.leaderless += u64::from(!has_leader || replicas.error_of(group).is_some());
     health.forced +=
         u64::from(assignment.data_loss.is_some_and(|loss| loss != replication::DataLoss::Diverged));
     health.undecided +=
         u64::from(assignment.has_conflict() || (assignment.is_blocked && !has_leader));
-    for lost in ctx.node.partition(group).map(|it| it.lost()).unwrap_or_default() {
+    for lost in ctx.node.partition(group).map(|partition| partition.lost()).unwrap_or_default() {
         health.lost_messages = health.lost_messages.saturating_add(lost.last - lost.first + 1);
     }
-    let Some(status) = status.filter(|it| it.role == Role::Leader) else { return Vec::new() };
+    let Some(status) = status.filter(|status| status.role == Role::Leader) else {
+        return Vec::new();
+    };
     let followers = view::replicas(assignment, status, ctx);
-    let online = 1 + followers.iter().filter(|it| !it.offline).count();
+    let online = 1 + followers.iter().filter(|follower| !follower.offline).count();
     health.under_replicated += u64::from(online < assignment.spec.replicas);
-    health.lag_max = followers.iter().map(|it| it.lag).fold(health.lag_max, u64::max);
-    let followers = followers.iter().map(|it| FollowerMetrics {
-        name: it.name.to_owned(),
-        lag: it.lag,
-        is_current: it.current,
-        is_offline: it.offline,
+    health.lag_max = followers.iter().map(|follower| follower.lag).fold(health.lag_max, u64::max);
+    let followers = followers.iter().map(|follower| FollowerMetrics {
+        name: follower.name.to_owned(),
+        lag: follower.lag,
+        is_current: follower.current,
+        is_offline: follower.offline,
     });
     followers.collect()
 }
@@ -211,7 +214,7 @@ fn stream_metrics(
 ) -> Option<StreamMetrics> {
     let totals = ctx.node.partition(assignment.group)?.totals();
     let is_drained = totals.messages == 0 && totals.last_seq > 0;
-    let leader = status.and_then(|it| ctx.node.server_name(it.leader?.node));
+    let leader = status.and_then(|status| ctx.node.server_name(status.leader?.node));
     let is_replicated = assignment.replicas.len() > 1;
     Some(StreamMetrics {
         group: assignment.group.0,
@@ -242,17 +245,24 @@ fn leader_metrics(stream: &Stream, followers: Vec<FollowerMetrics>) -> LeaderMet
 
 /// Describes at most `limit` sources and consumers.
 fn children(stream: &Stream, limit: usize, core: &Core) -> Children {
-    let sources: Vec<_> =
-        stream.inputs.sources.links().take(limit).map(|it| source_metrics(it, core.now)).collect();
-    let consumers = stream.consumers.by_name().filter(|it| !it.config.direct);
-    let consumers =
-        consumers.take(limit - sources.len()).map(|it| consumer_metrics(it, core.date()));
+    let sources: Vec<_> = stream
+        .inputs
+        .sources
+        .links()
+        .take(limit)
+        .map(|link| source_metrics(link, core.now))
+        .collect();
+    let consumers = stream.consumers.by_name().filter(|consumer| !consumer.config.direct);
+    let consumers = consumers
+        .take(limit - sources.len())
+        .map(|consumer| consumer_metrics(consumer, core.date()));
     Children { consumers: consumers.collect(), sources }
 }
 
 fn source_metrics(upstream: &Upstream, now: u64) -> SourceMetrics {
     let external = upstream.source.external.as_ref();
-    let (api, deliver) = external.map_or(("", ""), |it| (it.api.as_str(), it.deliver.as_str()));
+    let (api, deliver) =
+        external.map_or(("", ""), |external| (external.api.as_str(), external.deliver.as_str()));
     SourceMetrics {
         is_mirror: upstream.is_mirror,
         labels: [upstream.source.name.as_str(), api, deliver].map(label),
@@ -280,6 +290,6 @@ fn consumer_metrics(consumer: &Consumer, date: u64) -> ConsumerMetrics {
 }
 
 fn label(text: &str) -> String {
-    let fits = |(at, it): &(usize, char)| at + it.len_utf8() <= LABEL_BYTES_MAX;
-    text.char_indices().take_while(fits).map(|(_, it)| it).collect()
+    let fits = |(at, letter): &(usize, char)| at + letter.len_utf8() <= LABEL_BYTES_MAX;
+    text.char_indices().take_while(fits).map(|(_, letter)| letter).collect()
 }

@@ -168,8 +168,9 @@ pub(super) fn add_totals(
     let leads = replicas.leader_since(assignment.group).is_some();
     report.streams_led += u64::from(leads);
     let stream = ctx.streams.stream(assignment.group.0).filter(|_| leads);
-    report.consumers +=
-        stream.map_or_else(|| consumer_count(partition), |it| it.consumers.visible()) as u64;
+    report.consumers += stream
+        .map_or_else(|| consumer_count(partition), |stream| stream.consumers.visible())
+        as u64;
     if let Some(account) = report.details.get_mut(&assignment.namespace) {
         *if assignment.spec.durable { &mut account.storage } else { &mut account.memory } += bytes;
     }
@@ -252,7 +253,7 @@ fn follower_detail(
     request: &JetStreamRequest,
     ctx: &mut Context,
 ) -> Option<Value> {
-    let definition = index::decode(assignment).filter(|it| !it.is_restoring)?;
+    let definition = index::decode(assignment).filter(|definition| !definition.is_restoring)?;
     let partition = ctx.node.partition(assignment.group)?;
     let cluster = view::cluster_info(assignment.group, None, ctx);
     let messages = Messages::new(partition.clone(), definition.config.storage, Rc::default());
@@ -346,9 +347,13 @@ fn missing_asset(request: &JetStreamRequest, ctx: &Context) -> Option<MissingAss
         return Some(MissingAsset::Stream);
     }
     let mut hosted = ctx.node.hosted_groups().filter(|_| !consumer.is_empty());
-    let group = hosted.find(|it| it.namespace == *account && it.name == *stream)?.group;
-    let is_running =
-        ctx.streams.stream(group.0).is_some_and(|it| it.consumers.slot_of(consumer).is_some());
+    let group = hosted
+        .find(|assignment| assignment.namespace == *account && assignment.name == *stream)?
+        .group;
+    let is_running = ctx
+        .streams
+        .stream(group.0)
+        .is_some_and(|stream| stream.consumers.slot_of(consumer).is_some());
     let is_stored = ctx.node.partition(group)?.value(&Key::Consumer(consumer).encode()).is_some();
     (!is_running && !is_stored).then_some(MissingAsset::Consumer)
 }

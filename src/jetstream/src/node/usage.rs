@@ -52,7 +52,7 @@ impl ShardUsage {
                 continue;
             }
             core.charge(stream.consumers.len());
-            for consumer in stream.consumers.iter().filter(|it| !it.config.direct) {
+            for consumer in stream.consumers.iter().filter(|consumer| !consumer.config.direct) {
                 let tier = core.ledger.tier_of(account, &stream.config, &consumer.config);
                 usage.consumers[usize::try_from(tier).unwrap_or(0).min(REPLICAS_MAX)] += 1;
             }
@@ -103,29 +103,32 @@ pub(super) fn account_info(account: AccountId, replies: &[Listed], ctx: &Context
     let total =
         |field: &dyn Fn(&ShardUsage) -> u64| shards.iter().map(field).fold(0, u64::saturating_add);
     let catalog =
-        ctx.index.account(ctx.account_name(account)).map(|it| it.tiers).unwrap_or_default();
+        ctx.index.account(ctx.account_name(account)).map(|entry| entry.tiers).unwrap_or_default();
     let usage = |limits, only: Option<i64>| {
         let tiers = || {
             (1..=REPLICAS_MAX)
-                .filter(move |it| only.is_none_or(|only| usize::try_from(only) == Ok(*it)))
+                .filter(move |tier| only.is_none_or(|only| usize::try_from(only) == Ok(*tier)))
         };
         let stored = |storage: Storage| {
             let of_tier = |tier: usize| {
-                total(&|it| it.bytes[tier][storage as usize]).saturating_mul(tier as u64)
+                total(&|shard| shard.bytes[tier][storage as usize]).saturating_mul(tier as u64)
             };
             tiers().map(of_tier).fold(0, u64::saturating_add)
         };
         let reserved = |storage: Storage| {
-            u64::try_from(tiers().map(|it| catalog[it].reserved[storage as usize]).sum::<u128>())
-                .unwrap_or(u64::MAX)
+            u64::try_from(
+                tiers().map(|tier| catalog[tier].reserved[storage as usize]).sum::<u128>(),
+            )
+            .unwrap_or(u64::MAX)
         };
-        let consumers = tiers().flat_map(|tier| shards.iter().map(move |it| it.consumers[tier]));
+        let consumers =
+            tiers().flat_map(|tier| shards.iter().map(move |shard| shard.consumers[tier]));
         Usage {
             memory: stored(Storage::Memory),
             storage: stored(Storage::File),
             reserved_memory: reserved(Storage::Memory),
             reserved_storage: reserved(Storage::File),
-            streams: tiers().map(|it| catalog[it].streams).sum(),
+            streams: tiers().map(|tier| catalog[tier].streams).sum(),
             consumers: consumers.fold(0, usize::saturating_add),
             limits,
         }
@@ -134,15 +137,20 @@ pub(super) fn account_info(account: AccountId, replies: &[Listed], ctx: &Context
     let mut tiers = ledger.tiers(account).cloned().unwrap_or_default();
     if !tiers.is_empty() {
         // Streams outlive the removal of their tier.
-        for (tier, _) in (0..).zip(&catalog).filter(|(_, it)| it.streams > 0) {
+        for (tier, _) in (0..).zip(&catalog).filter(|(_, entry)| entry.streams > 0) {
             tiers.entry(tier).or_insert(StorageLimits::TIERED);
         }
     }
-    let tiers: BTreeMap<_, _> =
-        tiers.iter().map(|(tier, it)| (format!("R{tier}"), usage(*it, Some(*tier)))).collect();
+    let tiers: BTreeMap<_, _> = tiers
+        .iter()
+        .map(|(tier, limits)| (format!("R{tier}"), usage(*limits, Some(*tier))))
+        .collect();
     let limits = if tiers.is_empty() { ledger.limits(account) } else { StorageLimits::TIERED };
-    let api =
-        ApiStats { level: LEVEL, total: total(&|it| it.requests), errors: total(&|it| it.errors) };
+    let api = ApiStats {
+        level: LEVEL,
+        total: total(&|shard| shard.requests),
+        errors: total(&|shard| shard.errors),
+    };
     json_response(&AccountInfo {
         all: usage(limits, None),
         tiers,
@@ -197,7 +205,7 @@ fn followed_bytes(ctx: &Context) -> ([u64; 2], u64) {
 fn exchange(ctx: &mut Context) {
     let mut remote: BTreeMap<u64, Table> = BTreeMap::new();
     for server in
-        ctx.node.servers().iter().filter(|it| it.online && it.server.id != ctx.address().node)
+        ctx.node.servers().iter().filter(|peer| peer.online && peer.server.id != ctx.address().node)
     {
         for entry in server.report.as_chunks::<ENTRY_BYTES>().0 {
             let word = |at: usize| u64::from_le_bytes(std::array::from_fn(|byte| entry[at + byte]));

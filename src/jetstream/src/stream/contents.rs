@@ -97,7 +97,7 @@ impl Contents<'_> {
         let meta = self.log.messages.erase(seq)?;
         self.log.commits.has_erased = self.log.messages.is_durable();
         if seq == self.log.messages.last_seq() {
-            // It is one of the message's headers.
+            // The last message id is a copy of one of the erased headers.
             self.log.delete_key(Key::LastMessageId);
         }
         self.on_removed(core, &meta, false);
