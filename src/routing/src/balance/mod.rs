@@ -11,6 +11,7 @@
 //! | `load` | what is known about one candidate |
 //! | `policy` | what is normal for a group, and which candidate gets a request |
 //! | `services` | the groups, and their statistics for monitoring |
+//! | `silence` | whether a group responds at all |
 //!
 //! # Invariants
 //!
@@ -23,6 +24,7 @@ mod load;
 mod policy;
 mod requests;
 mod services;
+mod silence;
 #[cfg(test)]
 mod tests;
 
@@ -182,7 +184,8 @@ impl Balancer {
         }
         // A group that spans several filters keeps its norm with the first.
         let service = self.loads[self.entries.first()?.load].service;
-        if !self.admits(request, service) {
+        let is_heard = self.services.norm_mut(service).silence.admits(request.now);
+        if !is_heard || !self.admits(request, service) {
             return None;
         }
         let norm = self.services.norm_mut(service);
@@ -269,6 +272,7 @@ impl Balancer {
             if load.is_measured {
                 services.count_response(load.service, latency, is_error);
             }
+            services.norm_mut(load.service).silence.end();
             release(loads, services, &record);
         }
     }

@@ -11,6 +11,7 @@ use ring::Time;
 use slab::Slab;
 
 use super::load::{Load, STRIDE_MAX};
+use super::silence::Silence;
 
 const MILLISECOND: u64 = 1_000_000;
 const SECOND: u64 = 1000 * MILLISECOND;
@@ -148,6 +149,7 @@ pub(super) struct Norm {
     is_overloaded: bool,
     choices: u32,
     reviewed_at: Time,
+    pub(super) silence: Silence,
 }
 
 impl Norm {

@@ -160,6 +160,11 @@ impl WeightedMembers {
         mut visit: impl FnMut(ConnSlot, Member, u32),
     ) {
         let total = self.client_weight(except);
+        if total == 1
+            && let Some((client, member)) = self.client_at(except, 0)
+        {
+            return visit(client, member, 1);
+        }
         if let Self::Many(tree) = self
             && total <= SAMPLE_MAX
             && tree.clients.len() <= SAMPLE_MAX as usize

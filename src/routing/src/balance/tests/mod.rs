@@ -100,13 +100,25 @@ fn reply_subject_of_concurrent_requests_is_not_tracked() {
 #[test]
 fn records_are_bounded_per_account() {
     let mut balancer = Balancer::new(7);
-    let mut fill = |number| send(&mut balancer, (GLOBAL, 0), &format!("inbox.{number}"), 0);
+    let mut fill =
+        |number| send(&mut balancer, (GLOBAL, 100 + number % 32), &format!("inbox.{number}"), 0);
     assert_eq!((0..RECORDS_MAX + 10).filter(|number| fill(*number)).count(), RECORDS_MAX);
     assert!(send(&mut balancer, (AccountId::SYSTEM, 1), "inbox", 0));
     balancer.sweep(at(2000));
     assert_eq!(balancer.requests[0].len(), 0, "overdue requests make room");
     let tracked = (2..20).filter(|member| send(&mut balancer, (GLOBAL, *member), "inbox", 2000));
     assert_eq!(tracked.count(), super::GROUPS_PER_REPLY_MAX);
+}
+
+#[test]
+fn a_group_that_never_responds_leaves_the_records_to_others() {
+    let mut balancer = Balancer::new(7);
+    let mut fill = |number| send(&mut balancer, (GLOBAL, 0), &format!("inbox.{number}"), 0);
+    let tracked = (0..RECORDS_MAX).filter(|number| fill(*number)).count();
+    assert_eq!(tracked, super::silence::STREAK_MAX as usize);
+    assert!(send(&mut balancer, (GLOBAL, 1), "other", 0));
+    respond(&mut balancer, GLOBAL, "inbox.0", 1);
+    assert!(send(&mut balancer, (GLOBAL, 0), "next", 1), "a response ends the suspension");
 }
 
 #[test]

@@ -1,0 +1,41 @@
+//! Suspends the tracking of a group that responds to nothing.
+//!
+//! Some publishers set a reply subject that nobody uses. Their requests teach the balancer nothing,
+//! and would fill the table that the other groups of the account need.
+
+use std::time::Duration;
+
+use ring::Time;
+
+/// The requests without any response after which tracking is suspended.
+pub(super) const STREAK_MAX: u32 = 4096;
+/// How long it stays suspended, unless a response arrives.
+const SUSPENSION: Duration = Duration::from_millis(500);
+
+/// The requests that a group has got since its last response.
+#[derive(Debug, Default)]
+pub(super) struct Silence {
+    streak: u32,
+    suspended_until: Time,
+}
+
+impl Silence {
+    /// Counts a request. Returns whether to track it.
+    #[inline]
+    pub(super) fn admits(&mut self, now: Time) -> bool {
+        if now < self.suspended_until {
+            return false;
+        }
+        self.streak += 1;
+        if self.streak == STREAK_MAX {
+            *self = Self { streak: 0, suspended_until: now + SUSPENSION };
+        }
+        true
+    }
+
+    /// Notes a response of any member.
+    #[inline]
+    pub(super) fn end(&mut self) {
+        *self = Self::default();
+    }
+}
