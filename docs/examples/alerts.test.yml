@@ -119,6 +119,8 @@ tests:
         values: 7x30
       - series: ringmesh_dead_letters_blocked{consumer_name="C"}
         values: 1x30
+      - series: ringmesh_dead_letters_oversized_total{consumer_name="C"}
+        values: 0+1x30
       - series: ringmesh_mesh_missing_links
         values: 1x30
       - series: ringmesh_shed_msgs_total
@@ -147,6 +149,7 @@ tests:
           - { labels: '{alertname="RingmeshReplicaLag"}', value: 1 }
           - { labels: '{alertname="RingmeshConsumerStalled"}', value: 1 }
           - { labels: '{alertname="RingmeshDeadLettersBlocked"}', value: 1 }
+          - { labels: '{alertname="RingmeshDeadLettersOversized"}', value: 1 }
           - { labels: '{alertname="RingmeshMissingRoutes"}', value: 1 }
           - { labels: '{alertname="RingmeshRouteSheds"}', value: 1 }
           - { labels: '{alertname="RingmeshMetricsOmitted"}', value: 1 }

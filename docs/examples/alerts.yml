@@ -116,6 +116,11 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: Consumer {{ $labels.consumer_name }} cannot store its dead letters. See the log.
+      - alert: RingmeshDeadLettersOversized
+        expr: increase(ringmesh_dead_letters_oversized_total[1h]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: Consumer {{ $labels.consumer_name }} has dead letters that are too large.
       - alert: RingmeshMissingRoutes
         expr: ringmesh_mesh_missing_links > 0
         for: 2m

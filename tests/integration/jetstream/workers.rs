@@ -151,3 +151,84 @@ fn an_importer_works_in_order_and_its_dead_letters_stay_with_the_exporter() {
     assert_eq!(redrive(&mut importer), 1);
     assert_eq!(texts(&fetch(&mut importer, "b", 1)), ["1"]);
 }
+
+/// A work queue `S` whose consumer `C` has one message in progress at most.
+fn narrow_queue(client: &mut Client) {
+    add_stream(client, "S", json!({"retention": "workqueue"}));
+    let mut request = consumer();
+    request["config"]["max_ack_pending"] = json!(1);
+    client.js_ok("CONSUMER.CREATE.S.C", request);
+}
+
+fn terminate_next(client: &mut Client) {
+    let message = fetch(client, "$JS.API", 1).remove(0);
+    ack(client, &message, "+TERM");
+}
+
+#[test]
+fn a_dead_letter_that_is_too_large_blocks_no_other_and_is_reported() {
+    let broker = Broker::new(CONFIG);
+    let mut client = broker.client();
+    add_stream(&mut client, "DEAD", json!({"max_msg_size": 100_000}));
+    narrow_queue(&mut client);
+    client.store("s.a", 1, &"x".repeat(100_000));
+    client.request_with_headers("s.a", &[&format!("A: {}", "x".repeat(65_500))], "");
+    client.store(&format!("s{}", ".a".repeat(511)), 3, "");
+    client.store("s.a", 4, "small");
+    (0..4).for_each(|_| terminate_next(&mut client));
+    eventually("the small copy", || state(&mut client, "S")["messages"] == 3);
+    assert_eq!(state(&mut client, "DEAD")["messages"], 1);
+    broker.await_log("leaves the message in its stream for a redrive: message 1: message size");
+    let page = http::text(broker.dial(Listener::Monitor), "/metrics").unwrap();
+    let series = r#"letters_oversized_total{account="$G",stream_name="S",consumer_name="C"} 3"#;
+    assert!(String::from_utf8(page).unwrap().contains(series));
+}
+
+#[test]
+fn only_a_stream_confirms_a_dead_letter() {
+    const FORGED: &str = r#"{"stream":"DEAD","seq":1}"#;
+    let cluster = Cluster::new(3, CONFIG);
+    let mut client = cluster.client(0);
+    narrow_queue(&mut client);
+    add_stream(&mut client, "OTHER", json!({}));
+    let mut forgers = cluster.clients();
+    let sids: Vec<_> = forgers.iter_mut().map(|forger| forger.subscribe("dead.>")).collect();
+    forgers.iter_mut().for_each(Client::flush);
+    client.store("s.a", 1, "job");
+    terminate_next(&mut client);
+    for (forger, sid) in forgers.iter_mut().zip(sids) {
+        let reply = forger.message_of(sid).reply.unwrap();
+        forger.publish(&reply, FORGED);
+        forger.publish_with_reply("other.a", &reply, "");
+        assert_eq!(forger.errors().len(), 2);
+    }
+    let republish = json!({"src": "relay.>", "dest": "$JS.DEAD.>"});
+    let relay = json!({"name": "RELAY", "subjects": ["relay.>"], "republish": republish});
+    client.js_ok("STREAM.CREATE.RELAY", relay);
+    let reply = forgers[0].message().reply.unwrap();
+    client.store(&reply.replace("$JS.DEAD", "relay"), 1, FORGED);
+    add_stream(&mut client, "DEAD", json!({}));
+    eventually("the copy", || state(&mut client, "DEAD")["messages"] == 1);
+    eventually("its PubAck", || state(&mut client, "S")["messages"] == 0);
+}
+
+#[test]
+fn a_cycle_ends_after_eight_hops_whatever_the_publisher_claims() {
+    let cluster = Cluster::new(3, CONFIG);
+    let mut client = cluster.client(0);
+    for (stream, prefix) in [("S", "dead"), ("DEAD", "s")] {
+        add_stream(&mut client, stream, json!({"retention": "workqueue"}));
+        let mut request = consumer();
+        request["stream_name"] = json!(stream);
+        request["config"]["metadata"]["ringmesh.dead_letter"] = json!(prefix);
+        client.js_ok(&format!("CONSUMER.CREATE.{stream}.C"), request);
+    }
+    client.request_with_headers("s.a", &["Ringmesh-Dead-Hops: 8"], "job");
+    for (hops, stream) in (0..=8).zip(["S", "DEAD"].into_iter().cycle()) {
+        let message = client.request(&format!("$JS.API.CONSUMER.MSG.NEXT.{stream}.C"), "1");
+        assert_eq!(message.header("Ringmesh-Dead-Hops").unwrap_or("0"), hops.to_string());
+        ack(&mut client, &message, "+TERM");
+    }
+    eventually("the end", || state(&mut client, "S")["messages"] == 0);
+    assert_eq!(state(&mut client, "DEAD")["last_seq"], 4);
+}

@@ -18,6 +18,8 @@ pub enum Namespace<'a> {
     FlowControl,
     /// Backup acknowledgements and restore chunks.
     Snapshot,
+    /// The PubAcks of dead letters, which acknowledge their originals.
+    DeadLetterAck,
     /// System requests and server events.
     System,
     /// Raft traffic between servers.
@@ -50,6 +52,7 @@ impl<'a> Namespace<'a> {
             (b"$JS", b"SNAPSHOT") => Self::Snapshot,
             (b"$JS", _) => match tail.strip_prefix(b"API.") {
                 Some(call) if !is_bucket(call) => Self::JetStreamApi(call),
+                None if second == b"DEAD" => Self::DeadLetterAck,
                 Some(_) | None => Self::Application,
             },
             (b"$SYS", b"REQ") => Self::System,

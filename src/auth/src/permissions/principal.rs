@@ -59,7 +59,10 @@ impl Principal {
         match self {
             Self::Server => true,
             Self::Leaf => namespace != Namespace::Replication,
-            Self::User => namespace != Namespace::Replication && !namespace.is_mqtt(),
+            Self::User => {
+                !matches!(namespace, Namespace::Replication | Namespace::DeadLetterAck)
+                    && !namespace.is_mqtt()
+            }
             Self::Mqtt => matches!(
                 namespace,
                 Namespace::JetStreamApi(_) | Namespace::Ack | Namespace::MqttStore
@@ -71,7 +74,10 @@ impl Principal {
                     namespace == Namespace::FlowControl
                 }
             }
-            Self::Response => matches!(namespace, Namespace::MqttResponse | Namespace::MqttInbox),
+            Self::Response => matches!(
+                namespace,
+                Namespace::MqttResponse | Namespace::MqttInbox | Namespace::DeadLetterAck
+            ),
             Self::Delivery => namespace == Namespace::MqttInbox,
         }
     }
@@ -86,7 +92,7 @@ impl Principal {
 
 #[cfg(test)]
 mod tests {
-    use super::Principal::{Leaf, Mqtt, Server, Source, User};
+    use super::Principal::{Leaf, Mqtt, Response, Server, Source, User};
     use super::*;
 
     #[test]
@@ -101,13 +107,15 @@ mod tests {
 
     #[test]
     fn prefixes_do_not_change_who_may_address_a_subject() {
-        let cases: [(&str, &[Principal]); 9] = [
+        let cases: [(&str, &[Principal]); 11] = [
             ("orders", &Principal::ALL),
             ("$JS.EVENT.ADVISORY.API", &Principal::ALL),
             ("$JS.API.STREAM.DELETE.S", &[User, Leaf, Server, Mqtt]),
             ("$JS.hub.API.STREAM.DELETE.S", &[User, Leaf, Server, Mqtt]),
             ("$JS.hub.API.CONSUMER.CREATE.S", &[User, Leaf, Server, Mqtt, Source]),
             ("$JS.FC.S.C.x", &[User, Leaf, Server, Source]),
+            ("$JS.DEAD.secret.0.0.1.1", &[Leaf, Server, Response]),
+            ("$JS.DEAD.API.INFO", &[User, Leaf, Server, Mqtt]),
             ("$SYS.REQ.SERVER.N.RELOAD", &[User, Leaf, Server]),
             ("$MQTT.sess.x", &[Leaf, Server, Mqtt]),
             ("$RM.STREAMS", &[Server]),

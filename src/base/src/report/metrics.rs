@@ -235,6 +235,8 @@ pub struct DeadLetterMetrics {
     pub total: u64,
     /// Messages that are still waiting after a failed attempt to store their copy.
     pub blocked: u64,
+    /// Messages that were left in their stream, because their copy is too large for its target.
+    pub oversized: u64,
 }
 
 /// A position of a consumer.

@@ -325,7 +325,7 @@ pub(super) fn list(
     let mut page = Page::new(slots.len(), params.offset, INFOS_PER_PAGE);
     let slots = page.of(slots).into_iter();
     let consumers = slots.map(|slot| ConsumerInfo {
-        config: (*stream.consumers[slot].config).clone(),
+        config: stream.consumers[slot].listed_config(),
         ..ConsumerInfo::new(stream, core, bus, slot)
     });
     let consumers = page.fill(consumers, json::encoded_len);

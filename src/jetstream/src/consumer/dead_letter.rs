@@ -4,12 +4,21 @@
 //! [`Failure`], and once that has committed publishes a *copy* like any other publisher. The PubAck
 //! of the copy acknowledges the original. Until then the original is pending, without a deadline.
 //!
-//! Invariant: every attempt, by any leader, gives the copy the same `Nats-Msg-Id`, because the id
-//! consists of committed state only. The target stream therefore stores it once.
+//! A copy that is too large for its target can never be stored, and its publisher chose its size.
+//! Its original is *set aside* instead: it stays in its stream as an exhausted message, which blocks
+//! no other and can be redriven.
+//!
+//! # Invariants
+//!
+//! - Every attempt, by any leader, gives the copy the same `Nats-Msg-Id`, because the id consists of
+//!   committed state only. The target stream therefore stores it once.
+//! - No client can publish to the reply subject of a copy, or use it as its own
+//!   ([`Namespace::DeadLetterAck`]). That authenticates both the PubAck and the copy.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use auth::permissions::Principal;
+use auth::permissions::namespace::Namespace;
 use base::report::DeadLetterMetrics;
 use proto::headers;
 use routing::router::Delivered;
@@ -20,7 +29,7 @@ use super::state::{Change, Progress};
 use super::table::Consumers;
 use crate::bus::{DEAD_LETTER_ID, Destination};
 use crate::core::{Core, MESSAGE_VISITS};
-use crate::error::ApiError;
+use crate::error::{ApiError, HEADERS_TOO_LARGE, MESSAGE_TOO_LARGE};
 use crate::operation::GatedBus;
 use crate::outbox::Outgoing;
 use crate::quotas::{Permit, Resource};
@@ -36,7 +45,10 @@ const IN_FLIGHT_BYTES_MAX: usize = 8 << 20;
 /// The time from the first attempt to the second. It doubles up to the maximum.
 const RETRY_MIN: u64 = SECOND;
 const RETRY_MAX: u64 = 30 * SECOND;
-/// The shortest time between two warnings about one consumer.
+/// The attempts after which an unanswered copy that exceeds `max_payload` counts as too large. It
+/// reaches any stream of the cluster, but a leaf node connection drops it without an error.
+const OVERSIZED_ATTEMPTS: u32 = 3;
+/// The shortest time between two warnings of one kind about one consumer.
 const WARNING_INTERVAL: u64 = 60 * SECOND;
 /// A message that is the result of this many copies is not copied again, which ends cycles.
 const HOPS_MAX: u64 = 8;
@@ -84,10 +96,28 @@ pub(super) struct DeadLetters {
     /// The unguessable beginning of reply subjects, while the consumer is subscribed to them.
     inbox: Option<String>,
     metrics: DeadLetterMetrics,
-    warned_at: Option<u64>,
-    /// Why an attempt has failed, until that is logged.
-    warning: Option<String>,
+    /// Why an attempt has failed.
+    blocked: Warning,
+    /// Why a message was set aside.
+    oversized: Warning,
     permit: Permit,
+}
+
+/// A log message whose rate is limited.
+#[derive(Debug, Default)]
+struct Warning {
+    raised_at: Option<u64>,
+    /// The text, until it is logged.
+    text: Option<String>,
+}
+
+impl Warning {
+    fn raise(&mut self, seq: u64, problem: &str, now: u64) {
+        if self.raised_at.is_none_or(|at| at + WARNING_INTERVAL <= now) {
+            self.raised_at = Some(now);
+            self.text = Some(format!("message {seq}: {problem}"));
+        }
+    }
 }
 
 impl DeadLetters {
@@ -98,8 +128,8 @@ impl DeadLetters {
             in_flight: BTreeMap::new(),
             inbox: None,
             metrics: DeadLetterMetrics::default(),
-            warned_at: None,
-            warning: None,
+            blocked: Warning::default(),
+            oversized: Warning::default(),
             permit: account.sibling(Resource::FailureBytes),
         }
     }
@@ -174,12 +204,19 @@ impl DeadLetters {
         }
         let letter = self.letters.get_mut(&seq).expect("a message in flight has failed");
         self.queue.insert((letter.due, seq));
-        let is_first = self.metrics.blocked == 0;
-        if is_first && self.warned_at.is_none_or(|at| at + WARNING_INTERVAL <= now) {
-            self.warned_at = Some(now);
-            self.warning = Some(format!("message {seq}: {problem}"));
+        if self.metrics.blocked == 0 {
+            self.blocked.raise(seq, problem, now);
         }
         self.metrics.blocked += u64::from(!std::mem::replace(&mut letter.is_blocked, true));
+    }
+
+    /// A message whose copy exceeds `max_payload`, and whose last attempt has had no reply in time.
+    fn next_oversized(&self, max_payload: u32, now: u64) -> Option<u64> {
+        self.in_flight.iter().find_map(|(seq, size)| {
+            let Letter { attempts, due, .. } = self.letters[seq];
+            (*size > max_payload as usize && attempts >= OVERSIZED_ATTEMPTS && due <= now)
+                .then_some(*seq)
+        })
     }
 
     /// Ends the attempts that have had no reply in time.
@@ -221,6 +258,29 @@ struct PubAck {
     stream: String,
     seq: u64,
     error: Option<ApiError>,
+}
+
+/// Whether a stream has refused a copy for the size of its subject, headers or body. Any other
+/// error concerns the stream, and would refuse the next copy too.
+fn is_about_size(error: &ApiError) -> bool {
+    [MESSAGE_TOO_LARGE.err_code, HEADERS_TOO_LARGE.err_code].contains(&error.err_code)
+        // These two share their codes with other errors.
+        || error.description == "message too large"
+        || error.description.starts_with("message subject ")
+}
+
+/// Removes `Ringmesh-Dead-Hops` from a message that a stream receives, unless it is a copy.
+/// Otherwise a publisher could exempt its message from becoming a dead letter.
+pub(crate) fn strip_forged_hops(message: &mut Delivered) {
+    let block = &message.body[..message.header_len as usize];
+    let is_copy = |reply: &[u8]| Namespace::of(message.account, reply) == Namespace::DeadLetterAck;
+    if headers::value(block, HOPS.as_bytes()).is_some()
+        && !message.reply.as_deref().is_some_and(is_copy)
+    {
+        let (header_len, body) = headers::without(&message.body, message.header_len, HOPS);
+        message.header_len = header_len;
+        message.body = body.into();
+    }
 }
 
 /// The beginning of a text from a peer, without control characters.
@@ -319,6 +379,14 @@ impl Consumer {
         true
     }
 
+    /// Gives up on a copy that is too large. Even after a TERM, the original is not acknowledged.
+    fn set_aside(&mut self, core: &mut Core, seq: u64, problem: &str) {
+        let dead = self.dead_letters_mut();
+        dead.metrics.oversized += 1;
+        dead.oversized.raise(seq, problem, core.now);
+        self.record(core, Change::Exhausted { seq });
+    }
+
     /// Notes that the consumer's subscriptions were removed.
     pub(crate) fn close_dead_letters(&mut self) {
         if let Some(dead) = &mut self.dead_letters {
@@ -359,8 +427,15 @@ impl Consumer {
         log: &mut MessageLog,
     ) -> Vec<u64> {
         self.open_dead_letters(core, bus, log);
-        let Some(dead) = &mut self.dead_letters else { return Vec::new() };
-        dead.expire(core.now);
+        if self.dead_letters.is_none() {
+            return Vec::new();
+        }
+        let max_payload = bus.max_payload();
+        while let Some(seq) = self.dead_letters_mut().next_oversized(max_payload, core.now) {
+            self.set_aside(core, seq, "its copy exceeds max_payload, and was not confirmed");
+            self.wake(core, log.slot);
+        }
+        self.dead_letters_mut().expire(core.now);
         let mut acked = Vec::new();
         while let Some(seq) = self.dead_letters_mut().next_due(core.now) {
             if let Err(wait) = self.send_dead_letter(core, bus, log, seq, &mut acked) {
@@ -373,17 +448,26 @@ impl Consumer {
                 break;
             }
         }
-        if let Some(warning) = self.dead_letters_mut().warning.take() {
+        self.log_dead_letter_warnings(log);
+        acked
+    }
+
+    fn log_dead_letter_warnings(&mut self, log: &MessageLog) {
+        let dead = self.dead_letters_mut();
+        for (text, consequence) in [
+            (dead.blocked.text.take(), "keeps trying"),
+            (dead.oversized.text.take(), "leaves the message in its stream for a redrive"),
+        ] {
+            let Some(text) = text else { continue };
             tracing::warn!(
                 "JetStream consumer '{} > {} > {}' cannot store a dead letter under '{}.>', and \
-                 keeps trying: {warning}",
+                 {consequence}: {text}",
                 log.account_name,
                 log.config.name,
                 self.name,
                 self.options.dead_letter.as_deref().unwrap_or_default(),
             );
         }
-        acked
     }
 
     /// Makes one attempt. A message that turns out to need no copy may be added to `acked`.
@@ -449,14 +533,14 @@ impl Consumer {
         let reply = format!("{inbox}{seq}.{}", failure.at);
         let to = Destination::new(Principal::Delivery, log.account, &subject);
         bus.request(Outgoing { to, reply: Some(reply.as_bytes()), header_len, body: &body });
-        dead.start(seq, body.len(), core.now);
+        dead.start(seq, body.len() - "\r\n".len(), core.now);
         Ok(())
     }
 }
 
 impl Consumers {
-    /// Handles the reply to a copy. Other subscribers of the copy's subject may reply too, so
-    /// anything but a PubAck is ignored. Returns the message that now counts as acknowledged.
+    /// Handles the reply to a copy. A nats-server lets its clients reply too, so anything but a
+    /// PubAck is ignored. Returns the message that now counts as acknowledged.
     pub(crate) fn on_dead_letter_reply(
         &mut self,
         core: &mut Core,
@@ -477,8 +561,14 @@ impl Consumers {
         core.charge(payload.len() / 16);
         match serde_json::from_slice(payload).unwrap_or_default() {
             PubAck { error: Some(error), .. } => {
-                dead.fail(seq, &printable(error.description.as_bytes()), core.now);
+                let problem = printable(error.description.as_bytes());
+                if is_about_size(&error) {
+                    consumer.set_aside(core, seq, &problem);
+                } else {
+                    dead.fail(seq, &problem, core.now);
+                }
                 consumer.wake(core, log.slot);
+                consumer.log_dead_letter_warnings(log);
             }
             PubAck { stream, seq: 1.., .. } if !stream.is_empty() => {
                 dead.metrics.total += 1;

@@ -99,8 +99,14 @@ impl Options {
 impl Consumer {
     /// The configuration as reported to clients, with the server's version and the active options.
     pub(crate) fn reported_config(&self) -> ConsumerConfig {
-        let mut shown = (*self.config).clone();
+        let mut shown = self.listed_config();
         add_dynamic(&mut shown.metadata);
+        shown
+    }
+
+    /// The configuration with the active options. As in nats-server, a list omits the version.
+    pub(crate) fn listed_config(&self) -> ConsumerConfig {
+        let mut shown = (*self.config).clone();
         match self.options.names() {
             names if names.is_empty() => shown.metadata.remove(CONFIRMATION),
             names => shown.metadata.insert(CONFIRMATION.into(), names),

@@ -69,6 +69,7 @@ use self::schedules::Schedules;
 use self::table::{Definition, Key};
 use self::tasks::{Runner, Tasks};
 use super::bus::{DIRECT_ID, STREAMS};
+use super::consumer::dead_letter::strip_forged_hops;
 use super::consumer::table::Consumers;
 use super::core::{Core, Event};
 use super::mirror::Sources;
@@ -385,6 +386,7 @@ impl Stream {
         }
         if incoming.header_len > 0 {
             strip_request_info(&mut incoming);
+            strip_forged_hops(&mut incoming);
         }
         if let Some(traced) = incoming.traced {
             let target = &mut self.appender();

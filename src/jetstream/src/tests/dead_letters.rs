@@ -1,5 +1,6 @@
 //! Dead letters. The tests play the target stream.
 
+use base::limits::MAX_PAYLOAD_DEFAULT;
 use serde_json::{Value, json};
 
 use super::bus::Sent;
@@ -11,6 +12,10 @@ const REJECTED: &str = r#"{"error":{"code":503,"description":"full"},"stream":"D
 /// Copies go to `in.dead.>`, which has interest on the test bus.
 fn config() -> Value {
     json!({"metadata": {"ringmesh.dead_letter": "in.dead"}, "max_deliver": 1, "ack_wait": 9 * SECOND})
+}
+
+fn hops_header(hops: u64) -> String {
+    format!("NATS/1.0\r\nRingmesh-Dead-Hops: {hops}\r\n\r\n")
 }
 
 /// A work queue whose consumer has delivered its only message.
@@ -37,6 +42,11 @@ impl Server {
     fn reply(&mut self, copy: &Sent, body: &str) {
         self.process.send(&copy.reply, body);
         self.settle();
+    }
+
+    /// Stores a message as if it were the copy that another consumer has made.
+    fn store_copy(&mut self, hops: u64) {
+        self.process.send_with_reply(b"s.a", "$JS.DEAD.secret.1.0.1.1", &hops_header(hops), "x");
     }
 
     /// The stored and the blocked dead letters.
@@ -160,10 +170,8 @@ fn without_the_option_or_after_eight_hops_a_failure_has_its_usual_effect() {
 
         let mut server = Server::new(&json!({"retention": "workqueue"}));
         server.consumer("C", &config());
-        for hops in [8, 7] {
-            let headers = format!("NATS/1.0\r\nRingmesh-Dead-Hops: {hops}\r\n\r\n");
-            server.process.send_with(b"s.a", &headers, "x");
-        }
+        server.store_copy(8);
+        server.store_copy(7);
         assert_eq!(server.pull_seqs(), [1, 2]);
         [1, 2].into_iter().for_each(|seq| server.ack("C", seq, ack));
         let copy = server.copy();
@@ -207,4 +215,69 @@ fn a_term_copies_a_message_that_was_exhausted_before_the_option_was_set() {
     let copy = server.copy();
     server.reply(&copy, STORED);
     assert_eq!(server.seqs(), [0; 0]);
+}
+
+#[test]
+fn a_publisher_cannot_exempt_its_message() {
+    let repeated = "NATS/1.0\r\nRingmesh-Dead-Hops: 8\nA: 1\r\nRingmesh-Dead-Hops:9\r\n\r\n";
+    for headers in [&hops_header(8), &hops_header(u64::MAX), repeated] {
+        let mut server = Server::new(&json!({"retention": "workqueue"}));
+        server.consumer("C", &config());
+        server.process.send_with(b"s.a", headers, "x");
+        assert_eq!(server.pull_seqs(), [1]);
+        server.ack("C", 1, "+TERM");
+        let copy = server.copy();
+        assert!(copy.body.contains("\nRingmesh-Dead-Hops: 1\r"), "{copy:?}");
+    }
+}
+
+/// A work queue that has terminated its first message, whose successor waits for the same key.
+fn blocked_by(payload: &str) -> Server {
+    let mut config = config();
+    config["max_deliver"] = json!(5);
+    config["max_ack_pending"] = json!(1);
+    config["metadata"]["ringmesh.order_by"] = json!("subject");
+    let mut server = Server::new(&json!({"retention": "workqueue"}));
+    server.consumer("C", &config);
+    server.process.send("s.a", payload);
+    server.publish(["s.a"]);
+    assert_eq!(server.pull_seqs(), [1]);
+    server.ack("C", 1, "+TERM");
+    server
+}
+
+#[test]
+fn a_message_whose_copy_is_refused_for_its_size_is_set_aside() {
+    for (code, text) in [(10054, ""), (10097, ""), (10077, "message too large")] {
+        let mut server = blocked_by("x");
+        let copy = server.copy();
+        let refusal = json!({"error": {"err_code": code, "description": text}});
+        server.reply(&copy, &refusal.to_string());
+        assert_eq!(server.dead_letter_counts(), (0, 0));
+        server.advance(60 * SECOND);
+        let mut server = server.restart();
+        assert_eq!((server.copies(), server.pull_seqs()), (vec![], vec![2]));
+        server.ack("C", 2, "+ACK");
+        assert_eq!(server.call("CONSUMER.REDRIVE.S.C", &Value::Null)["redriven"], 1);
+        assert_eq!((server.pull_seqs(), server.seqs()), (vec![1], vec![1]));
+    }
+}
+
+#[test]
+fn only_a_copy_beyond_max_payload_is_set_aside_without_a_reply() {
+    for (spare, next) in [(0, &[2][..]), (1000, &[])] {
+        let mut server = blocked_by(&"x".repeat(MAX_PAYLOAD_DEFAULT as usize - spare));
+        for seconds in [1, 2, 4] {
+            assert_eq!(server.copies().len(), 1);
+            server.advance(seconds * SECOND);
+        }
+        assert_eq!((&*server.pull_seqs(), server.seqs()), (next, vec![1, 2]));
+    }
+}
+
+#[test]
+fn a_list_confirms_the_options() {
+    let mut server = delivered(&config());
+    let list = server.call("CONSUMER.LIST.S", &Value::Null);
+    assert_eq!(list["consumers"][0]["config"]["metadata"]["_nats.ringmesh"], "dead_letter");
 }

@@ -114,6 +114,11 @@ impl Inventory {
         for (labels, dead_letters) in &consumers {
             family.sample(labels, dead_letters.blocked);
         }
+        let name = MetricName::new("ringmesh_dead_letters_oversized_total");
+        let mut family = text.family(name, "Dead letters that were too large.", Kind::Counter);
+        for (labels, dead_letters) in &consumers {
+            family.sample(labels, dead_letters.oversized);
+        }
     }
 
     fn write_followers(&self, text: &mut Text) {

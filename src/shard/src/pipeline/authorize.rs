@@ -103,7 +103,11 @@ impl Engine {
             Namespace::Ack if is_server => {
                 self.is_delivered_as_denied(sender, reply).then_some(Rule::DeniedDelivery)
             }
-            Namespace::FlowControl | Namespace::Snapshot if is_server => None,
+            Namespace::FlowControl | Namespace::Snapshot | Namespace::DeadLetterAck
+                if is_server =>
+            {
+                None
+            }
             Namespace::MqttResponse | Namespace::MqttInbox if is_server => {
                 // A leaf node requests an acknowledgement of each QoS message that it may store.
                 let is_qos = namespace::mqtt_topic(message.subject).is_some()
@@ -114,6 +118,7 @@ impl Engine {
             | Namespace::Ack
             | Namespace::FlowControl
             | Namespace::Snapshot
+            | Namespace::DeadLetterAck
             | Namespace::System
             | Namespace::Replication
             | Namespace::MqttStore
