@@ -32,6 +32,14 @@ thread_local! {
     static IS_COUNTED: Cell<bool> = const { Cell::new(false) };
     static COUNT: Cell<usize> = const { Cell::new(0) };
     static IS_WARM: Cell<bool> = const { Cell::new(false) };
+    /// The bytes that were allocated and not freed.
+    static HELD: Cell<isize> = const { Cell::new(0) };
+}
+
+fn count_resize(from: usize, to: usize) {
+    if IS_COUNTED.get() {
+        HELD.set(HELD.get() + to.cast_signed() - from.cast_signed());
+    }
 }
 
 fn count_one() {
@@ -50,17 +58,20 @@ fn count_one() {
 unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         count_one();
+        count_resize(0, layout.size());
         // SAFETY: the caller upholds the same contract.
         unsafe { System.alloc(layout) }
     }
 
     unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
+        count_resize(layout.size(), 0);
         // SAFETY: the caller upholds the same contract.
         unsafe { System.dealloc(pointer, layout) }
     }
 
     unsafe fn realloc(&self, pointer: *mut u8, layout: Layout, size: usize) -> *mut u8 {
         count_one();
+        count_resize(layout.size(), size);
         // SAFETY: the caller upholds the same contract.
         unsafe { System.realloc(pointer, layout, size) }
     }
@@ -402,4 +413,28 @@ fn requests_and_their_replies_allocate_nothing() {
         });
         assert_eq!(counted, 0, "{size} B: allocations in {ROUNDS} rounds");
     }
+}
+
+/// A pending request outlives the subscription of its queue member, and with it `max_subs`.
+#[test]
+fn pending_requests_do_not_keep_the_names_of_their_queue_groups() {
+    const GROUPS: usize = 1000;
+    // Both lengths are too long for statistics, which keep a bounded number of names.
+    let held = [300, 3800].map(|len| {
+        let mut rig = Rig::start()?;
+        let mut asks = rig.client("");
+        let before = HELD.get();
+        for number in 0..GROUPS {
+            let lines = format!("SUB s {number:0len$} 1\r\nPUB s r.{number} 0\r\n\r\nUNSUB 1\r\n");
+            asks.send(&mut rig, lines.as_bytes());
+            let mut missing = format!("MSG s 1 r.{number} 0\r\n\r\n").len();
+            while missing > 0 {
+                rig.turn();
+                asks.read_towards(&mut missing);
+            }
+        }
+        Some((HELD.get() - before) / GROUPS.cast_signed())
+    });
+    let [Some(short), Some(long)] = held else { return };
+    assert!(long - short < 1000, "{short} and {long} bytes per request");
 }

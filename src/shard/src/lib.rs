@@ -153,6 +153,7 @@ pub struct Engine {
     dials: handshake::dial::Dials,
     barriers: subscriptions::cluster_barrier::Barriers,
     relays: subscriptions::shard_barrier::Relays,
+    watches: subscriptions::watches::Watches,
     imports: imports::Imports,
     requests: pipeline::no_responders::Requests,
     jetstream_host: jetstream::host::JetStreamHost,
@@ -226,6 +227,7 @@ impl Engine {
             dials: handshake::dial::Dials::default(),
             barriers: subscriptions::cluster_barrier::Barriers::default(),
             relays: subscriptions::shard_barrier::Relays::default(),
+            watches: subscriptions::watches::Watches::default(),
             imports: imports::Imports::default(),
             requests: pipeline::no_responders::Requests::default(),
             jetstream_host: jetstream::host::JetStreamHost::default(),
@@ -312,6 +314,7 @@ impl Engine {
         self.resume_paused();
         self.rearm_starved();
         self.emit_events();
+        self.update_watches();
         self.sync_interest();
         self.ping_for_barriers();
         self.flush(clock);
@@ -340,7 +343,8 @@ impl Engine {
             [self.timers.next_deadline(self.clocks()), self.jetstream_host.next_deadline()];
         let deadlines = deadlines
             .into_iter()
-            .chain([self.mqtt.next_deadline(), self.router.balancer.next_sweep()]);
+            .chain([self.mqtt.next_deadline(), self.router.balancer.next_sweep()])
+            .chain([self.watches.next_deadline()]);
         let timer = deadlines.flatten().min().map_or(LONGEST, |at| at - self.now);
         let is_polling = self.backpressure.is_awaited() || self.holds_much_memory();
         if is_polling { timer.min(scheduling::TICK) } else { timer }

@@ -4,8 +4,10 @@
 mod rust_example;
 
 use std::process::Command;
+use std::time::Duration;
 
-use support::{Broker, Listener, eventually, nats_cli, python, root};
+use support::client::await_interest_all;
+use support::{Broker, Cluster, Listener, eventually, nats_cli, python, root};
 
 /// Of the 60 requests of an example, random choice would give 15 to the frozen member.
 const TIMEOUTS_MAX: usize = 7;
@@ -94,4 +96,34 @@ fn imported_service_avoids_a_hung_member_until_balancing_is_turned_off() {
     eventually("the statistics are discarded", || service().is_null());
     let lost = offer(100);
     assert!(lost >= 20, "{lost}");
+}
+
+#[test]
+fn member_that_responds_through_another_server_keeps_its_share() {
+    let cluster = Cluster::new(3, "");
+    let mut clients = cluster.clients();
+    // The members share a connection, so that the test can wait for each request.
+    let [bypassing, _direct] = [(); 2].map(|()| clients[1].queue_subscribe("resize", "workers"));
+    clients[0].subscribe("inbox.*");
+    await_interest_all(&mut clients);
+    let [requester, members, other] = &mut clients[..] else { unreachable!() };
+    let mut sent = 0;
+    // Returns how many of 100 requests the bypassing member gets.
+    let mut offer = || {
+        let mut bypassed = 0;
+        for _ in 0..100 {
+            sent += 1;
+            requester.publish_with_reply("resize", &format!("inbox.{sent}"), "");
+            let request = members.message();
+            bypassed += usize::from(request.sid == bypassing);
+            let responder = if request.sid == bypassing { &mut *other } else { &mut *members };
+            responder.publish(&request.reply.unwrap(), "done");
+            requester.message();
+        }
+        bypassed
+    };
+    // A member counts as hung after 250 ms, and then gets no requests beyond its saved credit.
+    let started = support::now();
+    eventually("an even share", || offer() >= 40 && started.elapsed() > Duration::from_secs(1));
+    assert!((0..5).map(|_| offer()).sum::<usize>() >= 200);
 }

@@ -8,6 +8,10 @@ use ring::Time;
 pub(super) const STRIDE_MAX: u64 = 16;
 /// How long measurements count after a candidate was last eligible.
 const CURRENT_FOR: Duration = Duration::from_secs(10);
+/// The shortest and the longest time between two watched requests, in nanoseconds. The first comes
+/// well before the candidate counts as silent.
+const WATCH_INTERVAL_MIN: u64 = 40_000_000;
+const WATCH_INTERVAL_MAX: u64 = 1_000_000_000;
 
 #[derive(Debug)]
 pub(super) struct Load {
@@ -19,6 +23,8 @@ pub(super) struct Load {
     waiting_since: Time,
     /// `None` until the first response that is not an error.
     pub(super) latency: Option<Latency>,
+    /// How much its slow responses [differ](super::likeness) from the others of its group.
+    pub(super) distance: Option<f32>,
     /// The moving average of the fraction of responses that are errors.
     pub(super) errors: f32,
     pub(super) last_was_error: bool,
@@ -32,6 +38,9 @@ pub(super) struct Load {
     pub(super) eligible_at: Time,
     /// Whether the candidate had several members when it last won.
     pub(super) is_aggregate: bool,
+    /// Only the responses to watched requests arrive, so the others bypass this shard.
+    pub(super) is_unseen: bool,
+    pub(super) watched_at: Time,
     /// The slot of the candidate's group.
     pub(super) service: usize,
     /// Whether the candidate's responses count in the group's statistics.
@@ -60,6 +69,7 @@ impl Load {
             answered: 0,
             waiting_since: now,
             latency: None,
+            distance: None,
             errors: 0.0,
             last_was_error: false,
             stride: 1.0,
@@ -68,6 +78,8 @@ impl Load {
             chosen_at: now,
             eligible_at: now,
             is_aggregate: false,
+            is_unseen: false,
+            watched_at: now,
             service,
             is_measured,
             records: 0,
@@ -87,6 +99,18 @@ impl Load {
     /// For how long a candidate with a backlog has not responded.
     pub(super) const fn silence(&self, now: Time) -> u64 {
         now.nanos().saturating_sub(self.waiting_since.nanos())
+    }
+
+    /// Whether the candidate has not responded for a while, and no recent request was watched. A
+    /// response can overtake the interest in it, so one watch is not enough.
+    #[inline]
+    pub(super) fn is_watch_due(&self, now: Time) -> bool {
+        let silence = self.silence(now);
+        self.backlog() > 0
+            && silence >= WATCH_INTERVAL_MIN
+            && !self.is_unseen
+            && now.nanos().saturating_sub(self.watched_at.nanos())
+                >= (silence / 4).clamp(WATCH_INTERVAL_MIN, WATCH_INTERVAL_MAX)
     }
 
     pub(super) const fn has_responded(&self) -> bool {
@@ -112,6 +136,13 @@ impl Load {
     pub(super) fn skip(&mut self, number: u64, now: Time) {
         self.answered = self.answered.max(number);
         self.waiting_since = now;
+    }
+
+    /// Notes by which way a response has come, before it is [counted](Self::answer). A member that
+    /// was only stalled also responds to the requests before a watched one.
+    #[inline]
+    pub(super) const fn note_path(&mut self, number: u64, is_watched: bool) {
+        self.is_unseen = is_watched && (self.is_unseen || number > self.answered + 1);
     }
 
     /// Counts a response. An error has no `latency`, because its speed says nothing about the work.

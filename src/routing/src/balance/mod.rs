@@ -5,10 +5,14 @@
 //! *candidates* are what a random draw selects from: its clients' subscriptions, and other shards
 //! and servers with the number of members behind them.
 //!
+//! The exception is a member that responds through another connection. Before a shard gives up on a
+//! silent candidate, it therefore *watches* some requests: it subscribes to their reply subjects.
+//!
 //! | module | responsibility |
 //! |---|---|
 //! | `requests` | the requests of one account that await a response |
 //! | `load` | what is known about one candidate |
+//! | `likeness` | whether slow responses look like the others |
 //! | `policy` | what is normal for a group, and which candidate gets a request |
 //! | `services` | the groups, and their statistics for monitoring |
 //! | `silence` | whether a group responds at all |
@@ -18,8 +22,9 @@
 //! - A request is never delayed, dropped or sent twice because of load.
 //! - Over time, no candidate gets more than twice its random share.
 //! - Speed alone earns no requests, because a member that fails may be the fastest.
-//! - Nothing allocates once the tables have grown.
+//! - Nothing but a watch allocates once the tables have grown.
 
+mod likeness;
 mod load;
 mod policy;
 mod requests;
@@ -44,6 +49,9 @@ use policy::{Entry, Vote};
 use requests::{Record, Requests, State};
 pub(crate) use services::ServiceKey;
 use services::Services;
+
+/// The id of an internal subscription that watches a reply subject. It delivers nothing.
+pub const WATCH_ID: u32 = crate::router::WITH_CRLF - 64;
 
 /// How often the requests of an account are checked for their age.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(500);
@@ -109,6 +117,8 @@ pub struct Balancer {
     /// Slots of `loads`, by subscription id.
     slots: Vec<Option<u32>>,
     services: Services,
+    /// The reply subjects to which the shard has yet to subscribe.
+    watches: Vec<(AccountId, Box<[u8]>)>,
     /// Buffers, kept for their capacity.
     entries: Vec<Entry>,
     votes: Vec<Vote>,
@@ -128,6 +138,7 @@ impl Balancer {
             loads: Slab::new(),
             slots: Vec::new(),
             services: Services::default(),
+            watches: Vec::new(),
             entries: Vec::new(),
             // The first votes are cast in a group's second review, long after its first request.
             votes: Vec::with_capacity(16),
@@ -238,9 +249,26 @@ impl Balancer {
         }
     }
 
-    /// Records that the winner of a choice has been given the request.
-    pub(crate) fn record(&mut self, request: &Request, choice: Choice) {
+    /// Records that the winner of the last choice has been given the request. `relayed_reply` is
+    /// the reply subject, unless the requester is connected to this shard.
+    #[inline]
+    pub(crate) fn record<'a>(
+        &mut self,
+        request: &Request,
+        choice: Choice,
+        relayed_reply: impl FnOnce() -> Option<&'a [u8]>,
+    ) {
         let load = &mut self.loads[choice.load];
+        let mut is_watched = false;
+        if load.is_watch_due(request.now)
+            && self.entries.len() > 1
+            && self.services.norm(choice.service).is_suspect(load, request.now)
+            && let Some(reply) = relayed_reply()
+        {
+            is_watched = true;
+            load.watched_at = request.now;
+            self.watches.push((request.account, reply.into()));
+        }
         load.records += 1;
         let record = Record {
             hash: request.reply.hash,
@@ -248,10 +276,17 @@ impl Balancer {
             number: load.send(request.now),
             load: narrow(choice.load),
             state: State::Waiting,
+            is_watched,
         };
         if self.requests[request.account.index()].insert(request.reply, record) {
             self.sweeps.push_back((request.now + SWEEP_INTERVAL, request.account));
         }
+    }
+
+    /// A reply subject to which the shard must subscribe for a few seconds, with [`WATCH_ID`].
+    #[inline]
+    pub fn take_watch(&mut self) -> Option<(AccountId, Box<[u8]>)> {
+        self.watches.pop()
     }
 
     /// Completes the requests that await a message to this subject.
@@ -259,6 +294,7 @@ impl Balancer {
         &mut self,
         account: AccountId,
         subject: ReplyKey,
+        payload: &[u8],
         is_error: impl Fn() -> bool,
         now: Time,
     ) {
@@ -268,7 +304,12 @@ impl Balancer {
             let load = &mut loads[record.load as usize];
             let latency = now.nanos().saturating_sub(record.sent_at.nanos());
             let is_error = is_error();
+            load.note_path(record.number, record.is_watched);
             load.answer(record.number, (!is_error).then_some(latency), now);
+            if !is_error {
+                let likeness = &mut services.norm_mut(load.service).likeness;
+                likeness.observe(payload, latency, &mut load.distance);
+            }
             if load.is_measured {
                 services.count_response(load.service, latency, is_error);
             }
@@ -312,7 +353,7 @@ impl Balancer {
                 && age >= services.norm(load.service).overdue_after(load).min(RECORD_LIFETIME)
             {
                 record.state = State::Overdue;
-                if load.is_measured {
+                if load.is_measured && !load.is_unseen {
                     services.count_unanswered(load.service);
                 }
             }

@@ -4,12 +4,13 @@
 //! shares: a member that fails fast always has the shortest backlog, and its responses can look
 //! like any other. Only a candidate that is worse than the *majority* of its group loses its share
 //! to the others. A group without a majority, such as one fast and one slow member, is split
-//! evenly. A majority that suddenly becomes much faster may be failing, so the others are then
-//! judged by the latency that the group had before.
+//! evenly. A fast majority may be failing, so it does not set the norm if the responses of a slower
+//! candidate look different, or if the whole group used to be slower.
 
 use ring::Time;
 use slab::Slab;
 
+use super::likeness::Likeness;
 use super::load::{Load, STRIDE_MAX};
 use super::silence::Silence;
 
@@ -63,6 +64,8 @@ enum Standing {
     /// Less than half the typical latency. The candidate may be better, or may fail without saying
     /// so, and gets no more than its random share.
     Fast,
+    /// The responses bypass this shard, so the candidate gets its random share.
+    Unseen,
     /// More than twice the typical latency.
     Slow,
     /// Several members, of which some do not respond. A nats-server does not avoid those itself.
@@ -129,10 +132,11 @@ impl History {
 /// What is normal for a group.
 #[derive(Debug, Default)]
 pub(super) struct Norm {
-    /// The lowest latency that more than half of the members achieve, or the established one while
-    /// only a minority has kept to that.
+    /// The lowest latency that more than half of the members achieve. While those may be failing,
+    /// it is the latency of the others.
     typical: Option<u64>,
     history: History,
+    pub(super) likeness: Likeness,
     /// The lowest error rate of a candidate.
     errors: f32,
     /// The fewest requests per response of a candidate.
@@ -222,6 +226,9 @@ impl Norm {
 
     #[inline]
     fn standing(&self, load: &Load, now: Time) -> Standing {
+        if load.is_unseen {
+            return Standing::Unseen;
+        }
         if self.is_silent(load, now) {
             return Standing::Silent;
         }
@@ -243,6 +250,14 @@ impl Norm {
         load.backlog() >= SILENT_BACKLOG * (1 + self.noise)
             && load.silence(now) > SILENT_AFTER
             && load.silence(now) > self.patience(load, 4)
+            && !load.is_unseen
+    }
+
+    /// Whether a candidate is about to be silent while others have responded.
+    pub(super) fn is_suspect(&self, load: &Load, now: Time) -> bool {
+        self.typical.is_some()
+            && 2 * load.backlog() >= SILENT_BACKLOG * (1 + self.noise)
+            && 2 * load.silence(now) > self.patience(load, 4)
     }
 
     /// A wait that exceeds the candidate's recent latencies, and `factor` times the typical one.
@@ -269,6 +284,7 @@ impl Norm {
         let backlog = load.backlog().saturating_sub(self.noise);
         let queued = match entry.standing {
             Standing::Silent => backlog.div_ceil(entry.weight.max(1).into()),
+            Standing::Unseen => 0,
             // A member whose last requests need no response would look busy, and so stay idle.
             _ if self.noise > 0 => 0,
             _ if entry.weight > 1 => backlog / u64::from(entry.weight),
@@ -305,13 +321,19 @@ impl Norm {
     ) {
         let choices = std::mem::take(&mut self.choices);
         self.reviewed_at = now;
-        let responsive = candidates.clone().filter(|(load, _)| !self.is_silent(load, now));
+        let responsive =
+            candidates.clone().filter(|(load, _)| !load.is_unseen && !self.is_silent(load, now));
         let heard = responsive.clone().filter(|(load, _)| load.has_responded());
         let stride = heard.clone().map(|(load, _)| load.stride).reduce(f32::min).unwrap_or(1.0);
         let errors = heard.map(|(load, _)| load.errors).reduce(f32::min).unwrap_or(0.0);
         votes.clear();
+        // The highest latency whose responses are not known to be like those of the majority.
+        let mut unlike = 0;
         for (load, share) in responsive.filter(|(load, _)| load.errors <= errors + ERROR_MARGIN) {
             let Some(latency) = load.latency else { continue };
+            if !self.likeness.is_alike(load.distance) {
+                unlike = unlike.max(latency.average);
+            }
             // One slow member raises the average of its shard or server. The best member there
             // votes by itself, or a group of four on two shards would never have a majority.
             let others = u64::from(share).saturating_sub(1);
@@ -331,13 +353,19 @@ impl Norm {
             // the working members must not count as slow.
             let is_split = votes.iter().any(|(latency, _)| is_slow(*latency, median));
             let former = self.history.established().filter(|former| median < former / 2);
-            self.typical = former.filter(|_| is_split).or(Some(median));
+            let unlike = Some(unlike).filter(|latency| is_slow(*latency, median));
+            self.typical = former.filter(|_| is_split).max(unlike).or(Some(median));
+            self.likeness.renew(slow_above(median));
             if self.typical == Some(median) {
                 self.history.follow(median, choices, now);
             }
         }
-        let is_avoided =
-            |load| !matches!(self.standing(load, now), Standing::Normal | Standing::Fast);
+        let is_avoided = |load| {
+            !matches!(
+                self.standing(load, now),
+                Standing::Normal | Standing::Fast | Standing::Unseen
+            )
+        };
         if candidates.map(|(load, _)| load).any(is_avoided) {
             self.avoided_at = Some(now);
         }
@@ -361,8 +389,12 @@ const fn noise(stride: f32) -> u64 {
     if stride > STRIDE_MAX as f32 * 0.75 { u32::MAX as u64 } else { (8.0 * (stride - 1.0)) as u64 }
 }
 
+const fn slow_above(typical: u64) -> u64 {
+    2 * typical + SLOW_MARGIN
+}
+
 const fn is_slow(latency: u64, typical: u64) -> bool {
-    latency > 2 * typical + SLOW_MARGIN
+    latency > slow_above(typical)
 }
 
 /// Whether enough time has passed to probe a candidate.
@@ -406,7 +438,7 @@ impl Shares {
         self.all += share;
         match standing {
             Standing::Normal => self.normal += share,
-            Standing::Fast => self.fast += share,
+            Standing::Fast | Standing::Unseen => self.fast += share,
             Standing::Slow | Standing::Lossy => self.slow += share,
             Standing::Failing | Standing::Silent => {}
         }
@@ -436,7 +468,7 @@ impl Income {
     const fn of(&self, standing: Standing) -> f32 {
         match standing {
             Standing::Normal => self.normal,
-            Standing::Fast => self.fast,
+            Standing::Fast | Standing::Unseen => self.fast,
             Standing::Slow | Standing::Lossy | Standing::Failing | Standing::Silent => self.random,
         }
     }

@@ -19,6 +19,8 @@ pub(super) struct Record {
     /// The slot of the candidate's [`Load`](super::Load).
     pub(super) load: u32,
     pub(super) state: State,
+    /// The shard has subscribed to the reply subject, to see a response that would bypass it.
+    pub(super) is_watched: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -2,6 +2,7 @@
 
 use base::ids::SubscriptionId;
 use base::subject::{self, API_QUEUE, Name, RESERVED_QUEUE};
+use proto::encode::CRLF;
 use proto::headers;
 use slab::Slab;
 
@@ -54,6 +55,13 @@ pub(super) fn is_balanced(group: &Name) -> bool {
         || !(fence::is_group(group) || *group == *RESERVED_QUEUE || *group == *API_QUEUE)
 }
 
+/// The reply subject of a request from another shard or server. Its response can take another way.
+pub(super) fn relayed_reply<'a>(message: &Message<'a>) -> Option<&'a [u8]> {
+    let reply = message.reply?;
+    matches!(message.origin, Origin::Shard { .. } | Origin::Route { .. } | Origin::Gateway { .. })
+        .then(|| subject::without_gateway_prefix(reply).unwrap_or(reply))
+}
+
 /// Whether the subscribers of a reply subject, `inbox`, draw every response through this shard.
 pub(super) fn draws_responses(
     inbox: &Matches,
@@ -84,7 +92,10 @@ impl Router {
                     && headers::value(message.headers(), ERROR_CODE)
                         .is_some_and(|code| code.starts_with(b"5"))
             };
-            self.balancer.complete(message.account, self.balancer.key(subject), is_error, self.now);
+            let body = &message.body[..message.body.len() - CRLF.len()];
+            let payload = headers::strip(body, message.header_len.unwrap_or(0));
+            let key = self.balancer.key(subject);
+            self.balancer.complete(message.account, key, payload, is_error, self.now);
         }
     }
 }

@@ -20,7 +20,7 @@ use super::{
     Delivered, Directory, Message, Offer, RecipientLoad, Refusal, RemoteTarget, RemoteTargets,
     Router, WITH_CRLF, fence,
 };
-use crate::balance::{Balancer, Candidate};
+use crate::balance::{Balancer, Candidate, WATCH_ID};
 use crate::outbound::{
     Cargo, Closing, Link, LinkTable, PendingWatermarks, Pool, Queue, SHARE_BYTES_MIN, Traffic,
 };
@@ -594,7 +594,7 @@ impl FanOut<'_> {
     /// Handles a plain subscription that is not a client's. Returns true for an internal delivery.
     fn publish_to_other(&mut self, owner: Owner, message: &Message<'_>) -> bool {
         match owner {
-            Owner::Internal(fence::INTEREST_ONLY) => {}
+            Owner::Internal(fence::INTEREST_ONLY | WATCH_ID) => {}
             Owner::Internal(id) => return self.publish_to_server(id, message),
             _ if owner.leaf_cluster().is_some_and(|cluster| self.excluded.contains(cluster)) => {}
             _ if owner.is_routed() && (self.skips_routes || !message.origin.may_leave()) => {}

@@ -7,7 +7,7 @@
 use base::ids::{AccountId, ConnSlot};
 use base::subject::{API_QUEUE, Name, RESERVED_QUEUE};
 
-use super::balanced::is_balanced;
+use super::balanced::{is_balanced, relayed_reply};
 use super::publish::{FanOut, may_go_to_leaf};
 use super::{Message, Origin, RemoteTarget, Router, fence, is_named};
 use crate::balance::Choice;
@@ -179,7 +179,7 @@ impl FanOut<'_> {
             taken = self.offer(&chosen, queue.is_permitted(), message);
             if taken.is_some() {
                 if let (Some((_, choice)), Some(request)) = (balanced, &self.request) {
-                    self.balancer.record(&request.request, choice);
+                    self.balancer.record(&request.request, choice, || relayed_reply(message));
                 }
                 break;
             }

@@ -242,7 +242,8 @@ impl Router {
         let mut delivered = RepeatedDelivery::default();
         let last = repeated.last;
         // A requester may use one inbox for all its requests. Messages with headers never get here.
-        self.balancer.complete(last.account, last.subject, || false, self.now);
+        let payload = repeated.bodies().next().map_or(&[][..], |body| &body[..last.size as usize]);
+        self.balancer.complete(last.account, last.subject, payload, || false, self.now);
         for group in &last.groups {
             let head = &last.heads[group.head.clone()];
             let members = &last.members[group.members.clone()];

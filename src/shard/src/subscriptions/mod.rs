@@ -6,3 +6,4 @@ pub(super) mod local;
 pub(super) mod shard_barrier;
 pub(super) mod teardown;
 mod unacked;
+pub(super) mod watches;

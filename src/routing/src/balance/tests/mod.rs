@@ -34,13 +34,13 @@ fn send(
     let describe = |_| ServiceKey { account, ..key(filter.as_bytes()) };
     let Some(choice) = balancer.choose(&request, &candidates, describe, 0) else { return false };
     balancer.review(&request, choice, &candidates);
-    balancer.record(&request, choice);
+    balancer.record(&request, choice, || None);
     true
 }
 
 fn respond(balancer: &mut Balancer, account: AccountId, reply: &str, millis: u64) {
     if balancer.may_await(account, reply.as_bytes()) {
-        balancer.complete(account, balancer.key(reply.as_bytes()), || false, at(millis));
+        balancer.complete(account, balancer.key(reply.as_bytes()), b"", || false, at(millis));
     }
 }
 

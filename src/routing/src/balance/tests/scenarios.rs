@@ -5,7 +5,7 @@ use super::simulation::Behaviour::{
     self, Absent, Concurrent, FailsOpenly, FailsQuietly, Hung, Serial,
 };
 use super::simulation::Node::{self, Foreign, Hop, Member};
-use super::simulation::{Outcome, Scenario, local};
+use super::simulation::{Outcome, Reply, Scenario, local};
 
 const HEALTHY: Behaviour = Serial(2.0);
 const SLOW: Behaviour = Serial(40.0);
@@ -149,8 +149,74 @@ fn slow_member_is_avoided_once_a_faster_group_is_established() {
     assert!(outcome.shares[0] < 3.0, "{outcome:?}");
 }
 
-/// This is the limit of the method: if the server has never seen the majority work, the only
-/// working member looks slow.
+/// Ways in which services report results and failures without the error header.
+const PAYLOADS: [fn(Reply) -> String; 5] = [
+    |reply| if reply.is_failure { "fail" } else { "done" }.to_owned(),
+    |reply| format!("worker {}: {}", reply.member, if reply.is_failure { "error" } else { "ok" }),
+    |reply| if reply.is_failure { String::new() } else { reply.request.to_string() },
+    |reply| {
+        let outcome = if reply.is_failure { r#""error":"no database""# } else { r#""result":[1]"# };
+        format!(r#"{{"jsonrpc":"2.0","id":{},{outcome}}}"#, reply.request)
+    },
+    |reply| {
+        let mut random = fastrand::Rng::with_seed(reply.request);
+        let text: String = (0..random.usize(20..200)).map(|_| random.alphanumeric()).collect();
+        if reply.is_failure { format!("connection refused, trace {}", &text[..16]) } else { text }
+    },
+];
+
+#[test]
+fn majority_that_fails_quietly_from_the_start_attracts_no_requests() {
+    for (payload, layout) in PAYLOADS.into_iter().cycle().zip(layouts()) {
+        for working in [HEALTHY, Concurrent(50.0)] {
+            let group = Scenario::new(&[working, QUIET, QUIET, QUIET]);
+            let (balanced, _) = compare(&Scenario { payload, layout: layout.clone(), ..group });
+            assert!(balanced.shares[0] > 22.0, "{layout:?} {working:?} {balanced:?}");
+        }
+    }
+    for (index, payload) in PAYLOADS.into_iter().enumerate() {
+        let mut members = [QUIET; 8];
+        members[..2].copy_from_slice(&[Concurrent(10.0), Concurrent(80.0)]);
+        let (balanced, _) = compare(&Scenario { payload, rate: 100.0, ..Scenario::new(&members) });
+        assert!(balanced.failed < 78.0, "{index} {balanced:?}");
+    }
+}
+
+#[test]
+fn slow_member_is_avoided_whatever_the_responses_contain() {
+    for (index, payload) in PAYLOADS.into_iter().enumerate() {
+        for first in [SLOW, Concurrent(40.0)] {
+            let (balanced, _) = compare(&Scenario { payload, ..group(first, 4) });
+            assert!(balanced.shares[0] < 1.0, "{index} {first:?} {balanced:?}");
+        }
+    }
+}
+
+#[test]
+fn members_that_respond_through_another_connection_keep_their_share() {
+    let layouts = [
+        vec![Hop(local(0..4))],
+        vec![Hop(local(0..2)), Hop(local(2..4))],
+        vec![Hop(vec![Hop(local(0..1)), Hop(local(1..4))])],
+    ];
+    for layout in layouts {
+        for (bypassing, rate, seconds) in
+            [(0..1, 1400.0, 8.0), (1..4, 1400.0, 8.0), (0..4, 1400.0, 4.0), (0..1, 10.0, 200.0)]
+        {
+            let layout = layout.clone();
+            let bypassing = bypassing.collect();
+            let scenario = Scenario { layout, bypassing, rate, seconds, ..group(HEALTHY, 4) };
+            let (balanced, _) = compare(&scenario);
+            assert!(balanced.shares.iter().all(|share| *share > 20.0), "{scenario:?} {balanced:?}");
+        }
+    }
+    let layout = vec![Hop(local(0..4))];
+    let (balanced, _) = compare(&Scenario { layout, bypassing: vec![1], ..group(Hung, 4) });
+    assert!(balanced.shares[0] < 1.0 && balanced.shares[1] > 25.0, "{balanced:?}");
+}
+
+/// This is the limit of the method: a majority whose failures have always looked like results makes
+/// the only working member look slow.
 #[test]
 fn no_member_gets_more_than_twice_its_share() {
     let outcome = Scenario::new(&[QUIET, QUIET, Concurrent(50.0)]).run(true, 1);

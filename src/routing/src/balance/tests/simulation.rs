@@ -1,7 +1,7 @@
 //! A discrete-event model of a queue group: members behind a tree of hops, each with a balancer.
 
 use std::cmp::Reverse;
-use std::collections::BinaryHeap;
+use std::collections::{BTreeSet, BinaryHeap};
 use std::ops::Range;
 
 use base::ids::{AccountId, SubscriptionId};
@@ -20,7 +20,7 @@ pub(super) enum Behaviour {
     Serial(f64),
     /// Works on all requests at once.
     Concurrent(f64),
-    /// Fails after this long, with a response that looks like any other.
+    /// Fails after this long, without the error header.
     FailsQuietly(f64),
     /// Fails at once, with the error header.
     FailsOpenly,
@@ -57,6 +57,19 @@ pub(super) struct Scenario {
     pub(super) one_way: f64,
     /// The fraction of requests to which every member responds with the error header.
     pub(super) invalid: f64,
+    /// The payload of a response. By default, a quiet failure looks like any other.
+    pub(super) payload: fn(Reply) -> String,
+    /// The members that respond through another connection, directly to the requester's shard.
+    pub(super) bypassing: Vec<usize>,
+}
+
+/// A response.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Reply {
+    pub(super) request: u64,
+    pub(super) member: usize,
+    pub(super) is_failure: bool,
+    has_error_header: bool,
 }
 
 #[derive(Debug, Default)]
@@ -70,13 +83,15 @@ pub(super) struct Outcome {
     pub(super) p99: f64,
 }
 
-/// A response: when it arrives, its request, and whether it has the error header.
-type Response = Reverse<(Time, u64, bool)>;
+/// A response, and when it arrives.
+type Response = Reverse<(Time, Reply)>;
 
 struct Hop {
     balancer: Balancer,
     /// Each candidate's members, and its hop unless it is a member itself.
     candidates: Vec<(Vec<usize>, Option<usize>)>,
+    /// The requests whose reply subjects the hop has subscribed to in time.
+    watched: BTreeSet<u64>,
 }
 
 impl Scenario {
@@ -92,6 +107,8 @@ impl Scenario {
             expensive: (0.0, 1.0),
             one_way: 0.0,
             invalid: 0.0,
+            payload: |_| String::new(),
+            bypassing: Vec::new(),
         }
     }
 
@@ -114,7 +131,7 @@ impl Scenario {
             if now > self.seconds * 1000.0 {
                 break;
             }
-            deliver(&mut hops, &mut responses, time(now));
+            self.deliver(&mut hops, &mut responses, time(now));
             while let Some((_, member, behaviour)) = changes.next_if(|(at, ..)| at * 1000.0 <= now)
             {
                 members[*member] = *behaviour;
@@ -139,8 +156,10 @@ impl Scenario {
                 Behaviour::Hung | Behaviour::Absent => None,
             };
             if let Some(latency) = latency.filter(|_| !is_one_way) {
-                let is_error = is_invalid || matches!(behaviour, Behaviour::FailsOpenly);
-                responses.push(Reverse((time(now + latency), request, is_error)));
+                let has_error_header = is_invalid || matches!(behaviour, Behaviour::FailsOpenly);
+                let is_failure = matches!(behaviour, Behaviour::FailsQuietly(_));
+                let reply = Reply { request, member, is_failure, has_error_header };
+                responses.push(Reverse((time(now + latency), reply)));
             }
             if now >= self.measured_from * 1000.0 {
                 counts[member] += 1.0;
@@ -159,6 +178,25 @@ impl Scenario {
             mean: latencies.iter().sum::<f64>() / latencies.len().max(1) as f64,
             p99: latencies.get(latencies.len() * 99 / 100).copied().unwrap_or(0.0),
         }
+    }
+
+    /// Shows the hops the responses that have arrived by `now`. The last hop is the requester's.
+    fn deliver(&self, hops: &mut [Hop], responses: &mut BinaryHeap<Response>, now: Time) {
+        while let Some(Reverse((at, reply))) = responses.peek().copied()
+            && at <= now
+        {
+            responses.pop();
+            let payload = (self.payload)(reply);
+            let is_bypassing = self.bypassing.contains(&reply.member);
+            for (depth, Hop { balancer, watched, .. }) in hops.iter_mut().rev().enumerate() {
+                if depth == 0 || !is_bypassing || watched.contains(&reply.request) {
+                    let subject = balancer.key(&reply.request.to_le_bytes());
+                    let is_error = || reply.has_error_header;
+                    balancer.complete(AccountId::GLOBAL, subject, payload.as_bytes(), is_error, at);
+                }
+            }
+        }
+        hops.iter_mut().for_each(|hop| hop.balancer.sweep(now));
     }
 }
 
@@ -189,22 +227,8 @@ fn build(hops: &mut Vec<Hop>, nodes: &[Node], is_enabled: bool, is_balanced: boo
     }
     let mut balancer = Balancer::new(7);
     balancer.set_enabled(is_enabled);
-    hops.push(Hop { balancer, candidates });
+    hops.push(Hop { balancer, candidates, watched: BTreeSet::new() });
     hops.len() - 1
-}
-
-/// Shows the hops the responses that have arrived by `now`.
-fn deliver(hops: &mut [Hop], responses: &mut BinaryHeap<Response>, now: Time) {
-    while let Some(Reverse((at, request, is_error))) = responses.peek().copied()
-        && at <= now
-    {
-        responses.pop();
-        for Hop { balancer, .. } in hops.iter_mut() {
-            let subject = balancer.key(&request.to_le_bytes());
-            balancer.complete(AccountId::GLOBAL, subject, || is_error, at);
-        }
-    }
-    hops.iter_mut().for_each(|hop| hop.balancer.sweep(now));
 }
 
 fn unsubscribe(hops: &mut [Hop], member: usize) {
@@ -223,7 +247,8 @@ fn route(
     (number, now): (u64, Time),
     draws: &mut fastrand::Rng,
 ) -> usize {
-    let Hop { balancer, candidates: all } = &mut hops[from];
+    let is_relayed = from + 1 < hops.len();
+    let Hop { balancer, candidates: all, watched } = &mut hops[from];
     let mut candidates = Vec::new();
     for (index, (behind, hop)) in all.iter().enumerate() {
         let present =
@@ -242,7 +267,11 @@ fn route(
         if choice.needs_review {
             balancer.review(&request, choice, &candidates);
         }
-        balancer.record(&request, choice);
+        balancer.record(&request, choice, || is_relayed.then_some(b"inbox"));
+        // Every third response overtakes the interest in it.
+        if balancer.take_watch().is_some() && !number.is_multiple_of(3) {
+            watched.insert(number);
+        }
         Some(candidates[choice.index].target)
     });
     let winner = balanced.unwrap_or_else(|| {
