@@ -249,7 +249,7 @@ pub(super) const WRONG_VALUES: &[(&str, &str)] = &[
         "x.conf:1:16: expected a string, got a number: put the value in quotes",
     ),
     (
-        "server_tags: [a, 5 ]",
+        "server_tags: [a, 5]",
         "x.conf:1:17: expected a string, got a number: put the value in quotes",
     ),
     ("port: 1.5", "x.conf:1:0: expected a number, got a decimal number: use a whole number"),
@@ -311,10 +311,6 @@ pub(super) const WRONG_VALUES: &[(&str, &str)] = &[
     ("max_sub_tokens: 256", "x.conf:1:0: max_sub_tokens value is too big"),
     ("max_sub_tokens: 0", "x.conf:1:0: max_sub_tokens value can not be negative"),
     ("server_tags: 5", "x.conf:1:0: error parsing tags: expected a string or a list, got a number"),
-    (
-        "server_tags: [a, 5]",
-        "Parse error on line 1: 'Expected an array value terminator \",\" or an array terminator \"]\", but got '\0' instead.'",
-    ),
     ("server_metadata: 5", "x.conf:1:0: error parsing metadata: expected a block, got a number"),
     (
         "server_metadata {\n a: b\n c: 5\n}",
@@ -331,10 +327,7 @@ pub(super) const WRONG_VALUES: &[(&str, &str)] = &[
         "x.conf:1:0: Duplicate user \"a\" detected",
     ),
     ("authorization { users: 5 }", "x.conf:1:16: Expected users field to be an array, got 5"),
-    (
-        "authorization { users: [5] }",
-        "Parse error on line 1: 'Expected an array value terminator \",\" or an array terminator \"]\", but got '}' instead.'",
-    ),
+    ("authorization { users: [5] }", "x.conf:1:24: Expected user entry to be a map/struct, got 5"),
     ("authorization { users: [{password: b}] }", "x.conf:1:25: User entry requires a user"),
     ("authorization { users: [{}] }", "x.conf:1:26: User entry requires a user"),
     ("authorization { users: [{user: a,\n nosuch: 5}] }", "x.conf:2:2: unknown field \"nosuch\""),
