@@ -153,6 +153,22 @@ fn systemd_unit_is_valid_and_hardened() {
     succeed(security.args(["security", "--offline=true", "--threshold=20"]).arg(&unit));
 }
 
+#[test]
+fn systemd_unit_keeps_the_default_store_and_allows_the_latency_options() {
+    let unit = std::fs::read_to_string(root().join("scripts/packaging/ringmesh.service")).unwrap();
+    // Of several lines with one key, the last takes precedence.
+    let words = |key: &str| -> Vec<&str> {
+        let value = unit.lines().rev().find_map(|line| line.strip_prefix(key)?.strip_prefix('='));
+        value.unwrap_or_default().split(' ').collect()
+    };
+    let state = format!("TMPDIR=/var/lib/{}", words("StateDirectory")[0]);
+    assert!(words("Environment").contains(&state.as_str()));
+    assert!(words("SystemCallFilter").contains(&"sched_setaffinity"));
+    assert!(words("RestrictAddressFamilies").contains(&"AF_UNIX"));
+    let guide = std::fs::read_to_string(root().join("docs/latency-tuning.md")).unwrap();
+    assert!(guide.contains(&format!("\"/run/{}/", words("RuntimeDirectory")[0])));
+}
+
 fn find(dir: &Path, end: &str) -> Option<PathBuf> {
     let mut files = dir.read_dir().unwrap().map(|entry| entry.unwrap().path());
     files.find(|path| path.to_string_lossy().ends_with(end))
