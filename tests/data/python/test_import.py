@@ -482,6 +482,22 @@ class Procedures(Stores):
         await self.ringmesh("store", "verify", "-c", config, new)
         self.assertEqual(await self.counts(new, "key: secret"), {"S": 6, "T": 3})
 
+    async def test_an_import_does_not_leave_the_volume(self):
+        if not os.access("/dev/shm", os.W_OK) or os.stat("/dev/shm").st_dev == self.home.stat().st_dev:
+            self.skipTest("there is no second file system")
+        volume = tempfile.TemporaryDirectory(dir="/dev/shm")
+        self.addCleanup(volume.cleanup)
+        await self.write(Path(volume.name))
+        store = self.home / "store"
+        store.mkdir()
+        (store / "jetstream").symlink_to(Path(volume.name, "jetstream"))
+        await self.refused(store, "a volume of its own")
+        for command in ["store", "import"], ["store", "import", "--dry-run"]:
+            self.assertIn("a volume of its own", await self.ringmesh(*command, store, code=1))
+        self.assertEqual(os.listdir(store), ["jetstream"])
+        await self.ringmesh("store", "import", "--into", self.home / "new", store)
+        self.assertEqual(await self.counts(self.home / "new"), {"S": 3, "T": 3})
+
     async def test_an_interrupted_import_resumes_unless_the_source_has_changed(self):
         store = self.home / "store"
         await self.write(store)

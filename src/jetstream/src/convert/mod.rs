@@ -109,9 +109,6 @@ const CLUSTERED: &str = "this is the store of a nats-server cluster, or this ser
     The two do not replicate to each other, so servers cannot be replaced one by one. Start \
     nats-server here again, stop the whole cluster, and run `ringmesh store import --into NEW_DIR` \
     with the store_dir of every server";
-const MOUNT_POINT: &str = "this nats-server store is a volume of its own, and the imported store \
-    would be outside it. Mount the volume at store_dir, or run `ringmesh store import --into \
-    NEW_DIR` and use that as store_dir";
 const CHANGED: &str = "the files have changed during the import. Stop nats-server first";
 const EMPTY: &str = "no nats-server streams are stored here. Name the server's store_dir";
 
@@ -136,7 +133,7 @@ impl Conversion<'_> {
     /// # Errors
     /// As [`run`](Self::run).
     pub fn dry_run(&self, report: &mut dyn FnMut(Progress)) -> Result<usize> {
-        target::check_unused(self.target)?;
+        target::check_usable(self.target)?;
         let losses = Cell::new(0);
         let report = &mut counting(&losses, report);
         let source = Source::scan(&self.layouts()?, &Keyring::new(self.encryption), report)?;
@@ -242,9 +239,6 @@ pub fn at_startup(
     }
     if is_clustered || !layout.groups.is_empty() {
         return Err(Error::Refused(directory.into(), CLUSTERED));
-    }
-    if target::is_mount_point(directory) {
-        return Err(Error::Refused(directory.into(), MOUNT_POINT));
     }
     tracing::info!("  Importing the nats-server store in \"{}\"", directory.display());
     let conversion = Conversion {

@@ -28,6 +28,9 @@ const DONE: &str = "an import has been done here. To repeat it and lose the pres
     remove this directory";
 const IN_USE: &str = "Ringmesh already has a store here, which an import would hide. Move it out \
     of store_dir, or use another store_dir";
+const MOUNT_POINT: &str = "this directory is a volume of its own, and the imported store would be \
+    outside it. Mount the volume at store_dir, or run `ringmesh store import --into NEW_DIR` and \
+    use that as store_dir";
 const BUSY: &str = "another import is running here";
 
 /// The directory with Ringmesh's files, given `<store_dir>/jetstream`: that one, unless a
@@ -68,7 +71,7 @@ impl Staging {
         {
             return Err(Error::Refused(path.into(), BUSY));
         }
-        check_unused(target)?;
+        check_usable(target)?;
         Ok(Self { path: target.with_file_name(PARTIAL), parent })
     }
 
@@ -107,8 +110,9 @@ impl Staging {
     }
 }
 
-/// Fails if the server already has a Ringmesh store.
-pub(super) fn check_unused(target: &Path) -> Result<()> {
+/// Fails if the server already has a Ringmesh store, or if the new one would be outside its volume,
+/// where it could vanish with a container.
+pub(super) fn check_usable(target: &Path) -> Result<()> {
     let home = home(target);
     let store = target.join(STORE);
     if home != target {
@@ -117,6 +121,9 @@ pub(super) fn check_unused(target: &Path) -> Result<()> {
     // An account may have that name, too.
     if store.exists() && !store.join("streams").exists() {
         return Err(Error::Refused(store, IN_USE));
+    }
+    if target.exists() && is_mount_point(target) {
+        return Err(Error::Refused(target.into(), MOUNT_POINT));
     }
     Ok(())
 }
@@ -135,7 +142,7 @@ pub(super) fn check_space(target: &Path, bytes: u64) -> Result<()> {
 }
 
 /// Whether the directory's siblings are on another file system, such as a container's own.
-pub(super) fn is_mount_point(directory: &Path) -> bool {
+fn is_mount_point(directory: &Path) -> bool {
     let device = |path: &Path| fs::metadata(path).map(|metadata| metadata.dev()).ok();
     device(directory) != device(parent_of(directory))
 }
