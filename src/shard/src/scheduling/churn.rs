@@ -4,8 +4,11 @@
 //! messages, mostly in the kernel. When a thousand clients come or go at once, these steps are spread
 //! over many turns, so that established connections are served in between.
 //!
-//! Invariant: steps run in the order of their arrival, and a turn allows at least one. A waiting
-//! step holds a file descriptor, which bounds their number.
+//! A CONNECT overtakes the sockets that wait to be greeted or closed. Its authentication timeout
+//! runs from its greeting, so it would otherwise expire behind the rest of a large storm.
+//!
+//! Invariant: CONNECTs keep their order, and so do the other steps, of which every turn allows at
+//! least one. A waiting step holds a file descriptor, which bounds their number.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -30,38 +33,52 @@ pub(crate) enum Step {
 /// The steps that wait for a later turn.
 #[derive(Default)]
 pub(crate) struct Churn {
-    waiting: VecDeque<Step>,
+    connects: VecDeque<Step>,
+    /// The sockets to greet or close.
+    sockets: VecDeque<Step>,
     /// The steps that this turn still allows.
     left: u64,
+    /// This turn has run a waiting step.
+    has_stepped: bool,
 }
 
 impl Churn {
     /// Starts a turn that may spend this much [`work`] on steps.
     pub(crate) fn begin_turn(&mut self, work: u64) {
         self.left = (work / work::SOCKET).max(1);
+        self.has_stepped = false;
     }
 
     /// Whether no step waits.
     pub(crate) fn is_empty(&self) -> bool {
-        self.waiting.is_empty()
+        self.connects.is_empty() && self.sockets.is_empty()
     }
 
     /// Counts a step that runs at once. Returns false if it must be [deferred](Self::defer).
     pub(crate) fn admit(&mut self) -> bool {
-        let is_admitted = self.left > 0 && self.waiting.is_empty();
+        let is_admitted = self.left > 0 && self.is_empty();
         self.left -= u64::from(is_admitted);
         is_admitted
     }
 
-    /// Queues a step behind the others.
+    /// Queues a step behind the others of its kind.
     pub(crate) fn defer(&mut self, step: Step) {
-        self.waiting.push_back(step);
+        match step {
+            Step::Connect(_) => self.connects.push_back(step),
+            Step::Adopt { .. } | Step::Close(_) => self.sockets.push_back(step),
+        }
     }
 
-    /// Removes the oldest step, if this turn allows one more.
+    /// Removes the next step, if this turn allows one more.
     pub(super) fn next_step(&mut self) -> Option<Step> {
         let left = self.left.checked_sub(1)?;
-        let step = self.waiting.pop_front()?;
+        // A turn begins with a socket, or clients that never send CONNECT could keep out all others.
+        let step = if self.has_stepped {
+            self.connects.pop_front().or_else(|| self.sockets.pop_front())?
+        } else {
+            self.sockets.pop_front().or_else(|| self.connects.pop_front())?
+        };
+        self.has_stepped = true;
         self.left = left;
         Some(step)
     }
@@ -93,5 +110,24 @@ mod tests {
         churn.begin_turn(0);
         assert_eq!(next_index(&mut churn), Some(2), "every turn makes progress");
         assert!(churn.is_empty());
+    }
+
+    #[test]
+    fn connects_overtake_a_storm_of_sockets_without_stopping_it() {
+        let mut churn = Churn::default();
+        for _ in 0..4 {
+            let socket = std::net::UdpSocket::bind("127.0.0.1:0").expect("a socket");
+            churn.defer(Step::Close(std::os::fd::OwnedFd::from(socket).into()));
+        }
+        (0..3).for_each(|index| churn.defer(Step::Connect(Token::new(index, 1))));
+        for expected in [[None, Some(0), Some(1)], [None, Some(2), None]] {
+            churn.begin_turn(3 * work::SOCKET);
+            let connects = [(); 3].map(|()| match churn.next_step().expect("a step") {
+                Step::Connect(token) => Some(token.index),
+                Step::Adopt { .. } | Step::Close(_) => None,
+            });
+            assert_eq!(connects, expected);
+        }
+        assert!(!churn.is_empty(), "one socket is left");
     }
 }
