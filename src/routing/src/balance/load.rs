@@ -143,6 +143,10 @@ impl Load {
     #[inline]
     pub(super) const fn note_path(&mut self, number: u64, is_watched: bool) {
         self.is_unseen = is_watched && (self.is_unseen || number > self.answered + 1);
+        if self.is_unseen {
+            // Its backlog no longer restrains the candidate, so saved credit would become a burst.
+            self.credit = self.credit.min(1.0);
+        }
     }
 
     /// Counts a response. An error has no `latency`, because its speed says nothing about the work.
