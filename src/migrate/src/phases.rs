@@ -174,7 +174,9 @@ async fn cut_over(migration: &Migration, moves: &[Move]) -> Result<()> {
     }
     // Each step since the first check could have removed messages, so this one comes last.
     let checks = stream::iter(&ends).map(|(step, copied)| check_open(migration, step, copied));
-    checks.buffer_unordered(PARALLEL).try_collect().await
+    checks.buffer_unordered(PARALLEL).try_collect::<()>().await?;
+    // The consumers of a copy that an earlier run has opened are compared only by the last check.
+    migration.report.check_consent()
 }
 
 /// Removes the consumers by which the origin's mirrors and sources held messages, if those of the

@@ -1,6 +1,7 @@
 //! Compares a copy with its origin.
 
 use futures_util::{StreamExt, TryStreamExt, stream};
+use jiff::SignedDuration;
 use roaring::RoaringTreemap;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
@@ -25,15 +26,23 @@ pub(crate) fn may_expire(message: &Message, config: &Config) -> bool {
     expiry(message, config) <= crate::now()
 }
 
+/// The earliest date at which a server may remove a message because of its age.
 fn expiry(message: &Message, config: &Config) -> u64 {
     const SKEW: u64 = 10_000_000_000;
-    let ttl = message.header("Nats-TTL").filter(|ttl| *ttl != "never");
-    let schedule = message.header("Nats-Schedule").filter(|_| config.has("allow_msg_schedules"));
-    match config.number("max_age") {
-        _ if ttl.or(schedule).is_some() => 0,
-        0 => u64::MAX,
-        age => message.time.saturating_add(age).saturating_sub(SKEW),
+    // A schedule is replaced or removed when it fires.
+    if message.header("Nats-Schedule").is_some() && config.has("allow_msg_schedules") {
+        return 0;
     }
+    let ttl = message.header("Nats-TTL").filter(|ttl| *ttl != "never").map(ttl_nanos);
+    let max_age = Some(config.number("max_age")).filter(|age| *age > 0);
+    let age = ttl.into_iter().chain(max_age).min();
+    age.map_or(u64::MAX, |age| message.time.saturating_add(age).saturating_sub(SKEW))
+}
+
+/// The value of a `Nats-TTL` header: seconds or a duration. Anything else counts as elapsed.
+fn ttl_nanos(text: &str) -> u64 {
+    let seconds = text.parse().or_else(|_| text.parse().map(|ttl: SignedDuration| ttl.as_secs()));
+    u64::try_from(seconds.unwrap_or(0)).unwrap_or(0).saturating_mul(1_000_000_000)
 }
 
 /// The digests of the messages that were read from the origin, in 24 bytes each.
@@ -74,8 +83,7 @@ impl Manifest {
             }
         }
         let now = crate::now();
-        // What a schedule or a lagging source adds to the copy may displace older messages.
-        let has_grown = snapshot.state.last_seq > last_seq && may_grow(&step.origin.info);
+        let has_grown = snapshot.state.last_seq > last_seq && may_displace(step);
         let lost = missing.into_iter().chain(entries).find(|(_, _, expiry)| *expiry > now);
         if let Some((seq, ..)) = lost.filter(|_| !has_grown) {
             return Err(Error::diverged(format!("message {seq} is missing")));
@@ -108,6 +116,12 @@ impl Manifest {
 pub(crate) fn may_grow(origin: &StreamInfo) -> bool {
     origin.config.generates_messages()
         || origin.links().any(|link| link.has("lag") || link.has("error") || link.has("external"))
+}
+
+/// Whether what a schedule or a lagging source adds to a copy may remove older messages.
+fn may_displace(step: &Move) -> bool {
+    may_grow(&step.origin.info)
+        && (step.target.has_size_limit() || step.target.has("allow_rollup_hdrs"))
 }
 
 /// The sequences that have a message.
@@ -174,8 +188,7 @@ async fn compare_sequences(migration: &Migration, step: &Move, copied: &Copied) 
     }
     let summary = |state: &State| (state.start(), state.last_seq, state.messages);
     let keeps_all = step.target.has_limits_retention();
-    // What a schedule or a lagging source adds to the copy may displace older messages.
-    let has_grown = ours.last_seq > copied.last_seq && may_grow(&step.origin.info);
+    let has_grown = ours.last_seq > copied.last_seq && may_displace(step);
     // Listing very many sequences would prolong the pause, and reading the copy back has done it.
     let is_too_long = ours.holes() > 100_000 && summary(&ours) == summary(&theirs);
     if keeps_all && (has_grown || is_too_long) {
@@ -191,7 +204,7 @@ async fn compare_sequences(migration: &Migration, step: &Move, copied: &Copied) 
             let Some(message) = holder.message(name, seq).await? else { return Ok(()) };
             if may_expire(&message, &step.target)
                 || is_consumed(&message, step, &copied.consumers)
-                || (has_grown && step.target.has_size_limit())
+                || has_grown
             {
                 return Ok(());
             }
@@ -331,4 +344,31 @@ pub(crate) async fn is_finished(
                                 && state.messages < state.last_seq))))
         })
     }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_message_with_a_ttl_must_be_present_until_that_has_elapsed() {
+        const SECOND: u64 = 1_000_000_000;
+        for (ttl, max_age, seconds) in [
+            ("3600", 0, 3600),
+            ("1h0m0s", 0, 3600),
+            ("1m30.5s", 0, 90),
+            ("1h", 60, 60),
+            ("x", 0, 0),
+        ] {
+            let message = Message {
+                seq: 1,
+                time: 10 * SECOND,
+                subject: "a".into(),
+                headers: format!("NATS/1.0\r\nNats-TTL: {ttl}\r\n\r\n").into_bytes(),
+                payload: Vec::new(),
+            };
+            let config = serde_json::from_value(json!({"max_age": max_age * SECOND})).unwrap();
+            assert_eq!(expiry(&message, &config), seconds * SECOND, "{ttl}");
+        }
+    }
 }
