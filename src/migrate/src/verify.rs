@@ -45,7 +45,7 @@ fn ttl_nanos(text: &str) -> u64 {
     u64::try_from(seconds.unwrap_or(0)).unwrap_or(0).saturating_mul(1_000_000_000)
 }
 
-/// The digests of the messages that were read from the origin, in 24 bytes each.
+/// The digests of the messages that were read from the origin. It takes 24 bytes per message.
 #[derive(Default)]
 pub(crate) struct Manifest {
     /// The sequence, digest and earliest expiry of each message.
@@ -126,7 +126,7 @@ fn may_displace(step: &Move) -> bool {
 
 /// The sequences that have a message.
 pub(crate) async fn sequences(system: &System, name: &str) -> Result<RoaringTreemap> {
-    /// A longer list makes a response too large for a server.
+    /// The most deleted sequences to ask for. A longer list would not fit in a response.
     const LISTED_MAX: u64 = 1_000_000;
     let mut state = system.stream(name).await?.state;
     if (1..=LISTED_MAX).contains(&state.holes()) {
@@ -138,6 +138,7 @@ pub(crate) async fn sequences(system: &System, name: &str) -> Result<RoaringTree
         seqs.insert_range(state.start()..state.last_seq + 1);
         seqs -= state.deleted.iter().collect::<RoaringTreemap>();
     }
+    // The list was too long to ask for, or disagrees with the count: read every message instead.
     if seqs.len() != state.messages {
         seqs.clear();
         let mut snapshot = Snapshot::open(system, name, false).await?;
@@ -148,15 +149,16 @@ pub(crate) async fn sequences(system: &System, name: &str) -> Result<RoaringTree
     Ok(seqs)
 }
 
-/// Whether the same messages lie ahead. The sequences may differ where messages were deleted.
+/// Whether two consumers have the same messages left to deliver. Their positions may differ by
+/// deleted sequences.
 fn has_same_position(copy: &ConsumerInfo, origin: &ConsumerInfo) -> bool {
     copy.delivered.stream_seq == origin.delivered.stream_seq
         || (copy.num_pending == origin.num_pending
             && crate::replay::counts_messages(&origin.config))
 }
 
-/// Waits until the copy has the origin's sequences on all replicas, and each lasting consumer in
-/// the state that was read from the origin. The digests were compared when the messages arrived.
+/// Waits until the copy has the origin's sequences on all replicas, and until each consumer that is
+/// not transient has the state that was read from the origin. Digests were compared before.
 pub(crate) async fn state(migration: &Migration, step: &Move, copied: &Copied) -> Result<()> {
     staging::await_replicas(&migration.destination, step.name()).await?;
     let deadline = Instant::now() + PATIENCE / 3;
@@ -189,7 +191,8 @@ async fn compare_sequences(migration: &Migration, step: &Move, copied: &Copied) 
     let summary = |state: &State| (state.start(), state.last_seq, state.messages);
     let keeps_all = step.target.has_limits_retention();
     let has_grown = ours.last_seq > copied.last_seq && may_displace(step);
-    // Listing very many sequences would prolong the pause, and reading the copy back has done it.
+    // Listing very many sequences would prolong the pause, and they were compared when the copy was
+    // read back.
     let is_too_long = ours.holes() > 100_000 && summary(&ours) == summary(&theirs);
     if keeps_all && (has_grown || is_too_long) {
         return Ok(());
@@ -234,6 +237,8 @@ fn is_consumed(message: &Message, step: &Move, consumers: &[Consumer]) -> bool {
         })
 }
 
+/// Fails unless each consumer that is not transient has a copy with the position and the pending
+/// messages in `read`. Settings that a copy lacks are reported as losses.
 async fn compare_consumers(migration: &Migration, step: &Move, read: &[Consumer]) -> Result<()> {
     let (destination, stream) = (&migration.destination, step.name());
     let mut with_pending = Vec::new();
@@ -302,8 +307,8 @@ async fn compare_consumers(migration: &Migration, step: &Move, read: &[Consumer]
     Ok(())
 }
 
-/// Whether a stream without the mark looks like a finished copy, to which nothing has happened
-/// since. The cutover then checks its [`state`] like that of any other copy.
+/// Whether a stream without the [mark](staging::MARK) looks like a finished copy that has not been
+/// used since. The cutover then checks its [`state`] like that of any other copy.
 pub(crate) async fn is_finished(
     migration: &Migration,
     origin: &Stream,
@@ -311,7 +316,7 @@ pub(crate) async fn is_finished(
     copy: &StreamInfo,
 ) -> Result<bool> {
     let (state, name) = (&origin.info.state, target.name());
-    // Each bookmark may have taken a new sequence.
+    // The bookmark of each source (see `crate::sources`) may have taken a new sequence.
     let ends = state.last_seq..=state.last_seq + target.sources().count() as u64;
     // The two sides need not remove consumed messages at the same time.
     let may_shrink = target.expires_messages() || !target.has_limits_retention();

@@ -5,8 +5,8 @@
 //! for each operation, and selects the handle that its handler gets in place of the shard's
 //! [`Streams`]. The fields of a handle are private to this module.
 //!
-//! A handle also exists for an object that does not, because nats-server reports an invalid request
-//! body before a missing stream.
+//! A handler gets its handle even if the stream or consumer is missing, and fails only when it uses
+//! the handle. That is because nats-server reports an invalid request body before a missing stream.
 
 use std::ops::Range;
 
@@ -75,7 +75,7 @@ impl StreamHandle<'_> {
         Ok((stream.ok_or(STREAM_NOT_FOUND)?, self.core))
     }
 
-    /// The stream that the catalog has created for a restore.
+    /// The stream, even if it is incomplete because the catalog has created it for a restore.
     pub(crate) fn for_restore(&mut self) -> Result<(&mut Stream, &mut Core, &mut Jobs), ApiError> {
         Ok((self.stream.as_deref_mut().ok_or(UNAVAILABLE)?, self.core, self.jobs))
     }
@@ -134,7 +134,7 @@ impl ConsumerHandle<'_> {
         Ok((stream, core))
     }
 
-    /// The consumer.
+    /// The consumer, unless it or its stream is missing.
     pub(crate) fn get(&mut self) -> Result<(&mut Consumer, StreamRef<'_>, &mut Core), ApiError> {
         let (stream, core, slot) = self.parts()?;
         let parent = stream.log.stream_ref();
@@ -191,7 +191,8 @@ impl ConsumerHandle<'_> {
         Ok(())
     }
 
-    /// Queues a pull request, or responds with the status that rejects it.
+    /// Queues a pull request, or responds with the status that rejects it. Does nothing if the
+    /// consumer is missing.
     pub(crate) fn pull(&mut self, body: &[u8], reply: &[u8], bus: &mut GatedBus<'_>) {
         if let Ok((stream, core, slot)) = self.parts() {
             stream.pull(core, bus, slot, body, reply);

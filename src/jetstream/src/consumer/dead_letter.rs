@@ -12,7 +12,7 @@
 //!
 //! - Every attempt, by any leader, gives the copy the same `Nats-Msg-Id`, because the id consists of
 //!   committed state only. The target stream therefore stores it once.
-//! - No client can publish to the reply subject of a copy, or use it as its own
+//! - No client of Ringmesh can publish to the reply subject of a copy, or use it as its own
 //!   ([`Namespace::DeadLetterAck`]). That authenticates both the PubAck and the copy.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -38,15 +38,15 @@ use crate::stream::headers::{extend_headers, line, number};
 use crate::stream::log::MessageLog;
 use crate::time::SECOND;
 
-/// The copies of one consumer that may await their PubAck, and their size in bytes. The copy that
-/// reaches the size may exceed it.
+/// The most copies of one consumer that may await their PubAck, and their total size in bytes. The
+/// last copy may take the total above that size.
 const IN_FLIGHT_MAX: usize = 64;
 const IN_FLIGHT_BYTES_MAX: usize = 8 << 20;
 /// The time from the first attempt to the second. It doubles up to the maximum.
 const RETRY_MIN: u64 = SECOND;
 const RETRY_MAX: u64 = 30 * SECOND;
-/// The attempts after which an unanswered copy that exceeds `max_payload` counts as too large. It
-/// reaches any stream of the cluster, but a leaf node connection drops it without an error.
+/// The attempts after which an unanswered copy that exceeds `max_payload` counts as too large. Such
+/// a copy reaches any stream of the cluster, but a leaf node connection drops it without an error.
 const OVERSIZED_ATTEMPTS: u32 = 3;
 /// The shortest time between two warnings of one kind about one consumer.
 const WARNING_INTERVAL: u64 = 60 * SECOND;
@@ -79,9 +79,9 @@ impl Failure {
 struct Letter {
     failure: Failure,
     attempts: u32,
-    /// The monotonic time of the next attempt.
+    /// The monotonic time of the next attempt, at which an attempt in flight also times out.
     due: u64,
-    /// An attempt has failed.
+    /// Whether an attempt has failed, so that the letter counts in the `blocked` metric.
     is_blocked: bool,
 }
 
@@ -89,7 +89,7 @@ struct Letter {
 #[derive(Debug)]
 pub(super) struct DeadLetters {
     letters: BTreeMap<u64, Letter>,
-    /// The time of the next attempt and the sequence.
+    /// The due time and sequence of each message that waits for its next attempt.
     queue: BTreeSet<(u64, u64)>,
     /// The size of each copy that awaits its PubAck, by sequence.
     in_flight: BTreeMap<u64, usize>,
@@ -182,7 +182,8 @@ impl DeadLetters {
         has_room.then_some(*seq)
     }
 
-    /// When a copy times out or is retried next. An overdue attempt waits for an event instead.
+    /// When a copy times out or is retried next. An attempt that is already due has no deadline:
+    /// it waits for room, a commit or a read, which wakes the consumer.
     pub(super) fn next_deadline(&self, now: u64) -> Option<u64> {
         let timeouts = self.in_flight.keys().map(|seq| self.letters[seq].due);
         timeouts.chain(self.queue.first().map(|(due, _)| *due)).filter(|due| *due > now).min()
@@ -264,7 +265,7 @@ struct PubAck {
 /// error concerns the stream, and would refuse the next copy too.
 fn is_about_size(error: &ApiError) -> bool {
     [MESSAGE_TOO_LARGE.err_code, HEADERS_TOO_LARGE.err_code].contains(&error.err_code)
-        // These two share their codes with other errors.
+        // The record size and subject length errors share their codes with unrelated errors.
         || error.description == "message too large"
         || error.description.starts_with("message subject ")
 }
@@ -372,7 +373,7 @@ impl Consumer {
         let mut text = printable(text);
         let permit = &self.dead_letters_mut().permit;
         if !permit.allows(permit.amount() + FAILURE_BYTES + text.len()) {
-            // The failure cannot be refused, but its text can.
+            // The account's quota is spent. The failure must be recorded, so only its text is lost.
             text.clear();
         }
         self.record(core, Change::Failed { seq, at: core.date(), term: Some(&text) });
@@ -397,8 +398,8 @@ impl Consumer {
 }
 
 impl Consumer {
-    /// Subscribes to the PubAcks of a consumer's copies, if it has any use for them. Doing so before
-    /// the first failure lets the interest reach the other shards and servers in time.
+    /// Subscribes to the PubAcks of copies, if the consumer has the option or has had failures.
+    /// Subscribing before the first failure gives the interest time to spread.
     pub(crate) fn open_dead_letters(
         &mut self,
         core: &mut Core,
@@ -495,7 +496,8 @@ impl Consumer {
         let hops = headers::value(block, HOPS.as_bytes()).and_then(number).unwrap_or(0);
         let failure = self.dead_letters_mut().letters[&seq].failure.clone();
         let Some(prefix) = self.options.dead_letter.as_ref().filter(|_| hops < HOPS_MAX) else {
-            // The failure has the effect that it would have had without the option.
+            // The option was removed, or the message has too many hops. The failure has the effect
+            // that it would have had without the option.
             if failure.term.is_some() {
                 self.mark_acked(seq);
                 self.log_removed(core, seq);
@@ -539,8 +541,8 @@ impl Consumer {
 }
 
 impl Consumers {
-    /// Handles the reply to a copy. A nats-server lets its clients reply too, so anything but a
-    /// PubAck is ignored. Returns the message that now counts as acknowledged.
+    /// Handles the reply to a copy. Clients of a nats-server can publish to the reply subject, so
+    /// anything but a PubAck is ignored. Returns the message that now counts as acknowledged.
     pub(crate) fn on_dead_letter_reply(
         &mut self,
         core: &mut Core,

@@ -21,9 +21,10 @@ use crate::stream::config::{LEVEL, Storage};
 use crate::stream::messages::{Messages, stored_bytes};
 use crate::stream::table::Key;
 
-/// The stream problems that one shard reports.
+/// The most problems that one shard reports.
 const PROBLEMS_MAX: usize = 100;
 
+/// This shard's totals, with the details and health checks that `request` selects.
 pub(super) fn report(
     request: &JetStreamRequest,
     replicas: &Replicas,
@@ -94,6 +95,7 @@ pub(super) fn page(
     report
 }
 
+/// A report with the server's settings and the state of the metadata group, and no totals.
 pub(super) fn settings(ctx: &Context) -> JetStreamReport {
     let options = ctx.options();
     JetStreamReport {
@@ -101,7 +103,7 @@ pub(super) fn settings(ctx: &Context) -> JetStreamReport {
         format_level: ctx.node.format_level(),
         supported_format_level: ctx.supported_format_level,
         max_memory: options.max_memory,
-        // Clients decode it as a signed integer.
+        // Clients decode this limit as a signed integer.
         max_storage: options.max_storage.min(i64::MAX.unsigned_abs()),
         max_ha_assets: options.max_ha_assets as u64,
         default_max_consumers: options.stream_limits.default_max_consumers as u64,
@@ -114,6 +116,7 @@ pub(super) fn settings(ctx: &Context) -> JetStreamReport {
     }
 }
 
+/// Adds the number of accounts and of their API requests, and an entry for each requested account.
 pub(super) fn add_accounts(
     report: &mut JetStreamReport,
     request: &JetStreamRequest,
@@ -146,6 +149,7 @@ pub(super) fn storage_of(assignment: &Assignment) -> Storage {
     if assignment.spec.durable { Storage::File } else { Storage::Memory }
 }
 
+/// Adds one replica to the totals, and to its account's entry if the report has one.
 pub(super) fn add_totals(
     report: &mut JetStreamReport,
     assignment: &Assignment,
@@ -176,6 +180,7 @@ pub(super) fn add_totals(
     }
 }
 
+/// Describes one stream in its account's entry, if the report has one.
 fn add_details(
     report: &mut JetStreamReport,
     request: &JetStreamRequest,
@@ -277,7 +282,7 @@ fn follower_detail(
     Some(detail)
 }
 
-/// Why the disk or the membership of this server is not in order.
+/// Why this server's disk or its membership of the cluster is unhealthy.
 fn server_problem(ctx: &mut Context) -> Option<String> {
     match ctx.node.store().health() {
         Health::Full => return Some("JetStream storage is full".into()),
@@ -296,6 +301,7 @@ fn server_problem(ctx: &mut Context) -> Option<String> {
     })
 }
 
+/// Why a replica is unhealthy, as text that follows the stream's name.
 fn stream_problem(
     assignment: &Assignment,
     request: &JetStreamRequest,
@@ -311,7 +317,8 @@ fn stream_problem(
     if let Some(record) = assignment.conflicts().next() {
         return Some(Unhealthy::TwoHistories(record.server.clone()).to_string());
     }
-    // A loss is permanent. It must not fail the server's probes, which would restart it forever.
+    // A loss is permanent, so only a check that names an account reports it. Failing the server's
+    // own probes would get the server restarted forever.
     if request.account.is_empty() {
         return None;
     }
@@ -330,7 +337,8 @@ fn stream_problem(
     }
 }
 
-/// Any shard may find the consumer missing, but only the first has the catalog.
+/// The requested account, stream or consumer that does not exist. Only shard 0 checks the stream,
+/// because it has the catalog, and only the shard that hosts the stream checks the consumer.
 fn missing_asset(request: &JetStreamRequest, ctx: &Context) -> Option<MissingAsset> {
     let JetStreamRequest { account, stream, consumer, .. } = request;
     if account.is_empty() {

@@ -88,9 +88,9 @@ pub(crate) struct Stream {
     pub(crate) intake: Intake,
     pub(crate) inputs: Inputs,
     pub(crate) view: View,
-    /// Covers the definition in the account's quota.
+    /// Charges the size of the definition to the account's metadata quota.
     permit: Permit,
-    /// Subscriptions to the stream's subjects, and to requests for it.
+    /// The subscriptions to the stream's subjects and to its direct gets.
     subscriptions: Vec<SubscriptionId>,
     /// The [`fence`] group in which the leader of a replicated stream subscribes to its subjects.
     fence: Option<NameBuf>,
@@ -139,7 +139,7 @@ pub(crate) enum Role {
     Leader,
     /// The shard leads a replicated stream, and [`fence`]s off publishes routed before its election.
     FencedLeader,
-    /// It serves direct gets from its replica, and changes nothing.
+    /// The shard serves direct gets from its replica, and changes nothing.
     Reader,
 }
 
@@ -159,7 +159,7 @@ pub(crate) fn direct_get_subjects(name: &str) -> [String; 2] {
 
 /// How long a new stream waits for the restore request that it was created for.
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a replicated stream delivers nothing after it has found corrupt messages: 100 ms.
+/// How long a replicated stream delivers nothing after finding corrupt messages, in nanoseconds.
 const LOSS_PAUSE: u64 = 100_000_000;
 
 impl Stream {
@@ -257,7 +257,7 @@ impl Stream {
         let has_new_subject_limit = before.max_msgs_per_subject != config.max_msgs_per_subject;
         let has_new_retention = before.retention != config.retention;
         let has_new_replica_count = before.num_replicas != config.num_replicas;
-        // Publishers cannot store a TTL while they are disabled, but mirrors and sources can.
+        // While TTLs are disabled, only mirrors and sources can store messages that have one.
         let has_new_ttls = config.allow_msg_ttl
             && !before.allow_msg_ttl
             && (before.mirror.is_some() || !before.sources.is_empty());
@@ -302,6 +302,7 @@ impl Stream {
         commits.is_replicated |= core.options.is_replicated && config.num_replicas > 1;
     }
 
+    /// Whether the stream may serve: no restore is pending, and its account is not disabled.
     fn may_open(&self, core: &Core) -> bool {
         self.log.is_complete && !core.ledger.is_disabled(self.log.account)
     }
@@ -365,6 +366,7 @@ impl Stream {
                 self.subscriptions.extend(bus.subscribe(account, &subject, queue, DIRECT_ID));
             }
         }
+        // The old subscriptions go last, so that the interest in unchanged subjects has no gap.
         before.into_iter().for_each(|id| bus.unsubscribe(id));
     }
 
@@ -389,6 +391,7 @@ impl Stream {
             strip_forged_hops(&mut incoming);
         }
         if let Some(traced) = incoming.traced {
+            // The dry run returns the message without its trace, so this recurses only once.
             let target = &mut self.appender();
             if let Some(incoming) =
                 trace::dry_run(core, bus, target, incoming, traced.is_trace_only)
@@ -431,8 +434,8 @@ impl Stream {
             self.log.charge_bytes(core);
             self.runner().recount_all(core);
             if self.log.config.num_replicas > 1 {
-                // The group is about to stop this leader and repair it. Mirrors and ordered
-                // consumers would never return to what they skip until then.
+                // The group is about to stop this leader and repair it. Deliveries pause, because
+                // mirrors and ordered consumers would skip the lost messages and never return.
                 for consumer in self.consumers.iter_mut() {
                     consumer.delayed_until = consumer.delayed_until.max(core.now + LOSS_PAUSE);
                 }

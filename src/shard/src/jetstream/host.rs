@@ -5,7 +5,8 @@
 //! send. Messages that JetStream publishes to itself are handled in the next turn.
 //!
 //! A connection pays for JetStream's work when its message is queued, so a turn reads no more than
-//! JetStream can handle within the shard's budget. An idle JetStream is not run at all.
+//! JetStream can handle within the shard's budget. An idle JetStream runs only for its timers,
+//! and every `OVERDUE_AFTER` while the shard is awake anyway.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -38,18 +39,18 @@ pub(crate) struct JetStreamHost {
     inbox: Inbox,
     /// Rejections are not logged again before this time.
     quiet_until: Time,
-    /// What JetStream has asked for after its last run.
+    /// When JetStream must run next, even without input.
     schedule: Schedule,
     /// The start of the last turn in which JetStream ran.
     ran_at: Time,
     /// Packets from other shards.
     packets: Vec<Bytes>,
-    /// The shards that have not passed each barrier yet.
+    /// By barrier number, how many shards have not passed that barrier yet.
     barriers: BTreeMap<u32, usize>,
     phase: Phase,
     /// The servers whose routes are marked as silent.
     offline_servers: Vec<String>,
-    /// Kept for a JetStream that a reload starts.
+    /// The ring's registered buffers, kept in case a reload enables JetStream.
     registered_pool: Option<ring::RegisteredPool>,
 }
 
@@ -73,8 +74,9 @@ pub type JetStreamOpener = Box<dyn FnOnce(&str, Clocks) -> JetStream + Send>;
 enum Phase {
     /// JetStream is loading its streams.
     Recovering,
-    /// The other shards are learning the streams' interest.
+    /// The other shards and the routes are learning the streams' interest.
     Announcing,
+    /// JetStream is serving, or has stopped its streams and waits to be closed.
     Running,
     /// JetStream transfers its leaderships until the deadline, and then calls back.
     Resigning(Time, Box<dyn FnOnce(()) + Send>),
@@ -87,18 +89,20 @@ enum Phase {
 
 /// The token index of JetStream's barriers, which no connection has.
 pub(crate) const BARRIER: u32 = u32::MAX - 1;
-/// The barrier that ends the startup.
+/// The number of the barrier that ends the startup.
 const STARTUP_BARRIER: u32 = 1 << 23;
 /// How long a shutdown waits for leadership transfers.
 const RESIGN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The interval of replication's heartbeats.
+/// The longest time that an awake shard goes without running JetStream. It is the interval of
+/// replication's heartbeats.
 const OVERDUE_AFTER: Duration = Duration::from_millis(100);
 
 /// The shortest interval between two warnings about rejected messages.
 const WARNING_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Whether a message can cause an advisory that names its client. Pulls and direct gets cannot.
+/// Whether a message can cause an advisory that names its client. Any API request can, except
+/// pulls and direct gets.
 fn is_audited(subject: &[u8]) -> bool {
     let call = subject.strip_prefix(b"$JS.API.");
     call.is_some_and(|call| {
@@ -106,8 +110,8 @@ fn is_audited(subject: &[u8]) -> bool {
     })
 }
 
-/// Whether an account's messages stay queued. A small request can have a large response, so they
-/// also wait while the responses and deliveries of the account fill a route.
+/// Whether an account's messages must stay queued: JetStream cannot take them now, or the account's
+/// responses and deliveries fill a route. A small request could add a large response to that route.
 fn is_blocked(jetstream: &JetStream, full_routes: &FullRoutes, account: AccountId) -> bool {
     jetstream.is_blocked(account) || full_routes.contains(account)
 }
@@ -203,6 +207,7 @@ impl Engine {
         self.jetstream_host.jetstream = Some(Box::new(jetstream));
         self.jetstream_host.phase = Phase::Recovering;
         self.jetstream_host.schedule = Schedule::Busy;
+        // The router records new subscriptions only after the first call.
         self.router.take_new_interest(|_, _| {});
         if let Some(options) = &self.options.jetstream {
             self.jetstream_host.inbox = Inbox::new(options.inbox_limits);
@@ -210,7 +215,7 @@ impl Engine {
         self.update_jetstream_accounts();
     }
 
-    /// Starts JetStream on a running shard, after the options that enable it.
+    /// Starts JetStream on a running shard. The reloaded options must have been applied before.
     pub(crate) fn enable_jetstream(&mut self, open: JetStreamOpener) {
         let mut jetstream = open(&self.options.cluster_name, self.clocks());
         if let Some(pool) = &self.jetstream_host.registered_pool {
@@ -267,8 +272,8 @@ impl Engine {
         Some(Box::new(Requester { permissions: None, ..self.requester(slot, message.account)? }))
     }
 
-    /// Queues a message of another account. Its publisher is not throttled, or an importer could
-    /// stall the exporter.
+    /// Queues a message that has crossed an import. Its publisher is not throttled, because an
+    /// importer could otherwise stall the exporter.
     pub(crate) fn enqueue_imported(&mut self, message: Delivered) {
         self.router.work += work::stream_message(message.body.len());
         self.jetstream_host.inbox.push(message, Ingress::Shared);
@@ -290,6 +295,7 @@ impl Engine {
         }
     }
 
+    /// Responds to the messages that a full inbox has rejected, and logs a rate-limited warning.
     fn respond_to_rejected(&mut self, jetstream: &mut JetStream) {
         for message in self.jetstream_host.inbox.take_rejected() {
             if self.jetstream_host.quiet_until <= self.now {
@@ -327,7 +333,8 @@ impl Engine {
         self.with_jetstream(|jetstream, _| jetstream.resign());
     }
 
-    /// Resigns, stops all streams and calls back.
+    /// Transfers this shard's leaderships for up to [`RESIGN_TIMEOUT`], then stops all streams and
+    /// calls `done`.
     pub(crate) fn stop_jetstream(&mut self, done: Box<dyn FnOnce(()) + Send>) {
         if self.jetstream_host.jetstream.is_none() {
             return done(());
@@ -367,7 +374,8 @@ impl Engine {
         };
     }
 
-    /// Starts a barrier behind this shard's interest changes, through all shards and their routes.
+    /// Starts a barrier that completes once all shards and their routes have applied this shard's
+    /// interest changes so far.
     fn start_barrier(&mut self, number: u32) {
         let token = Token::new(BARRIER, number);
         self.jetstream_host.barriers.insert(number, self.mail.shards());
@@ -426,6 +434,7 @@ impl Engine {
         jetstream.end_turn(self);
         self.update_backlogs(jetstream);
         self.mark_silent_routes(jetstream.offline_servers());
+        // Discard the remaining work, so that the next message or connection does not pay for it.
         jetstream.take_visits();
         work::take_incurred();
         self.enqueue_forwarded(jetstream);
@@ -465,13 +474,15 @@ impl Engine {
         }
     }
 
-    /// Each forwarding server bounds its requests per account, so they need no throttling.
+    /// Queues the requests that were forwarded to this shard. Each forwarding server bounds its
+    /// requests per account, so they need no throttling.
     fn enqueue_forwarded(&mut self, jetstream: &mut JetStream) {
         for message in jetstream.take_forwarded() {
             self.jetstream_host.inbox.push(message, Ingress::Local);
         }
     }
 
+    /// Passes queued messages to JetStream until the turn's budget is spent.
     fn serve_inbox(&mut self, jetstream: &mut JetStream) {
         // Connections have paid the usual cost of their messages, so only further work counts. A
         // backlog therefore drains faster than it can grow, unless its requests are expensive.
@@ -492,7 +503,7 @@ impl Engine {
         self.jetstream_host.inbox.end_quantum();
     }
 
-    /// Tells the inbox what waits in the streams, and resumes the publishers that may continue.
+    /// Passes JetStream's backlogs to the inbox, and resumes the publishers that may continue.
     fn update_backlogs(&mut self, jetstream: &JetStream) {
         self.jetstream_host.inbox.set_backlogs(jetstream.backlogs());
         for publisher in self.jetstream_host.inbox.take_released() {

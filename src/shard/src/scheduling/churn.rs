@@ -1,14 +1,15 @@
 //! Paces the opening and closing of connections.
 //!
-//! Greeting a connection, handling its CONNECT and closing its socket each cost about a hundred
-//! messages, mostly in the kernel. When a thousand clients come or go at once, these steps are spread
-//! over many turns, so that established connections are served in between.
+//! Greeting a connection, handling its CONNECT and closing its socket each cost as much as about a
+//! hundred messages, mostly in the kernel. When a thousand clients come or go at once, these steps
+//! are spread over many turns, so that established connections are served in between.
 //!
 //! A CONNECT overtakes the sockets that wait to be greeted or closed. Its authentication timeout
 //! runs from its greeting, so it would otherwise expire behind the rest of a large storm.
 //!
-//! Invariant: CONNECTs keep their order, and so do the other steps, of which every turn allows at
-//! least one. A waiting step holds a file descriptor, which bounds their number.
+//! Invariants: CONNECTs keep their order, and so do the other steps. A turn that runs waiting steps
+//! greets or closes at least one socket, if any waits. Each waiting step belongs to a file
+//! descriptor, so the limit on open files bounds the queues.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -20,25 +21,23 @@ use routing::mailbox::ListenerKind;
 /// A step in the life of a connection.
 pub(crate) enum Step {
     /// Starts the session of an accepted socket.
-    Adopt {
-        socket: OwnedSocket,
-        peer: SocketAddr,
-        kind: ListenerKind,
-    },
+    Adopt { socket: OwnedSocket, peer: SocketAddr, kind: ListenerKind },
     /// Reads the buffered input of a session that has not sent CONNECT before.
     Connect(Token),
+    /// Closes a socket.
     Close(OwnedSocket),
 }
 
 /// The steps that wait for a later turn.
 #[derive(Default)]
 pub(crate) struct Churn {
+    /// The sessions whose CONNECT waits to be read.
     connects: VecDeque<Step>,
     /// The sockets to greet or close.
     sockets: VecDeque<Step>,
     /// The steps that this turn still allows.
     left: u64,
-    /// This turn has run a waiting step.
+    /// Whether this turn has run a waiting step.
     has_stepped: bool,
 }
 
@@ -72,7 +71,8 @@ impl Churn {
     /// Removes the next step, if this turn allows one more.
     pub(super) fn next_step(&mut self) -> Option<Step> {
         let left = self.left.checked_sub(1)?;
-        // A turn begins with a socket, or clients that never send CONNECT could keep out all others.
+        // The first step of a turn greets or closes a socket. Otherwise clients that keep sending
+        // input without a CONNECT could keep all new connections out.
         let step = if self.has_stepped {
             self.connects.pop_front().or_else(|| self.sockets.pop_front())?
         } else {

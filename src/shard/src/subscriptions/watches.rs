@@ -18,15 +18,16 @@ use crate::Engine;
 
 /// How long a reply subject is watched.
 const LIFETIME: Duration = Duration::from_secs(5);
-/// The watches of one account. The balancer asks again for those that are refused.
+/// The most watches of one account on a shard. If one is refused, the balancer asks again with a
+/// later request.
 const PER_ACCOUNT_MAX: usize = 256;
 
 /// The watches of one shard.
 #[derive(Default)]
 pub(crate) struct Watches {
-    /// In the order of their ends.
+    /// The expiry, account and subscription of each watch, earliest expiry first.
     open: VecDeque<(Time, AccountId, SubscriptionId)>,
-    /// The entries of `open` by account.
+    /// The number of open watches of each account.
     counts: BTreeMap<AccountId, usize>,
 }
 
@@ -57,8 +58,8 @@ impl Watches {
 }
 
 impl Engine {
-    /// Starts and ends watches. The interest must leave in the turn of its request, or the response
-    /// would overtake it.
+    /// Ends expired watches, and starts those that the balancer has asked for. This must run before
+    /// the turn's interest is sent, or a response could be routed before its watch is known.
     #[inline]
     pub(crate) fn update_watches(&mut self) {
         while let Some(id) = self.watches.pop_ended(self.now) {
