@@ -15,7 +15,7 @@
 //! | `likeness` | whether slow responses look like the others |
 //! | `policy` | what is normal for a group, and which candidate gets a request |
 //! | `services` | the groups, and their statistics for monitoring |
-//! | `silence` | whether a group responds at all |
+//! | `suspension` | stops tracking a group that responds to nothing |
 //!
 //! # Invariants
 //!
@@ -29,7 +29,7 @@ mod load;
 mod policy;
 mod requests;
 mod services;
-mod silence;
+mod suspension;
 #[cfg(test)]
 mod tests;
 
@@ -195,7 +195,7 @@ impl Balancer {
         }
         // A group that spans several filters keeps its norm with the first.
         let service = self.loads[self.entries.first()?.load].service;
-        let is_heard = self.services.norm_mut(service).silence.admits(request.now);
+        let is_heard = self.services.norm_mut(service).suspension.admits(request.now);
         if !is_heard || !self.admits(request, service) {
             return None;
         }
@@ -313,7 +313,7 @@ impl Balancer {
             if load.is_measured {
                 services.count_response(load.service, latency, is_error);
             }
-            services.norm_mut(load.service).silence.end();
+            services.norm_mut(load.service).suspension.end();
             release(loads, services, &record);
         }
     }

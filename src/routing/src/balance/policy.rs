@@ -12,7 +12,7 @@ use slab::Slab;
 
 use super::likeness::Likeness;
 use super::load::{Load, STRIDE_MAX};
-use super::silence::Silence;
+use super::suspension::Suspension;
 
 const MILLISECOND: u64 = 1_000_000;
 const SECOND: u64 = 1000 * MILLISECOND;
@@ -153,7 +153,7 @@ pub(super) struct Norm {
     is_overloaded: bool,
     choices: u32,
     reviewed_at: Time,
-    pub(super) silence: Silence,
+    pub(super) suspension: Suspension,
 }
 
 impl Norm {

@@ -115,7 +115,7 @@ fn a_group_that_never_responds_leaves_the_records_to_others() {
     let mut balancer = Balancer::new(7);
     let mut fill = |number| send(&mut balancer, (GLOBAL, 0), &format!("inbox.{number}"), 0);
     let tracked = (0..RECORDS_MAX).filter(|number| fill(*number)).count();
-    assert_eq!(tracked, super::silence::STREAK_MAX as usize);
+    assert_eq!(tracked, super::suspension::STREAK_MAX as usize);
     assert!(send(&mut balancer, (GLOBAL, 1), "other", 0));
     respond(&mut balancer, GLOBAL, "inbox.0", 1);
     assert!(send(&mut balancer, (GLOBAL, 0), "next", 1), "a response ends the suspension");

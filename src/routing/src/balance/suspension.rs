@@ -10,25 +10,25 @@ use ring::Time;
 /// The requests without any response after which tracking is suspended.
 pub(super) const STREAK_MAX: u32 = 4096;
 /// How long it stays suspended, unless a response arrives.
-const SUSPENSION: Duration = Duration::from_millis(500);
+const DURATION: Duration = Duration::from_millis(500);
 
 /// The requests that a group has got since its last response.
 #[derive(Debug, Default)]
-pub(super) struct Silence {
+pub(super) struct Suspension {
     streak: u32,
-    suspended_until: Time,
+    ends_at: Time,
 }
 
-impl Silence {
+impl Suspension {
     /// Counts a request. Returns whether to track it.
     #[inline]
     pub(super) fn admits(&mut self, now: Time) -> bool {
-        if now < self.suspended_until {
+        if now < self.ends_at {
             return false;
         }
         self.streak += 1;
         if self.streak == STREAK_MAX {
-            *self = Self { streak: 0, suspended_until: now + SUSPENSION };
+            *self = Self { streak: 0, ends_at: now + DURATION };
         }
         true
     }
