@@ -31,11 +31,6 @@ const DIFFERENCES: &[Difference] = &[
                will_extend or no_extend",
     },
     Difference {
-        path: "jetstream.key|ek|encryption_key",
-        applies: always,
-        text: "an encrypted store of nats-server cannot be imported: move its streams with backups",
-    },
-    Difference {
         path: "jetstream.sync_interval|sync",
         applies: |_, node| !text_of(node).eq_ignore_ascii_case("always"),
         text: "only streams with one replica acknowledge writes before they are synced: remove the \
