@@ -159,7 +159,10 @@ fn normalize(value: &mut Value) {
                 if name == "sources"
                     && let Value::Array(sources) = &mut field
                 {
-                    sources.iter_mut().filter(|it| it.is_null()).for_each(|it| *it = json!({}));
+                    sources
+                        .iter_mut()
+                        .filter(|source| source.is_null())
+                        .for_each(|source| *source = json!({}));
                 }
                 if name != "metadata" {
                     normalize(&mut field);

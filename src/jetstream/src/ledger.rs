@@ -172,7 +172,10 @@ impl Ledger {
 
     /// The account's tiered limits, if it has any.
     pub(crate) fn tiers(&self, account: AccountId) -> Option<&Tiers> {
-        self.accounts.get(account.index()).map(|usage| &usage.tiers).filter(|it| !it.is_empty())
+        self.accounts
+            .get(account.index())
+            .map(|usage| &usage.tiers)
+            .filter(|tiers| !tiers.is_empty())
     }
 
     /// The limits that apply to a stream with this configuration.
@@ -195,7 +198,8 @@ impl Ledger {
         stream: &StreamConfig,
         consumer: &ConsumerConfig,
     ) -> i64 {
-        let has_own = self.tiers(account).is_some_and(|it| it.contains_key(&consumer.num_replicas));
+        let has_own =
+            self.tiers(account).is_some_and(|tiers| tiers.contains_key(&consumer.num_replicas));
         if has_own { consumer.num_replicas } else { stream.num_replicas }
     }
 
@@ -223,7 +227,7 @@ impl Ledger {
     /// An account's bytes in the streams that this shard leads.
     pub(crate) fn own(&self, account: AccountId) -> Table {
         let usage = self.accounts.get(account.index());
-        usage.map(|it| it.used.map(|tier| tier.map(|share| share.bytes))).unwrap_or_default()
+        usage.map(|usage| usage.used.map(|tier| tier.map(|share| share.bytes))).unwrap_or_default()
     }
 
     /// An account's bytes in the streams that this server leads, except those that their former
@@ -261,11 +265,12 @@ impl Ledger {
 
     /// Counts in full the streams that no former leader reports any more.
     pub(crate) fn end_handovers(&mut self, now: u64) {
-        while self.handovers.front().is_some_and(|it| it.ends_at <= now)
-            && let Some(it) = self.handovers.pop_front()
+        while self.handovers.front().is_some_and(|handover| handover.ends_at <= now)
+            && let Some(handover) = self.handovers.pop_front()
         {
-            let inherited = &self.of(it.account).shared.inherited;
-            inherited[it.replicas][it.storage as usize].fetch_sub(it.bytes, Ordering::Relaxed);
+            let inherited = &self.of(handover.account).shared.inherited;
+            inherited[handover.replicas][handover.storage as usize]
+                .fetch_sub(handover.bytes, Ordering::Relaxed);
         }
     }
 
@@ -281,7 +286,7 @@ impl Ledger {
             .accounts
             .get(account.index())
             .into_iter()
-            .flat_map(|it| it.shared.remote.as_flattened());
+            .flat_map(|usage| usage.shared.remote.as_flattened());
         cells
             .zip(bytes.as_flattened())
             .for_each(|(cell, bytes)| cell.store(*bytes, Ordering::Relaxed));
@@ -434,8 +439,8 @@ impl Ledger {
             return Ok(());
         };
         let wanted = if usage.tiers.is_empty() {
-            let tiers =
-                (1..=REPLICAS_MAX).map(|it| usage.used(it, storage).saturating_mul(it as u64));
+            let tiers = (1..=REPLICAS_MAX)
+                .map(|replicas| usage.used(replicas, storage).saturating_mul(replicas as u64));
             tiers.fold(more * copies as u64, u64::saturating_add)
         } else {
             usage.used(copies, storage).saturating_add(more)

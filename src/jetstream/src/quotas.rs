@@ -104,7 +104,7 @@ impl Quotas {
     }
 
     pub(crate) fn used(&self, account: AccountId, resource: Resource) -> usize {
-        self.accounts.get(account.index()).map_or(0, |it| it[resource as usize].get())
+        self.accounts.get(account.index()).map_or(0, |counts| counts[resource as usize].get())
     }
 
     /// Takes `amount` of a resource, or returns `None` if that would exceed the limit.

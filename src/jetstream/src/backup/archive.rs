@@ -92,9 +92,9 @@ impl ConsumerState {
     pub(crate) fn is_valid(&self) -> bool {
         let cursors = [self.delivered, self.ack_floor];
         let mut seqs = self.pending.keys().chain(self.redelivered.keys());
-        cursors.iter().all(|it| it.stream_seq.max(it.consumer_seq) < SEQUENCE_MAX)
+        cursors.iter().all(|cursor| cursor.stream_seq.max(cursor.consumer_seq) < SEQUENCE_MAX)
             && seqs.all(|seq| (1..SEQUENCE_MAX).contains(seq))
-            && self.pending.values().all(|it| it.sequence < SEQUENCE_MAX)
+            && self.pending.values().all(|pending| pending.sequence < SEQUENCE_MAX)
     }
 
     /// Estimates the bytes that a consumer needs to track these deliveries.
@@ -133,8 +133,10 @@ impl From<ConsumerState> for Progress {
     fn from(state: ConsumerState) -> Self {
         let is_open = |seq: &u64| state.pending.contains_key(seq);
         let exhausted = state.redelivered.keys().copied().filter(|seq| !is_open(seq)).collect();
-        let pending =
-            state.pending.iter().map(|(seq, it)| (*seq, it.sequence.max(1), it.timestamp));
+        let pending = state
+            .pending
+            .iter()
+            .map(|(seq, pending)| (*seq, pending.sequence.max(1), pending.timestamp));
         let deliveries = state.redelivered.iter();
         Self {
             next: state.delivered.stream_seq.saturating_add(1),
@@ -277,7 +279,9 @@ fn entry(
         return Ok(Entry::Message(StoredMessage { seq, time, subject, header_len, body }));
     }
     if name == STATE {
-        return serde_json::from_slice(body).map(Entry::State).map_err(|it| bad("state.json", it));
+        return serde_json::from_slice(body)
+            .map(Entry::State)
+            .map_err(|error| bad("state.json", error));
     }
     let name = String::from_utf8_lossy(name);
     let Some(name) = name.strip_prefix(CONSUMERS) else {

@@ -178,7 +178,7 @@ impl ConsumerConfig {
     pub(crate) fn memory_size(&self) -> usize {
         const TRIE_NODE_BYTES: usize = 80;
         let filters = std::iter::once(&self.filter_subject).chain(&self.filter_subjects);
-        let tokens: usize = filters.map(|it| subject::token_count(it.as_bytes())).sum();
+        let tokens: usize = filters.map(|filter| subject::token_count(filter.as_bytes())).sum();
         metadata_size(self) + tokens * TRIE_NODE_BYTES
     }
 

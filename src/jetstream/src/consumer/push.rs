@@ -46,7 +46,12 @@ impl Unbound {
         account: AccountId,
         subject: &[u8],
     ) -> impl Iterator<Item = Slots> {
-        self.0.get(&account).and_then(|it| it.get(subject)).into_iter().flatten().copied()
+        self.0
+            .get(&account)
+            .and_then(|subjects| subjects.get(subject))
+            .into_iter()
+            .flatten()
+            .copied()
     }
 
     pub(crate) fn all(&self) -> impl Iterator<Item = Slots> {

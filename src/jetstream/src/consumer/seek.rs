@@ -100,7 +100,8 @@ impl Seek {
                 Goal::Count(count) => {
                     *count +=
                         messages.count_of(subject, state, consumer.undelivered_from(subject))?;
-                    self.first = Some(self.first.map_or(state.first, |it| it.min(state.first)));
+                    self.first =
+                        Some(self.first.map_or(state.first, |first| first.min(state.first)));
                 }
                 Goal::Last(last) => *last = Some(state.last).max(*last),
                 Goal::LastPerSubject => {

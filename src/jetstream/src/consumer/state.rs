@@ -284,14 +284,14 @@ impl Consumer {
 
     /// Applies a new `ack_wait` or `backoff` to the messages in flight. NAK delays are kept.
     pub(super) fn recompute_deadlines(&mut self) {
-        let waiting = self.pending.iter().filter(|(_, it)| !it.is_delayed);
-        let waiting: Vec<_> = waiting.map(|(seq, it)| (*seq, it.since)).collect();
+        let waiting = self.pending.iter().filter(|(_, pending)| !pending.is_delayed);
+        let waiting: Vec<_> = waiting.map(|(seq, pending)| (*seq, pending.since)).collect();
         waiting.into_iter().for_each(|(seq, since)| self.start_ack_wait(seq, since));
     }
 
     /// Queues all unacknowledged messages for redelivery, except those with a NAK delay.
     pub(crate) fn redeliver_pending(&mut self) {
-        let waiting = self.pending.iter().filter(|(_, it)| !it.is_delayed);
+        let waiting = self.pending.iter().filter(|(_, pending)| !pending.is_delayed);
         let waiting: Vec<u64> = waiting.map(|(seq, _)| *seq).collect();
         waiting
             .into_iter()
@@ -428,7 +428,7 @@ impl Consumer {
 
     /// Takes a checkpoint.
     pub(crate) fn progress(&self, clocks: Clocks) -> Progress {
-        let delayed = self.pending.iter().filter(|(_, it)| it.is_delayed);
+        let delayed = self.pending.iter().filter(|(_, pending)| pending.is_delayed);
         let pending = self.pending.iter();
         let mut progress = Progress {
             next: self.next,

@@ -104,10 +104,10 @@ impl Source {
             return format!("{name} {} >", or_all(&self.filter_subject));
         }
         let all = |part: fn(&SubjectTransform) -> &str| {
-            let parts = self.subject_transforms.iter().map(|it| or_all(part(it)));
+            let parts = self.subject_transforms.iter().map(|transform| or_all(part(transform)));
             parts.collect::<Vec<_>>().join("\x0c")
         };
-        format!("{name} {} {}", all(|it| &it.src), all(|it| &it.dest))
+        format!("{name} {} {}", all(|transform| &transform.src), all(|transform| &transform.dest))
     }
 
     /// The subject filters; empty for all subjects.
@@ -222,7 +222,10 @@ impl StreamConfig {
             (self.allow_atomic, MIRROR_ATOMIC),
             (self.allow_batched, MIRROR_BATCHED),
             (self.allow_msg_schedules, MIRROR_SCHEDULES),
-            (mirror.consumer.as_ref().is_some_and(|it| !it.is_valid(mirror)), MIRROR_CONSUMER),
+            (
+                mirror.consumer.as_ref().is_some_and(|consumer| !consumer.is_valid(mirror)),
+                MIRROR_CONSUMER,
+            ),
             (
                 !mirror.filter_subject.is_empty() && !mirror.subject_transforms.is_empty(),
                 MIRROR_FILTERS,
@@ -281,7 +284,8 @@ impl StreamConfig {
     /// Validates the external API and deliver prefixes.
     fn check_prefixes(&self, find: Lookup<'_>) -> Result<(), ApiError> {
         let budget = Budget::new();
-        for External { deliver, .. } in self.origins().filter_map(|it| it.external.as_ref()) {
+        for External { deliver, .. } in self.origins().filter_map(|origin| origin.external.as_ref())
+        {
             if deliver.is_empty() {
                 continue;
             }
@@ -290,8 +294,10 @@ impl StreamConfig {
                     format!("stream external delivery prefix {deliver} must not contain wildcards");
                 return Err(ApiError::new(400, 10024, text));
             }
-            let near = self.origins().filter(|it| it.external.is_none());
-            for taken in near.filter_map(|it| find(&it.name)).flat_map(|it| &it.subjects) {
+            let near = self.origins().filter(|origin| origin.external.is_none());
+            for taken in
+                near.filter_map(|origin| find(&origin.name)).flat_map(|config| &config.subjects)
+            {
                 if budget.overlap(taken.as_bytes(), format!("{deliver}.{taken}").as_bytes())? {
                     let text = format!(
                         "stream external delivery prefix {deliver} overlaps with stream subject {taken}"
@@ -300,7 +306,7 @@ impl StreamConfig {
                 }
             }
         }
-        for External { api, .. } in self.origins().filter_map(|it| it.external.as_ref()) {
+        for External { api, .. } in self.origins().filter_map(|origin| origin.external.as_ref()) {
             if api.is_empty() {
                 continue;
             }
@@ -342,7 +348,8 @@ impl StreamConfig {
                     }
                 }
             }
-            if let Some(mirror) = stream.mirror.as_ref().filter(|it| it.external.is_none()) {
+            if let Some(mirror) = stream.mirror.as_ref().filter(|mirror| mirror.external.is_none())
+            {
                 if seen.contains(&*mirror.name) {
                     return Ok(true);
                 }
@@ -389,7 +396,7 @@ impl SourceTracker {
     /// The estimated memory of all entries after an update, in bytes.
     fn size_with(&self, key: &str, progress: &SourceProgress) -> usize {
         const FIXED: usize = 192;
-        let size = |it: &SourceProgress| FIXED + 2 * key.len() + it.identity.len();
+        let size = |progress: &SourceProgress| FIXED + 2 * key.len() + progress.identity.len();
         self.permit.amount() + size(progress) - self.get(key).map_or(0, size)
     }
 

@@ -271,9 +271,9 @@ impl Upstream {
     pub(crate) fn take_early(&mut self) -> impl Iterator<Item = Delivered> + use<> {
         let is_first = |message: &Delivered| {
             let reply = subject::delivered_as(&message.subject, message.reply.as_deref()).1;
-            reply.and_then(Delivery::parse).is_some_and(|it| it.consumer_seq == 1)
+            reply.and_then(Delivery::parse).is_some_and(|delivery| delivery.consumer_seq == 1)
         };
-        std::mem::take(&mut self.early).0.into_iter().skip_while(move |it| !is_first(it))
+        std::mem::take(&mut self.early).0.into_iter().skip_while(move |message| !is_first(message))
     }
 
     /// Records a failure and backs off.
@@ -476,7 +476,7 @@ impl Upstream {
                 return Event::Gap;
             }
             let stalled = headers::value(block, b"Nats-Consumer-Stalled");
-            let stalled = stalled.filter(|it| subject::is_valid_literal(it));
+            let stalled = stalled.filter(|reply| subject::is_valid_literal(reply));
             return stalled.map_or(Event::Ignored, Event::FlowControl);
         }
         if reply.is_none() && block.starts_with(b"NATS/1.0 409") {
@@ -533,8 +533,15 @@ mod tests {
     use super::*;
 
     fn delivery(reply: &[u8]) -> Option<(&str, u64, u64, u64, u64)> {
-        Delivery::parse(reply)
-            .map(|it| (it.consumer, it.stream_seq, it.consumer_seq, it.time, it.pending))
+        Delivery::parse(reply).map(|delivery| {
+            (
+                delivery.consumer,
+                delivery.stream_seq,
+                delivery.consumer_seq,
+                delivery.time,
+                delivery.pending,
+            )
+        })
     }
 
     #[test]

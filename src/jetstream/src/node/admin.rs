@@ -99,7 +99,8 @@ fn change_cluster(request: Parsed<'_>, ctx: &mut Context) -> Result<Decision, Ap
 
 /// Deletes the streams of an account, which need not exist any more.
 fn purge(account: &str, ctx: &mut Context) -> ApiResult {
-    let groups: Vec<_> = ctx.node.catalog().list(account).map(|it| it.group).collect();
+    let groups: Vec<_> =
+        ctx.node.catalog().list(account).map(|assignment| assignment.group).collect();
     ctx.node.purge(account).map_err(api_error)?;
     groups.into_iter().for_each(|group| ctx.index.refresh(group, ctx.node.catalog()));
     json_response(&json!({ "initiated": true }))
@@ -150,13 +151,14 @@ fn replace_peer(group: GroupId, body: &[u8], may_give_up: bool, ctx: &mut Contex
         return ctx.node.keep_current(group).map_err(api_error).and_then(|_| success());
     }
     // A removed server can still be a peer.
-    let replicas = ctx.node.catalog().get(group).into_iter().flat_map(|it| &it.replicas);
+    let replicas =
+        ctx.node.catalog().get(group).into_iter().flat_map(|assignment| &assignment.replicas);
     let is_named = |node: &NodeId| {
         ctx.node
             .server_name(*node)
-            .is_some_and(|it| it == request.peer || peer_id(it) == request.peer)
+            .is_some_and(|name| name == request.peer || peer_id(name) == request.peer)
     };
-    let peer = replicas.map(|it| it.member.node).find(is_named).ok_or(NOT_MEMBER)?;
+    let peer = replicas.map(|replica| replica.member.node).find(is_named).ok_or(NOT_MEMBER)?;
     let result = if may_give_up {
         ctx.node.remove_peer(group, peer)
     } else {
@@ -173,7 +175,12 @@ fn move_stream(group: GroupId, body: &[u8], ctx: &mut Context) -> Result<Decisio
     let request: MoveRequest = json::read(body)?;
     let catalog = ctx.node.catalog();
     let from = if request.server.is_empty() {
-        catalog.get(group).and_then(|it| it.target().next()).ok_or(STREAM_NOT_FOUND)?.member.node
+        catalog
+            .get(group)
+            .and_then(|assignment| assignment.target().next())
+            .ok_or(STREAM_NOT_FOUND)?
+            .member
+            .node
     } else {
         let is_match = |wanted: &str, actual: &str| wanted.is_empty() || wanted == actual;
         let server = catalog.server_named(&request.server).filter(|server| {
@@ -196,7 +203,8 @@ fn cancel_move(group: GroupId, ctx: &mut Context) -> Result<Decision, ApiError> 
         tags: spec.tags,
         ..Placement::default()
     };
-    definition.config.placement = Some(placement).filter(|it| *it != Placement::default());
+    definition.config.placement =
+        Some(placement).filter(|placement| *placement != Placement::default());
     definition.config.num_replicas = i64::try_from(spec.replicas).unwrap_or(1);
     definitions::replace(group, &definition, ctx)?;
     Ok(Decision::Gather(Query::Info(group)))
@@ -207,8 +215,8 @@ fn step_down_metadata(body: &[u8], ctx: &mut Context) -> ApiResult {
         .node
         .servers()
         .iter()
-        .filter(|it| it.voter && it.online)
-        .map(|it| it.server.id)
+        .filter(|peer| peer.voter && peer.online)
+        .map(|peer| peer.server.id)
         .collect();
     let successor = choose_successor(body, &voters, &candidates(body, ctx), ctx)?;
     ctx.node.step_down_metadata(successor).map_err(api_error)?;
@@ -234,8 +242,9 @@ pub(super) fn step_down(
         return Err(ApiError::new(400, 10003, text));
     }
     let moves_others = is_consumer && stream.consumers.len() > 1;
-    let members = ctx.node.status(group).map(|it| it.members).unwrap_or_default();
-    let voters: Vec<_> = members.iter().filter(|it| it.voter).map(|it| it.member.node).collect();
+    let members = ctx.node.status(group).map(|status| status.members).unwrap_or_default();
+    let voters: Vec<_> =
+        members.iter().filter(|peer| peer.voter).map(|voter| voter.member.node).collect();
     if voters.len() > 1 {
         if moves_others {
             reject_preferred_leader(request.body)?;
@@ -282,9 +291,9 @@ fn choose_successor(
     if preferred == ctx.options().server_name {
         return Err(rejected(format!("preferred server {preferred:?} is already leader")));
     }
-    let mut others = voters.iter().copied().filter(|it| *it != ctx.address().node);
+    let mut others = voters.iter().copied().filter(|voter| *voter != ctx.address().node);
     if !preferred.is_empty() {
-        let found = others.find(|it| ctx.node.server_name(*it) == Some(&preferred));
+        let found = others.find(|node| ctx.node.server_name(*node) == Some(&preferred));
         return found
             .map(Some)
             .ok_or_else(|| rejected(format!("preferred server {preferred:?} not known")));
@@ -293,7 +302,7 @@ fn choose_successor(
         return Ok(None);
     }
     others
-        .find(|it| candidates.contains(it))
+        .find(|node| candidates.contains(node))
         .map(Some)
         .ok_or_else(|| rejected("no replacement peer connected".into()))
 }

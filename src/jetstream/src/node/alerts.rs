@@ -42,7 +42,7 @@ impl Alerts {
 
     pub(super) fn next_deadline(&self) -> Option<Time> {
         let all = [&self.full_disks, &self.rejected_requests];
-        all.into_iter().filter(|it| it.pending > 0).map(|it| it.quiet_until).min()
+        all.into_iter().filter(|alert| alert.pending > 0).map(|alert| alert.quiet_until).min()
     }
 }
 

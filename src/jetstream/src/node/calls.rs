@@ -124,7 +124,7 @@ impl Calls {
 
     /// The server that last served a call to a stream.
     pub(super) fn leader(&self, group: GroupId) -> Option<NodeId> {
-        self.leaders.get(&group).map(|it| it.node)
+        self.leaders.get(&group).map(|leader| leader.node)
     }
 
     pub(super) fn forget(&mut self, group: GroupId) {
@@ -172,20 +172,25 @@ impl Calls {
                 return Some(Address { node: hint.unwrap_or(own.node), shard: 0 });
             }
             Target::Metadata => {
-                let leader = node.metadata_leader().filter(|it| network.is_online(*it))?;
+                let leader = node.metadata_leader().filter(|leader| network.is_online(*leader))?;
                 return Some(Address { node: leader, shard: 0 });
             }
             Target::Leader(group) => group,
         };
-        if let Some(shard) = hint.and_then(|it| node.shard_of(group, it)) {
+        if let Some(shard) = hint.and_then(|server| node.shard_of(group, server)) {
             return hint.map(|node| Address { node, shard });
         }
-        if let Some(leader) = self.leaders.get(&group).filter(|it| network.is_online(it.node)) {
+        if let Some(leader) =
+            self.leaders.get(&group).filter(|leader| network.is_online(leader.node))
+        {
             return Some(*leader);
         }
-        let replicas = node.catalog().get(group)?.replicas.iter().filter(|it| it.loss.is_none());
-        let online: Vec<_> =
-            replicas.map(|it| it.member.node).filter(|it| network.is_online(*it)).collect();
+        let replicas =
+            node.catalog().get(group)?.replicas.iter().filter(|replica| replica.loss.is_none());
+        let online: Vec<_> = replicas
+            .map(|replica| replica.member.node)
+            .filter(|node| network.is_online(*node))
+            .collect();
         let server = *online.get((active.attempts as usize - 1).checked_rem(online.len())?)?;
         Some(Address { node: server, shard: node.shard_of(group, server)? })
     }
@@ -253,7 +258,8 @@ impl Calls {
 
     /// Ends an attempt that a route has lost, as when it reconnects or lacks the interest so far.
     pub(super) fn on_lost(&mut self, id: u64, attempt: u32, network: &mut Network<'_>) {
-        if self.active.get(&id).is_some_and(|it| it.sent.is_some() && it.attempts == attempt) {
+        if self.active.get(&id).is_some_and(|call| call.sent.is_some() && call.attempts == attempt)
+        {
             self.on_reply(id, Outcome::Unavailable, Bytes::new(), network);
         }
     }

@@ -55,10 +55,9 @@ pub(super) fn create(request: Request<'_>, ctx: &mut Context) -> Result<GroupId,
     check_replicas(request.account, &config, ctx)?;
     if let Some(existing) = ctx.node.catalog().find(ctx.account_name(request.account), &config.name)
     {
-        let is_equal = ctx
-            .index
-            .get(existing.group)
-            .is_some_and(|it| !it.is_restoring && it.config.is_equivalent(&config));
+        let is_equal = ctx.index.get(existing.group).is_some_and(|existing| {
+            !existing.is_restoring && existing.config.is_equivalent(&config)
+        });
         return if is_equal { Ok(existing.group) } else { Err(STREAM_NAME_IN_USE) };
     }
     insert(request, config, false, ctx)
@@ -86,7 +85,8 @@ pub(super) fn restore(request: Request<'_>, ctx: &mut Context) -> Result<GroupId
     if !state.is_valid() {
         return Err(ApiError::new(500, 10062, "restore failed: invalid stream state"));
     }
-    if ctx.index.account(name).is_some_and(|it| it.restores >= Resource::Restores.limit()) {
+    if ctx.index.account(name).is_some_and(|streams| streams.restores >= Resource::Restores.limit())
+    {
         return Err(TOO_MANY_REQUESTS);
     }
     insert(request, config, true, ctx)
@@ -115,7 +115,7 @@ fn insert(
         name,
         definition: index::encode(&definition),
         spec,
-        preferred_cluster: Some(request.cluster.to_owned()).filter(|it| !it.is_empty()),
+        preferred_cluster: Some(request.cluster.to_owned()).filter(|cluster| !cluster.is_empty()),
     };
     let (group, _) = ctx.node.create(create).map_err(api_error)?;
     ctx.index.refresh(group, ctx.node.catalog());
@@ -166,7 +166,7 @@ pub(super) fn find<'a>(
     ctx: &'a Context,
 ) -> Result<(GroupId, &'a Definition), ApiError> {
     let group = ctx.node.catalog().find(account, name).ok_or(STREAM_NOT_FOUND)?.group;
-    Ok((group, ctx.index.get(group).filter(|it| !it.is_restoring).ok_or(STREAM_NOT_FOUND)?))
+    Ok((group, ctx.index.get(group).filter(|stream| !stream.is_restoring).ok_or(STREAM_NOT_FOUND)?))
 }
 
 /// As in nats-server, a standalone server ignores placement.
@@ -176,7 +176,7 @@ pub(crate) fn spec_of(config: &StreamConfig, is_clustered: bool) -> Spec {
         replicas: replicas(config),
         durable: config.storage == Storage::File,
         reserved_bytes: config.reserved(),
-        cluster: Some(placement.cluster).filter(|it| !it.is_empty()),
+        cluster: Some(placement.cluster).filter(|cluster| !cluster.is_empty()),
         tags: placement.tags,
     }
 }
@@ -209,7 +209,7 @@ fn check_config(
         ctx.streams.core.charge((1 + config.sources.len()) * (1 + config.subjects.len()));
         Some(config)
     })?;
-    if config.placement.as_ref().is_some_and(|it| !it.preferred.is_empty()) {
+    if config.placement.as_ref().is_some_and(|placement| !placement.preferred.is_empty()) {
         return Err(ApiError::config("preferred server not permitted in placement"));
     }
     Ok(config)
@@ -236,7 +236,11 @@ fn check_resources(
         let budget = Budget::new();
         let checked = config.subjects.iter().try_for_each(|subject| {
             let found = streams.overlapping(subject.as_bytes(), &budget)?;
-            if found.iter().all(|it| Some(*it) == own) { Ok(()) } else { Err(SUBJECTS_OVERLAP) }
+            if found.iter().all(|group| Some(*group) == own) {
+                Ok(())
+            } else {
+                Err(SUBJECTS_OVERLAP)
+            }
         });
         ctx.streams.core.charge(budget.visits());
         checked?;
@@ -255,7 +259,7 @@ fn check_reservation(
         Storage::Memory => (load.memory_bytes, options.max_memory, MEMORY_MAX),
         Storage::File => (load.store_bytes, options.max_storage, STORAGE_MAX),
     };
-    let before = own.and_then(|it| ctx.index.get(it)).map_or(0, |it| it.config.reserved());
+    let before = own.and_then(|group| ctx.index.get(group)).map_or(0, |old| old.config.reserved());
     let growth = config.reserved().saturating_sub(before);
     if max == 0 || (growth > 0 && reserved.saturating_add(growth) > max) {
         Err(error)
@@ -273,13 +277,13 @@ fn check_account_limits(
     let ledger = &ctx.streams.core.ledger;
     let limits = ledger.limits_of(account, config)?;
     let streams = ctx.index.account(ctx.account_name(account));
-    let others = streams.map_or(0, |it| it.metadata_bytes)
-        - own.map_or(0, |it| ctx.index.metadata_bytes(it));
+    let others = streams.map_or(0, |streams| streams.metadata_bytes)
+        - own.map_or(0, |group| ctx.index.metadata_bytes(group));
     if others + metadata_size(config) > Resource::MetadataBytes.limit() {
         return Err(ACCOUNT_MAX);
     }
-    let mut tiers = streams.map(|it| it.tiers).unwrap_or_default();
-    if let Some(old) = own.and_then(|it| ctx.index.get(it)) {
+    let mut tiers = streams.map(|streams| streams.tiers).unwrap_or_default();
+    if let Some(old) = own.and_then(|group| ctx.index.get(group)) {
         let tier = &mut tiers[replicas(&old.config)];
         tier.streams -= 1;
         tier.reserved[old.config.storage as usize] -= u128::from(old.config.reserved());
@@ -302,7 +306,8 @@ fn check_account_limits(
         Storage::Memory => (limits.memory_max_stream_bytes, MEMORY_MAX),
         Storage::File => (limits.storage_max_stream_bytes, STORAGE_MAX),
     };
-    let is_full = u128::try_from(bytes_max(&limits, config.storage)).is_ok_and(|it| reserved > it);
+    let is_full =
+        u128::try_from(bytes_max(&limits, config.storage)).is_ok_and(|max| reserved > max);
     let is_too_large = stream_bytes_max > 0 && config.max_bytes > stream_bytes_max;
     // Only a standalone nats-server checks a new stream's reservation before its size.
     if is_full && (!is_too_large || (own.is_none() && !ctx.is_clustered())) {

@@ -222,7 +222,7 @@ impl Handlers {
                     .core
                     .accounts
                     .find(name.as_bytes())
-                    .map(|it| ShardUsage::of(it, ctx));
+                    .map(|account| ShardUsage::of(account, ctx));
                 serde_json::to_vec(&usage.unwrap_or_default()).unwrap_or_default().into()
             }
         };
@@ -331,8 +331,8 @@ fn announce_metadata_leader(ctx: &mut Context, bus: &mut dyn MessageBus) {
 }
 
 fn log_metadata_leader(leader: Option<NodeId>, ctx: &Context) {
-    let other = leader.filter(|it| *it != ctx.address().node);
-    if let Some(name) = other.and_then(|it| ctx.node.server_name(it)) {
+    let other = leader.filter(|leader| *leader != ctx.address().node);
+    if let Some(name) = other.and_then(|node| ctx.node.server_name(node)) {
         tracing::info!("JetStream cluster new metadata leader: {name}");
     }
 }

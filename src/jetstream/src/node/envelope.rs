@@ -147,9 +147,16 @@ impl Forwarded {
             subject: String::from_utf8_lossy(&message.subject).into(),
             header_len: message.header_len,
             principal: message.principal as u8,
-            requester: message.requester.as_ref().map(|it| (it.cid, it.user.clone())),
+            requester: message
+                .requester
+                .as_ref()
+                .map(|requester| (requester.cid, requester.user.clone())),
             details: Box::new(
-                message.requester.as_ref().map(|it| it.details.clone()).unwrap_or_default(),
+                message
+                    .requester
+                    .as_ref()
+                    .map(|requester| requester.details.clone())
+                    .unwrap_or_default(),
             ),
             cluster: cluster.into(),
             reply: None,

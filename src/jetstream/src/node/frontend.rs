@@ -179,7 +179,7 @@ impl Frontend {
     fn is_local(&self, message: &Delivered, name: &str, ctx: &Context) -> bool {
         let tenant = self.tenants.get(&message.account);
         !ctx.is_clustered()
-            && tenant.is_none_or(|it| !it.queues.contains_key(name))
+            && tenant.is_none_or(|tenant| !tenant.queues.contains_key(name))
             && ctx.streams.stream_named(message.account, name).is_some()
     }
 
@@ -234,8 +234,9 @@ impl Frontend {
                 return;
             }
             Outcome::Done(header_len) => {
-                let is_valid =
-                    payload.strip_suffix(b"\r\n").is_some_and(|it| it.len() >= header_len as usize);
+                let is_valid = payload
+                    .strip_suffix(b"\r\n")
+                    .is_some_and(|content| content.len() >= header_len as usize);
                 if let Some(reply) = routed.message.reply.as_deref().filter(|_| is_valid) {
                     bus::publish(
                         bus,
@@ -250,7 +251,7 @@ impl Frontend {
                 routed.message.body = routed.payload.as_ref().into();
                 let is_offline = routed.op == JsOp::StreamInfo
                     && find(account, &routed.stream, ctx)
-                        .is_some_and(|it| view::is_offline(it, ctx));
+                        .is_some_and(|group| view::is_offline(group, ctx));
                 let error = if is_offline { STREAM_OFFLINE } else { UNAVAILABLE };
                 ctx.respond(&routed.message, Err(error), bus);
             }
@@ -323,7 +324,7 @@ impl Routed {
         let is_for_stream = matches!(route_of(self.op), Route::Stream | Route::StepDown);
         let group = find(self.message.account, &self.stream, ctx).filter(|_| is_for_stream);
         self.is_blocking =
-            !self.stream.is_empty() && !group.is_some_and(|it| ctx.calls.knows_leader(it));
+            !self.stream.is_empty() && !group.is_some_and(|group| ctx.calls.knows_leader(group));
         self.call(id, group.map(|group| (group, 0)), hold_until, ctx);
     }
 
@@ -394,7 +395,7 @@ fn response_size(
 }
 
 pub(super) fn find(account: AccountId, name: &str, ctx: &Context) -> Option<GroupId> {
-    ctx.node.catalog().find(ctx.account_name(account), name).map(|it| it.group)
+    ctx.node.catalog().find(ctx.account_name(account), name).map(|assignment| assignment.group)
 }
 
 fn republish(message: &Delivered, bus: &mut dyn MessageBus) {

@@ -156,7 +156,7 @@ impl Query {
                 let method = Method::Usage(ctx.account_name(message.account).into());
                 online_shards(ctx)
                     .into_iter()
-                    .map(|it| (Target::Shard(it), method.clone()))
+                    .map(|shard| (Target::Shard(shard), method.clone()))
                     .collect()
             }
             Self::List(_, streams) => streams.iter().map(|(group, _)| describe(*group)).collect(),
@@ -170,8 +170,8 @@ impl Query {
             }
             Self::Removal(group, shards) => {
                 let online = online_shards(ctx);
-                let shards = shards.iter().filter(|it| online.contains(it));
-                shards.map(|it| (Target::Shard(*it), Method::AwaitRemoval(*group))).collect()
+                let shards = shards.iter().filter(|shard| online.contains(shard));
+                shards.map(|shard| (Target::Shard(*shard), Method::AwaitRemoval(*group))).collect()
             }
         };
         (calls, Bytes::new())
@@ -204,6 +204,8 @@ impl Gather {
 }
 
 fn online_shards(ctx: &Context) -> Vec<Address> {
-    let servers = ctx.node.servers().into_iter().filter(|it| it.online).map(|it| it.server);
-    servers.flat_map(|it| (0..it.shards).map(|shard| Address { node: it.id, shard })).collect()
+    let servers = ctx.node.servers().into_iter().filter(|peer| peer.online).map(|peer| peer.server);
+    servers
+        .flat_map(|server| (0..server.shards).map(|shard| Address { node: server.id, shard }))
+        .collect()
 }

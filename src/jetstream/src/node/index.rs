@@ -90,7 +90,7 @@ impl Index {
 
     /// Brings one group in line with the catalog.
     pub(super) fn refresh(&mut self, group: GroupId, catalog: &Catalog) {
-        let definition = catalog.get(group).and_then(|it| decode(it));
+        let definition = catalog.get(group).and_then(|assignment| decode(assignment));
         if let Some(old) = self.entries.remove(&group) {
             let name = &old.definition.account;
             let account = self.accounts.get_mut(name).expect("an entry has an account");
@@ -115,8 +115,9 @@ impl Index {
 impl AccountIndex {
     fn insert(&mut self, group: GroupId, entry: &Entry) {
         let config = &entry.definition.config;
-        self.subjects.extend(config.subjects.iter().map(|it| (it.clone().into_bytes(), group)));
-        self.mirrors.extend(config.mirror.iter().map(|it| (it.name.clone(), group)));
+        self.subjects
+            .extend(config.subjects.iter().map(|subject| (subject.clone().into_bytes(), group)));
+        self.mirrors.extend(config.mirror.iter().map(|mirror| (mirror.name.clone(), group)));
         let tier = &mut self.tiers[replicas(config)];
         tier.streams += 1;
         tier.reserved[config.storage as usize] += u128::from(config.reserved());
@@ -189,7 +190,7 @@ impl AccountIndex {
     }
 
     fn exactly<'a>(&'a self, subject: &'a [u8]) -> impl Iterator<Item = GroupId> + 'a {
-        self.below(subject).take_while(move |(it, _)| it == subject).map(|(_, group)| *group)
+        self.below(subject).take_while(move |(found, _)| found == subject).map(|(_, group)| *group)
     }
 }
 

@@ -56,11 +56,14 @@ fn select<'a>(
         Some(streams) if !params.subject.is_empty() => {
             streams.overlapping(params.subject.as_bytes(), &budget)?.into_iter().collect()
         }
-        Some(_) | None => ctx.node.catalog().list(account).map(|it| it.group).collect(),
+        Some(_) | None => {
+            ctx.node.catalog().list(account).map(|assignment| assignment.group).collect()
+        }
     };
     ctx.streams.core.charge(groups.len() + budget.visits());
-    let named =
-        |group| Some((&*ctx.index.get(group).filter(|it| !it.is_restoring)?.config.name, group));
+    let named = |group| {
+        Some((&*ctx.index.get(group).filter(|stream| !stream.is_restoring)?.config.name, group))
+    };
     let mut streams: Vec<_> = groups.into_iter().filter_map(named).collect();
     streams.sort_unstable();
     let page = Page::new(streams.len(), params.offset, limit);

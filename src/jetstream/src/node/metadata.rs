@@ -75,7 +75,8 @@ impl Metadata {
         if !ctx.node.is_metadata_leader() {
             return ctx.finish(&message, redirect(ctx));
         }
-        let Some(cluster) = ctx.responses.find(&message).map(|it| it.cluster.clone()) else {
+        let Some(cluster) = ctx.responses.find(&message).map(|inbound| inbound.cluster.clone())
+        else {
             return;
         };
         let Some(parsed) = Parsed::new(&message) else {
@@ -103,7 +104,7 @@ impl Metadata {
         if !ctx.node.is_metadata_leader() {
             return ctx.transport.reply(caller, redirect(ctx), Bytes::new());
         }
-        let result = match ctx.index.get(group).filter(|it| it.is_restoring).cloned() {
+        let result = match ctx.index.get(group).filter(|stream| stream.is_restoring).cloned() {
             Some(old) if is_complete => {
                 definitions::replace(group, &Definition { is_restoring: false, ..old }, ctx)
             }
@@ -126,11 +127,9 @@ impl Metadata {
     /// Executes the decisions that are committed, given that barriers up to `confirmed` are.
     pub(super) fn release(&mut self, confirmed: u64, ctx: &mut Context, bus: &mut dyn MessageBus) {
         self.confirmed = self.confirmed.max(confirmed);
-        while self
-            .decided
-            .front()
-            .is_some_and(|it| it.barrier <= self.confirmed && ctx.node.is_committed(it.ticket))
-            && let Some(decided) = self.decided.pop_front()
+        while self.decided.front().is_some_and(|decided| {
+            decided.barrier <= self.confirmed && ctx.node.is_committed(decided.ticket)
+        }) && let Some(decided) = self.decided.pop_front()
         {
             match decided.subject {
                 Subject::Request(message, decision) => self.execute(message, decision, ctx, bus),
@@ -201,13 +200,16 @@ impl Metadata {
 
 /// The reply of a server that is not the metadata leader.
 pub(super) fn redirect(ctx: &Context) -> Outcome {
-    Outcome::Retry(ctx.node.metadata_leader().filter(|it| *it != ctx.address().node))
+    Outcome::Retry(ctx.node.metadata_leader().filter(|leader| *leader != ctx.address().node))
 }
 
 fn decide(request: Request<'_>, is_checked: bool, ctx: &mut Context) -> Result<Decision, ApiError> {
     let Parsed { op, names: [name, _], body } = request.parsed;
-    let assigned =
-        ctx.node.catalog().find(ctx.account_name(request.account), name).map(|it| it.group);
+    let assigned = ctx
+        .node
+        .catalog()
+        .find(ctx.account_name(request.account), name)
+        .map(|assignment| assignment.group);
     if matches!(route_of(op), Route::Stream | Route::StepDown) {
         return Ok(assigned.map_or(Decision::NotFound, |group| Decision::Proceed(group, 0)));
     }
@@ -216,7 +218,7 @@ fn decide(request: Request<'_>, is_checked: bool, ctx: &mut Context) -> Result<D
         JsOp::StreamRestore => definitions::restore(request, ctx)?,
         JsOp::StreamUpdate => {
             let (group, new) = definitions::check_update(request, ctx)?;
-            let old = ctx.index.get(group).map(|it| &it.config.consumer_limits);
+            let old = ctx.index.get(group).map(|stream| &stream.config.consumer_limits);
             let grows = surveys::growing_pool(request.account, group, &new.config, ctx).is_some();
             if !is_checked && (grows || old != Some(&new.config.consumer_limits)) {
                 return Ok(Decision::Gather(Query::CheckUpdate(group, Box::new(new.config))));
@@ -252,7 +254,8 @@ fn delete(group: GroupId, ctx: &mut Context) -> Result<(), ApiError> {
 
 /// The shards that have a replica of a stream.
 fn shards_of(group: GroupId, ctx: &Context) -> Vec<Address> {
-    let replicas = ctx.node.catalog().get(group).into_iter().flat_map(|it| &it.replicas);
+    let replicas =
+        ctx.node.catalog().get(group).into_iter().flat_map(|assignment| &assignment.replicas);
     let address = |node| Some(Address { node, shard: ctx.node.shard_of(group, node)? });
     replicas.filter_map(|replica| address(replica.member.node)).collect()
 }

@@ -496,7 +496,7 @@ impl JetStream {
     /// Appends the file operations to submit in this turn.
     pub fn take_ops(&mut self, now: Time, ops: &mut Vec<(Token, Op)>) {
         self.ctx.node.store().take_ops(now, ops);
-        self.ctx.node.store().take_fsync_latencies(|it| self.fsync_latency.record(it));
+        self.ctx.node.store().take_fsync_latencies(|latency| self.fsync_latency.record(latency));
     }
 
     /// Handles a completed file operation.

@@ -47,9 +47,9 @@ pub(super) fn observe(message: &Delivered, ctx: &mut Context, bus: &mut dyn Mess
 }
 
 fn check(message: &Delivered, ctx: &Context) -> Result<(), ApiError> {
-    let body = Parsed::new(message).map(|it| it.body).filter(|it| !json::is_empty(it));
+    let body = Parsed::new(message).map(|parsed| parsed.body).filter(|body| !json::is_empty(body));
     let RescueRequest { quorum_needed } = json::read(body.ok_or(BAD_REQUEST)?)?;
-    if !usize::try_from(quorum_needed).is_ok_and(|it| (1..=quorum(ctx)).contains(&it)) {
+    if !usize::try_from(quorum_needed).is_ok_and(|needed| (1..=quorum(ctx)).contains(&needed)) {
         Err(refused("raft: rescue quorum must be between 1 and current quorum"))
     } else if ctx.node.metadata_leader().is_some() {
         Err(refused("raft: leader is known"))
@@ -75,5 +75,5 @@ fn identity(ctx: &Context) -> Value {
 
 fn quorum(ctx: &Context) -> usize {
     let status = ctx.node.metadata_status();
-    status.map_or(0, |it| it.members.iter().filter(|it| it.voter).count()) / 2 + 1
+    status.map_or(0, |status| status.members.iter().filter(|member| member.voter).count()) / 2 + 1
 }

@@ -192,20 +192,20 @@ impl Responses {
     }
 
     pub(super) fn expire(&mut self, now: Time, transport: &mut Transport) {
-        while let Some(oldest) = self.inbound.first_entry().filter(|it| it.get().1 <= now) {
+        while let Some(oldest) = self.inbound.first_entry().filter(|entry| entry.get().1 <= now) {
             let (Inbound { caller, waiter, .. }, _) = oldest.remove();
             transport.reply(caller, Outcome::Unavailable, Bytes::new());
             self.relayed.extend(waiter.map(|waiter| (caller.address, waiter)));
         }
         for waiting in self.held.values_mut() {
-            for late in waiting.extract_if(.., |it| it.deadline <= now) {
+            for late in waiting.extract_if(.., |held| held.deadline <= now) {
                 self.relayed.extend(late.send(transport));
             }
         }
     }
 
     pub(super) fn next_deadline(&self) -> Option<Time> {
-        self.held.values().flatten().map(|it| it.deadline).min()
+        self.held.values().flatten().map(|held| held.deadline).min()
     }
 
     pub(super) fn is_idle(&self) -> bool {

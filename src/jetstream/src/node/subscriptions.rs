@@ -44,7 +44,8 @@ impl Subscriptions {
         self.0.resize_with(accounts.len(), Vec::new);
         for (id, account) in accounts.iter() {
             let held = &mut self.0[id.index()];
-            let covers_api = |it: &Arc<ServiceImport>| it.request(b"$JS.API.INFO").is_some();
+            let covers_api =
+                |import: &Arc<ServiceImport>| import.request(b"$JS.API.INFO").is_some();
             // The other side of a leaf node connection responds, or the exporter.
             let is_served_elsewhere = || {
                 account.shares_jetstream_api()
@@ -72,7 +73,10 @@ impl Subscriptions {
 
 fn tenant_subjects(ctx: &Context) -> Vec<(String, u32)> {
     let requests = REQUESTS.iter().filter(|_| !ctx.options().requires_domain_prefix);
-    requests.map(|it| (format!("$JS.API.{it}"), API_ID)).chain(domain_subject(ctx)).collect()
+    requests
+        .map(|request| (format!("$JS.API.{request}"), API_ID))
+        .chain(domain_subject(ctx))
+        .collect()
 }
 
 /// As in nats-server, a standalone server does not subscribe to requests about clusters.
@@ -85,7 +89,8 @@ fn system_subjects(ctx: &Context) -> Vec<(String, u32)> {
         matches!(row.operation, Operation::JetStream(op) if row.scope == Scope::System && is_served(op))
     });
     let copies = JsOp::MetaRescue.patterns().filter(|_| ctx.is_clustered());
-    let all = rows.map(|row| (row.pattern, API_ID)).chain(copies.map(|it| (it, RESCUE_ID)));
+    let all =
+        rows.map(|row| (row.pattern, API_ID)).chain(copies.map(|pattern| (pattern, RESCUE_ID)));
     let all = all.filter(|_| !ctx.options().requires_domain_prefix);
     all.map(|(subject, id)| (subject.to_owned(), id)).chain(domain_subject(ctx)).collect()
 }

@@ -51,7 +51,8 @@ pub(super) fn add_group_names(detail: &mut Value, assignment: &Assignment) {
         let id = peer_id(&format!("{}.{name}", assignment.group.0));
         json!({ "name": name, "raft_group": format!("C-{class}-{id}") })
     };
-    let groups: Vec<_> = consumers.filter_map(|it| it["name"].as_str()).map(describe).collect();
+    let groups: Vec<_> =
+        consumers.filter_map(|consumer| consumer["name"].as_str()).map(describe).collect();
     if !groups.is_empty() {
         detail["consumer_raft_groups"] = groups.into();
     }
@@ -64,7 +65,7 @@ fn name_of(node: NodeId, ctx: &Context) -> &str {
 
 /// Tools read 0 as "not seen", so a contact in this very turn is 1.
 fn nanos(duration: Option<Duration>) -> u64 {
-    duration.map_or(0, |it| u64::try_from(it.as_nanos().max(1)).unwrap_or(u64::MAX))
+    duration.map_or(0, |duration| u64::try_from(duration.as_nanos().max(1)).unwrap_or(u64::MAX))
 }
 
 /// The replicas of a hosted stream other than its leader, including those that are yet to join.
@@ -73,28 +74,30 @@ pub(super) fn replicas<'a>(
     status: &Status,
     ctx: &'a Context,
 ) -> Vec<PeerInfo<'a>> {
-    let mut nodes: Vec<_> = assignment.replicas.iter().map(|it| it.member.node).collect();
-    nodes.retain(|node| status.leader.is_none_or(|it| it.node != *node));
+    let mut nodes: Vec<_> = assignment.replicas.iter().map(|replica| replica.member.node).collect();
+    nodes.retain(|node| status.leader.is_none_or(|leader| leader.node != *node));
     nodes.sort_by_key(|node| (name_of(*node, ctx), *node));
     nodes.dedup();
     let info = |node: NodeId| {
-        let replica = assignment.replica_on(node).map(|it| it.member);
+        let replica = assignment.replica_on(node).map(|replica| replica.member);
         let member: Option<&MemberStatus> =
-            status.members.iter().find(|it| Some(it.member) == replica);
-        let (is_own, silence) = (node == ctx.address().node, member.and_then(|it| it.silence));
+            status.members.iter().find(|progress| Some(progress.member) == replica);
+        let (is_own, silence) =
+            (node == ctx.address().node, member.and_then(|member| member.silence));
         let (name, leads) = (name_of(node, ctx), status.role == Role::Leader);
         PeerInfo {
             name,
             current: if is_own {
                 status.current
             } else {
-                member.is_some_and(|it| it.current && it.voter)
+                member.is_some_and(|member| member.current && member.voter)
             },
             offline: !is_own
-                && silence.map_or_else(|| leads && member.is_some(), |it| it >= OFFLINE_AFTER),
+                && silence
+                    .map_or_else(|| leads && member.is_some(), |silence| silence >= OFFLINE_AFTER),
             active: nanos(silence),
             lag: if leads {
-                status.commit.saturating_sub(member.map_or(0, |it| it.matched))
+                status.commit.saturating_sub(member.map_or(0, |member| member.matched))
             } else {
                 0
             },
@@ -133,7 +136,7 @@ pub(super) fn cluster_info(group: GroupId, since: Option<Time>, ctx: &Context) -
 }
 
 fn desired(assignment: &Assignment, ctx: &Context) -> Value {
-    let peers = assignment.target().map(|it| name_of(it.member.node, ctx));
+    let peers = assignment.target().map(|replica| name_of(replica.member.node, ctx));
     let peers: Vec<_> = peers.map(|name| json!({ "name": name, "peer": peer_id(name) })).collect();
     let status = json!({ "type": "catchup", "description": "changing the membership" });
     let mut desired = json!({ "name": assignment.cluster, "replicas": peers, "status": status });
@@ -149,14 +152,18 @@ pub(super) fn alternates(group: GroupId, ctx: &Context) -> Value {
     let Some(origin) = catalog.get(group).filter(|_| ctx.is_clustered()) else {
         return Value::Null;
     };
-    let mirrors =
-        ctx.index.account(&origin.namespace).into_iter().flat_map(|it| it.mirrors_of(&origin.name));
-    let mut all: Vec<_> = mirrors.filter_map(|it| catalog.get(it)).take(NAMES_PER_PAGE).collect();
+    let mirrors = ctx
+        .index
+        .account(&origin.namespace)
+        .into_iter()
+        .flat_map(|streams| streams.mirrors_of(&origin.name));
+    let mut all: Vec<_> =
+        mirrors.filter_map(|group| catalog.get(group)).take(NAMES_PER_PAGE).collect();
     if all.is_empty() {
         return Value::Null;
     }
     all.insert(0, origin);
-    all.sort_by_key(|it| *it.cluster != *ctx.cluster);
+    all.sort_by_key(|mirror| *mirror.cluster != *ctx.cluster);
     let describe = |assignment: &Assignment| {
         let mut alternate = json!({ "name": assignment.name, "cluster": assignment.cluster });
         if !ctx.options().domain.is_empty() {
@@ -164,7 +171,7 @@ pub(super) fn alternates(group: GroupId, ctx: &Context) -> Value {
         }
         alternate
     };
-    all.into_iter().map(|it| describe(it)).collect()
+    all.into_iter().map(|mirror| describe(mirror)).collect()
 }
 
 /// Whether all servers of a stream are offline. A server without a metadata leader cannot know,
@@ -173,23 +180,25 @@ pub(super) fn is_offline(group: GroupId, ctx: &Context) -> bool {
     let is_online = |node| node == ctx.address().node || ctx.node.is_online(node);
     let assignment = ctx.node.catalog().get(group).filter(|_| ctx.is_clustered());
     ctx.node.metadata_leader().is_some_and(is_online)
-        && assignment.is_some_and(|it| !it.replicas.iter().any(|it| is_online(it.member.node)))
+        && assignment.is_some_and(|assignment| {
+            !assignment.replicas.iter().any(|replica| is_online(replica.member.node))
+        })
 }
 
 /// The other members of the cluster.
 pub(super) fn servers(ctx: &Context) -> Vec<PeerInfo<'_>> {
-    let others = ctx.node.servers().into_iter().filter(|it| it.server.id != ctx.address().node);
+    let others = ctx.node.servers().into_iter().filter(|peer| peer.server.id != ctx.address().node);
     let mut peers: Vec<_> = others
-        .map(|it| PeerInfo {
-            name: &it.server.profile.name,
-            current: it.current,
-            offline: !it.online,
-            active: nanos(it.silence),
-            lag: it.lag,
-            peer: peer_id(&it.server.profile.name),
+        .map(|peer| PeerInfo {
+            name: &peer.server.profile.name,
+            current: peer.current,
+            offline: !peer.online,
+            active: nanos(peer.silence),
+            lag: peer.lag,
+            peer: peer_id(&peer.server.profile.name),
         })
         .collect();
-    peers.sort_by_key(|it| it.name);
+    peers.sort_by_key(|peer| peer.name);
     peers
 }
 
@@ -200,16 +209,16 @@ pub(super) fn meta_cluster(ctx: &Context) -> Value {
     }
     let members = ctx.node.servers();
     let status = ctx.node.metadata_status();
-    let uncompacted = |it: &Status| (it.last_index + 1).saturating_sub(it.first_index);
+    let uncompacted = |status: &Status| (status.last_index + 1).saturating_sub(status.first_index);
     let mut view = json!({
         "name": ctx.cluster,
         "cluster_size": members.len(),
-        "quorum_needed": members.iter().filter(|it| it.voter).count() / 2 + 1,
+        "quorum_needed": members.iter().filter(|member| member.voter).count() / 2 + 1,
         "snapshot": { "pending_entries": status.as_ref().map_or(0, uncompacted) },
-        "pending": status.map_or(0, |it| it.last_index.saturating_sub(it.applied)),
+        "pending": status.map_or(0, |status| status.last_index.saturating_sub(status.applied)),
         "replicas": servers(ctx),
     });
-    if let Some(leader) = ctx.node.metadata_leader().and_then(|it| ctx.node.server_name(it)) {
+    if let Some(leader) = ctx.node.metadata_leader().and_then(|node| ctx.node.server_name(node)) {
         view["leader"] = json!(leader);
         view["peer"] = json!(peer_id(leader));
     }
@@ -224,7 +233,7 @@ pub(super) fn raft_group(status: &Status, ctx: &Context) -> Value {
         Role::Follower | Role::Learner | Role::Joining => "FOLLOWER",
         Role::Failed(_) => "CLOSED",
     };
-    let others = status.members.iter().filter(|it| it.member.node != ctx.address().node);
+    let others = status.members.iter().filter(|peer| peer.member.node != ctx.address().node);
     let describe = |peer: &MemberStatus| {
         let name = name_of(peer.member.node, ctx);
         let mut info =
@@ -238,12 +247,12 @@ pub(super) fn raft_group(status: &Status, ctx: &Context) -> Value {
         "id": peer_id(&ctx.options().server_name),
         "state": state,
         "size": status.members.len(),
-        "quorum_needed": status.members.iter().filter(|it| it.voter).count() / 2 + 1,
+        "quorum_needed": status.members.iter().filter(|member| member.voter).count() / 2 + 1,
         "observer": status.role == Role::Learner,
         "committed": status.commit,
         "applied": status.applied,
         "catching_up": status.leader.is_some() && !status.current,
-        "leader": status.leader.map(|it| peer_id(name_of(it.node, ctx))).unwrap_or_default(),
+        "leader": status.leader.map(|leader| peer_id(name_of(leader.node, ctx))).unwrap_or_default(),
         "ever_had_leader": status.commit > 0,
         "term": status.term,
         "pindex": status.last_index,

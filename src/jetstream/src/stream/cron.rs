@@ -124,7 +124,8 @@ impl Field {
             };
             let number = |text: &str| {
                 let name = names.iter().position(|name| text.eq_ignore_ascii_case(name));
-                let named = name.and_then(|index| u8::try_from(index).ok()).map(|it| it + min);
+                let named =
+                    name.and_then(|index| u8::try_from(index).ok()).map(|index| index + min);
                 named.or_else(|| text.parse().ok())
             };
             let is_wildcard = matches!(range, "*" | "?");

@@ -90,7 +90,7 @@ impl DedupWindow {
     /// The sequence of the message with this id, as of the last call to [`expire`](Self::expire).
     pub(crate) fn find(&self, id: &[u8]) -> Option<u64> {
         let digest = self.digest(id);
-        let offset = self.index.find(digest[0], |it| self.log.at(*it).digest == digest)?;
+        let offset = self.index.find(digest[0], |offset| self.log.at(*offset).digest == digest)?;
         let entry = self.log.at(*offset);
         (!self.has_expired(entry.time)).then_some(entry.seq)
     }
@@ -128,10 +128,10 @@ impl DedupWindow {
     fn index(&mut self, entry: Entry) {
         let Entry { digest, time, .. } = entry;
         let Self { log, index, .. } = self;
-        match index.find_mut(digest[0], |it| log.at(*it).digest == digest) {
+        match index.find_mut(digest[0], |offset| log.at(*offset).digest == digest) {
             Some(offset) => *offset = log.end,
             None => {
-                index.insert_unique(digest[0], log.end, |it| log.at(*it).digest[0]);
+                index.insert_unique(digest[0], log.end, |offset| log.at(*offset).digest[0]);
             }
         }
         log.entries.push_back(entry);
@@ -156,10 +156,12 @@ impl DedupWindow {
             (self.log, self.index) = (Log::default(), HashTable::new());
         }
         for _ in 0..EXPIRED_PER_CALL {
-            let front = self.log.entries.front().filter(|it| self.has_expired(it.time));
+            let front = self.log.entries.front().filter(|entry| self.has_expired(entry.time));
             let Some(front) = front else { break };
             // If the id was used again, the index points to the later entry, which stays.
-            if let Ok(found) = self.index.find_entry(front.digest[0], |it| *it == self.log.start) {
+            if let Ok(found) =
+                self.index.find_entry(front.digest[0], |offset| *offset == self.log.start)
+            {
                 found.remove();
             }
             self.log.entries.pop_front();
@@ -168,7 +170,7 @@ impl DedupWindow {
         let len = self.log.entries.len();
         if self.log.entries.capacity() > 4 * len.max(CAPACITY_KEPT) {
             self.log.entries.shrink_to(2 * len);
-            self.index.shrink_to(2 * len, |it| self.log.at(*it).digest[0]);
+            self.index.shrink_to(2 * len, |offset| self.log.at(*offset).digest[0]);
         }
         self.permit.resize(len);
     }
@@ -236,7 +238,7 @@ mod tests {
             let Some(Key::Ids(page)) = Key::decode(key) else { panic!("{key:?}") };
             loaded.load_page(page, Reader(value)).unwrap();
         });
-        let found = [1024_u64, 1502, 2000].map(|it| loaded.find(&it.to_le_bytes()));
+        let found = [1024_u64, 1502, 2000].map(|id| loaded.find(&id.to_le_bytes()));
         assert_eq!(found, [None, Some(1502), Some(3001)]);
     }
 
@@ -248,7 +250,7 @@ mod tests {
         for left in [5000 - EXPIRED_PER_CALL, 1] {
             ids.expire(None, 5000, 1);
             assert_eq!((ids.permit.amount(), ids.index.len()), (left, left));
-            assert_eq!([4999_u64, 5000].map(|it| ids.find(&it.to_le_bytes())), [None, Some(5000)]);
+            assert_eq!([4999_u64, 5000].map(|id| ids.find(&id.to_le_bytes())), [None, Some(5000)]);
         }
     }
 }

@@ -110,7 +110,7 @@ pub(crate) fn any_matches(sorted: &[Box<[u8]>], subject: &[u8]) -> bool {
 /// every stored subject under its literal prefix, so what counts is how deeply the prefixes nest.
 pub(crate) fn check_scans<T: AsRef<[u8]>>(filters: &[T]) -> Result<(), ApiError> {
     let mut prefixes: Vec<_> =
-        filters.iter().filter_map(|it| wildcard_prefix(it.as_ref())).collect();
+        filters.iter().filter_map(|filter| wildcard_prefix(filter.as_ref())).collect();
     prefixes.sort_unstable();
     let mut nested: Vec<&[u8]> = Vec::new();
     for prefix in prefixes {
@@ -141,7 +141,7 @@ fn candidates<'a, T: AsRef<[u8]>>(
     let ranges = std::iter::from_fn(move || {
         let range = Some(std::mem::take(&mut rest)).filter(|range| !range.is_empty())?;
         let Some(token) = tokens.next() else {
-            let end = range.partition_point(|it| is_prefix || it.as_ref().len() == offset);
+            let end = range.partition_point(|filter| is_prefix || filter.as_ref().len() == offset);
             return Some([&range[..end], &[]]);
         };
         let wildcards = [narrow(range, offset, b"*"), narrow(range, offset, b">")];
@@ -154,8 +154,8 @@ fn candidates<'a, T: AsRef<[u8]>>(
 
 /// Of sorted filters that share their first `offset` bytes, those that continue with `bytes`.
 fn narrow<'a, T: AsRef<[u8]>>(sorted: &'a [T], offset: usize, bytes: &[u8]) -> &'a [T] {
-    let rest = &sorted[sorted.partition_point(|it| it.as_ref()[offset..] < *bytes)..];
-    &rest[..rest.partition_point(|it| it.as_ref()[offset..].starts_with(bytes))]
+    let rest = &sorted[sorted.partition_point(|filter| filter.as_ref()[offset..] < *bytes)..];
+    &rest[..rest.partition_point(|filter| filter.as_ref()[offset..].starts_with(bytes))]
 }
 
 #[cfg(test)]
@@ -177,9 +177,9 @@ mod tests {
             filters.sort_unstable();
             let index = OverlapIndex::new(&filters);
             for query in (0..50).map(|_| filter()) {
-                let overlapping = filters.iter().filter(|it| subject::overlap(it, &query));
+                let overlapping = filters.iter().filter(|filter| subject::overlap(filter, &query));
                 assert_eq!(index.count(&query), Ok(overlapping.count()));
-                let matches = filters.iter().any(|it| subject::matches(it, &query));
+                let matches = filters.iter().any(|filter| subject::matches(filter, &query));
                 assert_eq!(any_matches(&filters, &query), matches);
             }
         }

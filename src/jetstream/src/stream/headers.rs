@@ -49,7 +49,8 @@ impl<'a> PublishHeaders<'a> {
         let mut headers = Self::default();
         for line in headers::lines(block) {
             if let Some(operation) = line.strip_prefix(b"KV-Operation:") {
-                let purge = Some(operation.trim_ascii_start()).filter(|it| it == b"PURGE");
+                let purge =
+                    Some(operation.trim_ascii_start()).filter(|operation| operation == b"PURGE");
                 headers.marker = headers.marker.or(purge);
             }
             let Some(rest) = line.strip_prefix(b"Nats-") else { continue };

@@ -189,7 +189,7 @@ mod tests {
             let subjects = messages(&Vec::from_iter(&names));
             for _ in 0..50 {
                 let filter = text(true);
-                let naive = names.iter().filter(|it| subject::matches(&filter, it)).cloned();
+                let naive = names.iter().filter(|name| subject::matches(&filter, name)).cloned();
                 let naive: Vec<_> = naive.collect();
                 matched += naive.len();
                 let shown = String::from_utf8_lossy(&filter);

@@ -78,8 +78,9 @@ impl Shard {
 
     /// One field of each advisory on a subject.
     fn advisories(&self, subject: &str, field: &str) -> Vec<Value> {
-        let sent = self.bus.sent.iter().filter(|it| it.subject == subject);
-        sent.map(|it| serde_json::from_str::<Value>(&it.body).unwrap()[field].clone()).collect()
+        let sent = self.bus.sent.iter().filter(|message| message.subject == subject);
+        sent.map(|message| serde_json::from_str::<Value>(&message.body).unwrap()[field].clone())
+            .collect()
     }
 }
 

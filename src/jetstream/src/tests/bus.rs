@@ -82,7 +82,9 @@ impl MessageBus for TestBus {
     }
 
     fn take_new_interest(&mut self, visit: &mut dyn FnMut(AccountId, &[u8])) {
-        self.new_interest.drain(..).for_each(|it| visit(AccountId::GLOBAL, it.as_bytes()));
+        self.new_interest
+            .drain(..)
+            .for_each(|subject| visit(AccountId::GLOBAL, subject.as_bytes()));
     }
 
     fn generation(&self, _: AccountId) -> u64 {

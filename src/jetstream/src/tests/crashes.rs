@@ -55,8 +55,12 @@ fn uncommitted_messages_are_never_delivered() {
         }
         let seen = process.bus.delivered;
         let process = Process::start(&sim);
-        let last =
-            process.jetstream.streams.iter().next().map_or(0, |(_, it)| it.messages.last_seq());
+        let last = process
+            .jetstream
+            .streams
+            .iter()
+            .next()
+            .map_or(0, |(_, stream)| stream.messages.last_seq());
         assert!(seen <= last, "seed {seed}: message {seen} was delivered, {last} are there");
         delivered += seen;
     }

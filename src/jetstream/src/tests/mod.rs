@@ -132,7 +132,7 @@ impl Server {
 
     fn response(&self, number: usize) -> Option<Value> {
         let subject = format!("in.answer.{number}");
-        let sent = self.process.bus.sent.iter().rfind(|it| it.subject == subject)?;
+        let sent = self.process.bus.sent.iter().rfind(|message| message.subject == subject)?;
         Some(serde_json::from_str(&sent.body).unwrap_or_else(|_| json!(sent.body)))
     }
 
@@ -151,7 +151,7 @@ impl Server {
     fn publish(&mut self, subjects: impl IntoIterator<Item = impl AsRef<str>>) {
         subjects.into_iter().for_each(|subject| self.process.send(subject.as_ref(), "x"));
         self.settle();
-        self.process.bus.sent.retain(|it| !it.subject.starts_with("in.answer."));
+        self.process.bus.sent.retain(|message| !message.subject.starts_with("in.answer."));
     }
 
     /// Runs until nothing is left to do. Returns the work of each turn, in subject visits.
@@ -192,7 +192,11 @@ impl Server {
 
     /// Removes and returns the messages that were sent to subjects with a prefix.
     fn take_sent(&mut self, prefix: &str) -> Vec<Sent> {
-        self.process.bus.sent.extract_if(.., |it| it.subject.starts_with(prefix)).collect()
+        self.process
+            .bus
+            .sent
+            .extract_if(.., |message| message.subject.starts_with(prefix))
+            .collect()
     }
 
     /// Pulls what is available, and returns the stream sequences and delivery counts.

@@ -97,7 +97,8 @@ impl Model {
     fn observe(&mut self, process: &mut Process) {
         for sent in process.bus.sent.drain(..) {
             if let Some((seq, count)) = sent.delivery() {
-                let stored = self.history.iter().position(|it| it.stored.contains_key(&seq));
+                let stored =
+                    self.history.iter().position(|messages| messages.stored.contains_key(&seq));
                 let stored = stored.unwrap_or_else(|| panic!("message {seq} was never stored"));
                 assert_eq!(sent.body.trim_end_matches("\r\n"), self.history[stored].stored[&seq]);
                 assert!(!self.acks_confirmed.contains(&seq), "message {seq} was acknowledged");
@@ -120,7 +121,9 @@ impl Model {
         let last_seq = process.jetstream.streams[0].messages.last_seq();
         let found = Messages { last_seq, stored: stored.collect() };
         let expected = &self.history[self.confirmed];
-        let summary = |it: &Messages| (it.last_seq, Vec::from_iter(it.stored.keys().copied()));
+        let summary = |messages: &Messages| {
+            (messages.last_seq, Vec::from_iter(messages.stored.keys().copied()))
+        };
         let is_known = self.history[self.confirmed..].contains(&found);
         assert!(is_known, "{:?} is not {:?} or later", summary(&found), summary(expected));
         (self.history, self.confirmed) = (vec![found], 0);
@@ -145,7 +148,10 @@ impl Model {
 
 impl Messages {
     fn matching(&self, subject: &str) -> impl Iterator<Item = u64> {
-        self.stored.iter().filter(move |(_, it)| it.starts_with(subject)).map(|(seq, _)| *seq)
+        self.stored
+            .iter()
+            .filter(move |(_, message)| message.starts_with(subject))
+            .map(|(seq, _)| *seq)
     }
 }
 

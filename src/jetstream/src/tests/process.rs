@@ -130,11 +130,11 @@ impl Process {
     /// Does the catalog's part of a request.
     fn decide(&mut self, subject: &str, body: &str) {
         let Some((action, name)) =
-            subject.strip_prefix("$JS.API.STREAM.").and_then(|it| it.split_once('.'))
+            subject.strip_prefix("$JS.API.STREAM.").and_then(|rest| rest.split_once('.'))
         else {
             return;
         };
-        let known = self.jetstream.stream_named(AccountId::GLOBAL, name).map(|it| it.group);
+        let known = self.jetstream.stream_named(AccountId::GLOBAL, name).map(|stream| stream.group);
         let (version, created) = (self.ring.now().nanos() + self.requests as u64, 0);
         let definition = || {
             let config: StreamConfig = serde_json::from_str(body).unwrap();
@@ -289,9 +289,11 @@ impl Process {
         let has_committed = self
             .partitions
             .values()
-            .all(|(it, _)| !it.has_uncommitted() && !it.has_pending_erasure());
-        let is_waiting = self.jetstream.iter().any(|it| {
-            it.tasks.is_busy || !it.commits.erasures.is_empty() || !it.readers.is_empty()
+            .all(|(partition, _)| !partition.has_uncommitted() && !partition.has_pending_erasure());
+        let is_waiting = self.jetstream.iter().any(|jetstream| {
+            jetstream.tasks.is_busy
+                || !jetstream.commits.erasures.is_empty()
+                || !jetstream.readers.is_empty()
         });
         has_committed && !is_waiting && self.store.is_durable() && self.jetstream.is_idle()
     }

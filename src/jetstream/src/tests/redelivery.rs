@@ -132,8 +132,9 @@ fn run(seed: u64) {
         }
         server.advance(SECOND / 100);
         model.expire();
-        let seq =
-            |it: &Sent| serde_json::from_str::<Value>(&it.body).unwrap()["stream_seq"].as_u64();
+        let seq = |message: &Sent| {
+            serde_json::from_str::<Value>(&message.body).unwrap()["stream_seq"].as_u64()
+        };
         announced.extend(server.take_sent(EXHAUSTED).iter().filter_map(seq));
         announced.sort_unstable();
         assert!(announced.iter().eq(&model.exhausted), "step {step}: {announced:?}");

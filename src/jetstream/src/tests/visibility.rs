@@ -147,7 +147,7 @@ fn a_publish_waits_for_the_rebuild_of_the_subject_index() {
     (0..3).for_each(|_| server.advance(10 * SECOND));
     let disk = server.process.ring.disk();
     let (index, _) =
-        disk.files().into_iter().find(|it| it.0.extension() == Some("idx".as_ref())).unwrap();
+        disk.files().into_iter().find(|file| file.0.extension() == Some("idx".as_ref())).unwrap();
     server.process.ring.kill();
     server.sim.ring_at([10, 0, 0, 1].into()).disk().damage(&index, 0);
     server.process = Process::start_tiny(&server.sim);
@@ -178,8 +178,11 @@ fn a_key_that_changes_faster_than_it_commits_can_be_read() {
             server.turn();
         }
         let mut sent = server.process.bus.sent.iter();
-        let response = sent.find(|it| it.subject == format!("in.answer.{get}"));
-        assert!(response.is_some_and(|it| it.body.ends_with("first\r\n")), "{api} {body}");
+        let response = sent.find(|message| message.subject == format!("in.answer.{get}"));
+        assert!(
+            response.is_some_and(|response| response.body.ends_with("first\r\n")),
+            "{api} {body}"
+        );
     }
 }
 
