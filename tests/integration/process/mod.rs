@@ -291,7 +291,7 @@ const CONFIGURATIONS: &[&str] = &[
     "port: 4222\n  nonsense: 1\n",
     "nonsense: 1\nother: 2\nport: x\n",
     "port: \"x\"",
-    "port: [1]",
+    "port: [1,]",
     "port: {}",
     "port:",
     "port: 4222 }",
