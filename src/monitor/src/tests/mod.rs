@@ -718,10 +718,10 @@ fn shards_are_scanned_in_small_slices() {
     assert_eq!((&connz["num_connections"], &connz["total"]), (&3.into(), &1003.into()));
     assert_eq!((&connz["connections"][0]["cid"], &connz["limit"]), (&1001.into(), &16_384.into()));
     let slices = requests.lock().unwrap();
-    assert_eq!(slices.len(), 4);
+    assert_eq!(slices.len(), 8);
     assert!(slices.iter().all(|requests| {
         let slots = requests.connections.unwrap();
-        slots.to - slots.from == 256
+        slots.to - slots.from == 128
     }));
 }
 
