@@ -70,8 +70,6 @@ struct Lease {
     left: u64,
     /// What the shard has added since its last survey began, which that survey may have missed.
     growth: u64,
-    /// What the pool held according to the last survey, plus what the shard has added since.
-    known: u64,
     /// The largest amount that waits for a renewal, or 0 if none is needed.
     wanted: u64,
     /// What the limit has room for according to a recent survey.
@@ -89,7 +87,7 @@ enum Phase {
         wanted: u64,
         since: u64,
     },
-    /// The claims of other shards have left too little.
+    /// The survey has failed, or the claims of other shards have left too little.
     Pausing,
 }
 
@@ -152,7 +150,6 @@ impl Leases {
         let is_overdrawn = bytes > lease.left;
         lease.left = lease.left.saturating_sub(bytes);
         lease.growth = lease.growth.saturating_add(bytes);
-        lease.known = lease.known.saturating_add(bytes);
         lease.free = lease.free.map(|free| free.saturating_sub(bytes));
         // An early renewal spares a steady publisher the wait.
         if is_overdrawn || lease.growth > lease.share / 2 {
@@ -165,7 +162,6 @@ impl Leases {
         let lease = self.of(terms);
         lease.left = lease.left.saturating_add(bytes).min(lease.share).max(lease.left);
         lease.growth = lease.growth.saturating_sub(bytes);
-        lease.known = lease.known.saturating_sub(bytes);
         lease.free = lease.free.map(|free| free.saturating_add(bytes));
     }
 
@@ -205,14 +201,18 @@ impl Leases {
         due
     }
 
-    /// Applies a survey, or what the shard already knows if the survey has failed. The account's
-    /// waiting streams must then ask again.
+    /// Applies a survey. A failed one grants nothing, because a tenant can slow down the shards that
+    /// hold its data. Either way, the account's waiting streams must then ask again.
     pub(crate) fn renew(&mut self, pool: Pool, survey: Option<Survey>, now: u64, random: u64) {
         let Some(lease) = self.leases.get_mut(&pool) else { return };
         let Phase::Surveying { wanted, since } = lease.phase else { return };
-        let stored = lease.known.saturating_sub(lease.growth);
-        let survey = survey.unwrap_or(Survey { stored, claimed: 0 });
-        lease.known = survey.stored.saturating_add(lease.growth);
+        self.active.insert(pool);
+        let Some(survey) = survey else {
+            lease.wanted = 0;
+            lease.phase = Phase::Pausing;
+            lease.expires_at = Some(now + SURVEY_LIFETIME);
+            return;
+        };
         let free = lease.max.saturating_sub(survey.stored);
         let unclaimed = free.saturating_sub(survey.claimed);
         let is_contended = wanted <= free && wanted > unclaimed;
@@ -229,7 +229,6 @@ impl Leases {
             lease.phase = Phase::Idle;
             lease.expires_at = Some(now + SURVEY_LIFETIME);
         }
-        self.active.insert(pool);
     }
 
     /// When to [`poll`](Self::poll) next.
@@ -333,11 +332,10 @@ mod tests {
     }
 
     #[test]
-    fn failed_surveys_grant_no_more_than_the_last_one_found_free() {
+    fn failed_surveys_grant_nothing_and_are_repeated() {
         let mut leases = Leases::default();
-        let mut survey = Some(Survey { stored: MAX / 2, claimed: 0 });
-        let mut added = 0;
-        for now in 0..10_000 {
+        let (mut added, mut surveys) = (0, 0);
+        for now in (0..1000).map(|millis| millis * 1_000_000) {
             if leases.covers(TERMS, 1000) {
                 leases.spend(TERMS, 1000);
                 added += 1000;
@@ -345,10 +343,17 @@ mod tests {
                 leases.request(TERMS, 1000);
             }
             for pool in leases.poll(now) {
-                leases.renew(pool, survey.take(), now, 0);
+                leases.renew(pool, None, now, 0);
+                surveys += 1;
             }
+            assert!(!leases.denies(POOL, 1000), "the message waits");
         }
-        assert!((MAX / 2 - 1000..=MAX / 2 + MAX / LIMIT_PER_SHARES).contains(&added), "{added}");
+        assert!(added <= MAX / LIMIT_PER_SHARES / TERMS.shards, "{added} bytes");
+        assert_eq!(surveys, 1_000_000_000 / SURVEY_LIFETIME);
+
+        assert_eq!(leases.poll(2_000_000_000), [POOL]);
+        leases.renew(POOL, Some(Survey::default()), 2_000_000_000, 0);
+        assert!(leases.covers(TERMS, 1000));
     }
 
     #[test]

@@ -24,7 +24,8 @@ use crate::ledger::replicas;
 use crate::stream::config::StreamConfig;
 use crate::stream::messages::stored_bytes;
 
-/// How long a survey waits for a shard. The streams that only this shard has are then left out.
+/// How long a survey waits for a shard before it fails. Only the streams of offline servers are
+/// left out.
 const SHARD_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a shard waits for the first shard.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -121,9 +122,14 @@ impl Surveys {
         Ok(())
     }
 
-    /// Records a shard's reply, which is empty if the call has failed.
+    /// Records a shard's reply. It is empty if the call has failed, which fails the survey.
     pub(super) fn on_reply(&mut self, id: u64, is_caller: bool, reply: &[u8], ctx: &mut Context) {
         let Some(active) = self.active.get_mut(&id) else { return };
+        if reply.is_empty() {
+            ctx.transport.reply(active.caller, Outcome::Unavailable, Bytes::new());
+            self.active.remove(&id);
+            return;
+        }
         let claim = active.sizes.add(reply);
         if !is_caller {
             active.claimed = active.claimed.saturating_add(claim);
