@@ -328,6 +328,7 @@ impl State {
         if let (true, Some(durable)) = (is_erasure, self.messages.as_durable()) {
             // The log may hold a message that the segments never had.
             durable.log.erase();
+            durable.segments.erase_lost(first, last);
         }
         // The range no longer counts as lost, or a repair that is under way could bring the
         // messages back.

@@ -120,6 +120,11 @@ impl Segments {
         self.run_blocking(|state| state.remove(seq, true))
     }
 
+    /// Erases what remains of the lost messages in an inclusive range.
+    pub(crate) fn erase_lost(&self, first: u64, last: u64) {
+        self.0.borrow_mut().erase_lost(first, last);
+    }
+
     pub(crate) fn clear(&self) {
         let mut state = self.0.borrow_mut();
         state.clear();

@@ -140,7 +140,7 @@ impl State {
         self.usage -= usage;
         self.segments[index].summary.usage -= usage;
         if is_erasure {
-            self.on_erase(index, seq);
+            self.on_erase(&[index], Some(seq));
         }
         if self.segments[index].summary.usage.messages == 0 {
             self.drop_segment(index);
@@ -324,13 +324,27 @@ impl State {
         self.erased < self.erasures
     }
 
-    fn on_erase(&mut self, index: usize, seq: u64) {
+    /// A salvage only unlists a corrupt batch. Its bodies stay in the file until that is rewritten,
+    /// and no record says which file had which lost message.
+    pub(super) fn erase_lost(&mut self, first: u64, last: u64) {
+        let next = self.lost.get(self.lost.partition_point(|lost| lost.last < first));
+        if next.is_some_and(|lost| lost.first <= last) {
+            let is_salvaged = |index: &usize| self.segments[*index].summary.needs_rewrite;
+            let salvaged: Vec<_> = (0..self.segments.len()).filter(is_salvaged).collect();
+            self.on_erase(&salvaged, None);
+        }
+    }
+
+    /// Begins an erasure of which the segments at `indexes` may hold the message.
+    fn on_erase(&mut self, indexes: &[usize], seq: Option<u64>) {
         self.erasures += 1;
-        let segment = &mut self.segments[index];
         let number = self.erasures;
-        let erasure = Erasure { number, seq: Some(seq) };
-        segment.on_erase(erasure);
-        self.compaction.on_erase(segment.key, erasure);
+        let erasure = Erasure { number, seq };
+        for &index in indexes {
+            let segment = &mut self.segments[index];
+            segment.on_erase(erasure);
+            self.compaction.on_erase(segment.key, erasure);
+        }
         self.obsolete.iter_mut().for_each(|obsolete| obsolete.removal.on_erase(number));
         self.writer.on_erase(number);
         self.shared.request_compaction(self.id);

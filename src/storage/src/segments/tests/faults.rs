@@ -1,5 +1,6 @@
 //! Corruption, full and failing disks, erasure and key rotation.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use super::{ID, Shard, body};
@@ -154,6 +155,25 @@ fn erased_body_leaves_every_file() {
         assert!(!shard.segments.has_pending_erasure());
         assert!(!shard.lose_power().holds(&body(seq, LEN)), "{seq}");
     }
+}
+
+#[test]
+fn erased_body_leaves_a_corrupt_batch() {
+    let mut shard = stored(400);
+    let erased = body(200, LEN);
+    let find = |(path, _): (PathBuf, u64)| {
+        let at = shard.disk.content(&path).windows(LEN).position(|window| window == erased)?;
+        Some((path, at))
+    };
+    let (path, at) = shard.files().into_iter().find_map(find).unwrap();
+    shard.disk.damage(&path, at);
+    assert_eq!(shard.body(200), None);
+    assert!(shard.holds(&erased[1..]));
+    shard.segments.erase_lost(200, 200);
+    assert!(shard.segments.has_pending_erasure());
+    shard.quiesce();
+    assert!(!shard.segments.has_pending_erasure());
+    assert!(!shard.lose_power().holds(&erased[1..]));
 }
 
 #[test]
