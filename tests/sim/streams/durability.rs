@@ -4,11 +4,13 @@
 use std::panic::catch_unwind;
 use std::time::Duration;
 
+use ring::sim::Faults;
 use serde_json::{Value, json};
 
 use super::actors::{Device, Exchange, Watcher};
 use super::model::{Ack, Consumer, Kind, Spec, Stream};
 use super::nemesis::{self, Fault};
+use super::plan::Plan;
 use super::request::Request;
 use super::scenarios::{depose, start};
 use super::world::World;
@@ -242,6 +244,26 @@ fn a_failed_store_delivers_new_messages_but_redelivers_none() {
     audit::await_health(&mut world);
     assert_eq!(pull(&mut world, 2), [(1, 2), (2, 1)]);
     assert_eq!(while_failed, [vec![(2, 1)], vec![]]);
+}
+
+#[test]
+fn a_standalone_server_with_a_failed_store_refuses_to_change_its_catalog_and_sleeps() {
+    let mut plan = Plan { shards_max: 1, ..Plan::standalone(0) };
+    plan.world.faults = Faults::NONE;
+    let mut world = World::start(&plan);
+    let index = add_stream(&mut world, Kind::Log, 1, false);
+    // The catalog's copy of this consumer is still due when the store fails.
+    world.streams[index].consumers.push(Consumer::new("A".into(), None, None));
+    audit::insist(&mut world, index, &Request::CreateConsumer(0));
+    world.machines[0].faults.has_failed = true;
+    world.machines[0].disk.set_error_rate(10_000);
+    workload::publish(&mut world, index);
+    world.run_for(3 * SECOND);
+
+    let outcome = world.call(index, Request::Api("STREAM.DELETE.S0".into(), Value::Null));
+    assert_eq!(outcome, Some(Err(10_047)));
+    world.run_for(SECOND);
+    assert_eq!(api(&mut world, "STREAM.NAMES".into(), Value::Null)["streams"], json!(["S0"]));
 }
 
 #[test]

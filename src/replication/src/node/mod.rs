@@ -117,8 +117,10 @@ impl Node {
 
     /// When the next turn is due, the store's included. In the past if work is left over.
     pub fn next_deadline(&self) -> Option<Time> {
+        // A failed store never takes the catalog's changes, so they are no reason to stay awake.
         let has_changes =
-            self.table().and_then(Table::partition).is_some_and(Partition::has_changes);
+            self.table().and_then(Table::partition).is_some_and(Partition::has_changes)
+                && self.shard.disk_health() != DiskHealth::Failed;
         let deadlines = [
             (self.shard.has_work() || (has_changes && self.shard.groups.is_serving(METADATA)))
                 .then_some(Time::ZERO),

@@ -12,7 +12,7 @@ use super::shard::Shard;
 use super::{Error, Event, OpenError, Usage};
 use crate::catalog::{Phase, Table};
 use crate::controller::{self, Controller};
-use crate::group::{self, GroupId, Member, ReplicaId, Status};
+use crate::group::{self, DiskHealth, GroupId, Member, ReplicaId, Status};
 use crate::peers::Peers;
 use crate::protocol::{BATCH_MAX, Control, Heartbeat, Kind, Local, Report, View};
 
@@ -193,11 +193,12 @@ impl Metadata {
             .filter(|leadership| leadership.is_announced && !leadership.is_draining);
         let is_open = self.table.catalog().header().phase.is_open(shard.options.clustered);
         let leadership = leadership.filter(|_| is_open && shard.groups.is_serving(METADATA));
-        let result = run(&mut leadership.ok_or(Error::NotLeader)?.with(
-            &mut self.table,
-            &self.peers,
-            shard.now,
-        ));
+        let leadership = leadership.ok_or(Error::NotLeader)?;
+        if shard.disk_health() == DiskHealth::Failed {
+            // The change would never commit, and every later response would wait for it.
+            return Err(Error::Storage);
+        }
+        let result = run(&mut leadership.with(&mut self.table, &self.peers, shard.now));
         self.is_dirty = true;
         self.announce_changes(shard);
         Ok((result?, self.table.ticket()))
