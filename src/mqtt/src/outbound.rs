@@ -10,11 +10,13 @@
 //! second step. [`MqttLink`](routing::outbound::MqttLink) tracks the step of each packet id.
 
 use proto::mqtt::{AckKind, acknowledge};
-use routing::outbound::{OnPubrec, consumer_of_ack};
+use routing::outbound::{OnPubrec, consumer_of_ack, sequence_of_ack};
 use routing::router::mqtt::{ACK_HEADER, RELEASE_HEADER};
+use serde_json::json;
 
 use crate::pending::Purpose;
-use crate::{Env, Request, Session};
+use crate::response::{NO_MESSAGE, NO_STREAM};
+use crate::{Env, Reply, Request, Session};
 
 impl Session {
     /// Handles PUBREC.
@@ -73,6 +75,22 @@ impl Session {
         match Request::ack(env.account, ack.into()).filter(|_| is_own) {
             Some(request) => self.requests.repeat(env, Purpose::Settle(packet), request, repeats),
             None => release(env, packet),
+        }
+    }
+
+    /// Asks why an acknowledgement stays unconfirmed. A stream that has lost the message never
+    /// confirms it, whereas one that is only unavailable would redeliver it after an early PUBREL.
+    pub(crate) fn find_unsettled(&mut self, env: &mut Env<'_>, packet: u16) {
+        let Some(ack) = env.link.as_ref().and_then(|link| link.settling(packet)) else { return };
+        let Some(seq) = sequence_of_ack(ack) else { return release(env, packet) };
+        let request = Request::api("STREAM.MSG.GET.$MQTT_msgs", json!({ "seq": seq }).to_string());
+        self.requests.send(env, Purpose::FindUnsettled(packet), request);
+    }
+
+    pub(crate) fn on_unsettled_found(&mut self, env: &mut Env<'_>, packet: u16, reply: &Reply) {
+        match reply.error.as_ref().map(|error| error.err_code) {
+            Some(NO_MESSAGE | NO_STREAM) => release(env, packet),
+            Some(_) | None => self.settle(env, packet, 0),
         }
     }
 }

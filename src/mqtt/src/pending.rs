@@ -41,6 +41,8 @@ pub(crate) enum Purpose {
     StorePubrel { packet: u16, ack: Box<[u8]> },
     /// Acknowledging the outbound QoS 2 message with this packet id.
     Settle(u16),
+    /// Looking for that message in the stream, because no acknowledgement has been confirmed.
+    FindUnsettled(u16),
     /// Reading the replica count of an existing stream, to compare it with this one.
     Inspect(u8),
 }

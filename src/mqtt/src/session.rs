@@ -124,6 +124,7 @@ impl Session {
             Purpose::LoadStaged(packet) => self.on_staged_loaded(env, packet, reply),
             Purpose::ReadRetained => self.on_retained(env, reply),
             Purpose::Settle(packet) => release(env, packet),
+            Purpose::FindUnsettled(packet) => self.on_unsettled_found(env, packet, reply),
             Purpose::Inspect(configured) => {
                 let current = reply.config.as_ref().map(|config| config.num_replicas);
                 if let Some(current) = current.filter(|current| *current != i64::from(configured)) {
@@ -244,9 +245,8 @@ impl Session {
                     self.store_pubrel(env, packet, ack, repeats + 1);
                 }
                 Purpose::Settle(packet) if may_repeat => self.settle(env, packet, repeats + 1),
-                // A stream that has lost the message never confirms. Closing would not help, because
-                // the next connection gets the same PUBREL.
-                Purpose::Settle(packet) => release(env, packet),
+                Purpose::Settle(packet) => self.find_unsettled(env, packet),
+                Purpose::FindUnsettled(packet) => self.settle(env, packet, 0),
                 Purpose::Inspect(_) => {}
                 _ => return self.fail(env, "timeout: JetStream does not answer"),
             }

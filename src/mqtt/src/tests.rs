@@ -15,6 +15,7 @@ use routing::router::Delivered;
 use serde_json::{Value, json};
 
 use crate::response::RESPONSES;
+use crate::session::REPEATS_MAX;
 use crate::*;
 
 /// CONNECT for the client id `dev`, with a persistent session and a keep-alive of 60 seconds.
@@ -480,6 +481,45 @@ fn qos_2_messages_are_published_in_order_if_their_loads_are_answered_in_reverse(
         _ => None,
     };
     assert_eq!(rig.actions.iter().filter_map(id_of).collect::<Vec<_>>(), [1, 2, 3]);
+}
+
+#[test]
+fn pubrel_waits_for_an_unavailable_stream_but_not_for_a_lost_message() {
+    const FIND: &str = "STREAM.MSG.GET.$MQTT_msgs";
+    let mut rig = Rig::open(CONNECT, &mut Registry::default());
+    rig.subscribe("a", Qos::ExactlyOnce);
+    while let Some((_, reply)) = rig.requests.pop_front() {
+        rig.respond_to(&reply, &json!({ "seq": 2 }));
+    }
+    let consumer = &rig.session.record.consumers.values().next().unwrap().durable_name;
+    let ack = format!("$JS.ACK.$MQTT_msgs.{consumer}.1.7.1.0.0");
+    let (id, _) = rig.link.number(ack.as_bytes(), Qos::ExactlyOnce).unwrap();
+    rig.call(|session, env| session.on_pubrec(env, id));
+    rig.respond("$MQTT.out.pubrel", &json!({ "seq": 1 }));
+    rig.sent.clear();
+
+    let await_find = |rig: &mut Rig| {
+        for _ in 0..=REPEATS_MAX + 1 {
+            rig.requests.clear();
+            rig.now = rig.now + rig.options.api_timeout;
+            rig.call(Session::on_request_timer);
+            if rig.requests.front().is_some_and(|(request, _)| request.name().starts_with(FIND)) {
+                break;
+            }
+        }
+        assert_eq!(rig.sent, b"");
+    };
+    // The first lookup gets no response.
+    await_find(&mut rig);
+    for (response, sent) in [
+        (error(10118), &b""[..]),
+        (json!({ "message": { "seq": 7 } }), b""),
+        (error(10037), b"\x62\x02\x00\x07"),
+    ] {
+        await_find(&mut rig);
+        rig.respond(FIND, &response);
+        assert_eq!(rig.sent, sent);
+    }
 }
 
 #[test]

@@ -22,7 +22,7 @@ pub use link::{
     Closing, Link, LinkTable, OutboundLimits, PendingWatermarks, ReceiveMode, ReceiveState,
     SendState, Wire,
 };
-pub use mqtt::{MqttLink, OnPubrec, OnRelease, consumer_of_ack};
+pub use mqtt::{MqttLink, OnPubrec, OnRelease, consumer_of_ack, sequence_of_ack};
 pub use pool::Pool;
 pub use queue::{Queue, SHARE_BYTES_MIN};
 pub use registered::{Eviction, RegisteredBlocks, RegisteredCounters};

@@ -82,7 +82,7 @@ impl MqttLink {
     /// or `None` if all ids are in use or the client has confirmed the message with PUBREC.
     pub fn number(&mut self, ack: &[u8], qos: Qos) -> Option<(u16, bool)> {
         let (message, is_redelivery) = split(ack);
-        let derived = (qos == Qos::ExactlyOnce).then(|| derived_ids(message.1)).flatten();
+        let derived = (qos == Qos::ExactlyOnce).then(|| derived_ids(ack)).flatten();
         let mut derived = derived.into_iter().flatten();
         // An unacknowledged message keeps its packet id, as MQTT requires. A new leader may not know
         // of the first delivery, so the derived ids are checked in any case.
@@ -237,10 +237,15 @@ pub fn consumer_of_ack(ack: &[u8]) -> &[u8] {
     split(ack).0.0
 }
 
-/// The packet ids for a stream sequence, in order of preference.
-fn derived_ids(sequence: &[u8]) -> Option<impl Iterator<Item = u16> + Clone + use<>> {
-    let sequence: u64 = std::str::from_utf8(sequence).ok()?.parse().ok()?;
-    let first = sequence.checked_sub(1)? % u64::from(IDS);
+/// The stream sequence in an ack subject; `None` if the subject is malformed.
+#[must_use]
+pub fn sequence_of_ack(ack: &[u8]) -> Option<u64> {
+    std::str::from_utf8(split(ack).0.1).ok()?.parse().ok()
+}
+
+/// The packet ids for the message with an ack subject, in order of preference.
+fn derived_ids(ack: &[u8]) -> Option<impl Iterator<Item = u16> + Clone + use<>> {
+    let first = sequence_of_ack(ack)?.checked_sub(1)? % u64::from(IDS);
     Some((0..CANDIDATES).filter_map(move |candidate| {
         let offset = u64::from(IDS / CANDIDATES * candidate);
         u16::try_from((first + offset) % u64::from(IDS) + 1).ok()
