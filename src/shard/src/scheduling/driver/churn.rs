@@ -2,10 +2,9 @@
 
 use base::ids::ConnSlot;
 use conn::ReadState;
-use ring::Op;
 
+use crate::Engine;
 use crate::scheduling::churn::Step;
-use crate::{Engine, NO_CONNECTION};
 
 impl Engine {
     /// Runs a step now if the turn allows it, and otherwise later.
@@ -37,10 +36,7 @@ impl Engine {
             Step::Adopt { socket, peer, kind } => self.adopt(socket, peer, kind),
             Step::Connect(token) if self.links.is_live(token) => self.resume(ConnSlot::of(token)),
             Step::Connect(_) => {}
-            Step::Close(socket) => {
-                self.shared.lent_descriptors.release(socket.id());
-                self.ops.push((NO_CONNECTION, Op::Close { socket }));
-            }
+            Step::Close(socket) => self.close_socket(socket),
         }
     }
 }
