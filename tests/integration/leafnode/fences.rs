@@ -1,10 +1,10 @@
-//! A hub sends a publish to each interested member of a leaf cluster. The stream there stores one.
+//! A hub or a cluster member sends a publish to each interested server. A stream stores one copy.
 
 use serde_json::json;
 use support::client::{Client, await_interest, credentials};
 use support::layout::ringmesh;
 use support::relay::{Direction, Flow, Relay};
-use support::{Broker, Listener, eventually};
+use support::{Broker, Kind, Listener, eventually};
 
 /// The leaf nodes join `A`, whose permissions name a queue group. `B` exports a stream to it.
 const HUB: &str = "accounts {
@@ -48,6 +48,78 @@ fn lead(admin: &mut Client, server: &str) {
     });
 }
 
+/// Creates the stream `S` on the two servers of the cluster `edge`, and lets the first one lead it.
+fn create_stream(servers: [&Broker; 2]) -> Client {
+    let mut admin = servers[0].client();
+    eventually("a formed JetStream", || {
+        servers.iter().all(|server| server.monitor("/healthz")["status"] == "ok")
+    });
+    admin.js_ok("STREAM.CREATE.S", json!({ "name": "S", "subjects": ["in.*"], "num_replicas": 2 }));
+    lead(&mut admin, "edge0");
+    admin
+}
+
+/// Delays the copy for a subscriber of `second` in the relay until that server leads the stream.
+fn delay_a_copy(admin: &mut Client, origin: &Broker, second: &Broker, relay: &Relay) {
+    let mut publisher = origin.client();
+    let mut subscriber = second.client();
+    let sid = subscriber.subscribe("in.direct");
+    await_interest(&mut publisher, &mut subscriber);
+    await_interest(&mut publisher, admin);
+
+    relay.set_flow(Direction::Back, Flow::Stall);
+    assert_eq!(publisher.request("in.direct", "once").json()["seq"], 1);
+    lead(admin, "edge1");
+    relay.set_flow(Direction::Back, Flow::Pass);
+    assert_eq!(subscriber.message_of(sid).text(), "once");
+    await_interest(&mut publisher, &mut subscriber);
+    assert_eq!(publisher.request("in.direct", "next").json()["seq"], 2);
+
+    // A new subject is no new election, so a message that is in transit meanwhile is stored.
+    relay.set_flow(Direction::Back, Flow::Stall);
+    publisher.publish("in.direct", "in transit");
+    publisher.flush();
+    let config = json!({ "name": "S", "subjects": ["in.*", "more"], "num_replicas": 2 });
+    admin.js_ok("STREAM.UPDATE.S", config);
+    relay.set_flow(Direction::Back, Flow::Pass);
+    assert_eq!(publisher.request("in.direct", "last").json()["seq"], 4);
+}
+
+#[test]
+fn a_copy_that_a_nats_server_hub_has_delayed_is_not_stored_by_the_next_leader() {
+    let hub = Broker::with_args(Kind::NatsServer, HUB, &[]);
+    let relay = Relay::new();
+    relay.forward_to(&hub.address(Listener::Leaf));
+    let first = edge(0, None, &hub.address(Listener::Leaf));
+    let second = edge(1, Some(&first), &relay.address.to_string());
+    let mut admin = create_stream([&first, &second]);
+    delay_a_copy(&mut admin, &hub, &second, &relay);
+}
+
+#[test]
+fn a_copy_that_a_nats_server_member_has_delayed_is_not_stored_by_the_next_leader() {
+    // No server can dial an address that it has learned, so each route is a configured one.
+    let config = |name: &str, routes: &[String], more: &str| {
+        let routes = Vec::from_iter(routes.iter().map(|address| format!("nats://{address}")));
+        format!(
+            "server_name: {name}\n{more}\n\
+             cluster {{ name: edge, listen: {{route}}, advertise: \"127.0.0.1:1\", routes: {routes:?} }}"
+        )
+    };
+    let jetstream = "jetstream { store_dir: {dir}, failure_timeout: 10s }";
+    let start = |number: usize, routes: &[String]| {
+        let config = config(&format!("edge{number}"), routes, jetstream);
+        Broker::with_args(ringmesh(number), &config, &["-m", "-1"])
+    };
+    let origin = Broker::with_args(Kind::NatsServer, &config("origin", &[], ""), &[]);
+    let relay = Relay::new();
+    relay.forward_to(&origin.address(Listener::Route));
+    let first = start(0, &[origin.address(Listener::Route)]);
+    let second = start(1, &[first.address(Listener::Route), relay.address.to_string()]);
+    let mut admin = create_stream([&first, &second]);
+    delay_a_copy(&mut admin, &origin, &second, &relay);
+}
+
 #[test]
 fn a_copy_that_a_hub_has_delayed_is_not_stored_by_the_next_leader() {
     let hub = member("hub", 1, None, HUB);
@@ -55,31 +127,14 @@ fn a_copy_that_a_hub_has_delayed_is_not_stored_by_the_next_leader() {
     relay.forward_to(&hub.address(Listener::Leaf));
     let first = edge(0, None, &hub.address(Listener::Leaf));
     let second = edge(1, Some(&first), &relay.address.to_string());
-    let mut admin = first.client();
-    eventually("a formed JetStream", || {
-        [&first, &second].iter().all(|server| server.monitor("/healthz")["status"] == "ok")
-    });
-    admin.js_ok("STREAM.CREATE.S", json!({ "name": "S", "subjects": ["in.*"], "num_replicas": 2 }));
-    lead(&mut admin, "edge0");
+    let mut admin = create_stream([&first, &second]);
     // This server learns of the fence from the initial sync of a route.
     let late = member("hub", 0, Some(&hub), HUB);
-    let mut publisher = late.client();
-    let mut subscriber = second.client();
-    let sid = subscriber.subscribe("in.direct");
-    await_interest(&mut publisher, &mut subscriber);
-    await_interest(&mut publisher, &mut admin);
-
-    relay.set_flow(Direction::Back, Flow::Stall);
-    assert_eq!(publisher.request("in.direct", "once").json()["seq"], 1);
-    lead(&mut admin, "edge1");
-    relay.set_flow(Direction::Back, Flow::Pass);
-    assert_eq!(subscriber.message_of(sid).text(), "once");
-    await_interest(&mut publisher, &mut subscriber);
-    assert_eq!(publisher.request("in.direct", "next").json()["seq"], 2);
+    delay_a_copy(&mut admin, &late, &second, &relay);
 
     let mut exporter = hub.client_with(&credentials("b", "p"));
     exporter.publish("exported", "imported");
     eventually("the imported message", || {
-        admin.js_ok("STREAM.INFO.S", "")["state"]["messages"] == 3
+        admin.js_ok("STREAM.INFO.S", "")["state"]["messages"] == 5
     });
 }

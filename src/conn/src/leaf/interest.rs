@@ -147,11 +147,16 @@ impl Advertiser {
         mut recipient: impl FnMut(ConnSlot) -> Option<Recipient<'a>>,
         mut send: impl FnMut(ConnSlot, u32),
     ) {
-        for &slot in self.accounts.get(&change.key.account).into_iter().flatten() {
+        for &slot in self.slots_of(change.key.account) {
             if let Some(weight) = recipient(slot).and_then(|peer| peer.weight_after(change)) {
                 send(slot, weight);
             }
         }
+    }
+
+    /// The connections of an account.
+    pub fn slots_of(&self, account: AccountId) -> &[ConnSlot] {
+        self.accounts.get(&account).map_or(&[], Vec::as_slice)
     }
 
     /// Queues a sync of all existing interest to a connection.

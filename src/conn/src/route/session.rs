@@ -129,7 +129,7 @@ pub struct PingSent {
     pub at: Time,
     /// The barrier round that waits for the PONG; `None` for a keepalive.
     pub round: Option<Token>,
-    /// Monitoring has requested the PING, so it does not count towards `ping_max`.
+    /// The PING is for monitoring or a fence group, so it does not count towards `ping_max`.
     pub is_probe: bool,
 }
 

@@ -1,6 +1,9 @@
 //! What the router needs to know about the peer of a link to encode messages for it.
 
+use std::collections::VecDeque;
+
 use base::subject::{Name, SharedName};
+use ring::Time;
 
 use super::mqtt::MqttLink;
 
@@ -155,6 +158,9 @@ pub struct LeafLink {
     pub replication: Option<Box<str>>,
     /// Whether the remote understands the fence groups of streams.
     pub supports_fences: bool,
+    /// When each unanswered PING for [unconfirmed](crate::router::fence::Unconfirmed) fence groups
+    /// was sent. `None` stands for a keepalive that precedes them.
+    pub fence_pings: VecDeque<Option<Time>>,
     /// Whether the remote understands trace-only messages, and so does not deliver them.
     pub supports_trace_only: bool,
 }

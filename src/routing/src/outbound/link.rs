@@ -25,6 +25,7 @@ use super::queue::Queue;
 use super::registered::Eviction;
 use super::shedding::Shedding;
 use super::unacked::Unacked;
+use crate::router::fence::Unconfirmed;
 
 /// The batch size of a route whose socket is full. Kept small, so that control traffic and other
 /// accounts can get ahead of the backlog.
@@ -252,6 +253,8 @@ pub struct Link {
     pub guard: Option<Box<Guard>>,
     /// The deliveries to report to their consumers if a client disconnects.
     pub unacked: Option<Box<Unacked>>,
+    /// The fence groups that do not take this peer's messages yet.
+    pub unconfirmed_fences: Unconfirmed,
     /// The kind of peer, which decides how messages are encoded for it.
     pub kind: LinkKind,
     /// The pending bytes last reported to the server-wide total.
@@ -318,6 +321,7 @@ impl Link {
             wire: Wire::Plain,
             guard: None,
             unacked: None,
+            unconfirmed_fences: Unconfirmed::default(),
             kind: LinkKind::Client,
             counted_bytes: 0,
             progress_at: now,

@@ -11,15 +11,72 @@
 //! Fence groups are advertised only to Ringmesh servers: those of the cluster, and hubs, which also
 //! send a copy to each member. Everything else sees a plain subscription that delivers nothing
 //! ([`INTEREST_ONLY`]), and the first of those servers that a message reaches selects its groups.
+//!
+//! A nats-server as a member or a hub sends several copies too, but names no groups. For it, the
+//! order of its connection takes the place of the name; see [`Unconfirmed`].
+
+use std::collections::BTreeMap;
 
 use auth::account::imports::StreamImport;
+use base::ids::ConnSlot;
 use base::secrets::Secrets;
 use base::subject::{Name, NameBuf};
+use ring::Time;
 
 /// The id of an internal subscription that expresses interest, but receives nothing.
 pub const INTEREST_ONLY: u32 = u32::MAX;
 
 const PREFIX: &str = "_js_fence_";
+
+/// Which fence groups take a message from a route or a leaf node connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Fencing {
+    /// Those that the message names.
+    Named,
+    /// All but those that are [`Unconfirmed`] on this connection.
+    Confirmed(ConnSlot),
+}
+
+impl Fencing {
+    /// The fencing for the peer in `slot`.
+    #[must_use]
+    pub const fn of(slot: ConnSlot, names_fences: bool) -> Self {
+        if names_fences { Self::Named } else { Self::Confirmed(slot) }
+    }
+}
+
+/// The fence groups for which a peer has been sent a PING, and has not answered yet.
+///
+/// The peer may have routed what precedes its PONG before the leader was elected, and an earlier
+/// leader may have stored another copy. What follows the PONG was routed after the election.
+#[derive(Debug, Default)]
+#[expect(clippy::box_collection, reason = "every connection has this field, and few use it")]
+pub struct Unconfirmed(Option<Box<BTreeMap<Box<[u8]>, Time>>>);
+
+impl Unconfirmed {
+    /// Adds a group whose leader has been elected by `now`.
+    pub fn add(&mut self, group: &Name, now: Time) {
+        self.0.get_or_insert_default().entry(group.as_bytes().into()).or_insert(now);
+    }
+
+    /// Handles the PONG for a PING that was sent at `sent_at`.
+    pub fn confirm(&mut self, sent_at: Time) {
+        self.0.take_if(|groups| {
+            groups.retain(|_, added_at| *added_at > sent_at);
+            groups.is_empty()
+        });
+    }
+
+    /// Whether all groups are confirmed.
+    #[must_use]
+    pub const fn is_empty(&self) -> bool {
+        self.0.is_none()
+    }
+
+    pub(super) fn contains(&self, group: &[u8]) -> bool {
+        self.0.as_ref().is_some_and(|groups| groups.contains_key(group))
+    }
+}
 
 /// The fence group of a leader's term. Its name is secret, because groups of equal name compete for
 /// messages.

@@ -129,8 +129,8 @@ pub enum Origin<'a> {
         is_redirected: bool,
         /// The origin cluster, if the message came from a leaf node.
         leaf_cluster: Option<&'a Name>,
-        /// The peer knows of [`fence`] groups, and has named those that the message is for.
-        names_fences: bool,
+        /// The [`fence`] groups that take the message.
+        fencing: fence::Fencing,
     },
     /// A leaf node of this shard.
     Leaf {
@@ -140,9 +140,8 @@ pub enum Origin<'a> {
         cluster: Option<&'a Name>,
         /// The queue groups to serve, separated by spaces; `None` for all.
         groups: Option<&'a [u8]>,
-        /// The peer is a hub that knows of [`fence`] groups, and has named those that the message
-        /// is for.
-        names_fences: bool,
+        /// The [`fence`] groups that take the message.
+        fencing: fence::Fencing,
     },
     /// A hub of this shard, whose request a service import has republished in another account.
     HubRequest {

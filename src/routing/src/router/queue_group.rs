@@ -8,6 +8,7 @@ use base::ids::{AccountId, ConnSlot};
 use base::subject::{API_QUEUE, Name, RESERVED_QUEUE};
 
 use super::balanced::{is_balanced, relayed_reply};
+use super::fence::Fencing;
 use super::publish::{FanOut, may_go_to_leaf};
 use super::{Message, Origin, RemoteTarget, Router, fence, is_named};
 use crate::balance::Choice;
@@ -79,22 +80,31 @@ impl Router {
 }
 
 impl Allowed {
-    fn of(origin: &Origin<'_>, name: &[u8], skips_routes: bool) -> Self {
+    fn of(origin: &Origin<'_>, name: &[u8], skips_routes: bool, links: &LinkTable) -> Self {
         let leaves = !skips_routes && (origin.may_leave() || origin.is_redirected());
-        // Only Ringmesh routes and hubs can name fence groups. Other peers match them all.
+        // Only Ringmesh routes and hubs can name fence groups.
         let is_fence = fence::is_group(name);
+        let is_for_group = |groups, fencing| match fencing {
+            Fencing::Confirmed(slot) if is_fence => {
+                links.at(slot).is_none_or(|link| !link.unconfirmed_fences.contains(name))
+            }
+            Fencing::Confirmed(_) | Fencing::Named => is_named(groups, name),
+        };
         let (here, shards, routes, shard_routes) = match *origin {
             Origin::Client { .. }
             | Origin::Leaf { groups: None, .. }
             | Origin::HubRequest { .. }
             | Origin::Internal => (true, true, leaves, leaves),
-            Origin::Leaf { groups: Some(groups), .. } | Origin::Gateway { groups } => {
-                let names_fences = matches!(origin, Origin::Leaf { names_fences: true, .. });
-                let named = (is_fence && !names_fences) || is_named(groups, name);
+            Origin::Leaf { groups: Some(groups), fencing, .. } => {
+                let named = is_for_group(groups, fencing);
                 (named, named, named && leaves, named && leaves)
             }
-            Origin::Route { groups, names_fences, .. } => {
-                let named = (is_fence && !names_fences) || is_named(groups, name);
+            Origin::Gateway { groups } => {
+                let named = is_fence || is_named(groups, name);
+                (named, named, named && leaves, named && leaves)
+            }
+            Origin::Route { groups, fencing, .. } => {
+                let named = is_for_group(groups, fencing);
                 (named, named, false, false)
             }
             Origin::Shard { groups, route_groups, .. } => {
@@ -119,7 +129,7 @@ impl FanOut<'_> {
         message: &Message<'_>,
         random: u64,
     ) -> bool {
-        let allowed = Allowed::of(&message.origin, &queue.name, self.skips_routes);
+        let allowed = Allowed::of(&message.origin, &queue.name, self.skips_routes, self.links);
         if allowed.none() {
             return false;
         }

@@ -20,6 +20,7 @@ use proto::encode::CRLF;
 use proto::route::{self, RouteOp};
 use ring::{Block, Token};
 use routing::mailbox::{GroupLists, Run};
+use routing::router::fence::Fencing;
 use routing::router::repeat::{PublishTemplate, Repeated};
 use routing::router::{CachedPublish, Delivery, Message, Origin, names};
 
@@ -201,7 +202,7 @@ impl Engine {
                     groups: &[],
                     is_redirected: false,
                     leaf_cluster,
-                    names_fences: false,
+                    fencing: Fencing::Confirmed(slot),
                 };
                 Some(PublishTemplate { account, subject, reply, origin })
             }

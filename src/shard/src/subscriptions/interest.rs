@@ -251,6 +251,11 @@ impl Engine {
         change: i32,
         source: InterestSource,
     ) {
+        if let (InterestSource::Clients, Some(group)) = (source, key.queue)
+            && key.is_fence()
+        {
+            self.on_fence_interest(key.account, group, change);
+        }
         if change == 0 || !(self.interest.retains_total || self.options.has_leafs_or_gateways()) {
             return;
         }

@@ -196,7 +196,7 @@ fn redirected_message_reaches_only_its_queue_group() {
         groups: GROUP,
         is_redirected,
         leaf_cluster: None,
-        names_fences: true,
+        fencing: fence::Fencing::Named,
     };
     assert_eq!(shard.deliver(routed(true)), 1);
     assert_eq!(shard.received().collect::<Vec<_>>(), [0, 1]);
@@ -226,13 +226,13 @@ fn a_fence_group_must_be_named_only_by_ringmesh_routes_and_hubs() {
         groups,
         is_redirected: false,
         leaf_cluster: None,
-        names_fences,
+        fencing: fence::Fencing::of(NOBODY, names_fences),
     };
     let hub = |groups, names_fences| Origin::Leaf {
         slot: NOBODY,
         cluster: None,
         groups: Some(groups),
-        names_fences,
+        fencing: fence::Fencing::of(NOBODY, names_fences),
     };
     for (origin, deliveries) in [
         (route(current.as_bytes(), true), 1),
@@ -270,7 +270,7 @@ fn check_redirected(supports_queues_only: bool, expected: &str) {
         groups: GROUP,
         is_redirected: false,
         leaf_cluster: None,
-        names_fences: true,
+        fencing: fence::Fencing::Named,
     };
     assert_eq!(shard.deliver(origin), 0);
     let target = shard.router.redirect(&mut shard.links, &message(origin), valid::name(GROUP));
@@ -319,7 +319,7 @@ fn denied_queue_message_is_redirected_to_one_server_at_most() {
         groups: GROUP,
         is_redirected,
         leaf_cluster: None,
-        names_fences: true,
+        fencing: fence::Fencing::Named,
     };
     for (origin, has_more) in
         [(route(false), true), (shards(false), true), (route(true), false), (shards(true), false)]
@@ -427,7 +427,7 @@ fn export_denied_subject_reaches_no_route() {
         groups: GROUP,
         is_redirected: false,
         leaf_cluster: None,
-        names_fences: true,
+        fencing: fence::Fencing::Named,
     };
     assert_eq!(
         shard.router.redirect(&mut shard.links, &message(redirected), valid::name(GROUP)),
@@ -495,7 +495,7 @@ fn queue_selection_skips_closing_connections() {
         groups: GROUP,
         is_redirected: false,
         leaf_cluster: None,
-        names_fences: true,
+        fencing: fence::Fencing::Named,
     };
     assert_eq!(
         shard.router.redirect(&mut shard.links, &message(redirected), valid::name(GROUP)),

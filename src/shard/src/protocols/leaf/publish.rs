@@ -5,6 +5,7 @@ use base::ids::ConnSlot;
 use conn::{ConnectionKind, Disconnect, Ingested, Policy};
 use proto::route::Routed;
 use routing::router::Origin;
+use routing::router::fence::Fencing;
 
 use super::{Dialect, Frame, read_message};
 use crate::Engine;
@@ -48,9 +49,9 @@ pub(crate) fn on_message(
     };
     let cluster = leaf.cluster_name.clone();
     // A hub is the peer without an origin cluster.
-    let names_fences = leaf.supports_fences && cluster.is_none();
+    let fencing = Fencing::of(slot, leaf.supports_fences && cluster.is_none());
     let groups = Some(routed.queues.raw());
-    let origin = Origin::Leaf { slot, cluster: cluster.as_deref(), groups, names_fences };
+    let origin = Origin::Leaf { slot, cluster: cluster.as_deref(), groups, fencing };
     let Some(message) = frame.message(session.account, origin, policy) else {
         engine.refuse(slot, ErrorText::InvalidPublishSubject);
         return Ok(());

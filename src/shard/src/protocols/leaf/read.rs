@@ -75,6 +75,7 @@ fn on_operation(engine: &mut Engine, slot: ConnSlot, op: &RouteOp<'_>) -> Result
             return on_interest(engine, slot, interest);
         }
         RouteOp::Ping => engine.on_ping(slot),
+        RouteOp::Pong if engine.confirm_hub_fences(slot) => {}
         RouteOp::Pong => {
             engine.on_pong(slot);
             adapt_compression(engine, slot);

@@ -23,7 +23,9 @@ pub(crate) use close::{close_all, on_closing, unregister};
 pub(crate) use command::on_command;
 pub(crate) use handshake::{RouteDial, on_connected, on_tls_timeout};
 pub(crate) use interest::send_interest;
-pub(crate) use ping::{on_barrier_done, on_ping_timer, ping_for_barrier, probe_all};
+pub(crate) use ping::{
+    on_barrier_done, on_ping_timer, ping_for_barrier, ping_for_fences, probe_all,
+};
 pub(crate) use publish::on_message;
 pub(crate) use read::{decode_deferred, limit_buffered_input, on_encoded_input, read_operation};
 pub(crate) use reload::on_reload;

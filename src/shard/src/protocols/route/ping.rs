@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use base::close::CloseReason;
 use base::ids::{ConnSlot, ShardId};
-use conn::route::{PINGS_MAX, PingSent, RouteEvent, RoutePhase};
+use conn::route::{PINGS_MAX, PingSent, Route, RouteEvent, RoutePhase};
 use conn::{Disconnect, Timer};
 use proto::encode;
 use ring::Token;
@@ -71,13 +71,20 @@ pub(super) fn on_pong(engine: &mut Engine, slot: ConnSlot) {
     let Some(route) = engine.sessions.route_mut(slot) else { return };
     let Some(ping) = route.pings.pop_front() else { return };
     route.rtt = engine.now - ping.at;
+    let (rtt, was_last) = (route.rtt, route.pings.is_empty());
+    if let Some(link) = engine.links.at_mut(slot) {
+        link.unconfirmed_fences.confirm(ping.at);
+        // These groups were added while the route was at its limit of PINGs.
+        if was_last && !link.unconfirmed_fences.is_empty() {
+            ping_for_fences(engine, slot);
+        }
+    }
     if ping.is_probe {
         return;
     }
     if let Some(round) = ping.round {
         return engine.leave_barrier_round(round);
     }
-    let rtt = route.rtt;
     let conn = engine.conn_id(slot);
     emit(engine, RouteEvent::Pong { conn, rtt });
 }
@@ -87,6 +94,14 @@ pub(crate) fn ping_for_barrier(engine: &mut Engine, slot: ConnSlot, round: Token
     let Some(route) = engine.sessions.route_mut(slot) else { return };
     if !route.interest.defer_round(round) {
         send_ping(engine, slot, Some(round));
+    }
+}
+
+/// Sends the PING whose PONG confirms the fence groups of this turn, unless the turn has one.
+pub(crate) fn ping_for_fences(engine: &mut Engine, slot: ConnSlot) {
+    let Some(Route { pings, .. }) = engine.sessions.route(slot) else { return };
+    if pings.len() < PINGS_MAX && pings.back().is_none_or(|last| last.at < engine.now) {
+        send(engine, slot, PingSent { at: engine.now, round: None, is_probe: true });
     }
 }
 

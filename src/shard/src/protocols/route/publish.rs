@@ -8,6 +8,7 @@ use conn::peer::Frame;
 use conn::route::RoutePhase;
 use proto::route::Routed;
 use routing::router::Origin;
+use routing::router::fence::Fencing;
 
 use super::interest::account_of;
 use crate::Engine;
@@ -27,7 +28,8 @@ pub(crate) fn on_message(engine: &mut Engine, slot: ConnSlot, frame: &Frame<'_>)
     let leaf_cluster = routed.origin.and_then(|name| Name::new(name).ok());
     let names_fences = engine.links.at(slot).is_some_and(|link| link.kind.supports_fences());
     let is_redirected = routed.queues_only;
-    let origin = Origin::Route { groups, is_redirected, leaf_cluster, names_fences };
+    let fencing = Fencing::of(slot, names_fences);
+    let origin = Origin::Route { groups, is_redirected, leaf_cluster, fencing };
     let Some(message) = frame.message(account, origin, Policy::ROUTE) else { return };
     engine.ingest(slot, Policy::ROUTE, &message);
 }
