@@ -144,6 +144,11 @@ impl Replica {
 
     pub(super) fn tick_election(&mut self, shard: &mut Shard) {
         self.recall_leader(shard);
+        if self.consensus.leader() != NO_LEADER && self.leader().is_none() {
+            // The leader has committed its own removal. Its resignation may be lost or overtaken,
+            // and nothing watches the link to a former member.
+            self.forget_leader(shard);
+        }
         let Some(leader) = self.leader() else { return self.tick_leaderless(shard) };
         let election = &mut self.election;
         election.silent_ticks += 1;

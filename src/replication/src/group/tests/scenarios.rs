@@ -407,3 +407,29 @@ fn a_returning_member_gets_what_was_written_without_entries() {
     cluster.settle(0);
     assert_eq!(cluster.partition(1, 0).totals().messages, 1);
 }
+
+#[test]
+fn followers_give_up_a_leader_that_has_committed_its_own_removal() {
+    for_each_seed(4, |seed| {
+        let mut cluster = cluster(seed, 1, true, false);
+        let last_index = |cluster: &Cluster, server| cluster.status(server, 0).unwrap().last_index;
+        // The second entry ends the joint configuration. Only the replica that it removes gets it.
+        let removal = last_index(&cluster, 0) + 2;
+        cluster.assign(0, &[0, 1], &[]);
+        cluster.run_until(|cluster| last_index(cluster, 0) == removal);
+        cluster.network.cut(node(0), node(1));
+        cluster.servers[0].drive.disk.set_stalled(true);
+        cluster.run_until(|cluster| last_index(cluster, 2) == removal);
+        cluster.crash(0, true);
+        cluster.servers[0].drive.disk.set_stalled(false);
+        cluster.boot(0);
+        // While the link between the other two is cut, only that replica can be elected.
+        cluster.network.cut(node(1), node(0));
+        let knows_removal =
+            |cluster: &Cluster, server| cluster.status(server, 0).unwrap().commit >= removal;
+        cluster.run_until(|cluster| knows_removal(cluster, 0) && knows_removal(cluster, 1));
+        cluster.crash(2, false);
+        cluster.network.heal();
+        cluster.settle(0);
+    });
+}
