@@ -138,6 +138,11 @@ impl Response {
         super::request::parse(self).0.is_err()
     }
 
+    /// The stream that has served a direct get.
+    pub fn stream(&self) -> Option<&str> {
+        self.header("Nats-Stream")
+    }
+
     /// The subject and the sequence of the message that a direct get has found.
     pub fn origin(&self) -> Option<(&str, u64)> {
         Some((self.header("Nats-Subject")?, self.header("Nats-Sequence")?.parse().unwrap()))

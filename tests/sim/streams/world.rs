@@ -9,7 +9,7 @@ use ring::sim::{Rng, SimWorld, Simulation};
 use super::actors::{Actors, TICK};
 use super::client::{Client, Response};
 use super::machine::Machine;
-use super::model::{Delivery, Span, Stream, Tick};
+use super::model::{Delivery, Kind, Span, Stream, Tick};
 use super::nemesis::Nemesis;
 use super::plan::Plan;
 use super::process::Sim;
@@ -305,14 +305,23 @@ impl World {
         let is_late = self.now() - self.calls[number].sent_at > TIMEOUT;
         let call = &mut self.calls[number];
         if let Request::DirectGet(subject) = call.request {
+            // As in nats-server, a mirror serves its origin's gets too. Its copy can lag, and keeps
+            // removed messages. "Not found" does not say who has responded.
+            let is_mirrored =
+                self.streams.iter().any(|stream| stream.spec.kind == Kind::Mirror(call.stream));
             let stream = &mut self.streams[call.stream];
             if let Some((found, seq)) = response.origin() {
                 tracing::info!("{elapsed:.4?} #{number} finds {seq}");
-                stream.messages.on_found(span, seq, found, &response.payload);
-                stream.on_direct_get(span, subject, seq, is_late);
+                if is_mirrored && response.stream() != Some(&stream.name) {
+                    let any_time = Span { sent: 0, received };
+                    stream.messages.on_found(any_time, seq, found, &response.payload);
+                } else {
+                    stream.messages.on_found(span, seq, found, &response.payload);
+                    stream.on_direct_get(span, subject, seq, is_late);
+                }
                 call.outcome = Some(Ok(serde_json::Value::Null));
                 return self.coverage.count("direct gets");
-            } else if response.status == Some(request::NOT_FOUND) {
+            } else if response.status == Some(request::NOT_FOUND) && !is_mirrored {
                 stream.on_direct_get(span, subject, 0, is_late);
             }
         }
@@ -327,7 +336,11 @@ impl World {
             (Ok(body), _) => request.on_success(stream, span, body),
             (Err(code), _) => request.on_error(stream, span, *code, &description),
         }
-        if let (Ok(_), Request::Ack { consumer, delivery, ack, .. }) = (&outcome, request) {
+        // The removed peer of a lossy stream may respond as well, until it learns of its removal.
+        let is_repeated = self.calls[number].outcome.is_some() && !stream.is_strict();
+        if let (Ok(_), Request::Ack { consumer, delivery, ack, .. }) = (&outcome, request)
+            && !is_repeated
+        {
             let is_calm = self.calm_since.is_some_and(|since| since < delivery.pulled);
             stream.consumers[*consumer].on_ack_confirmed((span, *sent_at), delivery, *ack, is_calm);
         }
