@@ -28,6 +28,7 @@ pub mod file;
 mod generation;
 mod heap;
 mod memory_lock;
+pub mod pacing;
 mod quota;
 mod random;
 mod registered;

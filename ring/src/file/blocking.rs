@@ -10,11 +10,12 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use super::{Access, Disk, Durable, File, FileOp, FileOutcome, OwnedFile, Pages, Preallocation};
-use crate::Errno;
 use crate::generation::Generation;
+use crate::{Errno, pacing};
 
-/// The chunk size for zero-filling.
-const ZEROS: usize = 1 << 20;
+/// The most bytes that one system call copies or allocates, so that the thread can
+/// [offer its CPU](pacing) in between.
+const STEP: usize = 256 << 10;
 
 /// The local file system.
 #[derive(Clone, Copy, Debug, Default)]
@@ -128,15 +129,25 @@ fn close(file: OwnedFile) -> io::Result<()> {
 
 fn write(file: File, at: u64, bytes: &[u8], durable: Durable) -> io::Result<()> {
     let file = borrow(file)?;
-    file.write_all_at(bytes, at)?;
+    write_in_steps(&file, at, bytes)?;
     if durable == Durable::No { Ok(()) } else { file.sync_data() }
+}
+
+fn write_in_steps(file: &fs::File, at: u64, bytes: &[u8]) -> io::Result<()> {
+    for (step, at) in bytes.chunks(STEP).zip((at..).step_by(STEP)) {
+        pacing::offer_cpu();
+        file.write_all_at(step, at)?;
+    }
+    Ok(())
 }
 
 fn read(file: File, at: u64, bytes: &mut [u8]) -> io::Result<usize> {
     let file = borrow(file)?;
     let mut filled = 0;
     while filled < bytes.len() {
-        match file.read_at(&mut bytes[filled..], at + filled as u64) {
+        pacing::offer_cpu();
+        let end = bytes.len().min(filled + STEP);
+        match file.read_at(&mut bytes[filled..end], at + filled as u64) {
             Ok(0) => break,
             Ok(count) => filled += count,
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
@@ -179,11 +190,11 @@ fn create(
 
 /// Preallocates by writing zeros. Unlike with `fallocate`, later writes need no metadata update.
 fn zero_fill(file: &fs::File, size: u64) -> io::Result<()> {
-    let zeros = Pages::zeroed(usize::try_from(size).unwrap_or(ZEROS).min(ZEROS));
+    let zeros = Pages::zeroed(usize::try_from(size).unwrap_or(STEP).min(STEP));
     let mut at = 0;
     while at < size {
-        let count = usize::try_from(size - at).unwrap_or(ZEROS).min(ZEROS);
-        file.write_all_at(&zeros[..count], at)?;
+        let count = usize::try_from(size - at).unwrap_or(STEP).min(STEP);
+        write_in_steps(file, at, &zeros[..count])?;
         at += count as u64;
     }
     file.sync_all()
@@ -192,11 +203,18 @@ fn zero_fill(file: &fs::File, size: u64) -> io::Result<()> {
 /// Preallocates with `fallocate`.
 fn reserve(file: &fs::File, size: u64) -> io::Result<()> {
     let size = libc::off_t::try_from(size).map_err(io::Error::other)?;
-    // SAFETY: the descriptor is open.
-    match unsafe { libc::posix_fallocate(file.as_raw_fd(), 0, size) } {
-        0 => file.sync_all(),
-        error => Err(io::Error::from_raw_os_error(error)),
+    // Some file systems, such as tmpfs, allocate and clear every page.
+    let step = libc::off_t::try_from(STEP).expect("a step is small");
+    let mut at = 0;
+    while at < size {
+        pacing::offer_cpu();
+        // SAFETY: the descriptor is open.
+        match unsafe { libc::posix_fallocate(file.as_raw_fd(), at, step.min(size - at)) } {
+            0 => at += step,
+            error => return Err(io::Error::from_raw_os_error(error)),
+        }
     }
+    file.sync_all()
 }
 
 fn open(path: &Path, access: Access) -> io::Result<(OwnedFile, u64)> {

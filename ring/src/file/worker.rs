@@ -5,7 +5,7 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread;
 
 use super::{Disk, FileOp, FileOutcome, LocalDisk, Queue};
-use crate::{Completion, Doorbell, Errno, Outcome, Token};
+use crate::{Completion, Doorbell, Errno, Outcome, Token, pacing};
 
 /// Runs file operations, and wakes the ring after each.
 ///
@@ -92,10 +92,12 @@ fn start(name: &str, bell: Doorbell) -> io::Result<Thread> {
     let (result_sender, results) = channel();
     let work = move || {
         for (token, op) in request_receiver {
+            pacing::begin_background_work();
             if result_sender.send((token, LocalDisk.run(op))).is_err() {
                 return;
             }
             bell.ring();
+            pacing::offer_cpu();
         }
     };
     crate::cpus::move_to_shared(&thread::Builder::new().name(name.to_owned()).spawn(work)?);

@@ -1,39 +1,80 @@
 //! Formatting that matches nats-server's output: Go's JSON, timestamps and durations.
 
+use std::io;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use ring::WallTime;
+use ring::{WallTime, pacing};
 use serde::{Serialize, Serializer};
 
 pub(super) use base::duration::show as duration;
 
 /// JSON indented by two spaces, with HTML metacharacters escaped.
 pub(super) fn json(value: &impl Serialize) -> String {
-    escape_html(&serde_json::to_string_pretty(value).expect(SERIALIZABLE))
+    let mut json = Json::new();
+    serde_json::to_writer_pretty(&mut json, value).expect(SERIALIZABLE);
+    json.finish()
 }
 
 /// JSON in one line, escaped the same way.
 pub(super) fn json_compact(value: &impl Serialize) -> String {
-    escape_html(&serde_json::to_string(value).expect(SERIALIZABLE))
+    let mut json = Json::new();
+    serde_json::to_writer(&mut json, value).expect(SERIALIZABLE);
+    json.finish()
 }
 
 pub(super) const SERIALIZABLE: &str = "a plain struct with string keys always has a JSON form";
 
-/// These characters occur only inside JSON strings, so a global replacement is safe.
-fn escape_html(json: &str) -> String {
-    let mut out = String::with_capacity(json.len() + json.len() / 16);
-    for c in json.chars() {
-        match c {
-            '<' => out.push_str("\\u003c"),
-            '>' => out.push_str("\\u003e"),
-            '&' => out.push_str("\\u0026"),
-            '\u{2028}' => out.push_str("\\u2028"),
-            '\u{2029}' => out.push_str("\\u2029"),
-            other => out.push(other),
-        }
+/// Collects JSON and escapes it as Go does. A page can have megabytes, so it also lets a shard that
+/// shares this thread's CPU run in between.
+struct Json {
+    text: Vec<u8>,
+    /// The length at which the CPU is offered next.
+    offer_at: usize,
+}
+
+impl Json {
+    const OFFER_INTERVAL: usize = 4096;
+
+    fn new() -> Self {
+        pacing::begin_background_work();
+        Self { text: Vec::new(), offer_at: Self::OFFER_INTERVAL }
     }
-    out
+
+    fn finish(self) -> String {
+        String::from_utf8(self.text).expect("JSON is UTF-8")
+    }
+}
+
+impl io::Write for Json {
+    /// The escaped characters occur only inside strings, and the serializer never splits one.
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let mut rest = bytes;
+        while let Some(at) = rest.iter().position(|byte| matches!(byte, b'<' | b'>' | b'&' | 0xe2))
+        {
+            let (escape, len): (&[u8], usize) = match rest[at..] {
+                [b'<', ..] => (b"\\u003c", 1),
+                [b'>', ..] => (b"\\u003e", 1),
+                [b'&', ..] => (b"\\u0026", 1),
+                [_, 0x80, 0xa8, ..] => (b"\\u2028", 3),
+                [_, 0x80, 0xa9, ..] => (b"\\u2029", 3),
+                _ => (&rest[at..=at], 1),
+            };
+            self.text.extend_from_slice(&rest[..at]);
+            self.text.extend_from_slice(escape);
+            rest = &rest[at + len..];
+        }
+        self.text.extend_from_slice(rest);
+        if self.text.len() >= self.offer_at {
+            self.offer_at = self.text.len() + Self::OFFER_INTERVAL;
+            pacing::offer_cpu();
+        }
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 /// A time as RFC 3339 in UTC, with as many fractional digits as it needs.
