@@ -404,7 +404,9 @@ fn acknowledged_messages_outlive_a_crash(kind: Kind) {
     publisher.expect("PUBCOMP 2");
     let (mut subscriber, was_there) = Client::resume(&server.broker, &Options::persistent("s"));
     assert!(was_there);
-    subscriber.expect("PUBLISH a first qos 1 id 1");
+    // Ringmesh keeps the low ids of a resumed session for QoS 2.
+    let id = if kind == Kind::NatsServer { 1 } else { 61_441 };
+    subscriber.expect(&format!("PUBLISH a first qos 1 id {id}"));
     // Ringmesh derives the id from the stream sequence, of which the retained message took one.
     let id = if kind == Kind::NatsServer { 2 } else { 3 };
     subscriber.expect(&format!("PUBLISH a second qos 2 id {id}"));

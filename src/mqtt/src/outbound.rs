@@ -15,10 +15,17 @@ use routing::router::mqtt::{ACK_HEADER, RELEASE_HEADER};
 use serde_json::json;
 
 use crate::pending::Purpose;
-use crate::response::{NO_MESSAGE, NO_STREAM};
+use crate::request::MESSAGES;
+use crate::response::{NO_MESSAGE, STREAM_NOT_FOUND};
 use crate::{Env, Reply, Request, Session};
 
 impl Session {
+    /// Whether the session has had a subscription with QoS 2.
+    #[must_use]
+    pub const fn has_qos2(&self) -> bool {
+        self.record.releases.is_some()
+    }
+
     /// Handles PUBREC.
     pub fn on_pubrec(&mut self, env: &mut Env<'_>, packet: u16) {
         let Some(link) = &mut env.link else { return };
@@ -83,13 +90,14 @@ impl Session {
     pub(crate) fn find_unsettled(&mut self, env: &mut Env<'_>, packet: u16) {
         let Some(ack) = env.link.as_ref().and_then(|link| link.settling(packet)) else { return };
         let Some(seq) = sequence_of_ack(ack) else { return release(env, packet) };
-        let request = Request::api("STREAM.MSG.GET.$MQTT_msgs", json!({ "seq": seq }).to_string());
+        let request =
+            Request::api(format!("STREAM.MSG.GET.{MESSAGES}"), json!({ "seq": seq }).to_string());
         self.requests.send(env, Purpose::FindUnsettled(packet), request);
     }
 
-    pub(crate) fn on_unsettled_found(&mut self, env: &mut Env<'_>, packet: u16, reply: &Reply) {
+    pub(crate) fn on_unsettled_reply(&mut self, env: &mut Env<'_>, packet: u16, reply: &Reply) {
         match reply.error.as_ref().map(|error| error.err_code) {
-            Some(NO_MESSAGE | NO_STREAM) => release(env, packet),
+            Some(NO_MESSAGE | STREAM_NOT_FOUND) => release(env, packet),
             Some(_) | None => self.settle(env, packet, 0),
         }
     }

@@ -10,7 +10,7 @@ use proto::mqtt::{Publish, Qos};
 use routing::router::mqtt::{QOS_HEADER, STORED};
 
 /// The stream of QoS 1 and 2 messages.
-const MESSAGES: &str = "$MQTT_msgs";
+pub(crate) const MESSAGES: &str = "$MQTT_msgs";
 /// The stream of PUBREL packets.
 const RELEASES: &str = "$MQTT_out";
 /// The prefix of the name of a session's consumer on that stream.

@@ -20,7 +20,7 @@ pub(crate) const TAKEOVERS: u32 = WITH_CRLF - 4;
 /// The JetStream error for a get that found nothing.
 pub(crate) const NO_MESSAGE: u32 = 10037;
 /// The JetStream error for a stream that does not exist.
-pub(crate) const NO_STREAM: u32 = 10059;
+pub(crate) const STREAM_NOT_FOUND: u32 = 10059;
 /// The JetStream error for a conditional write whose subject has changed.
 pub(crate) const WRONG_LAST_SEQUENCE: u32 = 10071;
 /// The JetStream errors for a stream or a consumer whose servers are offline.

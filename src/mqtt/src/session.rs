@@ -124,7 +124,7 @@ impl Session {
             Purpose::LoadStaged(packet) => self.on_staged_loaded(env, packet, reply),
             Purpose::ReadRetained => self.on_retained(env, reply),
             Purpose::Settle(packet) => release(env, packet),
-            Purpose::FindUnsettled(packet) => self.on_unsettled_found(env, packet, reply),
+            Purpose::FindUnsettled(packet) => self.on_unsettled_reply(env, packet, reply),
             Purpose::Inspect(configured) => {
                 let current = reply.config.as_ref().map(|config| config.num_replicas);
                 if let Some(current) = current.filter(|current| *current != i64::from(configured)) {

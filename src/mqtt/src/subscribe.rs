@@ -19,13 +19,13 @@ use routing::router::mqtt::{STORED, Source, is_wide};
 
 use crate::pending::{Purpose, Step};
 use crate::request::RELEASES_CONSUMER;
+use crate::response::STREAM_NOT_FOUND;
 use crate::session::{Phase, random_id};
 use crate::{Action, Env, Options, Reply, Request, Session};
 
 /// JetStream error codes.
 const CONSUMER_EXISTS: u32 = 10148;
 const CONSUMER_NOT_FOUND: u32 = 10014;
-const STREAM_NOT_FOUND: u32 = 10059;
 
 /// The progress through the filters of a SUBSCRIBE or UNSUBSCRIBE.
 #[derive(Debug)]

@@ -17,6 +17,8 @@ use proto::mqtt::{IDS, Qos};
 
 /// The packet ids that a QoS 2 message may get. Overlapping subscriptions need one each.
 const CANDIDATES: u16 = 4;
+/// The packet ids up to this one are derived from stream sequences. The rest are spare.
+const DERIVED_IDS: u16 = 61_440;
 
 /// Allocates packet ids and maps them to JetStream ack subjects.
 #[derive(Debug, Default)]
@@ -26,6 +28,8 @@ pub struct MqttLink {
     completed: BTreeMap<u16, Box<[u8]>>,
     /// The last packet id that was allocated in sequence.
     last: u16,
+    /// Whether the client may hold QoS 2 ids from another server.
+    is_resumed: bool,
     /// Scratch buffer for outbound topics.
     pub topic: Vec<u8>,
 }
@@ -99,15 +103,29 @@ impl MqttLink {
         if self.in_flight.len() >= IDS.into() {
             return None;
         }
-        // Packet ids run from 1 to `IDS`; 0 is not a valid id.
-        self.last = self.last % IDS + 1;
-        while self.in_flight.contains_key(&self.last) {
-            self.last = self.last % IDS + 1;
-        }
-        let id = derived.find(|id| !self.in_flight.contains_key(id)).unwrap_or(self.last);
+        let next = self.next_id();
+        let id = derived.find(|id| !self.in_flight.contains_key(id)).unwrap_or(next);
         self.in_flight
             .insert(id, InFlight { step: Step::Published, ack: ack.into(), release: None });
         Some((id, is_redelivery))
+    }
+
+    /// Notes that the connection resumes a session with QoS 2. Other messages then get spare ids,
+    /// because one that took the id of a pending redelivery would make that arrive twice.
+    pub const fn resume_qos2(&mut self) {
+        self.is_resumed = true;
+    }
+
+    /// The next unused id, of which there must be one. 0 is not a valid id.
+    fn next_id(&mut self) -> u16 {
+        let has_spare = self.in_flight.len() < usize::from(IDS - DERIVED_IDS);
+        let first = if self.is_resumed && has_spare { DERIVED_IDS + 1 } else { 1 };
+        loop {
+            self.last = (self.last % IDS + 1).max(first);
+            if !self.in_flight.contains_key(&self.last) {
+                return self.last;
+            }
+        }
     }
 
     /// Handles PUBACK. Returns the ack subject of the message.
@@ -245,10 +263,10 @@ pub fn sequence_of_ack(ack: &[u8]) -> Option<u64> {
 
 /// The packet ids for the message with an ack subject, in order of preference.
 fn derived_ids(ack: &[u8]) -> Option<impl Iterator<Item = u16> + Clone + use<>> {
-    let first = sequence_of_ack(ack)?.checked_sub(1)? % u64::from(IDS);
+    let first = sequence_of_ack(ack)?.checked_sub(1)? % u64::from(DERIVED_IDS);
     Some((0..CANDIDATES).filter_map(move |candidate| {
-        let offset = u64::from(IDS / CANDIDATES * candidate);
-        u16::try_from((first + offset) % u64::from(IDS) + 1).ok()
+        let offset = u64::from(DERIVED_IDS / CANDIDATES * candidate);
+        u16::try_from((first + offset) % u64::from(DERIVED_IDS) + 1).ok()
     }))
 }
 
@@ -302,10 +320,22 @@ mod tests {
     fn qos_2_ids_follow_from_the_stream_sequence() {
         let mut link = MqttLink::default();
         let mut number = |ack: &[u8]| link.number(ack, Qos::ExactlyOnce);
-        assert_eq!(number(&ack(2, 65_535)), Some((65_535, true)));
-        assert_eq!(number(&ack(1, 65_542)), Some((7, false)));
-        assert_eq!(number(&ack(1, 65_542)), Some((7, true)), "a new leader counts from 1");
-        assert_eq!(number(b"$JS.ACK.S.OTHER.1.65542.1.1.0"), Some((16_390, false)));
+        assert_eq!(number(&ack(2, 61_440)), Some((61_440, true)));
+        assert_eq!(number(&ack(1, 61_447)), Some((7, false)));
+        assert_eq!(number(&ack(1, 61_447)), Some((7, true)), "a new leader counts from 1");
+        assert_eq!(number(b"$JS.ACK.S.OTHER.1.61447.1.1.0"), Some((15_367, false)));
+    }
+
+    #[test]
+    fn a_resumed_session_leaves_the_id_of_a_redelivery_free() {
+        // The client has had message 7 from another server, and still holds its id.
+        let mut link = MqttLink::default();
+        link.resume_qos2();
+        for seq in 8..100 {
+            link.number(&ack(1, seq), Qos::AtLeastOnce);
+            link.number(b"", Qos::ExactlyOnce);
+        }
+        assert_eq!(link.number(&ack(2, 7), Qos::ExactlyOnce), Some((7, true)));
     }
 
     #[test]
@@ -323,7 +353,7 @@ mod tests {
     #[test]
     fn a_message_that_has_taken_an_unreleased_id_is_not_acknowledged() {
         let mut link = MqttLink::default();
-        link.number(&ack(1, 65_542), Qos::ExactlyOnce);
+        link.number(&ack(1, 61_447), Qos::ExactlyOnce);
         assert_eq!(link.on_release(7, b"release", &ack(1, 7)), OnRelease::Settle);
         assert_eq!(link.on_pubrec(7), OnPubrec::Wait);
         assert_eq!(link.settling(7), Some(&ack(1, 7)[..]));
