@@ -97,6 +97,42 @@ fn a_copy_that_a_nats_server_hub_has_delayed_is_not_stored_by_the_next_leader() 
 }
 
 #[test]
+fn publishes_in_transit_from_a_nats_server_hub_are_stored_if_they_cannot_repeat_a_write() {
+    let hub = Broker::with_args(Kind::NatsServer, HUB, &[]);
+    let relay = Relay::new();
+    relay.forward_to(&hub.address(Listener::Leaf));
+    let first = edge(0, None, &relay.address.to_string());
+    let second = edge(1, Some(&first), &relay.address.to_string());
+    let mut publisher = hub.client();
+    let _subscribers = [&first, &second].map(|server| {
+        let mut subscriber = server.client();
+        subscriber.subscribe("in.*");
+        await_interest(&mut publisher, &mut subscriber);
+        subscriber
+    });
+    let await_messages = |admin: &mut Client, count: u64| {
+        relay.set_flow(Direction::Back, Flow::Pass);
+        eventually("the messages in transit", || {
+            admin.js_ok("STREAM.INFO.S", "")["state"]["messages"] == count
+        });
+    };
+
+    // An empty stream has had no leader that could have stored anything.
+    relay.set_flow(Direction::Back, Flow::Stall);
+    publisher.send(b"PUB in.a reply 0\r\n\r\n");
+    publisher.flush();
+    let mut admin = create_stream([&first, &second]);
+    await_messages(&mut admin, 1);
+
+    relay.set_flow(Direction::Back, Flow::Stall);
+    publisher.publish("in.a", "not acknowledged");
+    publisher.send(b"HPUB in.a reply 28 28\r\nNATS/1.0\r\nNats-Msg-Id: 1\r\n\r\n\r\n");
+    publisher.flush();
+    lead(&mut admin, "edge1");
+    await_messages(&mut admin, 3);
+}
+
+#[test]
 fn a_copy_that_a_nats_server_member_has_delayed_is_not_stored_by_the_next_leader() {
     // No server can dial an address that it has learned, so each route is a configured one.
     let config = |name: &str, routes: &[String], more: &str| {

@@ -183,7 +183,8 @@ impl Stream {
             inputs: Inputs::default(),
             view: View::default(),
             subscriptions: Vec::new(),
-            fence: (identity.role == Role::FencedLeader).then(|| fence::group(&mut core.secrets)),
+            fence: (identity.role == Role::FencedLeader)
+                .then(|| fence::group(&mut core.secrets, log.messages.last_seq() == 0)),
             is_new: false,
             restore_deadline: None,
             log,

@@ -158,14 +158,28 @@ pub struct LeafLink {
     pub replication: Option<Box<str>>,
     /// Whether the remote understands the fence groups of streams.
     pub supports_fences: bool,
-    /// When each unanswered PING for [unconfirmed](crate::router::fence::Unconfirmed) fence groups
-    /// was sent. `None` stands for a keepalive that precedes them.
-    pub fence_pings: VecDeque<Option<Time>>,
+    /// The PINGs that a hub [without fences](crate::router::fence::Unconfirmed) has not answered.
+    pub pings: VecDeque<HubPing>,
     /// Whether the remote understands trace-only messages, and so does not deliver them.
     pub supports_trace_only: bool,
 }
 
+/// An unanswered PING to a hub.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HubPing {
+    /// It checks that the hub is alive.
+    KeepAlive,
+    /// It was sent at this time, to confirm fence groups.
+    Fences(Time),
+}
+
 impl LeafLink {
+    /// Whether the remote is a hub whose publishes can be fenced only by PING.
+    #[must_use]
+    pub const fn is_fenced_by_ping(&self) -> bool {
+        self.is_hub && !self.supports_fences
+    }
+
     /// Whether the remote is a hub that may be in the hub cluster `name`. A server without a
     /// cluster name may be in any: nats-server does not advertise a generated one.
     #[must_use]

@@ -16,7 +16,7 @@ mod unacked;
 pub use account_queues::AccountQueues;
 pub use backlog::{Destination, heaviest_subjects};
 pub use bandwidth::{BandwidthEstimator, LowBandwidth};
-pub use kind::{LeafLink, LinkKind, RouteLink};
+pub use kind::{HubPing, LeafLink, LinkKind, RouteLink};
 pub use lag::Lag;
 pub use link::{
     Closing, Link, LinkTable, OutboundLimits, PendingWatermarks, ReceiveMode, ReceiveState,

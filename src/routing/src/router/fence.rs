@@ -21,34 +21,41 @@ use auth::account::imports::StreamImport;
 use base::ids::ConnSlot;
 use base::secrets::Secrets;
 use base::subject::{Name, NameBuf};
+use proto::headers;
 use ring::Time;
+
+use super::Message;
 
 /// The id of an internal subscription that expresses interest, but receives nothing.
 pub const INTEREST_ONLY: u32 = u32::MAX;
 
 const PREFIX: &str = "_js_fence_";
+const FIRST_PREFIX: &str = "_js_fence_first_";
 
 /// Which fence groups take a message from a route or a leaf node connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fencing {
     /// Those that the message names.
-    Named,
-    /// All but those that are [`Unconfirmed`] on this connection.
-    Confirmed(ConnSlot),
+    ByName,
+    /// All but those that are [`Unconfirmed`] on this connection, and refuse it.
+    ByPing(ConnSlot),
 }
 
 impl Fencing {
     /// The fencing for the peer in `slot`.
     #[must_use]
     pub const fn of(slot: ConnSlot, names_fences: bool) -> Self {
-        if names_fences { Self::Named } else { Self::Confirmed(slot) }
+        if names_fences { Self::ByName } else { Self::ByPing(slot) }
     }
 }
 
-/// The fence groups for which a peer has been sent a PING, and has not answered yet.
+/// The fence groups that are newer than the last PING that a peer has answered.
 ///
 /// The peer may have routed what precedes its PONG before the leader was elected, and an earlier
 /// leader may have stored another copy. What follows the PONG was routed after the election.
+///
+/// Usually no other copy was stored, and nats-server would keep the message. A group therefore
+/// refuses only those that could repeat an acknowledged write; see [`refuses`](Self::refuses).
 #[derive(Debug, Default)]
 #[expect(clippy::box_collection, reason = "every connection has this field, and few use it")]
 pub struct Unconfirmed(Option<Box<BTreeMap<Box<[u8]>, Time>>>);
@@ -57,6 +64,11 @@ impl Unconfirmed {
     /// Adds a group whose leader has been elected by `now`.
     pub fn add(&mut self, group: &Name, now: Time) {
         self.0.get_or_insert_default().entry(group.as_bytes().into()).or_insert(now);
+    }
+
+    /// Forgets a group that has ended.
+    pub fn remove(&mut self, group: &Name) {
+        self.0.take_if(|groups| groups.remove(group.as_bytes()).is_some() && groups.is_empty());
     }
 
     /// Handles the PONG for a PING that was sent at `sent_at`.
@@ -73,17 +85,28 @@ impl Unconfirmed {
         self.0.is_none()
     }
 
-    pub(super) fn contains(&self, group: &[u8]) -> bool {
+    /// Whether `group` must not take a message. One without a reply subject is never acknowledged,
+    /// and the stream itself recognizes one with an id. The publisher of any other gets a timeout.
+    pub(super) fn refuses(&self, group: &[u8], message: &Message<'_>) -> bool {
         self.0.as_ref().is_some_and(|groups| groups.contains_key(group))
+            && message.reply.is_some()
+            && headers::value(message.headers(), b"Nats-Msg-Id").is_none()
     }
 }
 
 /// The fence group of a leader's term. Its name is secret, because groups of equal name compete for
-/// messages.
+/// messages. `is_first` says that the stream has never stored a message.
 #[must_use]
-pub fn group(secrets: &mut Secrets) -> NameBuf {
-    let token = secrets.number();
-    NameBuf::new(format!("{PREFIX}{token:016x}")).expect("it is a valid name")
+pub fn group(secrets: &mut Secrets, is_first: bool) -> NameBuf {
+    let (prefix, token) = (if is_first { FIRST_PREFIX } else { PREFIX }, secrets.number());
+    NameBuf::new(format!("{prefix}{token:016x}")).expect("it is a valid name")
+}
+
+/// Whether a fence group's stream had no messages when its leader was elected, so that no earlier
+/// leader can have stored a copy of anything.
+#[must_use]
+pub fn is_first(group: &Name) -> bool {
+    group.as_bytes().starts_with(FIRST_PREFIX.as_bytes())
 }
 
 /// Whether a queue group is a fence group, which clients cannot join.

@@ -80,15 +80,16 @@ impl Router {
 }
 
 impl Allowed {
-    fn of(origin: &Origin<'_>, name: &[u8], skips_routes: bool, links: &LinkTable) -> Self {
+    fn of(message: &Message<'_>, name: &[u8], skips_routes: bool, links: &LinkTable) -> Self {
+        let origin = &message.origin;
         let leaves = !skips_routes && (origin.may_leave() || origin.is_redirected());
         // Only Ringmesh routes and hubs can name fence groups.
         let is_fence = fence::is_group(name);
         let is_for_group = |groups, fencing| match fencing {
-            Fencing::Confirmed(slot) if is_fence => {
-                links.at(slot).is_none_or(|link| !link.unconfirmed_fences.contains(name))
+            Fencing::ByPing(slot) if is_fence => {
+                links.at(slot).is_none_or(|link| !link.unconfirmed_fences.refuses(name, message))
             }
-            Fencing::Confirmed(_) | Fencing::Named => is_named(groups, name),
+            Fencing::ByPing(_) | Fencing::ByName => is_named(groups, name),
         };
         let (here, shards, routes, shard_routes) = match *origin {
             Origin::Client { .. }
@@ -129,7 +130,7 @@ impl FanOut<'_> {
         message: &Message<'_>,
         random: u64,
     ) -> bool {
-        let allowed = Allowed::of(&message.origin, &queue.name, self.skips_routes, self.links);
+        let allowed = Allowed::of(message, &queue.name, self.skips_routes, self.links);
         if allowed.none() {
             return false;
         }

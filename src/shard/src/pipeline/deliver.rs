@@ -202,7 +202,8 @@ impl Engine {
                     groups: &[],
                     is_redirected: false,
                     leaf_cluster,
-                    fencing: Fencing::Confirmed(slot),
+                    // The fast path declines every subject that has a fence group.
+                    fencing: Fencing::ByPing(slot),
                 };
                 Some(PublishTemplate { account, subject, reply, origin })
             }

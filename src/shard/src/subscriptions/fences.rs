@@ -1,14 +1,17 @@
-//! Fencing of the publishes of a nats-server, which cannot name [fence groups](routing::router::fence).
+//! Fencing of the publishes of a nats-server, which cannot name [`fence`] groups.
 //!
 //! Only routes and hubs need this, because they send a copy to each interested member of the
 //! cluster. The PING for a new fence group precedes the stream's interest on the connection, so no
 //! message that this interest attracts is held back.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 
 use base::ids::{AccountId, ConnSlot};
 use base::subject::Name;
+use conn::route::PINGS_MAX;
 use proto::encode;
+use routing::outbound::{HubPing, LeafLink, LinkKind};
+use routing::router::fence;
 
 use crate::Engine;
 use crate::protocols::route;
@@ -18,63 +21,92 @@ use crate::protocols::route;
 pub(crate) struct OwnFences(BTreeMap<Box<[u8]>, i32>);
 
 impl OwnFences {
-    /// Applies a change, and returns whether the group is new. A stream that only gains a subject
-    /// has had no election, and must keep taking every message.
-    fn change(&mut self, group: &Name, change: i32) -> bool {
-        let count = self.0.entry(group.as_bytes().into()).or_default();
-        let is_new = *count == 0 && change > 0;
-        *count += change;
-        if *count <= 0 {
-            self.0.remove(group.as_bytes());
+    /// Applies a change, and returns the group's subscriptions before and after it.
+    fn change(&mut self, group: &Name, change: i32) -> (i32, i32) {
+        let before = self.0.remove(group.as_bytes()).unwrap_or(0);
+        let after = before + change;
+        if after > 0 {
+            self.0.insert(group.as_bytes().into(), after);
         }
-        is_new
+        (before, after)
     }
 }
 
 impl Engine {
-    /// Applies a change of this server's interest in a fence group. A new group takes no messages
-    /// from a route or hub that cannot name it until that peer has answered a PING.
+    /// Applies a change of this server's interest in a fence group. A new group is unconfirmed on
+    /// each route or hub that cannot name it, until that peer has answered a PING.
     pub(super) fn on_fence_interest(&mut self, account: AccountId, group: &Name, change: i32) {
-        if !self.own_fences.change(group, change) {
+        if fence::is_first(group) {
             return;
         }
-        for slot in self.routes.registered().to_vec() {
-            let is_carried =
-                self.sessions.route(slot).is_some_and(|route| route.interest.carries(account));
-            let link = self.links.at_mut(slot).filter(|link| !link.kind.supports_fences());
-            if let Some(link) = link.filter(|_| is_carried) {
-                link.unconfirmed_fences.add(group, self.now);
+        // A stream that only gains or loses a subject has had no election.
+        let is_new = match self.own_fences.change(group, change) {
+            (0, 1..) => true,
+            (1.., 0) => false,
+            _ => return,
+        };
+        for slot in self.peers_fenced_by_ping(account) {
+            let Some(link) = self.links.at_mut(slot) else { continue };
+            if !is_new {
+                link.unconfirmed_fences.remove(group);
+                continue;
+            }
+            link.unconfirmed_fences.add(group, self.now);
+            if link.kind.leaf().is_some() {
+                self.ping_hub_for_fences(slot);
+            } else {
                 route::ping_for_fences(self, slot);
             }
         }
-        for slot in self.leafs.advertiser.slots_of(account).to_vec() {
-            let Some(link) = self.links.at_mut(slot) else { continue };
-            if link.kind.leaf().is_some_and(|leaf| leaf.is_hub && !leaf.supports_fences) {
-                link.unconfirmed_fences.add(group, self.now);
-                self.ping_hub_for_fences(slot);
-            }
+    }
+
+    /// Records a keepalive PING, whose PONG must not confirm the groups of a later PING.
+    pub(crate) fn note_keepalive(&mut self, slot: ConnSlot) {
+        if let Some(pings) = self.hub_pings(slot) {
+            pings.push_back(HubPing::KeepAlive);
         }
     }
 
     /// Handles a leaf node connection's PONG. Returns false if it answers a keepalive.
     pub(crate) fn confirm_hub_fences(&mut self, slot: ConnSlot) -> bool {
+        let Some(pings) = self.hub_pings(slot) else { return false };
+        let (ping, was_last) = (pings.pop_front(), pings.is_empty());
         let Some(link) = self.links.at_mut(slot) else { return false };
-        let ping = link.kind.leaf_mut().and_then(|leaf| leaf.fence_pings.pop_front()).flatten();
-        ping.inspect(|sent_at| link.unconfirmed_fences.confirm(*sent_at)).is_some()
+        if let Some(HubPing::Fences(sent_at)) = ping {
+            link.unconfirmed_fences.confirm(sent_at);
+        }
+        // These groups were added while the connection was at its limit of PINGs.
+        if was_last && !link.unconfirmed_fences.is_empty() {
+            self.ping_hub_for_fences(slot);
+        }
+        matches!(ping, Some(HubPing::Fences(_)))
+    }
+
+    /// The routes and hubs of an account that cannot name fence groups.
+    fn peers_fenced_by_ping(&self, account: AccountId) -> Vec<ConnSlot> {
+        let kind = |slot: ConnSlot| self.links.at(slot).map(|link| &link.kind);
+        let routes = self.routes.registered().iter().filter(|slot| {
+            self.sessions.route(**slot).is_some_and(|route| route.interest.carries(account))
+                && kind(**slot).is_some_and(|kind| !kind.supports_fences())
+        });
+        let hubs = self.leafs.advertiser.slots_of(account).iter().filter(|slot| {
+            kind(**slot).and_then(LinkKind::leaf).is_some_and(LeafLink::is_fenced_by_ping)
+        });
+        routes.chain(hubs).copied().collect()
     }
 
     fn ping_hub_for_fences(&mut self, slot: ConnSlot) {
-        let keepalives = self.sessions.get(slot).map_or(0, |session| session.pings.outstanding);
-        let Some(leaf) = self.links.at_mut(slot).and_then(|link| link.kind.leaf_mut()) else {
-            return;
-        };
-        if leaf.fence_pings.is_empty() {
-            leaf.fence_pings.resize(keepalives as usize, None);
-        }
+        let ping = HubPing::Fences(self.now);
+        let Some(pings) = self.hub_pings(slot) else { return };
         // One PING covers all groups of this turn, because it is sent when the turn ends.
-        if leaf.fence_pings.back() != Some(&Some(self.now)) {
-            leaf.fence_pings.push_back(Some(self.now));
+        if pings.len() < PINGS_MAX && pings.back() != Some(&ping) {
+            pings.push_back(ping);
             self.send_static(slot, encode::PING);
         }
+    }
+
+    fn hub_pings(&mut self, slot: ConnSlot) -> Option<&mut VecDeque<HubPing>> {
+        let leaf = self.links.at_mut(slot)?.kind.leaf_mut()?;
+        leaf.is_fenced_by_ping().then_some(&mut leaf.pings)
     }
 }

@@ -196,7 +196,7 @@ fn redirected_message_reaches_only_its_queue_group() {
         groups: GROUP,
         is_redirected,
         leaf_cluster: None,
-        fencing: fence::Fencing::Named,
+        fencing: fence::Fencing::ByName,
     };
     assert_eq!(shard.deliver(routed(true)), 1);
     assert_eq!(shard.received().collect::<Vec<_>>(), [0, 1]);
@@ -207,8 +207,8 @@ fn redirected_message_reaches_only_its_queue_group() {
 #[test]
 fn a_fence_group_must_be_named_only_by_ringmesh_routes_and_hubs() {
     let mut secrets = base::secrets::Secrets::simulated(1);
-    let current = fence::group(&mut secrets);
-    let earlier = fence::group(&mut secrets);
+    let current = fence::group(&mut secrets, false);
+    let earlier = fence::group(&mut secrets, false);
     let mut shard = Shard::new(7);
     for (id, queue) in [(1, Some(current.clone())), (fence::INTEREST_ONLY, None)] {
         shard.router.subscribe(Subscription {
@@ -270,7 +270,7 @@ fn check_redirected(supports_queues_only: bool, expected: &str) {
         groups: GROUP,
         is_redirected: false,
         leaf_cluster: None,
-        fencing: fence::Fencing::Named,
+        fencing: fence::Fencing::ByName,
     };
     assert_eq!(shard.deliver(origin), 0);
     let target = shard.router.redirect(&mut shard.links, &message(origin), valid::name(GROUP));
@@ -319,7 +319,7 @@ fn denied_queue_message_is_redirected_to_one_server_at_most() {
         groups: GROUP,
         is_redirected,
         leaf_cluster: None,
-        fencing: fence::Fencing::Named,
+        fencing: fence::Fencing::ByName,
     };
     for (origin, has_more) in
         [(route(false), true), (shards(false), true), (route(true), false), (shards(true), false)]
@@ -427,7 +427,7 @@ fn export_denied_subject_reaches_no_route() {
         groups: GROUP,
         is_redirected: false,
         leaf_cluster: None,
-        fencing: fence::Fencing::Named,
+        fencing: fence::Fencing::ByName,
     };
     assert_eq!(
         shard.router.redirect(&mut shard.links, &message(redirected), valid::name(GROUP)),
@@ -495,7 +495,7 @@ fn queue_selection_skips_closing_connections() {
         groups: GROUP,
         is_redirected: false,
         leaf_cluster: None,
-        fencing: fence::Fencing::Named,
+        fencing: fence::Fencing::ByName,
     };
     assert_eq!(
         shard.router.redirect(&mut shard.links, &message(redirected), valid::name(GROUP)),

@@ -75,10 +75,12 @@ fn on_operation(engine: &mut Engine, slot: ConnSlot, op: &RouteOp<'_>) -> Result
             return on_interest(engine, slot, interest);
         }
         RouteOp::Ping => engine.on_ping(slot),
-        RouteOp::Pong if engine.confirm_hub_fences(slot) => {}
         RouteOp::Pong => {
-            engine.on_pong(slot);
-            adapt_compression(engine, slot);
+            let is_for_fences = engine.confirm_hub_fences(slot);
+            if !is_for_fences {
+                engine.on_pong(slot);
+                adapt_compression(engine, slot);
+            }
         }
         RouteOp::Info(_) | RouteOp::Connect(_) | RouteOp::Err(_) => {
             return feed_handshake(engine, slot, Some(op));

@@ -57,6 +57,7 @@ impl Engine {
             KeepAlive::Ping => {
                 self.tracer().control(slot, "PING");
                 self.send_static(slot, encode::PING);
+                self.note_keepalive(slot);
                 self.schedule_ping(token, interval);
             }
             KeepAlive::Close => {
