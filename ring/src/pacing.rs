@@ -5,6 +5,8 @@
 //! therefore works in short steps, and calls [`offer_cpu`] after each. A lower priority does not
 //! help: it changes how often a thread runs, but not for how long.
 
+#![expect(clippy::disallowed_methods, reason = "no outcome depends on these times")]
+
 use std::cell::Cell;
 use std::time::{Duration, Instant};
 
