@@ -55,7 +55,7 @@ impl Fencing {
 /// leader may have stored another copy. What follows the PONG was routed after the election.
 ///
 /// Usually no other copy was stored, and nats-server would keep the message. A group therefore
-/// refuses only those that could repeat an acknowledged write; see [`refuses`](Self::refuses).
+/// refuses only those that could repeat an acknowledged write.
 #[derive(Debug, Default)]
 #[expect(clippy::box_collection, reason = "every connection has this field, and few use it")]
 pub struct Unconfirmed(Option<Box<BTreeMap<Box<[u8]>, Time>>>);
