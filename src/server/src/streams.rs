@@ -115,16 +115,15 @@ pub(super) fn lock_stopped(directory: &Path) -> Result<Option<File>, String> {
 /// Sets aside a store that cannot be opened, so that the cluster rebuilds this server's replicas.
 /// Nothing is deleted: it may have the only replica of some streams.
 fn quarantine_if_lost(path: &Path, settings: &storage::Options) -> Result<(), String> {
-    let lost = Directory::find_lost_manifest(Arc::new(LocalDisk), settings);
-    let Some(shard) = lost.map_err(cannot_start)? else { return Ok(()) };
+    let lost = Directory::find_fatal_damage(Arc::new(LocalDisk), settings);
+    let Some(damage) = lost.map_err(cannot_start)? else { return Ok(()) };
     let target = path.join(format!("{DAMAGED}{:08x}", fastrand::u32(..)));
     std::fs::rename(&settings.directory, &target)
         .and_then(|()| File::open(path)?.sync_all())
-        .map_err(|error| startup_error(&shard, &error))?;
+        .map_err(|error| startup_error(&settings.directory, &error))?;
     tracing::error!(
-        "JetStream storage is damaged: both copies of the manifest in {} are lost. This server \
-         rejoins its cluster empty. Its old store is in {}: remove that once the server is healthy",
-        shard.display(),
+        "JetStream storage is damaged: {damage}. This server rejoins its cluster empty. Its old \
+         store is in {}: remove that once the server is healthy",
         target.display()
     );
     Ok(())

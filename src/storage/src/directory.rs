@@ -60,11 +60,7 @@ impl Directory {
     pub fn open(disk: Arc<dyn Disk>, options: Options, shards: usize) -> Result<Self> {
         let fs = Fs::new(disk.clone());
         let found = read_layout(&fs, &options.directory)?;
-        let layout = found.unwrap_or(Layout { generation: 0, shards: 0 });
-        let codec = Codec::new(options.encryption.as_ref());
-        let stalled_stores = Arc::default();
-        let mut directory =
-            Self { disk, options, codec, layout, damage: Vec::new(), stalled_stores };
+        let mut directory = Self::new(disk, options, found);
         if found.is_none() {
             directory.check_unused(&fs)?;
             directory.create(&fs)?;
@@ -72,11 +68,17 @@ impl Directory {
         // After a process crash the layout may not be durable yet.
         fs.sync_directory(&directory.options.directory)?;
         directory.remove_other_generations(&fs)?;
-        if layout.shards != shards {
+        if directory.layout.shards != shards {
             directory.reshard(&fs, shards)?;
             directory.remove_other_generations(&fs)?;
         }
         Ok(directory)
+    }
+
+    fn new(disk: Arc<dyn Disk>, options: Options, layout: Option<Layout>) -> Self {
+        let layout = layout.unwrap_or(Layout { generation: 0, shards: 0 });
+        let codec = Codec::new(options.encryption.as_ref());
+        Self { disk, options, codec, layout, damage: Vec::new(), stalled_stores: Arc::default() }
     }
 
     /// The shard count of an existing directory, for tools that must not change it.
@@ -87,20 +89,25 @@ impl Directory {
         Ok(read_layout(&Fs::new(disk), path)?.map(|layout| layout.shards))
     }
 
-    /// Finds a shard that has lost both copies of its manifest, and so cannot be opened. It changes
-    /// nothing.
+    /// Finds corruption that keeps the directory from opening: a missing layout file, or a shard
+    /// that has lost both copies of its manifest. It removes no data.
     ///
     /// # Errors
     /// If the directory has another format or key, or cannot be read.
-    pub fn find_lost_manifest(disk: Arc<dyn Disk>, options: &Options) -> Result<Option<PathBuf>> {
-        let fs = Fs::new(disk);
-        let codec = Codec::new(options.encryption.as_ref());
-        if read_layout(&fs, &options.directory)?.is_none() {
-            return Ok(None);
+    pub fn find_fatal_damage(disk: Arc<dyn Disk>, options: &Options) -> Result<Option<Error>> {
+        let fs = Fs::new(disk.clone());
+        let layout = read_layout(&fs, &options.directory)?;
+        let directory = Self::new(disk, options.clone(), layout);
+        if layout.is_none() {
+            return match directory.check_unused(&fs) {
+                Err(error @ Error::Corruption { .. }) => Ok(Some(error)),
+                result => result.map(|()| None),
+            };
         }
         for path in shard_directories(&fs, &options.directory)? {
-            if Manifest::inspect(&fs, &codec, &path, &mut Vec::new())?.is_none() {
-                return Ok(Some(path));
+            if Manifest::inspect(&fs, &directory.codec, &path, &mut Vec::new())?.is_none() {
+                let reason = "both copies of the manifest are lost";
+                return Ok(Some(Error::corruption(&path, 0, reason)));
             }
         }
         Ok(None)
@@ -230,7 +237,9 @@ impl Directory {
                 Err(error) => return Err(error),
             };
             if is_used {
-                return Err(Error::corruption(root, 0, "the layout file is missing"));
+                let reason = "the layout file is missing. If no other file is, create it empty: \
+                              layout-1-4 stands for the directories shards/1-0 to shards/1-3";
+                return Err(Error::corruption(root, 0, reason));
             }
         }
         Ok(())

@@ -1,5 +1,7 @@
 //! Servers that start without their volumes, and the `store` commands for abandoned replicas.
 
+use std::path::Path;
+
 use serde_json::{Value, json};
 use support::{Cluster, eventually, files_containing};
 
@@ -117,4 +119,33 @@ fn two_histories_are_reported_and_either_can_be_served() {
     cluster.stop(2);
     let list = store(&cluster, "list", None).unwrap();
     assert!(!list.contains(old.unwrap()) && !list.contains(new.unwrap()), "{list}");
+}
+
+#[test]
+fn a_store_without_its_layout_file_is_set_aside_and_can_be_completed() {
+    let mut cluster = start(3, "");
+    let mut client = cluster.client(0);
+    assert_eq!(configure(&mut client, "CREATE", "S", on("c")), None);
+    (1..=3).for_each(|seq| client.store("S", seq, "old"));
+    let root = cluster.nodes[2].dir().join("jetstream");
+    let find = |directory: &Path, prefix: &str| {
+        let mut names =
+            std::fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().file_name());
+        names.find(|name| name.to_string_lossy().starts_with(prefix)).unwrap()
+    };
+
+    cluster.stop(2);
+    let layout = find(&root.join("store"), "layout-");
+    std::fs::remove_file(root.join("store").join(&layout)).unwrap();
+    cluster.restart(2);
+    await_health(&cluster, HEALTHY);
+    assert_eq!(state(&cluster)["messages"], 0);
+
+    cluster.stop(2);
+    std::fs::remove_dir_all(root.join("store")).unwrap();
+    std::fs::rename(root.join(find(&root, "damaged-")), root.join("store")).unwrap();
+    std::fs::write(root.join("store").join(layout), "").unwrap();
+    cluster.restart(2);
+    await_health(&cluster, HEALTHY);
+    assert_eq!(state(&cluster)["messages"], 3);
 }
