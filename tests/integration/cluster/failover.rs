@@ -165,3 +165,26 @@ fn a_consumer_that_is_too_large_for_the_catalog_is_logged_once() {
     eventually("a warning", || node.log().contains("too large durable consumers"));
     assert_eq!(node.log().matches("too large durable consumers").count(), 1);
 }
+
+#[test]
+fn a_deletion_is_no_success_while_the_stream_may_still_accept_messages() {
+    let mut cluster = start(3, "");
+    let mut client = cluster.client(0);
+    assert_eq!(configure(&mut client, "CREATE", "PAUSED", on("c")), None);
+    assert_eq!(configure(&mut client, "CREATE", "STOPPED", on("c")), None);
+    assert_eq!(configure(&mut client, "CREATE", "REPLICATED", json!({ "num_replicas": 3 })), None);
+    client.expect_elections();
+    cluster.nodes[2].signal("STOP");
+    eventually("a metadata leader that finds c offline", || {
+        let meta = |node: usize| cluster.nodes[node].monitor("/jsz")["meta_cluster"].take();
+        let replicas = |node| meta(node)["replicas"].as_array().cloned().unwrap_or_default();
+        (0..2).flat_map(replicas).any(|peer| peer["name"] == "c" && peer["offline"] == true)
+    });
+    assert_eq!(client.js("STREAM.DELETE.REPLICATED", "")["success"], true);
+    let refused = client.js("STREAM.DELETE.PAUSED", "")["error"].take();
+    assert_eq!(refused["err_code"], 10008, "{refused}");
+    assert!(refused["description"].as_str().unwrap().ends_with(": c"), "{refused}");
+    cluster.kill(2);
+    assert_eq!(client.js("STREAM.DELETE.STOPPED", "")["success"], true);
+    assert_eq!(client.js("STREAM.NAMES", "")["total"], 0);
+}

@@ -10,10 +10,11 @@ use routing::router::Delivered;
 
 use super::calls::{Finished, Owner, Target};
 use super::context::{Context, HOLD};
+use super::deletion::{Deletion, Next};
 use super::envelope::{Method, Outcome};
 use super::listing::{self, Listed};
 use super::{surveys, usage};
-use crate::api::{Page, success};
+use crate::api::Page;
 use crate::bus::MessageBus;
 use crate::error::UNAVAILABLE;
 use crate::quotas::{Permit, Resource};
@@ -33,8 +34,8 @@ pub(super) enum Query {
     CheckUpdate(GroupId, Box<StreamConfig>),
     /// Finds a stream's leader, so that a scale-down can keep it. A failure is ignored.
     Locate(GroupId),
-    /// Awaits the removal of a deleted stream from these shards.
-    Removal(GroupId, Vec<Address>),
+    /// Awaits the removal of a deleted stream's replicas.
+    Removal(Deletion),
 }
 
 struct Gather {
@@ -101,7 +102,7 @@ impl Gathers {
             _permit: permit,
         };
         if calls.is_empty() {
-            gather.finish(ctx, bus);
+            self.finish(gather, ctx, bus);
             return;
         }
         self.last_id += 1;
@@ -131,9 +132,46 @@ impl Gathers {
             return None;
         }
         let account = gather.message.account;
-        let approved = self.active.remove(&id)?.finish(ctx, bus);
+        let gather = self.active.remove(&id)?;
+        let approved = self.finish(gather, ctx, bus);
         self.start_waiting(account, ctx, bus);
         approved
+    }
+
+    fn finish(
+        &mut self,
+        gather: Gather,
+        ctx: &mut Context,
+        bus: &mut dyn MessageBus,
+    ) -> Option<Delivered> {
+        let Gather { message, query, replies, .. } = gather;
+        let result = match (query, replies.first()) {
+            (Query::Usage, _) => usage::account_info(message.account, &replies, ctx),
+            (Query::List(page, streams), _) => listing::encode(page, streams, replies),
+            (Query::Removal(deletion), _) => {
+                match deletion.on_replies(&replies, &ctx.node, ctx.now) {
+                    Next::Respond(result) => result,
+                    Next::Repeat(deletion) => {
+                        self.send(message, Query::Removal(deletion), ctx, bus);
+                        return None;
+                    }
+                }
+            }
+            (Query::Info(_), Some(Listed::Found(info))) => Ok(info.to_vec()),
+            (Query::CheckUpdate(group, config), Some(Listed::Empty)) => {
+                match surveys::check_scaling(message.account, group, &config, &replies[1..], ctx) {
+                    Ok(()) => return Some(message),
+                    Err(error) => Err(error),
+                }
+            }
+            (Query::Locate(_), _) => return Some(message),
+            (Query::CheckUpdate(..), Some(Listed::Found(error))) => {
+                Err(serde_json::from_slice(error).unwrap_or(UNAVAILABLE))
+            }
+            (Query::Info(_) | Query::CheckUpdate(..), _) => Err(UNAVAILABLE),
+        };
+        ctx.respond(&message, result, bus);
+        None
     }
 }
 
@@ -168,38 +206,12 @@ impl Query {
                 calls.extend(growing.into_iter().flat_map(|(pool, _)| surveys::calls(pool, ctx)));
                 return (calls, payload);
             }
-            Self::Removal(group, shards) => {
-                let online = online_shards(ctx);
-                let shards = shards.iter().filter(|shard| online.contains(shard));
-                shards.map(|shard| (Target::Shard(*shard), Method::AwaitRemoval(*group))).collect()
+            Self::Removal(Deletion { group, queried, .. }) => {
+                let call = |shard: &Address| (Target::Shard(*shard), Method::AwaitRemoval(*group));
+                queried.iter().map(call).collect()
             }
         };
         (calls, Bytes::new())
-    }
-}
-
-impl Gather {
-    fn finish(self, ctx: &mut Context, bus: &mut dyn MessageBus) -> Option<Delivered> {
-        let Self { message, query, replies, .. } = self;
-        let result = match (query, replies.first()) {
-            (Query::Usage, _) => usage::account_info(message.account, &replies, ctx),
-            (Query::List(page, streams), _) => listing::encode(page, streams, replies),
-            (Query::Removal(..), _) => success(),
-            (Query::Info(_), Some(Listed::Found(info))) => Ok(info.to_vec()),
-            (Query::CheckUpdate(group, config), Some(Listed::Empty)) => {
-                match surveys::check_scaling(message.account, group, &config, &replies[1..], ctx) {
-                    Ok(()) => return Some(message),
-                    Err(error) => Err(error),
-                }
-            }
-            (Query::Locate(_), _) => return Some(message),
-            (Query::CheckUpdate(..), Some(Listed::Found(error))) => {
-                Err(serde_json::from_slice(error).unwrap_or(UNAVAILABLE))
-            }
-            (Query::Info(_) | Query::CheckUpdate(..), _) => Err(UNAVAILABLE),
-        };
-        ctx.respond(&message, result, bus);
-        None
     }
 }
 

@@ -9,13 +9,14 @@ use std::collections::VecDeque;
 use base::api::JsOp;
 use base::ids::AccountId;
 use bytes::Bytes;
-use replication::{Address, GroupId};
+use replication::GroupId;
 use routing::router::Delivered;
 use storage::Ticket;
 
 use super::calls::Finished;
 use super::context::Context;
 use super::definitions::{self, Request, api_error};
+use super::deletion::Deletion;
 use super::envelope::{Caller, Outcome};
 use super::gather::{Gathers, Query};
 use super::operations::{Parsed, Route, route_of};
@@ -232,10 +233,10 @@ fn decide(request: Request<'_>, is_checked: bool, ctx: &mut Context) -> Result<D
         }
         JsOp::StreamDelete if !json::is_empty(body) => return Err(NOT_EMPTY),
         JsOp::StreamDelete => {
-            let group = assigned.ok_or(STREAM_NOT_FOUND)?;
-            let shards = shards_of(group, ctx);
-            delete(group, ctx)?;
-            return Ok(Decision::Gather(Query::Removal(group, shards)));
+            let assignment = assigned.and_then(|group| ctx.node.catalog().get(group));
+            let deletion = Deletion::new(assignment.ok_or(STREAM_NOT_FOUND)?, &ctx.node, ctx.now);
+            delete(deletion.group, ctx)?;
+            return Ok(Decision::Gather(Query::Removal(deletion)));
         }
         JsOp::AccountInfo => return Ok(Decision::Gather(Query::Usage)),
         JsOp::StreamNames => return Ok(Decision::Respond(listing::names(request, ctx))),
@@ -250,12 +251,4 @@ fn delete(group: GroupId, ctx: &mut Context) -> Result<(), ApiError> {
     ctx.node.delete(group).map_err(api_error)?;
     ctx.index.refresh(group, ctx.node.catalog());
     Ok(())
-}
-
-/// The shards that have a replica of a stream.
-fn shards_of(group: GroupId, ctx: &Context) -> Vec<Address> {
-    let replicas =
-        ctx.node.catalog().get(group).into_iter().flat_map(|assignment| &assignment.replicas);
-    let address = |node| Some(Address { node, shard: ctx.node.shard_of(group, node)? });
-    replicas.filter_map(|replica| address(replica.member.node)).collect()
 }

@@ -21,6 +21,7 @@ mod calls;
 mod consumer_backup;
 mod context;
 mod definitions;
+mod deletion;
 mod dispatch;
 mod envelope;
 mod extension;

@@ -137,6 +137,7 @@ impl Node {
             ServerStatus {
                 server,
                 online: heartbeat.is_some(),
+                connected: peers.topology().peers.contains(&server.profile.name),
                 writable: peers.is_writable(server.id),
                 silence: last_contact.map(|time| self.shard.now.since(time)),
                 voter: voters.contains(&server.metadata.replica),

@@ -330,6 +330,8 @@ pub struct ServerStatus<'a> {
     pub server: &'a Server,
     /// Whether the server's heartbeats arrive. True for this server.
     pub online: bool,
+    /// Whether the server is among the [connected peers](Topology::peers), even if it is silent.
+    pub connected: bool,
     /// Whether the server is online and its disk is neither full, stalled nor failed.
     pub writable: bool,
     /// The time since the server's last heartbeat; `None` if there was none.

@@ -1,0 +1,85 @@
+//! Decides when the deletion of a stream may be reported as a success.
+//!
+//! A stream serves without the metadata quorum, so replicas that have not learned of its deletion
+//! go on acknowledging writes if they are a quorum. A client that was told of a success would
+//! create the stream again, and take those acknowledgements for the new stream's. As in
+//! nats-server, it therefore gets no success while such a quorum may be running.
+
+use std::time::Duration;
+
+use replication::{Address, Assignment, GroupId, Node, NodeId};
+use ring::Time;
+
+use super::listing::Listed;
+use crate::api::{ApiResult, success};
+use crate::error::{ApiError, UNAVAILABLE};
+
+/// How long a deletion waits for its replicas. The forwarding server waits longer.
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long a server whose route has closed may merely be reconnecting.
+const RECONNECT_GRACE: Duration = Duration::from_secs(3);
+
+/// A deletion whose replicas have not all confirmed it.
+pub(super) struct Deletion {
+    pub(super) group: GroupId,
+    /// The shards to query in the next round.
+    pub(super) queried: Vec<Address>,
+    /// The shards that are not queried, so that an offline minority does not delay the response.
+    skipped: Vec<Address>,
+    /// The fewest replicas that can commit a write.
+    quorum: usize,
+    deadline: Time,
+}
+
+/// What follows a round of queries.
+pub(super) enum Next {
+    Respond(ApiResult),
+    Repeat(Deletion),
+}
+
+impl Deletion {
+    /// Must be called while the catalog still has `assignment`.
+    pub(super) fn new(assignment: &Assignment, node: &Node, now: Time) -> Self {
+        let group = assignment.group;
+        let address = |server| Some(Address { node: server, shard: node.shard_of(group, server)? });
+        let shards = assignment.replicas.iter().filter_map(|replica| address(replica.member.node));
+        let online: Vec<_> =
+            node.servers().iter().filter(|peer| peer.online).map(|peer| peer.server.id).collect();
+        let (queried, skipped) = shards.partition(|shard| online.contains(&shard.node));
+        // The catalog does not know the voters of a stream that is being scaled or moved.
+        let voters = if assignment.is_reconfiguring() { 1 } else { assignment.replicas.len() };
+        Self { group, queried, skipped, quorum: voters / 2 + 1, deadline: now + TIMEOUT }
+    }
+
+    /// `replies` has one element for each of the [`queried`](Self::queried) shards.
+    pub(super) fn on_replies(self, replies: &[Listed], node: &Node, now: Time) -> Next {
+        let silent = self.queried.into_iter().zip(replies);
+        let silent = silent.filter(|(_, reply)| matches!(reply, Listed::Missing));
+        let unconfirmed: Vec<_> = (silent.map(|(shard, _)| shard).chain(self.skipped))
+            .filter(|shard| may_be_running(shard.node, node))
+            .collect();
+        if unconfirmed.len() < self.quorum {
+            return Next::Respond(success());
+        }
+        if now < self.deadline {
+            return Next::Repeat(Self { queried: unconfirmed, skipped: Vec::new(), ..self });
+        }
+        let names: Vec<_> =
+            unconfirmed.iter().filter_map(|shard| node.server_name(shard.node)).collect();
+        let text = format!(
+            "the stream is deleted, but may accept messages until these servers learn of that: {}",
+            names.join(", ")
+        );
+        Next::Respond(Err(ApiError::new(UNAVAILABLE.code, UNAVAILABLE.err_code, text)))
+    }
+}
+
+/// A server that is paused or cut off falls silent, but unlike a stopped one keeps its route.
+fn may_be_running(server: NodeId, node: &Node) -> bool {
+    node.servers().iter().filter(|peer| peer.server.id == server).any(|peer| {
+        peer.online
+            || peer.connected
+            || peer.silence.is_some_and(|silence| silence < RECONNECT_GRACE)
+    })
+}
