@@ -123,8 +123,10 @@ fn quarantine_if_lost(path: &Path, settings: &storage::Options) -> Result<(), St
         .map_err(|error| startup_error(&settings.directory, &error))?;
     tracing::error!(
         "JetStream storage is damaged: {damage}. This server rejoins its cluster empty. Its old \
-         store is in {}: remove that once the server is healthy",
-        target.display()
+         store is now in {}, with the only copy of its unreplicated streams. If you can repair it, \
+         stop the server and move it back to {}. Otherwise remove it once the server is healthy",
+        target.display(),
+        settings.directory.display()
     );
     Ok(())
 }

@@ -90,7 +90,8 @@ impl Directory {
     }
 
     /// Finds corruption that keeps the directory from opening: a missing layout file, or a shard
-    /// that has lost both copies of its manifest. It removes no data.
+    /// that has lost both copies of its manifest. Without a layout file it recovers the shards'
+    /// WALs, as opening does, to learn whether they have data.
     ///
     /// # Errors
     /// If the directory has another format or key, or cannot be read.
@@ -215,9 +216,19 @@ impl Directory {
         let mut layouts = fs.list(root)?;
         layouts.retain(|name| name.starts_with(LAYOUT) && *name != self.layout.file_name());
         let mut directories = fs.list_directories(&root.join(SHARDS))?;
+        let found = Layout::of_generation(self.layout.generation, &directories);
         directories.retain(|name| !current.contains(name));
         if layouts.is_empty() && directories.is_empty() {
             return Ok(());
+        }
+        // A layout file that was made by hand, or comes from a backup, must not cost any data.
+        if found != Some(self.layout) {
+            let path = root.join(self.layout.file_name());
+            return Err(Error::corruption(
+                &path,
+                0,
+                "the name does not match the directories in shards/",
+            ));
         }
         layouts.iter().try_for_each(|name| fs.remove(&root.join(name)))?;
         directories
@@ -230,16 +241,24 @@ impl Directory {
     /// be those of an interrupted first start.
     fn check_unused(&self, fs: &Fs) -> Result<()> {
         let root = &self.options.directory;
-        for name in fs.list_directories(&root.join(SHARDS))? {
+        let directories = fs.list_directories(&root.join(SHARDS))?;
+        for name in &directories {
             let is_used = match self.recover(fs, &root.join(SHARDS).join(name)) {
                 Ok((_, recovered)) => !recovered.logs.is_empty(),
                 Err(error) if error.is_not_found() => false,
                 Err(error) => return Err(error),
             };
             if is_used {
-                let reason = "the layout file is missing. If no other file is, create it empty: \
-                              layout-1-4 stands for the directories shards/1-0 to shards/1-3";
-                return Err(Error::corruption(root, 0, reason));
+                // The directories do not prove the layout, because the last ones may be lost too.
+                return Err(match Layout::infer(&directories) {
+                    Some(layout) => Error::corruption(
+                        &root.join(layout.file_name()),
+                        0,
+                        "the layout file is missing (an empty file replaces it, provided that no \
+                         directory in shards/ was lost)",
+                    ),
+                    None => Error::corruption(root, 0, "the layout file is missing"),
+                });
             }
         }
         Ok(())
@@ -250,6 +269,21 @@ impl Layout {
     fn parse(name: &str) -> Option<Self> {
         let (generation, shards) = name.strip_prefix(LAYOUT)?.split_once('-')?;
         Some(Self { generation: generation.parse().ok()?, shards: shards.parse().ok()? })
+    }
+
+    /// The layout that has exactly those of `directories` that belong to `generation`.
+    fn of_generation(generation: u64, directories: &[String]) -> Option<Self> {
+        let prefix = format!("{generation}-");
+        let shards = directories.iter().filter(|name| name.starts_with(&prefix)).count();
+        let layout = Self { generation, shards };
+        (0..shards).all(|shard| directories.contains(&layout.name_of(shard))).then_some(layout)
+    }
+
+    /// The layout that has all of `directories`, and no others.
+    fn infer(directories: &[String]) -> Option<Self> {
+        let generation = directories.first()?.split_once('-')?.0.parse().ok()?;
+        Self::of_generation(generation, directories)
+            .filter(|layout| layout.shards == directories.len())
     }
 
     fn file_name(self) -> String {

@@ -101,6 +101,28 @@ fn a_missing_layout_does_not_start_an_empty_store() {
 }
 
 #[test]
+fn a_missing_layout_file_is_named_and_a_wrong_one_removes_nothing() {
+    let mut server = stopped_server();
+    server.open(3).unwrap();
+    server.lose_power();
+    let layout = server.files("layout").remove(0).0;
+    fs(&server).remove(&layout).unwrap();
+    let error = server.open(3).unwrap_err().to_string();
+    assert!(error.contains("layout-2-3"), "{error}");
+
+    for wrong in ["layout-1-3", "layout-2-2", "layout-3-3"] {
+        let path = layout.with_file_name(wrong);
+        fs(&server).replace(&path, Vec::new()).unwrap();
+        assert!(matches!(server.open(3), Err(Error::Corruption { .. })), "{wrong}");
+        fs(&server).remove(&path).unwrap();
+    }
+    fs(&server).replace(&layout, Vec::new()).unwrap();
+    server.open(3).unwrap();
+    server.apply_all();
+    assert_eq!([A, B].map(|id| server.partition(id).totals().messages), [5, 5]);
+}
+
+#[test]
 fn a_snapshot_is_aborted_if_its_sender_finds_corruption_meanwhile() {
     let mut server = Server::new();
     let sender = server.create(A);
