@@ -170,7 +170,11 @@ fn a_consumer_that_is_too_large_for_the_catalog_is_logged_once() {
 fn a_deletion_is_no_success_while_the_stream_may_still_accept_messages() {
     let mut cluster = start(3, "");
     let mut client = cluster.client(0);
-    assert_eq!(configure(&mut client, "CREATE", "PAUSED", on("c")), None);
+    // More than the requests that a server forwards for an account at a time.
+    let paused: Vec<_> = (0..130).map(|number| format!("PAUSED{number}")).collect();
+    for stream in &paused {
+        assert_eq!(configure(&mut client, "CREATE", stream, on("c")), None);
+    }
     assert_eq!(configure(&mut client, "CREATE", "STOPPED", on("c")), None);
     assert_eq!(configure(&mut client, "CREATE", "REPLICATED", json!({ "num_replicas": 3 })), None);
     client.expect_elections();
@@ -181,9 +185,20 @@ fn a_deletion_is_no_success_while_the_stream_may_still_accept_messages() {
         (0..2).flat_map(replicas).any(|peer| peer["name"] == "c" && peer["offline"] == true)
     });
     assert_eq!(client.js("STREAM.DELETE.REPLICATED", "")["success"], true);
-    let refused = client.js("STREAM.DELETE.PAUSED", "")["error"].take();
-    assert_eq!(refused["err_code"], 10008, "{refused}");
-    assert!(refused["description"].as_str().unwrap().ends_with(": c"), "{refused}");
+
+    let inbox = new_inbox();
+    let sid = client.subscribe(&inbox);
+    for stream in &paused {
+        client.publish_with_reply(&format!("$JS.API.STREAM.DELETE.{stream}"), &inbox, "");
+    }
+    client.publish_with_reply("$JS.API.STREAM.INFO.OTHER", &inbox, "");
+    let first = client.message_of(sid).json();
+    assert_eq!(first["error"]["err_code"], 10059, "deletions held back another request: {first}");
+    for _ in &paused {
+        let refused = client.message_of(sid).json()["error"].take();
+        assert_eq!(refused["err_code"], 10008, "{refused}");
+        assert!(refused["description"].as_str().unwrap().ends_with(": c"), "{refused}");
+    }
     cluster.kill(2);
     assert_eq!(client.js("STREAM.DELETE.STOPPED", "")["success"], true);
     assert_eq!(client.js("STREAM.NAMES", "")["total"], 0);

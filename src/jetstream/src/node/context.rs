@@ -12,7 +12,7 @@ use serde::Serialize;
 
 use super::alerts::Alerts;
 use super::calls::{Call, Calls, Network, Owner, Target};
-use super::envelope::{Caller, Method, Outcome};
+use super::envelope::{Caller, Head, Method, Outcome};
 use super::gets::{self, Gets};
 use super::index::Index;
 use super::responses::{Intercept, Responses};
@@ -141,6 +141,13 @@ impl Context {
     /// Ends a forwarded request without a response for its client.
     pub(super) fn finish(&mut self, message: &Delivered, outcome: Outcome) {
         self.responses.finish(message, outcome, &mut self.transport);
+    }
+
+    /// Tells the server that forwarded a request not to hold back others for its response.
+    pub(super) fn send_accepted(&mut self, message: &Delivered) {
+        if let Some(caller) = self.responses.find(message).map(|inbound| inbound.caller) {
+            self.transport.send(caller.address, Head::Accepted(caller.id), Bytes::new());
+        }
     }
 
     /// Replies once no shard or server can act on this shard's earlier interest.

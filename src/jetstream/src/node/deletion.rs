@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use replication::{Address, Assignment, GroupId, Node, NodeId};
+use replication::{Address, Assignment, GroupId, Node, NodeId, Stage};
 use ring::Time;
 
 use super::listing::Listed;
@@ -17,7 +17,7 @@ use crate::error::{ApiError, UNAVAILABLE};
 /// How long a deletion waits for its replicas. The forwarding server waits longer.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a server whose route has closed may merely be reconnecting.
+/// How long after its last heartbeat a server without a route may merely be reconnecting.
 const RECONNECT_GRACE: Duration = Duration::from_secs(3);
 
 /// A deletion whose replicas have not all confirmed it.
@@ -25,10 +25,11 @@ pub(super) struct Deletion {
     pub(super) group: GroupId,
     /// The shards to query in the next round.
     pub(super) queried: Vec<Address>,
-    /// The shards that are not queried, so that an offline minority does not delay the response.
+    /// The shards of offline servers. The first round skips them, so that an offline minority does
+    /// not delay the response.
     skipped: Vec<Address>,
-    /// The fewest replicas that can commit a write.
-    quorum: usize,
+    /// The servers that are certainly voters. During a reconfiguration, any others may be too.
+    voters: Vec<NodeId>,
     deadline: Time,
 }
 
@@ -47,9 +48,9 @@ impl Deletion {
         let online: Vec<_> =
             node.servers().iter().filter(|peer| peer.online).map(|peer| peer.server.id).collect();
         let (queried, skipped) = shards.partition(|shard| online.contains(&shard.node));
-        // The catalog does not know the voters of a stream that is being scaled or moved.
-        let voters = if assignment.is_reconfiguring() { 1 } else { assignment.replicas.len() };
-        Self { group, queried, skipped, quorum: voters / 2 + 1, deadline: now + TIMEOUT }
+        let voters = assignment.replicas.iter().filter(|replica| replica.stage == Stage::Member);
+        let voters = voters.map(|replica| replica.member.node).collect();
+        Self { group, queried, skipped, voters, deadline: now + TIMEOUT }
     }
 
     /// `replies` has one element for each of the [`queried`](Self::queried) shards.
@@ -59,20 +60,25 @@ impl Deletion {
         let unconfirmed: Vec<_> = (silent.map(|(shard, _)| shard).chain(self.skipped))
             .filter(|shard| may_be_running(shard.node, node))
             .collect();
-        if unconfirmed.len() < self.quorum {
+        let servers: Vec<_> = unconfirmed.iter().map(|shard| shard.node).collect();
+        if !may_be_quorum(&servers, &self.voters) {
             return Next::Respond(success());
         }
         if now < self.deadline {
             return Next::Repeat(Self { queried: unconfirmed, skipped: Vec::new(), ..self });
         }
-        let names: Vec<_> =
-            unconfirmed.iter().filter_map(|shard| node.server_name(shard.node)).collect();
+        let names: Vec<_> = servers.iter().filter_map(|server| node.server_name(*server)).collect();
         let text = format!(
             "the stream is deleted, but may accept messages until these servers learn of that: {}",
             names.join(", ")
         );
         Next::Respond(Err(ApiError::new(UNAVAILABLE.code, UNAVAILABLE.err_code, text)))
     }
+}
+
+/// Whether `servers` are a majority if, in the worst case, they and `voters` are all the voters.
+fn may_be_quorum(servers: &[NodeId], voters: &[NodeId]) -> bool {
+    servers.len() > voters.iter().filter(|voter| !servers.contains(voter)).count()
 }
 
 /// A server that is paused or cut off falls silent, but unlike a stopped one keeps its route.
@@ -82,4 +88,22 @@ fn may_be_running(server: NodeId, node: &Node) -> bool {
             || peer.connected
             || peer.silence.is_some_and(|silence| silence < RECONNECT_GRACE)
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn servers_that_outnumber_the_other_voters_may_be_a_quorum() {
+        let [a, b, c] = [1, 2, 3].map(NodeId);
+        assert!(!may_be_quorum(&[], &[]));
+        assert!(may_be_quorum(&[a], &[a]));
+        assert!(!may_be_quorum(&[a], &[a, b]));
+        assert!(!may_be_quorum(&[a], &[a, b, c]));
+        assert!(may_be_quorum(&[a, b], &[a, b, c]));
+        // `b` and `c` are joining.
+        assert!(!may_be_quorum(&[c], &[a]));
+        assert!(may_be_quorum(&[b, c], &[a]));
+    }
 }

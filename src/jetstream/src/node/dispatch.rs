@@ -285,12 +285,12 @@ impl Handlers {
     ) {
         let Some(inbound) = ctx.responses.find(&message) else { return };
         inbound.is_started = true;
-        match (inbound.group, inbound.caller, inbound.from_catalog.take()) {
-            (Some(group), caller, from_catalog) => {
+        match (inbound.group, inbound.from_catalog.take()) {
+            (Some(group), from_catalog) => {
                 if Parsed::new(&message).is_some_and(Parsed::is_erasure)
                     && self.replicas.check_leader(group, 0, ctx).is_ok()
                 {
-                    ctx.transport.send(caller.address, Head::Accepted(caller.id), Bytes::new());
+                    ctx.send_accepted(&message);
                 }
                 self.replicas.handle(group, from_catalog, message, ctx, bus)
             }

@@ -259,7 +259,8 @@ impl Frontend {
         self.release(&mut routed, finished.outcome == Outcome::Unavailable, ctx);
     }
 
-    /// Lets other requests proceed while an erasure waits for the disk, which may be full.
+    /// Lets other requests proceed while an erasure waits for the disk, which may be full, or a
+    /// deletion for a silent server.
     pub(super) fn on_accepted(&mut self, id: u64, ctx: &mut Context) {
         if let Some(mut routed) = self.in_flight.remove(&id) {
             self.release(&mut routed, false, ctx);

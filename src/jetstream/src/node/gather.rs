@@ -46,7 +46,7 @@ struct Gather {
     _permit: Permit,
 }
 
-/// The gathers in progress. The window of each forwarding server bounds their number.
+/// The gathers in progress. The quotas of each forwarding server bound their number.
 #[derive(Default)]
 pub(super) struct Gathers {
     active: BTreeMap<u64, Gather>,
@@ -152,6 +152,7 @@ impl Gathers {
                 match deletion.on_replies(&replies, &ctx.node, ctx.now) {
                     Next::Respond(result) => result,
                     Next::Repeat(deletion) => {
+                        ctx.send_accepted(&message);
                         self.send(message, Query::Removal(deletion), ctx, bus);
                         return None;
                     }
