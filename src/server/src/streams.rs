@@ -124,7 +124,8 @@ fn quarantine_if_lost(path: &Path, settings: &storage::Options) -> Result<(), St
     tracing::error!(
         "JetStream storage is damaged: {damage}. This server rejoins its cluster empty. Its old \
          store is now in {}, with the only copy of its unreplicated streams. If you can repair it, \
-         stop the server and move it back to {}. Otherwise remove it once the server is healthy",
+         stop the server, move {} aside, and give the old store that name. Otherwise remove it once \
+         the server is healthy",
         target.display(),
         settings.directory.display()
     );

@@ -18,7 +18,7 @@ use crate::frame::{Codec, FileKind};
 use crate::io::{Fs, Io};
 use crate::manifest::{Manifest, ShardState};
 use crate::wal::{self, Location, Log, Recovered, RecoveredLog, Wal};
-use crate::{Options, PartitionId, conversion};
+use crate::{Options, PartitionId, conversion, segments};
 
 const SHARDS: &str = "shards";
 const LAYOUT: &str = "layout-";
@@ -56,7 +56,8 @@ impl Directory {
     /// count, every partition moves to its [shard](PartitionId::shard), atomically across a crash.
     ///
     /// # Errors
-    /// If the directory has another format or key, a manifest is lost, or the disk fails.
+    /// If the directory has another format or key, a manifest is lost, the layout file is missing
+    /// or does not match the shard directories, or the disk fails.
     pub fn open(disk: Arc<dyn Disk>, options: Options, shards: usize) -> Result<Self> {
         let fs = Fs::new(disk.clone());
         let found = read_layout(&fs, &options.directory)?;
@@ -221,7 +222,7 @@ impl Directory {
         if layouts.is_empty() && directories.is_empty() {
             return Ok(());
         }
-        // A layout file that was made by hand, or comes from a backup, must not cost any data.
+        // The layout file may have been made by hand, or come from a backup.
         if found != Some(self.layout) {
             let path = root.join(self.layout.file_name());
             return Err(Error::corruption(
@@ -242,33 +243,36 @@ impl Directory {
     fn check_unused(&self, fs: &Fs) -> Result<()> {
         let root = &self.options.directory;
         let directories = fs.list_directories(&root.join(SHARDS))?;
+        let mut is_used = !fs.list(&root.join(segments::DIRECTORY))?.is_empty();
         for name in &directories {
-            let is_used = match self.recover(fs, &root.join(SHARDS).join(name)) {
-                Ok((_, recovered)) => !recovered.logs.is_empty(),
-                Err(error) if error.is_not_found() => false,
-                Err(error) => return Err(error),
-            };
-            if is_used {
-                // The directories do not prove the layout, because the last ones may be lost too.
-                return Err(match Layout::infer(&directories) {
-                    Some(layout) => Error::corruption(
-                        &root.join(layout.file_name()),
-                        0,
-                        "the layout file is missing (an empty file replaces it, provided that no \
-                         directory in shards/ was lost)",
-                    ),
-                    None => Error::corruption(root, 0, "the layout file is missing"),
-                });
-            }
+            is_used = is_used
+                || match self.recover(fs, &root.join(SHARDS).join(name)) {
+                    Ok((_, recovered)) => !recovered.logs.is_empty(),
+                    Err(error) if error.is_not_found() => false,
+                    Err(error) => return Err(error),
+                };
         }
-        Ok(())
+        if !is_used {
+            return Ok(());
+        }
+        // The directories do not prove the layout, because the last ones may be lost too.
+        Err(match Layout::infer(&directories) {
+            Some(layout) => Error::corruption(
+                &root.join(layout.file_name()),
+                0,
+                "the layout file is missing (an empty file replaces it, provided that no directory \
+                 in shards/ was lost)",
+            ),
+            None => Error::corruption(root, 0, "the layout file is missing"),
+        })
     }
 }
 
 impl Layout {
     fn parse(name: &str) -> Option<Self> {
         let (generation, shards) = name.strip_prefix(LAYOUT)?.split_once('-')?;
-        Some(Self { generation: generation.parse().ok()?, shards: shards.parse().ok()? })
+        let shards = shards.parse().ok().filter(|shards| *shards > 0)?;
+        Some(Self { generation: generation.parse().ok()?, shards })
     }
 
     /// The layout that has exactly those of `directories` that belong to `generation`.

@@ -204,4 +204,5 @@ fn parse(name: &str) -> Option<(PartitionId, u64)> {
     Some((PartitionId(u64::from_str_radix(partition, 16).ok()?), file.parse().ok()?))
 }
 
-const NAME: &str = "segments";
+/// The directory of all segments, below the store's.
+pub(crate) const NAME: &str = "segments";

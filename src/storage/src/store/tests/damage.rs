@@ -101,6 +101,21 @@ fn a_missing_layout_does_not_start_an_empty_store() {
 }
 
 #[test]
+fn segments_alone_are_not_taken_for_a_new_store() {
+    let mut server = Server::new();
+    let partition = server.create(A);
+    (0..20).for_each(|_| server.publish(&partition, &[7; 4000]));
+    server.shut_down();
+    server.lose_power();
+    let segments = server.files(".seg");
+    for (path, _) in [server.files("layout"), server.files("manifest")].concat() {
+        fs(&server).remove(&path).unwrap();
+    }
+    assert!(matches!(server.open(1), Err(Error::Corruption { .. })));
+    assert_eq!(server.files(".seg"), segments);
+}
+
+#[test]
 fn a_missing_layout_file_is_named_and_a_wrong_one_removes_nothing() {
     let mut server = stopped_server();
     server.open(3).unwrap();
@@ -110,7 +125,7 @@ fn a_missing_layout_file_is_named_and_a_wrong_one_removes_nothing() {
     let error = server.open(3).unwrap_err().to_string();
     assert!(error.contains("layout-2-3"), "{error}");
 
-    for wrong in ["layout-1-3", "layout-2-2", "layout-3-3"] {
+    for wrong in ["layout-1-3", "layout-2-2", "layout-3-3", "layout-3-0"] {
         let path = layout.with_file_name(wrong);
         fs(&server).replace(&path, Vec::new()).unwrap();
         assert!(matches!(server.open(3), Err(Error::Corruption { .. })), "{wrong}");
