@@ -3,7 +3,8 @@
 //! A stream serves without the metadata quorum, so replicas that have not learned of its deletion
 //! go on acknowledging writes if they are a quorum. A client that was told of a success would
 //! create the stream again, and take those acknowledgements for the new stream's. As in
-//! nats-server, it therefore gets no success while such a quorum may be running.
+//! nats-server, it therefore gets no success while such a quorum is connected, or was just
+//! now.
 
 use std::time::Duration;
 
@@ -25,8 +26,8 @@ pub(super) struct Deletion {
     pub(super) group: GroupId,
     /// The shards to query in the next round.
     pub(super) queried: Vec<Address>,
-    /// The shards of offline servers. The first round skips them, so that an offline minority does
-    /// not delay the response.
+    /// The other unconfirmed shards: those of stopped servers, and in the first round those of all
+    /// offline ones, so that a silent minority does not delay the response.
     skipped: Vec<Address>,
     /// The servers that are certainly voters. During a reconfiguration, any others may be too.
     voters: Vec<NodeId>,
@@ -57,15 +58,14 @@ impl Deletion {
     pub(super) fn on_replies(self, replies: &[Listed], node: &Node, now: Time) -> Next {
         let silent = self.queried.into_iter().zip(replies);
         let silent = silent.filter(|(_, reply)| matches!(reply, Listed::Missing));
-        let unconfirmed: Vec<_> = (silent.map(|(shard, _)| shard).chain(self.skipped))
-            .filter(|shard| may_be_running(shard.node, node))
-            .collect();
-        let servers: Vec<_> = unconfirmed.iter().map(|shard| shard.node).collect();
+        let (queried, skipped): (Vec<_>, _) = (silent.map(|(shard, _)| shard).chain(self.skipped))
+            .partition(|shard| may_be_running(shard.node, node));
+        let servers: Vec<_> = queried.iter().map(|shard| shard.node).collect();
         if !may_be_quorum(&servers, &self.voters) {
             return Next::Respond(success());
         }
         if now < self.deadline {
-            return Next::Repeat(Self { queried: unconfirmed, skipped: Vec::new(), ..self });
+            return Next::Repeat(Self { queried, skipped, ..self });
         }
         let names: Vec<_> = servers.iter().filter_map(|server| node.server_name(*server)).collect();
         let text = format!(
@@ -76,7 +76,7 @@ impl Deletion {
     }
 }
 
-/// Whether `servers` are a majority if, in the worst case, they and `voters` are all the voters.
+/// Whether `servers` could be a majority: each may be a voter, and only `voters` certainly are.
 fn may_be_quorum(servers: &[NodeId], voters: &[NodeId]) -> bool {
     servers.len() > voters.iter().filter(|voter| !servers.contains(voter)).count()
 }
