@@ -11,7 +11,7 @@
 //! # Invariants
 //!
 //! - Every attempt, by any leader, gives the copy the same `Nats-Msg-Id`, because the id consists of
-//!   committed state only. The target stream therefore stores it once.
+//!   committed state only. The target stream therefore stores it once within its duplicate window.
 //! - No client of Ringmesh can publish to the reply subject of a copy, or use it as its own
 //!   ([`Namespace::DeadLetterAck`]). That authenticates both the PubAck and the copy.
 
@@ -42,7 +42,7 @@ use crate::time::SECOND;
 /// last copy may take the total above that size.
 const IN_FLIGHT_MAX: usize = 64;
 const IN_FLIGHT_BYTES_MAX: usize = 8 << 20;
-/// The time from the first attempt to the second. It doubles up to the maximum.
+/// The nanoseconds from the first attempt to the second. They double up to the maximum.
 const RETRY_MIN: u64 = SECOND;
 const RETRY_MAX: u64 = 30 * SECOND;
 /// The attempts after which an unanswered copy that exceeds `max_payload` counts as too large. Such
@@ -62,7 +62,8 @@ const REPLY_PREFIX: &str = "$JS.DEAD.";
 /// The persistent record of a failed message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Failure {
-    /// The date of the failure. It distinguishes the failures of a message that is redriven.
+    /// The date of the failure, in Unix nanoseconds. It distinguishes the failures of a message
+    /// that is redriven.
     pub(crate) at: u64,
     /// The text of the TERM; `None` if the message has reached `max_deliver`.
     pub(crate) term: Option<Box<str>>,
@@ -205,9 +206,7 @@ impl DeadLetters {
         }
         let letter = self.letters.get_mut(&seq).expect("a message in flight has failed");
         self.queue.insert((letter.due, seq));
-        if self.metrics.blocked == 0 {
-            self.blocked.raise(seq, problem, now);
-        }
+        self.blocked.raise(seq, problem, now);
         self.metrics.blocked += u64::from(!std::mem::replace(&mut letter.is_blocked, true));
     }
 

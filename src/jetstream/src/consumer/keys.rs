@@ -230,7 +230,8 @@ impl Keys {
         let key = self.key_of(subject);
         match self.states.get(key) {
             Some(state) => state.unacked == 0 || base::planted::is("a busy key is free"),
-            // One key is always allowed, because only its own acknowledgements wake a consumer.
+            // A consumer without busy keys may exceed the quota by one key, because no
+            // acknowledgement would wake it.
             None => {
                 self.held.is_empty()
                     || self.permit.allows(self.permit.amount() + KEY_BYTES + key.len())
