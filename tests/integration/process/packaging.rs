@@ -22,7 +22,11 @@ fn a_release_has_a_tarball_a_package_a_list_of_dependencies_and_right_checksums(
     succeed(Command::new("sha256sum").args(["--check", "SHA256SUMS"]).current_dir(dir.path()));
     let tarball = find(dir.path(), ".tar.gz").expect("a tarball");
     let entries = succeed(Command::new("tar").arg("-tf").arg(tarball));
-    let generated = ["/share/man/man1/ringmesh.1.gz\n", "/bash-completion/completions/ringmesh\n"];
+    let generated = [
+        "/share/man/man1/ringmesh.1.gz\n",
+        "/bash-completion/completions/ringmesh\n",
+        "/share/doc/ringmesh/THIRD-PARTY-LICENSES\n",
+    ];
     for wanted in
         ["/ringmesh\n", "/LICENSE\n", "/packaging/ringmesh.service\n"].iter().chain(&generated)
     {
