@@ -58,9 +58,9 @@ pub(crate) async fn compare(
 }
 
 fn is_same(old: &Stream, new: &Stream) -> bool {
-    let has_shrunk = old.info.state.messages != new.info.state.messages;
+    let count_differs = old.info.state.messages != new.info.state.messages;
     // Expiry also ends pending deliveries, and moves the floor of acknowledgements.
-    let has_expired = has_shrunk && new.info.config.expires_messages();
+    let has_expired = count_differs && new.info.config.expires_messages();
     let consumers = |stream: &Stream| {
         let lasting = stream.consumers.iter().filter(|consumer| !consumer.is_transient());
         let states = lasting.map(|consumer| {
@@ -77,7 +77,7 @@ fn is_same(old: &Stream, new: &Stream) -> bool {
         && config(old) == config(new)
         // nats-server removes some consumed messages late. Any other removal from such a stream is
         // noticed when its copy is verified.
-        && (!has_shrunk || has_expired || !new.info.config.has_limits_retention())
+        && (!count_differs || has_expired || !new.info.config.has_limits_retention())
         && sources::positions(&old.info) == sources::positions(&new.info)
         && consumers(old) == consumers(new)
 }

@@ -23,7 +23,8 @@ pub(crate) fn feed_name(stream: &str) -> String {
     format!("{FEED_PREFIX}{}", crate::sources::hash(stream))
 }
 
-/// The configuration of an unfinished copy: it takes no publishes, and allows deletions.
+/// The configuration of an unfinished copy: it allows deletions, and takes no publishes unless it
+/// has schedules.
 pub(crate) fn config(target: &Config, created: &str) -> Config {
     let mut config = target.clone();
     config.remove(&["sealed", "deny_delete", "deny_purge", "republish"]);

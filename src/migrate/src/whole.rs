@@ -17,6 +17,7 @@ pub(crate) async fn copy(migration: &Migration, step: &Move) -> Result<Copied> {
     let bookmarks = inspect(migration, step, &mut consumers).await?;
     let mut config = staging::config(&step.target, &info.created);
     let count = bookmarks.len() as u64;
+    // The limits must not remove a message to make room for a bookmark, which gets 64 KiB.
     for (limit, room) in [("max_msgs", count), ("max_bytes", count << 16)] {
         if config.number(limit) > 0 {
             config.set(limit, config.number(limit) + room);

@@ -30,7 +30,7 @@ pub(super) struct Load {
     pub(super) last_was_error: bool,
     /// The moving average of the requests per response: 2 if every other request gets none.
     pub(super) stride: f32,
-    /// How many requests the candidate may win.
+    /// The requests that the candidate has [earned](super::policy) and not yet won. It needs 1.
     pub(super) credit: f32,
     /// The requests that random choice would have given the candidate since it last won.
     pub(super) missed: f32,
@@ -40,6 +40,7 @@ pub(super) struct Load {
     pub(super) is_aggregate: bool,
     /// Only the responses to watched requests arrive, so the others bypass this shard.
     pub(super) is_unseen: bool,
+    /// When the return path of one of the candidate's requests was last verified.
     pub(super) watched_at: Time,
     /// The slot of the candidate's group.
     pub(super) service: usize,

@@ -5,7 +5,7 @@ use ring::Time;
 
 use super::ReplyKey;
 
-/// The records of one account. Further requests are drawn at random.
+/// The most records per account. Further requests go to a random member.
 pub(super) const RECORDS_MAX: usize = 1 << 16;
 
 /// A request that was given to a candidate.
