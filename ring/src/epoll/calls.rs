@@ -1,15 +1,18 @@
 //! System call wrappers for the epoll backend. All work on Linux 4.18, and only the wait blocks.
+//! The io_uring backend uses them for its listeners.
 
 use std::io;
 use std::net::SocketAddr;
-use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
+use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
 use std::time::Duration;
 
 use crate::buffer_pool::BufferPool;
-use crate::{Errno, OwnedSocket, Socket, socket};
+use crate::{Completion, Errno, Outcome, OwnedSocket, Socket, Token, socket};
 
 /// Maximum events per `epoll_wait`.
 const EVENTS: usize = 256;
+/// Connections that are accepted from a listener at a time.
+const ACCEPTS_MAX: usize = 64;
 /// The kernel's `IOV_MAX`.
 pub(super) const SLICES_MAX: usize = 1024;
 
@@ -27,13 +30,13 @@ const fn flag(number: i32) -> u32 {
 }
 
 /// An epoll instance and its event buffer.
-pub(super) struct Poller {
+pub(crate) struct Poller {
     epoll: OwnedFd,
     events: Vec<libc::epoll_event>,
 }
 
 impl Poller {
-    pub(super) fn new() -> io::Result<Self> {
+    pub(crate) fn new() -> io::Result<Self> {
         // SAFETY: the call takes no pointers.
         let fd = check(unsafe { libc::epoll_create1(libc::EPOLL_CLOEXEC) })?;
         // SAFETY: the descriptor was just made, and this is its only owner.
@@ -42,7 +45,7 @@ impl Poller {
     }
 
     /// Registers `fd` for edge-triggered events until it is closed.
-    pub(super) fn add(&self, fd: i32) -> Result<(), Errno> {
+    pub(crate) fn add(&self, fd: i32) -> Result<(), Errno> {
         let events = READABLE | WRITABLE | ENDED | URGENT | EDGES;
         let mut event = libc::epoll_event { events, u64: u64::from(fd.cast_unsigned()) };
         // SAFETY: reads the event, which outlives the call.
@@ -71,7 +74,7 @@ impl Poller {
     }
 
     /// Waits for events for up to `timeout`, possibly rounded down to whole milliseconds.
-    pub(super) fn wait(&mut self, timeout: Duration) -> io::Result<()> {
+    pub(crate) fn wait(&mut self, timeout: Duration) -> io::Result<()> {
         let mut millis = i32::try_from(timeout.as_millis()).unwrap_or(i32::MAX);
         if timeout == Duration::MAX {
             millis = -1;
@@ -101,11 +104,17 @@ impl Poller {
     }
 
     /// The event number `at` of the last wait: its descriptor and flags.
-    pub(super) fn event(&self, at: usize) -> Option<(i32, u32)> {
+    pub(crate) fn event(&self, at: usize) -> Option<(i32, u32)> {
         let event = self.events.get(at)?;
         let data = event.u64;
         let flags = event.events;
         Some((i32::try_from(data).ok()?, flags))
+    }
+}
+
+impl AsRawFd for Poller {
+    fn as_raw_fd(&self) -> RawFd {
+        self.epoll.as_raw_fd()
     }
 }
 
@@ -149,8 +158,36 @@ pub(super) unsafe fn send(socket: Socket, slices: &[libc::iovec]) -> Result<usiz
     check_len(unsafe { libc::sendmsg(socket.fd, &raw const header, FLAGS) })
 }
 
+/// Accepts up to [`ACCEPTS_MAX`] connections, and returns whether more may be waiting. After an
+/// error, the last completion is [`Outcome::AcceptEnded`].
+pub(crate) fn accept_batch(
+    listener: Socket,
+    token: Token,
+    done: &mut Vec<Completion>,
+) -> Result<bool, Errno> {
+    for _ in 0..ACCEPTS_MAX {
+        match accept(listener) {
+            Ok(socket) => match socket::setup_accepted(socket.id()) {
+                Ok(peer) => {
+                    done.push(Completion { token, outcome: Outcome::Accepted { socket, peer } });
+                }
+                // The peer has already disconnected.
+                Err(_) => socket::close(socket),
+            },
+            Err(Errno(libc::ECONNABORTED | libc::EINTR)) => {}
+            Err(Errno(libc::EAGAIN)) => return Ok(false),
+            Err(error) => {
+                let outcome = Outcome::AcceptEnded { error: Some(error) };
+                done.push(Completion { token, outcome });
+                return Err(error);
+            }
+        }
+    }
+    Ok(true)
+}
+
 /// Accepts a connection, if one is there.
-pub(super) fn accept(listener: Socket) -> Result<OwnedSocket, Errno> {
+fn accept(listener: Socket) -> Result<OwnedSocket, Errno> {
     let no_address = std::ptr::null_mut();
     // SAFETY: without an address nothing is written.
     let fd =
@@ -161,7 +198,7 @@ pub(super) fn accept(listener: Socket) -> Result<OwnedSocket, Errno> {
 }
 
 /// Sets `O_NONBLOCK`, for accept and connect. Sends and receives use `MSG_DONTWAIT` instead.
-pub(super) fn set_nonblocking(socket: Socket) -> Result<(), Errno> {
+pub(crate) fn set_nonblocking(socket: Socket) -> Result<(), Errno> {
     // SAFETY: the call takes no pointers.
     let flags = check(unsafe { libc::fcntl(socket.fd, libc::F_GETFL) });
     let flags = flags.map_err(|error| errno(&error))? | libc::O_NONBLOCK;

@@ -7,7 +7,7 @@
 //! Invariant: a socket is either marked readable, or was drained by its last receive, so that the
 //! kernel will report the next byte.
 
-mod calls;
+pub(crate) mod calls;
 mod sockets;
 
 use std::fs::File;
@@ -34,8 +34,6 @@ use sockets::{PendingRead, PendingWrite, ReadKind, Sockets};
 const TURN_BYTES: usize = 512 << 10;
 /// Sockets that one turn reads from; fewer than there are buffers.
 const TURN_SOCKETS: usize = 128;
-/// Connections that one turn accepts from a listener.
-const TURN_ACCEPTS: usize = 64;
 
 /// A [`Ring`] backed by epoll. Bound to the thread that created it.
 pub struct Epoll {
@@ -356,39 +354,20 @@ impl Epoll {
         received.map(|_| bytes).map_err(EndReason::Error)
     }
 
-    /// Accepts up to [`TURN_ACCEPTS`] pending connections.
+    /// Accepts a batch of pending connections.
     fn accept(
         &mut self,
         listener: Socket,
         reading: PendingRead,
         done: &mut Vec<Completion>,
     ) -> usize {
-        let token = reading.token;
-        for _ in 0..TURN_ACCEPTS {
-            self.counters.enters += 1;
-            match calls::accept(listener) {
-                Ok(socket) => match socket::setup_accepted(socket.id()) {
-                    Ok(peer) => {
-                        let outcome = Outcome::Accepted { socket, peer };
-                        done.push(Completion { token, outcome });
-                    }
-                    // The peer has already disconnected.
-                    Err(_) => close(socket),
-                },
-                Err(Errno(libc::ECONNABORTED)) => {}
-                Err(error) if error.is_retryable() => {
-                    self.sockets.at(listener).is_readable = error.0 == libc::EINTR;
-                    break;
-                }
-                Err(error) => {
-                    // Stay readable: the backlog may not be empty when the accept is rearmed.
-                    self.sockets.at(listener).reading = None;
-                    let outcome = Outcome::AcceptEnded { error: Some(error) };
-                    done.push(Completion { token, outcome });
-                    break;
-                }
-            }
+        let before = done.len();
+        match calls::accept_batch(listener, reading.token, done) {
+            Ok(has_more) => self.sockets.at(listener).is_readable = has_more,
+            // Stay readable: the backlog may not be empty when the accept is rearmed.
+            Err(_) => self.sockets.at(listener).reading = None,
         }
+        self.counters.enters += (done.len() - before) as u64 + 1;
         0
     }
 

@@ -11,13 +11,14 @@
 mod buffers;
 mod files;
 mod fixed;
+mod listeners;
 mod probe;
 mod queue;
 mod sends;
 
 use std::fs::File;
 use std::io;
-use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
+use std::os::fd::AsRawFd;
 use std::time::Duration;
 
 use io_uring::{IoUring, cqueue, opcode, squeue, types};
@@ -34,6 +35,7 @@ use crate::{
 };
 use buffers::Buffers;
 use files::Files;
+use listeners::Listeners;
 use queue::Queues;
 use sends::Sends;
 
@@ -61,6 +63,7 @@ pub struct Uring {
     files: Files,
     registration: Registration,
     dials: Vec<Option<Dial>>,
+    listeners: Listeners,
     /// Completions collected during `push`, when a full submission queue had to be flushed.
     early: Vec<Completion>,
     /// The fatal error of a flush during `push`. Every later turn returns it.
@@ -88,7 +91,7 @@ struct Dial {
 #[repr(u8)]
 enum Kind {
     Ignored = 0,
-    Accept = 1,
+    Listeners = 1,
     Receive = 2,
     Send = 3,
     Connect = 4,
@@ -120,6 +123,7 @@ impl Uring {
             files: Files::new(doorbell.clone()),
             registration: Registration::default(),
             dials: Vec::new(),
+            listeners: Listeners::new().map_err(|error| probe::explain(&error))?,
             early: Vec::with_capacity(TURN_COMPLETIONS),
             failure: None,
             policy: PollPolicy::new(options.busy_poll),
@@ -303,7 +307,13 @@ impl Uring {
                 take_received(&mut self.bulk_buffers, token, (result, flags), done);
             }
             Some(Kind::Send) => self.sends.complete(index, result, flags, done),
-            Some(Kind::Accept) => take_accepted(token, result, flags, done),
+            Some(Kind::Listeners) => {
+                self.listeners.on_polled(cqueue::more(flags), done);
+                if !cqueue::more(flags) {
+                    // Only the next turn submits the poll again, so this one must not sleep.
+                    self.doorbell.ring();
+                }
+            }
             Some(Kind::Connect) => self.take_connected(index, result, done),
             Some(Kind::Writable) => done.push(Completion { token, outcome: Outcome::Writable }),
             Some(Kind::File) => self.files.complete(index, generation, result, done),
@@ -478,14 +488,14 @@ impl Ring for Uring {
                 };
             }
             Op::Accept { listener } => {
-                let entry =
-                    opcode::AcceptMulti::new(types::Fd(listener.fd)).flags(libc::SOCK_CLOEXEC);
-                let data = user_data(Kind::Accept, index, generation);
-                // SAFETY: an accept without an address references no memory.
-                unsafe { self.push_entry(&entry.build().user_data(data)) };
+                if let Err(error) = self.listeners.start(token, listener) {
+                    let outcome = Outcome::AcceptEnded { error: Some(error) };
+                    self.early.push(Completion { token, outcome });
+                }
             }
             Op::CancelReceive { .. } => {
-                for kind in [Kind::Receive, Kind::ReceiveOnce, Kind::Accept] {
+                self.listeners.cancel(|accept, _| accept == token, &mut self.early);
+                for kind in [Kind::Receive, Kind::ReceiveOnce] {
                     let target = user_data(kind, index, generation);
                     // SAFETY: a cancellation references no memory.
                     unsafe { self.push_silent(opcode::AsyncCancel::new(target).build()) };
@@ -497,6 +507,7 @@ impl Ring for Uring {
             Op::TuneSendBuffer { socket, rate } => self.send_buffers.tune(socket.fd, rate),
             Op::Close { socket } => {
                 let fd = socket.id().fd;
+                self.listeners.cancel(|_, listener| listener.fd == fd, &mut self.early);
                 Generation::retire(fd);
                 self.send_buffers.remove(fd);
                 // SAFETY: a close references no memory.
@@ -511,8 +522,14 @@ impl Ring for Uring {
         let wait = wait.min(self.registration.release_if_idle(&mut self.queues, self.now));
         self.buffers.replenish();
         self.bulk_buffers.replenish();
+        if let Some(poll) = self.listeners.take_poll() {
+            // SAFETY: a poll references no memory.
+            unsafe { self.push_entry(&poll.user_data(user_data(Kind::Listeners, 0, 0))) };
+        }
         let before = done.len();
         done.append(&mut self.early);
+        self.listeners.accept(done);
+        let wait = if self.listeners.has_backlog() { Duration::ZERO } else { wait };
         self.files.take_from_worker(done);
         let may_wait = done.len() == before && !wait.is_zero();
         if may_wait && self.may_submit_asleep() {
@@ -634,24 +651,6 @@ fn take_received(
     }
 }
 
-fn take_accepted(token: Token, result: i32, flags: u32, done: &mut Vec<Completion>) {
-    if result >= 0 {
-        // SAFETY: the kernel has just made this descriptor for us, and nothing else owns it.
-        let socket = OwnedSocket::from(unsafe { OwnedFd::from_raw_fd(result) });
-        match socket::setup_accepted(socket.id()) {
-            Ok(peer) => {
-                done.push(Completion { token, outcome: Outcome::Accepted { socket, peer } })
-            }
-            // The peer has already disconnected.
-            Err(_) => close(socket),
-        }
-    }
-    if !cqueue::more(flags) {
-        let error = (result < 0 && result != -libc::ECANCELED).then_some(Errno(-result));
-        done.push(Completion { token, outcome: Outcome::AcceptEnded { error } });
-    }
-}
-
 const fn user_data(kind: Kind, index: u32, generation: u32) -> u64 {
     (kind as u64) << 56 | ((generation & 0x00ff_ffff) as u64) << 32 | index as u64
 }
@@ -660,7 +659,7 @@ const fn user_data(kind: Kind, index: u32, generation: u32) -> u64 {
 const fn split_user_data(data: u64) -> (Option<Kind>, u32, u32) {
     let kind = match data >> 56 {
         0 => Some(Kind::Ignored),
-        1 => Some(Kind::Accept),
+        1 => Some(Kind::Listeners),
         2 => Some(Kind::Receive),
         3 => Some(Kind::Send),
         4 => Some(Kind::Connect),

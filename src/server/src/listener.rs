@@ -110,8 +110,8 @@ fn cannot_bind(address: SocketAddr, error: &std::io::Error) -> String {
     format!("listen tcp {address}: bind: {}", os_error(error))
 }
 
-/// Binds, retrying briefly if the address is in use but no broker responds: the kernel releases a
-/// killed server's io_uring sockets up to 40 ms after exit.
+/// Binds, retrying briefly if the address is in use but no broker responds: a server that was
+/// just killed may not have exited yet.
 fn bind_with_retry(address: SocketAddr) -> std::io::Result<(OwnedFd, SocketAddr)> {
     const STEP: Duration = Duration::from_millis(10);
     const TRIES: u32 = 20;

@@ -128,3 +128,13 @@ fn gateways_and_leaf_nodes_dial_their_own_port_on_another_address() {
     ));
     eventually("the leaf node is connected", || edge.monitor("/leafz")["leafnodes"] == 1);
 }
+
+#[test]
+fn the_port_of_a_killed_server_is_closed_when_it_has_exited() {
+    let port = Port::reserve();
+    let mut broker = Broker::start_on(Kind::DEFAULT, port.number.into(), &["--shards", "1"]);
+    let address = broker.address(Listener::Client);
+    drop(broker.client());
+    broker.kill();
+    assert!(TcpStream::connect(address).is_err());
+}
