@@ -14,7 +14,7 @@ use ring::Op;
 use ring::file::Disk;
 
 use crate::error::{Error, Result};
-use crate::frame::{Codec, FileKind};
+use crate::frame::{Codec, FILE_HEADER, FileKind};
 use crate::io::{Fs, Io};
 use crate::manifest::{Manifest, ShardState};
 use crate::wal::{self, Location, Log, Recovered, RecoveredLog, Wal};
@@ -22,6 +22,7 @@ use crate::{Options, PartitionId, conversion, segments};
 
 const SHARDS: &str = "shards";
 const LAYOUT: &str = "layout-";
+const MISMATCH: &str = "the name does not match the directories in shards/";
 
 /// An open storage directory, from which each shard opens its [`Store`](crate::Store).
 ///
@@ -65,6 +66,8 @@ impl Directory {
         if found.is_none() {
             directory.check_unused(&fs)?;
             directory.create(&fs)?;
+        } else {
+            directory.adopt_layout(&fs)?;
         }
         // After a process crash the layout may not be durable yet.
         fs.sync_directory(&directory.options.directory)?;
@@ -203,10 +206,7 @@ impl Directory {
             self.rebuild(&self.shard_directory(shard), None, &own)?;
         }
         fs.sync_directory(&root.join(SHARDS))?;
-        fs.replace(
-            &root.join(self.layout.file_name()),
-            FileKind::Layout.header(self.layout.generation).to_vec(),
-        )
+        self.write_layout(fs)
     }
 
     /// Removes what an earlier or an interrupted change of the shard count left.
@@ -222,14 +222,10 @@ impl Directory {
         if layouts.is_empty() && directories.is_empty() {
             return Ok(());
         }
-        // The layout file may have been made by hand, or come from a backup.
+        // The layout file may come from a backup.
         if found != Some(self.layout) {
             let path = root.join(self.layout.file_name());
-            return Err(Error::corruption(
-                &path,
-                0,
-                "the name does not match the directories in shards/",
-            ));
+            return Err(Error::corruption(&path, 0, MISMATCH));
         }
         layouts.iter().try_for_each(|name| fs.remove(&root.join(name)))?;
         directories
@@ -255,16 +251,64 @@ impl Directory {
         if !is_used {
             return Ok(());
         }
-        // The directories do not prove the layout, because the last ones may be lost too.
-        Err(match Layout::infer(&directories) {
-            Some(layout) => Error::corruption(
-                &root.join(layout.file_name()),
-                0,
-                "the layout file is missing (an empty file replaces it, provided that no directory \
-                 in shards/ was lost)",
-            ),
-            None => Error::corruption(root, 0, "the layout file is missing"),
-        })
+        let Some(layout) = Layout::infer(&directories) else {
+            return Err(Error::corruption(root, 0, "the layout file is missing"));
+        };
+        let reason = match self.find_contradiction(fs, layout)? {
+            Some(contradiction) => format!("the layout file is missing, and {contradiction}"),
+            None => "the layout file is missing (an empty file replaces it)".to_owned(),
+        };
+        Err(Error::corruption(&root.join(layout.file_name()), 0, reason))
+    }
+
+    /// Accepts a layout file that an operator has made, if the rest of the store agrees with it.
+    ///
+    /// Opening a store removes the shard directories and segments that its layout does not account
+    /// for. That is safe only with a layout that the server wrote or has verified.
+    fn adopt_layout(&self, fs: &Fs) -> Result<()> {
+        let path = self.options.directory.join(self.layout.file_name());
+        if fs.read(&path)?.len() >= FILE_HEADER {
+            return Ok(());
+        }
+        match self.find_contradiction(fs, self.layout)? {
+            Some(contradiction) => Err(Error::corruption(&path, 0, contradiction)),
+            None => self.write_layout(fs),
+        }
+    }
+
+    /// Describes the first evidence that `layout` is not that of the store, or that a shard
+    /// directory is lost.
+    fn find_contradiction(&self, fs: &Fs, layout: Layout) -> Result<Option<String>> {
+        let root = &self.options.directory;
+        if Layout::infer(&fs.list_directories(&root.join(SHARDS))?) != Some(layout) {
+            return Ok(Some(MISMATCH.to_owned()));
+        }
+        let mut unowned = segments::list(fs, root)?;
+        for shard in 0..layout.shards {
+            let name = layout.name_of(shard);
+            let (_, recovered) = self.recover(fs, &root.join(SHARDS).join(&name))?;
+            for log in recovered.logs.values().chain(&recovered.removed) {
+                if log.id.shard(layout.shards) != shard {
+                    return Ok(Some(format!(
+                        "shards/{name} belongs to a layout with more shards, so a directory in \
+                         shards/ is lost; restore it"
+                    )));
+                }
+                unowned.remove(&log.id);
+            }
+        }
+        Ok(unowned.keys().next().map(|id| {
+            format!(
+                "no shard owns segments/{:016x}-*; restore the lost directory in shards/, or move \
+                 these files away to give them up",
+                id.0
+            )
+        }))
+    }
+
+    fn write_layout(&self, fs: &Fs) -> Result<()> {
+        let header = FileKind::Layout.header(self.layout.generation);
+        fs.replace(&self.options.directory.join(self.layout.file_name()), header.to_vec())
     }
 }
 

@@ -52,17 +52,6 @@ impl Files {
         &self.directory
     }
 
-    /// The file numbers of all partitions, those of other shards included.
-    pub(super) fn list(&self) -> Result<BTreeMap<PartitionId, Vec<u64>>> {
-        let mut files = BTreeMap::<_, Vec<_>>::new();
-        for (partition, file) in
-            self.fs.list(&self.directory)?.iter().filter_map(|name| parse(name))
-        {
-            files.entry(partition).or_default().push(file);
-        }
-        Ok(files)
-    }
-
     /// Opens a segment file through the descriptor cache. Returns `None` if the file does not
     /// exist.
     pub(super) fn open(
@@ -193,6 +182,15 @@ impl Spare {
             *file = self.fs.open(&self.path, Access::Cached).ok().map(|(file, _)| file);
         }
     }
+}
+
+/// The file numbers of the partitions of all shards in the store at `root`.
+pub(crate) fn list(fs: &Fs, root: &Path) -> Result<BTreeMap<PartitionId, Vec<u64>>> {
+    let mut files = BTreeMap::<_, Vec<_>>::new();
+    for (partition, file) in fs.list(&root.join(NAME))?.iter().filter_map(|name| parse(name)) {
+        files.entry(partition).or_default().push(file);
+    }
+    Ok(files)
 }
 
 pub(super) fn to_usize(len: u64) -> usize {

@@ -34,7 +34,7 @@ use std::rc::Rc;
 pub(crate) use self::checkpoint::Checkpoint;
 use self::checkpoint::Image;
 pub(crate) use self::direct::{Reference, Referenced};
-pub(crate) use self::files::NAME as DIRECTORY;
+pub(crate) use self::files::{NAME as DIRECTORY, list};
 use self::load::Miss;
 pub(crate) use self::scrub::{Verified, Verifier};
 use self::state::State;

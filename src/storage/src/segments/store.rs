@@ -62,7 +62,7 @@ impl SegmentStore {
     /// Lists the segment directory, blocking.
     pub(crate) fn new(io: &Io, codec: Codec, options: &Options) -> Result<Self> {
         let files = Arc::new(Files::new(io.fs().clone(), codec, options));
-        let unclaimed = files.list()?;
+        let unclaimed = super::list(io.fs(), &options.directory)?;
         let shared = Shared {
             io: io.clone(),
             options: options.clone(),

@@ -125,16 +125,47 @@ fn a_missing_layout_file_is_named_and_a_wrong_one_removes_nothing() {
     let error = server.open(3).unwrap_err().to_string();
     assert!(error.contains("layout-2-3"), "{error}");
 
-    for wrong in ["layout-1-3", "layout-2-2", "layout-3-3", "layout-3-0"] {
+    let mismatches = ["layout-1-3", "layout-2-2", "layout-2-4", "layout-3-3"];
+    let mismatches = mismatches.map(|name| (name, "does not match"));
+    for (wrong, reason) in mismatches.into_iter().chain([("layout-3-0", "is missing")]) {
         let path = layout.with_file_name(wrong);
         fs(&server).replace(&path, Vec::new()).unwrap();
-        assert!(matches!(server.open(3), Err(Error::Corruption { .. })), "{wrong}");
+        let error = server.open(3).unwrap_err().to_string();
+        assert!(error.contains(reason), "{wrong}: {error}");
         fs(&server).remove(&path).unwrap();
     }
     fs(&server).replace(&layout, Vec::new()).unwrap();
     server.open(3).unwrap();
     server.apply_all();
     assert_eq!([A, B].map(|id| server.partition(id).totals().messages), [5, 5]);
+}
+
+#[test]
+fn a_layout_file_that_hides_a_lost_shard_removes_nothing() {
+    // Partition 2 is in the lost shard. Partition 3 is in the first of three shards, but would be
+    // in the second of two.
+    for (ids, evidence) in [([1, 2], "no shard owns"), ([1, 3], "a layout with more shards")] {
+        let mut server = Server::with(crate::Options::tiny("/store".into(), 1), 3);
+        for id in ids {
+            let partition = server.create(crate::PartitionId(id));
+            (0..20).for_each(|_| server.publish(&partition, &[7; 4000]));
+        }
+        server.shut_down();
+        server.lose_power();
+        let segments = server.files(".seg");
+        let layout = server.files("layout").remove(0).0;
+        fs(&server).remove(&layout).unwrap();
+        fs(&server).remove_directory("/store/shards/1-2".as_ref()).unwrap();
+        let error = server.open(3).unwrap_err().to_string();
+        assert!(error.contains(evidence), "{error}");
+
+        fs(&server).replace(&layout.with_file_name("layout-1-2"), Vec::new()).unwrap();
+        for shards in [2, 3] {
+            let error = server.open(shards).unwrap_err().to_string();
+            assert!(error.contains(evidence), "{error}");
+        }
+        assert_eq!(server.files(".seg"), segments);
+    }
 }
 
 #[test]
