@@ -93,6 +93,7 @@ use control::{Channels, Control};
 use derived::{DerivedOptions, Identity};
 use io::IoChoice;
 use shards::{Listeners, Shards};
+use streams::StoreDir;
 use tls::Certificates;
 
 pub use embedded::Embedded;
@@ -161,16 +162,19 @@ fn serve(mut loaded: Loaded, host: Host<'_>) -> Result<(), String> {
     let files =
         files_of(&loaded.options, program, bound, routes_at, websockets_at, monitor.as_ref());
     let (shard_events, receiver) = cluster::shard_events();
-    let (mesh, mesh_results) = start_mesh(&loaded.options, &identity, routes_at);
+    let tls = Certificates::read(&loaded.options)?;
+    let bindings = leaf_bindings::Bindings::load(&loaded.options);
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let runtime = runtime.map_err(|error| format!("The control thread cannot start: {error}"))?;
+    runtime.block_on(account_lookup::probe(&loaded.options, tls.resolver.as_ref()))?;
+    let (count, store_dir) = open_store(&loaded.options, &identity, &bindings)?;
+    let (mesh, mesh_results) = start_mesh(&loaded.options, &identity, count, routes_at);
     let derived = DerivedOptions {
         accounts: Arc::new(derived::accounts(&loaded.options, None)),
         cluster: cluster::info_of(&mesh, &loaded.options, &identity.info.server_name),
-        tls: Certificates::read(&loaded.options)?,
-        bindings: leaf_bindings::Bindings::load(&loaded.options),
+        tls,
+        bindings,
     };
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(|error| format!("The control thread cannot start: {error}"))?;
-    runtime.block_on(account_lookup::probe(&loaded.options, derived.tls.resolver.as_ref()))?;
     let listeners = Listeners {
         clients: listener,
         routes: routes.map(|(socket, _)| socket),
@@ -180,7 +184,14 @@ fn serve(mut loaded: Loaded, host: Host<'_>) -> Result<(), String> {
         mqtt: mqtt.map(|(socket, _)| socket),
         unix,
     };
-    let shards = Shards::start(&loaded.options, &identity, &derived, listeners, &shard_events)?;
+    let shards = Shards::start(
+        &loaded.options,
+        &identity,
+        &derived,
+        (count, store_dir),
+        listeners,
+        &shard_events,
+    )?;
     socket_files.unlock();
     dedicated::lock_memory(&loaded.options, shards.count())?;
     listener::announce(&loaded.options);
@@ -247,12 +258,12 @@ pub fn derive_options(options: &Options, id: &str) -> (EngineOptions, Option<mes
 fn start_mesh(
     options: &Options,
     identity: &Identity,
+    shards: u16,
     routes_at: Option<SocketAddr>,
 ) -> (cluster::Handle, mpsc::UnboundedReceiver<mesh::Event>) {
     let cluster = options.cluster.as_ref().filter(|cluster| cluster.port.is_some());
     match cluster {
         Some(cluster) => {
-            let shards = shards::shard_count(options.shards);
             let clocks = ring::Clocks::read();
             let bound = routes_at.map(|at| at.ip());
             let (mesh, mesh_results) =
@@ -261,6 +272,20 @@ fn start_mesh(
         }
         None => (None, mpsc::unbounded_channel().1),
     }
+}
+
+/// Opens the JetStream store, if there is one. Also returns the number of shards to start, which
+/// is the store's.
+fn open_store(
+    options: &Options,
+    identity: &Identity,
+    bindings: &leaf_bindings::Bindings,
+) -> Result<(u16, Option<StoreDir>), String> {
+    let configured = shards::shard_count(options.shards);
+    let jetstream = derived::jetstream(options, identity, bindings);
+    let store_dir =
+        StoreDir::open(jetstream, options.encryption(), options.sync_interval(), configured)?;
+    Ok((store_dir.as_ref().map_or(configured, StoreDir::shards), store_dir))
 }
 
 /// The signals of this process, as events.

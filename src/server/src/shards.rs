@@ -114,7 +114,7 @@ impl Start {
 }
 
 impl Shards {
-    /// Starts the shards; the first one accepts.
+    /// Starts `count` shards; the first one accepts.
     ///
     /// # Errors
     /// A thread, ring or listener cannot start, or JetStream recovery fails.
@@ -122,21 +122,16 @@ impl Shards {
         options: &Options,
         identity: &Identity,
         derived: &DerivedOptions,
+        (count, store_dir): (u16, Option<StoreDir>),
         listeners: Listeners,
         shard_events: &UnboundedSender<ShardEvent>,
     ) -> Result<Self, String> {
-        let count = shard_count(options.shards);
+        let engine_options = Arc::new(derived::engine(options, identity, derived, false));
         let (boxes, controls) = mailbox::connect(count);
         let (hash_requests, hash_receiver) = mpsc::channel();
         let (handshakes, steps) = Handshakers::new();
-        let engine_options = Arc::new(derived::engine(options, identity, derived, false));
         let start = Arc::new(Start {
-            store_dir: StoreDir::open(
-                engine_options.jetstream.clone(),
-                options.encryption(),
-                options.sync_interval(),
-                count,
-            )?,
+            store_dir,
             recovering: AtomicU16::new(count),
             options: engine_options,
             shared: Arc::new(Shared::default()),

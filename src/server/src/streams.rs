@@ -12,7 +12,7 @@ use base::secrets::Secrets;
 use jetstream::convert::{self, STORE};
 use jetstream::{JetStream, SharedState};
 use ring::Clocks;
-use ring::file::LocalDisk;
+use ring::file::{Disk, LocalDisk};
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 use storage::{Directory, Store};
@@ -147,12 +147,14 @@ fn format_level() -> u32 {
 pub(super) struct StoreDir {
     options: Arc<JetStreamOptions>,
     directory: Directory,
+    shards: u16,
     shared: Arc<SharedState>,
     _lock: StoreLock,
 }
 
 impl StoreDir {
     /// Locks the directory and lays it out for `shards` shards; `None` if JetStream is disabled.
+    /// On a full disk the store keeps its [count](Self::shards).
     ///
     /// # Errors
     /// The store is locked, incompatible or inaccessible, or is nats-server's and cannot be
@@ -185,29 +187,34 @@ impl StoreDir {
         }
         let mut secrets = Secrets::from_os().map_err(cannot_start)?;
         let defaults = storage::Options::new(path.join(STORE), secrets.number());
-        let settings = storage::Options {
-            encryption: encryption.cloned(),
-            sync_interval,
-            open_files_max: Shares::current().segments_per_shard(shards.into()),
-            ..defaults
-        };
+        let settings =
+            storage::Options { encryption: encryption.cloned(), sync_interval, ..defaults };
         if options.is_replicated {
             quarantine_if_lost(&path, &settings)?;
         }
-        let directory =
-            Directory::open(Arc::new(LocalDisk), settings, shards.into()).map_err(cannot_start)?;
+        let disk: Arc<dyn Disk> = Arc::new(LocalDisk);
+        let directory = open_directory(&disk, &settings, shards.into()).map_err(cannot_start)?;
+        let shards = u16::try_from(directory.shards()).map_err(cannot_start)?;
         let shared = SharedState::with_format_level(shards, secrets.number(), format_level());
         if has_quarantined_store(&path) {
             shared.inhibit_founding();
         }
-        Ok(Some(Self { options, directory, shared, _lock: lock }))
+        Ok(Some(Self { options, directory, shards, shared, _lock: lock }))
+    }
+
+    /// The number of shards that the store is laid out for.
+    pub(super) const fn shards(&self) -> u16 {
+        self.shards
     }
 
     /// Recovers every shard's store and discards the result, so that a reload can fail as a whole.
     ///
     /// # Errors
-    /// A store is unreadable.
+    /// A store is unreadable, or there are not `shards` of them.
     pub(super) fn check(&self, shards: u16, clocks: Clocks) -> Result<(), String> {
+        if self.shards != shards {
+            return Err(cannot_start("the disk is too full to change the store's shard count"));
+        }
         ShardId::first(shards).try_for_each(|shard| self.open_shard(shard, "", clocks).map(drop))
     }
 
@@ -232,6 +239,34 @@ impl StoreDir {
         JetStream::open(options, (shared, shard), store, cluster, (secrets, clocks))
             .map_err(|error| startup_error(&self.options.store_dir, &error))
     }
+}
+
+/// Opens the store with `shards` shards, or with its present count if the disk is too full for a
+/// change. The count affects only performance, and a server must run for its streams to be purged.
+fn open_directory(
+    disk: &Arc<dyn Disk>,
+    settings: &storage::Options,
+    shards: usize,
+) -> Result<Directory, storage::Error> {
+    let open = |shards| {
+        let open_files_max = Shares::current().segments_per_shard(shards);
+        let settings = storage::Options { open_files_max, ..settings.clone() };
+        Directory::open(Arc::clone(disk), settings, shards)
+    };
+    let error = match open(shards) {
+        Err(error @ storage::Error::DiskFull { .. }) => error,
+        result => return result,
+    };
+    let Some(present) = Directory::shard_count(Arc::clone(disk), &settings.directory)? else {
+        return Err(error);
+    };
+    if present != shards {
+        tracing::warn!(
+            "The shard count stays {present} instead of {shards} until a restart with more free \
+             space: {error}"
+        );
+    }
+    open(present)
 }
 
 fn cannot_start(error: impl std::fmt::Display) -> String {
@@ -284,6 +319,23 @@ mod tests {
         assert!(!open());
         ["manifest-a", "manifest-b"].into_iter().for_each(damage);
         assert!(open());
+    }
+
+    #[test]
+    fn full_disk_keeps_the_shard_count_until_there_is_space() {
+        let drive = ring::sim::SimDisk::new(1);
+        let disk: Arc<dyn Disk> = Arc::new(drive.clone());
+        let settings = storage::Options::new("/store".into(), 1);
+        open_directory(&disk, &settings, 2).unwrap();
+        // The second size is enough for a part of the new layout.
+        for free in [0, settings.wal_file_bytes_min * 3 / 2] {
+            drive.set_free_space(Some(free));
+            let directory = open_directory(&disk, &settings, 3).unwrap();
+            assert_eq!(directory.shards(), 2);
+            Store::open(&directory, 1, ring::Time::ZERO).unwrap();
+        }
+        drive.set_free_space(None);
+        assert_eq!(open_directory(&disk, &settings, 3).unwrap().shards(), 3);
     }
 
     #[test]
