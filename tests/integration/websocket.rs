@@ -251,10 +251,8 @@ fn clients_receive_websocket_connect_urls(kind: Kind) {
     let mut client = connect(&one, "");
     client.send_frame(0x82, b"CONNECT {\"verbose\":false,\"protocol\":1}\r\nPING\r\n");
     client.await_text("PONG\r\n");
-    let log = one.log();
-    let (_, rest) = log.split_once("Listening for route connections on ").unwrap();
-    let (other, _home) =
-        start(kind, "", &cluster(&format!("\"nats://{}\"", rest.lines().next().unwrap())));
+    let route = format!("\"nats://{}\"", one.address(Listener::Route));
+    let (other, _home) = start(kind, "", &cluster(&route));
     let mut urls = [&one, &other]
         .map(|broker| broker.dial(Listener::WebSocket).peer_addr().unwrap().to_string());
     urls.sort();
