@@ -30,8 +30,23 @@ impl Entry {
 }
 
 /// The index of the first batch that ends at or after `seq`.
+///
+/// Batches usually hold similar numbers of messages, so the search starts with an interpolation. A
+/// binary search of a large directory misses the CPU's cache at nearly every step.
 pub(super) fn position(directory: &[Entry], seq: u64) -> usize {
-    directory.partition_point(|entry| entry.last < seq)
+    let (Some(first), Some(last)) = (directory.first(), directory.last()) else { return 0 };
+    let share = u128::from(seq.min(last.last).saturating_sub(first.first));
+    let span = u128::from(last.last.saturating_sub(first.first)) + 1;
+    let guess = usize::try_from(share * directory.len() as u128 / span).unwrap_or(0);
+    let is_before = |entry: &Entry| entry.last < seq;
+    let (mut start, mut end, mut step) = (guess, guess, 1);
+    while start > 0 && !is_before(&directory[start - 1]) {
+        (start, end, step) = (start.saturating_sub(step), start - 1, step * 4);
+    }
+    while directory.get(end).is_some_and(is_before) {
+        (start, end, step) = (end + 1, (end + step).min(directory.len()), step * 4);
+    }
+    start + directory[start..end].partition_point(is_before)
 }
 
 /// Encodes each entry relative to the previous one, in about 11 bytes.
@@ -79,3 +94,27 @@ type Stored = (u64, u64, u64, u64, u32, u32);
 
 const ORIGIN: Entry =
     Entry { first: 0, last: 0, last_time: 0, offset: 0, records_len: 0, bodies_len: 0 };
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn position_agrees_with_a_binary_search() {
+        let mut random = fastrand::Rng::with_seed(1);
+        for len in 0..100 {
+            let mut last = 0;
+            let mut next = |_| {
+                let spread = if random.u8(..10) == 0 { 200 } else { 3 };
+                let first = last + 1 + random.u64(..spread);
+                last = first + random.u64(..spread);
+                Entry { first, last, ..ORIGIN }
+            };
+            let directory: Vec<_> = (0..len).map(&mut next).collect();
+            for seq in (0..last + 2).chain([u64::MAX]) {
+                let expected = directory.partition_point(|entry| entry.last < seq);
+                assert_eq!(position(&directory, seq), expected);
+            }
+        }
+    }
+}
