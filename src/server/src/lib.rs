@@ -285,7 +285,12 @@ fn open_store(
     let jetstream = derived::jetstream(options, identity, bindings);
     let store_dir =
         StoreDir::open(jetstream, options.encryption(), options.sync_interval(), configured)?;
-    Ok((store_dir.as_ref().map_or(configured, StoreDir::shards), store_dir))
+    let count = store_dir.as_ref().map_or(configured, StoreDir::shards);
+    let pinned = options.shard_cpus.0.len();
+    if (1..usize::from(count)).contains(&pinned) {
+        tracing::warn!("shard_cpus pins only {pinned} of the {count} shards");
+    }
+    Ok((count, store_dir))
 }
 
 /// The signals of this process, as events.

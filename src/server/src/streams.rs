@@ -242,7 +242,7 @@ impl StoreDir {
 }
 
 /// Opens the store with `shards` shards, or with its present count if the disk is too full for a
-/// change. The count affects only performance, and a server must run for its streams to be purged.
+/// change. Operators free space by purging streams, which needs a running server.
 fn open_directory(
     disk: &Arc<dyn Disk>,
     settings: &storage::Options,
@@ -262,8 +262,8 @@ fn open_directory(
     };
     if present != shards {
         tracing::warn!(
-            "The shard count stays {present} instead of {shards} until a restart with more free \
-             space: {error}"
+            "The store keeps {present} shards instead of {shards} until it is opened with more \
+             free space: {error}"
         );
     }
     open(present)

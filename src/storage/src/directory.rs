@@ -251,14 +251,19 @@ impl Directory {
         if !is_used {
             return Ok(());
         }
+        let missing = "the layout file is missing";
         let Some(layout) = Layout::infer(&directories) else {
-            return Err(Error::corruption(root, 0, "the layout file is missing"));
+            let reason = format!("{missing}, and shards/ is not one complete generation");
+            return Err(Error::corruption(root, 0, reason));
         };
-        let reason = match self.find_contradiction(fs, layout)? {
-            Some(contradiction) => format!("the layout file is missing, and {contradiction}"),
-            None => "the layout file is missing (an empty file replaces it)".to_owned(),
-        };
-        Err(Error::corruption(&root.join(layout.file_name()), 0, reason))
+        Err(match self.find_contradiction(fs, layout)? {
+            Some(found) => Error::corruption(root, 0, format!("{missing}, and {found}")),
+            None => Error::corruption(
+                &root.join(layout.file_name()),
+                0,
+                format!("{missing} (an empty file replaces it)"),
+            ),
+        })
     }
 
     /// Accepts a layout file that an operator has made, if the rest of the store agrees with it.
@@ -267,12 +272,17 @@ impl Directory {
     /// for. That is safe only with a layout that the server wrote or has verified.
     fn adopt_layout(&self, fs: &Fs) -> Result<()> {
         let path = self.options.directory.join(self.layout.file_name());
+        // The server's own file has a header. Even if that is corrupt, the name is authentic.
         if fs.read(&path)?.len() >= FILE_HEADER {
             return Ok(());
         }
-        match self.find_contradiction(fs, self.layout)? {
-            Some(contradiction) => Err(Error::corruption(&path, 0, contradiction)),
-            None => self.write_layout(fs),
+        if let Some(contradiction) = self.find_contradiction(fs, self.layout)? {
+            return Err(Error::corruption(&path, 0, contradiction));
+        }
+        match self.write_layout(fs) {
+            // The next start verifies the file again.
+            Err(error) if error.is_disk_full() => Ok(()),
+            result => result,
         }
     }
 
@@ -281,12 +291,18 @@ impl Directory {
     fn find_contradiction(&self, fs: &Fs, layout: Layout) -> Result<Option<String>> {
         let root = &self.options.directory;
         if Layout::infer(&fs.list_directories(&root.join(SHARDS))?) != Some(layout) {
-            return Ok(Some(MISMATCH.to_owned()));
+            return Ok(Some(format!("{MISMATCH}, which must all be of one generation")));
         }
         let mut unowned = segments::list(fs, root)?;
         for shard in 0..layout.shards {
             let name = layout.name_of(shard);
-            let (_, recovered) = self.recover(fs, &root.join(SHARDS).join(&name))?;
+            let recovered = match self.recover(fs, &root.join(SHARDS).join(&name)) {
+                Ok((_, recovered)) => recovered,
+                Err(error) if error.is_not_found() => {
+                    return Ok(Some(format!("shards/{name} has lost its manifest")));
+                }
+                Err(error) => return Err(error),
+            };
             for log in recovered.logs.values().chain(&recovered.removed) {
                 if log.id.shard(layout.shards) != shard {
                     return Ok(Some(format!(
@@ -297,11 +313,13 @@ impl Directory {
                 unowned.remove(&log.id);
             }
         }
-        Ok(unowned.keys().next().map(|id| {
+        let patterns: Vec<_> = unowned.keys().map(|id| format!("{:016x}-*", id.0)).collect();
+        Ok((!patterns.is_empty()).then(|| {
             format!(
-                "no shard owns segments/{:016x}-*; restore the lost directory in shards/, or move \
-                 these files away to give them up",
-                id.0
+                "no shard owns the segments {}, which are those of a deleted stream or of a lost \
+                 directory in shards/; restore that directory, or move the segments away to give \
+                 them up",
+                patterns.join(" ")
             )
         }))
     }
@@ -355,8 +373,7 @@ pub(crate) fn shard_directories(fs: &Fs, root: &Path) -> Result<Vec<PathBuf>> {
     Ok((0..layout.shards).map(|shard| root.join(SHARDS).join(layout.name_of(shard))).collect())
 }
 
-/// Finds the current layout. The layout is in the file's name, so corruption of the file's contents
-/// loses nothing.
+/// Finds the current layout. It is in the file's name, so the file's contents may be corrupt.
 fn read_layout(fs: &Fs, root: &Path) -> Result<Option<Layout>> {
     // Journal files belong to another format, which must not be mistaken for an empty store.
     let sibling = root.parent().map(|parent| parent.join("journal"));

@@ -135,6 +135,10 @@ fn a_missing_layout_file_is_named_and_a_wrong_one_removes_nothing() {
         fs(&server).remove(&path).unwrap();
     }
     fs(&server).replace(&layout, Vec::new()).unwrap();
+    server.disk.set_free_space(Some(0));
+    crate::Directory::open(std::sync::Arc::new(server.disk.clone()), server.options.clone(), 3)
+        .unwrap();
+    server.disk.set_free_space(None);
     server.open(3).unwrap();
     server.apply_all();
     assert_eq!([A, B].map(|id| server.partition(id).totals().messages), [5, 5]);
