@@ -240,7 +240,9 @@ impl Streams {
                 let name = api::resolve(message.account, &message.subject)?.names[0]?;
                 return self.direct_get_target(message, name).map(|stream| stream.slot);
             }
-            ACK_ID | FLOW_ID => std::str::from_utf8(&message.subject).ok()?.split('.').nth(2)?,
+            ACK_ID | FLOW_ID => {
+                std::str::from_utf8(message.subject.split(|byte| *byte == b'.').nth(2)?).ok()?
+            }
             API_ID | CONSUMER_ID => api::resolve(message.account, &message.subject)?.names[0]?,
             _ => return None,
         };

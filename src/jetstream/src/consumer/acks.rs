@@ -29,12 +29,12 @@ pub(crate) struct AckSubject<'a> {
 impl<'a> AckSubject<'a> {
     /// Parses `$JS.ACK.<stream>.<consumer>.<deliveries>.<sseq>.<cseq>.<time>.<pending>`.
     pub(crate) fn parse(subject: &'a [u8]) -> Option<Self> {
-        let text = std::str::from_utf8(subject).ok()?.strip_prefix("$JS.ACK.")?;
-        let mut tokens = text.split('.');
-        let (stream, consumer) = (tokens.next()?, tokens.next()?);
-        let deliveries = tokens.next()?.parse().ok()?;
-        let stream_seq = tokens.next()?.parse().ok()?;
-        let consumer_seq = tokens.next()?.parse().ok()?;
+        let mut tokens = subject.strip_prefix(b"$JS.ACK.")?.split(|byte| *byte == b'.');
+        let stream = std::str::from_utf8(tokens.next()?).ok()?;
+        let consumer = std::str::from_utf8(tokens.next()?).ok()?;
+        let deliveries = number(tokens.next()?)?.try_into().ok()?;
+        let stream_seq = number(tokens.next()?)?;
+        let consumer_seq = number(tokens.next()?)?;
         (tokens.count() == 2).then_some(Self {
             stream,
             consumer,
@@ -43,6 +43,14 @@ impl<'a> AckSubject<'a> {
             consumer_seq,
         })
     }
+}
+
+/// Parses a token of decimal digits.
+fn number(token: &[u8]) -> Option<u64> {
+    let append = |number: u64, byte: &u8| {
+        number.checked_mul(10)?.checked_add(char::from(*byte).to_digit(10)?.into())
+    };
+    token.iter().try_fold(0, append).filter(|_| !token.is_empty())
 }
 
 /// The last delivery of a message that was removed before its acknowledgement.
@@ -142,7 +150,7 @@ impl Consumer {
             return None;
         }
         self.active_at = core.now;
-        let is_pending = self.pending.contains_key(&seq) && !self.has_failed(seq);
+        let is_pending = |this: &Self| this.pending.contains_key(&seq) && !this.has_failed(seq);
         let parent = log.stream_ref();
         let (mut acked, at) = (Vec::new(), core.date());
         match kind {
@@ -150,12 +158,12 @@ impl Consumer {
                 self.sample(core, bus, parent, ack);
                 acked = self.acknowledge(core, seq, at);
             }
-            AckKind::Nak(delay) if is_pending => {
+            AckKind::Nak(delay) if is_pending(self) => {
                 self.record(core, Change::Delayed { seq, at, delay });
                 self.send_ack_advisory(core, bus, parent, ack, None);
             }
             AckKind::Gone => self.on_holder_gone(core, seq, ack.deliveries),
-            AckKind::InProgress if is_pending => {
+            AckKind::InProgress if is_pending(self) => {
                 self.record(core, Change::InProgress { seq, at });
             }
             AckKind::Term(reason) => {
@@ -284,7 +292,15 @@ mod tests {
     fn ack_subjects_are_parsed() {
         let ack = AckSubject::parse(b"$JS.ACK.S.C.2.7.9.17.0").unwrap();
         assert_eq!((ack.stream, ack.consumer, ack.stream_seq), ("S", "C", 7));
-        for wrong in ["$JS.ACK.S.C.2.7.9.17", "$JS.ACK.S.C.x.7.9.17.0", "$JS.ACX", ""] {
+        for wrong in [
+            "$JS.ACK.S.C.2.7.9.17",
+            "$JS.ACK.S.C.x.7.9.17.0",
+            "$JS.ACK.S.C.2..9.17.0",
+            "$JS.ACK.S.C.4294967296.7.9.17.0",
+            "$JS.ACK.S.C.2.18446744073709551616.9.17.0",
+            "$JS.ACX",
+            "",
+        ] {
             assert_eq!(AckSubject::parse(wrong.as_bytes()), None, "{wrong}");
         }
     }
