@@ -213,9 +213,25 @@ pub enum Queue {
     /// Bulk work, such as a checkpoint or a compaction.
     Long,
     /// Writes and syncs that a client waits for. They must not delay reads.
-    Write,
+    Write(Lane),
     /// The preparation of log files, which must wait for neither.
     Allocation,
+}
+
+/// One of the write queues. There are several, because a file system commits concurrent syncs of
+/// different files together, whereas consecutive ones each wait for the disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Lane(usize);
+
+impl Lane {
+    const COUNT: usize = 4;
+
+    /// The lane of a writer. The same key always gets the same lane, which keeps its jobs in order.
+    #[must_use]
+    pub const fn of(key: u64) -> Self {
+        // The keys of one ring may agree in their low bits, so they are hashed (Fibonacci hashing).
+        Self((key.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 56) as usize * Self::COUNT / 256)
+    }
 }
 
 /// How a new file's space is preallocated.

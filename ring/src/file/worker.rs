@@ -4,7 +4,7 @@ use std::io;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread;
 
-use super::{Disk, FileOp, FileOutcome, LocalDisk, Queue};
+use super::{Disk, FileOp, FileOutcome, Lane, LocalDisk, Queue};
 use crate::{Completion, Doorbell, Errno, Outcome, Token, pacing};
 
 /// Runs file operations, and wakes the ring after each.
@@ -14,7 +14,7 @@ use crate::{Completion, Doorbell, Errno, Outcome, Token, pacing};
 #[derive(Debug)]
 pub struct Worker {
     bell: Doorbell,
-    threads: [Option<Thread>; THREAD_NAMES.len()],
+    threads: [Option<Thread>; THREADS],
     in_flight: usize,
 }
 
@@ -25,7 +25,7 @@ impl Worker {
     /// A worker for the ring with this bell.
     #[must_use]
     pub const fn new(bell: Doorbell) -> Self {
-        Self { bell, threads: [const { None }; THREAD_NAMES.len()], in_flight: 0 }
+        Self { bell, threads: [const { None }; THREADS], in_flight: 0 }
     }
 
     /// Starts an operation. Its completion comes from [`take`](Self::take).
@@ -33,9 +33,9 @@ impl Worker {
     /// # Errors
     /// Returns a failed completion if the thread cannot be started.
     pub fn push(&mut self, token: Token, op: FileOp) -> Result<(), Completion> {
-        let index = thread_index(&op);
+        let (index, name) = thread_of(&op);
         if self.threads[index].is_none() {
-            self.threads[index] = start(THREAD_NAMES[index], self.bell.clone()).ok();
+            self.threads[index] = start(name, self.bell.clone()).ok();
         }
         let refused = match &self.threads[index] {
             Some((requests, _)) => match requests.send((token, op)) {
@@ -72,18 +72,17 @@ impl Worker {
     }
 }
 
-/// The names of the threads, by [`thread_index`].
-const THREAD_NAMES: [&str; 6] =
-    ["files", "preallocate", "short-jobs", "long-jobs", "write-jobs", "flushes"];
+const THREADS: usize = 5 + Lane::COUNT;
 
-const fn thread_index(op: &FileOp) -> usize {
+/// The index and the name of the thread that runs `op`.
+const fn thread_of(op: &FileOp) -> (usize, &'static str) {
     match op {
-        FileOp::Create { .. } | FileOp::Job { queue: Queue::Allocation, .. } => 1,
-        FileOp::Read { .. } | FileOp::Job { queue: Queue::Short, .. } => 2,
-        FileOp::Job { queue: Queue::Long, .. } => 3,
-        FileOp::Job { queue: Queue::Write, .. } => 4,
-        FileOp::Flush { .. } => 5,
-        _ => 0,
+        FileOp::Create { .. } | FileOp::Job { queue: Queue::Allocation, .. } => (1, "preallocate"),
+        FileOp::Read { .. } | FileOp::Job { queue: Queue::Short, .. } => (2, "short-jobs"),
+        FileOp::Job { queue: Queue::Long, .. } => (3, "long-jobs"),
+        FileOp::Flush { .. } => (4, "flushes"),
+        FileOp::Job { queue: Queue::Write(Lane(lane)), .. } => (5 + *lane, "write-jobs"),
+        _ => (0, "files"),
     }
 }
 
@@ -102,4 +101,22 @@ fn start(name: &str, bell: Doorbell) -> io::Result<Thread> {
     };
     crate::cpus::move_to_shared(&thread::Builder::new().name(name.to_owned()).spawn(work)?);
     Ok((requests, results))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn keys_that_differ_only_in_high_bits_use_every_write_thread() {
+        for shift in [0, 3, 16] {
+            let thread = |key: u64| {
+                let queue = Queue::Write(Lane::of(key << shift));
+                thread_of(&FileOp::Job { queue, job: crate::file::Job::new(|_| ()) }).0
+            };
+            assert_eq!((0..20).map(thread).collect::<BTreeSet<_>>(), (5..THREADS).collect());
+        }
+    }
 }

@@ -10,7 +10,7 @@ use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
 
-pub(crate) use ring::file::{Access, Pages, Queue};
+pub(crate) use ring::file::{Access, Lane, Pages, Queue};
 use ring::file::{Disk, Job};
 use ring::{FileOp, FileOutcome, Op, Time, Token};
 use slab::Slab;

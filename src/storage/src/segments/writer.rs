@@ -19,7 +19,7 @@ use super::segment::Summary;
 use super::store::Shared;
 use crate::PartitionId;
 use crate::error::{Error, Result};
-use crate::io::{Fs, Io, Queue, Task};
+use crate::io::{Fs, Io, Lane, Queue, Task};
 
 pub(super) struct Writer {
     shared: Rc<Shared>,
@@ -280,7 +280,7 @@ impl Writer {
         let partition = self.partition;
         let completed = self.completed.get();
         let job = move |_: &Fs| write(&files, partition, &ops, completed);
-        self.writing = Some(self.io.spawn(Queue::Write, job));
+        self.writing = Some(self.io.spawn(Queue::Write(Lane::of(partition.0)), job));
     }
 
     fn on_written(&mut self, (completed, error): Progress) {
