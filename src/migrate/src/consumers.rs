@@ -12,6 +12,10 @@ use crate::plan::Move;
 use crate::transfer::Snapshot;
 use crate::{Migration, pending, verify};
 
+/// The deliver subject with which the consumer of a mirror or source is restored. Those choose a
+/// new one whenever they connect, so a consumer that still has this one has not been used.
+const UNCLAIMED: &str = "$JS.S.unclaimed";
+
 /// A consumer as a backup has it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Consumer {
@@ -91,6 +95,9 @@ pub(crate) async fn read(migration: &Migration, step: &Move) -> Result<Vec<Consu
         };
         consumer.config = migration.adapt(&info.config);
         consumer.config.set("name", &*info.name);
+        if info.is_sourcing() {
+            consumer.config.set("deliver_subject", UNCLAIMED);
+        }
         // Such a backup has gone back to the floor of acknowledgements.
         let is_summary = consumer.state.pending.is_empty() && info.num_ack_pending > 0;
         if is_summary && info.config.takes_acks() && !info.is_transient() {
@@ -111,6 +118,20 @@ pub(crate) async fn read(migration: &Migration, step: &Move) -> Result<Vec<Consu
     Ok(consumers.into_iter().flatten().collect())
 }
 
+/// Compares the consumers of a stream's copy with the origin's. Returns the names of the restored
+/// ones that no mirror or source has claimed, and the number that these have created instead.
+pub(crate) fn find_unclaimed<'a>(
+    origin: &[ConsumerInfo],
+    copy: &'a [ConsumerInfo],
+) -> (Vec<&'a str>, usize) {
+    let sourcing = copy.iter().filter(|info| info.is_sourcing());
+    let (restored, created): (Vec<_>, Vec<_>) =
+        sourcing.partition(|info| origin.iter().any(|old| old.name == info.name));
+    let unclaimed =
+        restored.into_iter().filter(|info| info.config.text("deliver_subject") == UNCLAIMED);
+    (unclaimed.map(|info| &*info.name).collect(), created.len())
+}
+
 /// The state of a consumer whose backup has only its floor of acknowledgements.
 async fn probe(origin: &System, stream: &str, name: &str) -> Result<Progress> {
     let present = verify::sequences(origin, stream).await?;
@@ -129,6 +150,18 @@ async fn probe(origin: &System, stream: &str, name: &str) -> Result<Progress> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_unclaimed_consumer_is_found_although_its_origin_has_reconnected() {
+        let info = |(name, subject): (&str, &str)| ConsumerInfo {
+            name: name.to_owned(),
+            config: Config::of(&serde_json::json!({"sourcing": true, "deliver_subject": subject})),
+            ..ConsumerInfo::default()
+        };
+        let origin = [("replaced", "$JS.S.a"), ("kept", "$JS.S.b")].map(info);
+        let copy = [("replaced", UNCLAIMED), ("kept", "$JS.S.c"), ("new", "$JS.S.d")].map(info);
+        assert_eq!(find_unclaimed(&origin, &copy), (vec!["replaced"], 1));
+    }
 
     #[test]
     fn pending_deliveries_are_numbered_in_the_order_of_the_stream() {

@@ -250,6 +250,11 @@ impl ConsumerInfo {
         })
     }
 
+    /// Whether a mirror or source has created the consumer, to hold messages until it has them.
+    pub(crate) fn is_sourcing(&self) -> bool {
+        self.config.has("sourcing") && !self.config.has("direct")
+    }
+
     /// Whether the consumer belongs to a connected client, and ends soon after that client does.
     /// Watchers of buckets and ordered consumers are examples.
     pub(crate) fn is_transient(&self) -> bool {

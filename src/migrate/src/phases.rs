@@ -184,26 +184,11 @@ async fn cut_over(migration: &Migration, moves: &[Move]) -> Result<()> {
 /// an unused one would keep every message of an interest stream forever.
 async fn remove_replaced_consumers(migration: &Migration, step: &Move) -> Result<()> {
     let (destination, name) = (&migration.destination, step.name());
-    let is_sourcing =
-        |info: &&ConsumerInfo| info.config.has("sourcing") && !info.config.has("direct");
-    let old: Vec<_> = step.origin.consumers.iter().filter(is_sourcing).collect();
-    if old.is_empty() {
+    if !step.origin.consumers.iter().any(ConsumerInfo::is_sourcing) {
         return Ok(());
     }
     let all = destination.consumers(name).await?;
-    let (mut unused, mut new) = (Vec::new(), 0);
-    for copy in all.iter().filter(is_sourcing) {
-        // A source chooses a new deliver subject whenever it connects.
-        match old.iter().find(|old| old.name == copy.name) {
-            Some(old)
-                if old.config.get("deliver_subject") == copy.config.get("deliver_subject") =>
-            {
-                unused.push(&copy.name);
-            }
-            Some(_) => {}
-            None => new += 1,
-        }
-    }
+    let (unused, new) = consumers::find_unclaimed(&step.origin.consumers, &all);
     for consumer in &unused {
         if unused.len() == new {
             destination.delete_consumer(name, consumer).await?;
