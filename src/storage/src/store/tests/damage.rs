@@ -130,8 +130,9 @@ fn a_missing_layout_file_is_named_and_a_wrong_one_removes_nothing() {
     for (wrong, reason) in mismatches.into_iter().chain([("layout-3-0", "is missing")]) {
         let path = layout.with_file_name(wrong);
         fs(&server).replace(&path, Vec::new()).unwrap();
-        let error = server.open(3).unwrap_err().to_string();
-        assert!(error.contains(reason), "{wrong}: {error}");
+        let error = server.open(3).unwrap_err();
+        assert!(matches!(error, Error::Corruption { .. }), "{wrong}");
+        assert!(error.to_string().contains(reason), "{wrong}: {error}");
         fs(&server).remove(&path).unwrap();
     }
     fs(&server).replace(&layout, Vec::new()).unwrap();
