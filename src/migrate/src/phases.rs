@@ -1,11 +1,12 @@
 //! The two runs: the copy while the applications run, and the cutover.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::api::{PATIENCE, POLL_INTERVAL, STREAM_NOT_FOUND};
+use crate::api::{PATIENCE, POLL_INTERVAL, STREAM_NOT_FOUND, Topology};
 use crate::error::{Error, Kind, Result};
 use crate::info::{Config, ConsumerInfo};
 use crate::plan::{Method, Move};
@@ -16,6 +17,9 @@ use crate::{Migration, consumers, live, quiet, report, sources, staging, verify,
 const PARALLEL: usize = 6;
 /// Attempts to copy a stream, and rounds of catching up.
 const ATTEMPTS: usize = 3;
+/// Five seconds after a restore, a nats-server 2.15 cluster creates each restored consumer again
+/// that it does not find, including one that has been deleted since. This allows for a late timer.
+const RESTORE_CHECK: Duration = Duration::from_secs(7);
 
 pub(crate) async fn run(migration: &Migration) -> Result<()> {
     let Migration { options, report, .. } = migration;
@@ -152,6 +156,7 @@ async fn cut_over(migration: &Migration, moves: &[Move]) -> Result<()> {
         Ok::<_, Error>(())
     }
     .await;
+    let copied_at = Instant::now();
     // A change of the origin also explains a copy that has failed.
     let before: Vec<_> = moves.iter().map(|step| step.origin.clone()).collect();
     quiet::compare(migration, &before, &migration.survey().await?).await?;
@@ -170,7 +175,7 @@ async fn cut_over(migration: &Migration, moves: &[Move]) -> Result<()> {
     let links = stream::iter(moves).map(|step| await_links(migration, step));
     links.buffer_unordered(PARALLEL).try_collect::<()>().await?;
     for step in moves {
-        remove_replaced_consumers(migration, step).await?;
+        remove_replaced_consumers(migration, step, copied_at).await?;
     }
     // Each step since the first check could have removed messages, so this one comes last.
     let checks = stream::iter(&ends).map(|(step, copied)| check_open(migration, step, copied));
@@ -182,15 +187,25 @@ async fn cut_over(migration: &Migration, moves: &[Move]) -> Result<()> {
 /// Removes the consumers by which the origin's mirrors and sources held messages, if those of the
 /// destination use others. Their names depend on the account and the domain, which may differ, and
 /// an unused one would keep every message of an interest stream forever.
-async fn remove_replaced_consumers(migration: &Migration, step: &Move) -> Result<()> {
+///
+/// Every restore has ended by `copied_at`.
+async fn remove_replaced_consumers(
+    migration: &Migration,
+    step: &Move,
+    copied_at: Instant,
+) -> Result<()> {
     let (destination, name) = (&migration.destination, step.name());
     if !step.origin.consumers.iter().any(ConsumerInfo::is_sourcing) {
         return Ok(());
     }
     let all = destination.consumers(name).await?;
     let (unused, new) = consumers::find_unclaimed(&step.origin.consumers, &all);
+    let is_standalone = matches!(destination.topology(), Some(Topology::Standalone));
     for consumer in &unused {
         if unused.len() == new {
+            if destination.is_nats_server() && !is_standalone {
+                sleep_until(copied_at + RESTORE_CHECK).await;
+            }
             destination.delete_consumer(name, consumer).await?;
         } else {
             let text = format!("{consumer} keeps messages for a stream that has not connected yet");

@@ -248,9 +248,7 @@ async fn compare_consumers(migration: &Migration, step: &Move, read: &[Consumer]
         let wanted = wanted.expect("every lasting consumer was read");
         let Some(copy) = destination.find_consumer(stream, name).await? else {
             // The consumer of a source is replaced if the account has another name.
-            if origin.config.has("sourcing")
-                && !staging::is_marked(&destination.stream(stream).await?)
-            {
+            if origin.is_sourcing() && !staging::is_marked(&destination.stream(stream).await?) {
                 continue;
             }
             return Err(Error::diverged(format!("the consumer {name} is missing")));
@@ -260,7 +258,7 @@ async fn compare_consumers(migration: &Migration, step: &Move, read: &[Consumer]
         }
         for key in wanted.config.missing_in(&copy.config) {
             // A source chooses a new deliver subject and start whenever it connects.
-            if !origin.config.has("sourcing") {
+            if !origin.is_sourcing() {
                 migration.report.loss(stream, format!("the setting {key} of {name}"));
             }
         }
@@ -339,7 +337,7 @@ pub(crate) async fn is_finished(
     }
     let copies = migration.destination.consumers(name).await?;
     let lasting = origin.consumers.iter().filter(|consumer| !consumer.is_transient());
-    Ok(lasting.filter(|consumer| !consumer.config.has("sourcing")).all(|consumer| {
+    Ok(lasting.filter(|consumer| !consumer.is_sourcing()).all(|consumer| {
         copies.iter().any(|copy| {
             copy.name == consumer.name
                 && (target.expires_messages()

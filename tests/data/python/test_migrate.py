@@ -349,6 +349,25 @@ class Migrate(unittest.IsolatedAsyncioTestCase):
         broker = await self.serve(COMMAND, "new")
         await asyncio.gather(attempt("THERE", peer, broker), attempt("BACK", broker, peer))
 
+    @unittest.skipUnless(SERVERS > 1, "only a cluster creates restored consumers again")
+    async def test_a_replaced_consumer_stays_deleted(self):
+        old = await self.serve(COMMAND, "new")
+        new = await self.serve(PEER, "old")
+        for name, config in [("EVENTS", {"retention": "interest"}), ("ALL", {"sources": [{"name": "EVENTS"}]})]:
+            await eventually(lambda n=name, c=config: asyncio.wait_for(create(old.client, n, num_replicas=SERVERS, **c), 5))
+
+        async def has_one_consumer(side):
+            names = (await ask(side.client, "CONSUMER.NAMES.EVENTS"))["consumers"]
+            self.assertEqual(len(names or []), 1, names)
+
+        await eventually(lambda: has_one_consumer(old))
+        await self.publish(old.client, "EVENTS.a")
+        await await_count(old.client, "ALL", 1)
+        await self.tool(CUTOVER, old, new)
+        # nats-server looks for the restored consumers after five seconds.
+        await asyncio.sleep(6)
+        await has_one_consumer(new)
+
     async def test_unusual_streams_and_consumers(self):
         old = await self.serve(PEER, "old")
         new = await self.serve(COMMAND, "new")
