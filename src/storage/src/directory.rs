@@ -3,6 +3,7 @@
 //! ```text
 //! layout-<generation>-<shards>      which shard directories are current
 //! shards/<generation>-<shard>/      manifest, WAL, subject index, reserve
+//! shards/<generation>-0/first-of-<shards>
 //! segments/                         the segments of all shards
 //! ```
 
@@ -22,6 +23,9 @@ use crate::{Options, PartitionId, conversion, segments};
 
 const SHARDS: &str = "shards";
 const LAYOUT: &str = "layout-";
+/// The start of the name of a file that repeats the shard count in the first shard's directory.
+/// Without it, a store that has lost its last shard directory would look like one of fewer shards.
+const COUNT: &str = "first-of-";
 const MISMATCH: &str = "the name does not match the directories in shards/";
 
 /// An open storage directory, from which each shard opens its [`Store`](crate::Store).
@@ -266,14 +270,17 @@ impl Directory {
         })
     }
 
-    /// Accepts a layout file that an operator has made, if the rest of the store agrees with it.
+    /// Accepts a layout file that an operator has made, renamed or copied, if the rest of the store
+    /// agrees with it.
     ///
     /// Opening a store removes the shard directories and segments that its layout does not account
     /// for. That is safe only with a layout that the server wrote or has verified.
     fn adopt_layout(&self, fs: &Fs) -> Result<()> {
         let path = self.options.directory.join(self.layout.file_name());
         // The server's own file has a header. Even if that is corrupt, the name is authentic.
-        if fs.read(&path)?.len() >= FILE_HEADER {
+        if fs.read(&path)?.len() >= FILE_HEADER
+            && self.recorded_count(fs, self.layout)? == Some(self.layout.shards)
+        {
             return Ok(());
         }
         if let Some(contradiction) = self.find_contradiction(fs, self.layout)? {
@@ -292,6 +299,13 @@ impl Directory {
         let root = &self.options.directory;
         if Layout::infer(&fs.list_directories(&root.join(SHARDS))?) != Some(layout) {
             return Ok(Some(format!("{MISMATCH}, which must all be of one generation")));
+        }
+        if let Some(count) =
+            self.recorded_count(fs, layout)?.filter(|count| *count != layout.shards)
+        {
+            return Ok(Some(format!(
+                "the store has {count} shards, so a directory in shards/ is lost; restore it"
+            )));
         }
         let mut unowned = segments::list(fs, root)?;
         for shard in 0..layout.shards {
@@ -324,8 +338,16 @@ impl Directory {
         }))
     }
 
+    /// The shard count that the first shard directory of `layout` records.
+    fn recorded_count(&self, fs: &Fs, layout: Layout) -> Result<Option<usize>> {
+        let names = fs.list(&self.options.directory.join(SHARDS).join(layout.name_of(0)))?;
+        Ok(names.iter().filter_map(|name| name.strip_prefix(COUNT)?.parse().ok()).max())
+    }
+
     fn write_layout(&self, fs: &Fs) -> Result<()> {
         let header = FileKind::Layout.header(self.layout.generation);
+        let count = self.shard_directory(0).join(format!("{COUNT}{}", self.layout.shards));
+        fs.replace(&count, header.to_vec())?;
         fs.replace(&self.options.directory.join(self.layout.file_name()), header.to_vec())
     }
 }

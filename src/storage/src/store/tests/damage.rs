@@ -161,6 +161,7 @@ fn a_layout_file_that_hides_a_lost_shard_removes_nothing() {
         let layout = server.files("layout").remove(0).0;
         fs(&server).remove(&layout).unwrap();
         fs(&server).remove_directory("/store/shards/1-2".as_ref()).unwrap();
+        fs(&server).remove(&server.files("first-of").remove(0).0).unwrap();
         let error = server.open(3).unwrap_err().to_string();
         assert!(error.contains(evidence), "{error}");
 
@@ -168,6 +169,28 @@ fn a_layout_file_that_hides_a_lost_shard_removes_nothing() {
         for shards in [2, 3] {
             let error = server.open(shards).unwrap_err().to_string();
             assert!(error.contains(evidence), "{error}");
+        }
+        assert_eq!(server.files(".seg"), segments);
+    }
+}
+
+#[test]
+fn a_renamed_layout_file_does_not_hide_a_lost_shard() {
+    // With one message, the lost shard's partition has no segment that would betray the loss.
+    for messages in [1, 20] {
+        let mut server = Server::with(crate::Options::tiny("/store".into(), 1), 3);
+        let partition = server.create(crate::PartitionId(2));
+        (0..messages).for_each(|_| server.publish(&partition, &[7; 4000]));
+        server.lose_power();
+        let segments = server.files(".seg");
+        let layout = server.files("layout").remove(0).0;
+        let contents = fs(&server).read(&layout).unwrap();
+        fs(&server).remove_directory("/store/shards/1-2".as_ref()).unwrap();
+        fs(&server).remove(&layout).unwrap();
+        fs(&server).replace(&layout.with_file_name("layout-1-2"), contents.to_vec()).unwrap();
+        for shards in [2, 3] {
+            let error = server.open(shards).unwrap_err().to_string();
+            assert!(error.contains("the store has 3 shards"), "{error}");
         }
         assert_eq!(server.files(".seg"), segments);
     }
