@@ -2,8 +2,7 @@
 //!
 //! ```text
 //! layout-<generation>-<shards>      which shard directories are current
-//! shards/<generation>-<shard>/      manifest, WAL, subject index, reserve
-//! shards/<generation>-0/first-of-<shards>
+//! shards/<generation>-<shard>/      manifest, WAL, subject index, reserve, label
 //! segments/                         the segments of all shards
 //! ```
 
@@ -23,9 +22,6 @@ use crate::{Options, PartitionId, conversion, segments};
 
 const SHARDS: &str = "shards";
 const LAYOUT: &str = "layout-";
-/// The start of the name of a file that repeats the shard count in the first shard's directory.
-/// Without it, a store that has lost its last shard directory would look like one of fewer shards.
-const COUNT: &str = "first-of-";
 const MISMATCH: &str = "the name does not match the directories in shards/";
 
 /// An open storage directory, from which each shard opens its [`Store`](crate::Store).
@@ -45,6 +41,15 @@ pub struct Directory {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Layout {
     generation: u64,
+    shards: usize,
+}
+
+/// The name of a file in a shard's directory that says which shard it is, and of how many. Without
+/// it, a store that has lost its last directory would look like one of fewer shards, and a directory
+/// under another's name would have that shard's segments removed as orphans.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Label {
+    shard: usize,
     shards: usize,
 }
 
@@ -278,10 +283,9 @@ impl Directory {
     fn adopt_layout(&self, fs: &Fs) -> Result<()> {
         let path = self.options.directory.join(self.layout.file_name());
         // The server's own file has a header. Even if that is corrupt, the name is authentic.
-        if fs.read(&path)?.len() >= FILE_HEADER
-            && self.recorded_count(fs, self.layout)? == Some(self.layout.shards)
-        {
-            return Ok(());
+        if fs.read(&path)?.len() >= FILE_HEADER {
+            let wrong = self.find_wrong_label(fs, self.layout)?;
+            return wrong.map_or(Ok(()), |reason| Err(Error::corruption(&path, 0, reason)));
         }
         if let Some(contradiction) = self.find_contradiction(fs, self.layout)? {
             return Err(Error::corruption(&path, 0, contradiction));
@@ -300,12 +304,8 @@ impl Directory {
         if Layout::infer(&fs.list_directories(&root.join(SHARDS))?) != Some(layout) {
             return Ok(Some(format!("{MISMATCH}, which must all be of one generation")));
         }
-        if let Some(count) =
-            self.recorded_count(fs, layout)?.filter(|count| *count != layout.shards)
-        {
-            return Ok(Some(format!(
-                "the store has {count} shards, so a directory in shards/ is lost; restore it"
-            )));
+        if let Some(reason) = self.find_wrong_label(fs, layout)? {
+            return Ok(Some(reason));
         }
         let mut unowned = segments::list(fs, root)?;
         for shard in 0..layout.shards {
@@ -338,17 +338,42 @@ impl Directory {
         }))
     }
 
-    /// The shard count that the first shard directory of `layout` records.
-    fn recorded_count(&self, fs: &Fs, layout: Layout) -> Result<Option<usize>> {
-        let names = fs.list(&self.options.directory.join(SHARDS).join(layout.name_of(0)))?;
-        Ok(names.iter().filter_map(|name| name.strip_prefix(COUNT)?.parse().ok()).max())
+    /// Describes the first shard directory whose [`Label`] contradicts its place in `layout`. A
+    /// missing label proves nothing.
+    fn find_wrong_label(&self, fs: &Fs, layout: Layout) -> Result<Option<String>> {
+        for shard in 0..layout.shards {
+            let name = layout.name_of(shard);
+            let files = fs.list(&self.options.directory.join(SHARDS).join(&name))?;
+            let mut labels = files.iter().filter_map(|file| Label::parse(file));
+            let expected = Label { shard, shards: layout.shards };
+            if let Some(Label { shard, shards }) = labels.find(|label| *label != expected) {
+                return Ok(Some(format!(
+                    "shards/{name} is shard {shard} of {shards}, so a directory in shards/ is lost \
+                     or something was renamed; restore it"
+                )));
+            }
+        }
+        Ok(None)
     }
 
     fn write_layout(&self, fs: &Fs) -> Result<()> {
         let header = FileKind::Layout.header(self.layout.generation);
-        let count = self.shard_directory(0).join(format!("{COUNT}{}", self.layout.shards));
-        fs.replace(&count, header.to_vec())?;
+        for shard in 0..self.layout.shards {
+            let label = Label { shard, shards: self.layout.shards };
+            fs.replace(&self.shard_directory(shard).join(label.file_name()), header.to_vec())?;
+        }
         fs.replace(&self.options.directory.join(self.layout.file_name()), header.to_vec())
+    }
+}
+
+impl Label {
+    fn parse(name: &str) -> Option<Self> {
+        let (shard, shards) = name.strip_prefix("shard-")?.split_once("-of-")?;
+        Some(Self { shard: shard.parse().ok()?, shards: shards.parse().ok()? })
+    }
+
+    fn file_name(self) -> String {
+        format!("shard-{}-of-{}", self.shard, self.shards)
     }
 }
 

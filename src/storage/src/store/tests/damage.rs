@@ -161,7 +161,7 @@ fn a_layout_file_that_hides_a_lost_shard_removes_nothing() {
         let layout = server.files("layout").remove(0).0;
         fs(&server).remove(&layout).unwrap();
         fs(&server).remove_directory("/store/shards/1-2".as_ref()).unwrap();
-        fs(&server).remove(&server.files("first-of").remove(0).0).unwrap();
+        remove_labels(&server);
         let error = server.open(3).unwrap_err().to_string();
         assert!(error.contains(evidence), "{error}");
 
@@ -190,10 +190,41 @@ fn a_renamed_layout_file_does_not_hide_a_lost_shard() {
         fs(&server).replace(&layout.with_file_name("layout-1-2"), contents.to_vec()).unwrap();
         for shards in [2, 3] {
             let error = server.open(shards).unwrap_err().to_string();
-            assert!(error.contains("the store has 3 shards"), "{error}");
+            assert!(error.contains("is shard 0 of 3"), "{error}");
         }
         assert_eq!(server.files(".seg"), segments);
     }
+}
+
+#[test]
+fn a_shard_directory_with_another_shards_label_removes_nothing() {
+    let mut server = Server::with(crate::Options::tiny("/store".into(), 1), 3);
+    let partition = server.create(crate::PartitionId(2));
+    (0..20).for_each(|_| server.publish(&partition, &[7; 4000]));
+    server.lose_power();
+    let segments = server.files(".seg");
+    remove_labels(&server);
+    fs(&server).replace("/store/shards/1-2/shard-1-of-3".as_ref(), Vec::new()).unwrap();
+    let error = server.open(3).unwrap_err().to_string();
+    assert!(error.contains("shards/1-2 is shard 1 of 3"), "{error}");
+    assert_eq!(server.files(".seg"), segments);
+}
+
+#[test]
+fn a_store_without_labels_opens_despite_what_a_crash_has_left() {
+    let mut server = stopped_server();
+    server.open(3).unwrap();
+    server.lose_power();
+    remove_labels(&server);
+    // An interrupted change of the shard count.
+    fs(&server).replace("/store/shards/3-0/manifest-a".as_ref(), Vec::new()).unwrap();
+    server.open(3).unwrap();
+    server.apply_all();
+    assert_eq!([A, B].map(|id| server.partition(id).totals().messages), [5, 5]);
+}
+
+fn remove_labels(server: &Server) {
+    server.files("-of-").iter().for_each(|(path, _)| fs(server).remove(path).unwrap());
 }
 
 #[test]
