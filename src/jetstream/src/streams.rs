@@ -27,7 +27,7 @@ use super::consumer::acks::AckSubject;
 use super::core::{Core, Event, MESSAGE_VISITS, Timer};
 use super::jobs::Jobs;
 use super::operation::{Buffers, GatedBus};
-use super::stream::bodies::{Reader, Wait};
+use super::stream::bodies::Reader;
 use super::stream::table::Definition;
 use super::stream::{Identity, Role, Stream, View};
 
@@ -154,7 +154,7 @@ impl Streams {
             self.apply_to_all(bus, |stream, core, _| {
                 stream.consumers.unpersist_ordered_if_failed(core, &stream.log);
                 // A consumer may wait for a response that will never be sent.
-                stream.log.readers.wake(core, Wait::Commit);
+                stream.log.readers.on_commit(core);
             });
         }
     }
@@ -292,8 +292,7 @@ impl Streams {
             core.unbound.remove(stream.account, slot, consumer);
             core.timers.cancel(consumer.timer_key(slot));
         }
-        stream.log.readers.wake(core, Wait::Disk);
-        stream.log.readers.wake(core, Wait::Commit);
+        stream.log.readers.wake_all(core);
         if reason != Stop::Deleted {
             // A retry would report that the stream does not exist.
             core.ready_readers
@@ -320,7 +319,7 @@ impl Streams {
     pub(crate) fn on_commit(&mut self, group: u64, bus: &mut dyn MessageBus) {
         self.apply_to_group(group, bus, |stream, core, _| {
             stream.log.commits.held_get_bytes = 0;
-            stream.log.readers.wake(core, Wait::Commit);
+            stream.log.readers.on_commit(core);
         });
     }
 
@@ -328,7 +327,7 @@ impl Streams {
     pub(crate) fn on_ready(&mut self, group: u64, bus: &mut dyn MessageBus) {
         self.apply_to_group(group, bus, |stream, core, _| {
             stream.tasks.is_waiting = false;
-            stream.log.readers.wake(core, Wait::Disk);
+            stream.log.readers.on_ready(core, &stream.log.messages);
             stream.check_for_losses(core);
         });
     }
@@ -337,7 +336,7 @@ impl Streams {
     pub(crate) fn on_read_confirmed(&mut self, group: u64, number: u64, bus: &mut dyn MessageBus) {
         self.apply_to_group(group, bus, |stream, core, _| {
             stream.log.commits.confirm_read(number);
-            stream.log.readers.wake(core, Wait::Commit);
+            stream.log.readers.on_commit(core);
         });
     }
 
@@ -640,7 +639,7 @@ impl Streams {
                     let stream = self.streams.get_mut(stream_slot as usize);
                     if let Some(consumer) = stream.and_then(|stream| stream.consumers.get_mut(slot))
                     {
-                        consumer.is_parked[wait as usize] = false;
+                        consumer.parked.replace(wait, false);
                         consumer.wake(&mut self.core, stream_slot);
                     }
                 }

@@ -14,9 +14,18 @@ pub const SEQ_MAX: u64 = 3 << 62;
 pub struct PartitionId(pub u64);
 
 /// The data is being loaded. Retry when [`Store::take_ready`](crate::Store::take_ready) names the
-/// partition.
+/// partition. A caller with many readers can spare those whose data
+/// [is still loading](crate::Partition::is_loading).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Pending;
+pub struct Pending {
+    /// The number of the segment load before whose end a retry is of no use.
+    pub(crate) load: Option<u64>,
+}
+
+impl Pending {
+    /// A wait for no particular load: retry whenever the partition is ready.
+    pub const UNSPECIFIED: Self = Self { load: None };
+}
 
 /// A stored message without its body.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -118,8 +118,8 @@ enum NoResult {
 }
 
 impl From<Pending> for NoResult {
-    fn from(_: Pending) -> Self {
-        Self::Wait(Wait::Disk)
+    fn from(pending: Pending) -> Self {
+        Self::Wait(Wait::Disk(pending))
     }
 }
 
@@ -501,7 +501,7 @@ impl Streams {
         &mut self,
         op: JsOp,
         request: &Request<'_>,
-    ) -> Option<Result<u32, u32>> {
+    ) -> Option<Result<u32, (u32, Wait)>> {
         if !matches!(op, JsOp::MessageGet | JsOp::DirectGet) {
             return None;
         }
@@ -518,8 +518,10 @@ impl Streams {
             self.stream_named(request.message.account, request.stream())?
         };
         let slot = stream.slot;
-        let Ok(selection) = stream.plan(&params) else { return Some(Err(slot)) };
-        let mut selection = selection?;
+        let mut selection = match stream.plan(&params) {
+            Ok(selection) => selection?,
+            Err(pending) => return Some(Err((slot, Wait::Disk(pending)))),
+        };
         selection.selected.pin = stream.is_reader.then(|| stream.messages.pin());
         self.streams[slot as usize].runner().select(&mut self.core, selection);
         Some(Ok(slot))
@@ -655,10 +657,11 @@ pub(super) fn get(
         Err(error) => return Ok(Err(error)),
     };
     let slot = stream.slot;
-    let found = stream.find(&params, request.selected.as_ref()).map_err(|_| (slot, Wait::Disk))?;
+    let wait = |pending| (slot, Wait::Disk(pending));
+    let found = stream.find(&params, request.selected.as_ref()).map_err(wait)?;
     let Some(meta) = found else { return Ok(Err(NO_MESSAGE)) };
     // The response waits for the commit, so the message need not be committed yet.
-    if !stream.read_uncommitted_body(core, &meta).map_err(|_| (slot, Wait::Disk))? {
+    if !stream.read_uncommitted_body(core, &meta).map_err(wait)? {
         return Ok(Err(NO_MESSAGE));
     }
     let found = LoadedMessage { stored: &meta, body: &core.body };

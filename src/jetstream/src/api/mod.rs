@@ -22,7 +22,6 @@ use super::error::{API_LEVEL, ApiError, NOT_ENABLED, UNAVAILABLE};
 use super::json::{self, is_default};
 use super::operation::GatedBus;
 use super::stream::Stream;
-use super::stream::bodies::Wait;
 use super::stream::config;
 use super::stream::headers::has_level;
 use super::stream::select::Selected;
@@ -236,7 +235,7 @@ impl Streams {
         if let Some(selection) = self.start_selection(op, &request) {
             let slot = match selection {
                 Ok(slot) => slot,
-                Err(slot) => return self.park_request(slot, Wait::Disk, message, bus),
+                Err((slot, wait)) => return self.park_request(slot, wait, message, bus),
             };
             let tasks = &mut self.streams[slot as usize].tasks;
             if tasks.is_running() {

@@ -210,9 +210,8 @@ impl Consumer {
         if let Some(evicted) = evicted.filter(|copy| self.may_deliver(core.now, &copy.meta)) {
             return self.next_evicted(core, log, pull_index, evicted, needs);
         }
-        let Ok(pick) = self.pick(core, &log.messages) else {
-            return Err(self.park(core, log, Wait::Disk));
-        };
+        let pick = self.pick(core, &log.messages);
+        let pick = pick.map_err(|pending| self.park(core, log, pending.into()))?;
         let (seq, deliveries, stored) = match pick {
             Pick::Nothing => return Err(Flow::Stop),
             Pick::Blocked => {
@@ -277,7 +276,7 @@ impl Consumer {
 
     /// Parks the consumer once, although it may run again before it is woken.
     pub(super) fn park(&mut self, core: &mut Core, log: &mut MessageLog, wait: Wait) -> Flow {
-        if !std::mem::replace(&mut self.is_parked[wait as usize], true) {
+        if !self.parked.replace(wait, true) {
             log.park(core, wait, Reader::Consumer(log.slot, self.slot, wait));
         }
         Flow::Stop
@@ -754,8 +753,8 @@ impl Consumer {
         let active_at = &mut self.active_at;
         // As in nats-server, any request's timer also ends `no_wait` requests that are blocked only
         // by `max_ack_pending`. Clients rely on this.
-        let is_due = !self.is_parked[Wait::Commit as usize]
-            && self.waiting.iter().any(|pull| pull.deadline() <= core.now);
+        let is_due =
+            !self.parked.for_commit && self.waiting.iter().any(|pull| pull.deadline() <= core.now);
         self.waiting.retain_mut(|pull| {
             let outlet = (account, &mut self.window);
             if pull.is_expired(core.now) {

@@ -322,7 +322,7 @@ impl Consumer {
             }
             Scan::Pending(next) => {
                 self.next = next;
-                return Err(Pending);
+                return Err(Pending::UNSPECIFIED);
             }
             Scan::End => {
                 self.next = self.next.max(messages.last_seq() + 1);
@@ -380,7 +380,7 @@ impl Consumer {
                 (stored.seq + 1, Ok(true))
             }
             Scan::Paused(next) => (next, Ok(true)),
-            Scan::Pending(next) if next < self.next => (next, Err(Pending)),
+            Scan::Pending(next) if next < self.next => (next, Err(Pending::UNSPECIFIED)),
             Scan::Found(_) | Scan::Pending(_) | Scan::End => {
                 self.record(core, Change::Unblocked { key: &key });
                 return Ok(true);
@@ -416,15 +416,15 @@ impl Consumer {
     /// Finds the first message of each backlog, within the turn's budget. Doing so without a waiting
     /// worker keeps the ack floor exact, and takes disk reads off the path of the next delivery.
     pub(crate) fn search_backlogs(&mut self, core: &mut Core, log: &mut MessageLog) {
-        loop {
+        let pending = loop {
             match self.search_backlog(core, &log.messages) {
                 Ok(true) if core.is_budget_spent() => return self.wake(core, log.slot),
                 Ok(true) => {}
                 Ok(false) => return,
-                Err(Pending) => break,
+                Err(pending) => break pending,
             }
-        }
-        self.park(core, log, Wait::Disk);
+        };
+        self.park(core, log, Wait::Disk(pending));
     }
 }
 

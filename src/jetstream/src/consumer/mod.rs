@@ -49,7 +49,7 @@ use super::core::{Core, Timer};
 use super::json::Stamp;
 use super::outbox::Position;
 use super::quotas::{Permit, Resource};
-use super::stream::bodies::Evicted;
+use super::stream::bodies::{Evicted, Parked};
 use super::stream::messages::Messages;
 use super::stream::scan::SEARCH_EFFORT_MAX;
 
@@ -123,8 +123,7 @@ pub(crate) struct Consumer {
     /// `None` if its state is not persisted.
     pub(crate) persistence: Option<Persistence>,
     pub(crate) is_ready: bool,
-    /// Whether it is parked for each kind of [`Wait`](super::stream::bodies::Wait).
-    pub(crate) is_parked: [bool; 2],
+    pub(crate) parked: Parked,
     /// The time of its last activity.
     pub(crate) active_at: u64,
     /// The advisory for the end of its pause has not been sent yet.
@@ -218,7 +217,7 @@ impl Consumer {
             subscriptions: Vec::new(),
             persistence: None,
             is_ready: false,
-            is_parked: [false; 2],
+            parked: Parked::default(),
             active_at: core.now,
             was_paused: false,
             delayed_until: 0,
@@ -390,7 +389,7 @@ impl Consumer {
                 (stored.seq, Ok(Pick::Message { seq: stored.seq, deliveries: 1, stored }))
             }
             Scan::Paused(next) => (next, Ok(Pick::Skipped)),
-            Scan::Pending(next) => (next, Err(storage::Pending)),
+            Scan::Pending(next) => (next, Err(storage::Pending::UNSPECIFIED)),
             Scan::End => (self.next, Ok(Pick::Nothing)),
         };
         self.next = next;

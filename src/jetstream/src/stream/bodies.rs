@@ -13,7 +13,7 @@ use std::time::Duration;
 use base::ids::AccountId;
 use ring::Time;
 use routing::router::Delivered;
-use storage::{Meta, Pending, Ticket};
+use storage::{Meta, Partition, Pending, Ticket};
 
 use super::get_flow::Flow;
 use super::log::MessageLog;
@@ -34,22 +34,40 @@ pub(crate) enum Reader {
 /// What a reader waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Wait {
-    Disk,
+    Disk(Pending),
     /// A commit, or the confirmation of a read barrier.
     Commit,
 }
 
 impl From<Pending> for Wait {
-    fn from(_: Pending) -> Self {
-        Self::Disk
+    fn from(pending: Pending) -> Self {
+        Self::Disk(pending)
+    }
+}
+
+/// The kinds of [`Wait`] for which a consumer is parked.
+#[derive(Default)]
+pub(crate) struct Parked {
+    for_disk: bool,
+    pub(crate) for_commit: bool,
+}
+
+impl Parked {
+    /// Sets whether the consumer is parked for this kind of wait, and returns whether it was.
+    pub(crate) const fn replace(&mut self, wait: Wait, is_parked: bool) -> bool {
+        let flag = match wait {
+            Wait::Disk(_) => &mut self.for_disk,
+            Wait::Commit => &mut self.for_commit,
+        };
+        std::mem::replace(flag, is_parked)
     }
 }
 
 /// The parked readers of a stream.
 #[derive(Default)]
 pub(crate) struct Readers {
-    /// By [`Wait`].
-    waiting: [Vec<Waiting>; 2],
+    for_disk: Vec<(Pending, Waiting)>,
+    for_commit: Vec<Waiting>,
     /// The messages whose commit a consumer has waited for.
     awaited: BTreeSet<u64>,
 }
@@ -64,7 +82,7 @@ pub(crate) struct Evicted {
 impl Readers {
     #[cfg(test)]
     pub(crate) fn is_empty(&self) -> bool {
-        self.waiting.iter().all(Vec::is_empty)
+        self.for_disk.is_empty() && self.for_commit.is_empty()
     }
 
     /// Whether a consumer has waited for the commit of a message that is about to be removed.
@@ -72,9 +90,25 @@ impl Readers {
         self.awaited.remove(&seq)
     }
 
-    /// Schedules the readers that wait for an event. They may have to wait again.
-    pub(crate) fn wake(&mut self, core: &mut Core, event: Wait) {
-        core.ready_readers.extend(std::mem::take(&mut self.waiting[event as usize]));
+    /// Schedules the readers that wait for a commit. They may have to wait again.
+    pub(crate) fn on_commit(&mut self, core: &mut Core) {
+        core.ready_readers.extend(std::mem::take(&mut self.for_commit));
+    }
+
+    /// Schedules the readers that wait for the disk, except those whose read is still in flight.
+    /// Otherwise each completed read would make every waiting request start over.
+    pub(crate) fn on_ready(&mut self, core: &mut Core, messages: &Partition) {
+        let ready = self.for_disk.extract_if(.., |(pending, _)| !messages.is_loading(*pending));
+        core.ready_readers.extend(ready.map(|(_, waiting)| waiting));
+        if self.for_disk.is_empty() {
+            self.for_disk = Vec::new();
+        }
+    }
+
+    /// Schedules all readers, whatever they wait for.
+    pub(crate) fn wake_all(&mut self, core: &mut Core) {
+        core.ready_readers.extend(self.for_disk.drain(..).map(|(_, waiting)| waiting));
+        self.on_commit(core);
     }
 }
 
@@ -154,7 +188,11 @@ impl MessageLog {
         let permit = size.map(|size| {
             core.quotas.charge(self.account, Resource::ReadBytes, size.max(REQUEST_BYTES_MIN))
         });
-        self.readers.waiting[wait as usize].push(Waiting { reader, _permit: permit });
+        let waiting = Waiting { reader, _permit: permit };
+        match wait {
+            Wait::Disk(pending) => self.readers.for_disk.push((pending, waiting)),
+            Wait::Commit => self.readers.for_commit.push(waiting),
+        }
     }
 }
 

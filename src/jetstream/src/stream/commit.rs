@@ -5,7 +5,6 @@ use std::collections::VecDeque;
 
 use storage::{ErasureMark, Health, Ticket};
 
-use super::bodies::Wait;
 use super::config::PersistMode;
 use super::log::MessageLog;
 use crate::bus::MessageBus;
@@ -208,7 +207,7 @@ impl MessageLog {
             self.commits.deliveries.recheck(read_barrier, core.now);
         }
         if has_sent || has_failed {
-            self.readers.wake(core, Wait::Commit);
+            self.readers.on_commit(core);
         }
     }
 

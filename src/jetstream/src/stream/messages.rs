@@ -211,7 +211,7 @@ impl Messages {
             match self.search(seq, filters, usize::MAX) {
                 Scan::Found(meta) => return Ok(Some(meta)),
                 Scan::Paused(next) => seq = next,
-                Scan::Pending(_) => return Err(Pending),
+                Scan::Pending(_) => return Err(Pending::UNSPECIFIED),
                 Scan::End => return Ok(None),
             }
         }
@@ -240,8 +240,8 @@ impl Messages {
             match self.search_subjects(seq, filters, (effort as u64 / 4).max(2)) {
                 Ok(ControlFlow::Break(None)) => return Scan::End,
                 Ok(ControlFlow::Break(Some(next))) => return scan_result(next, self.get(next)),
-                Err(Pending) if is_literal => return Scan::Pending(seq),
-                Ok(ControlFlow::Continue(())) | Err(Pending) => {}
+                Err(Pending { .. }) if is_literal => return Scan::Pending(seq),
+                Ok(ControlFlow::Continue(())) | Err(Pending { .. }) => {}
             }
             if matches!(scanned, Scan::Pending(_)) || effort >= effort_max {
                 return scanned;
@@ -323,7 +323,7 @@ fn scan_result(seq: u64, found: Result<Option<Meta>, Pending>) -> Scan {
     match found {
         Ok(Some(meta)) => Scan::Found(meta),
         Ok(None) => Scan::End,
-        Err(Pending) => Scan::Pending(seq),
+        Err(Pending { .. }) => Scan::Pending(seq),
     }
 }
 

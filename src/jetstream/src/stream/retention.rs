@@ -180,7 +180,7 @@ impl<'a> Reaper<'a> {
             match self.expire_one(core) {
                 Ok(true) => core.charge(1),
                 Ok(false) => break,
-                Err(Pending) => {
+                Err(Pending { .. }) => {
                     self.contents.expiry.resumes_at = core.now + EXPIRY_RETRY_INTERVAL;
                     break;
                 }
@@ -264,7 +264,9 @@ impl<'a> Reaper<'a> {
                 Ok(meta) if index < RELEASED_AT_ONCE_MAX => {
                     meta.inspect(|meta| self.contents.release_one(core, meta));
                 }
-                Ok(_) | Err(Pending) => return self.runner().release_later(core, &seqs[index..]),
+                Ok(_) | Err(Pending { .. }) => {
+                    return self.runner().release_later(core, &seqs[index..]);
+                }
             }
         }
     }

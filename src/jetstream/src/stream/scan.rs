@@ -115,7 +115,7 @@ impl MessageScan {
             }
             Scan::Pending(next) => {
                 self.from = next;
-                Err(Pending)
+                Err(Pending::UNSPECIFIED)
             }
         }
     }

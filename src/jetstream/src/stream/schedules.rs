@@ -362,7 +362,7 @@ pub(super) fn fire(core: &mut Core, bus: &mut GatedBus<'_>, target: &mut Appende
                     schedules.cancel(log, &name);
                     continue;
                 }
-                Err(Pending) => {
+                Err(Pending { .. }) => {
                     schedules.retry_at = core.now + RETRY_INTERVAL;
                     break;
                 }

@@ -301,7 +301,7 @@ impl<'a> Runner<'a> {
         let Some(filter) = filter else { return false };
         match self.contents.log.messages.recent_matching(filter) {
             Ok(Some(last)) => self.tasks.condition = Some((filter.into(), last)),
-            Ok(None) | Err(Pending) => {
+            Ok(None) | Err(Pending { .. }) => {
                 let selection = Selection::new(vec![filter.into()], Query::Last);
                 self.start(core, Task::Condition(filter.into(), selection));
             }

@@ -96,7 +96,7 @@ impl Server {
     fn complete_reads(&mut self) {
         let Process { jetstream, bus, .. } = &mut self.process;
         storage::blocking(|| jetstream.streams[0].messages.read_body(1, &mut Vec::new()));
-        jetstream.on_ready(jetstream.streams[0].group, bus);
+        jetstream.streams[0].log.readers.wake_all(&mut jetstream.core);
         while !jetstream.core.ready_readers.is_empty() {
             jetstream.end_turn(bus);
         }

@@ -79,6 +79,19 @@ fn reads_that_waited_for_the_disk_resume_over_several_turns() {
 }
 
 #[test]
+fn a_get_is_not_retried_while_its_read_is_in_flight() {
+    let mut server = Server::cold(&"x".repeat(30_000));
+    let get = server.request("DIRECT.GET.S", &json!({"seq": 1}));
+    let Process { jetstream, bus, .. } = &mut server.process;
+    assert!(!jetstream.streams[0].readers.is_empty());
+    // As if another read of the stream had completed.
+    jetstream.on_ready(jetstream.streams[0].group, bus);
+    assert!(jetstream.core.ready_readers.is_empty());
+    server.settle();
+    assert!(server.response(get).unwrap().as_str().unwrap().contains("Nats-Sequence: 1"));
+}
+
+#[test]
 fn consumer_state_is_written_in_proportion_to_deliveries() {
     const MESSAGES: u64 = 10_000;
     let sim = SimWorld::with(SimOptions::default());

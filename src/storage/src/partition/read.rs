@@ -59,6 +59,15 @@ impl Partition {
         self.state().messages.read_body(seq, out)
     }
 
+    /// Whether the disk read that `pending` waits for is still in flight. If so, the partition
+    /// becomes ready again when it ends, and the retry can wait until then.
+    pub fn is_loading(&self, pending: Pending) -> bool {
+        self.state()
+            .messages
+            .as_durable()
+            .is_some_and(|durable| durable.segments.is_loading(pending))
+    }
+
     /// The first of at most `limit` messages from `from` on whose sequence and subject match.
     pub fn scan(
         &self,

@@ -313,7 +313,7 @@ impl State {
             let seq = match self.messages.next_seq(from) {
                 Ok(Some(seq)) if seq <= last => seq,
                 Ok(_) => break,
-                Err(Pending) => return Applied::Pending,
+                Err(Pending { .. }) => return Applied::Pending,
             };
             if *budget == 0 && from > first {
                 return Applied::More;

@@ -138,7 +138,7 @@ impl State {
                 self.shared.request_compaction(self.id);
                 return false;
             }
-            Some(Err(miss)) => self.request(miss),
+            Some(Err(miss)) => _ = self.request(miss),
             None => {}
         }
         self.compaction.running = Some(running);

@@ -16,6 +16,7 @@ use super::segment::{Part, Phase};
 use super::state::State;
 use crate::error::Result;
 use crate::io::{Queue, Task};
+use crate::types::Pending;
 
 /// What a lookup lacks.
 #[derive(Debug)]
@@ -29,7 +30,10 @@ pub(super) struct Miss {
 /// The loads of a partition.
 #[derive(Default)]
 pub(super) struct Loads {
+    /// Ordered by number.
     in_flight: Vec<Load>,
+    /// The number of misses so far. A load has the number of the miss that started it.
+    misses: u64,
     /// The last sequence of the batch that was used last, and whether its bodies were.
     cursor: (u64, bool),
 }
@@ -59,6 +63,7 @@ enum Response {
 }
 
 struct Load {
+    number: u64,
     key: u64,
     request: Request,
     task: Task<Response>,
@@ -138,20 +143,27 @@ impl State {
     }
 
     /// Starts the load that resolves a miss, unless it is in flight.
-    pub(super) fn request(&mut self, Miss { index, request }: Miss) {
-        let Some(request) = request else { return self.mark_damaged(index) };
+    pub(super) fn request(&mut self, Miss { index, request }: Miss) -> Pending {
+        let Some(request) = request else {
+            self.mark_damaged(index);
+            return Pending::UNSPECIFIED;
+        };
         let key = self.segments[index].key;
-        let in_flight = &self.loads.in_flight;
-        if in_flight.len() >= LOADS_MAX
-            || in_flight.iter().any(|load| load.key == key && load.request.covers(&request))
-        {
-            return;
+        self.loads.misses += 1;
+        let (number, in_flight) = (self.loads.misses, &self.loads.in_flight);
+        let same = in_flight.iter().find(|load| load.key == key && load.request.covers(&request));
+        // Misses beyond the limit are spread over the loads, each of which makes room for one.
+        let other = || in_flight[to_usize(number % LOADS_MAX as u64)].number;
+        let awaited = same.map(|load| load.number);
+        if let load @ Some(_) = awaited.or_else(|| (in_flight.len() >= LOADS_MAX).then(other)) {
+            return Pending { load };
         }
         let task = self.start_load(index, &request);
         self.shared.loading_bytes.update(|bytes| bytes + request.len());
         let lease = self.shared.caches.borrow_mut().lease();
-        self.loads.in_flight.push(Load { key, request, task, _lease: lease });
+        self.loads.in_flight.push(Load { number, key, request, task, _lease: lease });
         self.shared.schedule(self.id);
+        Pending { load: Some(number) }
     }
 
     fn start_load(&mut self, index: usize, request: &Request) -> Task<Response> {
@@ -237,7 +249,9 @@ impl State {
             self.prefetch(index, entries, with_bodies);
             if start + count == directory.len() && index + 1 < self.segments.len() {
                 let misses = [self.directory(index + 1).err(), self.live_set(index + 1).err()];
-                misses.into_iter().flatten().for_each(|miss| self.request(miss));
+                for miss in misses.into_iter().flatten() {
+                    self.request(miss);
+                }
             }
         }
         self.shared.caches.borrow_mut().runs.insert((self.id, directory[at].last), run);
@@ -291,6 +305,11 @@ impl Miss {
 impl Loads {
     pub(super) const fn is_empty(&self) -> bool {
         self.in_flight.is_empty()
+    }
+
+    pub(super) fn is_running(&self, number: u64) -> bool {
+        let found = self.in_flight.binary_search_by_key(&number, |load| load.number);
+        found.is_ok_and(|at| !self.in_flight[at].task.is_done())
     }
 }
 

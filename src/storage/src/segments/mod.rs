@@ -99,6 +99,10 @@ impl Segments {
         self.read(|state| state.read_body(seq, out))
     }
 
+    pub(crate) fn is_loading(&self, pending: Pending) -> bool {
+        pending.load.is_some_and(|number| self.0.borrow().loads.is_running(number))
+    }
+
     pub(crate) fn scan(
         &self,
         mut from: u64,
@@ -257,10 +261,7 @@ impl Segments {
         loop {
             match read(&mut state) {
                 Ok(value) => return Ok(value),
-                Err(miss) if !state.has_completed_loads() => {
-                    state.request(miss);
-                    return Err(Pending);
-                }
+                Err(miss) if !state.has_completed_loads() => return Err(state.request(miss)),
                 Err(_) => state.poll_loads(),
             }
         }

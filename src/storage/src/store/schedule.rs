@@ -346,7 +346,7 @@ impl Durable {
             match log.relocate(*from, relocation.before) {
                 Ok(Some(next)) => *from = next,
                 Ok(None) => drop(relocation.logs.pop_front()),
-                Err(Pending) => relocation.is_blocked = true,
+                Err(Pending { .. }) => relocation.is_blocked = true,
             }
             relocation.last_record = self.wal.next_record() - 1;
         }

@@ -179,7 +179,7 @@ impl DurableIndex {
         if state.coverage == Coverage::Complete && state.sweep.is_none() {
             Ok(state)
         } else {
-            Err(Pending)
+            Err(Pending::UNSPECIFIED)
         }
     }
 

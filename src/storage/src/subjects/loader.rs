@@ -163,12 +163,12 @@ impl Loader {
         address: Address,
         read_ahead: usize,
     ) -> Result<Row, Pending> {
-        let snapshot = self.snapshot.borrow().clone().ok_or(Pending)?;
+        let snapshot = self.snapshot.borrow().clone().ok_or(Pending::UNSPECIFIED)?;
         if is_blocking() {
             self.io.blocking();
             let row = snapshot.read(source.generation, &address).map_err(|error| {
                 self.discard(&error);
-                Pending
+                Pending::UNSPECIFIED
             })?;
             self.cache.borrow_mut().insert(source.version, row.clone());
             return Ok(row);
@@ -181,7 +181,7 @@ impl Loader {
             lock(&self.queue).push_back(Request { snapshot, epoch, source, address, read_ahead });
             self.start_job();
         }
-        Err(Pending)
+        Err(Pending::UNSPECIFIED)
     }
 
     fn start_job(self: &Rc<Self>) {

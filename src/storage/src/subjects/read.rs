@@ -121,7 +121,7 @@ impl<'a> Stack<'a> {
         changes: &[Changes<'_>],
         read: impl FnOnce(&View<'_>) -> T,
     ) -> T {
-        let page = |first| self.loader.page(self.source.ok_or(Pending)?, first);
+        let page = |first| self.loader.page(self.source.ok_or(Pending::UNSPECIFIED)?, first);
         read(&View { base: base.map(Postings::parse).unwrap_or_default(), changes, page: &page })
     }
 }
@@ -136,7 +136,7 @@ impl State {
         let mut scan =
             Scan { stack: self.stack(), layers: Vec::new(), position: from, emptied: None };
         let result = scan.run(self, visit);
-        if let (Err(Pending), Some((start, _))) = (result, scan.emptied) {
+        if let (Err(Pending { .. }), Some((start, _))) = (result, scan.emptied) {
             let mut ranges = self.empty_ranges.borrow_mut();
             ranges.retain(|range| range.start != start);
             ranges.truncate(EMPTY_RANGES_MAX - 1);
@@ -173,7 +173,7 @@ impl State {
             if is_starving { blocking(|| Ok(self.resolve_some())) } else { self.resolve_some() }?;
             if !is_blocking() && self.uncounted() > 0 {
                 self.loader.wake(self.source.partition);
-                return Err(Pending);
+                return Err(Pending::UNSPECIFIED);
             }
         }
     }
@@ -195,9 +195,9 @@ impl State {
             for subject in batch.into_iter().rev() {
                 match self.stack_below(layer).view(&subject, |view| Ok(view.len())) {
                     Ok(below) => self.resolve(layer, &subject, below),
-                    Err(Pending) => {
+                    Err(Pending { .. }) => {
                         self.uncounted_of(layer).push_front(subject);
-                        result = Err(Pending);
+                        result = Err(Pending::UNSPECIFIED);
                     }
                 }
             }
@@ -345,7 +345,7 @@ impl<'a> Scan<'a> {
         self.move_past(subject);
         if count >= EMPTIED_MAX && !is_blocking() {
             state.loader.wake(state.source.partition);
-            return Err(Pending);
+            return Err(Pending::UNSPECIFIED);
         }
         let position = &self.position[..];
         Ok(state

@@ -186,7 +186,7 @@ impl Check<'_> {
                     Scan::Paused(next) => from = next,
                     Scan::Pending(next) => {
                         from = next;
-                        return Err(Pending);
+                        return Err(Pending::UNSPECIFIED);
                     }
                 }
             }

@@ -168,7 +168,7 @@ impl Server {
         for _ in 0..STEPS_MAX / 10 {
             match read() {
                 Ok(value) => return self.check_power().map(|()| value),
-                Err(Pending) => self.wait_ready(id)?,
+                Err(Pending { .. }) => self.wait_ready(id)?,
             }
         }
         panic!("a read never finishes");

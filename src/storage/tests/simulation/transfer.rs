@@ -94,7 +94,7 @@ impl Group {
         while progress != InstallProgress::Complete {
             let chunk = servers[from].read(self.id, || match sending.poll(4096) {
                 SendProgress::Chunk(chunk) | SendProgress::Last(chunk) => Ok(Some(chunk)),
-                SendProgress::Pending => Err(Pending),
+                SendProgress::Pending => Err(Pending::UNSPECIFIED),
                 SendProgress::Aborted => Ok(None),
             })?;
             let Some(chunk) = chunk else {
@@ -105,7 +105,11 @@ impl Group {
             };
             progress = servers[1 - from].read(id, || {
                 let progress = receiving.apply(&chunk, &mut { u64::MAX }).expect("a valid chunk");
-                if progress == InstallProgress::Pending { Err(Pending) } else { Ok(progress) }
+                if progress == InstallProgress::Pending {
+                    Err(Pending::UNSPECIFIED)
+                } else {
+                    Ok(progress)
+                }
             })?;
         }
         count_if(!copy.lost().is_empty(), "snapshot with losses");

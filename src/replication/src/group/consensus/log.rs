@@ -222,7 +222,7 @@ impl raft::Storage for Log {
         match self.read(low, high, bytes_max) {
             Ok(entries) if entries.is_empty() => Err(StorageError::Compacted.into()),
             Ok(entries) => Ok(entries.into_iter().map(to_raft).collect()),
-            Err(Pending) => {
+            Err(Pending { .. }) => {
                 self.is_loading.set(true);
                 Err(StorageError::LogTemporarilyUnavailable.into())
             }

@@ -195,7 +195,7 @@ impl Run {
                 Scan::Paused(seq) => from = seq,
                 Scan::Pending(seq) => {
                     from = seq;
-                    return Err(Pending);
+                    return Err(Pending::UNSPECIFIED);
                 }
             }
         };
@@ -223,7 +223,7 @@ impl Run {
             1 => self.shard.wait(read),
             _ => match read(&self.shard.segments) {
                 Ok(found) => found,
-                Err(Pending) => return,
+                Err(Pending { .. }) => return,
             },
         };
         self.take_losses();

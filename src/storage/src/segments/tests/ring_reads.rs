@@ -48,6 +48,26 @@ fn random_reads_of_small_batches_are_in_flight_together() {
 }
 
 #[test]
+fn a_completed_read_releases_its_readers_and_a_share_of_those_that_found_no_room() {
+    let settings = Settings { has_random_reads: true, ..Settings::default() };
+    let mut shard = cold(settings, 20_000, 128);
+    let read = |seq| shard.segments.read_body(seq, &mut Vec::new()).unwrap_err();
+    // 64 reads start, 64 have to wait, and the last reader shares the first one's batch.
+    let waits: Vec<_> = (1..=128).chain([1]).map(|step| step * 150).map(read).collect();
+    let released = |shard: &Shard| -> Vec<_> {
+        (0..waits.len()).filter(|at| !shard.segments.is_loading(waits[*at])).collect()
+    };
+    shard.submit();
+    assert!(released(&shard).is_empty());
+    shard.complete(0);
+    assert!(matches!(released(&shard)[..], [0, 64..128, 128]));
+    while !shard.ops.is_empty() {
+        shard.complete(0);
+    }
+    assert_eq!(released(&shard).len(), waits.len());
+}
+
+#[test]
 fn large_and_compressed_batches_and_a_slow_disk_need_a_job() {
     let plain = Settings::default();
     assert!(miss(&mut cold(plain, 2000, 128), 1000).is_some());

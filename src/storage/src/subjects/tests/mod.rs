@@ -135,7 +135,7 @@ fn the_lookups_of_a_turn_share_one_job() {
     let index = shard.index(0);
     fill(&index, 20_000);
     shard.checkpoint(&[&index]);
-    (1..500).for_each(|seq| assert_eq!(index.subject(&key(seq * 37)), Err(Pending)));
+    (1..500).for_each(|seq| assert_eq!(index.subject(&key(seq * 37)), Err(Pending::UNSPECIFIED)));
     let mut ops = Vec::new();
     shard.io.take_ops(&mut ops);
     let Ok([(token, ring::Op::File(op))]) = <[_; 1]>::try_from(ops) else { panic!("one job") };

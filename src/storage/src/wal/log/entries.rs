@@ -123,7 +123,7 @@ impl Log {
         max_bytes: u64,
     ) -> Result<(), Pending> {
         if state.read.is_some() && !is_blocking() {
-            return Err(Pending);
+            return Err(Pending::UNSPECIFIED);
         }
         let wal = &self.0.wal.0;
         let mut plan = ReadPlan::default();
@@ -143,12 +143,12 @@ impl Log {
             return Ok(());
         }
         if wal.writer.borrow().has_failed {
-            return Err(Pending);
+            return Err(Pending::UNSPECIFIED);
         }
         let codec = wal.codec.clone();
         let task = wal.io.for_partition(self.0.id).spawn(Queue::Short, move |_| plan.run(&codec));
         state.read = Some(Read { wanted, task });
-        Err(Pending)
+        Err(Pending::UNSPECIFIED)
     }
 
     fn finish_read(&self, state: &mut State) {
