@@ -9,7 +9,8 @@ COPY . .
 # For `ringmesh -v`: --build-arg RINGMESH_COMMIT=$(git rev-parse HEAD)
 ARG RINGMESH_COMMIT
 RUN scripts/build-static /nats-server \
- && scripts/packaging/image-root /nats-server /image
+ && scripts/packaging/image-root /nats-server /image \
+ && scripts/package --licences /image/usr/share/doc/ringmesh/THIRD-PARTY-LICENSES
 
 FROM scratch
 COPY --from=build /image/ /

@@ -20,6 +20,11 @@ fn a_release_has_a_tarball_a_package_a_list_of_dependencies_and_right_checksums(
     let made = succeed(&mut package);
     assert!(made.contains("SHA256SUMS"), "{made}");
     succeed(Command::new("sha256sum").args(["--check", "SHA256SUMS"]).current_dir(dir.path()));
+    let for_image = dir.path().join("image/licences");
+    succeed(Command::new(root().join("scripts/package")).arg("--licences").arg(&for_image));
+    let licences = std::fs::read_to_string(dir.path().join("THIRD-PARTY-LICENSES")).unwrap();
+    assert!(licences.contains("==== tokio "));
+    assert!(std::fs::read_to_string(for_image).unwrap() == licences);
     let tarball = find(dir.path(), ".tar.gz").expect("a tarball");
     let entries = succeed(Command::new("tar").arg("-tf").arg(tarball));
     let generated = [
