@@ -21,11 +21,16 @@ export const LOGARITHMIC = {
   },
 };
 
+const windowOf = (first, last) => [Math.min(first, last - WINDOW_MIN_SECONDS), last];
+
 // The columns of each series by its key. The first column has the times.
 const history = new Map();
 // The options of the charts that the current view has, and the plots that exist, by key.
 const wanted = new Map();
 const plots = new Map();
+
+// A canvas keeps its colours until it is drawn again.
+matchMedia("(prefers-color-scheme: dark)").addEventListener("change", () => plots.forEach((plot) => plot.redraw(false)));
 
 // Adds a sample to a series, at most about once a second.
 export function record(key, values) {
@@ -86,7 +91,7 @@ function create(parent, { labels, format, scale }) {
     width: parent.clientWidth,
     height: HEIGHT,
     cursor: { drag: { x: false }, y: false },
-    scales: { x: { range: (_, min, max) => [Math.min(min, max - WINDOW_MIN_SECONDS), max] }, y: scale.y },
+    scales: { x: { range: (_, min, max) => windowOf(min ?? Infinity, max ?? Date.now() / 1000) }, y: scale.y },
     axes: [
       { ...axis, size: 28, gap: 9, space: 90, grid: { show: false }, values: (_, ticks) => ticks.map(time) },
       { ...axis, size: 56, space: 32, values: (_, ticks) => ticks.map(format), ...scale.axis },
