@@ -16,6 +16,8 @@ use crate::info::{Config, ConsumerInfo, StreamInfo, nanos};
 use crate::message::Message;
 
 pub(crate) const STREAM_NOT_FOUND: u16 = 10059;
+/// A stream has rejected a message, for example because it is at its limit.
+pub(crate) const STORE_FAILED: u16 = 10077;
 const CONSUMER_NOT_FOUND: u16 = 10014;
 const MESSAGE_NOT_FOUND: u16 = 10037;
 /// The errors of a cluster that has no leader at the moment, or is busy.

@@ -119,17 +119,52 @@ pub(crate) async fn read(migration: &Migration, step: &Move) -> Result<Vec<Consu
 }
 
 /// Compares the consumers of a stream's copy with the origin's. Returns the names of the restored
-/// ones that no mirror or source has claimed, and the number that these have created instead.
+/// ones that no mirror or source has claimed, and the consumers that these have created instead.
 pub(crate) fn find_unclaimed<'a>(
     origin: &[ConsumerInfo],
     copy: &'a [ConsumerInfo],
-) -> (Vec<&'a str>, usize) {
+) -> (Vec<&'a str>, Vec<&'a ConsumerInfo>) {
     let sourcing = copy.iter().filter(|info| info.is_sourcing());
     let (restored, created): (Vec<_>, Vec<_>) =
         sourcing.partition(|info| origin.iter().any(|old| old.name == info.name));
     let unclaimed =
         restored.into_iter().filter(|info| info.config.text("deliver_subject") == UNCLAIMED);
-    (unclaimed.map(|info| &*info.name).collect(), created.len())
+    (unclaimed.map(|info| &*info.name).collect(), created)
+}
+
+/// Removes the jobs that a mirror or source has copied through the consumer `replaced` without
+/// acknowledging them, which happens while its stream is full. Its new consumer, one of `created`,
+/// starts after those jobs, so they would stay in the work queue forever.
+pub(crate) async fn remove_copied_jobs(
+    destination: &System,
+    step: &Move,
+    replaced: &str,
+    created: &[&ConsumerInfo],
+) -> Result<()> {
+    let mut infos = step.origin.consumers.iter();
+    let old = infos.find(|info| info.name == replaced).expect("it was restored from the origin");
+    let first = old.config.number("opt_start_seq").max(old.ack_floor.stream_seq + 1);
+    // Jobs from before a start time were never copied, and no sequence separates them here.
+    let is_first_unknown = old.config.has("opt_start_time") && old.ack_floor.stream_seq == 0;
+    let successors = created.iter().map(|new| &new.config).filter(|new| {
+        ["filter_subject", "filter_subjects"].iter().all(|key| new.get(key) == old.config.get(key))
+    });
+    let end = successors.map(|new| new.number("opt_start_seq")).min().unwrap_or(0);
+    let can_remove =
+        step.target.text("retention") == "workqueue" && !step.target.has("deny_delete");
+    if !can_remove || is_first_unknown || end <= first {
+        return Ok(());
+    }
+    let name = step.name();
+    for seq in verify::sequences(destination, name).await?.iter() {
+        if (first..end).contains(&seq)
+            && let Some(job) = destination.message(name, seq).await?
+            && old.config.accepts(&job.subject)
+        {
+            destination.delete_message(name, seq).await?;
+        }
+    }
+    Ok(())
 }
 
 /// The state of a consumer whose backup has only its floor of acknowledgements.
@@ -160,7 +195,9 @@ mod tests {
         };
         let origin = [("replaced", "$JS.S.a"), ("kept", "$JS.S.b")].map(info);
         let copy = [("replaced", UNCLAIMED), ("kept", "$JS.S.c"), ("new", "$JS.S.d")].map(info);
-        assert_eq!(find_unclaimed(&origin, &copy), (vec!["replaced"], 1));
+        let (unclaimed, created) = find_unclaimed(&origin, &copy);
+        assert_eq!(unclaimed, ["replaced"]);
+        assert_eq!(created.iter().map(|info| &info.name).collect::<Vec<_>>(), ["new"]);
     }
 
     #[test]

@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::api::{PATIENCE, POLL_INTERVAL, STREAM_NOT_FOUND, Topology};
+use crate::api::{PATIENCE, POLL_INTERVAL, STORE_FAILED, STREAM_NOT_FOUND, Topology};
 use crate::error::{Error, Kind, Result};
 use crate::info::{Config, ConsumerInfo};
 use crate::plan::{Method, Move};
@@ -144,6 +144,11 @@ async fn cut_over(migration: &Migration, moves: &[Move]) -> Result<()> {
     for step in moves.iter().filter(|step| step.method == Method::Whole && step.level > 0) {
         staging::remove(destination, step.name()).await?;
     }
+    for step in moves.iter().filter(|step| step.method != Method::Done) {
+        for opened in moves.iter().filter(|other| other.method == Method::Done) {
+            verify::upstream(migration, step, opened).await?;
+        }
+    }
     let levels: BTreeSet<usize> = moves.iter().map(|step| step.level).collect();
     let at = |level: usize| stream::iter(moves.iter().filter(move |step| step.level == level));
     let mut ends = Vec::new();
@@ -199,16 +204,20 @@ async fn remove_replaced_consumers(
         return Ok(());
     }
     let all = destination.consumers(name).await?;
-    let (unused, new) = consumers::find_unclaimed(&step.origin.consumers, &all);
+    let (unused, created) = consumers::find_unclaimed(&step.origin.consumers, &all);
     let is_standalone = matches!(destination.topology(), Some(Topology::Standalone));
     for consumer in &unused {
-        if unused.len() == new {
+        if unused.len() == created.len() {
+            consumers::remove_copied_jobs(destination, step, consumer, &created).await?;
             if destination.is_nats_server() && !is_standalone {
                 sleep_until(copied_at + RESTORE_CHECK).await;
             }
             destination.delete_consumer(name, consumer).await?;
         } else {
-            let text = format!("{consumer} keeps messages for a stream that has not connected yet");
+            let text = format!(
+                "{consumer} keeps messages, but no mirror or source uses it yet. Delete it if that \
+                 is still so when all streams have moved"
+            );
             migration.report.note(name, text);
         }
     }
@@ -258,7 +267,11 @@ async fn await_links(migration: &Migration, step: &Move) -> Result<()> {
     let (name, origin) = (step.name(), &step.origin.info);
     let is_left_behind =
         |upstream: Config| upstream.has("external") || !migration.options.selects(upstream.name());
-    let is_broken = |link: &Config| link.has("error") || link.get("active").as_i64() == Some(-1);
+    let is_broken = |link: &Config| {
+        // A full stream has resumed its sources too. They wait for room, as they did at the origin.
+        let is_full = link.get("error")["err_code"] == STORE_FAILED;
+        !is_full && (link.has("error") || link.get("active").as_i64() == Some(-1))
+    };
     if step.target.upstreams().any(is_left_behind) || origin.links().any(is_broken) {
         return Ok(());
     }

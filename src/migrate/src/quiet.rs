@@ -64,11 +64,14 @@ fn is_same(old: &Stream, new: &Stream) -> bool {
     let consumers = |stream: &Stream| {
         let lasting = stream.consumers.iter().filter(|consumer| !consumer.is_transient());
         let states = lasting.map(|consumer| {
-            // A source acknowledges what it has copied at its next heartbeat.
-            let acks = (!has_expired && !consumer.config.is_flow_controlled())
-                .then_some((consumer.ack_floor.consumer_seq, consumer.num_ack_pending));
-            let config = consumer.config.clone().without_server_metadata();
-            (consumer.name.clone(), config, consumer.delivered.consumer_seq, acks)
+            // The consumer of a mirror or source never stands still while that stream is full: each
+            // attempt to resume configures it again. Its progress shows in that stream's position.
+            let config = (!consumer.is_sourcing())
+                .then(|| consumer.config.clone().without_server_metadata());
+            let acks = (consumer.ack_floor.consumer_seq, consumer.num_ack_pending);
+            let progress = (!consumer.config.is_flow_controlled())
+                .then_some((consumer.delivered.consumer_seq, (!has_expired).then_some(acks)));
+            (consumer.name.clone(), config, progress)
         });
         states.collect::<Vec<_>>()
     };

@@ -305,6 +305,38 @@ async fn compare_consumers(migration: &Migration, step: &Move, read: &[Consumer]
     Ok(())
 }
 
+/// Fails if `opened`, the copy of a work queue or interest stream that an earlier run has opened,
+/// lacks a message that `step` has yet to take from it. An earlier copy of `step` may have taken
+/// that message, and was then deleted.
+pub(crate) async fn upstream(migration: &Migration, step: &Move, opened: &Move) -> Result<()> {
+    let (name, info) = (opened.name(), &step.origin.info);
+    let links = info.links().filter(|link| link.name() == name && !link.has("external"));
+    let position = |link: &Config| match info.mirror {
+        Some(_) => info.state.last_seq,
+        None => link.number("seq"),
+    };
+    let position = links.map(position).min().filter(|_| !opened.target.has_limits_retention());
+    let Some(position) = position else { return Ok(()) };
+    let mut missing =
+        sequences(&migration.origin, name).await? - sequences(&migration.destination, name).await?;
+    missing.remove_range(..=position);
+    for seq in missing {
+        let Some(message) = migration.origin.message(name, seq).await? else { continue };
+        let mut readers = opened.origin.consumers.iter().map(|consumer| &consumer.config);
+        if !may_expire(&message, &opened.target)
+            && readers.any(|reader| reader.is_flow_controlled() && reader.accepts(&message.subject))
+        {
+            return Err(Error::failed(format!(
+                "{name} has moved already, and no longer has message {seq}, which {} needs. Unless \
+                 an application has used {name} already, delete it at the destination and run this \
+                 again",
+                step.name()
+            )));
+        }
+    }
+    Ok(())
+}
+
 /// Whether a stream without the [mark](staging::MARK) looks like a finished copy that has not been
 /// used since. The cutover then checks its [`state`] like that of any other copy.
 pub(crate) async fn is_finished(

@@ -368,6 +368,35 @@ class Migrate(unittest.IsolatedAsyncioTestCase):
         await asyncio.sleep(6)
         await has_one_consumer(new)
 
+    async def test_jobs_that_wait_for_a_full_stream(self):
+        async def attempt(name, old, new):
+            full = f"{name}_FULL"
+            config = {"num_replicas": SERVERS, "retention": "workqueue"}
+            await eventually(lambda: asyncio.wait_for(create(old.client, name, **config), 5))
+            await create(old.client, full, sources=[{"name": name}], max_msgs=4, discard="new", **config)
+            for _ in range(10):
+                await self.publish(old.client, f"{name}.a")
+            await await_count(old.client, full, 4)
+
+            async def move_and_make_room():
+                await self.tool(line, old, new)
+                config = (await ask(new.client, f"STREAM.INFO.{full}"))["config"]
+                await ask(new.client, f"STREAM.UPDATE.{full}", {**config, "max_msgs": -1})
+                await await_count(new.client, full, 10)
+                await await_count(new.client, name, 0)
+
+            line = f"{CUTOVER} --stream {name} --stream {full}"
+            await move_and_make_room()
+            # Six jobs go with this copy, and the next would start without them.
+            await call(new.client, f"STREAM.DELETE.{full}")
+            self.assertIn("no longer has message 5", await self.tool(line, old, new, expect=1))
+            await call(new.client, f"STREAM.DELETE.{name}")
+            await move_and_make_room()
+
+        peer = await self.serve(PEER, "old")
+        broker = await self.serve(COMMAND, "new")
+        await asyncio.gather(attempt("THERE", peer, broker), attempt("BACK", broker, peer))
+
     async def test_unusual_streams_and_consumers(self):
         old = await self.serve(PEER, "old")
         new = await self.serve(COMMAND, "new")
