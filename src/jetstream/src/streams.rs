@@ -639,7 +639,7 @@ impl Streams {
                     let stream = self.streams.get_mut(stream_slot as usize);
                     if let Some(consumer) = stream.and_then(|stream| stream.consumers.get_mut(slot))
                     {
-                        consumer.parked.replace(wait, false);
+                        consumer.parked.set(wait, false);
                         consumer.wake(&mut self.core, stream_slot);
                     }
                 }

@@ -98,6 +98,13 @@ pub(crate) async fn read(migration: &Migration, step: &Move) -> Result<Vec<Consu
         if info.is_sourcing() {
             consumer.config.set("deliver_subject", UNCLAIMED);
         }
+        // A mirror or source skips what its consumer reports as delivered, and nats-server answers
+        // its first request with the restored state. A full stream has not stored all of that.
+        if info.config.is_flow_controlled() {
+            let ack_floor = consumer.state.ack_floor;
+            let delivered = ack_floor.clone();
+            consumer.state = Progress { delivered, ack_floor, ..Progress::default() };
+        }
         // Such a backup has gone back to the floor of acknowledgements.
         let is_summary = consumer.state.pending.is_empty() && info.num_ack_pending > 0;
         if is_summary && info.config.takes_acks() && !info.is_transient() {
@@ -134,32 +141,38 @@ pub(crate) fn find_unclaimed<'a>(
 
 /// Removes the jobs that a mirror or source has copied through the consumer `replaced` without
 /// acknowledging them, which happens while its stream is full. Its new consumer, one of `created`,
-/// starts after those jobs, so they would stay in the work queue forever.
+/// starts after those jobs, so they would stay in the work queue forever. A job that another
+/// consumer accepts is left to that one.
 pub(crate) async fn remove_copied_jobs(
-    destination: &System,
+    migration: &Migration,
     step: &Move,
     replaced: &str,
     created: &[&ConsumerInfo],
 ) -> Result<()> {
-    let mut infos = step.origin.consumers.iter();
-    let old = infos.find(|info| info.name == replaced).expect("it was restored from the origin");
+    let (destination, name) = (&migration.destination, step.name());
+    let (old, others): (Vec<_>, Vec<_>) =
+        step.origin.consumers.iter().partition(|info| info.name == replaced);
+    let old = old.first().expect("it was restored from the origin");
     let first = old.config.number("opt_start_seq").max(old.ack_floor.stream_seq + 1);
-    // Jobs from before a start time were never copied, and no sequence separates them here.
-    let is_first_unknown = old.config.has("opt_start_time") && old.ack_floor.stream_seq == 0;
     let successors = created.iter().map(|new| &new.config).filter(|new| {
         ["filter_subject", "filter_subjects"].iter().all(|key| new.get(key) == old.config.get(key))
     });
     let end = successors.map(|new| new.number("opt_start_seq")).min().unwrap_or(0);
-    let can_remove =
-        step.target.text("retention") == "workqueue" && !step.target.has("deny_delete");
-    if !can_remove || is_first_unknown || end <= first {
+    if step.target.text("retention") != "workqueue" || end <= first {
         return Ok(());
     }
-    let name = step.name();
-    for seq in verify::sequences(destination, name).await?.iter() {
+    // Jobs from before a start time were never copied, and no sequence separates them here.
+    let is_first_unknown = old.config.has("opt_start_time") && old.ack_floor.stream_seq == 0;
+    if is_first_unknown || step.target.has("deny_delete") {
+        let text = format!("may keep jobs before sequence {end} that another stream has copied");
+        migration.report.note(name, text);
+        return Ok(());
+    }
+    for seq in verify::sequences(destination, name).await? {
         if (first..end).contains(&seq)
             && let Some(job) = destination.message(name, seq).await?
             && old.config.accepts(&job.subject)
+            && !others.iter().any(|other| other.config.accepts(&job.subject))
         {
             destination.delete_message(name, seq).await?;
         }

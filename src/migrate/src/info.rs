@@ -109,9 +109,11 @@ impl Config {
         matches!(self.text("ack_policy"), "explicit" | "all")
     }
 
-    /// Whether a consumer's filters accept a subject.
+    /// Whether the filters of a consumer, a mirror or a source accept a subject.
     pub(crate) fn accepts(&self, subject: &str) -> bool {
         let several = self.get("filter_subjects").as_array().into_iter().flatten();
+        let transforms = self.get("subject_transforms").as_array().into_iter().flatten();
+        let several = several.chain(transforms.map(|transform| &transform["src"]));
         let filters = several.chain([self.get("filter_subject")]).filter_map(Value::as_str);
         let mut filters = filters.filter(|filter| !filter.is_empty()).peekable();
         filters.peek().is_none()
@@ -248,6 +250,12 @@ impl ConsumerInfo {
         self.cluster.as_ref().is_some_and(|cluster| {
             !cluster.leader.is_empty() && cluster.replicas.iter().all(|replica| replica.current)
         })
+    }
+
+    /// Whether it has at least `count` replicas, which are all current.
+    pub(crate) fn has_replicas(&self, count: u64) -> bool {
+        let followers = self.cluster.as_ref().map_or(0, |cluster| cluster.replicas.len());
+        count <= 1 || (self.is_replicated() && followers as u64 + 1 >= count)
     }
 
     /// Whether a mirror or source has created the consumer, to hold messages until it has them.

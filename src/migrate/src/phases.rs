@@ -208,7 +208,7 @@ async fn remove_replaced_consumers(
     let is_standalone = matches!(destination.topology(), Some(Topology::Standalone));
     for consumer in &unused {
         if unused.len() == created.len() {
-            consumers::remove_copied_jobs(destination, step, consumer, &created).await?;
+            consumers::remove_copied_jobs(migration, step, consumer, &created).await?;
             if destination.is_nats_server() && !is_standalone {
                 sleep_until(copied_at + RESTORE_CHECK).await;
             }

@@ -30,6 +30,8 @@ pub(crate) struct Move {
     pub(crate) method: Method,
     /// Higher than the levels of the streams that this one mirrors or sources.
     pub(crate) level: usize,
+    /// Whether another stream that moves is a mirror of this one, or has it as a source.
+    pub(crate) is_upstream: bool,
 }
 
 impl Move {
@@ -109,6 +111,8 @@ impl Migration {
         }
         let existing = self.destination.streams(|name| names.contains(name)).await?;
         let levels = levels(&streams);
+        let upstreams = streams.iter().flat_map(|stream| stream.info.config.upstreams());
+        let upstreams: BTreeSet<_> = upstreams.map(|link| link.name().to_owned()).collect();
         let mut budget = self.options.small_streams.saturating_mul(1 << 20);
         let (mut moves, mut conflicts) = (Vec::new(), Vec::new());
         streams.sort_by_key(|stream| stream.info.state.bytes);
@@ -133,7 +137,8 @@ impl Migration {
                 }
                 _ => Method::Live,
             };
-            moves.push(Move { level: levels[info.name()], origin, target, method });
+            let (level, is_upstream) = (levels[info.name()], upstreams.contains(info.name()));
+            moves.push(Move { origin, target, method, level, is_upstream });
         }
         if !conflicts.is_empty() {
             return Err(Error::failed(format!(

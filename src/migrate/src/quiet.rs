@@ -39,7 +39,7 @@ pub(crate) async fn compare(
     for new in after {
         let old = before.iter().find(|old| old.info.name() == new.info.name());
         if !(match old {
-            Some(old) => is_same(old, new) && !has_publishes(migration, old, new).await?,
+            Some(old) => is_same(old, new, after) && !has_publishes(migration, old, new).await?,
             None => false,
         }) {
             changed.push(new.info.name());
@@ -57,21 +57,26 @@ pub(crate) async fn compare(
     Err(Error::new(Kind::OriginChanged, text))
 }
 
-fn is_same(old: &Stream, new: &Stream) -> bool {
+fn is_same(old: &Stream, new: &Stream, all: &[Stream]) -> bool {
     let count_differs = old.info.state.messages != new.info.state.messages;
     // Expiry also ends pending deliveries, and moves the floor of acknowledgements.
     let has_expired = count_differs && new.info.config.expires_messages();
+    // The consumer of a mirror or source never stands still while that stream is full, because each
+    // attempt to resume resets it. If that stream moves too, its position shows any progress.
+    let links = all.iter().flat_map(|stream| stream.info.links());
+    let links = links.filter(|link| link.name() == new.info.name() && !link.has("external"));
+    let copiers = new.consumers.iter().filter(|consumer| consumer.config.is_flow_controlled());
+    let has_all_positions = copiers.count() <= links.count();
     let consumers = |stream: &Stream| {
         let lasting = stream.consumers.iter().filter(|consumer| !consumer.is_transient());
         let states = lasting.map(|consumer| {
-            // The consumer of a mirror or source never stands still while that stream is full: each
-            // attempt to resume configures it again. Its progress shows in that stream's position.
-            let config = (!consumer.is_sourcing())
-                .then(|| consumer.config.clone().without_server_metadata());
-            let acks = (consumer.ack_floor.consumer_seq, consumer.num_ack_pending);
-            let progress = (!consumer.config.is_flow_controlled())
-                .then_some((consumer.delivered.consumer_seq, (!has_expired).then_some(acks)));
-            (consumer.name.clone(), config, progress)
+            let is_copier = consumer.config.is_flow_controlled();
+            // A source acknowledges what it has copied at its next heartbeat.
+            let acks = (!has_expired && !is_copier)
+                .then_some((consumer.ack_floor.consumer_seq, consumer.num_ack_pending));
+            let config = consumer.config.clone().without_server_metadata();
+            let state = (config, consumer.delivered.consumer_seq, acks);
+            (consumer.name.clone(), (!is_copier || !has_all_positions).then_some(state))
         });
         states.collect::<Vec<_>>()
     };

@@ -322,9 +322,9 @@ pub(crate) async fn upstream(migration: &Migration, step: &Move, opened: &Move) 
     missing.remove_range(..=position);
     for seq in missing {
         let Some(message) = migration.origin.message(name, seq).await? else { continue };
-        let mut readers = opened.origin.consumers.iter().map(|consumer| &consumer.config);
+        let mut upstreams = step.target.upstreams();
         if !may_expire(&message, &opened.target)
-            && readers.any(|reader| reader.is_flow_controlled() && reader.accepts(&message.subject))
+            && upstreams.any(|link| link.name() == name && link.accepts(&message.subject))
         {
             return Err(Error::failed(format!(
                 "{name} has moved already, and no longer has message {seq}, which {} needs. Unless \

@@ -85,7 +85,11 @@ impl Directory {
             directory.reshard(&fs, shards)?;
             directory.remove_other_generations(&fs)?;
         }
-        Ok(directory)
+        match directory.add_labels(&fs) {
+            Err(error) if !error.is_disk_full() => Err(error),
+            // The next start adds what a full disk has refused.
+            Ok(()) | Err(_) => Ok(directory),
+        }
     }
 
     fn new(disk: Arc<dyn Disk>, options: Options, layout: Option<Layout>) -> Self {
@@ -284,8 +288,7 @@ impl Directory {
         let path = self.options.directory.join(self.layout.file_name());
         // The server's own file has a header. Even if that is corrupt, the name is authentic.
         if fs.read(&path)?.len() >= FILE_HEADER {
-            let wrong = self.find_wrong_label(fs, self.layout)?;
-            return wrong.map_or(Ok(()), |reason| Err(Error::corruption(&path, 0, reason)));
+            return find_misplaced_shard(fs, &self.options.directory)?.map_or(Ok(()), Err);
         }
         if let Some(contradiction) = self.find_contradiction(fs, self.layout)? {
             return Err(Error::corruption(&path, 0, contradiction));
@@ -304,7 +307,7 @@ impl Directory {
         if Layout::infer(&fs.list_directories(&root.join(SHARDS))?) != Some(layout) {
             return Ok(Some(format!("{MISMATCH}, which must all be of one generation")));
         }
-        if let Some(reason) = self.find_wrong_label(fs, layout)? {
+        if let Some(reason) = find_wrong_label(fs, root, layout)? {
             return Ok(Some(reason));
         }
         let mut unowned = segments::list(fs, root)?;
@@ -338,31 +341,24 @@ impl Directory {
         }))
     }
 
-    /// Describes the first shard directory whose [`Label`] contradicts its place in `layout`. A
-    /// missing label proves nothing.
-    fn find_wrong_label(&self, fs: &Fs, layout: Layout) -> Result<Option<String>> {
-        for shard in 0..layout.shards {
-            let name = layout.name_of(shard);
-            let files = fs.list(&self.options.directory.join(SHARDS).join(&name))?;
-            let mut labels = files.iter().filter_map(|file| Label::parse(file));
-            let expected = Label { shard, shards: layout.shards };
-            if let Some(Label { shard, shards }) = labels.find(|label| *label != expected) {
-                return Ok(Some(format!(
-                    "shards/{name} is shard {shard} of {shards}, so a directory in shards/ is lost \
-                     or something was renamed; restore it"
-                )));
-            }
-        }
-        Ok(None)
+    fn write_layout(&self, fs: &Fs) -> Result<()> {
+        self.add_labels(fs)?;
+        let header = FileKind::Layout.header(self.layout.generation);
+        fs.replace(&self.options.directory.join(self.layout.file_name()), header.to_vec())
     }
 
-    fn write_layout(&self, fs: &Fs) -> Result<()> {
+    /// Gives each shard directory its [`Label`], unless it has it or is lost.
+    fn add_labels(&self, fs: &Fs) -> Result<()> {
         let header = FileKind::Layout.header(self.layout.generation);
         for shard in 0..self.layout.shards {
-            let label = Label { shard, shards: self.layout.shards };
-            fs.replace(&self.shard_directory(shard).join(label.file_name()), header.to_vec())?;
+            let label = Label { shard, shards: self.layout.shards }.file_name();
+            let path = self.shard_directory(shard);
+            let files = fs.list(&path)?;
+            if !files.is_empty() && !files.contains(&label) {
+                fs.replace(&path.join(label), header.to_vec())?;
+            }
         }
-        fs.replace(&self.options.directory.join(self.layout.file_name()), header.to_vec())
+        Ok(())
     }
 }
 
@@ -406,6 +402,31 @@ impl Layout {
     fn name_of(self, shard: usize) -> String {
         format!("{}-{shard}", self.generation)
     }
+}
+
+/// Describes the first shard directory whose [`Label`] contradicts its place in `layout`. A missing
+/// label proves nothing, because older versions wrote none.
+fn find_wrong_label(fs: &Fs, root: &Path, layout: Layout) -> Result<Option<String>> {
+    for shard in 0..layout.shards {
+        let name = layout.name_of(shard);
+        let files = fs.list(&root.join(SHARDS).join(&name))?;
+        let mut labels = files.iter().filter_map(|file| Label::parse(file));
+        let expected = Label { shard, shards: layout.shards };
+        if let Some(Label { shard, shards }) = labels.find(|label| *label != expected) {
+            return Ok(Some(format!(
+                "shards/{name} is shard {shard} of {shards}, so a directory in shards/ is lost or \
+                 something was renamed; restore it"
+            )));
+        }
+    }
+    Ok(None)
+}
+
+/// The error for a [`Label`] that contradicts the store's layout file, if there is one.
+pub(crate) fn find_misplaced_shard(fs: &Fs, root: &Path) -> Result<Option<Error>> {
+    let Some(layout) = read_layout(fs, root)? else { return Ok(None) };
+    let reason = find_wrong_label(fs, root, layout)?;
+    Ok(reason.map(|reason| Error::corruption(&root.join(layout.file_name()), 0, reason)))
 }
 
 /// A file that every store has, and that is never replaced.

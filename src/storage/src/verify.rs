@@ -45,6 +45,7 @@ pub fn verify(
     let codec = Codec::new(options.encryption.as_ref());
     let verifier = Verifier::new(fs.clone(), codec.clone(), options);
     let mut result = Verification::default();
+    result.errors.extend(directory::find_misplaced_shard(&fs, &options.directory)?);
     let mut states = Vec::new();
     for path in directory::shard_directories(&fs, &options.directory)? {
         for log in result.verify_shard(&fs, &codec, options, &path)? {

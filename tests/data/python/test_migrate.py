@@ -117,12 +117,13 @@ class Migrate(unittest.IsolatedAsyncioTestCase):
         self.finished = {name: [] for name in WORKERS}
         self.held = {name: set() for name in WORKERS}
 
-    async def serve(self, command, name):
+    async def serve(self, command, name, account=None):
         holders = [self.enterContext(reserve_port()) for _ in range(SERVERS)]
         urls = [f"nats://127.0.0.1:{holder.getsockname()[1]}" for holder in holders]
-        # The accounts differ in name, and so do the consumers that sources create.
+        # By default the accounts differ in name, and so do the consumers that sources create.
+        account = account or name
         config = self.home / f"{name}.conf"
-        config.write_text(f"accounts {{ {name} {{ jetstream: on, users: [{{user: {name}, pass: secret}}] }} }}")
+        config.write_text(f"accounts {{ {account} {{ jetstream: on, users: [{{user: {name}, pass: secret}}] }} }}")
         for number, url in enumerate(urls):
             flags = ["-js", "-sd", str(self.home / f"{name}{number}"), "-n", f"{name}{number}"]
             flags += ["-c", str(config)]
@@ -368,7 +369,76 @@ class Migrate(unittest.IsolatedAsyncioTestCase):
         await asyncio.sleep(6)
         await has_one_consumer(new)
 
+    @unittest.skipUnless(SERVERS > 1, "only a cluster has leader changes")
+    async def test_a_source_repeats_nothing_after_a_leader_change(self):
+        old = await self.serve(COMMAND, "new")
+        new = await self.serve(PEER, "old")
+        upstreams = {"LIVE": {}, "WHOLE": {"first_seq": 1}}
+        workers = {"inherits": {}, "explicit": {"num_replicas": SERVERS}}
+        sources = [{"name": name} for name in upstreams]
+        for name, config in [*upstreams.items(), ("ALL", {"sources": sources})]:
+            await eventually(lambda n=name, c=config: asyncio.wait_for(create(old.client, n, num_replicas=SERVERS, **c), 5))
+        for name, (worker, config) in itertools.product(upstreams, workers.items()):
+            config = {"durable_name": worker, "ack_policy": "explicit", "ack_wait": HOUR, **config}
+            await ask(old.client, f"CONSUMER.CREATE.{name}.{worker}", {"stream_name": name, "config": config})
+            await self.publish(old.client, f"{name}.a")
+            self.assertEqual(len(await fetch(old.client, name, worker, 1)), 1)
+        await await_count(old.client, "ALL", 4)
+        await self.tool(COPY, old, new)
+        await self.tool(CUTOVER, old, new)
+
+        async def publish_to_all(count):
+            for name in upstreams:
+                # A new leader has no responders until its subscription has reached this server.
+                await eventually(lambda n=name: self.publish(new.client, f"{n}.a"))
+            await await_count(new.client, "ALL", count)
+
+        async def change_leader(kind, name):
+            """Returns the info of the old leader and that of the new one."""
+            before = await ask(new.client, f"{kind}.INFO.{name}")
+            await ask(new.client, f"{kind}.LEADER.STEPDOWN.{name}")
+
+            async def from_another_leader():
+                after = await call(new.client, f"{kind}.INFO.{name}")
+                self.assertNotIn(after["cluster"].get("leader"), [None, before["cluster"]["leader"]])
+                return after
+
+            return before, await eventually(lambda: asyncio.wait_for(from_another_leader(), 3))
+
+        await publish_to_all(6)
+        for name in upstreams:
+            before, after = await change_leader("STREAM", name)
+            self.assertEqual(after["created"], before["created"])
+        await change_leader("STREAM", "ALL")
+        await publish_to_all(8)
+        for name, worker in itertools.product(upstreams, workers):
+            _, info = await change_leader("CONSUMER", f"{name}.{worker}")
+            self.assertEqual((info["num_ack_pending"], info["num_pending"]), (1, 3), info)
+            self.assertEqual(len(info["cluster"]["replicas"]), SERVERS - 1, info)
+
     async def test_jobs_that_wait_for_a_full_stream(self):
+        await self.move_a_full_stream(account=None)
+
+    async def test_jobs_that_wait_for_a_full_stream_which_keeps_its_consumer(self):
+        await self.move_a_full_stream(account="same")
+
+    async def test_a_copied_job_stays_for_another_full_stream(self):
+        old = await self.serve(PEER, "old")
+        new = await self.serve(COMMAND, "new")
+        config = {"num_replicas": SERVERS, "discard": "new"}
+        await eventually(lambda: asyncio.wait_for(create(old.client, "JOBS", retention="workqueue", **config), 5))
+        for _ in range(10):
+            await self.publish(old.client, "JOBS.a")
+        await create(old.client, "SLOW", sources=[{"name": "JOBS"}], max_msgs=2, **config)
+        await create(old.client, "FAST", sources=[{"name": "JOBS", "filter_subject": "JOBS.a"}], max_msgs=6, **config)
+        await await_count(old.client, "SLOW", 2)
+        await await_count(old.client, "FAST", 6)
+        await self.tool(CUTOVER, old, new)
+        slow = (await ask(new.client, "STREAM.INFO.SLOW"))["config"]
+        await ask(new.client, "STREAM.UPDATE.SLOW", {**slow, "max_msgs": -1})
+        await await_count(new.client, "SLOW", 10)
+
+    async def move_a_full_stream(self, account):
         async def attempt(name, old, new):
             full = f"{name}_FULL"
             config = {"num_replicas": SERVERS, "retention": "workqueue"}
@@ -393,8 +463,8 @@ class Migrate(unittest.IsolatedAsyncioTestCase):
             await call(new.client, f"STREAM.DELETE.{name}")
             await move_and_make_room()
 
-        peer = await self.serve(PEER, "old")
-        broker = await self.serve(COMMAND, "new")
+        peer = await self.serve(PEER, "old", account)
+        broker = await self.serve(COMMAND, "new", account)
         await asyncio.gather(attempt("THERE", peer, broker), attempt("BACK", broker, peer))
 
     async def test_unusual_streams_and_consumers(self):

@@ -276,7 +276,7 @@ impl Consumer {
 
     /// Parks the consumer once, although it may run again before it is woken.
     pub(super) fn park(&mut self, core: &mut Core, log: &mut MessageLog, wait: Wait) -> Flow {
-        if !self.parked.replace(wait, true) {
+        if !self.parked.set(wait, true) {
             log.park(core, wait, Reader::Consumer(log.slot, self.slot, wait));
         }
         Flow::Stop

@@ -54,7 +54,7 @@ pub(crate) struct Parked {
 
 impl Parked {
     /// Sets whether the consumer is parked for this kind of wait, and returns whether it was.
-    pub(crate) const fn replace(&mut self, wait: Wait, is_parked: bool) -> bool {
+    pub(crate) const fn set(&mut self, wait: Wait, is_parked: bool) -> bool {
         let flag = match wait {
             Wait::Disk(_) => &mut self.for_disk,
             Wait::Commit => &mut self.for_commit,
@@ -90,7 +90,8 @@ impl Readers {
         self.awaited.remove(&seq)
     }
 
-    /// Schedules the readers that wait for a commit. They may have to wait again.
+    /// Schedules the readers that wait for [`Wait::Commit`], also if the commit has failed. They may
+    /// have to wait again.
     pub(crate) fn on_commit(&mut self, core: &mut Core) {
         core.ready_readers.extend(std::mem::take(&mut self.for_commit));
     }

@@ -207,6 +207,9 @@ fn a_shard_directory_with_another_shards_label_removes_nothing() {
     fs(&server).replace("/store/shards/1-2/shard-1-of-3".as_ref(), Vec::new()).unwrap();
     let error = server.open(3).unwrap_err().to_string();
     assert!(error.contains("shards/1-2 is shard 1 of 3"), "{error}");
+    let disk = std::sync::Arc::new(server.disk.clone());
+    let verified = crate::verify(disk, &server.options, &mut |_, _| {}).unwrap();
+    assert_eq!(verified.errors.first().map(ToString::to_string), Some(error));
     assert_eq!(server.files(".seg"), segments);
 }
 
@@ -221,6 +224,7 @@ fn a_store_without_labels_opens_despite_what_a_crash_has_left() {
     server.open(3).unwrap();
     server.apply_all();
     assert_eq!([A, B].map(|id| server.partition(id).totals().messages), [5, 5]);
+    assert_eq!(server.files("-of-").len(), 3);
 }
 
 fn remove_labels(server: &Server) {
