@@ -20,6 +20,7 @@
 //! | `message`, `archive`, `transfer` | messages, the backup format, snapshots and restores |
 //! | `plan` | which streams move, how, in what order, and what is lost |
 //! | `staging` | the configuration and the mark of an unfinished copy |
+//! | `scale_up` | adds replicas after a restore, where nats-server needs that |
 //! | `whole`, `live` | the two kinds of copy |
 //! | `consumers`, `replay` | reading consumer state; establishing it without a restore |
 //! | `pending` | the pending deliveries of a nats-server cluster, which does not report them |
@@ -45,6 +46,7 @@ mod plan;
 mod quiet;
 mod replay;
 mod report;
+mod scale_up;
 mod sources;
 mod staging;
 mod transfer;

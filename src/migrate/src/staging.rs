@@ -4,7 +4,6 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use crate::api::{PATIENCE, POLL_INTERVAL, System};
-use crate::consumers::Consumer;
 use crate::error::{Error, Result};
 use crate::info::{Config, StreamInfo};
 use crate::transfer::Restore;
@@ -70,53 +69,6 @@ pub(crate) async fn replace<'a>(destination: &'a System, config: &Config) -> Res
             _ = destination.call_once::<Value>(&call, &json!(config), PATIENCE / 30).await;
         }
         sleep(3 * POLL_INTERVAL).await;
-    }
-}
-
-/// Raises the replica counts of a copy and its consumers, which were restored with one replica.
-pub(crate) async fn add_replicas(
-    destination: &System,
-    config: &Config,
-    consumers: &[Consumer],
-) -> Result<()> {
-    let name = config.name();
-    let consumers = consumers.iter().map(|consumer| &consumer.config);
-    let durables: Vec<_> = consumers.clone().filter(|config| config.has("durable_name")).collect();
-    // The cluster registers restored consumers after it has responded, and the update changes only
-    // those that it knows.
-    await_consumers(destination, name, &durables, |_| 1).await?;
-    destination.update_stream(config).await?;
-    await_replicas(destination, name).await?;
-    for consumer in consumers.filter(|config| config.number("num_replicas") > 1) {
-        destination.put_consumer(name, consumer).await?;
-    }
-    let replicas = |consumer: &Config| match consumer.number("num_replicas") {
-        0 => config.number("num_replicas"),
-        own => own,
-    };
-    await_consumers(destination, name, &durables, replicas).await
-}
-
-/// Waits until each of `wanted` exists, and has as many current replicas as `replicas` says.
-async fn await_consumers(
-    destination: &System,
-    stream: &str,
-    wanted: &[&Config],
-    replicas: impl Fn(&Config) -> u64,
-) -> Result<()> {
-    let deadline = Instant::now() + PATIENCE;
-    loop {
-        let found = destination.consumers(stream).await?;
-        let is_ready = |wanted: &Config| {
-            let info = found.iter().find(|info| info.name == wanted.name());
-            info.is_some_and(|info| info.has_replicas(replicas(wanted)))
-        };
-        let Some(late) = wanted.iter().find(|wanted| !is_ready(wanted)) else { return Ok(()) };
-        if Instant::now() >= deadline {
-            let text = format!("the consumer {} lacks a replica", late.name());
-            return Err(Error::unavailable(text));
-        }
-        sleep(POLL_INTERVAL).await;
     }
 }
 

@@ -5,6 +5,7 @@ use crate::error::Result;
 use crate::info::{Config, State};
 use crate::message::Message;
 use crate::plan::Move;
+use crate::scale_up::ScaleUp;
 use crate::sources::Trail;
 use crate::transfer::Snapshot;
 use crate::verify::{self, Copied, Manifest};
@@ -85,20 +86,10 @@ pub(crate) async fn transfer(
 ) -> Result<u64> {
     let (destination, name) = (&migration.destination, step.name());
     migration.report.expect(step.origin.info.state.bytes);
-    // nats-server gives the replica that receives a restore another creation time than the others,
-    // unless it is the only one. After a leader change, a source would take the stream for a new one
-    // and copy all its messages again.
-    let adds_replicas =
-        step.is_upstream && destination.is_nats_server() && config.number("num_replicas") > 1;
-    let initial = |config: &Config| {
-        let mut config = config.clone();
-        if adds_replicas && config.number("num_replicas") > 1 {
-            config.set("num_replicas", 1);
-        }
-        config
-    };
+    let scale_up = ScaleUp::new(destination, step, config);
+    let initial = scale_up.as_ref().map_or_else(|| config.clone(), ScaleUp::initial_config);
     // Starting a restore can take longer than a snapshot waits.
-    let mut restore = staging::replace(destination, &initial(config)).await?;
+    let mut restore = staging::replace(destination, &initial).await?;
     let mut snapshot = Snapshot::open(&migration.origin, name, false).await?;
     let mut state: State = snapshot.state.clone();
     if let (Some(first), Some(last)) = (bookmarks.first(), bookmarks.last()) {
@@ -106,11 +97,10 @@ pub(crate) async fn transfer(
         state.last_seq = state.last_seq.max(last.seq);
     }
     consumers.iter_mut().for_each(|consumer| consumer.start_at(state.first_seq));
-    let restored = consumers.iter().map(|consumer| Consumer {
-        config: initial(&consumer.config),
-        state: consumer.state.clone(),
-    });
-    restore.begin(&state, &restored.collect::<Vec<_>>()).await?;
+    match &scale_up {
+        Some(scale_up) => restore.begin(&state, &scale_up.initial_consumers(consumers)).await?,
+        None => restore.begin(&state, consumers).await?,
+    }
     let mut manifest = Manifest::default();
     let mut waiting = bookmarks.iter().peekable();
     let mut time = crate::now();
@@ -128,8 +118,8 @@ pub(crate) async fn transfer(
         restore.push(&Message { time, ..bookmark.clone() }).await?;
     }
     restore.finish().await?;
-    if adds_replicas {
-        staging::add_replicas(destination, config, consumers).await?;
+    if let Some(scale_up) = scale_up {
+        scale_up.finish(destination, consumers).await?;
     }
     staging::await_replicas(destination, name).await?;
     for bookmark in bookmarks {
