@@ -161,6 +161,8 @@ impl Site {
             .env_clear()
             .env("PATH", format!("{}:{path}", self.cli.parent().unwrap().display()))
             .env("HOME", home)
+            // The CLI ignores HOME, and would share its contexts with other tests and with the user.
+            .env("XDG_CONFIG_HOME", home)
             .env("NATS_TIMEOUT", "10s")
             .envs(PASSWORDS)
             .stdin(Stdio::null())

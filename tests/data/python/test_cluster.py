@@ -427,7 +427,7 @@ class JetStream:
         process = await asyncio.create_subprocess_exec(
             os.environ["NATS_CLI"], "--server", url, "--timeout", f"{LIMIT}s", *words,
             stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
-            env={**os.environ, "HOME": self.folder},
+            env={**os.environ, "HOME": self.folder, "XDG_CONFIG_HOME": self.folder},
         )
         said, _ = await within(process.communicate())
         self.assertEqual(process.returncode, 0, f"nats {words}: {said.decode()}")

@@ -46,7 +46,12 @@ class Guide(Stores):
         process = await asyncio.create_subprocess_exec(
             *["sh", "-ec", f"{programs}\n{script}"],
             cwd=self.home,
-            env={"PATH": os.environ["PATH"], "HOME": str(self.home), "NATS_TIMEOUT": f"{LIMIT}s"},
+            env={
+                "PATH": os.environ["PATH"],
+                "HOME": str(self.home),
+                "XDG_CONFIG_HOME": str(self.home),
+                "NATS_TIMEOUT": f"{LIMIT}s",
+            },
             stdin=asyncio.subprocess.DEVNULL,
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.STDOUT,

@@ -37,6 +37,7 @@ fn the_cli_examples_print_what_they_promise() {
         let mut shell = Command::new("/bin/sh");
         shell.args(["-c", line]).env_clear().env("PATH", cli.parent().unwrap());
         shell.env("HOME", broker.dir()).env("NATS_URL", broker.url()).env("NATS_TIMEOUT", "30s");
+        shell.env("XDG_CONFIG_HOME", broker.dir());
         // A dead letter is stored after the TERM has returned.
         let may_be_early = line.starts_with("nats stream get");
         let result = poll(|| Some(run(&mut shell)).filter(|(is_ok, _)| *is_ok || !may_be_early));

@@ -51,6 +51,7 @@ fn cli_examples_lose_nothing() {
         let script = example("sh", index).replace("localhost:8222", &broker.monitor_address());
         let mut shell = Command::new("sh");
         shell.args(["-ec", &script]).env_clear().env("PATH", &path).env("HOME", broker.dir());
+        shell.env("XDG_CONFIG_HOME", broker.dir());
         output_of(shell.env("NATS_URL", broker.url()).env("NATS_TIMEOUT", "30s"))
     };
     let output = run(&Broker::new(JETSTREAM), 0);

@@ -45,6 +45,7 @@ fn cli_example_shows_the_service() {
     let path = format!("{}:{}", cli.parent().unwrap().display(), std::env::var("PATH").unwrap());
     let mut shell = Command::new("sh");
     shell.args(["-c", &script]).env_clear().env("PATH", path).env("HOME", broker.dir());
+    shell.env("XDG_CONFIG_HOME", broker.dir());
     let output = output_of(shell.env("NATS_URL", broker.url()));
     assert!(output.contains(r#""queue": "workers""#), "{output}");
 }
