@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::api::System;
 use crate::error::{Error, Result};
 use crate::info::{Config, ConsumerInfo, Cursor};
+use crate::message::Message;
 use crate::plan::Move;
 use crate::transfer::Snapshot;
 use crate::{Migration, pending, verify};
@@ -105,7 +106,7 @@ pub(crate) async fn read(migration: &Migration, step: &Move) -> Result<Vec<Consu
             let delivered = ack_floor.clone();
             consumer.state = Progress { delivered, ack_floor, ..Progress::default() };
         }
-        // Such a backup has gone back to the floor of acknowledgements.
+        // A backup without the pending deliveries has only the floor of acknowledgements.
         let is_summary = consumer.state.pending.is_empty() && info.num_ack_pending > 0;
         if is_summary && info.config.takes_acks() && !info.is_transient() {
             if origin.is_nats_server() {
@@ -139,28 +140,40 @@ pub(crate) fn find_unclaimed<'a>(
     (unclaimed.map(|info| &*info.name).collect(), created)
 }
 
-/// Removes the jobs that a mirror or source has copied through the consumer `replaced` without
-/// acknowledging them, which happens while its stream is full. Its new consumer, one of `created`,
-/// starts after those jobs, so they would stay in the work queue forever. A job that another
-/// consumer accepts is left to that one.
+/// Whether a work queue keeps `job` only because it precedes the start of a mirror or source.
+pub(crate) fn is_passed_over(step: &Move, job: &Message) -> bool {
+    let readers = || step.origin.consumers.iter().filter(|info| info.config.accepts(&job.subject));
+    step.target.text("retention") == "workqueue"
+        && readers().next().is_some()
+        && readers()
+            .all(|info| info.config.is_flow_controlled() && job.seq < info.first_unacknowledged())
+}
+
+/// Removes the jobs that would stay in a work queue forever now that the consumer `replaced` is
+/// deleted, although its mirror or source has copied them. A full stream does not acknowledge what
+/// it has copied, and its new consumer starts after that. nats-server also keeps what the new
+/// consumer has acknowledged while both existed. A job that another consumer accepts is left to it.
 pub(crate) async fn remove_copied_jobs(
     migration: &Migration,
     step: &Move,
     replaced: &str,
-    created: &[&ConsumerInfo],
 ) -> Result<()> {
     let (destination, name) = (&migration.destination, step.name());
+    if step.target.text("retention") != "workqueue" {
+        return Ok(());
+    }
     let (old, others): (Vec<_>, Vec<_>) =
         step.origin.consumers.iter().partition(|info| info.name == replaced);
     let old = old.first().expect("it was restored from the origin");
-    let first = old.config.number("opt_start_seq").max(old.ack_floor.stream_seq + 1);
-    let successors = created.iter().map(|new| &new.config).filter(|new| {
-        ["filter_subject", "filter_subjects"].iter().all(|key| new.get(key) == old.config.get(key))
+    let first = old.first_unacknowledged();
+    let all = destination.consumers(name).await?;
+    let (_, created) = find_unclaimed(&step.origin.consumers, &all);
+    let successors = created.iter().filter(|new| {
+        let keys = ["filter_subject", "filter_subjects"];
+        keys.iter().all(|key| new.config.get(key) == old.config.get(key))
     });
-    let end = successors.map(|new| new.number("opt_start_seq")).min().unwrap_or(0);
-    if step.target.text("retention") != "workqueue" || end <= first {
-        return Ok(());
-    }
+    let ends = successors.map(|new| new.first_unacknowledged());
+    let Some(end) = ends.min().filter(|end| *end > first) else { return Ok(()) };
     // Jobs from before a start time were never copied, and no sequence separates them here.
     let is_first_unknown = old.config.has("opt_start_time") && old.ack_floor.stream_seq == 0;
     if is_first_unknown || step.target.has("deny_delete") {

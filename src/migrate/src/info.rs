@@ -252,6 +252,11 @@ impl ConsumerInfo {
         })
     }
 
+    /// The sequence before which it has acknowledged every message, or never looks.
+    pub(crate) fn first_unacknowledged(&self) -> u64 {
+        self.config.number("opt_start_seq").max(self.ack_floor.stream_seq + 1)
+    }
+
     /// Whether it has at least `count` replicas, which are all current.
     pub(crate) fn has_replicas(&self, count: u64) -> bool {
         let followers = self.cluster.as_ref().map_or(0, |cluster| cluster.replicas.len());

@@ -208,11 +208,11 @@ async fn remove_replaced_consumers(
     let is_standalone = matches!(destination.topology(), Some(Topology::Standalone));
     for consumer in &unused {
         if unused.len() == created.len() {
-            consumers::remove_copied_jobs(migration, step, consumer, &created).await?;
             if destination.is_nats_server() && !is_standalone {
                 sleep_until(copied_at + RESTORE_CHECK).await;
             }
             destination.delete_consumer(name, consumer).await?;
+            consumers::remove_copied_jobs(migration, step, consumer).await?;
         } else {
             let text = format!(
                 "{consumer} keeps messages, but no mirror or source uses it yet. Delete it if that \

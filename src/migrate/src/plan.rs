@@ -30,7 +30,7 @@ pub(crate) struct Move {
     pub(crate) method: Method,
     /// Higher than the levels of the streams that this one mirrors or sources.
     pub(crate) level: usize,
-    /// Whether another stream that moves is a mirror of this one, or has it as a source.
+    /// Whether another stream of the origin may be a mirror of this one, or have it as a source.
     pub(crate) is_upstream: bool,
 }
 
@@ -102,6 +102,17 @@ impl Migration {
         target
     }
 
+    /// The names of the streams that others mirror or source, including others that move in a later
+    /// run. If permissions hide those, any of the `selected` streams may be among them.
+    async fn find_upstreams(&self, selected: &[Stream]) -> BTreeSet<String> {
+        let selected = selected.iter().map(|stream| &stream.info);
+        let Ok(others) = self.origin.streams(|name| !self.options.selects(name)).await else {
+            return selected.map(|info| info.name().to_owned()).collect();
+        };
+        let links = others.iter().chain(selected).flat_map(|info| info.config.upstreams());
+        links.map(|link| link.name().to_owned()).collect()
+    }
+
     /// Makes the plan and prints it.
     pub(crate) async fn plan(&self, mut streams: Vec<Stream>) -> Result<Vec<Move>> {
         let names: BTreeSet<_> =
@@ -111,8 +122,7 @@ impl Migration {
         }
         let existing = self.destination.streams(|name| names.contains(name)).await?;
         let levels = levels(&streams);
-        let upstreams = streams.iter().flat_map(|stream| stream.info.config.upstreams());
-        let upstreams: BTreeSet<_> = upstreams.map(|link| link.name().to_owned()).collect();
+        let upstreams = self.find_upstreams(&streams).await;
         let mut budget = self.options.small_streams.saturating_mul(1 << 20);
         let (mut moves, mut conflicts) = (Vec::new(), Vec::new());
         streams.sort_by_key(|stream| stream.info.state.bytes);

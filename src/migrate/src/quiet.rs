@@ -66,7 +66,7 @@ fn is_same(old: &Stream, new: &Stream, all: &[Stream]) -> bool {
     let links = all.iter().flat_map(|stream| stream.info.links());
     let links = links.filter(|link| link.name() == new.info.name() && !link.has("external"));
     let copiers = new.consumers.iter().filter(|consumer| consumer.config.is_flow_controlled());
-    let has_all_positions = copiers.count() <= links.count();
+    let all_copiers_move = copiers.count() <= links.count();
     let consumers = |stream: &Stream| {
         let lasting = stream.consumers.iter().filter(|consumer| !consumer.is_transient());
         let states = lasting.map(|consumer| {
@@ -76,7 +76,7 @@ fn is_same(old: &Stream, new: &Stream, all: &[Stream]) -> bool {
                 .then_some((consumer.ack_floor.consumer_seq, consumer.num_ack_pending));
             let config = consumer.config.clone().without_server_metadata();
             let state = (config, consumer.delivered.consumer_seq, acks);
-            (consumer.name.clone(), (!is_copier || !has_all_positions).then_some(state))
+            (consumer.name.clone(), (!is_copier || !all_copiers_move).then_some(state))
         });
         states.collect::<Vec<_>>()
     };

@@ -44,7 +44,7 @@ impl<'a> ScaleUp<'a> {
 
     /// Whether a consumer is created after the replicas instead of being restored. Each new replica
     /// of a work queue takes ten seconds if the queue has a consumer, and that of a mirror or source
-    /// has no state to restore: what it has acknowledged has left the queue.
+    /// needs no state, because its stream skips what it has copied already.
     fn is_deferred(&self, consumer: &Config) -> bool {
         self.config.text("retention") == "workqueue" && consumer.has("sourcing")
     }
@@ -73,7 +73,7 @@ impl<'a> ScaleUp<'a> {
     }
 }
 
-/// A consumer without a replica count keeps following its stream's.
+/// Lowers a replica count to one. A consumer without a count keeps following its stream's.
 fn with_one_replica(config: &Config) -> Config {
     let mut config = config.clone();
     if config.number("num_replicas") > 1 {

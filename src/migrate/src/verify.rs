@@ -62,6 +62,11 @@ impl Manifest {
             && message.time.saturating_add(window) > crate::now();
     }
 
+    /// Adds a message that the destination may remove at any time.
+    pub(crate) fn add_removable(&mut self, message: &Message) {
+        self.entries.push((message.seq, message.digest(), 0));
+    }
+
     /// Reads the copy back, and compares it up to `last_seq`.
     pub(crate) async fn check(
         self,

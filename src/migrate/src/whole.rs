@@ -104,13 +104,21 @@ pub(crate) async fn transfer(
     let mut manifest = Manifest::default();
     let mut waiting = bookmarks.iter().peekable();
     let mut time = crate::now();
+    let drops_passed_over = destination.is_nats_server() && !migration.origin.is_nats_server();
     while let Some(message) = snapshot.next().await? {
         let message = message.without_source_identity();
         time = message.time;
         while let Some(bookmark) = waiting.next_if(|bookmark| bookmark.seq < message.seq) {
             restore.push(&Message { time, ..bookmark.clone() }).await?;
         }
-        manifest.add(&message, config);
+        if drops_passed_over && consumers::is_passed_over(step, &message) {
+            let text =
+                "its jobs from before the start of a mirror or source: nats-server drops them";
+            migration.report.loss(name, text);
+            manifest.add_removable(&message);
+        } else {
+            manifest.add(&message, config);
+        }
         migration.report.advance(message.size());
         restore.push(&message).await?;
     }

@@ -384,6 +384,8 @@ class Migrate(unittest.IsolatedAsyncioTestCase):
             await self.publish(old.client, f"{name}.a")
             self.assertEqual(len(await fetch(old.client, name, worker, 1)), 1)
         await await_count(old.client, "ALL", 4)
+        # One of the sourced streams moves before the stream that sources it.
+        await self.tool(f"{CUTOVER} --stream WHOLE", old, new)
         await self.tool(COPY, old, new)
         await self.tool(CUTOVER, old, new)
 
@@ -437,6 +439,33 @@ class Migrate(unittest.IsolatedAsyncioTestCase):
         slow = (await ask(new.client, "STREAM.INFO.SLOW"))["config"]
         await ask(new.client, "STREAM.UPDATE.SLOW", {**slow, "max_msgs": -1})
         await await_count(new.client, "SLOW", 10)
+
+    async def test_jobs_that_nats_server_would_drop_need_consent(self):
+        old = await self.serve(COMMAND, "new")
+        new = await self.serve(PEER, "old")
+        config = {"num_replicas": SERVERS}
+        await eventually(lambda: asyncio.wait_for(create(old.client, "JOBS", retention="workqueue", **config), 5))
+        for _ in range(4):
+            await self.publish(old.client, "JOBS.a")
+        await create(old.client, "LATE", sources=[{"name": "JOBS", "opt_start_seq": 3}], **config)
+        await await_count(old.client, "JOBS", 2)
+        output = await self.tool(CUTOVER, old, new, expect=4)
+        self.assertIn("from before the start", output)
+        await self.tool(f"{CUTOVER} --accept-loss", old, new)
+
+    @unittest.skipUnless(SERVERS > 1, "only in a cluster does a full mirror of nats-server catch up")
+    async def test_a_mirror_that_catches_up_empties_its_work_queue(self):
+        old = await self.serve(COMMAND, "new")
+        new = await self.serve(PEER, "old")
+        config = {"num_replicas": SERVERS}
+        await eventually(lambda: asyncio.wait_for(create(old.client, "JOBS", retention="workqueue", **config), 5))
+        await create(old.client, "FULL", subjects=[], mirror={"name": "JOBS"}, max_msgs=3, discard="new", **config)
+        for _ in range(6):
+            await self.publish(old.client, "JOBS.a")
+        await await_count(old.client, "FULL", 3)
+        await self.tool(CUTOVER, old, new)
+        await await_count(new.client, "JOBS", 0)
+        self.assertEqual((await ask(new.client, "STREAM.INFO.FULL"))["state"]["last_seq"], 6)
 
     async def move_a_full_stream(self, account):
         async def attempt(name, old, new):
