@@ -415,6 +415,8 @@ fn route_import_permissions_apply_to_trace_destinations(kind: Kind) {
         format!("http: 127.0.0.1:-1\ncluster {{ name: C, listen: 127.0.0.1:-1, {rest} }}")
     };
     let guarded = Broker::with_config(kind, &cluster("permissions { import: { deny: [secret] } }"));
+    // nats-server reports that it is ready before it has chosen this port.
+    guarded.await_log("Listening for route connections");
     let port = guarded.monitor("/varz")["cluster"]["cluster_port"].take();
     let other =
         Broker::with_config(kind, &cluster(&format!("routes: [\"nats://127.0.0.1:{port}\"]")));

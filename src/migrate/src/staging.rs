@@ -66,7 +66,12 @@ pub(crate) async fn replace<'a>(destination: &'a System, config: &Config) -> Res
         // succeeds only if that restore had this configuration, and makes the mark visible.
         if destination.is_nats_server() && start.elapsed() >= PATIENCE / 10 {
             let call = format!("STREAM.CREATE.{}", config.name());
-            _ = destination.call_once::<Value>(&call, &json!(config), PATIENCE / 30).await;
+            // Version 2.15.1 drops the duplicate window of a mirror that it restores.
+            let mut without_window = config.clone();
+            without_window.remove(&["duplicate_window"]);
+            for config in [config, &without_window] {
+                _ = destination.call_once::<Value>(&call, &json!(config), PATIENCE / 30).await;
+            }
         }
         sleep(3 * POLL_INTERVAL).await;
     }

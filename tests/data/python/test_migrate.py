@@ -418,6 +418,20 @@ class Migrate(unittest.IsolatedAsyncioTestCase):
             self.assertEqual((info["num_ack_pending"], info["num_pending"]), (1, 3), info)
             self.assertEqual(len(info["cluster"]["replicas"]), SERVERS - 1, info)
 
+    @unittest.skipUnless(SERVERS > 1, "only a cluster keeps the name of a failed restore")
+    async def test_a_live_copy_that_was_killed_before_its_first_byte(self):
+        old = await self.serve(COMMAND, "new")
+        new = await self.serve(PEER, "old")
+        await eventually(lambda: asyncio.wait_for(create(old.client, "LOG"), 5))
+        await self.publish(old.client, "LOG.a")
+        requests = await new.client.subscribe("$JS.API.STREAM.RESTORE.LOG")
+        await new.client.flush()
+        await self.tool(COPY, old, new)
+        request = json.loads((await requests.next_msg(LIMIT)).data)
+        await call(new.client, "STREAM.DELETE.LOG")
+        await ask(new.client, "STREAM.RESTORE.LOG", request)
+        self.assertIn("LOG: copied up to sequence 1", await self.tool(COPY, old, new))
+
     async def test_jobs_that_wait_for_a_full_stream(self):
         await self.move_a_full_stream(account=None)
 
