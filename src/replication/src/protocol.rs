@@ -132,6 +132,9 @@ pub(crate) enum Report {
     Found { partition: u64, epoch: u64, finding: Finding },
     /// An operator's decision, from the server in whose store it was made.
     Decided(Decision),
+    /// The leader has committed an entry of its term, and exactly these replicas have acknowledged
+    /// none to it.
+    Unheard { epoch: u64, replicas: Vec<ReplicaId> },
 }
 
 /// What an abandoned partition holds.

@@ -11,11 +11,11 @@ use std::rc::Rc;
 use serde::{Deserialize, Serialize};
 
 pub(crate) use ids::{Ids, is_managed, shard_of};
-pub(crate) use records::Seed;
 pub use records::{
     Abandoned, Assignment, DataLoss, Load, Loss, Origin, Profile, Replica, Server, ServerState,
     Spec, Stage, Standing,
 };
+pub(crate) use records::{Permit, Seed};
 pub(crate) use table::{Change, Table};
 
 use crate::group::{GroupId, NodeId};

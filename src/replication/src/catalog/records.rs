@@ -1,7 +1,6 @@
 //! The records of the catalog.
 
 use std::fmt;
-use std::num::NonZeroU64;
 
 use serde::{Deserialize, Serialize};
 
@@ -42,7 +41,8 @@ pub struct Assignment {
     pub is_restored: bool,
     /// Whether the group has restarted empty, and no message has been reported since.
     pub(crate) is_blank: bool,
-    /// Whether the epoch has had a leader, so that its founders must not start empty again.
+    /// Whether a leader has reached the epoch's target, or the epoch was restored. From then on, a
+    /// replica without state needs a valid [`Permit`] to start empty.
     pub(crate) is_formed: bool,
     /// Whether an operator has agreed to force the group if it has lost its majority.
     pub(crate) may_force: bool,
@@ -92,6 +92,29 @@ impl Assignment {
     pub(crate) fn change_standing(&mut self, from: Standing, to: Standing) {
         for record in self.abandoned.iter_mut().filter(|record| record.standing == from) {
             record.standing = to;
+        }
+    }
+
+    /// Gives [`Permit::AnyBoot`] to the replicas that the leader of a forming group has not heard
+    /// from, and takes it from all that a leader has heard from.
+    pub(crate) fn update_permits(&mut self, unheard: &[ReplicaId]) {
+        for at in 0..self.replicas.len() {
+            self.replicas[at].permit = self.next_permit(&self.replicas[at], unheard);
+        }
+    }
+
+    /// Whether [`update_permits`](Self::update_permits) would change anything.
+    pub(crate) fn has_stale_permits(&self, unheard: &[ReplicaId]) -> bool {
+        self.replicas.iter().any(|replica| replica.permit != self.next_permit(replica, unheard))
+    }
+
+    fn next_permit(&self, replica: &Replica, unheard: &[ReplicaId]) -> Permit {
+        match (replica.permit, unheard.contains(&replica.member.replica)) {
+            // The leader has committed an entry of its term without this replica, so a quorum of
+            // the others has every committed entry, whatever the replica has done before.
+            (_, true) if !self.is_formed => Permit::AnyBoot,
+            (Permit::AnyBoot, false) => Permit::Spent,
+            (permit, _) => permit,
         }
     }
 
@@ -188,16 +211,59 @@ pub struct Replica {
     pub stage: Stage,
     /// Why the replica will never run again; `None` while it is intact.
     pub loss: Option<Loss>,
-    /// The boot id under which the replica's server may create it. `None` while that server has
-    /// been offline since the placement, so the replica is certain not to have run when the server
-    /// returns.
-    #[serde(with = "none_as_zero")]
-    pub(crate) boot: Option<NonZeroU64>,
+    /// When the replica's server may create it.
+    pub(crate) permit: Permit,
 }
 
 impl Replica {
     pub(crate) fn may_have_data(&self) -> bool {
         self.loss.is_none_or(|loss| loss == Loss::Damaged)
+    }
+}
+
+/// When a server that has no state of a replica may create it empty, rather than report it as lost.
+///
+/// Encoded as one integer, of which boot ids take all but three values.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "u64", into = "u64")]
+pub(crate) enum Permit {
+    /// Not yet. The server has been offline since the placement, so the replica is certain not to
+    /// have run when the server returns.
+    Deferred,
+    /// Under this boot id. A durable replica may also be created later, until its group is formed.
+    Boot(u64),
+    /// Under any boot id. The leader of a forming durable group had no acknowledgement from the
+    /// replica, whose server may have failed before it could store anything.
+    AnyBoot,
+    /// No longer. The replica had `AnyBoot`, and has acknowledged an entry since.
+    Spent,
+}
+
+impl Permit {
+    const DEFERRED: u64 = 0;
+    const ANY_BOOT: u64 = u64::MAX;
+    const SPENT: u64 = u64::MAX - 1;
+}
+
+impl From<u64> for Permit {
+    fn from(code: u64) -> Self {
+        match code {
+            Self::DEFERRED => Self::Deferred,
+            Self::ANY_BOOT => Self::AnyBoot,
+            Self::SPENT => Self::Spent,
+            boot => Self::Boot(boot),
+        }
+    }
+}
+
+impl From<Permit> for u64 {
+    fn from(permit: Permit) -> Self {
+        match permit {
+            Permit::Deferred => Permit::DEFERRED,
+            Permit::Boot(boot) => boot,
+            Permit::AnyBoot => Permit::ANY_BOOT,
+            Permit::Spent => Permit::SPENT,
+        }
     }
 }
 
@@ -354,25 +420,5 @@ pub struct Load {
 impl fmt::Display for Assignment {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "'{} > {}'", self.namespace, self.name)
-    }
-}
-
-/// Encodes an optional id as a plain integer.
-mod none_as_zero {
-    use std::num::NonZeroU64;
-
-    use serde::{Deserialize as _, Deserializer, Serializer};
-
-    pub(super) fn serialize<S: Serializer>(
-        id: &Option<NonZeroU64>,
-        to: S,
-    ) -> Result<S::Ok, S::Error> {
-        to.serialize_u64(id.map_or(0, NonZeroU64::get))
-    }
-
-    pub(super) fn deserialize<'de, D: Deserializer<'de>>(
-        from: D,
-    ) -> Result<Option<NonZeroU64>, D::Error> {
-        u64::deserialize(from).map(NonZeroU64::new)
     }
 }

@@ -132,8 +132,8 @@ impl Controller<'_> {
             replica.may_have_data() || self.is_away(replica)
         });
         let member = Member { replica: ReplicaId(self.allocate(0)), ..from.member };
-        let boot = self.boot_of(member.node);
-        assignment.replicas = vec![Replica { member, stage: Stage::Member, loss: None, boot }];
+        let permit = self.permit_on(member.node);
+        assignment.replicas = vec![Replica { member, stage: Stage::Member, loss: None, permit }];
         assignment.seed = Seed::Survivor(member.replica);
         assignment.data_loss = from.data_loss;
         assignment.is_formed = true;

@@ -136,6 +136,8 @@ impl Controller<'_> {
                 // An operator's consent covers only the losses that were known.
                 assignment.may_force = false;
             }
+            Report::Unheard { epoch, .. } if epoch != assignment.epoch => return,
+            Report::Unheard { replicas, .. } => assignment.update_permits(&replicas),
             Report::Written { epoch } => abandoned::on_written(&mut assignment, epoch),
             Report::Found { partition, epoch, finding } => {
                 abandoned::on_finding(&mut assignment, partition, epoch, finding);

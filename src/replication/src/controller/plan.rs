@@ -1,9 +1,7 @@
 //! Edits of an assignment's membership.
 
-use std::num::NonZeroU64;
-
 use super::Controller;
-use crate::catalog::{Assignment, Replica, Seed, Stage};
+use crate::catalog::{Assignment, Permit, Replica, Seed, Stage};
 use crate::group::{Member, NodeId, ReplicaId};
 
 impl Controller<'_> {
@@ -66,10 +64,10 @@ impl Controller<'_> {
         id
     }
 
-    /// The boot id of a server that is online.
-    pub(super) fn boot_of(&self, node: NodeId) -> Option<NonZeroU64> {
+    /// The permit for a replica on `node` that has not run.
+    pub(super) fn permit_on(&self, node: NodeId) -> Permit {
         let server = self.catalog().server(node).filter(|_| self.peers.is_online(node));
-        NonZeroU64::new(server?.boot)
+        server.map_or(Permit::Deferred, |server| Permit::Boot(server.boot))
     }
 
     fn new_replica(&mut self, node: NodeId, stage: Stage) -> Replica {
@@ -77,9 +75,9 @@ impl Controller<'_> {
         let next = self.state.slots.entry(node).or_insert(first);
         let slot = std::mem::replace(next, next.wrapping_add(1));
         let partition = self.allocate(slot);
-        let boot = self.boot_of(node);
+        let permit = self.permit_on(node);
         let member = Member { replica: ReplicaId(partition), node, partition };
-        Replica { member, stage, loss: None, boot }
+        Replica { member, stage, loss: None, permit }
     }
 }
 

@@ -1,7 +1,7 @@
 //! Compares one assignment with the registry, and replaces the replicas that cannot stay.
 
 use super::Controller;
-use crate::catalog::{Assignment, Loss, Record, Replica, ServerState, Stage};
+use crate::catalog::{Assignment, Loss, Permit, Record, Replica, ServerState, Stage};
 use crate::group::NodeId;
 
 impl Controller<'_> {
@@ -10,7 +10,8 @@ impl Controller<'_> {
         let is_healthy = |replica: &Replica| {
             let server = self.catalog().server(replica.member.node);
             replica.loss.or_else(|| self.loss_of(assignment, replica)).is_none()
-                && (replica.boot.is_some() || self.boot_of(replica.member.node).is_none())
+                && (replica.permit != Permit::Deferred
+                    || self.permit_on(replica.member.node) == Permit::Deferred)
                 && server.is_some_and(|server| {
                     server.state.takes_replicas() && server.profile.cluster == assignment.cluster
                 })
@@ -25,8 +26,10 @@ impl Controller<'_> {
         if self.state.defers_volatile && !assignment.spec.durable {
             return;
         }
-        for replica in assignment.replicas.iter_mut().filter(|replica| replica.boot.is_none()) {
-            replica.boot = self.boot_of(replica.member.node);
+        for replica in &mut assignment.replicas {
+            if replica.permit == Permit::Deferred {
+                replica.permit = self.permit_on(replica.member.node);
+            }
         }
         let mut has_removal = false;
         for at in 0..assignment.replicas.len() {
@@ -81,7 +84,8 @@ impl Controller<'_> {
             Some(_) | None if server.state == ServerState::Replaced => Some(Loss::Wiped),
             Some(_) | None if server.is_gone => Some(Loss::Removed),
             Some(_) | None => {
-                let has_restarted = replica.boot.is_some_and(|boot| boot.get() != server.boot);
+                let has_restarted =
+                    matches!(replica.permit, Permit::Boot(boot) if boot != server.boot);
                 (!assignment.spec.durable && has_restarted).then_some(Loss::Wiped)
             }
         }

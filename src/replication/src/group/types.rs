@@ -186,6 +186,9 @@ pub enum Event {
     SpaceChanged(GroupId),
     /// The known leader has changed.
     LeaderChanged(GroupId, Option<Member>),
+    /// This replica leads, and the number of members that have acknowledged an entry to it has
+    /// changed.
+    MembersHeard(GroupId),
     /// This replica leads, and the committed membership equals the target.
     TargetReached(GroupId),
     /// This replica has known no leader for 5 s, or for 700 ms while it reaches no quorum. Once

@@ -2,12 +2,13 @@
 //!
 //! A replica id must never run with less state than it had before, or it could vote twice in a term
 //! and forget entries that it has acknowledged. Whenever that cannot be ruled out, the replica is
-//! reported as lost, and the controller adds a new one.
+//! reported as lost, and the controller adds a new one. The catalog learns of a replica's first
+//! acknowledgement only afterwards, so a volume that is rolled back in between goes unnoticed here.
 
 use storage::{Partition, PartitionId};
 
 use super::shard::Shard;
-use crate::catalog::{Assignment, Loss, Replica, Seed};
+use crate::catalog::{Assignment, Loss, Permit, Replica, Seed};
 use crate::group::{Groups, Identity, Member, ReplicaConfig, Role};
 use crate::protocol::{FeedState, Position};
 
@@ -44,9 +45,9 @@ pub(super) fn launch(
             start(shard, wanted, Vec::new(), partition)
         }
         Some((Some(_), _)) => lost(Loss::Damaged),
-        Some((None, _)) | None if replica.boot.is_none() => Run::Waiting,
+        Some((None, _)) | None if replica.permit == Permit::Deferred => Run::Waiting,
         Some((None, _)) | None
-            if is_survivor || !has_never_run(shard, feed, assignment, replica) =>
+            if is_survivor || !may_start_empty(shard, feed, assignment, replica) =>
         {
             lost(Loss::Wiped)
         }
@@ -99,8 +100,8 @@ pub(super) fn stored_position(shard: &Shard, member: Member, epoch: u64) -> Opti
     has_state.then(|| Position { last: (term, index), ..Position::default() })
 }
 
-/// Whether a replica without state is certain to be new.
-fn has_never_run(
+/// Whether a replica without state may start empty, because its group is not known to rely on it.
+fn may_start_empty(
     shard: &Shard,
     feed: &FeedState,
     assignment: &Assignment,
@@ -108,9 +109,13 @@ fn has_never_run(
 ) -> bool {
     // A server may crash between the commit of an assignment and the creation of its replica. If a
     // majority did, calling them lost would leave the group without a quorum.
-    let was_interrupted = assignment.spec.durable && !assignment.is_formed && feed.is_current;
-    let is_this_boot = replica.boot.is_some_and(|boot| boot.get() == shard.options.boot_id);
-    feed.ids.is_current(replica.member.partition) && (is_this_boot || was_interrupted)
+    let is_forming = assignment.spec.durable && !assignment.is_formed;
+    let is_permitted = match replica.permit {
+        Permit::Boot(boot) => boot == shard.options.boot_id || (is_forming && feed.is_current),
+        Permit::AnyBoot => feed.is_current,
+        Permit::Deferred | Permit::Spent => false,
+    };
+    feed.ids.is_current(replica.member.partition) && is_permitted
 }
 
 fn founders(assignment: &Assignment, replica: &Replica) -> Vec<Member> {

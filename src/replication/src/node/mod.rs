@@ -305,6 +305,7 @@ fn group_of(event: &group::Event) -> group::GroupId {
         | group::Event::ReadConfirmed(group, _)
         | group::Event::FollowerReadConfirmed(group, _)
         | group::Event::LeaderChanged(group, _)
+        | group::Event::MembersHeard(group)
         | group::Event::TargetReached(group)
         | group::Event::QuorumLost(group)
         | group::Event::DataLost(group)

@@ -11,7 +11,7 @@ use super::launch::{self, Run};
 use super::reports::{Reports, Topic};
 use super::shard::Shard;
 use super::{Event, StopReason, Unhealthy};
-use crate::catalog::{Assignment, Loss, Replica, Seed, Stage, is_managed, shard_of};
+use crate::catalog::{Assignment, Loss, Permit, Replica, Seed, Stage, is_managed, shard_of};
 use crate::group::{self, Address, GroupId, Member, ReplicaId, Role, Target};
 use crate::protocol::{Control, FeedState, Kind, Position, Report, Update};
 
@@ -123,7 +123,9 @@ impl Replicas {
             }
             group::Event::SpaceChanged(group) => Event::SpaceChanged(group),
             group::Event::QuorumLost(group) => Event::QuorumLost(group),
-            group::Event::TargetReached(group) => return self.report(shard, group),
+            group::Event::TargetReached(group) | group::Event::MembersHeard(group) => {
+                return self.report(shard, group);
+            }
             group::Event::Failed(group, failure) => return self.on_failure(shard, group, failure),
             group::Event::DataLost(group) => {
                 let Some(assignment) = self.get(group) else { return };
@@ -449,15 +451,36 @@ impl Entry {
         {
             return Some((Report::Written { epoch: assignment.epoch }, true));
         }
-        let is_urgent = assignment.is_reconfiguring();
         let is_unformed = assignment.spec.durable && !assignment.is_formed;
-        let has_reached =
-            (is_urgent || is_unformed) && shard.groups.has_reached_target(assignment.group);
+        let has_latecomers =
+            assignment.replicas.iter().any(|replica| replica.permit == Permit::AnyBoot);
+        // The first report of a new group can wait. By then, all founders have usually responded.
+        let is_urgent = assignment.is_reconfiguring() || has_latecomers;
+        if (is_unformed || has_latecomers)
+            && let Some(replicas) = self.unheard_replicas(shard)
+            && assignment.has_stale_permits(&replicas)
+        {
+            return Some((Report::Unheard { epoch: assignment.epoch, replicas }, is_urgent));
+        }
+        let has_reached = (assignment.is_reconfiguring() || is_unformed)
+            && shard.groups.has_reached_target(assignment.group);
         let has_lost_messages =
             matches!(run, Run::Running(partition) if !partition.lost().is_empty());
         let Assignment { epoch, revision, .. } = **assignment;
         let report = Report::Reached { epoch, revision, has_lost_messages };
         has_reached.then_some((report, is_urgent))
+    }
+
+    /// The replicas that have acknowledged no entry to the local one. `None` unless that leads, and
+    /// has committed an entry of its term.
+    fn unheard_replicas(&self, shard: &Shard) -> Option<Vec<ReplicaId>> {
+        let status = shard.groups.status(self.assignment.group);
+        let members =
+            status.filter(|status| status.role == Role::Leader && status.current)?.members;
+        let is_heard =
+            |id| members.iter().any(|peer| peer.member.replica == id && peer.matched > 0);
+        let ids = self.assignment.replicas.iter().map(|replica| replica.member.replica);
+        Some(ids.filter(|id| !is_heard(*id)).collect())
     }
 }
 

@@ -17,7 +17,7 @@ pub struct Options {
     pub shard: u32,
     /// The number of shards.
     pub shards: u32,
-    /// Random for every start of the process.
+    /// Random for every start of the process. 0 and the two highest values are reserved.
     pub boot_id: u64,
     /// Seeds the node id and the election timeouts.
     pub seed: u64,

@@ -34,6 +34,8 @@ pub(super) struct Leadership {
     pub(super) is_cache_raised: bool,
     /// The last value of `is_full`.
     was_full: bool,
+    /// The number of members, this one included, that have acknowledged an entry in this term.
+    heard: usize,
 }
 
 /// A leadership transfer: drain, stop serving, then let the library transfer.
@@ -83,6 +85,7 @@ impl Replica {
             self.leadership.handover = None;
         } else {
             self.pace(shard);
+            self.count_heard(shard);
             self.advance_handover(shard);
         }
         self.advance_membership(shard);
@@ -90,6 +93,14 @@ impl Replica {
         if std::mem::replace(&mut self.leadership.was_full, is_full) != is_full && self.is_serving()
         {
             shard.events.push_back(Event::SpaceChanged(self.group()));
+        }
+    }
+
+    fn count_heard(&mut self, shard: &mut Shard) {
+        let progress = self.membership.members().filter_map(|member| self.progress(member));
+        let heard = progress.filter(|progress| progress.matched > 0).count();
+        if std::mem::replace(&mut self.leadership.heard, heard) != heard {
+            shard.events.push_back(Event::MembersHeard(self.group()));
         }
     }
 

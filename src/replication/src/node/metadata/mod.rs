@@ -142,6 +142,7 @@ impl Metadata {
             | group::Event::Applied(_)
             | group::Event::SpaceChanged(_)
             | group::Event::LeaderChanged(..)
+            | group::Event::MembersHeard(_)
             | group::Event::TargetReached(_)
             | group::Event::QuorumLost(_)
             | group::Event::DataLost(_) => {}

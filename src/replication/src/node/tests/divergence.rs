@@ -1,5 +1,7 @@
 //! A server that is started on an earlier copy of its store.
 
+use std::time::Duration;
+
 use super::cluster::Cluster;
 use super::model::Model;
 use super::{durable, seconds, tagged};
@@ -47,6 +49,8 @@ fn the_writes_that_a_rolled_back_majority_lacks_are_reported_and_kept() {
             assert_ne!(cluster.create(name, &tagged(durable(1), &["n0"])), forgotten_group);
         }
 
+        // The report ends with the rebuild, which must outlast the interval of `wait`.
+        cluster.servers[1].drive.latency = Duration::from_millis(50);
         cluster.network.heal();
         cluster.wait(|cluster| {
             let mut hosts = cluster.servers[1].shards.iter();

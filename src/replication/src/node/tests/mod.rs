@@ -3,6 +3,7 @@
 mod bootstrap;
 mod cluster;
 mod divergence;
+mod forming;
 mod membership;
 mod model;
 mod observers;
