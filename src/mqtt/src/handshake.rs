@@ -322,7 +322,7 @@ impl Session {
     fn accept(&mut self, env: &mut Env<'_>, session_present: bool) {
         self.record.retired.clear();
         self.phase = Phase::Open;
-        env.push(Action::Open { session_present });
+        env.push(Action::Open { session_present, consumers: std::mem::take(&mut self.positions) });
         // The connection was not read during the handshake, so its idle time starts now.
         if let KeepAlive::Until(due) = self.check_keep_alive(env.now, env.now) {
             env.push(Action::SetTimer(due, Timer::KeepAlive));

@@ -7,6 +7,7 @@ use data_encoding::BASE64;
 use proto::headers;
 use ring::Token;
 use ring::WallTime;
+use routing::outbound::ConsumerPosition;
 use routing::router::{Delivered, WITH_CRLF};
 use serde::Deserialize;
 
@@ -116,6 +117,17 @@ pub struct Reply {
     pub(crate) seq: u64,
     pub(crate) message: Option<Stored>,
     pub(crate) config: Option<StreamConfig>,
+    /// The name, last delivery and time in a consumer's info.
+    name: String,
+    delivered: Option<Sequences>,
+    ts: String,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct Sequences {
+    consumer_seq: u64,
+    stream_seq: u64,
 }
 
 /// The configuration in a stream's info.
@@ -135,6 +147,15 @@ impl Reply {
             Self { error: Some(Failure { code: 0, err_code: 0, description }), ..Self::default() }
         };
         serde_json::from_slice(json).unwrap_or_else(failed)
+    }
+
+    /// The name and the position in a consumer's info; `None` for other responses.
+    pub(crate) fn position(&self) -> Option<(String, ConsumerPosition)> {
+        let &Sequences { consumer_seq, stream_seq } = self.delivered.as_ref()?;
+        Some((
+            self.name.clone(),
+            ConsumerPosition { stream_seq, consumer_seq, time: unix_nanos(&self.ts)? },
+        ))
     }
 }
 
@@ -184,10 +205,13 @@ impl Stored {
 
     /// When the message was stored, in nanoseconds of the Unix epoch.
     pub(crate) fn stored_at(&self) -> WallTime {
-        let time = self.time.parse::<jiff::Timestamp>();
-        let nanos = time.ok().and_then(|time| u64::try_from(time.as_nanosecond()).ok());
-        WallTime::from_unix_nanos(nanos.unwrap_or_default())
+        WallTime::from_unix_nanos(unix_nanos(&self.time).unwrap_or_default())
     }
+}
+
+/// Parses an RFC 3339 time.
+fn unix_nanos(time: &str) -> Option<u64> {
+    time.parse::<jiff::Timestamp>().ok()?.as_nanosecond().try_into().ok()
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@ use base::ids::AccountId;
 use base::secrets::Secrets;
 use proto::mqtt::record::Record;
 use ring::Time;
+use routing::outbound::ConsumerPosition;
 
 use crate::handshake::Handshake;
 use crate::outbound::release;
@@ -36,6 +37,8 @@ pub struct Session {
     pub(crate) keep_alive: Duration,
     /// The message to publish after an ungraceful disconnect.
     pub(crate) will: Option<Will>,
+    /// The positions of the consumers, by name, as the handshake has found them so far.
+    pub(crate) positions: Vec<(String, ConsumerPosition)>,
     pub(crate) requests: Requests,
     pub(crate) inbound: Inbound,
     /// Unfinished scans for retained messages.
@@ -123,7 +126,12 @@ impl Session {
             Purpose::DiscardStaged => self.fail(env, "a delayed QoS 2 message had the packet id"),
             Purpose::LoadStaged(packet) => self.on_staged_loaded(env, packet, reply),
             Purpose::ReadRetained => self.on_retained(env, reply),
-            Purpose::Settle(packet) => release(env, packet),
+            Purpose::Settle(packet) => {
+                if let Some(link) = &mut env.link {
+                    link.on_confirmed(packet);
+                }
+                release(env, packet);
+            }
             Purpose::FindUnsettled(packet) => self.on_unsettled_reply(env, packet, reply),
             Purpose::Inspect(configured) => {
                 let current = reply.config.as_ref().map(|config| config.num_replicas);

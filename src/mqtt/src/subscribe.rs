@@ -163,7 +163,13 @@ impl Session {
 
     /// Handles the response to the creation or deletion of a consumer.
     pub(crate) fn on_consumer_reply(&mut self, env: &mut Env<'_>, step: Step, reply: &Reply) {
-        let Some(error) = &reply.error else { return };
+        let Some(error) = &reply.error else {
+            // Only before CONNACK is every delivery so far for an earlier connection.
+            if !self.is_accepted() {
+                self.positions.extend(reply.position());
+            }
+            return;
+        };
         let is_creation = step == Step::CreateConsumer;
         match error.err_code {
             CONSUMER_EXISTS if is_creation => {}

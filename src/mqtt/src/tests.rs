@@ -209,7 +209,8 @@ fn connect_creates_the_streams_and_saves_the_session_before_connack() {
     assert_eq!(rig.sent, b"\x20\x02\0\0");
     assert!(!rig.session.is_blocked() && rig.requests.is_empty());
     let keep_alive = Action::SetTimer(rig.now + Duration::from_secs(90), Timer::KeepAlive);
-    assert!(rig.actions.ends_with(&[Action::Open { session_present: false }, keep_alive]));
+    let open = Action::Open { session_present: false, consumers: Vec::new() };
+    assert!(rig.actions.ends_with(&[open, keep_alive]));
 }
 
 #[test]

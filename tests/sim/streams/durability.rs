@@ -37,6 +37,13 @@ mod planted {
     }
 
     #[test]
+    fn a_late_qos_2_delivery_is_detected() {
+        let bug = "a late QoS 2 delivery is new";
+        detects(bug, "arrives twice", an_overtaken_qos_2_delivery_is_dropped);
+        detects(bug, "arrives twice", a_qos_2_delivery_for_an_earlier_connection_is_dropped);
+    }
+
+    #[test]
     fn a_leader_on_a_hung_disk_is_detected() {
         let scenario =
             currency::a_stalled_server_gives_up_all_its_leaderships_until_its_disk_returns;
@@ -425,6 +432,68 @@ fn a_delayed_qos_2_message_does_not_take_the_place_of_the_next() {
     assert_eq!(staged["state"]["messages"], 1, "the first write arrives late");
     exchange(&mut world).publish(2);
     await_actors(&mut world, 5 * SECOND);
+}
+
+/// A route holds the first delivery of a QoS 2 message to a subscriber on `n0`, and the leader of
+/// its stream changes.
+fn hold_a_qos_2_delivery() -> World {
+    let mut world = start_mqtt();
+    for stream in ["sess", "rmsgs", "qos2in", "out"] {
+        lead(&mut world, &format!("$MQTT_{stream}"), 2);
+    }
+    lead(&mut world, "$MQTT_msgs", 1);
+    let mut mqtt = Exchange::new();
+    mqtt.subscriber.home = Some(0);
+    mqtt.publisher.home = Some(2);
+    world.actors.mqtt = Some(mqtt);
+    await_actors(&mut world, 5 * SECOND);
+    delay(&world, true);
+    exchange(&mut world).publish(2);
+    world.run_for(100 * MILLISECOND);
+    let body = json!({ "placement": { "preferred": "n2" } });
+    world.send_to(2, 0, Request::Api("STREAM.LEADER.STEPDOWN.$MQTT_msgs".into(), body));
+    world
+}
+
+/// The subscriber gets the held message from `server`, before the first delivery arrives.
+fn overtake_a_qos_2_delivery(server: usize) {
+    let mut world = hold_a_qos_2_delivery();
+    let move_to = |world: &mut World, server| {
+        let subscriber = &mut exchange(world).subscriber;
+        if subscriber.home.replace(server) != Some(server) {
+            subscriber.drop_connection();
+        }
+        await_actors(world, 5 * SECOND);
+        world.run_for(200 * MILLISECOND);
+    };
+    move_to(&mut world, server);
+    move_to(&mut world, 0);
+    delay(&world, false);
+    world.run_for(2 * SECOND);
+    exchange(&mut world).publish(2);
+    await_actors(&mut world, SECOND);
+}
+
+#[test]
+fn an_overtaken_qos_2_delivery_is_dropped() {
+    overtake_a_qos_2_delivery(0);
+}
+
+#[test]
+fn a_qos_2_delivery_for_an_earlier_connection_is_dropped() {
+    overtake_a_qos_2_delivery(2);
+}
+
+#[test]
+fn a_stale_qos_2_delivery_that_was_the_only_one_is_repeated_at_once() {
+    let mut world = hold_a_qos_2_delivery();
+    world.run_for(200 * MILLISECOND);
+    exchange(&mut world).publish(2);
+    world.run_for(200 * MILLISECOND);
+    let waiting = exchange(&mut world).caught_up();
+    assert_eq!(waiting.unwrap_err(), "MQTT message 0 does not arrive");
+    delay(&world, false);
+    await_actors(&mut world, 200 * MILLISECOND);
 }
 
 #[test]

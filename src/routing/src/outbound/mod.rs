@@ -7,6 +7,7 @@ mod kind;
 mod lag;
 mod link;
 mod mqtt;
+mod mqtt_stale;
 mod pool;
 mod queue;
 mod registered;
@@ -23,6 +24,7 @@ pub use link::{
     SendState, Wire,
 };
 pub use mqtt::{MqttLink, OnPubrec, OnRelease, consumer_of_ack, sequence_of_ack};
+pub use mqtt_stale::ConsumerPosition;
 pub use pool::Pool;
 pub use queue::{Queue, SHARE_BYTES_MIN};
 pub use registered::{Eviction, RegisteredBlocks, RegisteredCounters};

@@ -15,6 +15,8 @@ use std::collections::BTreeMap;
 
 use proto::mqtt::{IDS, Qos};
 
+use super::mqtt_stale::{ConsumerPosition, Positions};
+
 /// The packet ids that a QoS 2 message may get. Overlapping subscriptions need one each.
 const CANDIDATES: u16 = 4;
 /// The packet ids up to this one are derived from stream sequences. The rest are spare.
@@ -26,6 +28,7 @@ pub struct MqttLink {
     in_flight: BTreeMap<u16, InFlight>,
     /// The ack subjects of QoS 2 messages whose PUBCOMP has overtaken their stored PUBREL.
     completed: BTreeMap<u16, Box<[u8]>>,
+    positions: Positions,
     /// The last packet id that was allocated in sequence.
     last: u16,
     /// Whether the client may hold QoS 2 ids from another server.
@@ -83,7 +86,8 @@ pub enum OnRelease {
 
 impl MqttLink {
     /// Assigns a packet id to the delivery with ack subject `ack`. Returns the id and the DUP flag,
-    /// or `None` if all ids are in use or the client has confirmed the message with PUBREC.
+    /// or `None` if all ids are in use, the client has confirmed the message with PUBREC, or the
+    /// delivery [is stale](Self::is_stale).
     pub fn number(&mut self, ack: &[u8], qos: Qos) -> Option<(u16, bool)> {
         let (message, is_redelivery) = split(ack);
         let derived = (qos == Qos::ExactlyOnce).then(|| derived_ids(ack)).flatten();
@@ -100,7 +104,7 @@ impl MqttLink {
             pending.ack = ack.into();
             return (pending.step == Step::Published).then_some((id, true));
         }
-        if self.in_flight.len() >= IDS.into() {
+        if self.is_stale(ack, qos) || self.in_flight.len() >= IDS.into() {
             return None;
         }
         let next = self.next_id();
@@ -110,10 +114,25 @@ impl MqttLink {
         Some((id, is_redelivery))
     }
 
+    /// Whether a QoS 2 delivery was sent so long ago that the client may have completed its message
+    /// since. The caller should answer it with a NAK.
+    #[must_use]
+    pub fn is_stale(&self, ack: &[u8], qos: Qos) -> bool {
+        qos == Qos::ExactlyOnce
+            && self.positions.is_stale(ack)
+            && !base::planted::is("a late QoS 2 delivery is new")
+    }
+
     /// Notes that the connection resumes a session with QoS 2. Other messages then get spare ids,
     /// because one that took the id of a pending redelivery would make that arrive twice.
-    pub const fn resume_qos2(&mut self) {
+    ///
+    /// `consumers` has the position of each consumer before this connection subscribed. Deliveries
+    /// up to there were for earlier connections.
+    pub fn resume_qos2(&mut self, consumers: &[(String, ConsumerPosition)]) {
         self.is_resumed = true;
+        for (name, position) in consumers {
+            self.positions.set(name.as_bytes(), *position);
+        }
     }
 
     /// The next unused id, of which there must be one. 0 is not a valid id.
@@ -165,7 +184,16 @@ impl MqttLink {
         (pending.step == Step::Settling).then_some(&pending.ack)
     }
 
-    /// Notes that a message is acknowledged. Returns whether PUBREL is due.
+    /// Notes that the consumer has confirmed the acknowledgement of a message.
+    pub fn on_confirmed(&mut self, id: u16) {
+        if let Some(pending) =
+            self.in_flight.get(&id).filter(|pending| pending.step == Step::Settling)
+        {
+            self.positions.on_confirmed(&pending.ack);
+        }
+    }
+
+    /// Notes that a message will not be delivered again. Returns whether PUBREL is due.
     pub fn release(&mut self, id: u16) -> bool {
         self.advance(id, Step::Settling, Step::Released)
     }
@@ -270,14 +298,19 @@ fn derived_ids(ack: &[u8]) -> Option<impl Iterator<Item = u16> + Clone + use<>> 
     }))
 }
 
-/// Extracts the consumer, the stream sequence and whether this is a redelivery from
-/// `$JS.ACK.[domain.account.]stream.consumer.deliveries.sequence.…`.
-fn split(ack: &[u8]) -> ((&[u8], &[u8]), bool) {
+/// The tokens of `$JS.ACK.[domain.account.]stream.consumer.deliveries.sequence.…`, from the
+/// consumer's name on.
+pub(super) fn fields_of_ack(ack: &[u8]) -> impl Iterator<Item = &[u8]> {
     let tokens = ack.split(|byte| *byte == b'.');
     // The number of tokens before the consumer's name. The short form of the subject has nine
     // tokens; the long form adds a domain and an account hash.
     let names = if tokens.clone().count() > 9 { 5 } else { 3 };
-    let mut tokens = tokens.skip(names);
+    tokens.skip(names)
+}
+
+/// Extracts the consumer, the stream sequence and whether this is a redelivery.
+fn split(ack: &[u8]) -> ((&[u8], &[u8]), bool) {
+    let mut tokens = fields_of_ack(ack);
     let mut next = || tokens.next().unwrap_or_default();
     let consumer = next();
     let deliveries = next();
@@ -330,7 +363,7 @@ mod tests {
     fn a_resumed_session_leaves_the_id_of_a_redelivery_free() {
         // The client has had message 7 from another server, and still holds its id.
         let mut link = MqttLink::default();
-        link.resume_qos2();
+        link.resume_qos2(&[]);
         for seq in 8..100 {
             link.number(&ack(1, seq), Qos::AtLeastOnce);
             link.number(b"", Qos::ExactlyOnce);

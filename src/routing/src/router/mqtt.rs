@@ -28,11 +28,13 @@ pub const STORED: &str = "$MQTT.msgs.";
 /// The subject prefix of retained messages.
 pub const RETAINED: &str = "$MQTT.rmsgs.";
 
-/// An acknowledgement that the server owes after a delivery to an MQTT client.
+/// A response that the server owes a consumer after a delivery to an MQTT client.
 #[derive(Debug)]
 pub enum Settlement {
     /// The delivery with this ack subject was withheld, so the client will not acknowledge it.
     Withheld(AccountId, Box<[u8]>),
+    /// A stale QoS 2 delivery was dropped. The server asks for another, in case it was the only one.
+    Stale(AccountId, Box<[u8]>),
     /// This connection has got the stored PUBREL for a packet id. Its session acknowledges the
     /// message before it sends the PUBREL.
     Release(Token, u16),
@@ -179,7 +181,12 @@ impl FanOut<'_> {
             // If the message gets no packet id, the consumer redelivers it unless it is acknowledged.
             _ => match mqtt.number(ack.unwrap_or_default(), qos) {
                 Some(number) => number,
-                None => return ack.is_some(),
+                None => {
+                    if let Some(ack) = ack.filter(|ack| mqtt.is_stale(ack, qos)) {
+                        self.settled.push(Settlement::Stale(message.account, ack.into()));
+                    }
+                    return ack.is_some();
+                }
             },
         };
         let topic = std::mem::take(&mut mqtt.topic);

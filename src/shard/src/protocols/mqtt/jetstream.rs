@@ -158,6 +158,11 @@ pub(crate) fn process_responses(engine: &mut Engine) {
     for settlement in std::mem::take(&mut engine.router.settled) {
         match settlement {
             Settlement::Withheld(account, ack) => ack_delivery(engine, account, ack),
+            Settlement::Stale(account, ack) => {
+                if let Some(request) = Request::nak(account, ack) {
+                    send(engine, account, &request, None);
+                }
+            }
             Settlement::Release(token, packet) if engine.links.is_live(token) => {
                 let slot = ConnSlot::of(token);
                 drive(engine, slot, |session, env| session.on_pubrel_delivered(env, packet));
