@@ -212,7 +212,7 @@ impl Streams {
             return Err(error);
         }
         let (stream, core) = (&mut self.streams[slot as usize], &mut self.core);
-        if role == Role::FencedLeader && stream.charged_bytes > 0 {
+        if role == Role::ReplicatedLeader && stream.charged_bytes > 0 {
             core.ledger.inherit(account, &stream.config, stream.charged_bytes, core.now);
         }
         self.apply(slot, bus, Stream::open);

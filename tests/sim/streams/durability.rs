@@ -37,6 +37,12 @@ mod planted {
     }
 
     #[test]
+    fn a_publish_for_a_deleted_stream_is_detected() {
+        let scenario = a_delayed_publish_is_not_stored_in_a_namesake;
+        detects("an only replica has no fence", "the old one's message", scenario);
+    }
+
+    #[test]
     fn a_late_qos_2_delivery_is_detected() {
         let bug = "a late QoS 2 delivery is new";
         detects(bug, "arrives twice", an_overtaken_qos_2_delivery_is_dropped);
@@ -127,6 +133,35 @@ fn swap_volume(world: &mut World, server: usize, is_mounted: bool) {
     world.kill(server, false);
     world.machines[server].set_mounted(is_mounted);
     world.machines[server].start(&mut world.sim);
+}
+
+#[test]
+fn a_delayed_publish_is_not_stored_in_a_namesake() {
+    let (mut world, _) = start();
+    let index = add_stream(&mut world, Kind::Log, 1, false);
+    let holder = leader_of(&mut world, index);
+    let config = audit::insist(&mut world, index, &Request::Info)["config"].clone();
+    world.run_for(100 * MILLISECOND);
+    let origin = (holder + 1) % 3;
+    let (from, to) = (world.machines[origin].ip, world.machines[holder].ip);
+    world.sim.world().partition_one_way(from, to);
+    world.streams[index].messages.new_write(0, 0, &mut world.rng);
+    world.send_to(origin, index, Request::Publish(0));
+    // The origin may have led the metadata.
+    world.run_for(3 * SECOND);
+    let call = |world: &mut World, operation: &str, body: &Value| {
+        let request = Request::Api(format!("STREAM.{operation}.S{index}"), body.clone());
+        let call = world.send_to(holder, 0, request);
+        world.await_response(call);
+        world.calls[call].outcome.clone().unwrap().unwrap()
+    };
+    call(&mut world, "DELETE", &Value::Null);
+    let created = call(&mut world, "CREATE", &config);
+    assert_eq!(created["cluster"]["leader"], world.machines[holder].name);
+    world.sim.world().heal(from, to);
+    world.run_for(2 * SECOND);
+    let info = call(&mut world, "INFO", &Value::Null);
+    assert_eq!(info["state"]["last_seq"], 0, "the new stream has the old one's message");
 }
 
 #[test]

@@ -78,7 +78,7 @@ impl Replicas {
         }
         stop_reader(group, ctx, bus);
         let is_replicated = ctx.node.hosted(group).is_some_and(|hosted| hosted.replicas.len() > 1);
-        let role = if is_replicated { Role::FencedLeader } else { Role::Leader };
+        let role = if is_replicated { Role::ReplicatedLeader } else { Role::Leader };
         let error = start(group, role, ctx, bus).err();
         if let (Some(error), Some(assignment)) = (&error, ctx.node.hosted(group)) {
             tracing::warn!("JetStream stream {assignment} is offline: {error}");

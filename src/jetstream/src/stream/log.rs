@@ -86,7 +86,7 @@ impl MessageLog {
             messages: Messages::new(partition, config.storage, Rc::clone(&core.visited)),
             charged_bytes: 0,
             charged_index_bytes: 0,
-            commits: Commits::new(permit, role == Role::FencedLeader),
+            commits: Commits::new(permit, role == Role::ReplicatedLeader),
             readers: Readers::default(),
             source_tracker: SourceTracker::new(permit.sibling(Resource::SourceProgressBytes)),
             is_persisted: !is_reader

@@ -137,8 +137,8 @@ impl View {
 pub(crate) enum Role {
     /// The shard leads the only replica.
     Leader,
-    /// The shard leads a replicated stream, and [`fence`]s off publishes routed before its election.
-    FencedLeader,
+    /// The shard leads a stream that has other replicas.
+    ReplicatedLeader,
     /// The shard serves direct gets from its replica, and changes nothing.
     Reader,
 }
@@ -173,6 +173,14 @@ impl Stream {
         let permit = core.quotas.charge(identity.account, Resource::MetadataBytes, 0);
         let log = MessageLog::new(core, identity, partition, definition, &permit);
         let digest_key = table::digest_key(log.table(), &mut core.secrets);
+        // A stalled route can also hold a publish until a namesake has replaced the stream.
+        let is_fenced = match identity.role {
+            Role::ReplicatedLeader => true,
+            Role::Leader => {
+                core.options.is_replicated && !base::planted::is("an only replica has no fence")
+            }
+            Role::Reader => false,
+        };
         let mut stream = Self {
             consumers: Consumers::new(core.secrets.number()),
             expiry: Expiry::new(&log),
@@ -183,8 +191,7 @@ impl Stream {
             inputs: Inputs::default(),
             view: View::default(),
             subscriptions: Vec::new(),
-            fence: (identity.role == Role::FencedLeader)
-                .then(|| fence::group(&mut core.secrets, log.messages.last_seq() == 0)),
+            fence: is_fenced.then(|| fence::group(&mut core.secrets, log.messages.last_seq() == 0)),
             is_new: false,
             restore_deadline: None,
             log,
