@@ -39,7 +39,7 @@
 //!
 //! - No response, advisory or delivery reveals a change that has not committed.
 //! - A deposed leader delivers nothing, and a redelivery is sent only once it is recorded.
-//! - The leader of a replicated stream accepts only publishes that were routed after its election;
+//! - In a cluster, a stream's leader accepts only publishes that were routed after its election;
 //!   see [`routing::router::fence`], and `docs/replication.md` for the exceptions.
 //! - The response to a stream's creation, update or deletion follows its commit, and a barrier
 //!   behind the stream's interest through all shards and responsive routes.

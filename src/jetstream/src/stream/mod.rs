@@ -92,7 +92,7 @@ pub(crate) struct Stream {
     permit: Permit,
     /// The subscriptions to the stream's subjects and to its direct gets.
     subscriptions: Vec<SubscriptionId>,
-    /// The [`fence`] group in which the leader of a replicated stream subscribes to its subjects.
+    /// The [`fence`] group in which the leader of a stream in a cluster subscribes to its subjects.
     fence: Option<NameBuf>,
     /// The stream's creation has not been announced yet.
     pub(crate) is_new: bool,
