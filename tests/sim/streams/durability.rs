@@ -141,14 +141,17 @@ fn a_delayed_publish_is_not_stored_in_a_namesake() {
     let index = add_stream(&mut world, Kind::Log, 1, false);
     let holder = leader_of(&mut world, index);
     let config = audit::insist(&mut world, index, &Request::Info)["config"].clone();
-    world.run_for(100 * MILLISECOND);
+    // An election during the stall would take so long that the route is closed.
+    let placement = json!({ "placement": { "preferred": world.machines[holder].name } });
+    world.call(0, Request::System("META.LEADER.STEPDOWN", placement));
     let origin = (holder + 1) % 3;
+    world.send_to(origin, index, Request::Info);
+    world.run_for(SECOND);
     let (from, to) = (world.machines[origin].ip, world.machines[holder].ip);
     world.sim.world().partition_one_way(from, to);
     world.streams[index].messages.new_write(0, 0, &mut world.rng);
     world.send_to(origin, index, Request::Publish(0));
-    // The origin may have led the metadata.
-    world.run_for(3 * SECOND);
+    world.run_for(50 * MILLISECOND);
     let call = |world: &mut World, operation: &str, body: &Value| {
         let request = Request::Api(format!("STREAM.{operation}.S{index}"), body.clone());
         let call = world.send_to(holder, 0, request);
