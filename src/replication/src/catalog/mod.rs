@@ -15,7 +15,7 @@ pub use records::{
     Abandoned, Assignment, DataLoss, Load, Loss, Origin, Profile, Replica, Server, ServerState,
     Spec, Stage, Standing,
 };
-pub(crate) use records::{Permit, Seed};
+pub(crate) use records::{Seed, StartPermit};
 pub(crate) use table::{Change, Table};
 
 use crate::group::{GroupId, NodeId};

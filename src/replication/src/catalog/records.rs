@@ -42,7 +42,7 @@ pub struct Assignment {
     /// Whether the group has restarted empty, and no message has been reported since.
     pub(crate) is_blank: bool,
     /// Whether a leader has reached the epoch's target, or the epoch was restored. From then on, a
-    /// replica without state needs a valid [`Permit`] to start empty.
+    /// replica without state needs a valid [`StartPermit`] to start empty.
     pub(crate) is_formed: bool,
     /// Whether an operator has agreed to force the group if it has lost its majority.
     pub(crate) may_force: bool,
@@ -95,7 +95,7 @@ impl Assignment {
         }
     }
 
-    /// Gives [`Permit::AnyBoot`] to the replicas that the leader of a forming group has not heard
+    /// Gives [`StartPermit::AnyBoot`] to the replicas that the leader of a forming group has not heard
     /// from, and takes it from all that a leader has heard from.
     pub(crate) fn update_permits(&mut self, unheard: &[ReplicaId]) {
         for at in 0..self.replicas.len() {
@@ -108,12 +108,12 @@ impl Assignment {
         self.replicas.iter().any(|replica| replica.permit != self.next_permit(replica, unheard))
     }
 
-    fn next_permit(&self, replica: &Replica, unheard: &[ReplicaId]) -> Permit {
+    fn next_permit(&self, replica: &Replica, unheard: &[ReplicaId]) -> StartPermit {
         match (replica.permit, unheard.contains(&replica.member.replica)) {
             // The leader has committed an entry of its term without this replica, so a quorum of
             // the others has every committed entry, whatever the replica has done before.
-            (_, true) if !self.is_formed => Permit::AnyBoot,
-            (Permit::AnyBoot, false) => Permit::Spent,
+            (_, true) if !self.is_formed => StartPermit::AnyBoot,
+            (StartPermit::AnyBoot, false) => StartPermit::Spent,
             (permit, _) => permit,
         }
     }
@@ -212,7 +212,7 @@ pub struct Replica {
     /// Why the replica will never run again; `None` while it is intact.
     pub loss: Option<Loss>,
     /// When the replica's server may create it.
-    pub(crate) permit: Permit,
+    pub(crate) permit: StartPermit,
 }
 
 impl Replica {
@@ -226,7 +226,7 @@ impl Replica {
 /// Encoded as one integer, of which boot ids take all but three values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "u64", into = "u64")]
-pub(crate) enum Permit {
+pub(crate) enum StartPermit {
     /// Not yet. The server has been offline since the placement, so the replica is certain not to
     /// have run when the server returns.
     Deferred,
@@ -239,13 +239,13 @@ pub(crate) enum Permit {
     Spent,
 }
 
-impl Permit {
+impl StartPermit {
     const DEFERRED: u64 = 0;
     const ANY_BOOT: u64 = u64::MAX;
     const SPENT: u64 = u64::MAX - 1;
 }
 
-impl From<u64> for Permit {
+impl From<u64> for StartPermit {
     fn from(code: u64) -> Self {
         match code {
             Self::DEFERRED => Self::Deferred,
@@ -256,13 +256,13 @@ impl From<u64> for Permit {
     }
 }
 
-impl From<Permit> for u64 {
-    fn from(permit: Permit) -> Self {
+impl From<StartPermit> for u64 {
+    fn from(permit: StartPermit) -> Self {
         match permit {
-            Permit::Deferred => Permit::DEFERRED,
-            Permit::Boot(boot) => boot,
-            Permit::AnyBoot => Permit::ANY_BOOT,
-            Permit::Spent => Permit::SPENT,
+            StartPermit::Deferred => StartPermit::DEFERRED,
+            StartPermit::Boot(boot) => boot,
+            StartPermit::AnyBoot => StartPermit::ANY_BOOT,
+            StartPermit::Spent => StartPermit::SPENT,
         }
     }
 }

@@ -3,7 +3,7 @@
 use super::Controller;
 use super::plan::target_nodes;
 use crate::catalog::{
-    Assignment, Loss, Origin, Permit, Phase, Record, Replica, Server, ServerState, Spec, Stage,
+    Assignment, Loss, Origin, Phase, Record, Replica, Server, ServerState, Spec, Stage, StartPermit,
 };
 use crate::group::{GroupId, NodeId};
 use crate::node::{Create, Error};
@@ -23,7 +23,10 @@ impl Controller<'_> {
         self.found(&mut assignment, &nodes);
         if self.state.defers_volatile && !assignment.spec.durable {
             // As for a server that is offline, the replicas then belong to its next boot.
-            assignment.replicas.iter_mut().for_each(|replica| replica.permit = Permit::Deferred);
+            assignment
+                .replicas
+                .iter_mut()
+                .for_each(|replica| replica.permit = StartPermit::Deferred);
         }
         self.save(assignment);
         Ok(group)

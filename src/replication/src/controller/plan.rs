@@ -1,7 +1,7 @@
 //! Edits of an assignment's membership.
 
 use super::Controller;
-use crate::catalog::{Assignment, Permit, Replica, Seed, Stage};
+use crate::catalog::{Assignment, Replica, Seed, Stage, StartPermit};
 use crate::group::{Member, NodeId, ReplicaId};
 
 impl Controller<'_> {
@@ -65,9 +65,9 @@ impl Controller<'_> {
     }
 
     /// The permit for a replica on `node` that has not run.
-    pub(super) fn permit_on(&self, node: NodeId) -> Permit {
+    pub(super) fn permit_on(&self, node: NodeId) -> StartPermit {
         let server = self.catalog().server(node).filter(|_| self.peers.is_online(node));
-        server.map_or(Permit::Deferred, |server| Permit::Boot(server.boot))
+        server.map_or(StartPermit::Deferred, |server| StartPermit::Boot(server.boot))
     }
 
     fn new_replica(&mut self, node: NodeId, stage: Stage) -> Replica {

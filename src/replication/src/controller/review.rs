@@ -1,7 +1,7 @@
 //! Compares one assignment with the registry, and replaces the replicas that cannot stay.
 
 use super::Controller;
-use crate::catalog::{Assignment, Loss, Permit, Record, Replica, ServerState, Stage};
+use crate::catalog::{Assignment, Loss, Record, Replica, ServerState, Stage, StartPermit};
 use crate::group::NodeId;
 
 impl Controller<'_> {
@@ -10,8 +10,8 @@ impl Controller<'_> {
         let is_healthy = |replica: &Replica| {
             let server = self.catalog().server(replica.member.node);
             replica.loss.or_else(|| self.loss_of(assignment, replica)).is_none()
-                && (replica.permit != Permit::Deferred
-                    || self.permit_on(replica.member.node) == Permit::Deferred)
+                && (replica.permit != StartPermit::Deferred
+                    || self.permit_on(replica.member.node) == StartPermit::Deferred)
                 && server.is_some_and(|server| {
                     server.state.takes_replicas() && server.profile.cluster == assignment.cluster
                 })
@@ -27,7 +27,7 @@ impl Controller<'_> {
             return;
         }
         for replica in &mut assignment.replicas {
-            if replica.permit == Permit::Deferred {
+            if replica.permit == StartPermit::Deferred {
                 replica.permit = self.permit_on(replica.member.node);
             }
         }
@@ -85,7 +85,7 @@ impl Controller<'_> {
             Some(_) | None if server.is_gone => Some(Loss::Removed),
             Some(_) | None => {
                 let has_restarted =
-                    matches!(replica.permit, Permit::Boot(boot) if boot != server.boot);
+                    matches!(replica.permit, StartPermit::Boot(boot) if boot != server.boot);
                 (!assignment.spec.durable && has_restarted).then_some(Loss::Wiped)
             }
         }

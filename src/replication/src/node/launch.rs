@@ -8,7 +8,7 @@
 use storage::{Partition, PartitionId};
 
 use super::shard::Shard;
-use crate::catalog::{Assignment, Loss, Permit, Replica, Seed};
+use crate::catalog::{Assignment, Loss, Replica, Seed, StartPermit};
 use crate::group::{Groups, Identity, Member, ReplicaConfig, Role};
 use crate::protocol::{FeedState, Position};
 
@@ -45,7 +45,7 @@ pub(super) fn launch(
             start(shard, wanted, Vec::new(), partition)
         }
         Some((Some(_), _)) => lost(Loss::Damaged),
-        Some((None, _)) | None if replica.permit == Permit::Deferred => Run::Waiting,
+        Some((None, _)) | None if replica.permit == StartPermit::Deferred => Run::Waiting,
         Some((None, _)) | None
             if is_survivor || !may_start_empty(shard, feed, assignment, replica) =>
         {
@@ -111,9 +111,9 @@ fn may_start_empty(
     // majority did, calling them lost would leave the group without a quorum.
     let is_forming = assignment.spec.durable && !assignment.is_formed;
     let is_permitted = match replica.permit {
-        Permit::Boot(boot) => boot == shard.options.boot_id || (is_forming && feed.is_current),
-        Permit::AnyBoot => feed.is_current,
-        Permit::Deferred | Permit::Spent => false,
+        StartPermit::Boot(boot) => boot == shard.options.boot_id || (is_forming && feed.is_current),
+        StartPermit::AnyBoot => feed.is_current,
+        StartPermit::Deferred | StartPermit::Spent => false,
     };
     feed.ids.is_current(replica.member.partition) && is_permitted
 }

@@ -11,7 +11,7 @@ use super::launch::{self, Run};
 use super::reports::{Reports, Topic};
 use super::shard::Shard;
 use super::{Event, StopReason, Unhealthy};
-use crate::catalog::{Assignment, Loss, Permit, Replica, Seed, Stage, is_managed, shard_of};
+use crate::catalog::{Assignment, Loss, Replica, Seed, Stage, StartPermit, is_managed, shard_of};
 use crate::group::{self, Address, GroupId, Member, ReplicaId, Role, Target};
 use crate::protocol::{Control, FeedState, Kind, Position, Report, Update};
 
@@ -453,7 +453,7 @@ impl Entry {
         }
         let is_unformed = assignment.spec.durable && !assignment.is_formed;
         let has_latecomers =
-            assignment.replicas.iter().any(|replica| replica.permit == Permit::AnyBoot);
+            assignment.replicas.iter().any(|replica| replica.permit == StartPermit::AnyBoot);
         // The first report of a new group can wait. By then, all founders have usually responded.
         let is_urgent = assignment.is_reconfiguring() || has_latecomers;
         if (is_unformed || has_latecomers)

@@ -140,6 +140,13 @@ pub(super) fn ack_delivery(engine: &mut Engine, account: AccountId, subject: Box
     }
 }
 
+/// Asks the consumer to repeat a delivery, given its reply subject.
+fn nak_delivery(engine: &mut Engine, account: AccountId, subject: Box<[u8]>) {
+    if let Some(request) = Request::nak(account, subject) {
+        send(engine, account, &request, None);
+    }
+}
+
 /// Returns a stored message to its consumer if the client disconnected while the message was
 /// crossing shards. It would otherwise be redelivered only after `ack_wait`.
 pub(crate) fn on_undelivered(engine: &mut Engine, message: &Message<'_>) {
@@ -147,9 +154,8 @@ pub(crate) fn on_undelivered(engine: &mut Engine, message: &Message<'_>) {
     if message.subject.starts_with(b"$MQTT.")
         && let (_, Some(ack)) = message.subject.delivered_as(message.reply)
         && !engine.router.has_subscription_to(message.account, message.subject, None)
-        && let Some(request) = Request::nak(message.account, ack.as_bytes().into())
     {
-        send(engine, message.account, &request, None);
+        nak_delivery(engine, message.account, ack.as_bytes().into());
     }
 }
 
@@ -158,11 +164,7 @@ pub(crate) fn process_responses(engine: &mut Engine) {
     for settlement in std::mem::take(&mut engine.router.settled) {
         match settlement {
             Settlement::Withheld(account, ack) => ack_delivery(engine, account, ack),
-            Settlement::Stale(account, ack) => {
-                if let Some(request) = Request::nak(account, ack) {
-                    send(engine, account, &request, None);
-                }
-            }
+            Settlement::Stale(account, ack) => nak_delivery(engine, account, ack),
             Settlement::Release(token, packet) if engine.links.is_live(token) => {
                 let slot = ConnSlot::of(token);
                 drive(engine, slot, |session, env| session.on_pubrel_delivered(env, packet));
