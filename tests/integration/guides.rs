@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use support::ports::Port;
-use support::{Broker, Kind, nats_cli, poll, root};
+use support::{Broker, Kind, cli_home, nats_cli, poll, root};
 
 const STORE_DIR: &str = "/var/lib/ringmesh";
 const PASSWORDS: [(&str, &str); 2] = [("ADMIN_PASSWORD", "admin1"), ("SHOP_PASSWORD", "shop1")];
@@ -160,9 +160,7 @@ impl Site {
             .current_dir(home)
             .env_clear()
             .env("PATH", format!("{}:{path}", self.cli.parent().unwrap().display()))
-            .env("HOME", home)
-            // The CLI ignores HOME, and would share its contexts with other tests and with the user.
-            .env("XDG_CONFIG_HOME", home)
+            .envs(cli_home(home))
             .env("NATS_TIMEOUT", "10s")
             .envs(PASSWORDS)
             .stdin(Stdio::null())

@@ -6,7 +6,7 @@
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 
-use support::{Broker, Kind, nats_cli, on_each_kind, run_nats_py};
+use support::{Broker, Kind, cli_home, nats_cli, on_each_kind, run_nats_py};
 
 on_each_kind! { nats_py_works nats_cli_works }
 
@@ -41,7 +41,7 @@ impl Cli<'_> {
     fn command(&self, args: &[&str]) -> Command {
         let mut command = Command::new(self.program);
         command.arg("--server").arg(&self.url).args(args);
-        command.env("HOME", self.home).env("XDG_CONFIG_HOME", self.home);
+        command.envs(cli_home(self.home));
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         command
     }

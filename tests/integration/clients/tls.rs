@@ -5,7 +5,7 @@ use std::process::{Command, Stdio};
 use async_nats::{ConnectError, ConnectOptions};
 use futures_util::StreamExt;
 use support::tls::Authority;
-use support::{Broker, Kind, TIMEOUT, nats_cli, on_each_kind, run_nats_py};
+use support::{Broker, Kind, TIMEOUT, cli_home, nats_cli, on_each_kind, run_nats_py};
 
 on_each_kind! {
     nats_py_speaks_tls
@@ -103,7 +103,7 @@ fn nats_cli_speaks_tls(kind: Kind) {
             .arg("--tlskey")
             .arg(key)
             .args(more);
-        command.env("HOME", home.path()).env("XDG_CONFIG_HOME", home.path()).stdin(Stdio::null());
+        command.envs(cli_home(home.path())).stdin(Stdio::null());
         let output = command.output().unwrap();
         let printed = [&output.stdout[..], &output.stderr].map(String::from_utf8_lossy).concat();
         assert!(output.status.success(), "nats {server} {more:?}: {printed}");

@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use serde_json::{Value, json};
 
 use support::layout::{Layout, ringmesh};
-use support::{Cluster, Plan, on_each_layout, skipped};
+use support::{Cluster, Plan, cli_home, on_each_layout, skipped};
 use support::{nats_cli, poll};
 
 const ACCOUNTS: &str = "accounts {
@@ -21,8 +21,7 @@ fn nats(program: &Path, cluster: &Cluster, node: usize, args: &[&str]) -> String
     let output = Command::new(program)
         .args(["--server", &url, "--timeout", "5s"])
         .args(args)
-        .env("HOME", home.path())
-        .env("XDG_CONFIG_HOME", home.path())
+        .envs(cli_home(home.path()))
         .stdin(Stdio::null())
         .output()
         .unwrap();

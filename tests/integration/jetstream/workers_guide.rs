@@ -6,7 +6,7 @@ use std::time::Duration;
 use async_nats::jetstream::{self, AckKind, consumer::pull, stream};
 use futures_util::StreamExt;
 use serde_json::{Value, json};
-use support::{Broker, nats_cli, poll, python, root};
+use support::{Broker, cli_home, nats_cli, poll, python, root};
 
 const CONFIG: &str = "jetstream { store_dir: {dir} }";
 
@@ -36,8 +36,7 @@ fn the_cli_examples_print_what_they_promise() {
     for line in code("sh").lines() {
         let mut shell = Command::new("/bin/sh");
         shell.args(["-c", line]).env_clear().env("PATH", cli.parent().unwrap());
-        shell.env("HOME", broker.dir()).env("NATS_URL", broker.url()).env("NATS_TIMEOUT", "30s");
-        shell.env("XDG_CONFIG_HOME", broker.dir());
+        shell.envs(cli_home(broker.dir())).env("NATS_URL", broker.url()).env("NATS_TIMEOUT", "30s");
         // A dead letter is stored after the TERM has returned.
         let may_be_early = line.starts_with("nats stream get");
         let result = poll(|| Some(run(&mut shell)).filter(|(is_ok, _)| *is_ok || !may_be_early));

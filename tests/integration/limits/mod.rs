@@ -6,7 +6,7 @@ mod rust_examples;
 
 use std::process::Command;
 
-use support::{Broker, nats_cli, python, root};
+use support::{Broker, cli_home, nats_cli, python, root};
 
 const PAGE: &str = "docs/disconnects-and-rate-limits.md";
 const JETSTREAM: &str = "jetstream { store_dir: {dir} }";
@@ -50,8 +50,7 @@ fn cli_examples_lose_nothing() {
     let run = |broker: &Broker, index: usize| {
         let script = example("sh", index).replace("localhost:8222", &broker.monitor_address());
         let mut shell = Command::new("sh");
-        shell.args(["-ec", &script]).env_clear().env("PATH", &path).env("HOME", broker.dir());
-        shell.env("XDG_CONFIG_HOME", broker.dir());
+        shell.args(["-ec", &script]).env_clear().env("PATH", &path).envs(cli_home(broker.dir()));
         output_of(shell.env("NATS_URL", broker.url()).env("NATS_TIMEOUT", "30s"))
     };
     let output = run(&Broker::new(JETSTREAM), 0);

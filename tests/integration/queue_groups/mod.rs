@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use support::client::await_interest_all;
-use support::{Broker, Cluster, Listener, eventually, nats_cli, python, root};
+use support::{Broker, Cluster, Listener, cli_home, eventually, nats_cli, python, root};
 
 /// Of the 60 requests of an example, random choice would give 15 to the frozen member.
 const TIMEOUTS_MAX: usize = 7;
@@ -44,8 +44,7 @@ fn cli_example_shows_the_service() {
     let script = example("sh").replace("localhost:8222", &broker.monitor_address());
     let path = format!("{}:{}", cli.parent().unwrap().display(), std::env::var("PATH").unwrap());
     let mut shell = Command::new("sh");
-    shell.args(["-c", &script]).env_clear().env("PATH", path).env("HOME", broker.dir());
-    shell.env("XDG_CONFIG_HOME", broker.dir());
+    shell.args(["-c", &script]).env_clear().env("PATH", path).envs(cli_home(broker.dir()));
     let output = output_of(shell.env("NATS_URL", broker.url()));
     assert!(output.contains(r#""queue": "workers""#), "{output}");
 }

@@ -41,7 +41,7 @@ pub use matrix::{Kind, is_full, scaled};
 pub use mutate::mutate;
 pub use node::NodePlan;
 pub use process::{Log, run, send_signal, wait_exit};
-pub use tools::{nats_cli, nats_server, python, root, run_nats_py};
+pub use tools::{cli_home, nats_cli, nats_server, python, root, run_nats_py};
 
 /// Deadline for an event that must occur. Generous, so that a loaded machine does not reach it.
 pub const TIMEOUT: Duration = Duration::from_secs(60);

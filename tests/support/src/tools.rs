@@ -58,6 +58,12 @@ pub fn nats_cli() -> Option<PathBuf> {
     PATH.get_or_init(|| tool("cli")).clone()
 }
 
+/// The environment that keeps the contexts of the `nats` CLI in `dir`. With `HOME` alone, the CLI
+/// would share them with other tests and with the user.
+pub fn cli_home(dir: &Path) -> [(&'static str, &Path); 2] {
+    [("HOME", dir), ("XDG_CONFIG_HOME", dir)]
+}
+
 /// The checkout.
 pub fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap()
