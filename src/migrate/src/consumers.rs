@@ -140,6 +140,14 @@ pub(crate) fn find_unclaimed<'a>(
     (unclaimed.map(|info| &*info.name).collect(), created)
 }
 
+/// The consumers of the origin's mirrors and sources that a stream's copy no longer has.
+pub(crate) fn find_deleted<'a>(
+    origin: &'a [ConsumerInfo],
+    copy: &'a [ConsumerInfo],
+) -> impl Iterator<Item = &'a ConsumerInfo> {
+    origin.iter().filter(|old| old.is_sourcing() && !copy.iter().any(|info| info.name == old.name))
+}
+
 /// Whether a work queue keeps `job` only because it precedes the start of a mirror or source.
 pub(crate) fn is_passed_over(step: &Move, job: &Message) -> bool {
     let readers = || step.origin.consumers.iter().filter(|info| info.config.accepts(&job.subject));
@@ -149,25 +157,32 @@ pub(crate) fn is_passed_over(step: &Move, job: &Message) -> bool {
             .all(|info| info.config.is_flow_controlled() && job.seq < info.first_unacknowledged())
 }
 
-/// Removes the jobs that would stay in a work queue forever now that the consumer `replaced` is
+/// Removes the jobs that would stay in a work queue forever now that a replaced consumer is
 /// deleted, although its mirror or source has copied them. A full stream does not acknowledge what
 /// it has copied, and its new consumer starts after that. nats-server also keeps what the new
 /// consumer has acknowledged while both existed. A job that another consumer accepts is left to it.
-pub(crate) async fn remove_copied_jobs(
-    migration: &Migration,
-    step: &Move,
-    replaced: &str,
-) -> Result<()> {
-    let (destination, name) = (&migration.destination, step.name());
+pub(crate) async fn remove_copied_jobs(migration: &Migration, step: &Move) -> Result<()> {
     if step.target.text("retention") != "workqueue" {
         return Ok(());
     }
-    let (old, others): (Vec<_>, Vec<_>) =
-        step.origin.consumers.iter().partition(|info| info.name == replaced);
-    let old = old.first().expect("it was restored from the origin");
-    let first = old.first_unacknowledged();
-    let all = destination.consumers(name).await?;
+    let all = migration.destination.consumers(step.name()).await?;
     let (_, created) = find_unclaimed(&step.origin.consumers, &all);
+    // The run that deleted a consumer may have been killed before it got here.
+    for old in find_deleted(&step.origin.consumers, &all) {
+        remove_jobs_copied_by(migration, step, old, &created).await?;
+    }
+    Ok(())
+}
+
+async fn remove_jobs_copied_by(
+    migration: &Migration,
+    step: &Move,
+    old: &ConsumerInfo,
+    created: &[&ConsumerInfo],
+) -> Result<()> {
+    let (destination, name) = (&migration.destination, step.name());
+    let others = || step.origin.consumers.iter().filter(|info| info.name != old.name);
+    let first = old.first_unacknowledged();
     let successors = created.iter().filter(|new| {
         let keys = ["filter_subject", "filter_subjects"];
         keys.iter().all(|key| new.config.get(key) == old.config.get(key))
@@ -185,7 +200,7 @@ pub(crate) async fn remove_copied_jobs(
         if (first..end).contains(&seq)
             && let Some(job) = destination.message(name, seq).await?
             && old.config.accepts(&job.subject)
-            && !others.iter().any(|other| other.config.accepts(&job.subject))
+            && !others().any(|other| other.config.accepts(&job.subject))
         {
             destination.delete_message(name, seq).await?;
         }

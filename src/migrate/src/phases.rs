@@ -206,13 +206,14 @@ async fn remove_replaced_consumers(
     let all = destination.consumers(name).await?;
     let (unused, created) = consumers::find_unclaimed(&step.origin.consumers, &all);
     let is_standalone = matches!(destination.topology(), Some(Topology::Standalone));
+    // A run that was killed may have deleted some of them already.
+    let deleted = consumers::find_deleted(&step.origin.consumers, &all).count();
     for consumer in &unused {
-        if unused.len() == created.len() {
+        if deleted + unused.len() == created.len() {
             if destination.is_nats_server() && !is_standalone {
                 sleep_until(copied_at + RESTORE_CHECK).await;
             }
             destination.delete_consumer(name, consumer).await?;
-            consumers::remove_copied_jobs(migration, step, consumer).await?;
         } else {
             let text = format!(
                 "{consumer} keeps messages, but no mirror or source uses it yet. Delete it if that \
@@ -221,7 +222,7 @@ async fn remove_replaced_consumers(
             migration.report.note(name, text);
         }
     }
-    Ok(())
+    consumers::remove_copied_jobs(migration, step).await
 }
 
 /// Makes a copy complete, without opening it.

@@ -49,8 +49,16 @@ impl<'a> ScaleUp<'a> {
         self.config.text("retention") == "workqueue" && consumer.has("sourcing")
     }
 
+    /// Whether the copy must change its leader after [`finish`](Self::finish).
+    ///
+    /// A stream of nats-server 2.15 has no leader for a moment while it gets its replicas. A mirror
+    /// or source that is active in that moment stops, and only a leader change starts it again.
+    pub(crate) fn needs_election(&self) -> bool {
+        self.config.upstreams().next().is_some()
+    }
+
     /// Gives the restored stream and `all` its consumers their replicas, and waits for those.
-    pub(crate) async fn finish(self, destination: &System, all: &[Consumer]) -> Result<()> {
+    pub(crate) async fn finish(&self, destination: &System, all: &[Consumer]) -> Result<()> {
         let name = self.config.name();
         let consumers = || all.iter().map(|consumer| &consumer.config);
         let durables = || consumers().filter(|consumer| consumer.has("durable_name"));

@@ -3,7 +3,7 @@
 use futures_util::{StreamExt, TryStreamExt, stream};
 use jiff::SignedDuration;
 use roaring::RoaringTreemap;
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use crate::api::{PATIENCE, PIPELINE, POLL_INTERVAL, System};
@@ -51,7 +51,7 @@ pub(crate) struct Manifest {
     /// The sequence, digest and earliest expiry of each message.
     entries: Vec<(u64, u64, u64)>,
     /// Whether a message has an id that is still in the duplicate window.
-    has_recent_ids: bool,
+    pub(crate) has_recent_ids: bool,
 }
 
 impl Manifest {
@@ -75,7 +75,7 @@ impl Manifest {
         last_seq: u64,
     ) -> Result<()> {
         let (destination, name) = (&migration.destination, step.name());
-        let copy = staging::await_replicas(destination, name).await?;
+        staging::await_replicas(destination, name).await?;
         let mut snapshot = Snapshot::open(destination, name, false).await?;
         let mut entries = self.entries.into_iter().peekable();
         let mut missing = Vec::new();
@@ -95,23 +95,6 @@ impl Manifest {
         }
         if snapshot.state.last_seq < last_seq {
             return Err(Error::diverged("the copy ends too early"));
-        }
-        // nats-server does not learn message ids from a restore, but its followers do, unless
-        // the stream is a mirror. A new leader may not know all consumers yet, so one is elected
-        // only where they do not decide which messages are kept.
-        if self.has_recent_ids && destination.is_nats_server() {
-            if copy.config.number("num_replicas") > 1
-                && !copy.config.has("mirror")
-                && step.target.has_limits_retention()
-            {
-                let call = format!("STREAM.LEADER.STEPDOWN.{name}");
-                // A repeated request could hand the stream back to its first leader.
-                destination.call_once::<Value>(&call, &json!({}), PATIENCE / 6).await?;
-                staging::await_replicas(destination, name).await?;
-            } else if !step.target.has("mirror") {
-                let text = "nats-server recognizes its recent message ids only after a restart";
-                migration.report.note(name, text);
-            }
         }
         Ok(())
     }

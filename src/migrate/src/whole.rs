@@ -1,5 +1,8 @@
 //! Copies a stream that stands still in one piece, with its consumers.
 
+use serde_json::{Value, json};
+
+use crate::api::{PATIENCE, System};
 use crate::consumers::{self, Consumer};
 use crate::error::Result;
 use crate::info::{Config, State};
@@ -126,13 +129,35 @@ pub(crate) async fn transfer(
         restore.push(&Message { time, ..bookmark.clone() }).await?;
     }
     restore.finish().await?;
-    if let Some(scale_up) = scale_up {
+    if let Some(scale_up) = &scale_up {
         scale_up.finish(destination, consumers).await?;
     }
     staging::await_replicas(destination, name).await?;
     for bookmark in bookmarks {
         destination.delete_message(name, bookmark.seq).await?;
     }
+    // nats-server does not learn message ids from a restore, but its followers do, unless the
+    // stream is a mirror. A new leader may not know all consumers yet, so one is elected for the ids
+    // only where the consumers do not decide which messages are kept.
+    let lacks_ids = manifest.has_recent_ids && destination.is_nats_server();
+    let can_learn_ids = config.number("num_replicas") > 1
+        && !config.has("mirror")
+        && step.target.has_limits_retention();
     manifest.check(migration, step, state.last_seq).await?;
+    if (lacks_ids && can_learn_ids) || scale_up.is_some_and(|scale_up| scale_up.needs_election()) {
+        elect_leader(destination, name).await?;
+    }
+    if lacks_ids && !can_learn_ids && !step.target.has("mirror") {
+        let text = "nats-server recognizes its recent message ids only after a restart";
+        migration.report.note(name, text);
+    }
     Ok(state.last_seq)
+}
+
+/// Makes the leader of a copy step down, and waits for the next one.
+async fn elect_leader(destination: &System, name: &str) -> Result<()> {
+    let call = format!("STREAM.LEADER.STEPDOWN.{name}");
+    // A repeated request could hand the stream back to its first leader.
+    destination.call_once::<Value>(&call, &json!({}), PATIENCE / 6).await?;
+    staging::await_replicas(destination, name).await.map(drop)
 }

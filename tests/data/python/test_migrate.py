@@ -123,7 +123,9 @@ class Migrate(unittest.IsolatedAsyncioTestCase):
         # By default the accounts differ in name, and so do the consumers that sources create.
         account = account or name
         config = self.home / f"{name}.conf"
-        config.write_text(f"accounts {{ {account} {{ jetstream: on, users: [{{user: {name}, pass: secret}}] }} }}")
+        keeper = "{user: keeper, pass: secret, permissions: {publish: {deny: '$JS.API.STREAM.MSG.DELETE.>'}}}"
+        users = f"[{{user: {name}, pass: secret}}, {keeper}]"
+        config.write_text(f"accounts {{ {account} {{ jetstream: on, users: {users} }} }}")
         for number, url in enumerate(urls):
             flags = ["-js", "-sd", str(self.home / f"{name}{number}"), "-n", f"{name}{number}"]
             flags += ["-c", str(config)]
@@ -147,7 +149,7 @@ class Migrate(unittest.IsolatedAsyncioTestCase):
             stderr=asyncio.subprocess.STDOUT,
         )
         if kill_after is not None:
-            await asyncio.sleep(kill_after)
+            await kill_after
             if process.returncode is None:
                 process.kill()
         output = (await process.communicate())[0].decode()
@@ -255,7 +257,7 @@ class Migrate(unittest.IsolatedAsyncioTestCase):
         await self.tool(DRY_RUN, old, new)
         self.assertFalse((await ask(new.client, "STREAM.NAMES"))["streams"])
         for _ in range(KILLS):
-            await self.tool(COPY, old, new, kill_after=self.rng.uniform(0.2, 3 + MEGABYTES / 100))
+            await self.tool(COPY, old, new, kill_after=asyncio.sleep(self.rng.uniform(0.2, 3 + MEGABYTES / 100)))
         await self.tool(COPY, old, new)
         if KILLS:
             await self.tool(CUTOVER, old, new, expect=3)
@@ -267,7 +269,7 @@ class Migrate(unittest.IsolatedAsyncioTestCase):
 
         stopped = time.monotonic()
         for _ in range(KILLS):
-            await self.tool(CUTOVER, old, new, kill_after=self.rng.uniform(1, 8))
+            await self.tool(CUTOVER, old, new, kill_after=asyncio.sleep(self.rng.uniform(1, 8)))
         started = time.monotonic()
         output = await self.tool(CUTOVER, old, new)
         took, pause = time.monotonic() - started, time.monotonic() - stopped
@@ -418,6 +420,37 @@ class Migrate(unittest.IsolatedAsyncioTestCase):
             self.assertEqual((info["num_ack_pending"], info["num_pending"]), (1, 3), info)
             self.assertEqual(len(info["cluster"]["replicas"]), SERVERS - 1, info)
 
+    @unittest.skipUnless(SERVERS > 1, "only in a cluster does a copy get more replicas")
+    async def test_copies_keep_following_after_they_have_got_their_replicas(self):
+        old = await self.serve(COMMAND, "new")
+        new = await self.serve(PEER, "old")
+        # A copy stops following only if a timer of nats-server fires at a certain moment, so there
+        # are many. Live copies are mirrors. The others are sources whose messages are gone.
+        live, whole = [f"LIVE{number}" for number in range(9)], [f"WHOLE{number}" for number in range(6)]
+        streams = {name: {} for name in ["FIRST", *live]}
+        streams |= {name: {"sources": [{"name": "FIRST"}], "first_seq": 1} for name in whole}
+        streams["ALL"] = {"sources": [{"name": name} for name in live + whole]}
+        for name, config in streams.items():
+            await eventually(lambda n=name, c=config: asyncio.wait_for(create(old.client, n, num_replicas=SERVERS, **c), 5))
+        for name in live + whole:
+            config = {"durable_name": "worker", "ack_policy": "explicit"}
+            await ask(old.client, f"CONSUMER.CREATE.{name}.worker", {"stream_name": name, "config": config})
+
+        async def publish_to_all(side, times):
+            for name in ["FIRST", *live]:
+                await eventually(lambda n=name: self.publish(side.client, f"{n}.a"))
+            await await_count(side.client, "ALL", times * len(live + whole))
+
+        await publish_to_all(old, 1)
+        self.assertNotIn("stalls", await self.tool(COPY, old, new))
+        await publish_to_all(old, 2)
+        for name in whole:
+            await call(old.client, f"STREAM.PURGE.{name}")
+        self.assertNotIn("stalls", await self.tool(CUTOVER, old, new))
+        await publish_to_all(new, 3)
+        for name in whole:
+            self.assertEqual((await ask(new.client, f"STREAM.INFO.{name}"))["state"]["messages"], 1, name)
+
     @unittest.skipUnless(SERVERS > 1, "only a cluster keeps the name of a failed restore")
     async def test_a_live_copy_that_was_killed_before_its_first_byte(self):
         old = await self.serve(COMMAND, "new")
@@ -437,6 +470,25 @@ class Migrate(unittest.IsolatedAsyncioTestCase):
 
     async def test_jobs_that_wait_for_a_full_stream_which_keeps_its_consumer(self):
         await self.move_a_full_stream(account="same")
+
+    async def test_a_run_that_ends_after_it_has_deleted_a_replaced_consumer(self):
+        old = await self.serve(PEER, "old")
+        new = await self.serve(COMMAND, "new")
+        config = {"num_replicas": SERVERS, "retention": "workqueue"}
+        await eventually(lambda: asyncio.wait_for(create(old.client, "JOBS", **config), 5))
+        await create(old.client, "FULL", sources=[{"name": "JOBS"}], max_msgs=4, discard="new", **config)
+        for _ in range(10):
+            await self.publish(old.client, "JOBS.a")
+        await await_count(old.client, "FULL", 4)
+        (replaced,) = (await ask(old.client, "CONSUMER.NAMES.JOBS"))["consumers"]
+        deletions = await new.client.subscribe(f"$JS.EVENT.ADVISORY.CONSUMER.DELETED.JOBS.{replaced}")
+        await new.client.flush()
+        # This user cannot delete messages, so the kill cannot come too late.
+        line = CUTOVER.replace("nats://new:4222", new.url.replace("//", "//keeper:secret@"))
+        await self.tool(line, old, new, kill_after=deletions.next_msg(LIMIT))
+        self.assertEqual((await ask(new.client, "STREAM.INFO.JOBS"))["state"]["messages"], 10)
+        await self.tool(CUTOVER, old, new)
+        self.assertEqual((await ask(new.client, "STREAM.INFO.JOBS"))["state"]["messages"], 6)
 
     async def test_a_copied_job_stays_for_another_full_stream(self):
         old = await self.serve(PEER, "old")
