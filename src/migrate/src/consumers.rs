@@ -167,7 +167,7 @@ pub(crate) async fn remove_copied_jobs(migration: &Migration, step: &Move) -> Re
     }
     let all = migration.destination.consumers(step.name()).await?;
     let (_, created) = find_unclaimed(&step.origin.consumers, &all);
-    // The run that deleted a consumer may have been killed before it got here.
+    // A killed run may have deleted a consumer without removing its jobs.
     for old in find_deleted(&step.origin.consumers, &all) {
         remove_jobs_copied_by(migration, step, old, &created).await?;
     }

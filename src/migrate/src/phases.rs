@@ -206,7 +206,7 @@ async fn remove_replaced_consumers(
     let all = destination.consumers(name).await?;
     let (unused, created) = consumers::find_unclaimed(&step.origin.consumers, &all);
     let is_standalone = matches!(destination.topology(), Some(Topology::Standalone));
-    // A run that was killed may have deleted some of them already.
+    // A killed run may have deleted some replaced consumers already.
     let deleted = consumers::find_deleted(&step.origin.consumers, &all).count();
     for consumer in &unused {
         if deleted + unused.len() == created.len() {

@@ -51,8 +51,8 @@ impl<'a> ScaleUp<'a> {
 
     /// Whether the copy must change its leader after [`finish`](Self::finish).
     ///
-    /// A stream of nats-server 2.15 has no leader for a moment while it gets its replicas. A mirror
-    /// or source that is active in that moment stops, and only a leader change starts it again.
+    /// A stream of nats-server 2.15 has no leader for a moment while it gets its replicas. If it
+    /// copies another stream in that moment, it stops doing so until the next leader change.
     pub(crate) fn needs_election(&self) -> bool {
         self.config.upstreams().next().is_some()
     }

@@ -137,17 +137,18 @@ pub(crate) async fn transfer(
         destination.delete_message(name, bookmark.seq).await?;
     }
     // nats-server does not learn message ids from a restore, but its followers do, unless the
-    // stream is a mirror. A new leader may not know all consumers yet, so one is elected for the ids
-    // only where the consumers do not decide which messages are kept.
+    // stream is a mirror.
     let lacks_ids = manifest.has_recent_ids && destination.is_nats_server();
-    let can_learn_ids = config.number("num_replicas") > 1
-        && !config.has("mirror")
-        && step.target.has_limits_retention();
+    let followers_have_ids = config.number("num_replicas") > 1 && !config.has("mirror");
     manifest.check(migration, step, state.last_seq).await?;
-    if (lacks_ids && can_learn_ids) || scale_up.is_some_and(|scale_up| scale_up.needs_election()) {
+    // A new leader may not know all restored consumers yet. That is harmless if they do not decide
+    // which messages are kept, and a scale-up has waited for them.
+    let is_elected = scale_up.is_some_and(|scale_up| scale_up.needs_election())
+        || (lacks_ids && followers_have_ids && step.target.has_limits_retention());
+    if is_elected {
         elect_leader(destination, name).await?;
     }
-    if lacks_ids && !can_learn_ids && !step.target.has("mirror") {
+    if lacks_ids && !(is_elected && followers_have_ids) && !step.target.has("mirror") {
         let text = "nats-server recognizes its recent message ids only after a restart";
         migration.report.note(name, text);
     }

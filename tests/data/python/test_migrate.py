@@ -123,8 +123,8 @@ class Migrate(unittest.IsolatedAsyncioTestCase):
         # By default the accounts differ in name, and so do the consumers that sources create.
         account = account or name
         config = self.home / f"{name}.conf"
-        keeper = "{user: keeper, pass: secret, permissions: {publish: {deny: '$JS.API.STREAM.MSG.DELETE.>'}}}"
-        users = f"[{{user: {name}, pass: secret}}, {keeper}]"
+        no_delete = "{user: no_delete, pass: secret, permissions: {publish: {deny: '$JS.API.STREAM.MSG.DELETE.>'}}}"
+        users = f"[{{user: {name}, pass: secret}}, {no_delete}]"
         config.write_text(f"accounts {{ {account} {{ jetstream: on, users: {users} }} }}")
         for number, url in enumerate(urls):
             flags = ["-js", "-sd", str(self.home / f"{name}{number}"), "-n", f"{name}{number}"]
@@ -149,9 +149,11 @@ class Migrate(unittest.IsolatedAsyncioTestCase):
             stderr=asyncio.subprocess.STDOUT,
         )
         if kill_after is not None:
-            await kill_after
-            if process.returncode is None:
-                process.kill()
+            try:
+                await kill_after
+            finally:
+                if process.returncode is None:
+                    process.kill()
         output = (await process.communicate())[0].decode()
         print(f"$ {line}\n{output}", file=sys.stderr)
         if kill_after is None:
@@ -424,8 +426,8 @@ class Migrate(unittest.IsolatedAsyncioTestCase):
     async def test_copies_keep_following_after_they_have_got_their_replicas(self):
         old = await self.serve(COMMAND, "new")
         new = await self.serve(PEER, "old")
-        # A copy stops following only if a timer of nats-server fires at a certain moment, so there
-        # are many. Live copies are mirrors. The others are sources whose messages are gone.
+        # The stall depends on a timer of nats-server, so the test uses many streams. LIVE* are
+        # copied as mirrors. WHOLE* have a source, and are purged so that they need a bookmark.
         live, whole = [f"LIVE{number}" for number in range(9)], [f"WHOLE{number}" for number in range(6)]
         streams = {name: {} for name in ["FIRST", *live]}
         streams |= {name: {"sources": [{"name": "FIRST"}], "first_seq": 1} for name in whole}
@@ -484,7 +486,7 @@ class Migrate(unittest.IsolatedAsyncioTestCase):
         deletions = await new.client.subscribe(f"$JS.EVENT.ADVISORY.CONSUMER.DELETED.JOBS.{replaced}")
         await new.client.flush()
         # This user cannot delete messages, so the kill cannot come too late.
-        line = CUTOVER.replace("nats://new:4222", new.url.replace("//", "//keeper:secret@"))
+        line = CUTOVER.replace("nats://new:4222", new.url.replace("//", "//no_delete:secret@"))
         await self.tool(line, old, new, kill_after=deletions.next_msg(LIMIT))
         self.assertEqual((await ask(new.client, "STREAM.INFO.JOBS"))["state"]["messages"], 10)
         await self.tool(CUTOVER, old, new)
