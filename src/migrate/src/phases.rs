@@ -155,7 +155,7 @@ async fn cut_over(migration: &Migration, moves: &[Move]) -> Result<()> {
     let copied = async {
         for level in &levels {
             let copies =
-                at(*level).map(|step| complete(migration, step)).buffer_unordered(PARALLEL);
+                at(*level).map(|step| complete(migration, step, moves)).buffer_unordered(PARALLEL);
             ends.extend(copies.try_collect::<Vec<_>>().await?);
         }
         Ok::<_, Error>(())
@@ -226,7 +226,11 @@ async fn remove_replaced_consumers(
 }
 
 /// Makes a copy complete, without opening it.
-async fn complete<'a>(migration: &Migration, step: &'a Move) -> Result<(&'a Move, Copied)> {
+async fn complete<'a>(
+    migration: &Migration,
+    step: &'a Move,
+    moves: &[Move],
+) -> Result<(&'a Move, Copied)> {
     let name = step.name();
     if step.method == Method::Done {
         // The run that opened the copy may have been killed before its last check.
@@ -257,6 +261,10 @@ async fn complete<'a>(migration: &Migration, step: &'a Move) -> Result<(&'a Move
     }
     let copied = match finished {
         Some(copied) => copied,
+        // Another attempt would lack what this one has taken. The next run copies both streams.
+        None if moves.iter().any(|upstream| verify::may_drain(step, upstream)) => {
+            whole::copy(migration, step).await.map_err(|error| error.about(name))?
+        }
         None => persist(migration, name, async || whole::copy(migration, step).await).await?,
     };
     migration.report.line(format!("{name}: verified {}", report::size(&step.origin.info.state)));

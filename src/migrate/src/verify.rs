@@ -293,18 +293,30 @@ async fn compare_consumers(migration: &Migration, step: &Move, read: &[Consumer]
     Ok(())
 }
 
-/// Fails if `opened`, the copy of a work queue or interest stream that an earlier run has opened,
-/// lacks a message that `step` has yet to take from it. An earlier copy of `step` may have taken
-/// that message, and was then deleted.
-pub(crate) async fn upstream(migration: &Migration, step: &Move, opened: &Move) -> Result<()> {
-    let (name, info) = (opened.name(), &step.origin.info);
-    let links = info.links().filter(|link| link.name() == name && !link.has("external"));
+/// The sequence up to which the origin of `step` has copied `upstream`, if that is a work queue or
+/// an interest stream, which removes what has been copied.
+fn position_in(step: &Move, upstream: &Move) -> Option<u64> {
+    let info = &step.origin.info;
+    let links = info.links().filter(|link| link.name() == upstream.name() && !link.has("external"));
     let position = |link: &Config| match info.mirror {
         Some(_) => info.state.last_seq,
         None => link.number("seq"),
     };
-    let position = links.map(position).min().filter(|_| !opened.target.has_limits_retention());
-    let Some(position) = position else { return Ok(()) };
+    links.map(position).min().filter(|_| !upstream.target.has_limits_retention())
+}
+
+/// Whether a copy of `step` may take messages out of the copy of `upstream`. These are lost when it
+/// is replaced, unless `upstream` is copied again too.
+pub(crate) fn may_drain(step: &Move, upstream: &Move) -> bool {
+    position_in(step, upstream).is_some_and(|seq| seq < upstream.origin.info.state.last_seq)
+}
+
+/// Fails if `opened`, the copy of a work queue or interest stream that an earlier run has opened,
+/// lacks a message that `step` has yet to take from it. An earlier copy of `step` may have taken
+/// that message, and was then deleted.
+pub(crate) async fn upstream(migration: &Migration, step: &Move, opened: &Move) -> Result<()> {
+    let name = opened.name();
+    let Some(position) = position_in(step, opened) else { return Ok(()) };
     let mut missing =
         sequences(&migration.origin, name).await? - sequences(&migration.destination, name).await?;
     missing.remove_range(..=position);

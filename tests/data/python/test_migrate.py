@@ -6,6 +6,7 @@ job. `MIGRATE_MB` is the amount of data, `MIGRATE_SERVERS` the size of each side
 """
 
 import asyncio
+import contextlib
 import hashlib
 import itertools
 import json
@@ -491,6 +492,54 @@ class Migrate(unittest.IsolatedAsyncioTestCase):
         self.assertEqual((await ask(new.client, "STREAM.INFO.JOBS"))["state"]["messages"], 10)
         await self.tool(CUTOVER, old, new)
         self.assertEqual((await ask(new.client, "STREAM.INFO.JOBS"))["state"]["messages"], 6)
+
+    async def divert_once(self, server, subject, to):
+        """Returns the login of a proxy for `server` that changes one message's subject."""
+        pending = [subject.encode()]
+
+        async def forward(reader, writer, subjects):
+            with contextlib.suppress(ConnectionError), contextlib.closing(writer):
+                while data := await reader.read(1 << 20):
+                    if subjects and subjects[0] in data:
+                        data = data.replace(subjects.pop(), to.encode(), 1)
+                    writer.write(data)
+
+        async def accept(reader, writer):
+            responses, requests = await asyncio.open_connection("127.0.0.1", server.port)
+            await asyncio.gather(forward(reader, requests, pending), forward(responses, writer, []))
+
+        proxy = await asyncio.start_server(accept, "127.0.0.1", 0)
+        self.addCleanup(proxy.close)
+        return f"{server.login.rpartition(':')[0]}:{proxy.sockets[0].getsockname()[1]}"
+
+    async def test_jobs_that_a_failed_copy_has_taken_from_their_queue(self):
+        old = await self.serve(PEER, "old", "same")
+        new = await self.serve(COMMAND, "new", "same")
+        config = {"num_replicas": SERVERS, "retention": "workqueue"}
+        for name in ["EARLY", "JOBS"]:
+            await eventually(lambda n=name: asyncio.wait_for(create(old.client, n, **config), 5))
+        sources = [{"name": "EARLY"}, {"name": "JOBS"}]
+        await create(old.client, "FULL", sources=sources, max_msgs=4, discard="new", **config)
+        # The source EARLY needs a bookmark, for which the copy of FULL gets room.
+        await self.publish(old.client, "EARLY.a")
+        await await_count(old.client, "FULL", 1)
+        await call(old.client, "STREAM.PURGE.FULL")
+        for _ in range(5):
+            await self.publish(old.client, "JOBS.a")
+        await await_count(old.client, "FULL", 4)
+
+        async def refuse(request):
+            await await_count(new.client, "JOBS", 0)
+            await request.respond(b'{"error": {"code": 429, "err_code": 10167, "description": "busy"}}')
+
+        await new.client.subscribe("refused", cb=refuse)
+        await new.client.flush()
+        login = await self.divert_once(new, "$JS.API.STREAM.SNAPSHOT.FULL", "refused")
+        self.assertIn("busy", await self.tool(CUTOVER.replace("nats://new:4222", login), old, new, expect=1))
+        await self.tool(CUTOVER, old, new)
+        full = (await ask(new.client, "STREAM.INFO.FULL"))["config"]
+        await ask(new.client, "STREAM.UPDATE.FULL", {**full, "max_msgs": -1})
+        await await_count(new.client, "FULL", 5)
 
     async def test_a_copied_job_stays_for_another_full_stream(self):
         old = await self.serve(PEER, "old")
