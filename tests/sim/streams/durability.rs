@@ -43,6 +43,12 @@ mod planted {
     }
 
     #[test]
+    fn a_call_to_a_former_shard_is_detected() {
+        let scenario = requests_are_answered_after_a_restart_with_fewer_shards;
+        detects("a former shard is awaited", "gets no response", scenario);
+    }
+
+    #[test]
     fn a_late_qos_2_delivery_is_detected() {
         let bug = "a late QoS 2 delivery is new";
         detects(bug, "arrives twice", an_overtaken_qos_2_delivery_is_dropped);
@@ -165,6 +171,26 @@ fn a_delayed_publish_is_not_stored_in_a_namesake() {
     world.run_for(2 * SECOND);
     let info = call(&mut world, "INFO", &Value::Null);
     assert_eq!(info["state"]["last_seq"], 0, "the new stream has the old one's message");
+}
+
+#[test]
+fn requests_are_answered_after_a_restart_with_fewer_shards() {
+    let (mut world, _) = start();
+    let restart = |world: &mut World, shards: usize| {
+        world.kill(0, false);
+        world.machines[0].start_with_shards(&mut world.sim, shards);
+    };
+    restart(&mut world, 4);
+    world.run_for(5 * SECOND);
+    let streams: Vec<_> = (0..9).map(|_| add_stream(&mut world, Kind::Log, 1, false)).collect();
+    restart(&mut world, 1);
+    // These requests are sent before the catalog has the new number of shards.
+    let calls: Vec<_> =
+        streams.iter().map(|index| world.send_to(1, *index, Request::Info)).collect();
+    world.run_for(5 * SECOND);
+    for call in calls {
+        assert!(world.calls[call].outcome.is_some(), "request {call} gets no response");
+    }
 }
 
 #[test]

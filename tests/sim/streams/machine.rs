@@ -80,6 +80,12 @@ impl Machine {
         if self.rng.happens(1_500) {
             self.shards = self.rng.between(1, self.shards_max);
         }
+        self.start_with_shards(sim, self.shards);
+    }
+
+    /// Starts a server that is down.
+    pub fn start_with_shards(&mut self, sim: &mut Sim, shards: usize) {
+        self.shards = shards;
         tracing::info!("{} starts with {} shards", self.name, self.shards);
         let stores = self.recover(sim.world().now());
         if self.disk.is_off() || (self.faults.is_full && stores.is_err()) {

@@ -273,7 +273,7 @@ impl Calls {
         {
             match active.sent {
                 None => self.attempt(id, active, None, network),
-                Some((to, at)) if network.is_online(to.node) && now < at + active.call.timeout => {
+                Some((to, at)) if network.may_answer(to) && now < at + active.call.timeout => {
                     let caller = Caller { address: network.transport.address, id };
                     if to.node != caller.address.node {
                         let inquiry = Head::Inquiry(caller, active.attempts);
@@ -300,6 +300,15 @@ impl Network<'_> {
     fn is_online(&self, server: NodeId) -> bool {
         let own = self.transport.address;
         server == own.node || own.shard != 0 || self.node.is_online(server)
+    }
+
+    /// Whether a shard's server is online and still has that shard. After a restart with fewer
+    /// shards, nothing would report a call to a former one as lost.
+    fn may_answer(&self, to: Address) -> bool {
+        let is_gone = to.node != self.transport.address.node
+            && self.node.catalog().server(to.node).is_some_and(|server| to.shard >= server.shards)
+            && !base::planted::is("a former shard is awaited");
+        self.is_online(to.node) && !is_gone
     }
 }
 
