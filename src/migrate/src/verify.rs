@@ -308,7 +308,8 @@ fn position_in(step: &Move, upstream: &Move) -> Option<u64> {
 /// Whether a copy of `step` may take messages out of the copy of `upstream`. These are lost when it
 /// is replaced, unless `upstream` is copied again too.
 pub(crate) fn may_drain(step: &Move, upstream: &Move) -> bool {
-    position_in(step, upstream).is_some_and(|seq| seq < upstream.origin.info.state.last_seq)
+    let info = &upstream.origin.info;
+    position_in(step, upstream).is_some_and(|seq| seq < info.state.last_seq || may_grow(info))
 }
 
 /// Fails if `opened`, the copy of a work queue or interest stream that an earlier run has opened,
