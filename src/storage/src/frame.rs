@@ -275,7 +275,7 @@ impl FileKind {
         header[..8].copy_from_slice(MAGIC);
         header[8..10].copy_from_slice(&(self as u16).to_le_bytes());
         header[10..12].copy_from_slice(&VERSION.to_le_bytes());
-        header[12..20].copy_from_slice(&FEATURES.to_le_bytes());
+        header[12..20].copy_from_slice(&self.features().to_le_bytes());
         header[20..28].copy_from_slice(&id.to_le_bytes());
         let checksum = crc32c::crc32c(&header[..28]);
         header[28..].copy_from_slice(&checksum.to_le_bytes());
@@ -291,10 +291,23 @@ impl FileKind {
         {
             return Err(Error::corruption(path, 0, "invalid file header"));
         }
-        if bytes[10..12] != VERSION.to_le_bytes() || u64_at(bytes, 12) & !FEATURES != 0 {
+        if bytes[10..12] != VERSION.to_le_bytes() || u64_at(bytes, 12) & !self.features() != 0 {
             return Err(Error::UnsupportedVersion { path: path.to_owned() });
         }
         Ok(u64_at(bytes, 20))
+    }
+
+    /// Whether a valid header lacks a feature that new files have.
+    pub(crate) fn lacks_features(self, header: &[u8]) -> bool {
+        u64_at(header, 12) != self.features()
+    }
+
+    /// The features of a new file, which a reader must know.
+    const fn features(self) -> u64 {
+        match self {
+            Self::Wal => SECTOR_CHECKS,
+            Self::Layout | Self::Manifest | Self::Segment | Self::Subjects => 0,
+        }
     }
 }
 
@@ -400,8 +413,8 @@ const CHECKSUM: usize = 8;
 const CACHED_KEYS_MAX: usize = 64;
 const MAGIC: &[u8; 8] = b"RINGMESH";
 const VERSION: u16 = 1;
-/// The required features that this release knows.
-const FEATURES: u64 = 0;
+/// The required feature of a WAL file in which every sector ends in a check.
+const SECTOR_CHECKS: u64 = 1;
 
 #[cfg(test)]
 mod tests {

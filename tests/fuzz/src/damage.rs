@@ -8,7 +8,11 @@ use ring::sim::SimDisk;
 const FILE_HEADER: usize = 32;
 const FRAME_HEADER: usize = 12;
 const CHECKSUM: Range<usize> = 8..12;
-const PAGE: usize = 4096;
+const SECTOR: usize = 512;
+/// The bytes of a WAL's sector before its check.
+const SECTOR_DATA: usize = 508;
+/// The same bytes of a whole page.
+const PAGE_DATA: usize = 8 * SECTOR_DATA;
 
 /// A change to one byte.
 #[derive(Clone, Copy, Debug)]
@@ -44,7 +48,7 @@ impl Damage {
                 let mut all = Vec::new();
                 for (path, _) in &files {
                     all.extend(
-                        frames(path, &disk.content(path)).into_iter().map(|frame| (path, frame)),
+                        frames(path, &data(disk, path)).into_iter().map(|frame| (path, frame)),
                     );
                 }
                 let Some(index) = usize::from(frame).checked_rem(all.len()) else { return };
@@ -55,11 +59,24 @@ impl Damage {
     }
 }
 
+fn is_wal(path: &Path) -> bool {
+    path.extension().is_some_and(|extension| extension == "wal")
+}
+
+/// The contents of a file, without the sector checks of a WAL.
+fn data(disk: &SimDisk, path: &Path) -> Vec<u8> {
+    let bytes = disk.content(path);
+    if !is_wal(path) {
+        return bytes;
+    }
+    bytes.chunks_exact(SECTOR).flat_map(|sector| &sector[..SECTOR_DATA]).copied().collect()
+}
+
 /// The frames of a manifest, a WAL file or a segment. The pages of the subject index are redb's.
 fn frames(path: &Path, bytes: &[u8]) -> Vec<Range<usize>> {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let (mut at, alignment) = match name.rsplit_once('.') {
-        Some((_, "wal")) => (PAGE, PAGE),
+        Some((_, "wal")) => (PAGE_DATA, PAGE_DATA),
         Some((_, "seg")) => (FILE_HEADER, 1),
         None if name.starts_with("manifest") => (FILE_HEADER, 1),
         _ => return Vec::new(),
@@ -77,12 +94,20 @@ fn frames(path: &Path, bytes: &[u8]) -> Vec<Range<usize>> {
 }
 
 fn forge(disk: &SimDisk, path: &Path, frame: &Range<usize>, offset: usize, mask: u8) {
-    let mut bytes = disk.content(path);
+    let mut bytes = data(disk, path);
     let (header, payload) = bytes[frame.clone()].split_at_mut(FRAME_HEADER);
     let before = crc32c::crc32c(payload);
     payload[offset % payload.len()] ^= mask;
     // A CRC is linear, so what else it covers does not matter.
     let difference = (before ^ crc32c::crc32c(payload)).to_le_bytes();
     header[CHECKSUM].iter_mut().zip(difference).for_each(|(byte, change)| *byte ^= change);
+    if is_wal(path) {
+        // Recovery ignores the sector checks of a block whose frame is valid.
+        let mut file = disk.content(path);
+        for (sector, data) in file.chunks_exact_mut(SECTOR).zip(bytes.chunks_exact(SECTOR_DATA)) {
+            sector[..SECTOR_DATA].copy_from_slice(data);
+        }
+        bytes = file;
+    }
     ring::file::Disk::run(disk, ring::FileOp::Replace { path: path.into(), bytes });
 }

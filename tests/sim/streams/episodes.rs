@@ -98,8 +98,8 @@ fn damage(world: &mut World, nemesis: &mut Nemesis, victim: usize) {
         let path = world.machines[server].flip_bit(classes[world.rng.below(2)]);
         tracing::info!("a bit flips in {path:?} of n{server}");
     }
-    // The last block of a WAL must be confirmed, or its damage looks like a torn write.
-    world.run_for(Duration::from_millis(300));
+    let delay = Duration::from_millis([0, 300][world.rng.below(2)]);
+    world.run_for(delay);
     for server in [victim, other] {
         world.kill(server, false);
         world.machines[server].start(&mut world.sim);

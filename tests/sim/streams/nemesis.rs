@@ -277,10 +277,9 @@ impl Nemesis {
         let (victim, is_standalone) = (self.plan.victim, world.machines.len() == 1);
         let machine = &mut world.machines[victim];
         let class = ["seg", "seg", "idx", "manifest", "wal", "wal"][world.rng.below(6)];
-        // Damage to the last block of a WAL looks like a torn write, so the server must live to
-        // confirm that block. A standalone server refuses to start without its catalog.
+        // A standalone server refuses to start without its catalog.
         let is_safe = match class {
-            "wal" => !is_standalone && self.repairs.iter().all(|(_, server, _)| *server != victim),
+            "wal" => !is_standalone,
             "manifest" => !machine.faults.has_corrupt_manifest,
             _ => true,
         };

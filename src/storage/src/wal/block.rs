@@ -1,10 +1,11 @@
 //! The format of WAL blocks.
 //!
-//! A block is one frame, padded with zeros to whole pages. Its payload is a [`BlockHeader`] and a
-//! series of parts, each a [`PartHeader`] and data. A record that does not fit continues in the next
-//! block. Headers are encoded with `postcard`.
+//! A block is one frame, padded with zeros to whole pages of [`sectors`](super::sectors). Its
+//! payload is a [`BlockHeader`] and a series of parts, each a [`PartHeader`] and data. A record that
+//! does not fit continues in the next block. Headers are encoded with `postcard`.
 
 use bytes::Bytes;
+use ring::file::PAGE;
 use serde::{Deserialize, Serialize};
 
 use crate::PartitionId;
@@ -13,6 +14,9 @@ use crate::PartitionId;
 pub(super) const BLOCK: u8 = 0xb1;
 /// The longest block of this format.
 pub(super) const BLOCK_BYTES_MAX: usize = 1 << 20;
+/// Where a block without parts has a second copy of its frame. Such a block is the last one of an
+/// idle WAL, so its corruption would otherwise count as a loss for every partition.
+pub(super) const COPY_OFFSET: usize = PAGE / 2;
 /// An upper bound on an encoded [`PartHeader`].
 pub(super) const PART_HEADER_MAX: usize = 80;
 /// The most partitions that a block header lists.

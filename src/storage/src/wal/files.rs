@@ -50,6 +50,15 @@ pub(super) struct WalFile {
     pub(super) twin: File,
 }
 
+/// A file that recovery has opened, with what its header says.
+pub(super) struct StoredFile {
+    pub(super) file: WalFile,
+    /// The size that the file was created with.
+    pub(super) recorded_size: u64,
+    /// False for the files of earlier builds, whose blocks have no [`sectors`](super::sectors).
+    pub(super) has_sector_checks: bool,
+}
+
 pub(super) struct Files {
     io: Io,
     pub(super) location: Location,
@@ -91,14 +100,8 @@ impl Location {
         Place { file: self.id.wrapping_add(number), offset }
     }
 
-    /// Opens the files from `first` on, with the sizes that their headers record, and removes the
-    /// others.
-    pub(super) fn open_from(
-        &self,
-        fs: &Fs,
-        first: u64,
-        access: Access,
-    ) -> Result<Vec<(WalFile, u64)>> {
+    /// Opens the files from `first` on, and removes the others.
+    pub(super) fn open_from(&self, fs: &Fs, first: u64, access: Access) -> Result<Vec<StoredFile>> {
         let mut files = Vec::new();
         for name in fs.list(&self.directory)? {
             let path = self.directory.join(&name);
@@ -107,9 +110,7 @@ impl Location {
                 fs.remove(&path)?;
                 continue;
             };
-            let file = WalFile::open(fs, &path, number, access)?;
-            let recorded = recorded_size(&file.file)?.unwrap_or(file.size);
-            files.push((file, recorded));
+            files.push(StoredFile::of(WalFile::open(fs, &path, number, access)?)?);
         }
         Ok(files)
     }
@@ -163,6 +164,23 @@ impl WalFile {
         };
         let (twin, _) = fs.open(path, access)?;
         Ok(Self { number, size: size - size % PAGE as u64, file, twin })
+    }
+}
+
+impl StoredFile {
+    /// Reads a file's header. A corrupt header loses nothing else, so it is not an error.
+    fn of(file: WalFile) -> Result<Self> {
+        let mut header = Pages::zeroed(PAGE);
+        file.file.read_into(0, &mut header)?;
+        let has_sector_checks = match FileKind::Wal.parse_header(file.file.path(), &header) {
+            Ok(_) => !FileKind::Wal.lacks_features(&header),
+            Err(error @ Error::UnsupportedVersion { .. }) => return Err(error),
+            Err(_) => true,
+        };
+        let size = u64_at(&header, FILE_HEADER);
+        let is_size_valid = size == !u64_at(&header, FILE_HEADER + 8);
+        let recorded_size = if is_size_valid { size } else { file.size };
+        Ok(Self { file, recorded_size, has_sector_checks })
     }
 }
 
@@ -403,18 +421,4 @@ fn zero_fill(fs: &Fs, path: &Path, size: u64, access: Access, step: usize) -> Re
 /// Whether an error is how a file system refuses direct I/O.
 const fn is_unsupported(error: &Error) -> bool {
     matches!(error, Error::Io { errno: Errno::INVALID, .. })
-}
-
-/// The size in a file's header, or `None` if that is corrupt. A corrupt header loses nothing else,
-/// so it is not an error.
-fn recorded_size(file: &File) -> Result<Option<u64>> {
-    let mut header = Pages::zeroed(PAGE);
-    file.read_into(0, &mut header)?;
-    if let Err(error @ Error::UnsupportedVersion { .. }) =
-        FileKind::Wal.parse_header(file.path(), &header)
-    {
-        return Err(error);
-    }
-    let size = u64_at(&header, FILE_HEADER);
-    Ok((size == !u64_at(&header, FILE_HEADER + 8)).then_some(size))
 }

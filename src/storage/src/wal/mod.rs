@@ -11,6 +11,7 @@ mod log;
 mod reader;
 mod replay;
 mod scan;
+mod sectors;
 mod syncer;
 mod writer;
 

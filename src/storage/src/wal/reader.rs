@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::block::{Assembler, BlockHeader};
+use super::sectors;
 use super::writer::Writer;
 use crate::error::{Error, Result};
 use crate::frame::{Codec, Place};
@@ -51,13 +52,15 @@ impl ReadPlan {
         let mut found = BTreeMap::new();
         let mut assembler = Assembler::default();
         let mut pages = Pages::default();
+        let mut bytes = Vec::new();
         for (file, place, len) in self.blocks.values() {
             pages.grow(*len);
             let count = file.read_into(place.offset, &mut pages)?;
-            let frame = codec.open(*place, &mut pages[..count]);
+            sectors::decode(&pages[..count], &mut bytes);
+            let frame = codec.open(*place, &mut bytes);
             let frame = frame.map_err(|error| error.at(file.path(), place.offset))?;
             let is_wanted = |number| self.records.binary_search(&number).is_ok();
-            postcard::take_from_bytes::<BlockHeader>(&pages[frame.payload])
+            postcard::take_from_bytes::<BlockHeader>(&bytes[frame.payload])
                 .and_then(|(_, parts)| {
                     assembler.feed(parts, is_wanted, |record| {
                         drop(found.insert(record.header.number, record.data))

@@ -1,14 +1,17 @@
 //! Finds the chain of blocks at recovery, and distinguishes a torn tail from corruption.
 //!
-//! A block that cannot be read is corrupt if a later block says that it was durable. Otherwise it
-//! was in flight or unsynced at the crash, and nothing in it or after it was reported durable.
+//! A block that cannot be read is corrupt if a later block says that it was durable, or if one of
+//! its [`sectors`] is invalid. Otherwise it was in flight or unsynced at the crash, and nothing in
+//! it or after it was reported durable.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 
 use ring::file::PAGE;
 
-use super::block::{Assembler, BLOCK, BLOCK_BYTES_MAX, BlockHeader, Record};
-use super::files::{FIRST_BLOCK, Location, WalFile};
+use super::block::{Assembler, BLOCK, BLOCK_BYTES_MAX, BlockHeader, COPY_OFFSET, Record};
+use super::files::{FIRST_BLOCK, Location, StoredFile, WalFile};
+use super::sectors::{self, SECTOR};
 use super::writer::{BlockLocation, Cursor};
 use crate::PartitionId;
 use crate::error::{Error, Result};
@@ -48,6 +51,15 @@ pub(super) struct Scanner<'a> {
     assembler: Assembler,
 }
 
+/// The verified frame of a block.
+struct BlockFrame {
+    /// The length of the block.
+    len: usize,
+    checksum: u32,
+    bytes: Vec<u8>,
+    payload: Range<usize>,
+}
+
 struct Block {
     header: BlockHeader,
     file: u64,
@@ -84,14 +96,14 @@ impl<'a> Scanner<'a> {
         }
     }
 
-    pub(super) fn scan(&mut self, file: &WalFile) -> Result<()> {
-        let mut offset =
-            if file.number == self.cursor.file { self.cursor.offset } else { FIRST_BLOCK };
+    pub(super) fn scan(&mut self, stored: &StoredFile) -> Result<()> {
+        let mut offset = self.end_in(&stored.file);
         let mut window = Window::default();
         let mut last_valid = offset;
-        while offset < file.size && offset - last_valid < SEARCH_BYTES_MAX {
-            if let Some(len) = self.read_block(file, offset, &mut window)? {
-                offset += len as u64;
+        while offset < stored.file.size && offset - last_valid < SEARCH_BYTES_MAX {
+            if let Some(frame) = self.read_frame(stored, offset, &mut window)? {
+                self.on_block(&stored.file, offset, &frame)?;
+                offset += frame.len as u64;
                 last_valid = offset;
             } else {
                 offset += PAGE as u64;
@@ -100,28 +112,70 @@ impl<'a> Scanner<'a> {
         Ok(())
     }
 
-    /// Handles the block at `offset`, and returns its length if there is one.
-    fn read_block(
+    /// Reports a gap if the chain ends at a corrupt block. Call it after scanning all files.
+    pub(super) fn check_tail(&mut self, files: &[StoredFile]) -> Result<()> {
+        // A renewal leaves a file before it is full, so any later file may have the next block.
+        let is_candidate = |stored: &&StoredFile| {
+            stored.has_sector_checks && stored.file.number >= self.cursor.file
+        };
+        for StoredFile { file, .. } in files.iter().filter(is_candidate) {
+            let offset = self.end_in(file);
+            let Some(len) = corrupt_block_len(file, offset)? else { continue };
+            // The blocks that were written together with it may have been durable too.
+            let later: usize = self.orphans.iter().map(|(block, _)| block.len).sum();
+            let reason = "the last WAL block is corrupt, and may have been durable";
+            (self.emit)(Found::Gap(Gap {
+                error: Error::corruption(file.file.path(), offset, reason),
+                bytes: (len + later) as u64,
+                partitions: None,
+            }));
+        }
+        Ok(())
+    }
+
+    /// Where the chain would continue in a file.
+    const fn end_in(&self, file: &WalFile) -> u64 {
+        if file.number == self.cursor.file { self.cursor.offset } else { FIRST_BLOCK }
+    }
+
+    /// The frame of the block at `offset`, if there is one.
+    fn read_frame(
         &mut self,
-        file: &WalFile,
+        StoredFile { file, has_sector_checks, .. }: &StoredFile,
         offset: u64,
         window: &mut Window,
-    ) -> Result<Option<usize>> {
-        let page = window.read(file, offset, PAGE)?;
-        let Some(len) = frame_len(page).filter(|len| page[4] == BLOCK && *len <= BLOCK_BYTES_MAX)
-        else {
-            return Ok(None);
-        };
-        let len = len.next_multiple_of(PAGE);
-        let bytes = window.read(file, offset, len)?;
-        let frame = match self.codec.open(self.location.place(file.number, offset), bytes) {
-            Ok(frame) => frame,
-            Err(FrameError::Invalid) => return Ok(None),
-            Err(error) => return Err(error.at(file.file.path(), offset)),
-        };
-        self.is_outdated |= frame.is_outdated;
-        let checksum = frame_checksum(bytes);
-        let (header, parts) = postcard::take_from_bytes::<BlockHeader>(&bytes[frame.payload])
+    ) -> Result<Option<BlockFrame>> {
+        for start in [0, COPY_OFFSET] {
+            let page = window.read(file, offset, PAGE)?;
+            let Some(len) = claimed_len(&page[start..]) else { continue };
+            let len = match start {
+                0 if *has_sector_checks => sectors::block_len(len),
+                0 => len.next_multiple_of(PAGE),
+                _ => PAGE,
+            };
+            let block = &window.read(file, offset, len)?[start..];
+            let mut bytes = Vec::with_capacity(block.len());
+            if *has_sector_checks {
+                sectors::decode(block, &mut bytes);
+            } else {
+                bytes.extend_from_slice(block);
+            }
+            let frame = match self.codec.open(self.location.place(file.number, offset), &mut bytes)
+            {
+                Ok(frame) => frame,
+                Err(FrameError::Invalid) => continue,
+                Err(error) => return Err(error.at(file.file.path(), offset)),
+            };
+            self.is_outdated |= frame.is_outdated;
+            let checksum = frame_checksum(&bytes);
+            return Ok(Some(BlockFrame { len, checksum, bytes, payload: frame.payload }));
+        }
+        Ok(None)
+    }
+
+    fn on_block(&mut self, file: &WalFile, offset: u64, frame: &BlockFrame) -> Result<()> {
+        let &BlockFrame { len, checksum, ref bytes, ref payload } = frame;
+        let (header, parts) = postcard::take_from_bytes::<BlockHeader>(&bytes[payload.clone()])
             .map_err(|_| self.malformed(file.number, offset))?;
         let block = Block { header, file: file.number, offset, len, checksum };
         if block.follows(self.cursor.block - 1, self.cursor.checksum) {
@@ -134,7 +188,7 @@ impl<'a> Scanner<'a> {
                 self.skip_gap()?;
             }
         }
-        Ok(Some(len))
+        Ok(())
     }
 
     /// Continues with the chain that ends in the last orphan.
@@ -212,7 +266,7 @@ impl Block {
 
 impl Window {
     /// Up to `len` bytes at `offset`, which never decreases.
-    fn read(&mut self, file: &WalFile, offset: u64, len: usize) -> Result<&mut [u8]> {
+    fn read(&mut self, file: &WalFile, offset: u64, len: usize) -> Result<&[u8]> {
         let to_usize = |bytes: u64| usize::try_from(bytes).unwrap_or(usize::MAX);
         let skipped = to_usize(offset - self.offset);
         let left = to_usize(file.size - offset);
@@ -226,6 +280,29 @@ impl Window {
             self.offset = offset;
         }
         let from = to_usize(offset - self.offset);
-        Ok(&mut self.pages[from..from + len])
+        Ok(&self.pages[from..from + len])
     }
+}
+
+/// The unverified length of the frame that starts `bytes`, if they look like a block.
+fn claimed_len(bytes: &[u8]) -> Option<usize> {
+    frame_len(bytes).filter(|len| bytes[4] == BLOCK && *len <= BLOCK_BYTES_MAX)
+}
+
+/// An upper bound on the length of the unreadable block at `offset`, if no torn write explains it.
+fn corrupt_block_len(file: &WalFile, offset: u64) -> Result<Option<usize>> {
+    if offset >= file.size {
+        return Ok(None);
+    }
+    let len_max = usize::try_from(file.size - offset)
+        .map_or(BLOCK_BYTES_MAX, |left| left.min(BLOCK_BYTES_MAX));
+    let mut pages = Pages::zeroed(PAGE);
+    file.file.read_into(offset, &mut pages)?;
+    if !sectors::are_valid(&pages[..SECTOR]) {
+        return Ok(Some(len_max));
+    }
+    let Some(len) = claimed_len(&pages) else { return Ok(None) };
+    pages.grow(sectors::block_len(len).min(len_max));
+    file.file.read_into(offset, &mut pages)?;
+    Ok((!sectors::are_valid(&pages)).then_some(pages.len()))
 }

@@ -12,10 +12,11 @@ use ring::{Errno, FileOp, FileOutcome, RegisteredPool, Time};
 use serde::{Deserialize, Serialize};
 
 use super::block::{
-    BLOCK, BLOCK_BYTES_MAX, BLOCK_HEADER_MAX, BlockHeader, Kind, LISTED_MAX, PART_HEADER_MAX,
-    PartHeader, Record, RecordHeader,
+    BLOCK, BLOCK_BYTES_MAX, BLOCK_HEADER_MAX, BlockHeader, COPY_OFFSET, Kind, LISTED_MAX,
+    PART_HEADER_MAX, PartHeader, Record, RecordHeader,
 };
 use super::files::{FIRST_BLOCK, Files, RETRY_INTERVAL};
+use super::sectors;
 use super::syncer::{Syncer, Written};
 use crate::error::Error;
 use crate::frame::{FRAME_HEADER, Sealer};
@@ -248,8 +249,8 @@ impl Writer {
         }
     }
 
-    /// Makes the last records durable, and then writes an empty block, after which their corruption
-    /// no longer looks torn. Call it until the WAL is flushed.
+    /// Makes the last records durable, and then writes an empty block that says so, and names their
+    /// partitions. Call it until the WAL is flushed.
     pub(super) fn confirm(&mut self) {
         self.request_sync();
         if self.is_unconfirmed && self.is_flushed() && !self.has_failed {
@@ -404,11 +405,15 @@ impl Writer {
         let at = self.cursor;
         let capacity = space.min(self.block_bytes);
         let mut pages = self.begin_block(capacity);
-        let partitions = self.fill(&mut pages, capacity - (self.sealer.overhead() - FRAME_HEADER));
-        pages.grow(pages.len() + self.sealer.overhead() - FRAME_HEADER);
+        let trailer = self.sealer.overhead() - FRAME_HEADER;
+        let partitions = self.fill(&mut pages, sectors::capacity(capacity) - trailer);
+        pages.grow(pages.len() + trailer);
         self.cursor.checksum =
             self.sealer.seal(&mut pages, BLOCK, self.files.location.place(at.file, at.offset));
-        pages.pad();
+        sectors::encode(&mut pages);
+        if partitions.is_empty() {
+            pages.copy_within(..COPY_OFFSET, COPY_OFFSET);
+        }
         let len = pages.len();
         let last_record = self.cursor.record - 1;
         self.blocks.push_back(BlockLocation {
@@ -447,7 +452,7 @@ impl Writer {
     /// A buffer with the headers of the next block.
     fn begin_block(&mut self, capacity: usize) -> Pages {
         let expected = usize::try_from(self.queued_bytes)
-            .map_or(capacity, |queued| capacity.min(queued + PAGE));
+            .map_or(capacity, |queued| capacity.min(sectors::block_len(queued + PAGE)));
         let registered =
             (expected >= REGISTERED_BYTES_MIN).then(|| self.registered.allocate(expected).ok());
         let mut pages =

@@ -179,7 +179,7 @@ impl World {
         self.servers[at].disk.set_free_space(is_full.then(|| self.random.u64(..30_000)));
     }
 
-    /// Damages a file of an idle server. Damage to the last WAL write would look like a torn write.
+    /// Damages a file of an idle server.
     fn flip_bit(&mut self) -> Result<(), PowerCut> {
         let server = &mut self.servers[1];
         server.rest(2 * server.options.idle_timeout)?;

@@ -1,8 +1,9 @@
 //! Corrupt, truncated and missing files.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
-use ring::file::Access;
+use ring::file::{Access, PAGE};
 
 use super::{A, B, Server};
 use crate::io::Fs;
@@ -43,6 +44,63 @@ fn a_corrupt_block_damages_only_its_partitions_until_that_is_cleared() {
         server.run();
         server.restart();
         assert!(server.stores[0].damage().is_empty() && !server.partition(B).is_damaged());
+    }
+}
+
+/// A server that has lost power right after it stored a message of several sectors in `A`. Returns
+/// the file and the offset of that block.
+fn crashed_server() -> (Server, PathBuf, usize) {
+    let mut server = Server::with(crate::Options::new("/store".into(), 1), 1);
+    let partition = server.create(A);
+    server.publish(&partition, b"first");
+    server.publish(&partition, &[b"last".as_slice(), &[7; 6000]].concat());
+    server.lose_power();
+    let (path, at) = server.find(b"last\x07").unwrap();
+    (server, path, at - at % PAGE)
+}
+
+#[test]
+fn a_corrupt_last_block_is_not_taken_for_a_torn_one() {
+    // The length, the kind, the checksum, the block's header, and the payload in both pages.
+    for at in [0, 2, 4, 8, 13, 600, 5000] {
+        let (mut server, path, block) = crashed_server();
+        server.disk.damage(&path, block + at);
+        server.restart();
+        assert!(matches!(server.stores[0].damage(), [Error::Corruption { .. }]), "byte {at}");
+        let partition = server.partition(A);
+        assert_eq!((partition.is_damaged(), partition.last_index()), (true, 1), "byte {at}");
+    }
+}
+
+#[test]
+fn only_sectors_that_were_not_written_make_a_last_block_torn() {
+    for sectors in [0..1, 3..4, 0..8, 8..16] {
+        for (byte, is_damaged) in [(0, false), (0xa5, true)] {
+            let (mut server, path, block) = crashed_server();
+            let file = fs(&server).open(&path, Access::Cached).unwrap().0;
+            let at = (block + 512 * sectors.start) as u64;
+            file.write(at, &vec![byte; 512 * sectors.len()]).unwrap();
+            file.sync().unwrap();
+            drop(file);
+            server.restart();
+            let partition = server.partition(A);
+            let found = (partition.is_damaged(), partition.last_index());
+            assert_eq!(found, (is_damaged, 1), "{sectors:?} of {byte}");
+        }
+    }
+}
+
+#[test]
+fn a_corrupt_block_without_records_loses_nothing() {
+    for at in [0, 4, 13, 600, PAGE / 2 + 13] {
+        let mut server = stopped_server();
+        let (path, last) = server.find(b"body 2 5").unwrap();
+        let empty = last.next_multiple_of(PAGE);
+        assert_ne!(server.disk.content(&path)[empty], 0, "an idle WAL ends in an empty block");
+        server.disk.damage(&path, empty + at);
+        server.restart();
+        assert!(server.stores[0].damage().is_empty(), "byte {at}");
+        assert_eq!([A, B].map(|id| server.partition(id).totals().messages), [5, 5]);
     }
 }
 
