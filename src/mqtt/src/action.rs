@@ -4,7 +4,7 @@ use base::ids::{AccountId, ConnId, ShardSet};
 use base::secrets::Secrets;
 use proto::mqtt::Qos;
 use ring::{Time, WallTime};
-use routing::outbound::{ConsumerPosition, MqttLink};
+use routing::outbound::{MqttLink, Resumption};
 
 use crate::{Node, Options, Released, Request, Retained};
 
@@ -86,8 +86,8 @@ pub enum Action {
     Open {
         /// Whether the link continues with the packet ids of the previous connection.
         session_present: bool,
-        /// The positions of the session's consumers, by name.
-        consumers: Vec<(String, ConsumerPosition)>,
+        /// `None` for a clean session.
+        resumption: Option<Resumption>,
     },
     /// Authorize a filter of a resumed session. If it is still allowed, call
     /// [`Session::restore`](crate::Session::restore).

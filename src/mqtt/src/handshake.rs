@@ -9,7 +9,7 @@ use std::time::Duration;
 use base::ids::{AccountId, ShardSet};
 use base::secrets::Secrets;
 use proto::mqtt::record::Record;
-use proto::mqtt::{Connack, Connect, Packet, Qos, connack};
+use proto::mqtt::{AckKind, Connack, Connect, Packet, Qos, acknowledge, connack};
 use proto::route::node_hash;
 use serde_json::json;
 
@@ -310,6 +310,9 @@ impl Session {
                 if !base::planted::is("a recorded consumer is taken to exist") {
                     self.reconcile(env, creations);
                 }
+                if self.has_qos2() && !base::planted::is("packet ids end with their connection") {
+                    self.load_ids(env);
+                }
             }
             Handshake::Reconciling { session_present } => self.accept(env, session_present),
             Handshake::Flapping | Handshake::Evicting | Handshake::Loading { .. } => {
@@ -322,12 +325,22 @@ impl Session {
     fn accept(&mut self, env: &mut Env<'_>, session_present: bool) {
         self.record.retired.clear();
         self.phase = Phase::Open;
-        env.push(Action::Open { session_present, consumers: std::mem::take(&mut self.positions) });
+        let consumers = std::mem::take(&mut self.consumers);
+        let resumption = (!self.record.is_clean).then(|| self.resumption(&consumers));
+        let reservations = resumption.iter().flat_map(|resumption| &resumption.reservations);
+        let released: Vec<_> = reservations
+            .filter(|reservation| reservation.is_released)
+            .map(|reservation| reservation.id)
+            .collect();
+        env.push(Action::Open { session_present, resumption });
         // The connection was not read during the handshake, so its idle time starts now.
         if let KeepAlive::Until(due) = self.check_keep_alive(env.now, env.now) {
             env.push(Action::SetTimer(due, Timer::KeepAlive));
         }
-        env.send(|out| connack(out, Connack::Accepted { session_present }));
+        env.send(|out| {
+            connack(out, Connack::Accepted { session_present });
+            released.into_iter().for_each(|id| acknowledge(out, AckKind::Released, id));
+        });
         self.restore_subscriptions(env);
     }
 
@@ -338,9 +351,14 @@ impl Session {
         let has_saved = self.is_accepted()
             || matches!(self.phase, Phase::Connecting(Handshake::Reconciling { .. }));
         if has_saved && reply.error.is_none() && reply.seq > self.record_seq {
-            self.phase = Phase::Replaced;
-            self.requests.cancel_all();
-            env.push(Action::Close(Close::Replaced));
+            self.yield_to_successor(env);
         }
+    }
+
+    /// Closes the connection, because a later one has taken over the session.
+    pub(crate) fn yield_to_successor(&mut self, env: &mut Env<'_>) {
+        self.phase = Phase::Replaced;
+        self.requests.cancel_all();
+        env.push(Action::Close(Close::Replaced));
     }
 }

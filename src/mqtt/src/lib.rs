@@ -26,6 +26,7 @@
 //! | `session` | phases, responses, barriers and timeouts |
 //! | `pending`, `jobs` | the unanswered requests of a session, and those that outlive one |
 //! | `publish`, `outbound` | the QoS 1 and 2 exchanges with publishers, and with subscribers |
+//! | `packet_ids` | the packet ids of QoS 2 deliveries, which outlive a connection |
 //! | `releases` | QoS 2 messages that outlive their publisher's connection |
 //! | `subscribe` | subscriptions and their consumers |
 //! | `retained`, `scans` | retained messages |
@@ -50,6 +51,7 @@ mod jobs;
 mod node;
 mod options;
 mod outbound;
+mod packet_ids;
 mod pending;
 mod publish;
 mod registry;

@@ -21,8 +21,7 @@ use crate::{Env, Reply, Request, Session};
 
 impl Session {
     /// Whether the session has had a subscription with QoS 2.
-    #[must_use]
-    pub const fn has_qos2(&self) -> bool {
+    pub(crate) const fn has_qos2(&self) -> bool {
         self.record.releases.is_some()
     }
 
@@ -52,10 +51,10 @@ impl Session {
         if !env.link.as_ref().is_some_and(|link| link.is_received(packet, &ack)) {
             return;
         }
-        let mut headers = vec![(RELEASE_HEADER, packet.to_string().into())];
-        if !ack.is_empty() {
-            headers.push((ACK_HEADER, String::from_utf8_lossy(&ack).into_owned().into()));
-        }
+        let headers = vec![
+            (RELEASE_HEADER, packet.to_string().into()),
+            (ACK_HEADER, String::from_utf8_lossy(&ack).into_owned().into()),
+        ];
         let subject = format!("$MQTT.out.pubrel.{}", self.hash);
         let request = Request::Store { subject, headers, payload: Vec::new().into() };
         self.requests.repeat(env, Purpose::StorePubrel { packet, ack }, request, repeats);

@@ -37,6 +37,10 @@ pub(crate) enum Purpose {
     ClearRetained,
     /// Loading a retained message.
     ReadRetained,
+    /// Saving this version of the packet ids of outbound QoS 2 messages.
+    SaveIds(u64),
+    /// Loading the saved ids, because they have changed unexpectedly.
+    ReloadIds,
     /// Storing the PUBREL for the outbound message with this ack subject.
     StorePubrel { packet: u16, ack: Box<[u8]> },
     /// Acknowledging the outbound QoS 2 message with this packet id.
@@ -56,6 +60,9 @@ pub(crate) enum Step {
     /// Looking for messages that a discarded session has staged.
     FindStaged,
     PurgeStaged,
+    LoadIds,
+    /// Removing the packet ids of a discarded session.
+    PurgeIds,
     CreateConsumer,
     DeleteConsumer,
 }
@@ -64,7 +71,14 @@ impl Purpose {
     /// Whether the session repeats the request, instead of closing its connection. A client repeats
     /// neither a PUBREC nor a SUBSCRIBE that has had its SUBACK.
     pub(crate) const fn is_repeated(&self) -> bool {
-        matches!(self, Self::ReadRetained | Self::StorePubrel { .. } | Self::Settle(_))
+        matches!(
+            self,
+            Self::ReadRetained
+                | Self::SaveIds(_)
+                | Self::ReloadIds
+                | Self::StorePubrel { .. }
+                | Self::Settle(_)
+        )
     }
 }
 

@@ -21,6 +21,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use proto::headers;
+use proto::mqtt::record::StagedId;
 use proto::mqtt::{AckKind, Publish, Qos, acknowledge};
 use routing::router::mqtt::QOS_HEADER;
 use serde_json::json;
@@ -309,8 +310,8 @@ impl Session {
             |name: &str| headers::value(&block, name.as_bytes()).map(String::from_utf8_lossy);
         env.push(Action::Publish(Released {
             subject: text(SUBJECT_HEADER).unwrap_or_default().into_owned(),
-            // The time tells apart the sequences of a staging stream that has restarted empty.
-            message_id: format!("q2-{}-{}", stored.seq, stored.stored_at().unix_nanos()),
+            message_id: StagedId { seq: stored.seq, time: stored.stored_at().unix_nanos() }
+                .to_string(),
             id: packet,
             seq: stored.seq,
             is_retained: text(QOS_HEADER).is_some_and(|flags| flags.ends_with('5')),

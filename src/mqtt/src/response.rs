@@ -117,9 +117,12 @@ pub struct Reply {
     pub(crate) seq: u64,
     pub(crate) message: Option<Stored>,
     pub(crate) config: Option<StreamConfig>,
-    /// The name, last delivery and time in a consumer's info.
+    /// The remaining fields are those of a consumer's info.
     name: String,
     delivered: Option<Sequences>,
+    ack_floor: Sequences,
+    num_pending: u64,
+    num_ack_pending: u64,
     ts: String,
 }
 
@@ -128,6 +131,28 @@ pub struct Reply {
 struct Sequences {
     consumer_seq: u64,
     stream_seq: u64,
+}
+
+/// The state of a consumer at the start of a connection.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ConsumerInfo {
+    pub(crate) position: ConsumerPosition,
+    /// The stream sequence up to which it needs no acknowledgement.
+    ack_floor: u64,
+    /// Whether it has delivered all its messages, and all are acknowledged.
+    pub(crate) is_drained: bool,
+}
+
+impl ConsumerInfo {
+    /// Whether a message is known to be acknowledged. One above the floor may be so too.
+    pub(crate) const fn has_acknowledged(&self, seq: u64) -> bool {
+        self.position.consumer_seq > 0 && seq <= self.ack_floor
+    }
+
+    /// Whether the consumer has just been created again, and begins after this message.
+    pub(crate) const fn has_skipped(&self, seq: u64) -> bool {
+        self.position.consumer_seq == 0 && seq <= self.position.stream_seq
+    }
 }
 
 /// The configuration in a stream's info.
@@ -149,13 +174,20 @@ impl Reply {
         serde_json::from_slice(json).unwrap_or_else(failed)
     }
 
-    /// The name and the position in a consumer's info; `None` for other responses.
-    pub(crate) fn position(&self) -> Option<(String, ConsumerPosition)> {
+    /// The name and the state in a consumer's info; `None` for other responses.
+    pub(crate) fn consumer(&self) -> Option<(String, ConsumerInfo)> {
         let &Sequences { consumer_seq, stream_seq } = self.delivered.as_ref()?;
-        Some((
-            self.name.clone(),
-            ConsumerPosition { stream_seq, consumer_seq, time: unix_nanos(&self.ts)? },
-        ))
+        let info = ConsumerInfo {
+            position: ConsumerPosition { stream_seq, consumer_seq, time: unix_nanos(&self.ts)? },
+            ack_floor: self.ack_floor.stream_seq,
+            is_drained: self.num_pending == 0 && self.num_ack_pending == 0,
+        };
+        Some((self.name.clone(), info))
+    }
+
+    /// The consumer sequence in the confirmation of an acknowledgement, if it has one.
+    pub(crate) fn consumer_seq(&self) -> Option<u64> {
+        self.delivered.as_ref().map(|delivered| delivered.consumer_seq)
     }
 }
 

@@ -1,19 +1,20 @@
 //! A connection's state: its phase, its requests in flight and its timeouts.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use base::ids::AccountId;
 use base::secrets::Secrets;
 use proto::mqtt::record::Record;
 use ring::Time;
-use routing::outbound::ConsumerPosition;
 
 use crate::handshake::Handshake;
 use crate::outbound::release;
+use crate::packet_ids::IdStore;
 use crate::pending::{Pending, Purpose, Requests, Step};
 use crate::publish::Inbound;
 use crate::request::EXPECTED_SEQUENCE;
-use crate::response::Failure;
+use crate::response::{ConsumerInfo, Failure};
 use crate::scans::RetainedScans;
 use crate::{Action, Change, Close, Env, Reply, Request, SessionKey, Tag, Will};
 
@@ -37,8 +38,9 @@ pub struct Session {
     pub(crate) keep_alive: Duration,
     /// The message to publish after an ungraceful disconnect.
     pub(crate) will: Option<Will>,
-    /// The positions of the consumers, by name, as the handshake has found them so far.
-    pub(crate) positions: Vec<(String, ConsumerPosition)>,
+    /// The states of the consumers, by name, as the handshake has found them so far.
+    pub(crate) consumers: BTreeMap<String, ConsumerInfo>,
+    pub(crate) ids: IdStore,
     pub(crate) requests: Requests,
     pub(crate) inbound: Inbound,
     /// Unfinished scans for retained messages.
@@ -111,14 +113,14 @@ impl Session {
     /// are left for [`next_ack`](Self::next_ack).
     pub fn on_reply(&mut self, env: &mut Env<'_>, tag: Tag, reply: &Reply) {
         let Some(purpose) = self.requests.purpose(tag) else { return };
-        // The confirmation of an ack is empty, and a status means that its consumer is gone.
+        // The confirmation of an ack may be empty, and a status means that its consumer is gone.
         let is_ack = matches!(purpose, Purpose::Settle(_));
         let error = reply.error.as_ref().filter(|error| !is_ack || error.code != 0);
         if purpose.is_repeated() && error.is_some_and(Failure::is_transient) {
             // The request stays pending, and is repeated at its deadline.
             return;
         }
-        let Some(Pending { purpose, .. }) = self.requests.finish(tag) else { return };
+        let Some(Pending { purpose, repeats, .. }) = self.requests.finish(tag) else { return };
         match purpose {
             Purpose::Step(step) => self.on_step(env, step, reply),
             Purpose::Stage(staging) => self.on_staged(env, staging, reply),
@@ -126,9 +128,11 @@ impl Session {
             Purpose::DiscardStaged => self.fail(env, "a delayed QoS 2 message had the packet id"),
             Purpose::LoadStaged(packet) => self.on_staged_loaded(env, packet, reply),
             Purpose::ReadRetained => self.on_retained(env, reply),
+            Purpose::SaveIds(version) => self.on_ids_saved(env, version, repeats, reply),
+            Purpose::ReloadIds => self.on_ids_reloaded(env, repeats, reply),
             Purpose::Settle(packet) => {
                 if let Some(link) = &mut env.link {
-                    link.on_confirmed(packet);
+                    link.on_confirmed(packet, reply.consumer_seq());
                 }
                 release(env, packet);
             }
@@ -159,7 +163,14 @@ impl Session {
             Step::CreateStream => self.on_stream_created(env, reply),
             Step::LoadRecord => self.on_loaded(env, reply),
             Step::FindStaged => self.on_staged_found(env, reply),
+            Step::LoadIds => self.on_ids_loaded(env, reply),
             Step::CreateConsumer | Step::DeleteConsumer => self.on_consumer_reply(env, step, reply),
+            // Ids that stay behind only cause a needless PUBREL, so a refusal blocks no CONNECT.
+            Step::PurgeIds => {
+                if let Some(error) = reply.error.as_ref().filter(|error| error.is_transient()) {
+                    self.fail_step(env, error);
+                }
+            }
             Step::SaveRecord | Step::PurgeStaged => match &reply.error {
                 Some(error) if self.reload_after_conflict(env, error) => {}
                 Some(error) => self.fail_step(env, error),
@@ -249,6 +260,9 @@ impl Session {
             let may_repeat = repeats < REPEATS_MAX;
             match purpose {
                 Purpose::ReadRetained if may_repeat => self.request_retained(env, repeats + 1),
+                Purpose::SaveIds(_) | Purpose::ReloadIds if may_repeat => {
+                    self.write_ids(env, repeats + 1);
+                }
                 Purpose::StorePubrel { packet, ack } if may_repeat => {
                     self.store_pubrel(env, packet, ack, repeats + 1);
                 }

@@ -133,7 +133,11 @@ impl Session {
     }
 
     pub(crate) fn finish_change(&mut self, env: &mut Env<'_>, change: &Change) {
-        self.record.retired.clear();
+        // The next connection could not ask a deleted consumer which of its packet ids are free.
+        if !std::mem::take(&mut self.record.retired).is_empty() && self.has_qos2() {
+            env.link.iter_mut().for_each(|link| link.mark_ids_unsaved());
+            self.save_ids(env);
+        }
         // A retained message that was published until now may have missed the new consumers.
         for (filter, qos) in &change.filters {
             self.scan_retained(env, filter, *qos);
@@ -159,6 +163,10 @@ impl Session {
             Purpose::Step(Step::DeleteConsumer),
             Request::delete_consumer(name),
         );
+        // Only a session with QoS 2 has that consumer, and only its end deletes it.
+        if name.starts_with(RELEASES_CONSUMER) {
+            self.discard_ids(env);
+        }
     }
 
     /// Handles the response to the creation or deletion of a consumer.
@@ -166,7 +174,7 @@ impl Session {
         let Some(error) = &reply.error else {
             // Only before CONNACK is every delivery so far for an earlier connection.
             if !self.is_accepted() {
-                self.positions.extend(reply.position());
+                self.consumers.extend(reply.consumer());
             }
             return;
         };

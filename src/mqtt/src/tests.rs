@@ -10,7 +10,7 @@ use base::secrets::Secrets;
 use data_encoding::BASE64;
 use proto::mqtt::{AckKind, Connack, Packet, Publish, Qos, Step, next};
 use ring::{Time, Token, WallTime};
-use routing::outbound::MqttLink;
+use routing::outbound::{MqttLink, Resumption};
 use routing::router::Delivered;
 use serde_json::{Value, json};
 
@@ -209,7 +209,7 @@ fn connect_creates_the_streams_and_saves_the_session_before_connack() {
     assert_eq!(rig.sent, b"\x20\x02\0\0");
     assert!(!rig.session.is_blocked() && rig.requests.is_empty());
     let keep_alive = Action::SetTimer(rig.now + Duration::from_secs(90), Timer::KeepAlive);
-    let open = Action::Open { session_present: false, consumers: Vec::new() };
+    let open = Action::Open { session_present: false, resumption: Some(Resumption::default()) };
     assert!(rig.actions.ends_with(&[open, keep_alive]));
 }
 
@@ -515,7 +515,7 @@ fn pubrel_waits_for_an_unavailable_stream_but_not_for_a_lost_message() {
     for (response, sent) in [
         (error(10118), &b""[..]),
         (json!({ "message": { "seq": 7 } }), b""),
-        (error(10037), b"\x62\x02\x00\x07"),
+        (error(10037), b"\x62\x02\x00\x01"),
     ] {
         await_find(&mut rig);
         rig.respond(FIND, &response);

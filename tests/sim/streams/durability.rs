@@ -4,6 +4,8 @@
 use std::panic::catch_unwind;
 use std::time::Duration;
 
+use ring::FileOp;
+use ring::file::Disk;
 use ring::sim::Faults;
 use serde_json::{Value, json};
 
@@ -53,6 +55,30 @@ mod planted {
         let bug = "a late QoS 2 delivery is new";
         detects(bug, "arrives twice", an_overtaken_qos_2_delivery_is_dropped);
         detects(bug, "arrives twice", a_qos_2_delivery_for_an_earlier_connection_is_dropped);
+    }
+
+    #[test]
+    fn a_late_qos_2_redelivery_is_detected() {
+        let bug = "a confirmation hides redeliveries";
+        detects(bug, "arrives twice", a_qos_2_redelivery_that_its_pubrel_has_overtaken_is_dropped);
+    }
+
+    #[test]
+    fn a_forgotten_packet_id_is_detected() {
+        let bug = "packet ids end with their connection";
+        detects(bug, "arrives twice", a_qos_2_message_keeps_its_packet_id_on_another_server);
+    }
+
+    #[test]
+    fn a_forgotten_release_is_detected() {
+        let scenario = a_pubrel_that_is_repeated_after_the_duplicate_window_stores_nothing;
+        detects("a release is forgotten", "arrives twice", scenario);
+    }
+
+    #[test]
+    fn a_vote_without_the_last_block_is_detected() {
+        let scenario = a_replica_whose_last_block_is_corrupt_elects_no_leader;
+        detects("a disk forgets its last write", "without the last write", scenario);
     }
 
     #[test]
@@ -189,8 +215,45 @@ fn requests_are_answered_after_a_restart_with_fewer_shards() {
         streams.iter().map(|index| world.send_to(1, *index, Request::Info)).collect();
     world.run_for(5 * SECOND);
     for call in calls {
-        assert!(world.calls[call].outcome.is_some(), "request {call} gets no response");
+        let outcome = &world.calls[call].outcome;
+        assert!(matches!(outcome, Some(Ok(_))), "request {call} gets no response, but {outcome:?}");
     }
+}
+
+#[test]
+fn a_replica_whose_last_block_is_corrupt_elects_no_leader() {
+    let (mut world, _) = start();
+    let index = add_stream(&mut world, Kind::Log, 3, false);
+    store(&mut world, index, 3);
+    let leader = leader_of(&mut world, index);
+    let (corrupt, behind) = ((leader + 1) % 3, (leader + 2) % 3);
+    world.kill(behind, false);
+    world.run_for(2 * SECOND);
+    let before = world.machines[corrupt].wal_files();
+    store(&mut world, index, 1);
+    [leader, corrupt].into_iter().for_each(|server| world.kill(server, false));
+    // The first byte that has changed is in the block with that write.
+    for ((path, old), (_, new)) in before.iter().zip(world.machines[corrupt].wal_files()) {
+        if let Some(at) = old.iter().zip(new).position(|(old, new)| *old != new) {
+            let disk = &world.machines[corrupt].disk;
+            if base::planted::is("a disk forgets its last write") {
+                disk.run(FileOp::Replace { path: path.clone(), bytes: old.clone() });
+            } else {
+                disk.damage(path, at + 60);
+            }
+        }
+    }
+    world.machines[corrupt].faults.is_corrupt = true;
+    world.machines.iter_mut().for_each(|machine| machine.faults.has_corrupt_peer = true);
+    [corrupt, behind].into_iter().for_each(|server| world.machines[server].start(&mut world.sim));
+    world.run_for(10 * SECOND);
+    let call = world.send_to(behind, 0, Request::Api(format!("STREAM.INFO.S{index}"), Value::Null));
+    world.await_response(call);
+    let outcome = &world.calls[call].outcome;
+    let last_seq = outcome.iter().flatten().map(|info| &info["state"]["last_seq"]).next();
+    assert_ne!(last_seq, Some(&json!(3)), "the stream continues without the last write");
+    audit::await_health(&mut world);
+    assert_eq!(audit::insist(&mut world, index, &Request::Info)["state"]["last_seq"], 4);
 }
 
 #[test]
@@ -558,6 +621,83 @@ fn a_stale_qos_2_delivery_that_was_the_only_one_is_repeated_at_once() {
     assert_eq!(waiting.unwrap_err(), "MQTT message 0 does not arrive");
     delay(&world, false);
     await_actors(&mut world, 200 * MILLISECOND);
+}
+
+/// A subscriber on `n0` and a publisher on `publisher`, who have exchanged two messages. `n1` leads
+/// `$MQTT_msgs`, and `n2` the other streams. Only the caller polls the exchange.
+fn start_exchange(publisher: usize) -> (World, Exchange) {
+    let mut world = start_mqtt();
+    for stream in ["sess", "rmsgs", "qos2in", "out"] {
+        lead(&mut world, &format!("$MQTT_{stream}"), 2);
+    }
+    lead(&mut world, "$MQTT_msgs", 1);
+    let mut mqtt = Exchange::new();
+    mqtt.subscriber.home = Some(0);
+    mqtt.publisher.home = Some(publisher);
+    settle(&mut world, &mut [&mut mqtt.subscriber, &mut mqtt.publisher]);
+    (0..2).for_each(|_| mqtt.publish(2));
+    settle(&mut world, &mut [&mut mqtt.subscriber, &mut mqtt.publisher]);
+    (world, mqtt)
+}
+
+/// Lets the devices finish, and checks that every message has arrived once.
+fn finish_exchange(mut world: World, mqtt: Exchange) {
+    world.actors.mqtt = Some(mqtt);
+    audit::await_health(&mut world);
+    world.run_for(5 * SECOND);
+    exchange(&mut world).publish(2);
+    await_actors(&mut world, 5 * SECOND);
+}
+
+#[test]
+fn a_qos_2_redelivery_that_its_pubrel_has_overtaken_is_dropped() {
+    let (mut world, mut mqtt) = start_exchange(2);
+    mqtt.publish(2);
+    settle(&mut world, &mut [&mut mqtt.publisher]);
+    // The subscriber takes longer than `ack_wait`, and the route holds the redelivery.
+    world.run_for(1600 * MILLISECOND);
+    delay(&world, true);
+    world.run_for(400 * MILLISECOND);
+    let body = json!({ "placement": { "preferred": "n2" } });
+    world.send_to(2, 0, Request::Api("STREAM.LEADER.STEPDOWN.$MQTT_msgs".into(), body));
+    world.run_for(100 * MILLISECOND);
+    settle(&mut world, &mut [&mut mqtt.subscriber]);
+    delay(&world, false);
+    finish_exchange(world, mqtt);
+}
+
+#[test]
+fn a_qos_2_message_keeps_its_packet_id_on_another_server() {
+    let (mut world, mut mqtt) = start_exchange(2);
+    mqtt.publish(2);
+    settle(&mut world, &mut [&mut mqtt.publisher]);
+    // The server never reads the PUBREC.
+    world.pause(0);
+    mqtt.poll(&mut world);
+    world.kill(0, false);
+    mqtt.subscriber.home = Some(2);
+    finish_exchange(world, mqtt);
+}
+
+#[test]
+fn a_pubrel_that_is_repeated_after_the_duplicate_window_stores_nothing() {
+    let (mut world, mut mqtt) = start_exchange(0);
+    mqtt.subscriber.home = Some(2);
+    mqtt.subscriber.drop_connection();
+    settle(&mut world, &mut [&mut mqtt.subscriber]);
+    // The message is stored, but its publisher's server does not learn that, and leaves it staged.
+    delay(&world, true);
+    mqtt.publish(2);
+    for _ in 0..20 {
+        world.run_for(10 * MILLISECOND);
+        mqtt.poll(&mut world);
+    }
+    assert_eq!(mqtt.caught_up().unwrap_err(), "the MQTT publisher waits");
+    world.kill(0, false);
+    delay(&world, false);
+    world.run_for(130 * SECOND);
+    lead(&mut world, "$MQTT_msgs", 2);
+    finish_exchange(world, mqtt);
 }
 
 #[test]

@@ -204,6 +204,13 @@ impl Machine {
         self.faults.has_corrupt_manifest |= class == "manifest";
         Some(path.clone())
     }
+
+    /// The paths and contents of the WAL files.
+    pub fn wal_files(&self) -> Vec<(PathBuf, Vec<u8>)> {
+        let paths = self.disk.files().into_iter().map(|(path, _)| path);
+        let paths = paths.filter(|path| class_of(path) == Some("wal"));
+        paths.map(|path| (path.clone(), self.disk.content(&path))).collect()
+    }
 }
 
 /// The kind of data in a file.

@@ -9,7 +9,7 @@ use routing::router::Delivered;
 use super::Stream;
 use super::table::{Definition, Key};
 use crate::consumer::Announcement;
-use crate::consumer::acks::{AckSubject, Applied, send_no_responders};
+use crate::consumer::acks::{AckSubject, Applied, confirmation, send_no_responders};
 use crate::consumer::config::{AckPolicy, ConsumerConfig, PriorityPolicy};
 use crate::consumer::lifecycle::Updated;
 use crate::core::Core;
@@ -140,11 +140,13 @@ impl Stream {
             return send_no_responders(core, bus, self.log.account, message);
         };
         let applied = self.consumers[slot].on_ack(core, bus, &self.log, ack, message);
-        let Some(Applied { acked, pull }) = applied else { return };
+        let Some(Applied { acked, pull, overtaken_up_to }) = applied else { return };
         self.reaper().release(core, &acked);
         match (pull, &message.reply) {
             (Some(request), Some(reply)) => self.pull(core, bus, slot, request, reply),
-            (None, Some(reply)) => bus.reply(self.log.account, reply, b"\r\n"),
+            (None, Some(reply)) => {
+                bus.reply(self.log.account, reply, &confirmation(reply, overtaken_up_to));
+            }
             (_, None) => {}
         }
     }

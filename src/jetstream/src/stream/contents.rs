@@ -191,6 +191,7 @@ impl Contents<'_> {
         let mut fields = Reader(value);
         match Key::decode(key) {
             Some(Key::Ids(page)) => self.ids.load_page(page, fields)?,
+            Some(Key::Released(seq)) => self.ids.released.load(seq, fields)?,
             // The former leader had not finished deleting it after a purge.
             Some(key @ (Key::Expiry(seq) | Key::Schedule(seq)))
                 if seq < self.log.messages.first_seq() =>

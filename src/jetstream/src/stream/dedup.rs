@@ -11,8 +11,9 @@ use hashbrown::HashTable;
 use siphasher::sip128::SipHasher13;
 use storage::Partition;
 
+use super::released::Released;
 use super::table::Key;
-use crate::quotas::Permit;
+use crate::quotas::{Permit, Resource};
 
 /// Entries that one call to [`DedupWindow::expire`] removes one by one.
 const EXPIRED_PER_CALL: usize = 4096;
@@ -37,6 +38,8 @@ pub(crate) struct DedupWindow {
     /// Ids that still fit into the last page.
     page_capacity: usize,
     scratch: Vec<u8>,
+    /// The MQTT messages that count as duplicates beyond the window.
+    pub(super) released: Released,
     pub(crate) permit: Permit,
 }
 
@@ -74,6 +77,7 @@ impl DedupWindow {
             pages,
             page_capacity: 0,
             scratch,
+            released: Released::new(permit.sibling(Resource::MessageIds)),
             permit,
         }
     }
@@ -83,7 +87,7 @@ impl DedupWindow {
         SipHasher13::new_with_keys(self.keys[0], self.keys[1]).hash(id).as_u64().into()
     }
 
-    fn has_expired(&self, time: u64) -> bool {
+    pub(super) fn has_expired(&self, time: u64) -> bool {
         self.expired_until.is_some_and(|until| time <= until)
     }
 
@@ -195,7 +199,7 @@ mod tests {
     use base::ids::AccountId;
 
     use super::*;
-    use crate::quotas::{Quotas, Resource};
+    use crate::quotas::Quotas;
 
     fn empty() -> DedupWindow {
         DedupWindow::new(

@@ -37,6 +37,7 @@ pub(super) mod matching;
 pub(super) mod messages;
 pub(super) mod prefetch;
 pub(super) mod publish;
+mod released;
 pub(super) mod retention;
 pub(super) mod scan;
 pub(super) mod schedules;

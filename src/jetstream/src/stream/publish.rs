@@ -5,18 +5,19 @@
 use auth::permissions::Principal;
 use base::subject::transform::Transform;
 use base::subject::{Subject, SubjectBuf, SubjectError};
+use proto::mqtt::record::StagedId;
 
 use super::config::{Retention, StreamConfig};
 use super::contents::Contents;
 use super::counters::Count;
 use super::headers::{PublishHeaders, extend_headers, line, write_origin_headers};
-use super::last_id;
 use super::log::MessageLog;
 use super::messages::{Incoming, message_size};
 use super::retention::Reaper;
 use super::table::Key;
 use super::tasks::{Runner, Tasks};
 use super::validate::{Effects, Rollup, Validator};
+use super::{last_id, released};
 use crate::bus::Destination;
 use crate::core::Core;
 use crate::error::ApiError;
@@ -354,13 +355,27 @@ impl Appender<'_> {
     ) -> Option<u64> {
         let id = headers.msg_id.filter(|_| !matches!(origin, Origin::Mirror(..)))?;
         self.contents.expire_ids(core.date());
-        self.contents.ids.find(id)
+        let ids = &self.contents.ids;
+        // Within the window, the id itself decides. A range has no sequence to report.
+        let was_released =
+            |staged: StagedId| ids.has_expired(staged.time) && ids.released.contains(staged);
+        ids.find(id).or_else(|| self.staged_id(id).is_some_and(was_released).then_some(0))
+    }
+
+    /// The parts of a message id, if MQTT has released the message to this stream.
+    fn staged_id(&self, id: &[u8]) -> Option<StagedId> {
+        let applies = self.log().config.name == released::STREAM
+            && !base::planted::is("a release is forgotten");
+        applies.then(|| StagedId::parse(id))?
     }
 
     /// Records the message id for deduplication and `Nats-Expected-Last-Msg-Id`.
     fn record_id(&mut self, core: &Core, id: Option<Box<[u8]>>, seq: u64) {
         if let Some(id) = id.as_ref().filter(|_| self.log().config.duplicate_window > 0) {
             self.contents.ids.insert(self.contents.log.table(), core.date(), id, seq);
+        }
+        if let Some(staged) = id.as_ref().and_then(|id| self.staged_id(id)) {
+            self.contents.ids.released.insert(self.contents.log.table(), staged);
         }
         self.intake.set_last_msg_id(self.contents.log, id.unwrap_or_default());
     }

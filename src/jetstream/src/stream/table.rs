@@ -58,6 +58,8 @@ pub(crate) enum Key<'a> {
     SourceConsumer(&'a str),
     /// A page of message ids, by its first sequence.
     Ids(u64),
+    /// A range of released MQTT messages, by its first sequence in the staging stream.
+    Released(u64),
     /// When the TTL of a message expires.
     Expiry(u64),
     /// The next firing time and the subject of the schedule that a message defines.
@@ -84,6 +86,7 @@ impl<'a> Key<'a> {
             Self::Source(key) => named(b's', key),
             Self::SourceConsumer(key) => named(b'n', key),
             Self::Ids(page) => numbered(b'i', page),
+            Self::Released(seq) => numbered(b'q', seq),
             Self::Expiry(seq) => numbered(b'e', seq),
             Self::Schedule(seq) => numbered(b's', seq),
         }
@@ -105,6 +108,7 @@ impl<'a> Key<'a> {
             [b's', rest @ ..] => Self::Source(name(rest)?),
             [b'n', rest @ ..] => Self::SourceConsumer(name(rest)?),
             [PER_MESSAGE, b'i', rest @ ..] => Self::Ids(number(rest)?),
+            [PER_MESSAGE, b'q', rest @ ..] => Self::Released(number(rest)?),
             [PER_MESSAGE, b'e', rest @ ..] => Self::Expiry(number(rest)?),
             [PER_MESSAGE, b's', rest @ ..] => Self::Schedule(number(rest)?),
             _ => return None,
@@ -161,7 +165,7 @@ mod tests {
             Key::Source("a > >"),
             Key::SourceConsumer("a"),
         ];
-        let numbered = [Key::Ids(1), Key::Expiry(u64::MAX), Key::Schedule(256)];
+        let numbered = [Key::Ids(1), Key::Released(2), Key::Expiry(u64::MAX), Key::Schedule(256)];
         let single = [
             Key::Definition,
             Key::DigestSecret,

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use base::subject;
+use proto::mqtt::PublishHead;
 use proto::mqtt::record::Record;
 use routing::outbound::OnRelease;
 use routing::router::mqtt::{ACK_HEADER, RELEASE_HEADER};
@@ -151,7 +152,14 @@ impl JetStream {
             }
             ["CONSUMER", "DURABLE", "CREATE", _, name] => {
                 let filter = text(&body["config"]["filter_subject"]);
-                self.consumers.entry(name.into()).or_insert((filter, BTreeSet::new()));
+                let (_, seqs) =
+                    self.consumers.entry(name.into()).or_insert((filter, BTreeSet::new()));
+                let floor = seqs.first().map_or(self.last_seq, |first| first - 1);
+                let floor = json!({ "consumer_seq": 1, "stream_seq": floor });
+                return json!({
+                    "name": name, "ts": self.time, "delivered": floor, "ack_floor": floor,
+                    "num_pending": seqs.len(),
+                });
             }
             ["CONSUMER", "DELETE", _, name] if self.consumers.remove(name).is_some() => {}
             ["CONSUMER", "DELETE", ..] => return error(10014),
@@ -183,8 +191,8 @@ struct Client {
     jetstream: JetStream,
     rig: Rig,
     is_connected: bool,
-    /// The deliveries to this connection.
-    delivered: BTreeSet<u64>,
+    /// The consumers and sequences of the deliveries to this connection.
+    delivered: BTreeSet<(String, u64)>,
     /// The packet ids of QoS 2 messages that have had no PUBREL.
     unreleased: BTreeSet<u16>,
     /// What the application has received.
@@ -241,11 +249,11 @@ impl Client {
     fn run(&mut self) {
         while self.is_connected {
             self.acks.extend(self.rig.acks().iter().map(|_| 0x50));
-            if !self.rig.sent.is_empty() {
-                self.read_packet();
-            } else if !self.rig.actions.is_empty() {
+            if !self.rig.actions.is_empty() {
                 let action = self.rig.actions.remove(0);
                 self.apply(action);
+            } else if !self.rig.sent.is_empty() {
+                self.read_packet();
             } else if let Some((request, reply)) = self.rig.requests.pop_front() {
                 let (response, has_crashed) = self.jetstream.receive(request);
                 self.is_connected = !has_crashed;
@@ -263,12 +271,33 @@ impl Client {
     fn read_packet(&mut self) {
         let packet: Vec<u8> = self.rig.sent.drain(..2 + usize::from(self.rig.sent[1])).collect();
         self.acks.push(packet[0]);
-        if packet[0] == 0x62 {
+        if let [0x34 | 0x3c, _, 0, 1, _, high, low, ref payload @ ..] = packet[..] {
+            let id = u16::from_be_bytes([high, low]);
+            if self.unreleased.insert(id) {
+                self.received.push(payload.to_vec());
+            }
+            self.rig.call(|session, env| session.on_pubrec(env, id));
+        } else if packet[0] == 0x62 {
             let id = u16::from_be_bytes([packet[2], packet[3]]);
             self.unreleased.remove(&id);
             if let Some(ack) = self.rig.link.on_pubcomp(id) {
                 self.jetstream.apply(Request::ack(self.rig.account, ack).unwrap());
             }
+            self.rig.call(Session::save_ids);
+        }
+    }
+
+    /// Sends a message with QoS 2, as the shard does.
+    fn send(&mut self, ack: &[u8], payload: &[u8]) {
+        let qos = Qos::ExactlyOnce;
+        let Some((id, is_duplicate)) = self.rig.link.number(ack, qos) else { return };
+        let size = payload.len();
+        let head = PublishHead { topic: b"a", qos, is_retained: false, is_duplicate, id, size };
+        if self.rig.link.hold(&head, payload) {
+            self.rig.call(Session::save_ids);
+        } else {
+            head.encode(&mut self.rig.sent);
+            self.rig.sent.extend(payload);
         }
     }
 
@@ -276,6 +305,10 @@ impl Client {
         match action {
             Action::Close(_) => self.is_connected = false,
             Action::ReadRetained => self.rig.call(|session, env| session.read_retained(env, false)),
+            Action::Open { resumption: Some(resumption), .. } => self.rig.link.resume(resumption),
+            Action::Deliver(Retained { qos: Qos::ExactlyOnce, payload, .. }) => {
+                self.send(b"", &payload)
+            }
             Action::Deliver(retained) => self.received.push(retained.payload),
             Action::Publish(released) => {
                 let packet = released.packet();
@@ -295,7 +328,9 @@ impl Client {
         let mut all =
             consumers.flat_map(|(name, (_, seqs))| seqs.iter().map(move |seq| (name, *seq)));
         let is_open = self.rig.session.is_accepted();
-        let Some((name, seq)) = all.find(|(_, seq)| is_open && self.delivered.insert(*seq)) else {
+        let Some((name, seq)) =
+            all.find(|(name, seq)| is_open && self.delivered.insert(((*name).clone(), *seq)))
+        else {
             return false;
         };
         let ack = format!("$JS.ACK.$MQTT_any.{name}.1.{seq}.1.1.0").into_bytes();
@@ -312,11 +347,8 @@ impl Client {
                 }
                 OnRelease::Resend | OnRelease::Wait => {}
             }
-        } else if let Some((id, _)) = self.rig.link.number(&ack, Qos::ExactlyOnce) {
-            if self.unreleased.insert(id) {
-                self.received.push(message.payload.clone());
-            }
-            self.rig.call(|session, env| session.on_pubrec(env, id));
+        } else {
+            self.send(&ack, &message.payload.clone());
         }
         true
     }
@@ -324,7 +356,7 @@ impl Client {
     /// Checks that the consumers are those of the stored record, and have nothing left to deliver.
     #[track_caller]
     fn check_consumers(&self, count: usize) {
-        let record = self.jetstream.payloads("$MQTT.sess.>")[0];
+        let record = self.jetstream.payloads("$MQTT.sess.*")[0];
         let record: Record = serde_json::from_slice(record).unwrap();
         let named: BTreeSet<_> =
             consumers_of(&record).map(|consumer| &consumer.durable_name).collect();
@@ -345,10 +377,11 @@ fn with_each_fault(faults: &[Fault], scenario: impl Fn((usize, Fault)) -> usize)
 }
 
 const LOSSES: [Fault; 3] = [Fault::LoseRequest, Fault::LoseResponse, Fault::Unavailable];
+const CRASHES: [Fault; 2] = [Fault::CrashBefore, Fault::CrashAfter];
 
 #[test]
 fn qos_2_messages_arrive_once_and_consumers_follow_the_record() {
-    with_each_fault(&[&LOSSES[..], &[Fault::CrashBefore, Fault::CrashAfter]].concat(), |fault| {
+    with_each_fault(&[&LOSSES[..], &CRASHES].concat(), |fault| {
         let mut client = Client::new(fault);
         client.exchange(0x90, |rig| rig.subscribe("a", Qos::ExactlyOnce));
         client.exchange(0x90, |rig| rig.subscribe("b", Qos::AtLeastOnce));
@@ -373,8 +406,76 @@ fn qos_2_messages_arrive_once_and_consumers_follow_the_record() {
         client.connect(CONNECT_WITH_WILL);
         client.check_consumers(0);
         assert!(client.jetstream.matching("$MQTT.qos2.>").is_empty());
+        assert!(client.jetstream.matching("$MQTT.sess.*.ids").is_empty());
         client.jetstream.requests
     });
+}
+
+#[test]
+fn overlapping_subscriptions_and_retained_messages_keep_their_packet_ids() {
+    with_each_fault(&[&LOSSES[..], &CRASHES].concat(), |fault| {
+        let mut client = Client::new(fault);
+        let kept = Publish { qos: Qos::ExactlyOnce, ..retained(b"kept") };
+        client.jetstream.apply(Request::retain("r", &kept, "n", None));
+        // The second filter has a consumer for `a` too.
+        for filter in ["a", "a/#", "r"] {
+            client.exchange(0x90, |rig| rig.subscribe(filter, Qos::ExactlyOnce));
+        }
+        client.publish(b"first");
+        client.publish(b"second");
+        client.connect(CONNECT);
+        let count = |payload: &[u8]| client.received.iter().filter(|one| *one == payload).count();
+        assert_eq!([count(b"first"), count(b"second")], [2, 2]);
+        // As in nats-server, a crash ends the delivery of retained messages.
+        assert!(count(b"kept") == 1 || (count(b"kept") == 0 && CRASHES.contains(&fault.1)));
+        assert!(client.unreleased.is_empty());
+        client.jetstream.requests
+    });
+}
+
+#[test]
+fn only_a_replaced_connection_yields_to_a_conflicting_save_of_ids() {
+    let mut client = Client::new((0, Fault::LoseRequest));
+    client.exchange(0x90, |rig| rig.subscribe("a", Qos::ExactlyOnce));
+    let mut earlier = std::mem::replace(&mut client.rig, Rig::new(CONNECT));
+    client.is_connected = false;
+    client.connect(CONNECT);
+    for is_replaced in [false, true] {
+        // The earlier connection has not noticed the takeover, and saves an id.
+        earlier.link.number(b"", Qos::ExactlyOnce);
+        earlier.call(Session::save_ids);
+        while let Some((request, reply)) = earlier.requests.pop_front() {
+            earlier.respond_to(&reply, &client.jetstream.apply(request));
+        }
+        assert_eq!(earlier.actions.contains(&Action::Close(Close::Replaced)), is_replaced);
+        client.publish(b"message");
+        assert!(client.is_connected);
+    }
+    assert_eq!(client.received.len(), 2);
+}
+
+#[test]
+fn a_session_whose_deliveries_are_complete_resumes_without_a_pubrel() {
+    let mut client = Client::new((0, Fault::LoseRequest));
+    let kept = Publish { qos: Qos::ExactlyOnce, ..retained(b"kept") };
+    client.jetstream.apply(Request::retain("a", &kept, "n", None));
+    client.exchange(0x90, |rig| rig.subscribe("a", Qos::ExactlyOnce));
+    for unsubscribes in [false, true] {
+        client.publish(b"message");
+        if unsubscribes {
+            client.exchange(0xb0, |rig| {
+                rig.call(|session, env| {
+                    session.unsubscribe(env, "a");
+                    session.commit(env, Change::unsubscribe(3));
+                });
+            });
+        }
+        client.is_connected = false;
+        client.acks.clear();
+        client.connect(CONNECT);
+        assert_eq!(client.acks, [0x20]);
+        assert!(client.rig.link.is_idle());
+    }
 }
 
 #[test]

@@ -1,6 +1,8 @@
-//! The JSON format of sessions in the `$MQTT_sess` stream, compatible with nats-server.
+//! The JSON format of sessions in the `$MQTT_sess` stream, compatible with nats-server, and the ids
+//! of released messages.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 
 use base::subject;
 use serde::{Deserialize, Serialize};
@@ -65,6 +67,32 @@ impl Record {
             name.strip_prefix(&name_prefix).is_some_and(is_id)
                 || name.strip_prefix("$MQTT_PUBREL_") == Some(hash)
         });
+    }
+}
+
+/// Identifies a QoS 2 message by its place in the staging stream. Its text is the `Nats-Msg-Id` with
+/// which the message is released.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct StagedId {
+    /// The stream sequence.
+    pub seq: u64,
+    /// The timestamp, in nanoseconds of the Unix epoch. It tells apart the sequences of a staging
+    /// stream that has restarted empty.
+    pub time: u64,
+}
+
+impl StagedId {
+    /// Parses a message id; `None` if it has another form.
+    #[must_use]
+    pub fn parse(id: &[u8]) -> Option<Self> {
+        let (seq, time) = std::str::from_utf8(id.strip_prefix(b"q2-")?).ok()?.split_once('-')?;
+        Some(Self { seq: seq.parse().ok()?, time: time.parse().ok()? })
+    }
+}
+
+impl fmt::Display for StagedId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "q2-{}-{}", self.seq, self.time)
     }
 }
 

@@ -407,7 +407,15 @@ impl Link {
     /// The pending bytes that are not in blocks which other links may share.
     #[must_use]
     pub fn own_bytes(&self) -> usize {
-        self.queue.own_bytes() + self.account_queues.as_ref().map_or(0, |queues| queues.own_bytes())
+        self.queue.own_bytes()
+            + self.account_queues.as_ref().map_or(0, |queues| queues.own_bytes())
+            + self.held_bytes()
+    }
+
+    /// The bytes of the MQTT packets that [wait](super::MqttLink::hold) outside the queue.
+    #[must_use]
+    pub fn held_bytes(&self) -> usize {
+        self.kind.mqtt().map_or(0, super::MqttLink::held_bytes)
     }
 
     /// Returns the change in unshared pending bytes since the last call.

@@ -7,6 +7,7 @@ mod kind;
 mod lag;
 mod link;
 mod mqtt;
+mod mqtt_held;
 mod mqtt_stale;
 mod pool;
 mod queue;
@@ -23,7 +24,9 @@ pub use link::{
     Closing, Link, LinkTable, OutboundLimits, PendingWatermarks, ReceiveMode, ReceiveState,
     SendState, Wire,
 };
-pub use mqtt::{MqttLink, OnPubrec, OnRelease, consumer_of_ack, sequence_of_ack};
+pub use mqtt::{
+    MqttLink, OnPubrec, OnRelease, Reservation, Resumption, consumer_of_ack, sequence_of_ack,
+};
 pub use mqtt_stale::ConsumerPosition;
 pub use pool::Pool;
 pub use queue::{Queue, SHARE_BYTES_MIN};

@@ -3,38 +3,60 @@
 //! Bounded by the packet id space. Consumers also limit each subscription to `max_ack_pending`.
 //!
 //! A client recognizes a repeated QoS 2 message by its packet id, until it gets the PUBREL. Two
-//! rules therefore prevent duplicates, also if the client moves to another server. The id follows
-//! from the message's stream sequence, and PUBREL waits until the consumer has confirmed the
-//! acknowledgement of the message:
+//! rules therefore prevent duplicates, also if the client moves to another server. A persistent
+//! session saves the id before the packet is sent, and PUBREL waits until the consumer has confirmed
+//! the acknowledgement of the message:
 //!
 //! ```text
 //! Published ─ PUBREC ─▶ Received ─ PUBREL is stored ─▶ Settling ─ confirmed ─▶ Released ─ PUBCOMP
 //! ```
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use proto::mqtt::{IDS, Qos};
+use proto::mqtt::{IDS, PublishHead, Qos};
 
+use super::mqtt_held::Held;
 use super::mqtt_stale::{ConsumerPosition, Positions};
-
-/// The packet ids that a QoS 2 message may get. Overlapping subscriptions need one each.
-const CANDIDATES: u16 = 4;
-/// The packet ids up to this one are derived from stream sequences. The rest are spare.
-const DERIVED_IDS: u16 = 61_440;
 
 /// Allocates packet ids and maps them to JetStream ack subjects.
 #[derive(Debug, Default)]
 pub struct MqttLink {
     in_flight: BTreeMap<u16, InFlight>,
+    /// The stream sequence and the packet id of each QoS 2 message in flight. The sequence of a
+    /// retained message is 0.
+    qos2: BTreeSet<(u64, u16)>,
     /// The ack subjects of QoS 2 messages whose PUBCOMP has overtaken their stored PUBREL.
     completed: BTreeMap<u16, Box<[u8]>>,
     positions: Positions,
-    /// The last packet id that was allocated in sequence.
+    /// The last packet id that was allocated.
     last: u16,
-    /// Whether the client may hold QoS 2 ids from another server.
-    is_resumed: bool,
+    /// `None` for a clean session, whose ids end with its connection.
+    held: Option<Held>,
     /// Scratch buffer for outbound topics.
     pub topic: Vec<u8>,
+}
+
+/// What the link of a persistent session takes over from its earlier connections.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Resumption {
+    /// The position of each consumer before this connection subscribed. Deliveries up to there were
+    /// for earlier connections.
+    pub positions: Vec<(String, ConsumerPosition)>,
+    /// The packet id after which to continue.
+    pub last_id: Option<u16>,
+    /// The QoS 2 ids that the client may still hold.
+    pub reservations: Vec<Reservation>,
+}
+
+/// A packet id that an earlier connection has given to a QoS 2 message.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Reservation {
+    /// The packet id.
+    pub id: u16,
+    /// An ack subject with the message's consumer and stream sequence; empty if it has no consumer.
+    pub ack: Box<[u8]>,
+    /// Whether the message will not be delivered again, so that PUBREL follows CONNACK.
+    pub is_released: bool,
 }
 
 /// A message that holds a packet id.
@@ -50,7 +72,9 @@ struct InFlight {
 /// The progress of a message. With QoS 1 it ends after the first step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
-    /// PUBLISH has been sent.
+    /// An earlier connection has had the message. This one waits for a redelivery or a stored PUBREL.
+    Reserved,
+    /// PUBLISH has been sent, or is held.
     Published,
     /// PUBREC has arrived, and the PUBREL is being stored.
     Received,
@@ -67,7 +91,7 @@ pub enum OnPubrec {
     Store(Box<[u8]>),
     /// Send PUBREL at once, because no message waits for it.
     Release,
-    /// Nothing, because PUBREL is being prepared.
+    /// Nothing, because PUBREL is being prepared, or follows a redelivery.
     Wait,
 }
 
@@ -90,28 +114,33 @@ impl MqttLink {
     /// delivery [is stale](Self::is_stale).
     pub fn number(&mut self, ack: &[u8], qos: Qos) -> Option<(u16, bool)> {
         let (message, is_redelivery) = split(ack);
-        let derived = (qos == Qos::ExactlyOnce).then(|| derived_ids(ack)).flatten();
-        let mut derived = derived.into_iter().flatten();
+        let is_qos2 = qos == Qos::ExactlyOnce;
         // An unacknowledged message keeps its packet id, as MQTT requires. A new leader may not know
-        // of the first delivery, so the derived ids are checked in any case.
+        // of the first delivery, so a QoS 2 message is looked up in any case.
         let is_same = |pending: &InFlight| split(&pending.ack).0 == message;
-        let mut known = derived.clone().find(|id| self.in_flight.get(id).is_some_and(is_same));
+        let mut known = is_qos2.then(|| sequence_of_ack(ack)).flatten().and_then(|seq| {
+            let mut ids = self.qos2.range((seq, 0)..=(seq, IDS)).map(|(_, id)| *id);
+            ids.find(|id| self.in_flight.get(id).is_some_and(is_same))
+        });
         if known.is_none() && is_redelivery {
             known = self.in_flight.iter().find(|(_, pending)| is_same(pending)).map(|(id, _)| *id);
         }
-        if let Some(id) = known {
-            let pending = self.in_flight.get_mut(&id)?;
-            pending.ack = ack.into();
-            return (pending.step == Step::Published).then_some((id, true));
-        }
-        if self.is_stale(ack, qos) || self.in_flight.len() >= IDS.into() {
-            return None;
-        }
-        let next = self.next_id();
-        let id = derived.find(|id| !self.in_flight.contains_key(id)).unwrap_or(next);
+        let id = match known.map(|id| (id, self.in_flight[&id].step)) {
+            Some((id, Step::Published)) => id,
+            Some((id, Step::Received | Step::Settling | Step::Released)) => {
+                self.in_flight.get_mut(&id)?.ack = ack.into();
+                return None;
+            }
+            Some((_, Step::Reserved)) | None if self.is_stale(ack, qos) => return None,
+            Some((id, Step::Reserved)) => id,
+            None => self.next_id()?,
+        };
         self.in_flight
             .insert(id, InFlight { step: Step::Published, ack: ack.into(), release: None });
-        Some((id, is_redelivery))
+        if is_qos2 && self.qos2.insert(qos2_key(id, ack)) {
+            self.mark_ids_unsaved();
+        }
+        Some((id, is_redelivery || known.is_some()))
     }
 
     /// Whether a QoS 2 delivery was sent so long ago that the client may have completed its message
@@ -123,28 +152,15 @@ impl MqttLink {
             && !base::planted::is("a late QoS 2 delivery is new")
     }
 
-    /// Notes that the connection resumes a session with QoS 2. Other messages then get spare ids,
-    /// because one that took the id of a pending redelivery would make that arrive twice.
-    ///
-    /// `consumers` has the position of each consumer before this connection subscribed. Deliveries
-    /// up to there were for earlier connections.
-    pub fn resume_qos2(&mut self, consumers: &[(String, ConsumerPosition)]) {
-        self.is_resumed = true;
-        for (name, position) in consumers {
-            self.positions.set(name.as_bytes(), *position);
-        }
-    }
-
-    /// The next unused id, of which there must be one. 0 is not a valid id.
-    fn next_id(&mut self) -> u16 {
-        let has_spare = self.in_flight.len() < usize::from(IDS - DERIVED_IDS);
-        let first = if self.is_resumed && has_spare { DERIVED_IDS + 1 } else { 1 };
-        loop {
-            self.last = (self.last % IDS + 1).max(first);
+    /// The next unused id, if there is one. 0 is not a valid id.
+    fn next_id(&mut self) -> Option<u16> {
+        while self.in_flight.len() < IDS.into() {
+            self.last = self.last % IDS + 1;
             if !self.in_flight.contains_key(&self.last) {
-                return self.last;
+                return Some(self.last);
             }
         }
+        None
     }
 
     /// Handles PUBACK. Returns the ack subject of the message.
@@ -156,11 +172,16 @@ impl MqttLink {
     pub fn on_pubrec(&mut self, id: u16) -> OnPubrec {
         let Some(pending) = self.in_flight.get_mut(&id) else { return OnPubrec::Release };
         match pending.step {
+            // A retained message is not redelivered, so its PUBREL has nothing to wait for.
+            Step::Published if pending.ack.is_empty() => {
+                pending.step = Step::Released;
+                OnPubrec::Release
+            }
             Step::Published => {
                 pending.step = Step::Received;
                 OnPubrec::Store(pending.ack.clone())
             }
-            Step::Received | Step::Settling => OnPubrec::Wait,
+            Step::Reserved | Step::Received | Step::Settling => OnPubrec::Wait,
             Step::Released => OnPubrec::Release,
         }
     }
@@ -184,12 +205,13 @@ impl MqttLink {
         (pending.step == Step::Settling).then_some(&pending.ack)
     }
 
-    /// Notes that the consumer has confirmed the acknowledgement of a message.
-    pub fn on_confirmed(&mut self, id: u16) {
+    /// Notes that the consumer has confirmed the acknowledgement of a message. It reports its
+    /// `consumer_seq` if it may have redelivered the message meanwhile.
+    pub fn on_confirmed(&mut self, id: u16, consumer_seq: Option<u64>) {
         if let Some(pending) =
             self.in_flight.get(&id).filter(|pending| pending.step == Step::Settling)
         {
-            self.positions.on_confirmed(&pending.ack);
+            self.positions.on_confirmed(&pending.ack, consumer_seq);
         }
     }
 
@@ -204,26 +226,29 @@ impl MqttLink {
         if self.completed.remove(&id).is_some_and(|completed| split(&completed).0 == split(ack).0) {
             return OnRelease::Discard;
         }
-        match self.in_flight.get_mut(&id).filter(|pending| pending.step != Step::Published) {
-            // The id is busy. The consumer repeats this PUBREL later.
-            Some(pending) if !pending.is_for(ack) => OnRelease::Wait,
-            Some(pending) => {
+        match self.in_flight.get_mut(&id) {
+            Some(pending) if pending.is_for(ack) => {
                 let is_repeated = pending.release.replace(release.into()).is_some();
                 match pending.step {
-                    Step::Published | Step::Received => {
+                    Step::Reserved | Step::Published | Step::Received => {
                         pending.step = Step::Settling;
+                        pending.ack = ack.into();
                         OnRelease::Settle
                     }
                     Step::Released if is_repeated => OnRelease::Resend,
                     Step::Settling | Step::Released => OnRelease::Wait,
                 }
             }
-            // The PUBREL is from an earlier connection. If another message has taken its id, the
-            // client has discarded that as a duplicate, so it is left to be redelivered.
-            None => {
+            // Only a PUBCOMP frees an id for another message.
+            Some(_) if !ack.is_empty() => OnRelease::Discard,
+            // The id is busy. The consumer repeats this PUBREL later.
+            Some(pending) if pending.step != Step::Published => OnRelease::Wait,
+            // The PUBREL is from an earlier connection. If that was to a nats-server, another message
+            // may have taken its id. The client has discarded that one, so it is left to be
+            // redelivered.
+            Some(_) | None => {
                 let release = Some(release.into());
-                self.in_flight
-                    .insert(id, InFlight { step: Step::Settling, ack: ack.into(), release });
+                self.insert_qos2(id, InFlight { step: Step::Settling, ack: ack.into(), release });
                 OnRelease::Settle
             }
         }
@@ -232,23 +257,30 @@ impl MqttLink {
     /// Handles PUBCOMP. Returns the ack subject of the stored PUBREL, if that has been delivered.
     pub fn on_pubcomp(&mut self, id: u16) -> Option<Box<[u8]>> {
         let pending = self.remove(id, Step::Released)?;
-        if pending.release.is_none() {
+        if pending.ack.is_empty() {
+            // No consumer can tell the next connection that this id is free.
+            self.mark_ids_unsaved();
+        } else if pending.release.is_none() {
             self.completed.insert(id, pending.ack);
         }
         pending.release
     }
 
     /// Ends the connection. Returns the ack subjects of the deliveries that the next connection must
-    /// get again. Their ids stay reserved, and their exchanges start over with those deliveries.
+    /// get again. Those with QoS 1 keep their ids here, and the others in the session's saved ids.
     pub fn suspend(&mut self) -> Vec<Box<[u8]>> {
         self.completed.clear();
+        self.held = None;
         let mut acks = Vec::new();
         for pending in self.in_flight.values_mut() {
-            if pending.step != Step::Released && !pending.ack.is_empty() {
+            if !matches!(pending.step, Step::Reserved | Step::Released) && !pending.ack.is_empty() {
                 acks.push(pending.ack.clone());
             }
             acks.extend(pending.release.take());
             pending.step = Step::Published;
+        }
+        for (_, id) in std::mem::take(&mut self.qos2) {
+            self.in_flight.remove(&id);
         }
         acks
     }
@@ -266,7 +298,89 @@ impl MqttLink {
 
     fn remove(&mut self, id: u16, step: Step) -> Option<InFlight> {
         self.in_flight.get(&id).filter(|pending| pending.step == step)?;
-        self.in_flight.remove(&id)
+        self.take(id)
+    }
+
+    fn take(&mut self, id: u16) -> Option<InFlight> {
+        let pending = self.in_flight.remove(&id)?;
+        if !self.qos2.is_empty() {
+            self.qos2.remove(&qos2_key(id, &pending.ack));
+        }
+        Some(pending)
+    }
+
+    /// Gives an id to a QoS 2 message, in place of any other.
+    fn insert_qos2(&mut self, id: u16, pending: InFlight) {
+        self.take(id);
+        self.qos2.insert(qos2_key(id, &pending.ack));
+        self.in_flight.insert(id, pending);
+    }
+}
+
+/// The saved packet ids of a persistent session.
+impl MqttLink {
+    /// Makes this the link of a persistent session, whose QoS 2 packets wait for their ids to be saved.
+    pub fn resume(&mut self, resumption: Resumption) {
+        self.held = Some(Held::default());
+        self.last = resumption.last_id.unwrap_or(self.last);
+        for (name, position) in resumption.positions {
+            self.positions.set(name.as_bytes(), position);
+        }
+        for Reservation { id, ack, is_released } in resumption.reservations {
+            let step = if is_released { Step::Released } else { Step::Reserved };
+            self.insert_qos2(id, InFlight { step, ack, release: None });
+        }
+    }
+
+    /// Takes a packet that must wait for a save. Returns false if the caller may send it now.
+    #[inline]
+    #[must_use]
+    pub fn hold(&mut self, head: &PublishHead<'_>, payload: &[u8]) -> bool {
+        self.held.as_mut().is_some_and(|held| held.hold(head, payload))
+    }
+
+    /// The memory of the packets that wait, in bytes.
+    #[must_use]
+    pub fn held_bytes(&self) -> usize {
+        self.held.as_ref().map_or(0, Held::bytes)
+    }
+
+    /// Makes [`unsaved_ids`](Self::unsaved_ids) ask for a save, if the session is persistent.
+    pub const fn mark_ids_unsaved(&mut self) {
+        if let Some(held) = &mut self.held {
+            held.on_change();
+        }
+    }
+
+    /// The current version of the QoS 2 ids, if they have to be saved.
+    #[must_use]
+    pub fn unsaved_ids(&self) -> Option<u64> {
+        self.held.as_ref()?.unsaved()
+    }
+
+    /// The consumer, the stream sequence and the packet id of each QoS 2 message in flight, ordered
+    /// by sequence. A retained message has an empty consumer name.
+    pub fn qos2_ids(&self) -> impl Iterator<Item = (&[u8], u64, u16)> {
+        self.qos2.iter().map(|&(seq, id)| (consumer_of_ack(&self.in_flight[&id].ack), seq, id))
+    }
+
+    /// The last packet id that was allocated.
+    #[must_use]
+    pub const fn last_id(&self) -> u16 {
+        self.last
+    }
+
+    /// Notes that a version of the ids is saved. Returns the encoded packets to send now, in order.
+    pub fn on_ids_saved(&mut self, version: u64) -> Vec<Vec<u8>> {
+        let Some(held) = &mut self.held else { return Vec::new() };
+        // A held redelivery must not follow the PUBREL of its message.
+        let is_published =
+            |id| self.in_flight.get(&id).is_some_and(|pending| pending.step == Step::Published);
+        let packets = held.on_saved(version).into_iter();
+        packets
+            .filter(|packet| packet.qos2_id.is_none_or(is_published))
+            .map(|packet| packet.bytes)
+            .collect()
     }
 }
 
@@ -289,13 +403,9 @@ pub fn sequence_of_ack(ack: &[u8]) -> Option<u64> {
     std::str::from_utf8(split(ack).0.1).ok()?.parse().ok()
 }
 
-/// The packet ids for the message with an ack subject, in order of preference.
-fn derived_ids(ack: &[u8]) -> Option<impl Iterator<Item = u16> + Clone + use<>> {
-    let first = sequence_of_ack(ack)?.checked_sub(1)? % u64::from(DERIVED_IDS);
-    Some((0..CANDIDATES).filter_map(move |candidate| {
-        let offset = u64::from(DERIVED_IDS / CANDIDATES * candidate);
-        u16::try_from((first + offset) % u64::from(DERIVED_IDS) + 1).ok()
-    }))
+/// The entry of a QoS 2 message in [`MqttLink::qos2`].
+fn qos2_key(id: u16, ack: &[u8]) -> (u64, u16) {
+    (sequence_of_ack(ack).unwrap_or(0), id)
 }
 
 /// The tokens of `$JS.ACK.[domain.account.]stream.consumer.deliveries.sequence.…`, from the
@@ -349,46 +459,87 @@ mod tests {
         assert_eq!(link.number(&ack(1, 5), Qos::ExactlyOnce), Some((77, false)));
     }
 
-    #[test]
-    fn qos_2_ids_follow_from_the_stream_sequence() {
+    /// A persistent link, whose earlier connection has given message 7 the id 1.
+    fn resumed() -> MqttLink {
         let mut link = MqttLink::default();
-        let mut number = |ack: &[u8]| link.number(ack, Qos::ExactlyOnce);
-        assert_eq!(number(&ack(2, 61_440)), Some((61_440, true)));
-        assert_eq!(number(&ack(1, 61_447)), Some((7, false)));
-        assert_eq!(number(&ack(1, 61_447)), Some((7, true)), "a new leader counts from 1");
-        assert_eq!(number(b"$JS.ACK.S.OTHER.1.61447.1.1.0"), Some((15_367, false)));
+        let reservations = vec![Reservation { id: 1, ack: ack(1, 7).into(), is_released: false }];
+        let position = ConsumerPosition { stream_seq: 7, consumer_seq: 0, time: 1 };
+        link.resume(Resumption {
+            positions: vec![("C".into(), position)],
+            last_id: None,
+            reservations,
+        });
+        link
+    }
+
+    /// Delivers a message, and returns whether it is held. Its payload is its packet id.
+    fn deliver(link: &mut MqttLink, ack: &[u8], qos: Qos) -> bool {
+        let (id, is_duplicate) = link.number(ack, qos).unwrap();
+        let head = PublishHead { topic: b"t", qos, is_retained: false, is_duplicate, id, size: 1 };
+        link.hold(&head, &id.to_le_bytes()[..1])
+    }
+
+    fn save(link: &mut MqttLink, version: u64) -> Vec<u8> {
+        link.on_ids_saved(version).iter().map(|packet| packet[packet.len() - 1]).collect()
     }
 
     #[test]
-    fn a_resumed_session_leaves_the_id_of_a_redelivery_free() {
-        // The client has had message 7 from another server, and still holds its id.
-        let mut link = MqttLink::default();
-        link.resume_qos2(&[]);
-        for seq in 8..100 {
-            link.number(&ack(1, seq), Qos::AtLeastOnce);
-            link.number(b"", Qos::ExactlyOnce);
-        }
-        assert_eq!(link.number(&ack(2, 7), Qos::ExactlyOnce), Some((7, true)));
+    fn a_reserved_id_is_only_for_a_current_delivery_of_its_message() {
+        let mut link = resumed();
+        let mut number = |ack: &[u8]| link.number(ack, Qos::ExactlyOnce);
+        assert_eq!(number(b"$JS.ACK.S.OTHER.1.7.1.1.0"), Some((2, false)));
+        assert_eq!(
+            number(b"$JS.ACK.S.OTHER.1.7.1.1.0"),
+            Some((2, true)),
+            "a new leader counts from 1"
+        );
+        assert_eq!(number(&ack(1, 7)), None, "the client may have completed it since");
+        assert_eq!(number(&ack(2, 7)), Some((1, true)));
+    }
+
+    #[test]
+    fn packets_wait_in_order_until_their_ids_are_saved() {
+        let mut link = resumed();
+        assert!(!deliver(&mut link, &ack(2, 7), Qos::ExactlyOnce), "its id is saved");
+        assert!(!deliver(&mut link, &ack(1, 8), Qos::AtLeastOnce));
+        assert!(deliver(&mut link, &ack(1, 9), Qos::ExactlyOnce));
+        let first = link.unsaved_ids().unwrap();
+        assert!(deliver(&mut link, &ack(1, 10), Qos::AtLeastOnce));
+        assert!(deliver(&mut link, &ack(1, 11), Qos::ExactlyOnce));
+        assert!(deliver(&mut link, &ack(3, 7), Qos::ExactlyOnce));
+        assert_eq!(save(&mut link, first), [3, 4]);
+        link.on_pubrec(1);
+        let second = link.unsaved_ids().unwrap();
+        assert_eq!(save(&mut link, second), [5], "the client has confirmed message 7");
+        assert_eq!((link.unsaved_ids(), link.held_bytes()), (None, 0));
     }
 
     #[test]
     fn a_stored_pubrel_that_arrives_after_pubcomp_is_discarded() {
         let mut link = MqttLink::default();
         link.number(&ack(1, 7), Qos::ExactlyOnce);
-        assert_eq!(link.on_pubrec(7), OnPubrec::Store(ack(1, 7).into()));
+        assert_eq!(link.on_pubrec(1), OnPubrec::Store(ack(1, 7).into()));
         assert_eq!(link.number(&ack(2, 7), Qos::ExactlyOnce), None);
-        assert!(link.settle(7, &ack(1, 7)) && link.release(7));
-        assert_eq!(link.on_pubcomp(7), None);
-        assert_eq!(link.on_release(7, b"release", &ack(1, 7)), OnRelease::Discard);
+        assert!(link.settle(1, &ack(1, 7)) && link.release(1));
+        assert_eq!(link.on_pubcomp(1), None);
+        assert_eq!(link.on_release(1, b"release", &ack(1, 7)), OnRelease::Discard);
         assert!(link.is_idle());
     }
 
     #[test]
-    fn a_message_that_has_taken_an_unreleased_id_is_not_acknowledged() {
+    fn a_repeated_pubrel_does_not_release_the_next_message_with_its_id() {
         let mut link = MqttLink::default();
-        link.number(&ack(1, 61_447), Qos::ExactlyOnce);
-        assert_eq!(link.on_release(7, b"release", &ack(1, 7)), OnRelease::Settle);
-        assert_eq!(link.on_pubrec(7), OnPubrec::Wait);
-        assert_eq!(link.settling(7), Some(&ack(1, 7)[..]));
+        link.number(&ack(1, 70_000), Qos::ExactlyOnce);
+        assert_eq!(link.on_release(1, b"release", &ack(1, 7)), OnRelease::Discard);
+        assert_eq!(link.on_pubrec(1), OnPubrec::Store(ack(1, 70_000).into()));
+    }
+
+    #[test]
+    fn a_message_that_has_taken_an_unreleased_id_of_nats_server_is_not_acknowledged() {
+        let mut link = MqttLink::default();
+        link.number(&ack(1, 7), Qos::ExactlyOnce);
+        assert_eq!(link.on_release(1, b"release", b""), OnRelease::Settle);
+        assert_eq!(link.on_pubrec(1), OnPubrec::Wait);
+        assert_eq!(link.settling(1), Some(&b""[..]));
     }
 }

@@ -28,35 +28,53 @@ pub struct ConsumerPosition {
 
 /// The positions of a session's consumers, by name.
 #[derive(Debug, Default)]
-pub(super) struct Positions(BTreeMap<Box<[u8]>, ConsumerPosition>);
+pub(super) struct Positions(BTreeMap<Box<[u8]>, Known>);
+
+#[derive(Debug)]
+struct Known {
+    position: ConsumerPosition,
+    /// A consumer sequence below that of the first delivery of any later message, unless the
+    /// consumer has started over.
+    first_deliveries_after: u64,
+}
 
 impl Positions {
     pub(super) fn set(&mut self, consumer: &[u8], position: ConsumerPosition) {
         if self.0.len() == CONSUMERS_MAX && !self.0.contains_key(consumer) {
             self.0.pop_first();
         }
-        self.0.insert(consumer.into(), position);
+        let known = Known { position, first_deliveries_after: position.consumer_seq };
+        self.0.insert(consumer.into(), known);
     }
 
-    /// Notes that the consumer has confirmed the acknowledgement of a delivery.
-    pub(super) fn on_confirmed(&mut self, ack: &[u8]) {
-        let Some((consumer, _, confirmed)) = parse(ack) else { return };
-        match self.0.get_mut(consumer) {
-            // A later message replaces all values, since the others fall if the consumer or the
-            // stream has started over.
-            Some(known)
-                if confirmed.stream_seq > known.stream_seq || confirmed.time > known.time =>
-            {
-                *known = confirmed;
-            }
-            Some(known) => known.consumer_seq = known.consumer_seq.max(confirmed.consumer_seq),
-            None => self.set(consumer, confirmed),
+    /// Notes that the consumer has confirmed the acknowledgement of a delivery. With a `reported`
+    /// consumer sequence, later deliveries of the message up to there may be in transit.
+    pub(super) fn on_confirmed(&mut self, ack: &[u8], reported: Option<u64>) {
+        let Some((consumer, deliveries, own)) = parse(ack) else { return };
+        if !self.0.contains_key(consumer) {
+            self.set(consumer, ConsumerPosition::default());
         }
+        let Some(Known { position, first_deliveries_after }) = self.0.get_mut(consumer) else {
+            return;
+        };
+        // A later message replaces both values, since one of them falls if the stream has started
+        // over, or the clock was set back.
+        if own.stream_seq > position.stream_seq || own.time > position.time {
+            position.stream_seq = own.stream_seq;
+            position.time = own.time;
+            if deliveries == 1
+                && own.consumer_seq <= std::mem::replace(first_deliveries_after, own.consumer_seq)
+            {
+                position.consumer_seq = 0;
+            }
+        }
+        position.consumer_seq =
+            position.consumer_seq.max(own.consumer_seq).max(reported.unwrap_or(0));
     }
 
     pub(super) fn is_stale(&self, ack: &[u8]) -> bool {
         let Some((consumer, deliveries, own)) = parse(ack) else { return false };
-        self.0.get(consumer).is_some_and(|known| {
+        self.0.get(consumer).is_some_and(|Known { position: known, .. }| {
             // A new leader may reuse the consumer sequence of a first delivery.
             let is_earlier = deliveries == 1 || own.consumer_seq <= known.consumer_seq;
             is_earlier && own.stream_seq <= known.stream_seq && own.time <= known.time
@@ -82,7 +100,7 @@ mod tests {
     #[test]
     fn only_deliveries_from_before_a_confirmed_one_are_stale() {
         let mut positions = Positions::default();
-        positions.on_confirmed(b"$JS.ACK.S.C.2.7.20.700.0");
+        positions.on_confirmed(b"$JS.ACK.S.C.2.7.20.700.0", None);
         for (ack, expected, what) in [
             ("C.1.7.25.700", true, "a first delivery that the new leader does not know"),
             ("C.2.6.19.600", true, "an earlier redelivery"),
@@ -99,18 +117,28 @@ mod tests {
     }
 
     #[test]
+    fn a_reported_redelivery_stays_stale_after_later_confirmations() {
+        let mut positions = Positions::default();
+        positions.on_confirmed(b"$JS.ACK.S.C.1.7.20.700.0", Some(30));
+        positions.on_confirmed(b"$JS.ACK.S.C.2.8.25.800.0", None);
+        positions.on_confirmed(b"$JS.ACK.S.C.1.9.22.900.0", None);
+        assert!(positions.is_stale(b"$JS.ACK.S.C.2.7.30.700.0"));
+        assert!(!positions.is_stale(b"$JS.ACK.S.C.2.6.31.600.0"));
+    }
+
+    #[test]
     fn a_position_starts_over_with_its_stream() {
         let mut positions = Positions::default();
-        positions.on_confirmed(b"$JS.ACK.S.C.1.7.20.700.0");
-        positions.on_confirmed(b"$JS.ACK.S.C.1.2.2.900.0");
+        positions.on_confirmed(b"$JS.ACK.S.C.1.7.20.700.0", None);
+        positions.on_confirmed(b"$JS.ACK.S.C.1.2.2.900.0", None);
         assert!(!positions.is_stale(b"$JS.ACK.S.C.2.1.3.800.0"));
     }
 
     #[test]
     fn a_position_starts_over_with_its_consumer() {
         let mut positions = Positions::default();
-        positions.on_confirmed(b"$JS.ACK.S.C.1.7.5000.700.0");
-        positions.on_confirmed(b"$JS.ACK.S.C.1.9.2.900.0");
+        positions.on_confirmed(b"$JS.ACK.S.C.1.7.5000.700.0", None);
+        positions.on_confirmed(b"$JS.ACK.S.C.1.9.2.900.0", None);
         assert!(!positions.is_stale(b"$JS.ACK.S.C.2.8.3.800.0"));
     }
 

@@ -28,7 +28,7 @@ pub const STORED: &str = "$MQTT.msgs.";
 /// The subject prefix of retained messages.
 pub const RETAINED: &str = "$MQTT.rmsgs.";
 
-/// A response that the server owes a consumer after a delivery to an MQTT client.
+/// What the server has to do after a delivery to an MQTT client.
 #[derive(Debug)]
 pub enum Settlement {
     /// The delivery with this ack subject was withheld, so the client will not acknowledge it.
@@ -38,6 +38,8 @@ pub enum Settlement {
     /// This connection has got the stored PUBREL for a packet id. Its session acknowledges the
     /// message before it sends the PUBREL.
     Release(Token, u16),
+    /// This connection holds a QoS 2 delivery until its session has saved the packet id.
+    SaveIds(Token),
 }
 
 /// Where the messages of a subscription come from.
@@ -157,12 +159,14 @@ impl FanOut<'_> {
         qos: Qos,
         ack: Option<&[u8]>,
     ) -> bool {
+        let token = self.links.token(slot);
         let Some((link, pool)) = self.links.writer(slot) else { return false };
         if link.guard.as_ref().is_some_and(|guard| guard.withholds(subject, None)) {
             return false;
         }
-        let slow = link.is_slow(message.account, self.marks);
-        let pending = link.queue.pending_bytes();
+        let slow =
+            link.is_slow(message.account, self.marks) || link.held_bytes() > self.marks.high_water;
+        let pending = link.queue.pending_bytes() + link.held_bytes();
         if self.drop_for_slow && pending > self.marks.drop && ack.is_none() {
             *self.dropped += 1;
             return false;
@@ -196,15 +200,22 @@ impl FanOut<'_> {
         // Sparkplug requires the flag on certificates even for existing subscriptions.
         let is_retained = qos == Qos::AtMostOnce && sparkplug::birth_of(subject).is_some();
         let head = PublishHead { topic: &topic, qos, is_retained, is_duplicate, id: packet, size };
-        let shared = message.block.filter(|_| size >= SHARE_BYTES_MIN);
-        let copied = if shared.is_some() { 0 } else { size };
-        link.queue.write(pool, head.len_max() + copied, |out| {
-            head.encode(out);
-            out.extend_from_slice(&payload[..copied]);
-        });
-        if let Some(block) = shared {
-            #[expect(clippy::cast_possible_truncation, reason = "a message's size fits 32 bits")]
-            link.queue.share(pool, block, from, from + size as u32);
+        if mqtt.hold(&head, payload) {
+            self.settled.extend((qos == Qos::ExactlyOnce).then_some(Settlement::SaveIds(token)));
+        } else {
+            let shared = message.block.filter(|_| size >= SHARE_BYTES_MIN);
+            let copied = if shared.is_some() { 0 } else { size };
+            link.queue.write(pool, head.len_max() + copied, |out| {
+                head.encode(out);
+                out.extend_from_slice(&payload[..copied]);
+            });
+            if let Some(block) = shared {
+                #[expect(
+                    clippy::cast_possible_truncation,
+                    reason = "a message's size fits 32 bits"
+                )]
+                link.queue.share(pool, block, from, from + size as u32);
+            }
         }
         link.count_out(1, size as u64);
         if let Some(mqtt) = link.kind.mqtt_mut() {

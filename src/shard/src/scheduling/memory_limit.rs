@@ -84,10 +84,10 @@ impl MemoryLimit {
 }
 
 fn backlogs(links: &LinkTable, may_shed: bool) -> Vec<Backlog> {
-    let pending = links.iter().filter(|(_, link)| link.pending_bytes() > 0);
+    let pending = links.iter().filter(|(_, link)| link.pending_bytes() + link.held_bytes() > 0);
     let backlogs = pending.map(|(slot, link)| {
-        let bytes = link.pending_bytes();
-        let is_blocked = link.refused || link.is_sending();
+        let bytes = link.pending_bytes() + link.held_bytes();
+        let is_blocked = link.refused || link.is_sending() || link.held_bytes() > 0;
         let payment = match link.closing {
             Closing::No if is_blocked && may_shed && link.is_multiplexed() => Some(Payment::Shed),
             Closing::No | Closing::Draining if is_blocked => Some(Payment::Close),

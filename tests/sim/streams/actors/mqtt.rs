@@ -245,9 +245,7 @@ impl Exchange {
         self.subscriber.poll(world);
         for payload in self.subscriber.received.drain(..) {
             let (qos, has_arrived) = &mut self.messages[payload.parse::<usize>().unwrap()];
-            // A leap of the clocks can end the duplicate window.
-            let may_repeat = *qos == 1 || world.skew.as_secs() > 60;
-            assert!(!*has_arrived || may_repeat, "QoS 2 message {payload} arrives twice");
+            assert!(!*has_arrived || *qos == 1, "QoS 2 message {payload} arrives twice");
             *has_arrived = true;
             world.coverage.count("MQTT messages");
         }

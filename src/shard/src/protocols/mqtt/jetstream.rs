@@ -4,7 +4,7 @@ use auth::account::imports::ResponsePolicy;
 use auth::permissions::Principal;
 use base::ids::{AccountId, ConnSlot};
 use base::subject::Subject;
-use mqtt::{Action, Attempt, Job, Recipient, Reply, Request, write_message};
+use mqtt::{Action, Attempt, Job, Recipient, Reply, Request, Session, write_message};
 use routing::router::mqtt::Settlement;
 use routing::router::{Delivered, InterestKey, Message, Origin};
 use serde_json::json;
@@ -169,7 +169,10 @@ pub(crate) fn process_responses(engine: &mut Engine) {
                 let slot = ConnSlot::of(token);
                 drive(engine, slot, |session, env| session.on_pubrel_delivered(env, packet));
             }
-            Settlement::Release(..) => {}
+            Settlement::SaveIds(token) if engine.links.is_live(token) => {
+                drive(engine, ConnSlot::of(token), Session::save_ids);
+            }
+            Settlement::Release(..) | Settlement::SaveIds(_) => {}
         }
     }
     for response in std::mem::take(&mut engine.mqtt.responses) {

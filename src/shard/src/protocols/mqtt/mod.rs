@@ -148,13 +148,13 @@ fn apply(engine: &mut Engine, slot: ConnSlot, account: AccountId, action: Action
             };
             engine.timers.schedule(at, engine.links.token(slot), timer);
         }
-        Action::Open { session_present, consumers } => {
+        Action::Open { session_present, resumption } => {
             let Some(session) = session_mut(engine, slot) else { return };
-            let (key, has_qos2) = (session.key(account), session.has_qos2());
+            let key = session.key(account);
             let ids = registry(&engine.shared).take_ids(&key).filter(|_| session_present);
             let mut ids = ids.unwrap_or_default();
-            if has_qos2 {
-                ids.resume_qos2(&consumers);
+            if let Some(resumption) = resumption {
+                ids.resume(resumption);
             }
             if let Some(link) = engine.links.at_mut(slot) {
                 link.kind = LinkKind::Mqtt(ids);

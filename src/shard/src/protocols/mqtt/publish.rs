@@ -248,8 +248,10 @@ fn stamp_death(engine: &Engine, subject: &str, payload: &[u8]) -> Option<Vec<u8>
 /// Continues the scans for the retained messages of a connection's new subscriptions.
 pub(crate) fn read_retained(engine: &mut Engine, slot: ConnSlot) {
     let Some(account) = account_at(engine, slot) else { return };
-    let is_slow =
-        engine.links.at(slot).is_some_and(|link| link.is_slow(account, &engine.router.marks));
+    let marks = &engine.router.marks;
+    let link = engine.links.at(slot);
+    let is_slow = link
+        .is_some_and(|link| link.is_slow(account, marks) || link.held_bytes() > marks.high_water);
     drive(engine, slot, |session, env| session.read_retained(env, is_slow));
 }
 
@@ -283,9 +285,13 @@ pub(super) fn deliver_retained(
     let size = payload.len();
     let head =
         PublishHead { topic: &name, qos: *qos, is_retained: true, is_duplicate: false, id, size };
+    link.count_out(1, size as u64);
+    if link.kind.mqtt_mut().is_some_and(|ids| ids.hold(&head, payload)) {
+        drive(engine, slot, Session::save_ids);
+        return;
+    }
     link.queue.write(pool, head.len_max() + size, |out| {
         head.encode(out);
         out.extend_from_slice(payload);
     });
-    link.count_out(1, size as u64);
 }

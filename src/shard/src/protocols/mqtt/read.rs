@@ -130,6 +130,7 @@ fn on_ack(engine: &mut Engine, slot: ConnSlot, kind: AckKind, id: u16) {
             if let Some(ack) = link.and_then(|link| link.on_pubcomp(id)) {
                 ack_delivery(engine, account, ack);
             }
+            drive(engine, slot, Session::save_ids);
         }
         AckKind::Received => {
             drive(engine, slot, |session, env| session.on_pubrec(env, id));

@@ -32,7 +32,7 @@ impl Engine {
     fn pay(&mut self, slot: ConnSlot, payment: Payment) {
         let is_open = self.links.is_open(slot);
         let Some(link) = self.links.at_mut(slot) else { return };
-        let pending = link.pending_bytes();
+        let pending = link.pending_bytes() + link.held_bytes();
         match payment {
             Payment::Shed => link.shedding.get_or_insert_default().cap_below(pending),
             Payment::Close if is_open => {

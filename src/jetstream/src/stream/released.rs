@@ -1,0 +1,154 @@
+//! The QoS 2 messages that `$MQTT_msgs` has stored, so that it stores none of them again.
+//!
+//! An MQTT publisher repeats an interrupted PUBREL when it returns, which may be long after the
+//! duplicate window. The id of its message has the sequence and the timestamp from the staging
+//! stream. Nearly all staged messages are released, so those sequences form few ranges, which need
+//! not expire. The timestamps tell them from the sequences of a staging stream that has restarted.
+
+use std::collections::BTreeMap;
+
+use base::fields::{Fields, Reader};
+use proto::mqtt::record::StagedId;
+use storage::Partition;
+
+use super::table::Key;
+use crate::quotas::Permit;
+
+/// The stream to which MQTT releases its messages.
+pub(super) const STREAM: &str = "$MQTT_msgs";
+/// Each message that is staged and not released ends a range. Beyond this, the oldest is forgotten.
+const RANGES_MAX: usize = 1 << 18;
+
+/// Ranges of released messages, by their first sequence in the staging stream.
+#[derive(Debug)]
+pub(crate) struct Released {
+    ranges: BTreeMap<u64, Range>,
+    permit: Permit,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Range {
+    first: StagedId,
+    last: StagedId,
+}
+
+impl Range {
+    /// Whether `next` follows this range in the same staging stream.
+    fn precedes(&self, next: &Self) -> bool {
+        self.last.seq.checked_add(1) == Some(next.first.seq) && self.last.time <= next.first.time
+    }
+}
+
+impl Released {
+    pub(super) const fn new(permit: Permit) -> Self {
+        Self { ranges: BTreeMap::new(), permit }
+    }
+
+    pub(super) fn contains(&self, id: StagedId) -> bool {
+        self.at_or_before(id.seq).is_some_and(|Range { first, last }| {
+            id.seq <= last.seq && (first.time..=last.time).contains(&id.time)
+        })
+    }
+
+    /// Records and persists a message.
+    pub(super) fn insert(&mut self, table: Option<&Partition>, id: StagedId) {
+        if self.contains(id) {
+            return;
+        }
+        // The sequence is in use again, so the messages of that range are no longer staged.
+        if let Some(stale) = self.at_or_before(id.seq).filter(|range| id.seq <= range.last.seq) {
+            self.remove(table, stale);
+        }
+        let mut range = Range { first: id, last: id };
+        if let Some(before) = self.at_or_before(id.seq).filter(|before| before.precedes(&range)) {
+            range.first = before.first;
+        }
+        let after = self.ranges.range(id.seq..).next().map(|(_, after)| *after);
+        if let Some(after) = after.filter(|after| range.precedes(after)) {
+            range.last = after.last;
+            self.remove(table, after);
+        }
+        self.ranges.insert(range.first.seq, range);
+        if let Some(table) = table {
+            let mut value = Vec::new();
+            let Range { first, last } = range;
+            Fields(&mut value).number(first.time).number(last.seq).number(last.time);
+            table.put(&Key::Released(first.seq).encode(), &value);
+        }
+        if let Some(oldest) = self.ranges.values().next().filter(|_| self.ranges.len() > RANGES_MAX)
+        {
+            self.remove(table, *oldest);
+        }
+        self.permit.resize(self.ranges.len());
+    }
+
+    /// Loads the range that begins at `seq` from the table.
+    pub(super) fn load(&mut self, seq: u64, mut fields: Reader<'_>) -> Result<(), String> {
+        let first = StagedId { seq, time: fields.number()? };
+        let last = StagedId { seq: fields.number()?, time: fields.number()? };
+        self.ranges.insert(seq, Range { first, last });
+        self.permit.resize(self.ranges.len());
+        Ok(())
+    }
+
+    fn at_or_before(&self, seq: u64) -> Option<Range> {
+        self.ranges.range(..=seq).next_back().map(|(_, range)| *range)
+    }
+
+    fn remove(&mut self, table: Option<&Partition>, range: Range) {
+        self.ranges.remove(&range.first.seq);
+        table.inspect(|table| table.delete(&Key::Released(range.first.seq).encode()));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use base::ids::AccountId;
+
+    use super::*;
+    use crate::quotas::{Quotas, Resource};
+
+    fn empty() -> Released {
+        Released::new(Quotas::default().charge(AccountId::GLOBAL, Resource::MessageIds, 0))
+    }
+
+    const fn id(seq: u64, time: u64) -> StagedId {
+        StagedId { seq, time }
+    }
+
+    #[test]
+    fn ranges_merge_in_any_order_and_are_in_the_table() {
+        let (mut released, table) = (empty(), Partition::volatile(storage::PartitionId(1)));
+        let mut seqs: Vec<u64> = (1..=100).filter(|seq| *seq != 40).collect();
+        fastrand::Rng::with_seed(1).shuffle(&mut seqs);
+        seqs.iter().for_each(|seq| released.insert(Some(&table), id(*seq, 10 * seq)));
+        let mut loaded = empty();
+        table.for_each(b"", &mut |key, value| {
+            let Some(Key::Released(seq)) = Key::decode(key) else { panic!("{key:?}") };
+            loaded.load(seq, Reader(value)).unwrap();
+        });
+        for released in [released, loaded] {
+            assert_eq!(released.permit.amount(), 2);
+            (0..=101).for_each(|seq| {
+                assert_eq!(released.contains(id(seq, 10 * seq)), seqs.contains(&seq))
+            });
+        }
+    }
+
+    #[test]
+    fn the_sequences_of_a_restarted_staging_stream_are_new() {
+        let mut released = empty();
+        [1, 2, 3, 5, 6].into_iter().for_each(|seq| released.insert(None, id(seq, seq)));
+        for seq in [2, 4, 6] {
+            released.insert(None, id(seq, 100 + seq));
+        }
+        (1..=7).for_each(|seq| assert_eq!(released.contains(id(seq, 100 + seq)), seq % 2 == 0));
+    }
+
+    #[test]
+    fn the_number_of_ranges_is_bounded() {
+        let mut released = empty();
+        (0..RANGES_MAX as u64 + 5).for_each(|seq| released.insert(None, id(2 * seq, seq)));
+        assert_eq!(released.permit.amount(), RANGES_MAX);
+    }
+}

@@ -1,0 +1,65 @@
+//! Holds the PUBLISH packets of a persistent session until its packet ids are saved.
+//!
+//! Only a QoS 2 packet waits for a save. The others wait behind it, which keeps their order.
+
+use std::collections::VecDeque;
+
+use proto::mqtt::{PublishHead, Qos};
+
+/// The packets that wait, and the versions of the packet ids. Each change makes a new version.
+#[derive(Debug, Default)]
+pub(super) struct Held {
+    version: u64,
+    saved: u64,
+    packets: VecDeque<Packet>,
+    bytes: usize,
+}
+
+/// An encoded PUBLISH packet.
+#[derive(Debug)]
+pub(super) struct Packet {
+    /// The packet id, if the QoS is 2.
+    pub(super) qos2_id: Option<u16>,
+    pub(super) bytes: Vec<u8>,
+    /// The version of the packet ids when it was encoded.
+    version: u64,
+}
+
+impl Held {
+    pub(super) const fn on_change(&mut self) {
+        self.version += 1;
+    }
+
+    /// The current version, unless it is saved.
+    pub(super) fn unsaved(&self) -> Option<u64> {
+        (self.saved < self.version).then_some(self.version)
+    }
+
+    pub(super) const fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Takes a packet that must wait. Returns false for one that may be sent now.
+    pub(super) fn hold(&mut self, head: &PublishHead<'_>, payload: &[u8]) -> bool {
+        let qos2_id = (head.qos == Qos::ExactlyOnce).then_some(head.id);
+        if self.packets.is_empty() && (qos2_id.is_none() || self.unsaved().is_none()) {
+            return false;
+        }
+        let mut bytes = Vec::with_capacity(head.len_max() + payload.len());
+        head.encode(&mut bytes);
+        bytes.extend_from_slice(payload);
+        self.bytes += size_of::<Packet>() + bytes.len();
+        self.packets.push_back(Packet { qos2_id, bytes, version: self.version });
+        true
+    }
+
+    /// Notes that a version is saved, and takes the packets that have waited for it.
+    pub(super) fn on_saved(&mut self, version: u64) -> VecDeque<Packet> {
+        self.saved = version;
+        let must_wait = |packet: &Packet| packet.qos2_id.is_some() && packet.version > version;
+        let count = self.packets.iter().position(must_wait).unwrap_or(self.packets.len());
+        let later = self.packets.split_off(count);
+        self.bytes = later.iter().map(|packet| size_of::<Packet>() + packet.bytes.len()).sum();
+        std::mem::replace(&mut self.packets, later)
+    }
+}
