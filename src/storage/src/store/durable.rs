@@ -203,13 +203,13 @@ impl Durable {
 }
 
 /// Recovers a shard. A damaged WAL is replaced by one with what could be saved, and so is one that
-/// predates the key or the format.
+/// predates the key.
 fn recover(directory: &Directory, shard: usize) -> Result<(Manifest, Recovered, Vec<Error>)> {
     let fs = crate::io::Fs::new(directory.disk.clone());
     let path = directory.shard_directory(shard);
     let (mut manifest, mut recovered) = directory.recover(&fs, &path)?;
     let mut damage = directory.damage.clone();
-    if !recovered.damage.is_empty() || manifest.predates_key() || recovered.predates_sector_checks {
+    if !recovered.damage.is_empty() || manifest.predates_key() {
         damage.append(&mut recovered.damage);
         directory.rebuild(&path, Some(&manifest), &recovered.logs.values().collect::<Vec<_>>())?;
         drop(recovered);

@@ -13,7 +13,7 @@ use ring::{Errno, Time};
 
 use crate::Options;
 use crate::error::{Error, Result};
-use crate::frame::{FILE_HEADER, FileKind, Place, u64_at};
+use crate::frame::{FILE_HEADER, FileKind, Place, SECTOR_CHECKS, features, u64_at};
 use crate::io::{Access, File, Fs, Io, Pages, Queue, Task};
 
 /// The offset of a file's first block.
@@ -44,19 +44,13 @@ pub(crate) struct Location {
 pub(super) struct WalFile {
     pub(super) number: u64,
     pub(super) size: u64,
+    /// Whether its blocks have [`sectors`](super::sectors). A file from an earlier build keeps its
+    /// format until it is removed, because its stale blocks would look corrupt.
+    pub(super) has_sector_checks: bool,
     pub(super) file: File,
     /// A second descriptor for the other write in flight. The kernel reports a writeback error once
     /// per descriptor, so of two concurrent fsyncs on the same one, the wrong one might fail.
     pub(super) twin: File,
-}
-
-/// A file that recovery has opened, with what its header says.
-pub(super) struct StoredFile {
-    pub(super) file: WalFile,
-    /// The size that the file was created with.
-    pub(super) recorded_size: u64,
-    /// False for the files of earlier builds, whose blocks have no [`sectors`](super::sectors).
-    pub(super) has_sector_checks: bool,
 }
 
 pub(super) struct Files {
@@ -100,8 +94,14 @@ impl Location {
         Place { file: self.id.wrapping_add(number), offset }
     }
 
-    /// Opens the files from `first` on, and removes the others.
-    pub(super) fn open_from(&self, fs: &Fs, first: u64, access: Access) -> Result<Vec<StoredFile>> {
+    /// Opens the files from `first` on, with the sizes that their headers record, and removes the
+    /// others.
+    pub(super) fn open_from(
+        &self,
+        fs: &Fs,
+        first: u64,
+        access: Access,
+    ) -> Result<Vec<(WalFile, u64)>> {
         let mut files = Vec::new();
         for name in fs.list(&self.directory)? {
             let path = self.directory.join(&name);
@@ -110,7 +110,9 @@ impl Location {
                 fs.remove(&path)?;
                 continue;
             };
-            files.push(StoredFile::of(WalFile::open(fs, &path, number, access)?)?);
+            let mut file = WalFile::open(fs, &path, number, access)?;
+            let recorded = file.read_header()?.unwrap_or(file.size);
+            files.push((file, recorded));
         }
         Ok(files)
     }
@@ -126,7 +128,7 @@ impl Location {
     ) -> Result<WalFile> {
         let path = self.directory.join(TEMPORARY);
         let created = allocate(fs, &path, size, preallocation)
-            .and_then(|file| self.install(fs, &file, number, size, access));
+            .and_then(|file| self.install(fs, &file, number, size, true, access));
         if created.is_err() {
             let _ = fs.remove(&path);
         }
@@ -139,9 +141,12 @@ impl Location {
         file: &File,
         number: u64,
         size: u64,
+        has_sector_checks: bool,
         access: Access,
     ) -> Result<WalFile> {
-        let mut header = Pages::from(&FileKind::Wal.header(self.place(number, 0).file)[..]);
+        let features = if has_sector_checks { SECTOR_CHECKS } else { 0 };
+        let header = FileKind::Wal.header_with(self.place(number, 0).file, features);
+        let mut header = Pages::from(&header[..]);
         header.extend_from_slice(&size.to_le_bytes());
         // The complement validates the size, which the header's checksum does not cover.
         header.extend_from_slice(&(!size).to_le_bytes());
@@ -151,7 +156,7 @@ impl Location {
         let path = self.path(number);
         fs.rename(file.path(), &path)?;
         fs.sync_directory(&self.directory)?;
-        WalFile::open(fs, &path, number, access)
+        Ok(WalFile { has_sector_checks, ..WalFile::open(fs, &path, number, access)? })
     }
 }
 
@@ -163,24 +168,21 @@ impl WalFile {
             None => (Access::Cached, fs.open(path, Access::Cached)?),
         };
         let (twin, _) = fs.open(path, access)?;
-        Ok(Self { number, size: size - size % PAGE as u64, file, twin })
+        Ok(Self { number, size: size - size % PAGE as u64, has_sector_checks: false, file, twin })
     }
-}
 
-impl StoredFile {
-    /// Reads a file's header. A corrupt header loses nothing else, so it is not an error.
-    fn of(file: WalFile) -> Result<Self> {
+    /// Takes the format from the header, and returns the size in it, or `None` if that is corrupt.
+    /// A corrupt header loses nothing else, so it is not an error.
+    fn read_header(&mut self) -> Result<Option<u64>> {
         let mut header = Pages::zeroed(PAGE);
-        file.file.read_into(0, &mut header)?;
-        let has_sector_checks = match FileKind::Wal.parse_header(file.file.path(), &header) {
-            Ok(_) => !FileKind::Wal.lacks_features(&header),
+        self.file.read_into(0, &mut header)?;
+        match FileKind::Wal.parse_header(self.file.path(), &header) {
+            Ok(_) => self.has_sector_checks = features(&header) & SECTOR_CHECKS != 0,
             Err(error @ Error::UnsupportedVersion { .. }) => return Err(error),
-            Err(_) => true,
-        };
+            Err(_) => {}
+        }
         let size = u64_at(&header, FILE_HEADER);
-        let is_size_valid = size == !u64_at(&header, FILE_HEADER + 8);
-        let recorded_size = if is_size_valid { size } else { file.size };
-        Ok(Self { file, recorded_size, has_sector_checks })
+        Ok((size == !u64_at(&header, FILE_HEADER + 8)).then_some(size))
     }
 }
 
@@ -360,7 +362,9 @@ impl Files {
         let size = self.next_size();
         let preallocation = self.preallocation;
         self.preparing = Some(self.io.spawn(Queue::Allocation, move |fs| match recycled {
-            Some(old) => location.install(fs, &old.file, number, old.size, access),
+            Some(old) => {
+                location.install(fs, &old.file, number, old.size, old.has_sector_checks, access)
+            }
             None => location.create(fs, number, size, preallocation, access),
         }));
     }

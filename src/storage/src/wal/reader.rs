@@ -4,8 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::block::{Assembler, BlockHeader};
-use super::sectors;
+use super::block::{Assembler, BlockHeader, frame_of};
 use super::writer::Writer;
 use crate::error::{Error, Result};
 use crate::frame::{Codec, Place};
@@ -52,11 +51,10 @@ impl ReadPlan {
         let mut found = BTreeMap::new();
         let mut assembler = Assembler::default();
         let mut pages = Pages::default();
-        let mut bytes = Vec::new();
         for (file, place, len) in self.blocks.values() {
             pages.grow(*len);
             let count = file.read_into(place.offset, &mut pages)?;
-            sectors::decode(&pages[..count], &mut bytes);
+            let mut bytes = frame_of(&pages[..count]);
             let frame = codec.open(*place, &mut bytes);
             let frame = frame.map_err(|error| error.at(file.path(), place.offset))?;
             let is_wanted = |number| self.records.binary_search(&number).is_ok();

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 
 use super::block::{BLOCK_BYTES_MAX, Kind, Record};
-use super::files::{Location, StoredFile, WalFile};
+use super::files::{Location, WalFile};
 use super::log::{LogState, Slot};
 use super::scan::{Found, Gap, Scanner};
 use super::writer::{BlockLocation, Cursor};
@@ -40,8 +40,6 @@ pub(crate) struct Recovered {
     pub(crate) damage: Vec<Error>,
     /// Some blocks do not have the current key.
     pub(crate) is_outdated: bool,
-    /// Some files are from a build without sector checks, and must take no further block.
-    pub(crate) predates_sector_checks: bool,
     pub(crate) end: Cursor,
     pub(super) location: Location,
     pub(super) files: Vec<WalFile>,
@@ -76,36 +74,24 @@ pub(crate) fn recover(fs: &Fs, options: &Options, manifest: &Manifest) -> Result
         Found::Gap(gap) => replay.on_gap(gap),
     };
     let mut scanner = Scanner::new(&location, codec, shard.start, &mut emit);
-    files.iter().try_for_each(|file| scanner.scan(file))?;
-    scanner.check_tail(&files)?;
+    files.iter().try_for_each(|(file, _)| scanner.scan(file))?;
+    files.iter().try_for_each(|(file, _)| scanner.check_tail(file))?;
     let Scanner { cursor: end, blocks, confirmed, last_file, is_outdated, .. } = scanner;
     let last_file =
-        last_file.max(shard.last_file).max(files.last().map_or(0, |last| last.file.number));
+        last_file.max(shard.last_file).max(files.last().map_or(0, |(file, _)| file.number));
     if let Some(gap) = missing_tail(&location, &files, end, last_file, options.wal_file_bytes_max) {
         replay.on_gap(gap);
     }
     replay.finish(&location);
     let Replay { logs, removed, damage, .. } = replay;
-    let predates_sector_checks = files.iter().any(|stored| !stored.has_sector_checks);
-    let files = files.into_iter().map(|stored| stored.file).collect();
-    Ok(Recovered {
-        logs,
-        removed,
-        damage,
-        is_outdated,
-        predates_sector_checks,
-        end,
-        location,
-        files,
-        blocks,
-        confirmed,
-    })
+    let files = files.into_iter().map(|(file, _)| file).collect();
+    Ok(Recovered { logs, removed, damage, is_outdated, end, location, files, blocks, confirmed })
 }
 
 /// Looks for missing and truncated files in which the chain may have continued.
 fn missing_tail(
     location: &Location,
-    files: &[StoredFile],
+    files: &[(WalFile, u64)],
     end: Cursor,
     last_file: u64,
     file_bytes_max: u64,
@@ -113,9 +99,9 @@ fn missing_tail(
     let mut gap: Option<Gap> = None;
     for number in end.file..=last_file {
         let offset = if number == end.file { end.offset } else { 0 };
-        let (bytes, reason) = match files.iter().find(|stored| stored.file.number == number) {
+        let (bytes, reason) = match files.iter().find(|(file, _)| file.number == number) {
             None => (file_bytes_max, "the WAL file is missing"),
-            Some(StoredFile { file, recorded_size: recorded, .. })
+            Some((file, recorded))
                 if file.size == 0
                     || (file.size < *recorded
                         && file.size < offset + 2 * BLOCK_BYTES_MAX as u64) =>

@@ -1,7 +1,7 @@
 //! Finds the chain of blocks at recovery, and distinguishes a torn tail from corruption.
 //!
 //! A block that cannot be read is corrupt if a later block says that it was durable, or if one of
-//! its [`sectors`] is invalid. Otherwise it was in flight or unsynced at the crash, and nothing in
+//! its [`sectors`] is. Otherwise it was in flight or unsynced at the crash, and nothing in
 //! it or after it was reported durable.
 
 use std::collections::VecDeque;
@@ -9,13 +9,15 @@ use std::ops::Range;
 
 use ring::file::PAGE;
 
-use super::block::{Assembler, BLOCK, BLOCK_BYTES_MAX, BlockHeader, COPY_OFFSET, Record};
-use super::files::{FIRST_BLOCK, Location, StoredFile, WalFile};
-use super::sectors::{self, SECTOR};
+use super::block::{
+    Assembler, BLOCK_BYTES_MAX, BlockHeader, COPY_OFFSET, Record, claimed_len, frame_of,
+};
+use super::files::{FIRST_BLOCK, Location, WalFile};
+use super::sectors::{self, SECTOR, State};
 use super::writer::{BlockLocation, Cursor};
 use crate::PartitionId;
 use crate::error::{Error, Result};
-use crate::frame::{Codec, FrameError, frame_checksum, frame_len};
+use crate::frame::{Codec, FrameError, frame_checksum};
 use crate::io::Pages;
 
 /// The search for further blocks leaves a file after this many bytes without one.
@@ -96,13 +98,13 @@ impl<'a> Scanner<'a> {
         }
     }
 
-    pub(super) fn scan(&mut self, stored: &StoredFile) -> Result<()> {
-        let mut offset = self.end_in(&stored.file);
+    pub(super) fn scan(&mut self, file: &WalFile) -> Result<()> {
+        let mut offset = self.end_in(file);
         let mut window = Window::default();
         let mut last_valid = offset;
-        while offset < stored.file.size && offset - last_valid < SEARCH_BYTES_MAX {
-            if let Some(frame) = self.read_frame(stored, offset, &mut window)? {
-                self.on_block(&stored.file, offset, &frame)?;
+        while offset < file.size && offset - last_valid < SEARCH_BYTES_MAX {
+            if let Some(frame) = self.read_frame(file, offset, &mut window)? {
+                self.on_block(file, offset, &frame)?;
                 offset += frame.len as u64;
                 last_valid = offset;
             } else {
@@ -112,21 +114,36 @@ impl<'a> Scanner<'a> {
         Ok(())
     }
 
-    /// Reports a gap if the chain ends at a corrupt block. Call it after scanning all files.
-    pub(super) fn check_tail(&mut self, files: &[StoredFile]) -> Result<()> {
-        // A renewal leaves a file before it is full, so any later file may have the next block.
-        let is_candidate = |stored: &&StoredFile| {
-            stored.has_sector_checks && stored.file.number >= self.cursor.file
-        };
-        for StoredFile { file, .. } in files.iter().filter(is_candidate) {
-            let offset = self.end_in(file);
-            let Some(len) = corrupt_block_len(file, offset)? else { continue };
+    /// Reports a gap if the chain would continue with a corrupt block in this file. Call it for each
+    /// file after scanning all, because a renewal can leave any of them before it is full.
+    pub(super) fn check_tail(&mut self, file: &WalFile) -> Result<()> {
+        if !file.has_sector_checks || file.number < self.cursor.file {
+            return Ok(());
+        }
+        let offset = self.end_in(file);
+        let mut page = Pages::zeroed(PAGE);
+        let (mut len, mut is_corrupt) = (0, false);
+        // A block that was durable has no unwritten sector, so it ends before the first such page.
+        while len < BLOCK_BYTES_MAX as u64 && offset + len < file.size {
+            file.file.read_into(offset + len, &mut page)?;
+            let place = self.location.place(file.number, offset + len);
+            let (sectors, _) = page.as_chunks::<SECTOR>();
+            let states =
+                sectors.iter().map(|sector| sectors::state(sector, place, file.number - 1));
+            let states: Vec<_> = states.collect();
+            if states.contains(&State::Unwritten) {
+                break;
+            }
+            is_corrupt |= states.contains(&State::Corrupt);
+            len += PAGE as u64;
+        }
+        if is_corrupt {
             // The blocks that were written together with it may have been durable too.
             let later: usize = self.orphans.iter().map(|(block, _)| block.len).sum();
             let reason = "the last WAL block is corrupt, and may have been durable";
             (self.emit)(Found::Gap(Gap {
                 error: Error::corruption(file.file.path(), offset, reason),
-                bytes: (len + later) as u64,
+                bytes: len + later as u64,
                 partitions: None,
             }));
         }
@@ -141,25 +158,15 @@ impl<'a> Scanner<'a> {
     /// The frame of the block at `offset`, if there is one.
     fn read_frame(
         &mut self,
-        StoredFile { file, has_sector_checks, .. }: &StoredFile,
+        file: &WalFile,
         offset: u64,
         window: &mut Window,
     ) -> Result<Option<BlockFrame>> {
         for start in [0, COPY_OFFSET] {
             let page = window.read(file, offset, PAGE)?;
             let Some(len) = claimed_len(&page[start..]) else { continue };
-            let len = match start {
-                0 if *has_sector_checks => sectors::block_len(len),
-                0 => len.next_multiple_of(PAGE),
-                _ => PAGE,
-            };
-            let block = &window.read(file, offset, len)?[start..];
-            let mut bytes = Vec::with_capacity(block.len());
-            if *has_sector_checks {
-                sectors::decode(block, &mut bytes);
-            } else {
-                bytes.extend_from_slice(block);
-            }
+            let len = if start == 0 { len } else { PAGE };
+            let mut bytes = frame_of(&window.read(file, offset, len)?[start..]);
             let frame = match self.codec.open(self.location.place(file.number, offset), &mut bytes)
             {
                 Ok(frame) => frame,
@@ -282,27 +289,4 @@ impl Window {
         let from = to_usize(offset - self.offset);
         Ok(&self.pages[from..from + len])
     }
-}
-
-/// The unverified length of the frame that starts `bytes`, if they look like a block.
-fn claimed_len(bytes: &[u8]) -> Option<usize> {
-    frame_len(bytes).filter(|len| bytes[4] == BLOCK && *len <= BLOCK_BYTES_MAX)
-}
-
-/// An upper bound on the length of the unreadable block at `offset`, if no torn write explains it.
-fn corrupt_block_len(file: &WalFile, offset: u64) -> Result<Option<usize>> {
-    if offset >= file.size {
-        return Ok(None);
-    }
-    let len_max = usize::try_from(file.size - offset)
-        .map_or(BLOCK_BYTES_MAX, |left| left.min(BLOCK_BYTES_MAX));
-    let mut pages = Pages::zeroed(PAGE);
-    file.file.read_into(offset, &mut pages)?;
-    if !sectors::are_valid(&pages[..SECTOR]) {
-        return Ok(Some(len_max));
-    }
-    let Some(len) = claimed_len(&pages) else { return Ok(None) };
-    pages.grow(sectors::block_len(len).min(len_max));
-    file.file.read_into(offset, &mut pages)?;
-    Ok((!sectors::are_valid(&pages)).then_some(pages.len()))
 }

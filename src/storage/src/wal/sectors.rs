@@ -1,21 +1,37 @@
 //! Sector checks, by which recovery tells a corrupt last block from a torn one.
 //!
-//! A disk writes each sector completely or not at all. Every sector of a block ends in a word that
-//! makes the sum of its words zero, which is also true of a sector that was never written. A torn
-//! write therefore leaves only valid sectors, even in a recycled file. An invalid one is corrupt.
+//! A disk writes each sector completely or not at all. Every sector of a block ends in a checksum
+//! that also names its file, so recovery can see whether a sector is [`State::Written`], still has
+//! what was there before, or is corrupt.
 //!
 //! ```text
-//! sector = 508 bytes of the block's frame or its padding | check u32
+//! sector = 508 bytes of the block's frame or its padding | (crc32c + file id) u32
 //! ```
+
+use std::sync::LazyLock;
 
 use ring::file::PAGE;
 
+use crate::frame::Place;
 use crate::io::Pages;
 
 /// The smallest unit that any disk writes.
 pub(super) const SECTOR: usize = 512;
 /// The bytes of a sector before its check.
 const DATA: usize = SECTOR - size_of::<u32>();
+
+/// The CRC of a sector of padding. Most of a small block is padding.
+static PADDING_CRC: LazyLock<u32> = LazyLock::new(|| crc32c::crc32c(&[0; DATA]));
+
+/// What a sector of a WAL file holds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum State {
+    /// A part of a block of this file.
+    Written,
+    /// Zeros, or a part of a block from before the file was recycled.
+    Unwritten,
+    Corrupt,
+}
 
 /// The longest frame that fits a block of `len` bytes.
 pub(super) const fn capacity(len: usize) -> usize {
@@ -27,70 +43,86 @@ pub(super) const fn block_len(len: usize) -> usize {
     (len.div_ceil(DATA) * SECTOR).next_multiple_of(PAGE)
 }
 
-/// Turns a frame into a block, in place.
-pub(super) fn encode(pages: &mut Pages) {
+/// Turns a frame into the block for `place`, in the same buffer.
+pub(super) fn encode(pages: &mut Pages, place: Place) {
     let frame_len = pages.len();
-    let sectors = frame_len.div_ceil(DATA);
     pages.grow(block_len(frame_len));
     let bytes = &mut pages[..];
     bytes[frame_len..].fill(0);
-    for index in (0..sectors).rev() {
-        bytes.copy_within(index * DATA..(index + 1) * DATA, index * SECTOR);
-        let (data, check) = bytes[index * SECTOR..][..SECTOR].split_at_mut(DATA);
-        check.copy_from_slice(&sum(data).wrapping_neg().to_le_bytes());
+    for index in (0..bytes.len() / SECTOR).rev() {
+        let from = index * DATA;
+        let crc = if from < frame_len {
+            bytes.copy_within(from..from + DATA, index * SECTOR);
+            crc32c::crc32c(&bytes[index * SECTOR..][..DATA])
+        } else {
+            *PADDING_CRC
+        };
+        let check = crc.wrapping_add(file_id(place));
+        bytes[index * SECTOR..][DATA..SECTOR].copy_from_slice(&check.to_le_bytes());
     }
 }
 
-/// Replaces `frame` by the contents of these sectors. The frame's own checksum verifies them.
-pub(super) fn decode(sectors: &[u8], frame: &mut Vec<u8>) {
-    frame.clear();
+/// The contents of these sectors, which the frame's own checksum verifies.
+pub(super) fn decode(sectors: &[u8]) -> Vec<u8> {
+    let mut frame = Vec::with_capacity(capacity(sectors.len()));
     for sector in sectors.chunks_exact(SECTOR) {
         frame.extend_from_slice(&sector[..DATA]);
     }
+    frame
 }
 
-/// Whether complete and missing sector writes can explain these bytes.
-pub(super) fn are_valid(sectors: &[u8]) -> bool {
-    sectors.chunks_exact(SECTOR).all(|sector| sum(sector) == 0)
+/// The state of a sector in the file of `place`. The WAL has had `earlier_files` before that one,
+/// whose ids count up to its own.
+pub(super) fn state(sector: &[u8; SECTOR], place: Place, earlier_files: u64) -> State {
+    let (data, check) = sector.split_last_chunk().expect("a sector ends in its check");
+    let writer = u32::from_le_bytes(*check).wrapping_sub(crc32c::crc32c(data));
+    match u64::from(file_id(place).wrapping_sub(writer)) {
+        _ if *sector == [0; SECTOR] => State::Unwritten,
+        0 => State::Written,
+        age if age <= earlier_files => State::Unwritten,
+        _ => State::Corrupt,
+    }
 }
 
-fn sum(bytes: &[u8]) -> u32 {
-    let (words, _) = bytes.as_chunks();
-    words.iter().fold(0, |sum, word| sum.wrapping_add(u32::from_le_bytes(*word)))
+#[expect(clippy::cast_possible_truncation, reason = "the low bits tell a WAL's files apart")]
+const fn file_id(place: Place) -> u32 {
+    place.file as u32
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn states(block: &[u8], file: u64) -> Vec<State> {
+        let (sectors, _) = block.as_chunks();
+        sectors.iter().map(|sector| state(sector, Place { file, offset: 0 }, 2)).collect()
+    }
+
     #[test]
-    fn a_frame_round_trips_and_any_flipped_bit_is_noticed() {
+    fn a_frame_round_trips_in_sectors_that_name_their_file() {
         let mut random = fastrand::Rng::with_seed(1);
+        let file = u64::from(u32::MAX);
         for len in [1, DATA, DATA + 1, capacity(PAGE), capacity(PAGE) + 1] {
             let frame: Vec<u8> = (0..len).map(|_| random.u8(..)).collect();
             let mut block = Pages::from(&[0xff; 3 * PAGE][..]);
             block.clear();
             block.extend_from_slice(&frame);
-            encode(&mut block);
+            encode(&mut block, Place { file, offset: 0 });
             assert_eq!(block.len(), if len <= capacity(PAGE) { PAGE } else { 2 * PAGE });
-            assert!(are_valid(&block));
 
-            let mut decoded = Vec::new();
-            decode(&block, &mut decoded);
+            let decoded = decode(&block);
             assert_eq!(decoded[..len], frame);
             assert!(decoded[len..].iter().all(|byte| *byte == 0), "the padding has no old data");
-            for at in 0..block.len() {
+            for (age, expected) in [(0, State::Written), (2, State::Unwritten), (3, State::Corrupt)]
+            {
+                assert_eq!(states(&block, file + age), vec![expected; block.len() / SECTOR]);
+            }
+            for at in 0..DATA {
                 block[at] ^= 1 << (at % 8);
-                assert!(!are_valid(&block[at - at % SECTOR..][..SECTOR]), "byte {at}");
+                assert_eq!(states(&block[..SECTOR], file), [State::Corrupt], "byte {at}");
                 block[at] ^= 1 << (at % 8);
             }
         }
-    }
-
-    #[test]
-    fn only_a_sector_of_zeros_is_valid_among_those_of_one_byte() {
-        for byte in 0..=u8::MAX {
-            assert_eq!(are_valid(&[byte; SECTOR]), byte == 0);
-        }
+        assert_eq!(states(&[0; SECTOR], file), [State::Unwritten]);
     }
 }

@@ -91,6 +91,28 @@ fn only_sectors_that_were_not_written_make_a_last_block_torn() {
 }
 
 #[test]
+fn a_flipped_bit_where_no_block_was_written_loses_nothing() {
+    // With tiny files, the WAL ends in a recycled one, among stale blocks.
+    for count in [3, 200] {
+        let mut server = Server::new();
+        let partition = server.create(A);
+        (0..count).for_each(|_| server.publish(&partition, &[7; 3000]));
+        server.publish(&partition, b"the last message");
+        server.lose_power();
+        let (last, at) = server.find(b"the last message").unwrap();
+        for (path, size) in server.files(".wal").into_iter().filter(|(path, _)| *path >= last) {
+            let end = if path == last { at.next_multiple_of(PAGE) } else { PAGE };
+            if (end as u64) < size {
+                server.disk.damage(&path, end + 5);
+            }
+        }
+        server.restart();
+        assert!(server.stores[0].damage().is_empty(), "{count}");
+        assert_eq!(server.partition(A).totals().messages, count + 1);
+    }
+}
+
+#[test]
 fn a_corrupt_block_without_records_loses_nothing() {
     for at in [0, 4, 13, 600, PAGE / 2 + 13] {
         let mut server = stopped_server();
