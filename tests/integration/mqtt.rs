@@ -404,14 +404,81 @@ fn acknowledged_messages_outlive_a_crash(kind: Kind) {
     publisher.expect("PUBCOMP 2");
     let (mut subscriber, was_there) = Client::resume(&server.broker, &Options::persistent("s"));
     assert!(was_there);
-    // Ringmesh keeps the low ids of a resumed session for QoS 2.
+    // Ringmesh avoids the low ids, which a session without saved ids may hold from a nats-server.
     let id = if kind == Kind::NatsServer { 1 } else { 61_441 };
     subscriber.expect(&format!("PUBLISH a first qos 1 id {id}"));
-    // Ringmesh derives the id from the stream sequence, of which the retained message took one.
-    let id = if kind == Kind::NatsServer { 2 } else { 3 };
-    subscriber.expect(&format!("PUBLISH a second qos 2 id {id}"));
+    subscriber.expect(&format!("PUBLISH a second qos 2 id {}", id + 1));
     publisher.subscribe("kept", 1);
     publisher.expect("PUBLISH kept third qos 1 id 1 retained");
+}
+
+#[test]
+fn a_backlog_that_fills_the_account_can_be_drained() {
+    let accounts = "accounts { A { jetstream { max_file: 4KB }, users: [ { user: a } ] } }
+        no_auth_user: a";
+    let server = Server::start(Kind::Ringmesh { shards: 1 }, "max_ack_pending: 1", accounts);
+    let mut subscriber = Client::connect(&server.broker, &Options::persistent("s"));
+    subscriber.subscribe("a", 2);
+    subscriber.disconnect();
+    let mut publisher = server.nats();
+    let mut store = || {
+        publisher.send(b"HPUB $MQTT.msgs.a reply 25 26\r\nNATS/1.0\r\nNmqtt-Pub:2\r\n\r\nx\r\n");
+        publisher.js_ok("STREAM.INFO.$MQTT_msgs", "")["state"]["messages"].clone()
+    };
+    let mut backlog = 0;
+    while store() == backlog + 1 {
+        backlog += 1;
+    }
+    assert!((10..100).contains(&backlog), "{backlog}");
+
+    let (mut subscriber, _) = Client::resume(&server.broker, &Options::persistent("s"));
+    let mut packets = BTreeSet::new();
+    while packets.len() < 2 * backlog {
+        let received = subscriber.receive();
+        let id: u16 = received.rsplit(' ').next().unwrap().parse().expect(&received);
+        let head = if received.starts_with("PUBLISH a x qos 2") { 0x50 } else { 0x70 };
+        subscriber.send(&packet(head, &id.to_be_bytes()));
+        assert!(packets.insert(received));
+    }
+}
+
+#[test]
+fn unfinished_qos_2_deliveries_keep_their_ids_and_their_qos_after_a_crash() {
+    const DELIVERY: &str = "PUBLISH a m qos 2 id 2";
+    let mut server = Server::start(Kind::Ringmesh { shards: 2 }, "ack_wait: 1s", "");
+    let mut publisher = server.connect("p");
+    let mut publish = |flags, topic| {
+        publisher.publish_with(flags, topic, "m", 1);
+        publisher.expect("PUBREC 1");
+        publisher.acknowledge(0x62, 1);
+        publisher.expect("PUBCOMP 1");
+    };
+    publish(5, "kept");
+    let mut subscriber = Client::connect(&server.broker, &Options::persistent("s"));
+    subscriber.subscribe("a", 2);
+    subscriber.subscribe("kept", 2);
+    subscriber.expect("PUBLISH kept m qos 2 id 1 retained");
+    publish(4, "a");
+    subscriber.expect(DELIVERY);
+    server.crash();
+
+    let (mut subscriber, _) = Client::resume(&server.broker, &Options::persistent("s"));
+    // A retained message is not sent again, so only its id is released.
+    subscriber.expect("PUBREL 1");
+    subscriber.acknowledge(0x70, 1);
+    subscriber.send(&packet(0x82, &[&[0, 9][..], &text("a"), &[1]].concat()));
+    // The other message comes after each `ack_wait`, until the server has its PUBREC.
+    let receive_until = |subscriber: &mut Client, last: &str| loop {
+        let received = subscriber.receive();
+        if received.starts_with(last) {
+            break;
+        }
+        assert!(received.starts_with(DELIVERY), "{received}");
+    };
+    receive_until(&mut subscriber, "SUBACK");
+    receive_until(&mut subscriber, DELIVERY);
+    subscriber.acknowledge(0x50, 2);
+    receive_until(&mut subscriber, "PUBREL 2");
 }
 
 fn max_ack_pending_limits_in_flight_messages(kind: Kind) {

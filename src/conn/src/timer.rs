@@ -45,6 +45,8 @@ pub enum Timer {
     MqttRequest,
     /// Resumes the delivery of retained messages to a slow MQTT client.
     MqttRetained,
+    /// Repeats an MQTT session's save of its packet ids.
+    MqttIds,
     /// Credential expiry check.
     Expiry,
 }

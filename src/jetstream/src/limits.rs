@@ -56,7 +56,8 @@ impl MessageLog {
             Storage::Memory => core.options.max_memory,
             Storage::File => core.options.max_storage,
         };
-        if core.ledger.used(self.config.storage) + bytes > capacity {
+        let is_exempt = self.is_within_mqtt_allowance(bytes);
+        if !is_exempt && core.ledger.used(self.config.storage) + bytes > capacity {
             return Err(INSUFFICIENT);
         }
         // The kernel would otherwise kill the server before small messages reach that capacity.
@@ -65,12 +66,21 @@ impl MessageLog {
         {
             return Err(INSUFFICIENT);
         }
-        core.ledger.check(self.account, &self.config, bytes)?;
+        core.ledger.check(self.account, &self.config, if is_exempt { 0 } else { bytes })?;
         let tracks_ids = ids > 0 && self.config.duplicate_window > 0;
         if tracks_ids && !core.quotas.allows(self.account, Resource::MessageIds, ids) {
             return Err(INSUFFICIENT);
         }
         Ok(Admission { bytes })
+    }
+
+    /// Whether a write may exceed the storage limits. An MQTT subscriber writes to these two
+    /// streams before it can acknowledge a message, so without this allowance, a backlog that fills
+    /// the store could never drain.
+    fn is_within_mqtt_allowance(&self, bytes: u64) -> bool {
+        const BYTES_MAX: u64 = 4 << 20;
+        matches!(&*self.config.name, "$MQTT_sess" | "$MQTT_out")
+            && self.charged_bytes + bytes <= BYTES_MAX
     }
 
     /// Checks that the disk accepts `size` bytes of messages.

@@ -132,6 +132,8 @@ pub enum Timer {
     Flapping,
     /// Call [`Session::on_request_timer`](crate::Session::on_request_timer).
     Request,
+    /// Call [`Session::on_ids_timer`](crate::Session::on_ids_timer).
+    Ids,
     /// Call [`Session::read_retained`](crate::Session::read_retained).
     Retained,
 }

@@ -5,20 +5,24 @@
 //! to no other message.
 //!
 //! All ids of a session are one message in `$MQTT_sess`, beside its record. One write is in flight
-//! at a time, and covers all deliveries until then. The completion of a delivery causes no write, so
-//! the next connection asks the consumers which ids are free again.
+//! at a time, and covers all deliveries until then. Completing a consumer's delivery causes no
+//! write, so the next connection asks the consumers which ids are free again.
 //!
 //! ```text
 //! ids      = writer | last allocated id | consumer...
-//! consumer = name | count | (stream sequence delta, packet id delta)...
+//! consumer = name | run...
+//! run      = count | stream sequence delta | packet id delta
 //! ```
 //!
-//! The encoding is that of [`Fields`]. Deliveries without a consumer have an empty name.
+//! The encoding is that of [`Fields`]. A count of 0 ends the runs. Deliveries without a consumer
+//! have an empty name.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use base::fields::{Fields, Reader};
 use proto::mqtt::IDS;
+use ring::Time;
 use routing::outbound::{MqttLink, Reservation, Resumption};
 use serde_json::json;
 
@@ -26,19 +30,38 @@ use crate::pending::{Purpose, Step};
 use crate::request::{EXPECTED_SEQUENCE, MESSAGES};
 use crate::response::{ConsumerInfo, NO_MESSAGE, WRONG_LAST_SEQUENCE};
 use crate::session::REPEATS_MAX;
-use crate::{Action, Env, Reply, Request, Session};
+use crate::{Action, Env, Reply, Request, Session, Timer};
 
 /// Where a session without saved ids continues. nats-server saves none, and counts from 1.
 const UNKNOWN_LAST_ID: u16 = 0xf000;
+/// How long a save may be unanswered before it is sent again. Deliveries wait for it, so a leader
+/// change must not cost a whole `js_api_timeout`. The delay doubles each time.
+const RESEND_AFTER: Duration = Duration::from_millis(250);
+/// The saved ids that may be free already, or that no consumer accounts for. Above this many, the
+/// acknowledged ones get a PUBREL, so that they do not use up the id space.
+const UNCERTAIN_IDS_MAX: usize = 4096;
 
 /// A connection's view of its session's saved ids.
 #[derive(Debug, Default)]
 pub(crate) struct IdStore {
     /// The stream sequence of the ids; 0 if there are none.
     seq: u64,
-    is_saving: bool,
+    save: Save,
+    /// Whether [`Timer::Ids`] is running.
+    has_timer: bool,
     /// What the handshake has loaded, until CONNACK.
     loaded: Option<SavedIds>,
+}
+
+/// The progress of a save.
+#[derive(Debug, Default)]
+enum Save {
+    #[default]
+    Idle,
+    /// The write with this reply subject is unanswered.
+    Writing { reply: String, resend_at: Time, delay: Duration },
+    /// The write has conflicted with another, which is being read.
+    Reloading,
 }
 
 /// The contents of the stored message.
@@ -68,12 +91,17 @@ impl SavedIds {
         let mut fields = Fields(&mut bytes);
         fields.number(self.writer).number(self.last.into());
         for (consumer, deliveries) in &self.deliveries {
-            fields.bytes(consumer).number(deliveries.len() as u64);
-            let mut previous = (0, 0);
-            for &(seq, id) in deliveries {
-                fields.number(seq - previous.0).number(id.wrapping_sub(previous.1).into());
-                previous = (seq, id);
+            fields.bytes(consumer);
+            let previous = std::iter::once(&(0, 0)).chain(deliveries);
+            let delta = |(this, previous): (&(u64, u16), &(u64, u16))| {
+                (this.0 - previous.0, this.1.wrapping_sub(previous.1))
+            };
+            let deltas: Vec<_> = deliveries.iter().zip(previous).map(delta).collect();
+            for run in deltas.chunk_by(PartialEq::eq) {
+                let (seq_delta, id_delta) = run[0];
+                fields.number(run.len() as u64).number(seq_delta).number(id_delta.into());
             }
+            fields.number(0);
         }
         bytes
     }
@@ -87,14 +115,18 @@ impl SavedIds {
         let mut unused = u64::from(IDS);
         while !fields.0.is_empty() {
             let consumer = fields.bytes().ok().filter(|name| name.len() <= 255)?;
-            let count = fields.number().ok().filter(|count| *count > 0)?;
-            unused = unused.checked_sub(count)?;
+            let mut deliveries = Vec::new();
             let (mut seq, mut id) = (0_u64, 0_u16);
-            for _ in 0..count {
-                seq = seq.checked_add(fields.number().ok()?)?;
-                id = Some(id.wrapping_add(packet_id(&mut fields)?)).filter(|id| *id > 0)?;
-                ids.deliveries.entry(consumer.into()).or_default().push((seq, id));
+            while let count @ 1.. = fields.number().ok()? {
+                unused = unused.checked_sub(count)?;
+                let (seq_delta, id_delta) = (fields.number().ok()?, packet_id(&mut fields)?);
+                for _ in 0..count {
+                    seq = seq.checked_add(seq_delta)?;
+                    id = Some(id.wrapping_add(id_delta)).filter(|id| *id > 0)?;
+                    deliveries.push((seq, id));
+                }
             }
+            ids.deliveries.insert(consumer.into(), Some(deliveries).filter(|all| !all.is_empty())?);
         }
         Some(ids)
     }
@@ -119,48 +151,81 @@ impl Session {
         let Some(saved) = self.ids.loaded.take() else { return Resumption::default() };
         let releases = self.record.releases.as_ref();
         let releases = releases.and_then(|releases| consumers.get(&releases.durable_name));
-        let has_no_pubrel = releases.is_some_and(|info| info.is_drained);
-        let mut reservations = Vec::new();
+        let pubrels = releases.map(|info| info.undelivered.saturating_add(info.unacknowledged));
+        let is_crowded = saved.deliveries.values().map(Vec::len).sum::<usize>() > UNCERTAIN_IDS_MAX;
+        let own = self.record.consumers.values().map(|consumer| &consumer.durable_name);
+        let own: BTreeMap<_, _> = own.map(|name| (name.as_bytes(), name)).collect();
+        let mut unfinished = Vec::new();
         for (name, deliveries) in &saved.deliveries {
-            let mut own = self.record.consumers.values().map(|consumer| &consumer.durable_name);
-            let name = own.find(|own| own.as_bytes() == &**name);
-            let info = name.and_then(|name| consumers.get(name));
+            let name = own.get(&**name);
+            let info = name.and_then(|name| consumers.get(*name));
             for &(seq, id) in deliveries {
                 let is_acknowledged = info.is_some_and(|info| info.has_acknowledged(seq));
-                // The PUBREL is stored before the acknowledgement, and stays until PUBCOMP.
-                if is_acknowledged && has_no_pubrel {
-                    continue;
-                }
                 let is_lost = name.is_none() || info.is_some_and(|info| info.has_skipped(seq));
-                let ack = name.map(|name| format!("$JS.ACK.{MESSAGES}.{name}.1.{seq}.0.0.0"));
-                reservations.push(Reservation {
-                    id,
-                    ack: ack.unwrap_or_default().into_bytes().into(),
-                    is_released: is_acknowledged || is_lost,
-                });
+                // The PUBREL is stored before the acknowledgement, and stays until PUBCOMP.
+                if !is_acknowledged || pubrels != Some(0) {
+                    unfinished.push((is_lost || (is_acknowledged && is_crowded), id, name, seq));
+                }
             }
         }
+        // A few forged bytes can name every id, so only the consumers' state justifies more memory.
+        let pending = consumers.values().map(|info| info.unacknowledged);
+        let pending = pending.fold(pubrels.unwrap_or(0), u64::saturating_add);
+        let limit = usize::from(u16::try_from(pending).unwrap_or(IDS)) + UNCERTAIN_IDS_MAX;
+        unfinished.sort_by_key(|(is_released, ..)| *is_released);
+        let reserve = |(is_released, id, name, seq): (bool, u16, Option<&&String>, u64)| {
+            let ack = name.map(|name| format!("$JS.ACK.{MESSAGES}.{name}.1.{seq}.0.0.0"));
+            Reservation { id, ack: ack.unwrap_or_default().into_bytes().into(), is_released }
+        };
+        let reservations = unfinished.into_iter().take(limit).map(reserve).collect();
         let positions = consumers.iter().map(|(name, info)| (name.clone(), info.position));
         Resumption { positions: positions.collect(), last_id: Some(saved.last), reservations }
     }
 
     /// Saves the link's packet ids if they have changed, and then sends the packets that it holds.
     pub fn save_ids(&mut self, env: &mut Env<'_>) {
-        if !self.ids.is_saving {
+        if matches!(self.ids.save, Save::Idle) {
             self.write_ids(env, 0);
         }
     }
 
+    /// Starts a save if one is needed, after `repeats` attempts that have failed.
     pub(crate) fn write_ids(&mut self, env: &mut Env<'_>, repeats: u8) {
-        let unsaved = env.link.as_deref().and_then(|link| Some((link, link.unsaved_ids()?)));
-        self.ids.is_saving = unsaved.is_some();
-        let Some((link, version)) = unsaved else { return };
-        let request = Request::Store {
-            subject: self.ids_subject(env.domain),
-            headers: vec![(EXPECTED_SEQUENCE, self.ids.seq.to_string().into())],
-            payload: SavedIds::of(link, self.record_seq).encode().into(),
+        self.ids.save = Save::Idle;
+        if let Some(version) = env.link.as_ref().and_then(|link| link.unsaved_ids()) {
+            let reply = self.requests.begin(env, Purpose::SaveIds(version), repeats);
+            self.ids.save = Save::Writing { reply, resend_at: env.now, delay: RESEND_AFTER };
+            self.send_ids_if_due(env);
+        }
+    }
+
+    /// Sends an unanswered save again. The copies have one condition and one reply subject, so at
+    /// most one of them takes effect, and the first response counts.
+    pub fn on_ids_timer(&mut self, env: &mut Env<'_>) {
+        self.ids.has_timer = false;
+        self.send_ids_if_due(env);
+    }
+
+    fn send_ids_if_due(&mut self, env: &mut Env<'_>) {
+        let subject = self.ids_subject(env.domain);
+        let (Save::Writing { reply, resend_at, delay }, Some(link)) =
+            (&mut self.ids.save, &env.link)
+        else {
+            return;
         };
-        self.requests.repeat(env, Purpose::SaveIds(version), request, repeats);
+        if *resend_at <= env.now {
+            *resend_at = env.now + *delay;
+            *delay = delay.saturating_mul(2);
+            let request = Request::Store {
+                subject,
+                headers: vec![(EXPECTED_SEQUENCE, self.ids.seq.to_string().into())],
+                payload: SavedIds::of(link, self.record_seq).encode().into(),
+            };
+            env.push(Action::Request { request, reply: reply.clone() });
+        }
+        if !std::mem::replace(&mut self.ids.has_timer, true) {
+            env.push(Action::SetTimer(*resend_at, Timer::Ids));
+        }
     }
 
     pub(crate) fn on_ids_saved(
@@ -173,6 +238,7 @@ impl Session {
         match &reply.error {
             // The other write may be an earlier attempt, or a late one of an earlier connection.
             Some(error) if error.err_code == WRONG_LAST_SEQUENCE && repeats < REPEATS_MAX => {
+                self.ids.save = Save::Reloading;
                 self.requests.repeat(env, Purpose::ReloadIds, self.get_ids(env), repeats);
             }
             Some(error) => self.fail(env, &error.description),
@@ -233,11 +299,18 @@ mod tests {
     }
 
     #[test]
-    fn ids_round_trip_in_a_few_bytes_each() {
+    fn ids_round_trip_and_a_backlog_takes_a_few_bytes() {
         let wrapped = saved(vec![(7, IDS), (7, 2), (u64::MAX, 1)]);
         assert_eq!(SavedIds::parse(&wrapped.encode()), Some(wrapped));
         let full = saved((10..=IDS).map(|id| (1 << 40 | u64::from(id) << 7, id)).collect());
-        assert!(full.encode().len() < 3 * usize::from(IDS));
+        assert!(full.encode().len() < 40);
+    }
+
+    #[test]
+    fn forged_ids_reserve_little_memory() {
+        let mut session = Session::default();
+        session.ids.loaded = Some(saved((10..=IDS).map(|id| (id.into(), id)).collect()));
+        assert_eq!(session.resumption(&BTreeMap::new()).reservations.len(), UNCERTAIN_IDS_MAX);
     }
 
     #[test]

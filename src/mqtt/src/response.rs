@@ -24,6 +24,9 @@ pub(crate) const NO_MESSAGE: u32 = 10037;
 pub(crate) const STREAM_NOT_FOUND: u32 = 10059;
 /// The JetStream error for a conditional write whose subject has changed.
 pub(crate) const WRONG_LAST_SEQUENCE: u32 = 10071;
+/// The error of a clustered nats-server for a conditional write while another one to its subject
+/// has not committed.
+const WRITE_IN_PROGRESS: u32 = 10164;
 /// The JetStream errors for a stream or a consumer whose servers are offline.
 const OFFLINE: [u32; 2] = [10118, 10119];
 
@@ -139,8 +142,10 @@ pub(crate) struct ConsumerInfo {
     pub(crate) position: ConsumerPosition,
     /// The stream sequence up to which it needs no acknowledgement.
     ack_floor: u64,
-    /// Whether it has delivered all its messages, and all are acknowledged.
-    pub(crate) is_drained: bool,
+    /// The number of its messages that have had no delivery.
+    pub(crate) undelivered: u64,
+    /// The number of its delivered messages that have had no acknowledgement.
+    pub(crate) unacknowledged: u64,
 }
 
 impl ConsumerInfo {
@@ -180,7 +185,8 @@ impl Reply {
         let info = ConsumerInfo {
             position: ConsumerPosition { stream_seq, consumer_seq, time: unix_nanos(&self.ts)? },
             ack_floor: self.ack_floor.stream_seq,
-            is_drained: self.num_pending == 0 && self.num_ack_pending == 0,
+            undelivered: self.num_pending,
+            unacknowledged: self.num_ack_pending,
         };
         Some((self.name.clone(), info))
     }
@@ -205,7 +211,9 @@ impl Failure {
     /// Whether the same request may succeed later, as after an election. It may even have taken
     /// effect.
     pub(crate) fn is_transient(&self) -> bool {
-        matches!(self.code, 0 | 408 | 429 | 503) || OFFLINE.contains(&self.err_code)
+        matches!(self.code, 0 | 408 | 429 | 503)
+            || OFFLINE.contains(&self.err_code)
+            || self.err_code == WRITE_IN_PROGRESS
     }
 }
 

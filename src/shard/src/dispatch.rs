@@ -317,6 +317,7 @@ impl Engine {
             Timer::Expiry => self.on_expiry_timer(token),
             Timer::MqttFlapping => protocols::mqtt::close_duplicate(self, slot),
             Timer::MqttRequest => protocols::mqtt::on_request_timeout(self, token),
+            Timer::MqttIds => protocols::mqtt::on_ids_timer(self, slot),
             Timer::MqttRetained => protocols::mqtt::read_retained(self, slot),
             Timer::MqttKeepAlive => protocols::mqtt::check_keep_alive(self, token),
             Timer::RoutePing => protocols::route::on_ping_timer(self, token),

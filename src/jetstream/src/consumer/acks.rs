@@ -121,13 +121,13 @@ pub(crate) struct Applied<'a> {
     pub(crate) pull: Option<&'a [u8]>,
     /// The consumer sequence up to which later deliveries of the message may be in transit; `None`
     /// if the acknowledgement is for its last one.
-    pub(crate) overtaken_up_to: Option<u64>,
+    pub(crate) redelivered_up_to: Option<u64>,
 }
 
 /// The body of the response to an acknowledgement, with its CR LF. As in nats-server it is empty,
 /// except that an MQTT session learns of redeliveries, which it must not pass on after its PUBREL.
-pub(crate) fn confirmation(reply: &[u8], overtaken_up_to: Option<u64>) -> Cow<'static, [u8]> {
-    match overtaken_up_to.filter(|_| reply.starts_with(b"$MQTT.JSA.")) {
+pub(crate) fn confirmation(reply: &[u8], redelivered_up_to: Option<u64>) -> Cow<'static, [u8]> {
+    match redelivered_up_to.filter(|_| reply.starts_with(b"$MQTT.JSA.")) {
         Some(seq) if !base::planted::is("a confirmation hides redeliveries") => {
             format!("{{\"delivered\":{{\"consumer_seq\":{seq}}}}}\r\n").into_bytes().into()
         }
@@ -169,7 +169,7 @@ impl Consumer {
         let is_pending = |this: &Self| this.pending.contains_key(&seq) && !this.has_failed(seq);
         let is_last =
             || self.pending.contains_key(&seq) && self.delivery_count(seq) == ack.deliveries;
-        let overtaken_up_to =
+        let redelivered_up_to =
             (message.reply.is_some() && !is_last()).then_some(self.delivered.consumer_seq);
         let parent = log.stream_ref();
         let (mut acked, at) = (Vec::new(), core.date());
@@ -201,7 +201,7 @@ impl Consumer {
         self.arm(core, log.slot);
         let pull =
             if let AckKind::Next(request) = kind { Some(request.trim_ascii()) } else { None };
-        Some(Applied { acked, pull, overtaken_up_to })
+        Some(Applied { acked, pull, redelivered_up_to })
     }
 
     /// Applies an ACK or a TERM. Returns the messages that it covers.

@@ -140,12 +140,12 @@ impl Stream {
             return send_no_responders(core, bus, self.log.account, message);
         };
         let applied = self.consumers[slot].on_ack(core, bus, &self.log, ack, message);
-        let Some(Applied { acked, pull, overtaken_up_to }) = applied else { return };
+        let Some(Applied { acked, pull, redelivered_up_to }) = applied else { return };
         self.reaper().release(core, &acked);
         match (pull, &message.reply) {
             (Some(request), Some(reply)) => self.pull(core, bus, slot, request, reply),
             (None, Some(reply)) => {
-                bus.reply(self.log.account, reply, &confirmation(reply, overtaken_up_to));
+                bus.reply(self.log.account, reply, &confirmation(reply, redelivered_up_to));
             }
             (_, None) => {}
         }

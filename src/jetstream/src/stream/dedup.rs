@@ -11,7 +11,7 @@ use hashbrown::HashTable;
 use siphasher::sip128::SipHasher13;
 use storage::Partition;
 
-use super::released::Released;
+use super::released::ReleasedRanges;
 use super::table::Key;
 use crate::quotas::{Permit, Resource};
 
@@ -39,7 +39,7 @@ pub(crate) struct DedupWindow {
     page_capacity: usize,
     scratch: Vec<u8>,
     /// The MQTT messages that count as duplicates beyond the window.
-    pub(super) released: Released,
+    pub(super) released: ReleasedRanges,
     pub(crate) permit: Permit,
 }
 
@@ -77,7 +77,7 @@ impl DedupWindow {
             pages,
             page_capacity: 0,
             scratch,
-            released: Released::new(permit.sibling(Resource::MessageIds)),
+            released: ReleasedRanges::new(permit.sibling(Resource::MessageIds)),
             permit,
         }
     }

@@ -21,7 +21,7 @@ const RANGES_MAX: usize = 1 << 18;
 
 /// Ranges of released messages, by their first sequence in the staging stream.
 #[derive(Debug)]
-pub(crate) struct Released {
+pub(crate) struct ReleasedRanges {
     ranges: BTreeMap<u64, Range>,
     permit: Permit,
 }
@@ -39,7 +39,7 @@ impl Range {
     }
 }
 
-impl Released {
+impl ReleasedRanges {
     pub(super) const fn new(permit: Permit) -> Self {
         Self { ranges: BTreeMap::new(), permit }
     }
@@ -108,8 +108,8 @@ mod tests {
     use super::*;
     use crate::quotas::{Quotas, Resource};
 
-    fn empty() -> Released {
-        Released::new(Quotas::default().charge(AccountId::GLOBAL, Resource::MessageIds, 0))
+    fn empty() -> ReleasedRanges {
+        ReleasedRanges::new(Quotas::default().charge(AccountId::GLOBAL, Resource::MessageIds, 0))
     }
 
     const fn id(seq: u64, time: u64) -> StagedId {

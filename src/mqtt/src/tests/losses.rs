@@ -434,6 +434,25 @@ fn overlapping_subscriptions_and_retained_messages_keep_their_packet_ids() {
 }
 
 #[test]
+fn a_lost_save_of_ids_is_sent_again_long_before_its_deadline() {
+    let mut client = Client::new((0, Fault::LoseRequest));
+    client.exchange(0x90, |rig| rig.subscribe("a", Qos::ExactlyOnce));
+    client.send(b"", b"message");
+    client.rig.requests.clear();
+    let Some(Action::SetTimer(at, Timer::Ids)) = client.rig.actions.pop() else {
+        panic!("no timer")
+    };
+    assert!(at < client.rig.now + client.rig.options.api_timeout / 10);
+    client.rig.now = at;
+    client.rig.call(Session::on_ids_timer);
+    // nats-server answers like this if the first write is only slow.
+    let reply = client.rig.requests[0].1.clone();
+    client.rig.respond_to(&reply, &error(10164));
+    client.run();
+    assert_eq!((&client.received[0][..], client.rig.now), (&b"message"[..], at));
+}
+
+#[test]
 fn only_a_replaced_connection_yields_to_a_conflicting_save_of_ids() {
     let mut client = Client::new((0, Fault::LoseRequest));
     client.exchange(0x90, |rig| rig.subscribe("a", Qos::ExactlyOnce));

@@ -70,8 +70,8 @@ impl Record {
     }
 }
 
-/// Identifies a QoS 2 message by its place in the staging stream. Its text is the `Nats-Msg-Id` with
-/// which the message is released.
+/// Identifies a QoS 2 message by its place in the staging stream. Its text is the `Nats-Msg-Id`
+/// with which the message is released.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StagedId {
     /// The stream sequence.

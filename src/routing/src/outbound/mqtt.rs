@@ -4,14 +4,14 @@
 //!
 //! A client recognizes a repeated QoS 2 message by its packet id, until it gets the PUBREL. Two
 //! rules therefore prevent duplicates, also if the client moves to another server. A persistent
-//! session saves the id before the packet is sent, and PUBREL waits until the consumer has confirmed
-//! the acknowledgement of the message:
+//! session saves the id before the packet is sent, and PUBREL waits until the consumer has
+//! confirmed the acknowledgement of the message:
 //!
 //! ```text
 //! Published ─ PUBREC ─▶ Received ─ PUBREL is stored ─▶ Settling ─ confirmed ─▶ Released ─ PUBCOMP
 //! ```
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use proto::mqtt::{IDS, PublishHead, Qos};
 
@@ -22,9 +22,9 @@ use super::mqtt_stale::{ConsumerPosition, Positions};
 #[derive(Debug, Default)]
 pub struct MqttLink {
     in_flight: BTreeMap<u16, InFlight>,
-    /// The stream sequence and the packet id of each QoS 2 message in flight. The sequence of a
-    /// retained message is 0.
-    qos2: BTreeSet<(u64, u16)>,
+    /// The consumer of each QoS 2 message in flight, by stream sequence and packet id. A retained
+    /// message has the sequence 0 and an empty name.
+    qos2: BTreeMap<(u64, u16), Box<[u8]>>,
     /// The ack subjects of QoS 2 messages whose PUBCOMP has overtaken their stored PUBREL.
     completed: BTreeMap<u16, Box<[u8]>>,
     positions: Positions,
@@ -72,7 +72,8 @@ struct InFlight {
 /// The progress of a message. With QoS 1 it ends after the first step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
-    /// An earlier connection has had the message. This one waits for a redelivery or a stored PUBREL.
+    /// An earlier connection has had the message. This one waits for a redelivery or a stored
+    /// PUBREL.
     Reserved,
     /// PUBLISH has been sent, or is held.
     Published,
@@ -118,10 +119,7 @@ impl MqttLink {
         // An unacknowledged message keeps its packet id, as MQTT requires. A new leader may not know
         // of the first delivery, so a QoS 2 message is looked up in any case.
         let is_same = |pending: &InFlight| split(&pending.ack).0 == message;
-        let mut known = is_qos2.then(|| sequence_of_ack(ack)).flatten().and_then(|seq| {
-            let mut ids = self.qos2.range((seq, 0)..=(seq, IDS)).map(|(_, id)| *id);
-            ids.find(|id| self.in_flight.get(id).is_some_and(is_same))
-        });
+        let mut known = is_qos2.then(|| self.qos2_id(ack)).flatten();
         if known.is_none() && is_redelivery {
             known = self.in_flight.iter().find(|(_, pending)| is_same(pending)).map(|(id, _)| *id);
         }
@@ -137,10 +135,23 @@ impl MqttLink {
         };
         self.in_flight
             .insert(id, InFlight { step: Step::Published, ack: ack.into(), release: None });
-        if is_qos2 && self.qos2.insert(qos2_key(id, ack)) {
+        if is_qos2 && self.qos2.insert(qos2_key(id, ack), message.0.into()).is_none() {
             self.mark_ids_unsaved();
         }
         Some((id, is_redelivery || known.is_some()))
+    }
+
+    /// The packet id of a message that is in flight with QoS 2. Its redeliveries must keep that
+    /// QoS, even if the subscription has changed, or the client would never get the PUBREL.
+    #[inline]
+    #[must_use]
+    pub fn qos2_id(&self, ack: &[u8]) -> Option<u16> {
+        if self.qos2.is_empty() {
+            return None;
+        }
+        let (seq, name) = (sequence_of_ack(ack)?, consumer_of_ack(ack));
+        let mut messages = self.qos2.range((seq, 0)..=(seq, IDS));
+        messages.find(|(_, consumer)| ***consumer == *name).map(|((_, id), _)| *id)
     }
 
     /// Whether a QoS 2 delivery was sent so long ago that the client may have completed its message
@@ -243,8 +254,8 @@ impl MqttLink {
             Some(_) if !ack.is_empty() => OnRelease::Discard,
             // The id is busy. The consumer repeats this PUBREL later.
             Some(pending) if pending.step != Step::Published => OnRelease::Wait,
-            // The PUBREL is from an earlier connection. If that was to a nats-server, another message
-            // may have taken its id. The client has discarded that one, so it is left to be
+            // The PUBREL is from an earlier connection. If that was to a nats-server, another
+            // message may have taken its id. The client has discarded that one, so it is left to be
             // redelivered.
             Some(_) | None => {
                 let release = Some(release.into());
@@ -279,7 +290,7 @@ impl MqttLink {
             acks.extend(pending.release.take());
             pending.step = Step::Published;
         }
-        for (_, id) in std::mem::take(&mut self.qos2) {
+        for (_, id) in std::mem::take(&mut self.qos2).into_keys() {
             self.in_flight.remove(&id);
         }
         acks
@@ -312,14 +323,15 @@ impl MqttLink {
     /// Gives an id to a QoS 2 message, in place of any other.
     fn insert_qos2(&mut self, id: u16, pending: InFlight) {
         self.take(id);
-        self.qos2.insert(qos2_key(id, &pending.ack));
+        self.qos2.insert(qos2_key(id, &pending.ack), consumer_of_ack(&pending.ack).into());
         self.in_flight.insert(id, pending);
     }
 }
 
 /// The saved packet ids of a persistent session.
 impl MqttLink {
-    /// Makes this the link of a persistent session, whose QoS 2 packets wait for their ids to be saved.
+    /// Makes this the link of a persistent session, whose QoS 2 packets wait for their ids to be
+    /// saved.
     pub fn resume(&mut self, resumption: Resumption) {
         self.held = Some(Held::default());
         self.last = resumption.last_id.unwrap_or(self.last);
@@ -361,7 +373,7 @@ impl MqttLink {
     /// The consumer, the stream sequence and the packet id of each QoS 2 message in flight, ordered
     /// by sequence. A retained message has an empty consumer name.
     pub fn qos2_ids(&self) -> impl Iterator<Item = (&[u8], u64, u16)> {
-        self.qos2.iter().map(|&(seq, id)| (consumer_of_ack(&self.in_flight[&id].ack), seq, id))
+        self.qos2.iter().map(|(&(seq, id), consumer)| (&**consumer, seq, id))
     }
 
     /// The last packet id that was allocated.
@@ -504,6 +516,16 @@ mod tests {
         assert!(!deliver(&mut link, &ack(1, 8), Qos::AtLeastOnce));
         assert!(deliver(&mut link, &ack(1, 9), Qos::ExactlyOnce));
         let first = link.unsaved_ids().unwrap();
+        let qos = Qos::AtMostOnce;
+        let head = PublishHead {
+            topic: b"t",
+            qos,
+            is_retained: false,
+            is_duplicate: false,
+            id: 0,
+            size: 0,
+        };
+        assert!(!link.hold(&head, b""), "a stalled save does not stop the client's other traffic");
         assert!(deliver(&mut link, &ack(1, 10), Qos::AtLeastOnce));
         assert!(deliver(&mut link, &ack(1, 11), Qos::ExactlyOnce));
         assert!(deliver(&mut link, &ack(3, 7), Qos::ExactlyOnce));

@@ -1,6 +1,8 @@
 //! Holds the PUBLISH packets of a persistent session until its packet ids are saved.
 //!
-//! Only a QoS 2 packet waits for a save. The others wait behind it, which keeps their order.
+//! Only a QoS 2 packet waits for a save. Those with QoS 1 wait behind it, because they come from
+//! the same stream, in order. One with QoS 0 waits only behind a retained message, because the
+//! older value must not arrive last.
 
 use std::collections::VecDeque;
 
@@ -13,6 +15,7 @@ pub(super) struct Held {
     saved: u64,
     packets: VecDeque<Packet>,
     bytes: usize,
+    has_retained: bool,
 }
 
 /// An encoded PUBLISH packet.
@@ -21,6 +24,7 @@ pub(super) struct Packet {
     /// The packet id, if the QoS is 2.
     pub(super) qos2_id: Option<u16>,
     pub(super) bytes: Vec<u8>,
+    is_retained: bool,
     /// The version of the packet ids when it was encoded.
     version: u64,
 }
@@ -41,15 +45,22 @@ impl Held {
 
     /// Takes a packet that must wait. Returns false for one that may be sent now.
     pub(super) fn hold(&mut self, head: &PublishHead<'_>, payload: &[u8]) -> bool {
-        let qos2_id = (head.qos == Qos::ExactlyOnce).then_some(head.id);
-        if self.packets.is_empty() && (qos2_id.is_none() || self.unsaved().is_none()) {
+        let must_wait = match head.qos {
+            Qos::AtMostOnce => self.has_retained,
+            Qos::AtLeastOnce => !self.packets.is_empty(),
+            Qos::ExactlyOnce => !self.packets.is_empty() || self.unsaved().is_some(),
+        };
+        if !must_wait {
             return false;
         }
+        let qos2_id = (head.qos == Qos::ExactlyOnce).then_some(head.id);
+        let is_retained = head.is_retained;
+        self.has_retained |= is_retained;
         let mut bytes = Vec::with_capacity(head.len_max() + payload.len());
         head.encode(&mut bytes);
         bytes.extend_from_slice(payload);
         self.bytes += size_of::<Packet>() + bytes.len();
-        self.packets.push_back(Packet { qos2_id, bytes, version: self.version });
+        self.packets.push_back(Packet { qos2_id, bytes, is_retained, version: self.version });
         true
     }
 
@@ -60,6 +71,7 @@ impl Held {
         let count = self.packets.iter().position(must_wait).unwrap_or(self.packets.len());
         let later = self.packets.split_off(count);
         self.bytes = later.iter().map(|packet| size_of::<Packet>() + packet.bytes.len()).sum();
+        self.has_retained = later.iter().any(|packet| packet.is_retained);
         std::mem::replace(&mut self.packets, later)
     }
 }

@@ -180,6 +180,9 @@ impl FanOut<'_> {
         if !topic::write(subject, &mut mqtt.topic) {
             return false;
         }
+        let has_qos2_id =
+            qos == Qos::AtLeastOnce && ack.is_some_and(|ack| mqtt.qos2_id(ack).is_some());
+        let qos = if has_qos2_id { Qos::ExactlyOnce } else { qos };
         let (packet, is_duplicate) = match qos {
             Qos::AtMostOnce => (0, false),
             // If the message gets no packet id, the consumer redelivers it unless it is acknowledged.
@@ -229,7 +232,9 @@ impl FanOut<'_> {
     /// Handles the delivery of a stored PUBREL.
     fn release(&mut self, slot: ConnSlot, message: &Message<'_>, ack: Option<&[u8]>) -> bool {
         let block = message.headers();
-        let (Some(packet), Some(ack)) = (number(block, RELEASE_HEADER), ack) else { return false };
+        let (Some(packet @ 1..), Some(ack)) = (number(block, RELEASE_HEADER), ack) else {
+            return false;
+        };
         // The link keeps the subject, so a forged header must not be longer than one.
         let message_ack = headers::value(block, ACK_HEADER.as_bytes());
         let message_ack = message_ack.filter(|ack| Subject::parse(ack).is_ok()).unwrap_or_default();

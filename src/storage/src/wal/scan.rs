@@ -1,8 +1,8 @@
 //! Finds the chain of blocks at recovery, and distinguishes a torn tail from corruption.
 //!
 //! A block that cannot be read is corrupt if a later block says that it was durable, or if one of
-//! its [`sectors`] is. Otherwise it was in flight or unsynced at the crash, and nothing in
-//! it or after it was reported durable.
+//! its [`sectors`] fails its check. Otherwise it was in flight or unsynced at the crash, and
+//! nothing in it or after it was reported durable.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -114,8 +114,8 @@ impl<'a> Scanner<'a> {
         Ok(())
     }
 
-    /// Reports a gap if the chain would continue with a corrupt block in this file. Call it for each
-    /// file after scanning all, because a renewal can leave any of them before it is full.
+    /// Reports a gap if the chain would continue with a corrupt block in this file. Call it for
+    /// each file after scanning all, because a renewal can leave any of them before it is full.
     pub(super) fn check_tail(&mut self, file: &WalFile) -> Result<()> {
         if !file.has_sector_checks || file.number < self.cursor.file {
             return Ok(());

@@ -71,12 +71,12 @@ pub(super) fn decode(sectors: &[u8]) -> Vec<u8> {
     frame
 }
 
-/// The state of a sector in the file of `place`. The WAL has had `earlier_files` before that one,
-/// whose ids count up to its own.
+/// The state of a sector in the file of `place`. `earlier_files` is the number of files before
+/// that one. A check that names one of them is from before the file was recycled.
 pub(super) fn state(sector: &[u8; SECTOR], place: Place, earlier_files: u64) -> State {
     let (data, check) = sector.split_last_chunk().expect("a sector ends in its check");
-    let writer = u32::from_le_bytes(*check).wrapping_sub(crc32c::crc32c(data));
-    match u64::from(file_id(place).wrapping_sub(writer)) {
+    let written_in = u32::from_le_bytes(*check).wrapping_sub(crc32c::crc32c(data));
+    match u64::from(file_id(place).wrapping_sub(written_in)) {
         _ if *sector == [0; SECTOR] => State::Unwritten,
         0 => State::Written,
         age if age <= earlier_files => State::Unwritten,

@@ -46,6 +46,11 @@ pub(crate) fn on_request_timeout(engine: &mut Engine, token: Token) {
     resume_if_unblocked(engine, slot);
 }
 
+/// Handles the timer of a connection's save of its packet ids.
+pub(crate) fn on_ids_timer(engine: &mut Engine, slot: ConnSlot) {
+    drive(engine, slot, Session::on_ids_timer);
+}
+
 /// Closes a connection that has been idle for too long, or rearms the timer.
 pub(crate) fn check_keep_alive(engine: &mut Engine, token: Token) {
     let slot = ConnSlot::of(token);

@@ -30,7 +30,7 @@ use routing::router::{Delivered, InterestKey};
 pub(crate) use jetstream::{on_undelivered, process_responses};
 pub(crate) use lifecycle::{
     check_keep_alive, close_duplicate, detach_session, establish_session, finish_disconnects,
-    on_barrier_done, on_request_timeout, reject_connect, replace_session,
+    on_barrier_done, on_ids_timer, on_request_timeout, reject_connect, replace_session,
 };
 pub(crate) use publish::{read_retained, store_imported};
 pub(crate) use read::{max_packet_len, read_packet};
@@ -144,6 +144,7 @@ fn apply(engine: &mut Engine, slot: ConnSlot, account: AccountId, action: Action
                 mqtt::Timer::KeepAlive => Timer::MqttKeepAlive,
                 mqtt::Timer::Flapping => Timer::MqttFlapping,
                 mqtt::Timer::Request => Timer::MqttRequest,
+                mqtt::Timer::Ids => Timer::MqttIds,
                 mqtt::Timer::Retained => Timer::MqttRetained,
             };
             engine.timers.schedule(at, engine.links.token(slot), timer);
