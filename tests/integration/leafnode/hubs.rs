@@ -435,6 +435,8 @@ fn an_account_has_as_many_leaf_nodes_as_its_jwt_allows(kind: Kind) {
     let realm = Realm::new(1);
     let hub = Hub::start(kind, "", &realm.trust);
     let _one = realm.leaf(Kind::NatsServer, &hub, "ONE");
+    // A leaf node logs its connection before the hub has admitted it.
+    support::eventually("the first leaf node", || hub.broker.monitor("/leafz")["leafnodes"] == 1);
     let two = realm.leaf(Kind::NatsServer, &hub, "TWO");
     two.broker.await_log("maximum account active connections exceeded");
 }
