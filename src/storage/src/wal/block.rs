@@ -1,8 +1,8 @@
 //! The format of WAL blocks.
 //!
-//! A block is one frame, padded with zeros to whole pages of [`sectors`](super::sectors). Its
-//! payload is a [`BlockHeader`] and a series of parts, each a [`PartHeader`] and data. A record
-//! that does not fit continues in the next block. Headers are encoded with `postcard`.
+//! A block is one frame, padded with zeros to whole pages of [`sectors`]. Its payload is a
+//! [`BlockHeader`] and a series of parts, each a [`PartHeader`] and data. A record that does not
+//! fit continues in the next block. Headers are encoded with `postcard`.
 
 use bytes::Bytes;
 use ring::file::PAGE;
