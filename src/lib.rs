@@ -45,7 +45,7 @@ use std::path::Path;
 /// The syntax, the options and their defaults are those of nats-server's configuration files. In
 /// particular, a server listens on port 4222 of all interfaces unless `listen` says otherwise.
 #[derive(Clone)]
-pub struct Options(config::Loaded);
+pub struct Options(ringmesh_config::Loaded);
 
 impl Options {
     /// Parses the text of a configuration file.
@@ -56,7 +56,7 @@ impl Options {
     /// The text is not a valid configuration. The error names each problem with its line and
     /// column.
     pub fn parse(text: &str) -> Result<Self, Error> {
-        config::from_text(text).map(Self).map_err(Error::new)
+        ringmesh_config::from_text(text).map(Self).map_err(Error::new)
     }
 
     /// Reads a configuration file, as the executable's `-c` does.
@@ -66,7 +66,9 @@ impl Options {
     pub fn from_file(path: impl AsRef<Path>) -> Result<Self, Error> {
         let path = path.as_ref();
         let not_utf8 = || Error::new(format!("{}: the path is not UTF-8", path.display()));
-        config::from_file(path.to_str().ok_or_else(not_utf8)?).map(Self).map_err(Error::new)
+        ringmesh_config::from_file(path.to_str().ok_or_else(not_utf8)?)
+            .map(Self)
+            .map_err(Error::new)
     }
 }
 
@@ -82,7 +84,7 @@ impl fmt::Debug for Options {
 /// A process can run any number of servers, and they can form a cluster.
 #[derive(Debug)]
 #[must_use = "dropping a server shuts it down"]
-pub struct Server(server::Embedded);
+pub struct Server(ringmesh_server::Embedded);
 
 impl Server {
     /// Starts a server, and blocks until it accepts clients.
@@ -92,7 +94,7 @@ impl Server {
     /// # Errors
     /// A port or the store is in use, a certificate cannot be read, or `log_file` is set.
     pub fn start(options: Options) -> Result<Self, Error> {
-        server::Embedded::start(options.0).map(Self).map_err(Error::new)
+        ringmesh_server::Embedded::start(options.0).map(Self).map_err(Error::new)
     }
 
     /// The URL for clients on this host, such as `nats://127.0.0.1:4222`. The scheme is `tls` if

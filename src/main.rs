@@ -5,26 +5,26 @@
 use std::io::Write;
 use std::process::ExitCode;
 
-use config::Invocation;
-use server::{doctor, signals, store_commands};
+use ringmesh_config::Invocation;
+use ringmesh_server::{doctor, signals, store_commands};
 
 /// Chosen by measurement: see docs/decisions.md.
 #[global_allocator]
-static ALLOCATOR: ring::Heap<mimalloc::MiMalloc> = ring::Heap(mimalloc::MiMalloc);
+static ALLOCATOR: ringmesh_ring::Heap<mimalloc::MiMalloc> = ringmesh_ring::Heap(mimalloc::MiMalloc);
 
 fn main() -> ExitCode {
     ALLOCATOR.enable_trim();
     let program = program();
     // The tool is a client, and shares neither options nor threads with the server.
     if std::env::args_os().nth(1).is_some_and(|word| word == "migrate") {
-        return ExitCode::from(migrate::run(&program, std::env::args_os().skip(2)));
+        return ExitCode::from(ringmesh_migrate::run(&program, std::env::args_os().skip(2)));
     }
-    ExitCode::from(match config::command_line(std::env::args_os()) {
+    ExitCode::from(match ringmesh_config::command_line(std::env::args_os()) {
         Invocation::Run(loaded) => {
             for warning in &loaded.warnings {
                 print(&mut std::io::stderr(), &format!("{warning}\n"));
             }
-            server::run(*loaded, &program).unwrap_or_else(|text| {
+            ringmesh_server::run(*loaded, &program).unwrap_or_else(|text| {
                 print(&mut std::io::stderr(), &format!("{text}\n"));
                 1
             })
@@ -42,7 +42,7 @@ fn main() -> ExitCode {
             0
         }
         Invocation::Manual(manual) => {
-            print(&mut std::io::stdout(), &manual.render(&[migrate::command()]));
+            print(&mut std::io::stdout(), &manual.render(&[ringmesh_migrate::command()]));
             0
         }
         Invocation::Doctor(options) => {

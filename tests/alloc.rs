@@ -14,16 +14,16 @@ use std::net::{SocketAddr, TcpStream};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-use auth::{AuthConfig, AuthMethod, Authenticator};
-use base::secrets::Secrets;
-use conn::{ClientLimits, EngineOptions};
-use proto::info::{InfoTemplate, ServerInfo};
-use ring::uring::{Uring, UringOptions};
-use ring::{Clocks, Completion, Counters, Doorbell, Op, Ring, Time, Token};
-use routing::mailbox;
-use routing::outbound::OutboundLimits;
-use shard::event_loop::Shard;
-use shard::{Engine, Shared};
+use ringmesh_auth::{AuthConfig, AuthMethod, Authenticator};
+use ringmesh_base::secrets::Secrets;
+use ringmesh_conn::{ClientLimits, EngineOptions};
+use ringmesh_proto::info::{InfoTemplate, ServerInfo};
+use ringmesh_ring::uring::{Uring, UringOptions};
+use ringmesh_ring::{Clocks, Completion, Counters, Doorbell, Op, Ring, Time, Token};
+use ringmesh_routing::mailbox;
+use ringmesh_routing::outbound::OutboundLimits;
+use ringmesh_shard::event_loop::Shard;
+use ringmesh_shard::{Engine, Shared};
 
 /// An allocator that counts allocations on threads that opt in.
 struct Counting;
@@ -131,12 +131,14 @@ struct Rig {
 impl Rig {
     /// Starts a single-shard server; `None` if io_uring is unavailable.
     fn start() -> Option<Self> {
-        if let Err(error) = ring::uring::probe() {
-            support::skipped(&format!("what counts allocations: {error}"));
+        if let Err(error) = ringmesh_ring::uring::probe() {
+            ringmesh_test_support::skipped(&format!("what counts allocations: {error}"));
             return None;
         }
-        let (listener, address) = ring::socket::listen(([127, 0, 0, 1], 0).into()).unwrap();
-        let mut uring = Uring::new(UringOptions { busy_poll: ring::BusyPoll::Off }).unwrap();
+        let (listener, address) =
+            ringmesh_ring::socket::listen(([127, 0, 0, 1], 0).into()).unwrap();
+        let mut uring =
+            Uring::new(UringOptions { busy_poll: ringmesh_ring::BusyPoll::Off }).unwrap();
         let (mut boxes, _controls) = mailbox::connect(1);
         let (hash_requests, _) = mpsc::channel();
         let (seed, clocks) = (uring.random_seed(), uring.clocks());
@@ -201,7 +203,7 @@ fn options() -> EngineOptions {
         leafnodes: None,
         gateways: None,
         has_hubs: false,
-        enforcement: auth::permissions::Enforcement::default(),
+        enforcement: ringmesh_auth::permissions::Enforcement::default(),
         leaf_write_limit: None,
         limits: ClientLimits {
             max_payload: 1 << 20,
@@ -229,7 +231,7 @@ fn options() -> EngineOptions {
         server_id: "NSIM".into(),
         cluster_name: "".into(),
         accounts: Arc::default(),
-        routes: conn::route::RouteOptions::default(),
+        routes: ringmesh_conn::route::RouteOptions::default(),
         trace: None,
     }
 }

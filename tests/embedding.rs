@@ -124,9 +124,10 @@ fn replace_manifests(directory: &Path) -> usize {
 
 fn assert_nothing_is_left(descriptors: usize, config: &str) {
     // Worker threads end when their queue closes, which `shutdown` does not wait for.
-    support::eventually(&format!("no thread or descriptor is left of {config:?}"), || {
-        server_threads().is_empty() && open_descriptors() <= descriptors
-    });
+    ringmesh_test_support::eventually(
+        &format!("no thread or descriptor is left of {config:?}"),
+        || server_threads().is_empty() && open_descriptors() <= descriptors,
+    );
 }
 
 /// Keeps the other tests from running, so that their resources are not counted.

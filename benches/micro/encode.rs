@@ -2,10 +2,10 @@
 
 use std::hint::black_box;
 
-use base::subject::{Name, Subject};
 use criterion::{BenchmarkGroup, Criterion, measurement::WallTime};
-use proto::encode::MsgHead;
-use proto::route::RoutedHead;
+use ringmesh_base::subject::{Name, Subject};
+use ringmesh_proto::encode::MsgHead;
+use ringmesh_proto::route::RoutedHead;
 
 use crate::throughput;
 

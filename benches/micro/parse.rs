@@ -2,12 +2,12 @@
 
 use std::hint::black_box;
 
-use base::ids::AccountId;
-use base::limits::MAX_CONTROL_LINE_DEFAULT;
 use criterion::Criterion;
-use proto::client::{self, ClientOp};
-use proto::route::{self, RouteOp};
-use routing::router::CachedPublish;
+use ringmesh_base::ids::AccountId;
+use ringmesh_base::limits::MAX_CONTROL_LINE_DEFAULT;
+use ringmesh_proto::client::{self, ClientOp};
+use ringmesh_proto::route::{self, RouteOp};
+use ringmesh_routing::router::CachedPublish;
 
 use crate::throughput;
 

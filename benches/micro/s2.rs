@@ -4,8 +4,8 @@ use std::fmt::Write;
 use std::hint::black_box;
 
 use criterion::{BenchmarkId, Criterion, Throughput};
-use transport::Level;
-use transport::s2::{Decoder, Encoder, Progress};
+use ringmesh_transport::Level;
+use ringmesh_transport::s2::{Decoder, Encoder, Progress};
 
 const BATCH_LEN: usize = 256 << 10;
 

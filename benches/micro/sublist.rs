@@ -3,10 +3,10 @@
 //! Each subject matches one subscription. Uncached runs visit the whole table in random order, so
 //! that large tables miss the CPU caches.
 
-use base::ids::{ConnSlot, SubscriptionId};
-use base::subject::{Filter, Name};
 use criterion::{BenchmarkId, Criterion, Throughput};
-use routing::sublist::{Eligible, Member, QueueMembership, Sublist};
+use ringmesh_base::ids::{ConnSlot, SubscriptionId};
+use ringmesh_base::subject::{Filter, Name};
+use ringmesh_routing::sublist::{Eligible, Member, QueueMembership, Sublist};
 
 /// Builds a filter that matches `orders.<number>.new`.
 type MakeFilter = fn(u32) -> String;

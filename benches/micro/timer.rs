@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use base::timer::{TICK, Wheel};
 use criterion::{Criterion, Throughput};
-use ring::Time;
+use ringmesh_base::timer::{TICK, Wheel};
+use ringmesh_ring::Time;
 
 /// Two minutes, as between two pings.
 const TICKS_AHEAD_MAX: u32 = 30_000;

@@ -6,7 +6,9 @@
 
 mod support;
 
-use ring::{Batch, Direction, EndReason, Errno, Op, Ring, Segment, SendMode, Socket, Token};
+use ringmesh_ring::{
+    Batch, Direction, EndReason, Errno, Op, Ring, Segment, SendMode, Socket, Token,
+};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,11 +25,11 @@ macro_rules! suite {
         }
         mod uring {
             use super::support::kernel::Kernel;
-            $(#[test] fn $name() { super::every_run(super::$name::<Kernel<ring::uring::Uring>>); })*
+            $(#[test] fn $name() { super::every_run(super::$name::<Kernel<ringmesh_ring::uring::Uring>>); })*
         }
         mod epoll {
             use super::support::kernel::Kernel;
-            $(#[test] fn $name() { super::every_run(super::$name::<Kernel<ring::epoll::Epoll>>); })*
+            $(#[test] fn $name() { super::every_run(super::$name::<Kernel<ringmesh_ring::epoll::Epoll>>); })*
         }
     };
 }
@@ -675,7 +677,7 @@ fn a_batch_of_many_segments_arrives_byte_for_byte<W: World>(mut harness: Harness
 /// A batch of segments of every kind and of all sizes, and what is in it.
 fn mixed_batch() -> (Batch, Vec<u8>) {
     static FIXED: &[u8] = b"MSG a.subject 1 5\r\n";
-    let block = Arc::new(ring::Block::Heap(pattern(1 << 20)));
+    let block = Arc::new(ringmesh_ring::Block::Heap(pattern(1 << 20)));
     let mut segments = vec![
         Segment::Shared { block: Arc::clone(&block), start: 0, end: 1 << 20 },
         Segment::Static(b""),

@@ -2,11 +2,11 @@
 //!
 //! Only addresses, paths and password variables are substituted, and handshake timeouts raised.
 
+use ringmesh_test_support::ports::Port;
+use ringmesh_test_support::tls::{Authority, secure};
+use ringmesh_test_support::websocket::{WebSocket, upgrade};
+use ringmesh_test_support::{Broker, Client, Listener, await_interest, credentials, mqtt, root};
 use serde_json::json;
-use support::ports::Port;
-use support::tls::{Authority, secure};
-use support::websocket::{WebSocket, upgrade};
-use support::{Broker, Client, Listener, await_interest, credentials, mqtt, root};
 
 const PASSWORD: &str = "example-password";
 

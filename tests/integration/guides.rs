@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use support::ports::Port;
-use support::{Broker, Kind, cli_home, nats_cli, poll, root};
+use ringmesh_test_support::ports::Port;
+use ringmesh_test_support::{Broker, Kind, cli_home, nats_cli, poll, root};
 
 const STORE_DIR: &str = "/var/lib/ringmesh";
 const PASSWORDS: [(&str, &str); 2] = [("ADMIN_PASSWORD", "admin1"), ("SHOP_PASSWORD", "shop1")];
@@ -23,7 +23,7 @@ fn the_book_builds_without_a_broken_link() {
     let book = tempfile::tempdir().unwrap();
     let output = Command::new(root().join("scripts/book")).arg(book.path()).output().unwrap();
     if output.status.code() == Some(3) {
-        return support::skipped("the book: mdbook is not installed");
+        return ringmesh_test_support::skipped("the book: mdbook is not installed");
     }
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }
@@ -52,7 +52,9 @@ fn hub_and_edge() {
 fn run_guide(page: &str, hosts: &[&str]) {
     let has_curl = Command::new("curl").arg("--version").output().is_ok();
     let Some(cli) = nats_cli().filter(|_| has_curl) else {
-        return support::skipped(&format!("docs/{page}: Go or curl is not installed"));
+        return ringmesh_test_support::skipped(&format!(
+            "docs/{page}: Go or curl is not installed"
+        ));
     };
     let text = std::fs::read_to_string(root().join("docs").join(page)).unwrap();
     let addresses =
@@ -61,7 +63,7 @@ fn run_guide(page: &str, hosts: &[&str]) {
         servers: BTreeMap::new(),
         configs: blocks(&text, "conf"),
         ports: addresses.map(|address| (address, Port::reserve())).collect(),
-        home: support::cluster_dir(),
+        home: ringmesh_test_support::cluster_dir(),
         cli,
     };
     let script = blocks(&text, "sh").concat().replace("\\\n", "");

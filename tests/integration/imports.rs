@@ -1,9 +1,11 @@
 //! Imports in combination with JetStream, leaf nodes, clusters and reloads.
 
+use ringmesh_test_support::client::{Event, new_inbox};
+use ringmesh_test_support::{
+    Broker, Client, Cluster, Kind, await_interest, credentials, eventually,
+};
+use ringmesh_test_support::{on_each_kind, poll};
 use serde_json::{Value, json};
-use support::client::{Event, new_inbox};
-use support::{Broker, Client, Cluster, Kind, await_interest, credentials, eventually};
-use support::{on_each_kind, poll};
 
 on_each_kind! {
     a_stream_stores_what_its_account_imports
@@ -53,7 +55,7 @@ fn api(client: &mut Client, endpoint: &str, body: &Value) -> Value {
 
 fn create_stream(client: &mut Client, name: &str, subject: &str, options: &Value) {
     let mut config = json!({"name": name, "subjects": [subject], "storage": "memory"});
-    support::jwt::merge(&mut config, options);
+    ringmesh_test_support::jwt::merge(&mut config, options);
     api(client, &format!("STREAM.CREATE.{name}"), &config);
 }
 
@@ -262,7 +264,7 @@ fn imported_messages_reach_leaf_nodes_across_routes_and_reloads() {
 #[test]
 fn a_hub_gets_what_the_account_of_a_remote_imports() {
     let hub = Broker::new("leafnodes { listen: {leaf} }");
-    let url = hub.address(support::Listener::Leaf);
+    let url = hub.address(ringmesh_test_support::Listener::Leaf);
     let remote = format!("\nleafnodes {{ remotes: [{{ url: \"nats://{url}\", account: B }}] }}");
     let edge = Broker::new(&(config(&json!([stream_import("news")])) + &remote));
     let (mut subscriber, mut a) = (hub.client(), edge.login("a", "p"));
@@ -274,7 +276,7 @@ fn a_hub_gets_what_the_account_of_a_remote_imports() {
 
 /// A leaf node that connects both of its accounts to a hub. `a` holds further options of `A`.
 fn edge_of(hub: &Broker, kind: Kind, a: &str) -> Broker {
-    let address = hub.address(support::Listener::Leaf);
+    let address = hub.address(ringmesh_test_support::Listener::Leaf);
     let config = format!(
         r#"accounts {{
             A {{ users: [{{ user: a, password: p }}]
@@ -393,7 +395,7 @@ fn a_cycle_of_service_imports_on_a_hub_and_its_leaf_node_does_not_loop() {
     for cluster in ["", "cluster { name: H, listen: {route} }"] {
         let of_hub = ACCOUNTS.replace("ONE", "a").replace("TWO", "b");
         let hub = Broker::new(&format!("{of_hub}\n{cluster}\nleafnodes {{ listen: {{leaf}} }}"));
-        let address = hub.address(support::Listener::Leaf);
+        let address = hub.address(ringmesh_test_support::Listener::Leaf);
         let remotes = ["a", "b"]
             .map(|user| format!(r#"{{ url: "nats://{user}:p@{address}", account: {user} }}"#));
         let of_edge = ACCOUNTS.replace("ONE", "b").replace("TWO", "a");
@@ -423,7 +425,7 @@ fn a_service_import_connects_hubs_of_different_clusters() {
             "cluster {{ name: {name}, listen: {{route}} }}\nleafnodes {{ listen: {{leaf}} }}"
         ))
     });
-    let [x, y] = hubs.each_ref().map(|hub| hub.address(support::Listener::Leaf));
+    let [x, y] = hubs.each_ref().map(|hub| hub.address(ringmesh_test_support::Listener::Leaf));
     let _edge = Broker::new(&format!(
         r#"accounts {{
             A {{ imports: [{{ service: {{ account: B, subject: job }} }}] }}

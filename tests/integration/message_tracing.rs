@@ -2,9 +2,9 @@
 
 use std::net::TcpStream;
 
+use ringmesh_test_support::client::{Client, await_interest};
+use ringmesh_test_support::{Broker, Kind, on_each_kind};
 use serde_json::Value;
-use support::client::{Client, await_interest};
-use support::{Broker, Kind, on_each_kind};
 
 on_each_kind! {
     each_stage_records_a_trace_event

@@ -5,11 +5,13 @@ use std::io::{Read, Write};
 use std::net::{Shutdown, TcpStream};
 use std::time::Duration;
 
+use ringmesh_test_support::mqtt::{Client, Options, dial, packet, text};
+use ringmesh_test_support::tls::{Authority, secure};
+use ringmesh_test_support::websocket::{frame, request};
+use ringmesh_test_support::{
+    Broker, Kind, TIMEOUT, eventually, http, now, on_each_kind, poll, run_nats_py,
+};
 use serde_json::{Value, json};
-use support::mqtt::{Client, Options, dial, packet, text};
-use support::tls::{Authority, secure};
-use support::websocket::{frame, request};
-use support::{Broker, Kind, TIMEOUT, eventually, http, now, on_each_kind, poll, run_nats_py};
 use tempfile::TempDir;
 
 on_each_kind! {
@@ -65,13 +67,13 @@ impl Server {
         Client::connect(&self.broker, &Options::new(id))
     }
 
-    fn nats(&self) -> support::client::Client {
+    fn nats(&self) -> ringmesh_test_support::client::Client {
         self.nats_as("")
     }
 
-    fn nats_as(&self, fields: &str) -> support::client::Client {
+    fn nats_as(&self, fields: &str) -> ringmesh_test_support::client::Client {
         let stream = TcpStream::connect(("127.0.0.1", self.broker.port)).unwrap();
-        support::client::Client::login(stream, fields)
+        ringmesh_test_support::client::Client::login(stream, fields)
     }
 
     fn crash(&mut self) {
@@ -644,7 +646,7 @@ fn broker_survives_malformed_input() {
             });
         }
         for _ in 0..random.usize(..3) {
-            support::mutate(&mut stream, &mut random);
+            ringmesh_test_support::mutate(&mut stream, &mut random);
         }
         let mut socket = dial(&server.broker);
         let written = socket.write_all(&stream);
@@ -835,7 +837,7 @@ fn sparkplug_deaths_are_timestamped(kind: Kind) {
         assert_eq!((fields[0], &fields[7..]), (8, &b"\x12\x01m"[..]), "{payload:?}");
         let millis = fields[1..7].iter().rfold(0_u64, |sum, byte| sum << 7 | u64::from(byte & 127));
         let seconds = (millis / 1000).try_into().unwrap();
-        assert!(support::jwt::now().abs_diff(seconds) < 3600, "{millis}");
+        assert!(ringmesh_test_support::jwt::now().abs_diff(seconds) < 3600, "{millis}");
     }
     let mut node = server.connect("p");
     for malformed in ["\x08", "\x12\x7fm", "\x0d\x01", "\x09\x01", "\x0b", "\x12éééééé"] {

@@ -3,8 +3,8 @@
 use nkeys::KeyPairType;
 use serde_json::{Value, json};
 
-use support::jwt::{Operator, jwt, key};
-use support::{Broker, Client, Kind, Listener, await_interest, on_each_kind, poll};
+use ringmesh_test_support::jwt::{Operator, jwt, key};
+use ringmesh_test_support::{Broker, Client, Kind, Listener, await_interest, on_each_kind, poll};
 
 on_each_kind! {
     a_metric_names_both_sides_of_a_request

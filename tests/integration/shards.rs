@@ -3,9 +3,11 @@
 //! Each listener assigns its connections round-robin, so [`SHARDS`] consecutive connections cover
 //! all shards. The tests confirm that with the per-shard metrics of `/metrics`.
 
-use support::client::{Client, await_interest, await_interest_all, exchange_all, new_inbox};
-use support::mqtt::{self, Options};
-use support::{Broker, Kind, Listener, http, poll};
+use ringmesh_test_support::client::{
+    Client, await_interest, await_interest_all, exchange_all, new_inbox,
+};
+use ringmesh_test_support::mqtt::{self, Options};
+use ringmesh_test_support::{Broker, Kind, Listener, http, poll};
 
 const SHARDS: usize = 3;
 const LEAFNODES: &str = "leafnodes { listen: \"127.0.0.1:-1\", compression: off }\n";

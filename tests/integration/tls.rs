@@ -10,10 +10,10 @@ use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use rcgen::{CertificateParams, SanType, date_time_ymd};
+use ringmesh_test_support::tls::{Authority, TlsStream, secure};
+use ringmesh_test_support::{Broker, Kind, Listener, TIMEOUT, http, on_each_kind};
 use rustls::ClientConfig;
 use rustls::pki_types::CertificateDer;
-use support::tls::{Authority, TlsStream, secure};
-use support::{Broker, Kind, Listener, TIMEOUT, http, on_each_kind};
 
 on_each_kind! {
     only_the_first_info_is_plaintext
@@ -317,7 +317,9 @@ fn certificates_are_reloaded_when_their_files_change() {
 
     publish("..3", ["renewed.pem", "renewed.key"]);
     broker.await_log("Reloaded TLS certificates");
-    support::eventually("the renewed certificate is served", || shown(&connect()) == renewed);
+    ringmesh_test_support::eventually("the renewed certificate is served", || {
+        shown(&connect()) == renewed
+    });
     before.write_all(b"PING\r\n").unwrap();
     while line(&mut before).unwrap() != "PONG\r\n" {}
 }
@@ -361,7 +363,7 @@ fn a_certificate_that_peers_would_reject_does_not_replace_a_valid_one() {
     let soon = epoch + UNIX_EPOCH.elapsed().unwrap() + Duration::from_secs(4);
     let early = sign("early", soon, future);
     install("early", "");
-    support::eventually("it is served once it is valid", || shown() == early);
+    ringmesh_test_support::eventually("it is served once it is valid", || shown() == early);
 }
 
 fn monitoring_reports_tls_details(kind: Kind) {
@@ -484,7 +486,7 @@ fn a_user_needs_a_certificate_only_if_a_listener_can_map_one_to_it() {
 fn plaintext_on_a_secure_websocket_listener_gets_status_400() {
     let ca = Authority::new();
     let broker = Broker::new(&format!("websocket {{ port: -1, {} }}", ca.block("")));
-    let mut client = support::Client::new(broker.dial(Listener::WebSocket));
+    let mut client = ringmesh_test_support::Client::new(broker.dial(Listener::WebSocket));
     client.send("GET / HTTP/1.1\r\n\r\n");
     assert_eq!(client.line().unwrap().trim_end(), "HTTP/1.0 400 Bad Request");
 }

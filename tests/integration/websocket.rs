@@ -3,10 +3,10 @@
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
-use support::Listener;
-use support::tls::{Authority, secure};
-use support::websocket::{WebSocket, deflated, frame, upgrade};
-use support::{Broker, Kind, on_each_kind};
+use ringmesh_test_support::Listener;
+use ringmesh_test_support::tls::{Authority, secure};
+use ringmesh_test_support::websocket::{WebSocket, deflated, frame, upgrade};
+use ringmesh_test_support::{Broker, Kind, on_each_kind};
 
 on_each_kind! {
     protocol_works_over_websocket_frames

@@ -1,7 +1,7 @@
 //! Accounts have separate subject and stream namespaces on every listener.
 
+use ringmesh_test_support::{Broker, Cluster, Listener, await_interest, credentials, mqtt};
 use serde_json::json;
-use support::{Broker, Cluster, Listener, await_interest, credentials, mqtt};
 
 const CONFIG: &str = "
     jetstream { store_dir: {dir} }
@@ -79,12 +79,13 @@ fn accounts_can_be_added_while_shards_are_busy() {
         let accounts: Vec<_> = (0..accounts).map(account).collect();
         format!("jetstream {{ store_dir: {{dir}} }}\n accounts {{ {} }}", accounts.join("\n"))
     };
-    let broker = Broker::with_config(support::Kind::Ringmesh { shards: 8 }, &config(1));
+    let broker =
+        Broker::with_config(ringmesh_test_support::Kind::Ringmesh { shards: 8 }, &config(1));
     let mut clients: Vec<_> = (0..8).map(|_| broker.login("a0", "p")).collect();
     for accounts in 2..40 {
         clients.iter_mut().for_each(|client| client.send("SUB s 1\r\nUNSUB 1\r\n".repeat(200)));
         broker.reload(&config(accounts));
-        clients.iter_mut().for_each(support::Client::flush);
+        clients.iter_mut().for_each(ringmesh_test_support::Client::flush);
     }
     broker.login("a38", "p").js_ok("INFO", "");
 }

@@ -2,10 +2,10 @@
 
 use std::net::TcpListener;
 
+use ringmesh_test_support::tls::{Authority, secure};
+use ringmesh_test_support::websocket::WebSocket;
+use ringmesh_test_support::{Broker, Client, Listener, await_interest, credentials};
 use serde_json::json;
-use support::tls::{Authority, secure};
-use support::websocket::WebSocket;
-use support::{Broker, Client, Listener, await_interest, credentials};
 
 #[test]
 fn permissions_apply_to_subscriptions_made_before_connect() {
@@ -62,7 +62,7 @@ fn plaintext_from_a_hub_closes_a_connection_that_requires_tls() {
         await_interest(&mut broker.client(), &mut victim);
         assert_eq!(victim.take_all(), []);
     }
-    support::eventually("both are reported", || {
+    ringmesh_test_support::eventually("both are reported", || {
         broker.log().matches("plaintext received").count() == 2
     });
     assert!(!broker.log().contains("\"127.0.0.1:1\""), "an unauthenticated URL was dialled");
@@ -111,12 +111,12 @@ fn a_reload_closes_servers_whose_key_is_not_pinned() {
         let url = format!("\"nats://{}\"", first.address(listener));
         let second = Broker::new(&dialling.replace("URL", &url).replace("TLS", &tls));
         let mut clients = [first.client(), second.client()];
-        support::client::await_interest_all(&mut clients);
+        ringmesh_test_support::client::await_interest_all(&mut clients);
         clients[0].subscribe("to.0");
         clients[1].subscribe("to.1");
-        support::client::await_interest_all(&mut clients);
+        ringmesh_test_support::client::await_interest_all(&mut clients);
         first.reload(&accepting.replace("TLS", &pinned));
-        support::eventually(accepting, || {
+        ringmesh_test_support::eventually(accepting, || {
             clients[0].has_no_responders("to.1") && clients[1].has_no_responders("to.0")
         });
     }

@@ -1,8 +1,8 @@
 //! Permissions hold for every spelling of a subject and on every listener, and the server does not
 //! act as a confused deputy.
 
+use ringmesh_test_support::{Broker, Client, Cluster, await_interest, credentials, mqtt};
 use serde_json::{Value, json};
-use support::{Broker, Client, Cluster, await_interest, credentials, mqtt};
 
 const JETSTREAM: &str = "jetstream { store_dir: {dir}, domain: hub }\n mqtt { listen: {mqtt} }";
 const STRICT: &str = "strict_permissions: true";
@@ -203,7 +203,7 @@ fn a_gateway_prefix_does_not_bypass_a_deny_rule() {
 fn an_unauthorized_trace_destination_does_not_reach_the_next_server() {
     let cluster = Cluster::new(2, &config("", &deny(&["private"])));
     let (near, far) = (&cluster.nodes[0], &cluster.nodes[1]);
-    let assert_untraced = |message: &support::Message| {
+    let assert_untraced = |message: &ringmesh_test_support::Message| {
         assert!(!message.headers.as_ref().unwrap().contains("private"), "{message:?}");
     };
     let (mut client, mut receiver) = (near.login("a", "p"), subscriber(far, "a", "ok"));
@@ -311,9 +311,9 @@ fn system_users_can_neither_send_nor_receive_replication_messages() {
     let leader = || {
         cluster.nodes.iter().find(|node| node.log().contains("JetStream cluster metadata leader"))
     };
-    support::eventually("a JetStream leader", || leader().is_some());
+    ringmesh_test_support::eventually("a JetStream leader", || leader().is_some());
     let mut tenant = leader().unwrap().login("a", "p");
-    support::eventually("a replicated stream", || {
+    ringmesh_test_support::eventually("a replicated stream", || {
         let response =
             tenant.request("$JS.API.STREAM.CREATE.S", r#"{"name":"S","num_replicas":2}"#);
         !response.is_no_responders() && response.json()["error"].is_null()
@@ -327,8 +327,10 @@ fn system_users_can_neither_send_nor_receive_replication_messages() {
 
 #[test]
 fn pending_service_requests_are_limited_per_account() {
-    let broker =
-        Broker::with_config(support::Kind::Ringmesh { shards: 1 }, &config("", &json!({})));
+    let broker = Broker::with_config(
+        ringmesh_test_support::Kind::Ringmesh { shards: 1 },
+        &config("", &json!({})),
+    );
     let mut service = subscriber(&broker, "b", "help");
     let mut victim = subscriber(&broker, "c", "inbox");
     victim.publish_with_reply("help", "inbox", "");
@@ -496,7 +498,7 @@ fn a_member_without_jetstream_knows_the_domain_of_its_cluster() {
     };
     let features = format!("server_name: S\n{JETSTREAM}\n{}", cluster("127.0.0.1:1"));
     let store = Broker::new(&config(&features, &json!({})));
-    let features = cluster(&store.address(support::Listener::Route));
+    let features = cluster(&store.address(ringmesh_test_support::Listener::Route));
     let member = Broker::new(&config(&features, &deny(&["$JS.API.>"])));
     let mut client = member.login("limited", "p");
     await_interest(&mut client, &mut store.login("a", "p"));
@@ -546,7 +548,10 @@ fn mirrors_and_pulls_end_with_their_import() {
         {"service": {"account": "B", "subject": "$JS.API.CONSUMER.>"}, "to": "far.CONSUMER.>"},
         {"stream": {"account": "B", "subject": "deliver.>"}},
     ]);
-    let broker = Broker::with_config(support::Kind::Ringmesh { shards: 1 }, &importing(&imports));
+    let broker = Broker::with_config(
+        ringmesh_test_support::Kind::Ringmesh { shards: 1 },
+        &importing(&imports),
+    );
     let (mut client, mut owner) = (broker.login("a", "p"), broker.login("b", "p"));
     owner.js_ok("STREAM.CREATE.S", json!({"name": "S", "storage": "memory"}));
     let consumer = json!({"durable_name": "C", "ack_policy": "explicit"});
@@ -554,7 +559,7 @@ fn mirrors_and_pulls_end_with_their_import() {
     owner.request("S", "shared");
     let mirror = json!({"name": "S", "external": {"api": "far", "deliver": "deliver"}});
     client.js_ok("STREAM.CREATE.VAULT", json!({"name": "VAULT", "mirror": mirror}));
-    support::eventually("a mirrored message", || {
+    ringmesh_test_support::eventually("a mirrored message", || {
         client.js_ok("STREAM.INFO.VAULT", "")["state"]["messages"] == 1
     });
     let mut puller = subscriber(&broker, "a", "inbox");
@@ -580,7 +585,7 @@ fn a_system_response_is_not_stored_but_an_advisory_is() {
     let log = json!({"name": "LOG", "subjects": ["$JS.EVENT.ADVISORY.STREAM.DELETED.*"]});
     owner.js_ok("STREAM.CREATE.LOG", log);
     owner.js_ok("STREAM.DELETE.VAULT", "");
-    support::eventually("the advisory is stored", || {
+    ringmesh_test_support::eventually("the advisory is stored", || {
         owner.js_ok("STREAM.INFO.LOG", "")["state"]["messages"] == 1
     });
 }
@@ -626,7 +631,7 @@ fn a_chain_of_pending_requests_does_not_overflow_the_stack() {
     };
     let (a, b) = (account("a", "b"), account("b", "a"));
     let config = format!("leafnodes {{ listen: {{leaf}} }}\n accounts {{ {a}\n {b} }}");
-    let broker = Broker::with_config(support::Kind::Ringmesh { shards: 1 }, &config);
+    let broker = Broker::with_config(ringmesh_test_support::Kind::Ringmesh { shards: 1 }, &config);
     let mut leafs = ["a", "b"].map(|user| broker.leaf(&credentials(user, "p")));
     let mut services = ["b", "a"].map(|user| subscriber(&broker, user, user));
     let mut reply = "end".to_owned();

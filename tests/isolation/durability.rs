@@ -2,8 +2,8 @@
 
 use std::fs;
 
+use ringmesh_test_support::{Broker, Client, Cluster, eventually};
 use serde_json::json;
-use support::{Broker, Client, Cluster, eventually};
 
 const STANDALONE: &str = "jetstream { store_dir: {dir} }";
 
@@ -88,7 +88,10 @@ fn a_truncated_replica_is_unhealthy_until_it_is_repaired() {
 
     // The two damaged servers are a quorum, but only the third has the messages.
     for (node, store) in stores.iter().enumerate().take(2) {
-        let files = support::files_containing(format!("{store}/store/segments").as_ref(), b"x\r\n");
+        let files = ringmesh_test_support::files_containing(
+            format!("{store}/store/segments").as_ref(),
+            b"x\r\n",
+        );
         assert!(!files.is_empty(), "a segment has the messages");
         for (path, at) in files {
             fs::File::options().write(true).open(path).unwrap().set_len(at as u64).unwrap();

@@ -1,8 +1,8 @@
 //! Only an unrestricted leaf node of the system account takes part in the hub's JetStream.
 
+use ringmesh_test_support::client::Client;
+use ringmesh_test_support::{Broker, Listener, credentials, eventually};
 use serde_json::json;
-use support::client::Client;
-use support::{Broker, Listener, credentials, eventually};
 
 const CONFIG: &str = r#"
     jetstream { store_dir: {dir} }

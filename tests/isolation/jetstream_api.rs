@@ -1,8 +1,8 @@
 //! The JetStream API: exact subjects, administrative calls, request bounds and restrictions.
 
+use ringmesh_test_support::client::{encode_pub, new_inbox};
+use ringmesh_test_support::{Broker, Client, Cluster, credentials, eventually};
 use serde_json::{Value, json};
-use support::client::{encode_pub, new_inbox};
-use support::{Broker, Client, Cluster, credentials, eventually};
 
 const ACCOUNTS: &str = r#"
     accounts {
@@ -200,7 +200,8 @@ fn counters_have_a_bounded_length() {
 #[test]
 fn an_erased_message_is_off_the_disk_when_that_is_confirmed() {
     let (broker, mut client) = start(json!({}));
-    let is_stored = || !support::files_containing(broker.dir(), b"top secret").is_empty();
+    let is_stored =
+        || !ringmesh_test_support::files_containing(broker.dir(), b"top secret").is_empty();
     client.request("s.a", "top secret");
     assert!(is_stored());
     client.js_ok("STREAM.MSG.DELETE.S", r#"{"seq":1,"no_erase":false}"#);
@@ -240,7 +241,7 @@ fn an_update_cannot_change_the_kind_of_a_consumer() {
 #[test]
 fn a_queued_message_does_not_reach_the_stream_that_reuses_its_slot() {
     let broker = Broker::with_config(
-        support::Kind::Ringmesh { shards: 1 },
+        ringmesh_test_support::Kind::Ringmesh { shards: 1 },
         r#"jetstream { store_dir: {dir} }
         accounts {
             A {

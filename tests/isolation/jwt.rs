@@ -1,9 +1,9 @@
 //! Every restriction in a JWT is enforced or rejected.
 
 use nkeys::{KeyPair, KeyPairType};
+use ringmesh_test_support::jwt::{Operator, jwt, key, merge, now};
+use ringmesh_test_support::{Broker, Client, Listener, eventually, mqtt};
 use serde_json::{Value, json};
-use support::jwt::{Operator, jwt, key, merge, now};
-use support::{Broker, Client, Listener, eventually, mqtt};
 
 /// A broker with a full resolver.
 struct Fixture {

@@ -2,12 +2,12 @@
 //! right credential logs in to the right account, and nothing else logs in.
 
 use nkeys::KeyPairType;
+use ringmesh_test_support::client::Transport;
+use ringmesh_test_support::jwt::{Operator, key};
+use ringmesh_test_support::tls::{Authority, secure};
+use ringmesh_test_support::websocket::WebSocket;
+use ringmesh_test_support::{Broker, Client, Listener, credentials, mqtt};
 use serde_json::json;
-use support::client::Transport;
-use support::jwt::{Operator, key};
-use support::tls::{Authority, secure};
-use support::websocket::WebSocket;
-use support::{Broker, Client, Listener, credentials, mqtt};
 
 use Credential::{Bearer, Jwt, Nkey, Nothing, Password, Token};
 use Tls::{Map, Off, Verify};

@@ -1,8 +1,8 @@
 //! Per-account JetStream limits: a tenant at its limit gets an error or back-pressure, and other
 //! tenants are not affected.
 
+use ringmesh_test_support::{Broker, Client, Cluster, credentials, eventually, mqtt};
 use serde_json::{Value, json};
-use support::{Broker, Client, Cluster, credentials, eventually, mqtt};
 
 /// Accounts A, with the given JetStream `limits`, and B. `options` go in the `jetstream` block.
 pub(crate) fn config(options: &str, limits: &str) -> String {
@@ -93,7 +93,7 @@ fn a_message_from_a_route_is_stored_or_explicitly_rejected() {
         let response = clients[0].request("$JS.API.STREAM.CREATE.S", r#"{"name":"S"}"#);
         !response.is_no_responders() && response.json()["error"].is_null()
     });
-    support::client::await_interest_all(&mut clients);
+    ringmesh_test_support::client::await_interest_all(&mut clients);
     let (mut acknowledged, mut rejected) = (0, 0);
     for (number, client) in clients.iter_mut().enumerate() {
         client.subscribe(&format!("ack.{number}"));

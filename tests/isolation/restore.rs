@@ -1,9 +1,9 @@
 //! Backups are untrusted input: a restore obeys the same limits as publishers and the API.
 
+use ringmesh_test_support::{Broker, Client};
+use ringmesh_transport::Level;
+use ringmesh_transport::s2::Encoder;
 use serde_json::{Value, json};
-use support::{Broker, Client};
-use transport::Level;
-use transport::s2::Encoder;
 
 use crate::quotas::config;
 

@@ -1,7 +1,7 @@
 //! An account's limits also hold for the work that other shards and servers do for it.
 
+use ringmesh_test_support::{Broker, Client, Cluster, eventually};
 use serde_json::json;
-use support::{Broker, Client, Cluster, eventually};
 
 use crate::quotas::config;
 

@@ -1,9 +1,9 @@
 //! The publish paths that skip the pipeline, and the server's own publishes on behalf of a user,
 //! keep to that user's permissions.
 
+use ringmesh_test_support::client::encode_pub;
+use ringmesh_test_support::{Broker, Client};
 use serde_json::json;
-use support::client::encode_pub;
-use support::{Broker, Client};
 
 /// The user `limited` has these permissions, and `full` has no restrictions.
 fn config(permissions: &str) -> String {

@@ -2,9 +2,9 @@
 
 use std::net::TcpListener;
 
+use ringmesh_test_support::client::CLOSED;
+use ringmesh_test_support::{Broker, Client, Cluster, await_interest, mqtt};
 use serde_json::json;
-use support::client::CLOSED;
-use support::{Broker, Client, Cluster, await_interest, mqtt};
 
 const JETSTREAM: &str = "jetstream { store_dir: {dir} }";
 

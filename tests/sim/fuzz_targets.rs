@@ -9,7 +9,7 @@ pub(crate) mod shared;
 use std::fs;
 use std::path::Path;
 
-use support::OnPanic;
+use ringmesh_test_support::OnPanic;
 
 /// Iterations per target.
 const RUNS: u64 = 20_000;
@@ -106,7 +106,7 @@ fn smoke(name: &'static str, target: fn(&[u8])) {
             std::iter::repeat_with(|| random.u8(..)).take(len).collect()
         });
         for _ in 0..random.usize(1..5) {
-            support::mutate(&mut input, &mut random);
+            ringmesh_test_support::mutate(&mut input, &mut random);
         }
         let _hint = OnPanic(|| format!("run {run} of {name}: b\"{}\"", input.escape_ascii()));
         target(&input);

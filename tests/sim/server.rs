@@ -7,20 +7,20 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 
-use auth::{AuthConfig, AuthMethod, Authenticator};
-use base::ids::ShardId;
-use base::report::{AccountReport, ConnectionReport, ReportRequest, ShardReport, Slots};
-use base::secrets::Secrets;
-use base::stats::Counters;
-use conn::route::RouteOptions;
-use conn::{ClientLimits, EngineOptions};
-use proto::info::{InfoTemplate, ServerInfo};
-use ring::sim::{Node, RingId, SimOptions, SimRing, SimWorld, Simulation};
-use ring::{Doorbell, Ring};
-use routing::mailbox::{self, ListenerKind};
-use routing::outbound::OutboundLimits;
-use shard::event_loop::Shard;
-use shard::{Engine, HashRequest, ShardCommand, Shared};
+use ringmesh_auth::{AuthConfig, AuthMethod, Authenticator};
+use ringmesh_base::ids::ShardId;
+use ringmesh_base::report::{AccountReport, ConnectionReport, ReportRequest, ShardReport, Slots};
+use ringmesh_base::secrets::Secrets;
+use ringmesh_base::stats::Counters;
+use ringmesh_conn::route::RouteOptions;
+use ringmesh_conn::{ClientLimits, EngineOptions};
+use ringmesh_proto::info::{InfoTemplate, ServerInfo};
+use ringmesh_ring::sim::{Node, RingId, SimOptions, SimRing, SimWorld, Simulation};
+use ringmesh_ring::{Doorbell, Ring};
+use ringmesh_routing::mailbox::{self, ListenerKind};
+use ringmesh_routing::outbound::OutboundLimits;
+use ringmesh_shard::event_loop::Shard;
+use ringmesh_shard::{Engine, HashRequest, ShardCommand, Shared};
 
 /// The step limit that detects a livelock.
 pub const STEPS_MAX: usize = 2_000_000;
@@ -86,7 +86,7 @@ impl Config {
             leafnodes: None,
             gateways: None,
             has_hubs: false,
-            enforcement: auth::permissions::Enforcement::default(),
+            enforcement: ringmesh_auth::permissions::Enforcement::default(),
             leaf_write_limit: None,
             limits: ClientLimits {
                 max_payload: self.max_payload,

@@ -2,8 +2,8 @@
 
 use std::path::PathBuf;
 
-use ring::file::{Access, Disk, Durable, Job, PAGE, Pages, Preallocation, Queue};
-use ring::{Errno, File, FileOp, FileOutcome, Op, OwnedFile, Ring, Token};
+use ringmesh_ring::file::{Access, Disk, Durable, Job, PAGE, Pages, Preallocation, Queue};
+use ringmesh_ring::{Errno, File, FileOp, FileOutcome, Op, OwnedFile, Ring, Token};
 
 use super::World;
 use super::harness::{Harness, Seen, pattern};

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use ring::{
+use ringmesh_ring::{
     Batch, Completion, EndReason, Errno, FileOutcome, Lease, Op, Outcome, OwnedSocket, Ring,
     Segment, SendMode, Socket, Token,
 };
@@ -287,7 +287,7 @@ impl<W: World> Harness<W> {
     /// Shuts a socket down and closes it after its receive has ended.
     #[track_caller]
     pub(crate) fn close(&mut self, socket: Socket, receive: Option<Token>) {
-        self.push(Op::Shutdown { socket, how: ring::Direction::Both });
+        self.push(Op::Shutdown { socket, how: ringmesh_ring::Direction::Both });
         if let Some(receive) = receive {
             self.end_of(receive);
         }
@@ -322,7 +322,7 @@ pub(crate) fn own(bytes: &[u8]) -> Batch {
 
 /// A batch of `count` MiB that shares one 1 MiB block.
 fn megabytes(count: usize) -> Batch {
-    let block = std::sync::Arc::new(ring::Block::Heap(vec![0x5a; 1 << 20]));
+    let block = std::sync::Arc::new(ringmesh_ring::Block::Heap(vec![0x5a; 1 << 20]));
     let segment = Segment::Shared { block, start: 0, end: 1 << 20 };
     Batch::new(vec![segment; count])
 }

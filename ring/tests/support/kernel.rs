@@ -7,10 +7,10 @@ use std::path::PathBuf;
 use std::thread;
 use std::time::Duration;
 
-use ring::epoll::Epoll;
-use ring::file::LocalDisk;
-use ring::uring::{Uring, UringOptions};
-use ring::{BusyPoll, Doorbell, OwnedSocket, Ring, socket};
+use ringmesh_ring::epoll::Epoll;
+use ringmesh_ring::file::LocalDisk;
+use ringmesh_ring::uring::{Uring, UringOptions};
+use ringmesh_ring::{BusyPoll, Doorbell, OwnedSocket, Ring, socket};
 
 use super::{Peer, Reading, World};
 

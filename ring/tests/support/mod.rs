@@ -9,8 +9,8 @@ pub(crate) mod simulated;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use ring::file::Disk;
-use ring::{Doorbell, OwnedSocket, Ring};
+use ringmesh_ring::file::Disk;
+use ringmesh_ring::{Doorbell, OwnedSocket, Ring};
 
 /// A ring, and plain peers to talk to it.
 pub(crate) trait World: Sized {

@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
-use ring::{Batch, Block, Direction, Op, PoolState, RegisteredPool, Ring, Segment, SendMode};
+use ringmesh_ring::{
+    Batch, Block, Direction, Op, PoolState, RegisteredPool, Ring, Segment, SendMode,
+};
 
 use super::harness::{Harness, pattern};
 use super::{Peer, World};
@@ -94,7 +96,7 @@ pub(crate) fn shutdown_ends_a_send_that_the_peer_never_acknowledges<W: World>(
 /// Not a conformance test: a simulated kernel has no memory to refer to.
 #[test]
 fn dropping_a_ring_does_not_release_a_block_in_flight() {
-    let mut harness = Harness::<super::kernel::Kernel<ring::uring::Uring>>::new(0);
+    let mut harness = Harness::<super::kernel::Kernel<ringmesh_ring::uring::Uring>>::new(0);
     let (mut peer, socket) = harness.connection();
     let pool = harness.pool();
     let (batch, expected) = message(&pool);

@@ -5,8 +5,10 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use ring::sim::{self, DiskFaults, Faults, PeerEnd, SimDisk, SimOptions, SimRing, SimWorld};
-use ring::{Doorbell, OwnedSocket, Time};
+use ringmesh_ring::sim::{
+    self, DiskFaults, Faults, PeerEnd, SimDisk, SimOptions, SimRing, SimWorld,
+};
+use ringmesh_ring::{Doorbell, OwnedSocket, Time};
 
 use super::{Peer, Reading, World};
 

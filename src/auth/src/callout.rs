@@ -14,16 +14,16 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::ids::AccountId;
 use data_encoding::{BASE32_NOPAD, BASE64};
 use nkeys::{KeyPair, XKey};
-use proto::quote::Quoted;
-use proto::redact;
-use ring::WallTime;
+use ringmesh_base::ids::AccountId;
+use ringmesh_proto::quote::Quoted;
+use ringmesh_proto::redact;
+use ringmesh_ring::WallTime;
+use ringmesh_transport::tls::TlsAcceptor;
 use rustls_pki_types::CertificateDer;
 use serde_json::{Map, Value, json};
 use sha2::{Digest, Sha512_256};
-use transport::tls::TlsAcceptor;
 
 use super::operator::{compile, connection_types, contains, seconds};
 use super::{ConnectionTypes, Expiry, Login, RateLimit, SessionLimits};

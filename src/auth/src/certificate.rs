@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use transport::tls;
+use ringmesh_transport::tls;
 
 use super::{Anonymous, Authenticator, Credentials, Entry, Rule};
 

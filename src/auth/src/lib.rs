@@ -52,11 +52,11 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::ids::AccountId;
 use nkeys::KeyPair;
-use ring::WallTime;
+use ringmesh_base::ids::AccountId;
+use ringmesh_ring::WallTime;
+use ringmesh_transport::tls::VerifiedCertificate;
 use subtle::ConstantTimeEq;
-use transport::tls::VerifiedCertificate;
 
 use crate::permissions::Permissions;
 use callout::Delegation;

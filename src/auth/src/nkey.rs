@@ -2,9 +2,9 @@
 
 use std::fmt;
 
-use base::secrets::Secrets;
 use data_encoding::{BASE64, BASE64URL_NOPAD};
 use nkeys::KeyPair;
+use ringmesh_base::secrets::Secrets;
 
 use crate::jwt::is_public_key;
 

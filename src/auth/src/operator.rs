@@ -6,11 +6,11 @@ use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use base::ids::AccountId;
-use base::subject::is_valid_filter;
 use ipnet::IpNet;
 use nkeys::KeyPair;
-use ring::WallTime;
+use ringmesh_base::ids::AccountId;
+use ringmesh_base::subject::is_valid_filter;
+use ringmesh_ring::WallTime;
 
 use super::account::{Accounts, Discovery};
 use super::callout;

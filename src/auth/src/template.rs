@@ -1,6 +1,6 @@
 //! Templates in the permissions of scoped signing keys: `{{name()}}` stands for the user's name.
 
-use base::subject::has_wildcard;
+use ringmesh_base::subject::has_wildcard;
 
 use super::operator::is_subscription;
 use crate::jwt::{Account, Jwt, Lists, User};

@@ -313,7 +313,7 @@ fn connection_types_are_enforced() {
     let connection = ConnectionTypes::named("WEBSOCKET").unwrap();
     for open in [None, Some("w"), Some(&*name)] {
         let authenticator = authenticator(AuthMethod::Users(by_websocket(&key)), open);
-        let nonce = nonce(&mut base::secrets::Secrets::simulated(1));
+        let nonce = nonce(&mut ringmesh_base::secrets::Secrets::simulated(1));
         let signature = data_encoding::BASE64.encode(&key.sign(nonce.as_bytes()).unwrap());
         let by_key = Credentials {
             nkey: Some(&name),

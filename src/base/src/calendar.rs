@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use ring::{Clocks, Time, WallTime};
+use ringmesh_ring::{Clocks, Time, WallTime};
 
 use crate::timer::TICK_NANOS;
 

@@ -30,7 +30,9 @@ pub fn open_error(path: &Path, error: &io::Error) -> String {
 /// Formats an OS error as Go does: the `strerror` text in lower case.
 #[must_use]
 pub fn os_error(error: &io::Error) -> String {
-    error.raw_os_error().map_or_else(|| error.to_string(), |code| ring::Errno(code).to_string())
+    error
+        .raw_os_error()
+        .map_or_else(|| error.to_string(), |code| ringmesh_ring::Errno(code).to_string())
 }
 
 /// The contents of the ports file: URLs by listener. Disabled listeners are omitted.

@@ -5,7 +5,7 @@ use std::num::NonZeroU64;
 use std::ops::{BitOr, BitOrAssign};
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use ring::Token;
+use ringmesh_ring::Token;
 
 /// A connection of this server: the shard that serves it, and its token there.
 ///

@@ -30,7 +30,7 @@ impl Secrets {
         let explain = |error: io::Error| {
             io::Error::new(error.kind(), format!("No random numbers: allow getrandom(2): {error}"))
         };
-        ring::random_bytes().map(Self::with_key).map_err(explain)
+        ringmesh_ring::random_bytes().map(Self::with_key).map_err(explain)
     }
 
     /// A reproducible generator, for simulations and tests only.

@@ -10,7 +10,7 @@
 
 use std::time::Duration;
 
-use ring::Time;
+use ringmesh_ring::Time;
 
 /// A timer wheel of keys with deadlines.
 #[derive(Debug)]

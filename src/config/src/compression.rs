@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use base::duration::{self, quote};
-use transport::{Compression, Mode};
+use ringmesh_base::duration::{self, quote};
+use ringmesh_transport::{Compression, Mode};
 
 use super::keys::decode;
 use super::syntax::tree::{ConfigError, Node, Value, ValueKind};

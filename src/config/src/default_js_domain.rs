@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use auth::account::mapping::{Mapping, WeightedDestination};
-use auth::jwt::is_public_key;
-use base::duration::quote;
-use base::subject;
+use ringmesh_auth::account::mapping::{Mapping, WeightedDestination};
+use ringmesh_auth::jwt::is_public_key;
+use ringmesh_base::duration::quote;
+use ringmesh_base::subject;
 
 use super::accounts::GLOBAL_ACCOUNT;
 use super::options::Options;

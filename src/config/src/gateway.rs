@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use base::duration::quote;
+use ringmesh_base::duration::quote;
 
 use super::authorization::{AuthScope, check_password};
 use super::cluster::route_url::{RouteUrl, RouteUrlError};

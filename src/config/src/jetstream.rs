@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use base::duration::{self, quote};
-use base::jetstream::{InboxLimits, StreamLimits};
-use storage::{Algorithm, Encryption};
+use ringmesh_base::duration::{self, quote};
+use ringmesh_base::jetstream::{InboxLimits, StreamLimits};
+use ringmesh_storage::{Algorithm, Encryption};
 
 use super::keys::{ConfigReader, decode};
 use super::settings::positive;

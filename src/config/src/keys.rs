@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use base::duration::{self, quote};
+use ringmesh_base::duration::{self, quote};
 use serde::Deserialize;
 use serde::de::{self, Deserializer, Visitor};
 

@@ -128,7 +128,7 @@ pub enum Invocation {
     /// Send a signal to a running server.
     Signal(SignalRequest),
     /// Run a `store` subcommand, with the key of the Ringmesh store.
-    Store(StoreCommand, Option<storage::Encryption>),
+    Store(StoreCommand, Option<ringmesh_storage::Encryption>),
 }
 
 /// A configuration that passed all checks.
@@ -220,8 +220,8 @@ fn store(program: &str, args: &[String]) -> Invocation {
     };
     if config.is_none() {
         let key = std::env::var("JETSTREAM_KEY").ok().filter(|key| !key.is_empty());
-        let encryption = key.map(|key| storage::Encryption {
-            algorithm: storage::Algorithm::default(),
+        let encryption = key.map(|key| ringmesh_storage::Encryption {
+            algorithm: ringmesh_storage::Algorithm::default(),
             key: key.into(),
             previous: None,
         });

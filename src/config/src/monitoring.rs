@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use base::duration::quote;
+use ringmesh_base::duration::quote;
 
 use crate::keys::decode;
 use crate::syntax::tree::{ConfigError, Node, Value};

@@ -7,13 +7,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use auth::JwtAccount;
-use auth::account::imports::{LatencyTracking, ResponsePolicy};
-use auth::account::mapping::{Mapping, WeightedDestination};
-use auth::account::{AccountLimits, MsgTrace, StorageLimits};
-use auth::jwt::{self, Activation, Claims as _, Jwt, Operator, Validity};
-use base::duration::quote;
-use base::subject;
+use ringmesh_auth::JwtAccount;
+use ringmesh_auth::account::imports::{LatencyTracking, ResponsePolicy};
+use ringmesh_auth::account::mapping::{Mapping, WeightedDestination};
+use ringmesh_auth::account::{AccountLimits, MsgTrace, StorageLimits};
+use ringmesh_auth::jwt::{self, Activation, Claims as _, Jwt, Operator, Validity};
+use ringmesh_base::duration::quote;
+use ringmesh_base::subject;
 
 use super::accounts::AccountOptions;
 use super::accounts::imports::{Export, Import, Kind, link_some};

@@ -8,10 +8,10 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use auth::account::mapping::Mapping;
-use auth::permissions::{Enforcement, Permissions};
-use auth::{ConnectionTypes, is_bcrypt};
-use base::duration;
+use ringmesh_auth::account::mapping::Mapping;
+use ringmesh_auth::permissions::{Enforcement, Permissions};
+use ringmesh_auth::{ConnectionTypes, is_bcrypt};
+use ringmesh_base::duration;
 
 use super::accounts::{AccountOptions, GLOBAL_ACCOUNT, SYSTEM_ACCOUNT_DEFAULT};
 use super::authorization::callout::CalloutOptions;
@@ -190,7 +190,7 @@ pub struct Options {
 impl Options {
     /// The keys of the JetStream store, if it is encrypted at rest.
     #[must_use]
-    pub fn encryption(&self) -> Option<&storage::Encryption> {
+    pub fn encryption(&self) -> Option<&ringmesh_storage::Encryption> {
         self.jetstream.as_ref()?.encryption.as_ref()
     }
 
@@ -467,7 +467,7 @@ pub struct User {
     /// `permissions`, or the enclosing block's defaults.
     pub permissions: Option<Arc<Permissions>>,
     /// `rate_limit` (Ringmesh only): what each of the user's connections may publish.
-    pub rate_limit: auth::RateLimit,
+    pub rate_limit: ringmesh_auth::RateLimit,
 }
 
 impl fmt::Debug for User {

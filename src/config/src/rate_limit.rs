@@ -2,7 +2,7 @@
 
 use std::num::NonZeroU64;
 
-use auth::RateLimit;
+use ringmesh_auth::RateLimit;
 
 use super::keys::{ConfigReader, decode};
 use super::syntax::tree::{Node, Value, ValueKind};

@@ -4,7 +4,7 @@ use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use base::duration::show;
+use ringmesh_base::duration::show;
 
 use super::cluster::route_url::RouteUrl;
 use super::keys::{ConfigReader, decode};

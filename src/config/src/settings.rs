@@ -6,9 +6,9 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use auth::account::mapping::Mapping;
-use auth::permissions::{Enforcement, Permissions};
-use base::duration;
+use ringmesh_auth::account::mapping::Mapping;
+use ringmesh_auth::permissions::{Enforcement, Permissions};
+use ringmesh_base::duration;
 
 use super::accounts::AccountOptions;
 use super::authorization::callout::{self, CalloutOptions};
@@ -375,7 +375,7 @@ pub(super) fn validate_no_auth_user(
 /// Checks that an explicit system account exists.
 fn validate_system_account(named: Option<&str>, options: &Options) -> Result<(), String> {
     let exists = |name: &str| {
-        (options.may_gain_accounts() && auth::jwt::is_public_key(name, &['A']))
+        (options.may_gain_accounts() && ringmesh_auth::jwt::is_public_key(name, &['A']))
             || options.accounts.iter().any(|account| account.name == name)
     };
     match named {

@@ -1,6 +1,6 @@
 //! Parses `--signal cmd[=pid]`.
 
-use base::duration::quote;
+use ringmesh_base::duration::quote;
 
 /// A `--signal` command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -5,10 +5,10 @@
 
 use std::time::Duration;
 
-use base::duration::{self, quote};
-use transport::tls;
-pub use transport::tls::HandshakeFirst;
-use transport::tls::names::{self, AlgorithmSupport};
+use ringmesh_base::duration::{self, quote};
+use ringmesh_transport::tls;
+pub use ringmesh_transport::tls::HandshakeFirst;
+use ringmesh_transport::tls::names::{self, AlgorithmSupport};
 
 use super::authorization::timeout_seconds;
 use super::syntax::parser::read_file;

@@ -1,6 +1,6 @@
 //! `unix_socket`, at the top level for clients and in the `leafnodes` block.
 
-use base::duration::quote;
+use ringmesh_base::duration::quote;
 
 use super::keys::{ConfigReader, decode};
 use super::syntax::tree::{ConfigError, Node, Value};

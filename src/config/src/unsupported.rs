@@ -3,7 +3,7 @@
 //! A key that guards access or data is rejected. Any other is ignored with a warning, so that a
 //! file that starts nats-server starts Ringmesh too. A value that disables the feature is accepted.
 
-use base::duration::quote;
+use ringmesh_base::duration::quote;
 
 use super::syntax::tree::{ConfigError, Node, Value};
 

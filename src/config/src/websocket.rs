@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use base::duration::{self, quote};
-use transport::websocket::upgrade::{CookieNames, Origin};
+use ringmesh_base::duration::{self, quote};
+use ringmesh_transport::websocket::upgrade::{CookieNames, Origin};
 
 use super::authorization::listener::{ListenerAuth, ListenerAuthSettings};
 use super::keys::{ConfigReader, decode};

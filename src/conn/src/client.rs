@@ -1,7 +1,7 @@
 //! The validation of a NATS client's CONNECT. A client needs no state beyond the common session.
 
-use base::close::CloseReason;
-use proto::connect::{Connect, ConnectError};
+use ringmesh_base::close::CloseReason;
+use ringmesh_proto::connect::{Connect, ConnectError};
 
 /// A CONNECT that could be parsed.
 #[derive(Debug)]

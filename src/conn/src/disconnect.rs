@@ -1,7 +1,7 @@
 //! The error with which a handler closes its connection.
 
-use base::close::{CloseReason, ErrorText};
-use proto::client::ParseError;
+use ringmesh_base::close::{CloseReason, ErrorText};
+use ringmesh_proto::client::ParseError;
 
 /// The reason for closing a connection, and the `-ERR` to send first, if any.
 #[derive(Clone, Copy, Debug)]

@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use ring::Block;
+use ringmesh_ring::Block;
 
 /// The largest incomplete message, control line included, that is kept in the input buffer. A
 /// larger one is assembled in a shared block and sent from there without another copy.

@@ -165,7 +165,7 @@ pub enum ProtocolState {
     /// A gateway connection, in either direction.
     Gateway(Box<Gateway>),
     /// An MQTT client that has sent CONNECT.
-    Mqtt(Box<mqtt::Session>),
+    Mqtt(Box<ringmesh_mqtt::Session>),
 }
 
 impl ProtocolState {
@@ -211,17 +211,17 @@ impl ProtocolState {
 
     /// The MQTT state, if any.
     #[must_use]
-    pub fn mqtt(&self) -> Option<&mqtt::Session> {
+    pub fn mqtt(&self) -> Option<&ringmesh_mqtt::Session> {
         if let Self::Mqtt(state) = self { Some(state) } else { None }
     }
 
     /// The MQTT state, if any.
-    pub fn mqtt_mut(&mut self) -> Option<&mut mqtt::Session> {
+    pub fn mqtt_mut(&mut self) -> Option<&mut ringmesh_mqtt::Session> {
         if let Self::Mqtt(state) = self { Some(state) } else { None }
     }
 
     /// Removes the MQTT state from a closing connection.
-    pub fn take_mqtt(&mut self) -> Option<Box<mqtt::Session>> {
+    pub fn take_mqtt(&mut self) -> Option<Box<ringmesh_mqtt::Session>> {
         match std::mem::take(self) {
             Self::Mqtt(state) => Some(state),
             other => {

@@ -2,8 +2,8 @@
 
 use std::fmt;
 
-use auth::account::Accounts;
-use proto::quote::Quoted;
+use ringmesh_auth::account::Accounts;
+use ringmesh_proto::quote::Quoted;
 
 use super::kind::ConnectionKind;
 use super::session::{Claim, ClientMetadata, Phase, Session};
@@ -36,7 +36,7 @@ impl fmt::Display for Label<'_> {
             ConnectionKind::InboundLeaf | ConnectionKind::OutboundLeaf => "lid",
             ConnectionKind::InboundGateway | ConnectionKind::OutboundGateway => "gid",
         };
-        if *peer == ring::socket::UNIX_PEER {
+        if *peer == ringmesh_ring::socket::UNIX_PEER {
             write!(f, "unix - {prefix}:{cid}")?;
         } else {
             write!(f, "{peer} - {prefix}:{cid}")?;

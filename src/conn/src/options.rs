@@ -3,15 +3,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use auth::Authenticator;
-use auth::account::Accounts;
-use auth::permissions::Enforcement;
-use base::ids::AccountId;
-use base::jetstream::JetStreamOptions;
-use proto::info::InfoTemplate;
-use routing::outbound::OutboundLimits;
-use transport::tls::{HandshakeFirst, TlsAcceptor};
-use transport::websocket::upgrade::Rules;
+use ringmesh_auth::Authenticator;
+use ringmesh_auth::account::Accounts;
+use ringmesh_auth::permissions::Enforcement;
+use ringmesh_base::ids::AccountId;
+use ringmesh_base::jetstream::JetStreamOptions;
+use ringmesh_proto::info::InfoTemplate;
+use ringmesh_routing::outbound::OutboundLimits;
+use ringmesh_transport::tls::{HandshakeFirst, TlsAcceptor};
+use ringmesh_transport::websocket::upgrade::Rules;
 
 use super::gateway::{GatewayRules, ping_interval};
 use super::kind::ConnectionKind;
@@ -63,7 +63,7 @@ pub struct EngineOptions {
     pub headers: bool,
     /// Whether the PROXY protocol is accepted.
     pub accepts_proxy_protocol: bool,
-    /// The budget of one event loop turn, in units of [`work`](base::work).
+    /// The budget of one event loop turn, in units of [`work`](ringmesh_base::work).
     pub work_per_turn: u64,
     /// The INFO sent to clients.
     pub info: InfoTemplate,
@@ -245,7 +245,7 @@ pub struct MqttRules {
     /// The JetStream domain of accounts without a default one; empty for the local domain.
     pub js_domain: String,
     /// The options of the listener's sessions.
-    pub sessions: mqtt::Options,
+    pub sessions: ringmesh_mqtt::Options,
 }
 
 /// The TLS options of a listener.

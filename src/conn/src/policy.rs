@@ -1,8 +1,8 @@
 //! How the publish pipeline differs between connection kinds.
 
-use auth::permissions::Principal;
-use base::ids::{AccountId, ConnSlot};
-use base::subject::SubjectBuf;
+use ringmesh_auth::permissions::Principal;
+use ringmesh_base::ids::{AccountId, ConnSlot};
+use ringmesh_base::subject::SubjectBuf;
 
 /// The pipeline settings of one connection kind.
 #[derive(Clone, Copy, Debug)]

@@ -1,9 +1,9 @@
 //! The inbound side of a connection, common to all kinds.
 
-use base::close::CloseReason;
-use base::ids::{ShardId, ShardSet};
-use ring::Time;
-use routing::router::CachedPublish;
+use ringmesh_base::close::CloseReason;
+use ringmesh_base::ids::{ShardId, ShardSet};
+use ringmesh_ring::Time;
+use ringmesh_routing::router::CachedPublish;
 
 use super::input::Input;
 

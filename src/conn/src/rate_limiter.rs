@@ -6,8 +6,8 @@
 use std::num::NonZeroU64;
 use std::time::Duration;
 
-use auth::RateLimit;
-use ring::Time;
+use ringmesh_auth::RateLimit;
+use ringmesh_ring::Time;
 
 /// The units of one token. A bucket gains as many units per nanosecond as tokens per second, so
 /// nothing is rounded.

@@ -7,12 +7,12 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use auth::permissions::Permissions;
-use auth::{ConnectionTypes, Credentials, Expiry, Identity, Login, SessionLimits};
-use base::ids::AccountId;
-use proto::connect::Connect;
-use ring::{Time, WallTime};
-use transport::tls::Tls;
+use ringmesh_auth::permissions::Permissions;
+use ringmesh_auth::{ConnectionTypes, Credentials, Expiry, Identity, Login, SessionLimits};
+use ringmesh_base::ids::AccountId;
+use ringmesh_proto::connect::Connect;
+use ringmesh_ring::{Time, WallTime};
+use ringmesh_transport::tls::Tls;
 
 use super::kind::{ConnectionKind, ProtocolState};
 use super::publisher::Publisher;

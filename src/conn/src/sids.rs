@@ -1,9 +1,9 @@
 //! The subscriptions of a connection, indexed by their client-chosen ids (sids).
 
-use base::ids::SubscriptionId;
-use base::slot_index::{SlotIndex, hash_of};
 use foldhash::quality::FixedState;
-use routing::sublist::Subscription;
+use ringmesh_base::ids::SubscriptionId;
+use ringmesh_base::slot_index::{SlotIndex, hash_of};
+use ringmesh_routing::sublist::Subscription;
 use slab::Slab;
 
 /// Up to this many subscriptions, a linear search is as fast as a hash table and much smaller.

@@ -3,7 +3,7 @@
 //! A session stays in the table while its handlers run, so re-entrant calls can find it. A vacant
 //! slot is unused or belongs to a closing connection.
 
-use base::ids::ConnSlot;
+use ringmesh_base::ids::ConnSlot;
 
 use super::publisher::Publisher;
 use super::route::Route;
@@ -176,7 +176,7 @@ impl SessionTable {
 mod tests {
     use std::net::SocketAddr;
 
-    use ring::Time;
+    use ringmesh_ring::Time;
 
     use super::*;
     use crate::route::RoutePhase;

@@ -4,9 +4,9 @@
 
 use std::time::Duration;
 
-use ring::Time;
-use routing::outbound::{Closing, Link, OutboundLimits, PendingWatermarks};
-use routing::router::Router;
+use ringmesh_ring::Time;
+use ringmesh_routing::outbound::{Closing, Link, OutboundLimits, PendingWatermarks};
+use ringmesh_routing::router::Router;
 
 use crate::EngineOptions;
 

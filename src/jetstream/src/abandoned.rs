@@ -1,9 +1,9 @@
 //! The abandoned replicas of a stopped server, for `ringmesh store`.
 
-pub use replication::Standing;
-pub use replication::offline::{Error, Item, discard};
-use replication::{Create, offline};
-use storage::{Directory, Partition};
+pub use ringmesh_replication::Standing;
+pub use ringmesh_replication::offline::{Error, Item, discard};
+use ringmesh_replication::{Create, offline};
+use ringmesh_storage::{Directory, Partition};
 
 use crate::node::spec_of;
 use crate::stream::table::Definition;

@@ -7,11 +7,11 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use base::ids::AccountId;
-use base::{api, subject};
-use ring::Time;
-use routing::router::Delivered;
-use storage::Pending;
+use ringmesh_base::ids::AccountId;
+use ringmesh_base::{api, subject};
+use ringmesh_ring::Time;
+use ringmesh_routing::router::Delivered;
+use ringmesh_storage::Pending;
 
 use super::api::SuspendedRequest;
 use super::api::streams::prefetch_request;

@@ -1,11 +1,11 @@
 //! JetStream's interface to the shard, and the ids of its internal subscriptions.
 
-use auth::permissions::Principal;
-use base::ids::{AccountId, SubscriptionId};
-use base::report::Step;
-use base::subject::{Name, Subject};
-use routing::router::fence::INTEREST_ONLY;
-use routing::router::{InterestKey, Message, Origin, WITH_CRLF};
+use ringmesh_auth::permissions::Principal;
+use ringmesh_base::ids::{AccountId, SubscriptionId};
+use ringmesh_base::report::Step;
+use ringmesh_base::subject::{Name, Subject};
+use ringmesh_routing::router::fence::INTEREST_ONLY;
+use ringmesh_routing::router::{InterestKey, Message, Origin, WITH_CRLF};
 
 /// The lowest id of JetStream's internal subscriptions.
 pub const FIRST_ID: u32 = WITH_CRLF;
@@ -48,7 +48,7 @@ pub const fn is_stream_id(id: u32) -> bool {
 }
 
 /// Whether a message is a direct get. One with a domain prefix arrives as an API request.
-pub(crate) fn is_direct_get(message: &routing::router::Delivered) -> bool {
+pub(crate) fn is_direct_get(message: &ringmesh_routing::router::Delivered) -> bool {
     match message.subscription {
         API_ID => message.subject.starts_with(b"$JS.API.DIRECT.GET."),
         id => matches!(id, DIRECT_ID | MIRROR_GETS..UPSTREAMS),
@@ -116,7 +116,7 @@ pub trait MessageBus {
     }
     /// The server's `max_payload`, in bytes.
     fn max_payload(&self) -> u32 {
-        base::limits::MAX_PAYLOAD_DEFAULT
+        ringmesh_base::limits::MAX_PAYLOAD_DEFAULT
     }
     /// Adds what a stream's leader sends to the other replicas to the account's traffic.
     fn count_replicated(&mut self, _account: AccountId, _messages: u64, _bytes: u64) {}

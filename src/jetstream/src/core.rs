@@ -5,18 +5,18 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use auth::account::Accounts;
-use auth::permissions::Principal;
-use base::calendar::Calendar;
-use base::hist::Hist;
-use base::ids::AccountId;
-use base::jetstream::JetStreamOptions;
-use base::report::Step;
-use base::secrets::Secrets;
-use proto::encode::single_line;
-use ring::{Clocks, Time, WallTime};
+use ringmesh_auth::account::Accounts;
+use ringmesh_auth::permissions::Principal;
+use ringmesh_base::calendar::Calendar;
+use ringmesh_base::hist::Hist;
+use ringmesh_base::ids::AccountId;
+use ringmesh_base::jetstream::JetStreamOptions;
+use ringmesh_base::report::Step;
+use ringmesh_base::secrets::Secrets;
+use ringmesh_proto::encode::single_line;
+use ringmesh_ring::{Clocks, Time, WallTime};
+use ringmesh_storage::Health;
 use slab::Slab;
-use storage::Health;
 
 use super::bus::Destination;
 use super::consumer::push::Unbound;
@@ -146,14 +146,14 @@ impl Core {
     }
 
     /// Charges work to the current turn. The unit is one subject visit,
-    /// [`base::work::SUBJECT`].
+    /// [`ringmesh_base::work::SUBJECT`].
     pub(crate) fn charge(&self, visits: usize) {
         self.visited.set(self.visited.get() + visits as u64);
     }
 
-    /// Like [`charge`](Self::charge), in the unit of [`base::work`].
+    /// Like [`charge`](Self::charge), in the unit of [`ringmesh_base::work`].
     pub(crate) fn charge_work(&self, work: u64) {
-        self.visited.set(self.visited.get() + work / base::work::SUBJECT);
+        self.visited.set(self.visited.get() + work / ringmesh_base::work::SUBJECT);
     }
 
     pub(crate) fn new(

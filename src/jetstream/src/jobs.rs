@@ -4,7 +4,7 @@
 
 use std::collections::VecDeque;
 
-use routing::router::Delivered;
+use ringmesh_routing::router::Delivered;
 use slab::Slab;
 
 use super::backup::restore::Restore;

@@ -3,8 +3,8 @@
 //! Decoding follows nats-server: `null` is treated as absent, field names are case-insensitive, and
 //! unknown fields are rejected by name.
 
-use base::jetstream::JetStreamOptions;
 use jiff::Timestamp;
+use ringmesh_base::jetstream::JetStreamOptions;
 use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::{Value, json};

@@ -12,8 +12,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use base::ids::AccountId;
-use routing::router::Delivered;
+use ringmesh_base::ids::AccountId;
+use ringmesh_routing::router::Delivered;
 use serde::{Deserialize, Serialize};
 
 use super::bus::{SNAPSHOTS, STREAMS, UPSTREAMS};

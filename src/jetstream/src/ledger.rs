@@ -10,9 +10,9 @@ use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use auth::account::{Accounts, StorageLimits, Tiers};
-use base::ids::AccountId;
-use base::jetstream::ConsumerLimits;
+use ringmesh_auth::account::{Accounts, StorageLimits, Tiers};
+use ringmesh_base::ids::AccountId;
+use ringmesh_base::jetstream::ConsumerLimits;
 
 use super::consumer::config::{AckPolicy, ConsumerConfig, MAX_ACK_PENDING, too_many_acks};
 use super::error::{ACCOUNT_MAX, ApiError, NO_TIER, NOT_ENABLED};

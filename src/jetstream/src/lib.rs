@@ -3,7 +3,7 @@
 //! This crate gives NATS semantics to the partitions of `storage` and the Raft groups of
 //! `replication`. A stream is one partition, and only its leader runs the stream's code; followers
 //! apply log entries. The `shard` crate is the host, which drives JetStream once per turn.
-//! JetStream's options and its `Peers` are in [`base::jetstream`], so that connections, the mesh
+//! JetStream's options and its `Peers` are in [`ringmesh_base::jetstream`], so that connections, the mesh
 //! and the configuration do not depend on this crate.
 //!
 //! # Main types
@@ -40,7 +40,7 @@
 //! - No response, advisory or delivery reveals a change that has not committed.
 //! - A deposed leader delivers nothing, and a redelivery is sent only once it is recorded.
 //! - In a cluster, a stream's leader accepts only publishes that were routed after its election;
-//!   see [`routing::router::fence`], and `docs/replication.md` for the exceptions.
+//!   see [`ringmesh_routing::router::fence`], and `docs/replication.md` for the exceptions.
 //! - The response to a stream's creation, update or deletion follows its commit, and a barrier
 //!   behind the stream's interest through all shards and responsive routes.
 //! - Work that grows with a stream is a task with a budget per turn. No request observes a partial

@@ -3,9 +3,9 @@
 //! [`Contents::put`](super::stream::contents::Contents::put) requires an [`Admission`], which only this module can issue, so every way into a
 //! stream is checked. Lowering a limit deletes nothing; it applies to later allocations.
 
-use auth::account::StorageLimits;
-use auth::permissions::Principal;
-use storage::Health;
+use ringmesh_auth::account::StorageLimits;
+use ringmesh_auth::permissions::Principal;
+use ringmesh_storage::Health;
 
 use super::consumer::config::{ConsumerConfig, DeliverPolicy};
 use super::consumer::table::Consumers;

@@ -5,7 +5,7 @@
 
 use std::cell::Cell;
 
-use storage::Health;
+use ringmesh_storage::Health;
 
 use super::error::{ApiError, STORAGE_MAX};
 

@@ -20,9 +20,9 @@
 
 use std::ops::Deref;
 
-use auth::account::Accounts;
-use base::ids::{AccountId, SubscriptionId};
-use base::subject::Name;
+use ringmesh_auth::account::Accounts;
+use ringmesh_base::ids::{AccountId, SubscriptionId};
+use ringmesh_base::subject::Name;
 
 use super::bus::{Destination, MessageBus, PublishOutcome, Waiter, publish, subscribe};
 use super::consumer::held::Tag;

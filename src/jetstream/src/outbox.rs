@@ -8,9 +8,9 @@
 
 use std::collections::VecDeque;
 
-use auth::permissions::Principal;
-use base::ids::AccountId;
-use storage::Ticket;
+use ringmesh_auth::permissions::Principal;
+use ringmesh_base::ids::AccountId;
+use ringmesh_storage::Ticket;
 
 use super::bus::{Destination, MessageBus, PublishOutcome, publish};
 

@@ -7,8 +7,8 @@
 use std::cell::RefCell;
 use std::rc::Rc;
 
-use base::ids::AccountId;
-use routing::router::Delivered;
+use ringmesh_base::ids::AccountId;
+use ringmesh_routing::router::Delivered;
 
 use super::bus::{
     API_ID, CONSUMER_ID, DIRECT_ID, DOMAIN_ID, Destination, MIRROR_GETS, MessageBus, RESTORES,

@@ -7,7 +7,7 @@
 use std::cell::Cell;
 use std::rc::Rc;
 
-use base::ids::AccountId;
+use ringmesh_base::ids::AccountId;
 
 /// Something of which each account may hold a bounded amount.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

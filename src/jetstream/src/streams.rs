@@ -8,15 +8,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use auth::account::Accounts;
-use base::ids::AccountId;
-use base::jetstream::JetStreamOptions;
-use base::secrets::Secrets;
-use base::work;
-use ring::{Clocks, Time};
-use routing::router::Delivered;
+use ringmesh_auth::account::Accounts;
+use ringmesh_base::ids::AccountId;
+use ringmesh_base::jetstream::JetStreamOptions;
+use ringmesh_base::secrets::Secrets;
+use ringmesh_base::work;
+use ringmesh_ring::{Clocks, Time};
+use ringmesh_routing::router::Delivered;
+use ringmesh_storage::{Health, Partition};
 use slab::Slab;
-use storage::{Health, Partition};
 
 use super::backlog::Backlogs;
 use super::bus::{

@@ -3,7 +3,7 @@
 //! Deadlines of intervals count from [`Core::now`](crate::core::Core::now), which is monotonic.
 //! Whatever is stored or reported counts from [`Core::date`](crate::core::Core::date).
 
-use ring::{Clocks, Time, WallTime};
+use ringmesh_ring::{Clocks, Time, WallTime};
 
 /// One second.
 pub(crate) const SECOND: u64 = 1_000_000_000;

@@ -7,8 +7,8 @@
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
-use base::timer::TICK;
-use ring::Time;
+use ringmesh_base::timer::TICK;
+use ringmesh_ring::Time;
 
 use super::core::Timer;
 

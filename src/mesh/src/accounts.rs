@@ -16,10 +16,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use base::close::CloseReason;
-use base::ids::ConnId;
-use proto::route;
-use proto::route_info::RouteInfo;
+use ringmesh_base::close::CloseReason;
+use ringmesh_base::ids::ConnId;
+use ringmesh_proto::route;
+use ringmesh_proto::route_info::RouteInfo;
 
 use super::close::CloseCause;
 use super::conn::{PoolFallback, Remote};
@@ -174,7 +174,7 @@ impl Mesh {
 
     /// Dials the other peers for a newly pinned account. They may have received the same request,
     /// in which case they now expect the account's interest only on a dedicated route.
-    fn pin_on_other_peers(&mut self, except: &str, account: &str, until: ring::Time) {
+    fn pin_on_other_peers(&mut self, except: &str, account: &str, until: ringmesh_ring::Time) {
         for id in self.remote_ids().into_iter().filter(|id| id != except) {
             let Some(remote) = self.remotes.get_mut(&id) else { continue };
             if remote.pool_size.is_some() && !remote.accounts.contains_key(account) {

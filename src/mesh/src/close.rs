@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use base::close::CloseReason;
-use base::ids::ConnId;
-use ring::Time;
+use ringmesh_base::close::CloseReason;
+use ringmesh_base::ids::ConnId;
+use ringmesh_ring::Time;
 
 use super::conn::{Conn, Role, Stage};
 use super::event::{Action, Lane};

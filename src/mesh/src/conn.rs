@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use base::ids::ConnId;
-use proto::route_info::{RouteConnect, RouteInfo, SubjectRules};
-use ring::Time;
-use transport::Mode;
+use ringmesh_base::ids::ConnId;
+use ringmesh_proto::route_info::{RouteConnect, RouteInfo, SubjectRules};
+use ringmesh_ring::Time;
+use ringmesh_transport::Mode;
 
 use super::event::Lane;
 use super::target::{DialKey, Endpoint};

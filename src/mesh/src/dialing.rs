@@ -3,10 +3,10 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use base::ids::ConnId;
-use proto::route;
-use proto::route_info::RouteInfo;
-use ring::Time;
+use ringmesh_base::ids::ConnId;
+use ringmesh_proto::route;
+use ringmesh_proto::route_info::RouteInfo;
+use ringmesh_ring::Time;
 
 use super::conn::Conn;
 use super::event::{Action, Lane};
@@ -205,7 +205,7 @@ impl Mesh {
     /// hash, the plaintext is taken from a configured route URL with the same user.
     pub(super) fn gossip_auth(&self) -> Option<super::RouteAuth> {
         let own = self.options.auth.as_ref()?;
-        if !auth::is_bcrypt(&own.password) {
+        if !ringmesh_auth::is_bcrypt(&own.password) {
             return Some(own.clone());
         }
         let mut others = self.options.routes.iter().filter_map(|route| route.auth.as_ref());

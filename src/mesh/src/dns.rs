@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
-use ring::Time;
+use ringmesh_ring::Time;
 
 use super::event::Action;
 use super::options::RouteUrl;

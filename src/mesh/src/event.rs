@@ -2,12 +2,12 @@
 
 use std::net::SocketAddr;
 
-use auth::HashJob;
-use base::close::CloseReason;
-use base::ids::ConnId;
-use conn::route::RouteEvent;
-use proto::route_info::SubjectRules;
-use transport::Mode;
+use ringmesh_auth::HashJob;
+use ringmesh_base::close::CloseReason;
+use ringmesh_base::ids::ConnId;
+use ringmesh_conn::route::RouteEvent;
+use ringmesh_proto::route_info::SubjectRules;
+use ringmesh_transport::Mode;
 
 use super::gateways::RemoteGateways;
 use super::options::MeshOptions;
@@ -171,7 +171,7 @@ pub enum Action {
         urls: Vec<String>,
     },
     /// The JetStream servers of the cluster changed.
-    JetStreamPeers(base::jetstream::Peers),
+    JetStreamPeers(ringmesh_base::jetstream::Peers),
     /// The first route to a server registered.
     RemoteJoined {
         /// The server's id.

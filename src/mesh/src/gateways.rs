@@ -5,9 +5,9 @@
 
 use std::collections::BTreeMap;
 
-use base::ids::ConnId;
-use proto::gateway_handshake::GOSSIP;
-use proto::route_info::RouteInfo;
+use ringmesh_base::ids::ConnId;
+use ringmesh_proto::gateway_handshake::GOSSIP;
+use ringmesh_proto::route_info::RouteInfo;
 
 use super::event::Action;
 use super::state::{Mesh, Step};

@@ -3,10 +3,10 @@
 //! A server forwards each new peer's INFO to its existing peers, which then dial the new one. A
 //! route's gossip mode controls whether the other side forwards the INFO in turn.
 
-use base::close::CloseReason;
-use base::ids::ConnId;
-use proto::route_info::RouteInfo;
-use ring::Time;
+use ringmesh_base::close::CloseReason;
+use ringmesh_base::ids::ConnId;
+use ringmesh_proto::route_info::RouteInfo;
+use ringmesh_ring::Time;
 
 use super::close::GOSSIP_DISABLED;
 use super::conn::{Remote, Role};

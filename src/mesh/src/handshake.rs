@@ -2,11 +2,11 @@
 
 use std::net::SocketAddr;
 
-use auth::{Credentials, Verdict};
-use base::close::{CloseReason, ErrorText};
-use base::ids::ConnId;
-use proto::route_info::{RouteConnect, RouteInfo};
-use transport::Mode;
+use ringmesh_auth::{Credentials, Verdict};
+use ringmesh_base::close::{CloseReason, ErrorText};
+use ringmesh_base::ids::ConnId;
+use ringmesh_proto::route_info::{RouteConnect, RouteInfo};
+use ringmesh_transport::Mode;
 
 use super::close::{CloseCause, GOSSIP_DISABLED};
 use super::conn::{Conn, Role, Stage};
@@ -345,7 +345,7 @@ impl Mesh {
             return Ok(Next::Register);
         }
         let remote = info.compression.as_deref();
-        let mode = transport::negotiate(own, remote).map_err(|unsupported| {
+        let mode = ringmesh_transport::negotiate(own, remote).map_err(|unsupported| {
             Refusal::with(CloseReason::ProtocolViolation, unsupported.to_string())
         })?;
         let is_unsupported = remote.is_none_or(str::is_empty) || own == Mode::NotSupported;
@@ -441,9 +441,9 @@ fn mismatch(theirs: &str, own: &str) -> String {
 
 /// Authenticates a route. Returns a job if a bcrypt hash must still be verified.
 fn check_credentials(
-    authenticator: &auth::Authenticator,
+    authenticator: &ringmesh_auth::Authenticator,
     connect: &RouteConnect,
-) -> Result<Option<auth::HashJob>, Refusal> {
+) -> Result<Option<ringmesh_auth::HashJob>, Refusal> {
     if !connect.account.is_empty() || connect.new_account {
         return Err(Refusal::authorization());
     }

@@ -1,7 +1,7 @@
 //! Reports the cluster's JetStream servers. The metadata group bootstraps from this view, and takes
 //! a lost route as a hint that a server has failed.
 
-use base::jetstream::Peers;
+use ringmesh_base::jetstream::Peers;
 
 use super::conn::Remote;
 use super::event::Action;

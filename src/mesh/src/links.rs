@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use base::ids::ConnId;
-use proto::route_info::SubjectRules;
-use transport::Mode;
+use ringmesh_base::ids::ConnId;
+use ringmesh_proto::route_info::SubjectRules;
+use ringmesh_transport::Mode;
 
 use super::event::Lane;
 use super::state::Mesh;

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::net::IpAddr;
 
-use proto::route_info::SubjectRules;
-use transport::Mode;
+use ringmesh_proto::route_info::SubjectRules;
+use ringmesh_transport::Mode;
 
 use super::target::Endpoint;
 use super::urls::ClientUrls;

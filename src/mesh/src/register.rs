@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use base::close::CloseReason;
-use base::ids::ConnId;
-use proto::route_info::RouteInfo;
-use ring::Time;
-use transport::Mode;
+use ringmesh_base::close::CloseReason;
+use ringmesh_base::ids::ConnId;
+use ringmesh_proto::route_info::RouteInfo;
+use ringmesh_ring::Time;
+use ringmesh_transport::Mode;
 
 use super::close::CloseCause;
 use super::conn::{Conn, PoolFallback, Remote, Stage};

@@ -1,8 +1,8 @@
 //! Configuration reload for the cluster.
 
-use base::close::CloseReason;
-use base::ids::ConnId;
-use transport::Mode;
+use ringmesh_base::close::CloseReason;
+use ringmesh_base::ids::ConnId;
+use ringmesh_transport::Mode;
 
 use super::close::CloseCause;
 use super::event::Action;

@@ -2,15 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use auth::{AuthConfig, AuthMethod, Authenticator, User};
-use base::close::CloseReason;
-use base::ids::ConnId;
-use conn::route::RouteEvent;
 use fastrand::Rng;
-use proto::info::LANGUAGE;
-use proto::route_info::{MESSAGE_TRACES, Ringmesh, RouteInfo};
-use ring::Time;
-use transport::Mode;
+use ringmesh_auth::{AuthConfig, AuthMethod, Authenticator, User};
+use ringmesh_base::close::CloseReason;
+use ringmesh_base::ids::ConnId;
+use ringmesh_conn::route::RouteEvent;
+use ringmesh_proto::info::LANGUAGE;
+use ringmesh_proto::route_info::{MESSAGE_TRACES, Ringmesh, RouteInfo};
+use ringmesh_ring::Time;
+use ringmesh_transport::Mode;
 
 use super::conn::{Conn, Remote, Role};
 use super::event::{Action, Event};
@@ -44,7 +44,7 @@ pub struct Mesh {
     pub(super) pin_requests: BTreeMap<String, String>,
     pub(super) is_lame_duck: bool,
     /// The last value of [`Action::JetStreamPeers`].
-    pub(super) jetstream_peers: Option<base::jetstream::Peers>,
+    pub(super) jetstream_peers: Option<ringmesh_base::jetstream::Peers>,
     /// The last id assigned to a dial or DNS lookup.
     pub(super) last_id: u64,
 }

@@ -5,9 +5,9 @@ use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use base::ids::ConnId;
 use fastrand::Rng;
-use ring::Time;
+use ringmesh_base::ids::ConnId;
+use ringmesh_ring::Time;
 
 use super::options::RouteAuth;
 

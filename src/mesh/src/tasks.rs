@@ -7,11 +7,11 @@
 
 use std::time::Duration;
 
-use auth::HashJob;
-use base::ids::{ConnId, ShardId};
-use conn::route::{RouteCommand, RouteEvent, RouteLane};
-use proto::route_info::MESSAGE_TRACES;
-use ring::Time;
+use ringmesh_auth::HashJob;
+use ringmesh_base::ids::{ConnId, ShardId};
+use ringmesh_conn::route::{RouteCommand, RouteEvent, RouteLane};
+use ringmesh_proto::route_info::MESSAGE_TRACES;
+use ringmesh_ring::Time;
 
 use super::event::{Action, Event, Lane, Registration};
 use super::state::Mesh;
@@ -44,7 +44,7 @@ pub enum Task {
     /// A peer gossiped a remote gateway: its name and URLs.
     Gateway(String, Vec<String>),
     /// The JetStream servers of the cluster changed.
-    JetStreamPeers(base::jetstream::Peers),
+    JetStreamPeers(ringmesh_base::jetstream::Peers),
     /// A peer joined.
     Joined,
     /// The last route to the server with this id closed.
@@ -74,7 +74,7 @@ impl Mesh {
 
 impl Action {
     /// Converts the action into a task for a server with `shards` shards. `thresholds` are the RTT
-    /// thresholds of [`Mode::Auto`](transport::Mode::Auto).
+    /// thresholds of [`Mode::Auto`](ringmesh_transport::Mode::Auto).
     #[must_use]
     pub fn task(self, shards: u16, thresholds: &[Duration]) -> Option<Task> {
         let command = |conn: ConnId, command| Some(Task::Command(conn.shard, command));
@@ -151,8 +151,8 @@ impl Action {
 }
 
 /// Converts a registration into the shard's representation.
-fn session_registration(registration: Registration) -> conn::route::Registration {
-    conn::route::Registration {
+fn session_registration(registration: Registration) -> ringmesh_conn::route::Registration {
+    ringmesh_conn::route::Registration {
         remote_id: registration.remote_id.into(),
         remote_name: registration.remote_name.into(),
         domain: registration.domain.into(),

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use proto::route_info::RouteInfo;
+use ringmesh_proto::route_info::RouteInfo;
 
 /// Advertised URLs by listener type.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -117,7 +117,9 @@ impl Config {
         let filters = several.chain([self.get("filter_subject")]).filter_map(Value::as_str);
         let mut filters = filters.filter(|filter| !filter.is_empty()).peekable();
         filters.peek().is_none()
-            || filters.any(|filter| base::subject::matches(filter.as_bytes(), subject.as_bytes()))
+            || filters.any(|filter| {
+                ringmesh_base::subject::matches(filter.as_bytes(), subject.as_bytes())
+            })
     }
 }
 

@@ -4,11 +4,11 @@
 
 use async_nats::Subscriber;
 use futures_util::StreamExt;
+use ringmesh_transport::Level;
+use ringmesh_transport::s2::{Decoder, Encoder, Progress};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::time::timeout;
-use transport::Level;
-use transport::s2::{Decoder, Encoder, Progress};
 
 use crate::api::{PATIENCE, System};
 use crate::archive::{self, Entry};

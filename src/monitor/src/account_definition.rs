@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use auth::account::imports::LatencyTracking;
-use auth::account::mapping::{Mapping, WeightedDestination};
-use auth::jwt::{self, Revocations};
-use base::ids::AccountId;
-use config::{AccountOptions, ShareKind};
+use ringmesh_auth::account::imports::LatencyTracking;
+use ringmesh_auth::account::mapping::{Mapping, WeightedDestination};
+use ringmesh_auth::jwt::{self, Revocations};
+use ringmesh_base::ids::AccountId;
+use ringmesh_config::{AccountOptions, ShareKind};
 use serde::Serialize;
 use serde_json::Value;
 
@@ -106,7 +106,7 @@ struct Export {
 }
 
 impl Export {
-    fn new(export: &config::Export, claims: Option<&jwt::Account>) -> Self {
+    fn new(export: &ringmesh_config::Export, claims: Option<&jwt::Account>) -> Self {
         let r#type = export.kind.name();
         let mut issued = claims.into_iter().flat_map(|claims| &claims.exports);
         let issued = issued.find(|claim| claim.subject == export.subject && claim.r#type == r#type);
@@ -161,7 +161,7 @@ fn imports(account: &AccountOptions) -> Vec<Import> {
         latency: service.latency.as_deref().map(Latency::new),
         ..import(ShareKind::Service, &service.exporter, service.subject(), service.local())
     });
-    let failed = account.imports.iter().map(|failed: &config::Import| Import {
+    let failed = account.imports.iter().map(|failed: &ringmesh_config::Import| Import {
         invalid: true,
         ..import(failed.kind, &failed.account, &failed.subject, &failed.local)
     });

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use auth::account::Accounts;
-use base::report::AccountReport;
+use ringmesh_auth::account::Accounts;
+use ringmesh_base::report::AccountReport;
 use serde::Serialize;
 
 /// Statistics of one account, in nats-server's format.

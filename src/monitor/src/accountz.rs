@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use base::ids::AccountId;
-use base::report::{
+use ringmesh_base::ids::AccountId;
+use ringmesh_base::report::{
     AccountReport, METRICS_ACCOUNTS_MAX, ReportRequest, ServerDetails, ShardReport,
 };
 use serde::{Deserialize, Serialize};

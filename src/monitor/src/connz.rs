@@ -3,10 +3,10 @@
 use std::cmp::{Ordering, Reverse};
 use std::collections::{BTreeMap, BTreeSet};
 
-use auth::is_public_user_key;
-use base::report::{CertificateReport, ConnectionReport, SubscriptionReport};
-use base::subject::overlap;
-use ring::{Clocks, Time};
+use ringmesh_auth::is_public_user_key;
+use ringmesh_base::report::{CertificateReport, ConnectionReport, SubscriptionReport};
+use ringmesh_base::subject::overlap;
+use ringmesh_ring::{Clocks, Time};
 use serde::{Deserialize, Serialize};
 
 use super::format::{duration, is_zero, time, uptime};
@@ -479,7 +479,7 @@ impl Connection {
             r#type: report.client_type,
             ip: report.peer.ip().to_canonical().to_string(),
             port: report.peer.port(),
-            unix_socket: report.peer == ring::socket::UNIX_PEER,
+            unix_socket: report.peer == ringmesh_ring::socket::UNIX_PEER,
             start: time(clocks.wall_at(report.start)),
             last_activity: time(clocks.wall_at(report.last_activity)),
             stop: report.end.map(|end| time(clocks.wall_at(end.at))),

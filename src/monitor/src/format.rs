@@ -4,10 +4,10 @@ use std::io;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use ring::{WallTime, pacing};
+use ringmesh_ring::{WallTime, pacing};
 use serde::{Serialize, Serializer};
 
-pub(super) use base::duration::show as duration;
+pub(super) use ringmesh_base::duration::show as duration;
 
 /// JSON indented by two spaces, with HTML metacharacters escaped.
 pub(super) fn json(value: &impl Serialize) -> String {

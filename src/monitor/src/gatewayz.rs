@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use auth::account::GLOBAL;
-use base::report::{
+use ringmesh_auth::account::GLOBAL;
+use ringmesh_base::report::{
     AccountInterest, ConnectionReport, GatewayReport, ReportRequest, SubscriptionReport,
 };
-use ring::Clocks;
+use ringmesh_ring::Clocks;
 use serde::{Deserialize, Serialize};
 
 use super::format::{duration, is_zero, time, uptime};

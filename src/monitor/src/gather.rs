@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use base::report::{ConnectionReport, ReportRequest, ShardReport, Slots, SubscriptionReport};
+use ringmesh_base::report::{
+    ConnectionReport, ReportRequest, ShardReport, Slots, SubscriptionReport,
+};
 
 use super::{LIST_MAX, Source};
 

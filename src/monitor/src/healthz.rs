@@ -1,6 +1,6 @@
 //! `/healthz`: whether the server can serve clients.
 
-use base::report::{JetStreamProblem, JetStreamRequest, MissingAsset};
+use ringmesh_base::report::{JetStreamProblem, JetStreamRequest, MissingAsset};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 

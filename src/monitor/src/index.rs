@@ -1,6 +1,6 @@
 //! `/`: a page with links to the endpoints.
 
-use base::report::ServerDetails;
+use ringmesh_base::report::ServerDetails;
 
 use super::{ContentType, HttpReply};
 

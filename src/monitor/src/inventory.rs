@@ -6,7 +6,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 
-use base::report::{
+use ringmesh_base::report::{
     Children, JetStreamReport, METRICS_PAGE_WORK, MetricsPage, MetricsRequest, ReplicaHealth,
     ReportRequest, ServerMetrics, StoreMetrics, StreamMetrics,
 };

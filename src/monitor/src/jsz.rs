@@ -1,7 +1,7 @@
 //! `/jsz`: JetStream statistics.
 
-use auth::account::Accounts;
-use base::report::{
+use ringmesh_auth::account::Accounts;
+use ringmesh_base::report::{
     JetStreamAccount, JetStreamReport, JetStreamRequest, ReportRequest, ShardReport,
 };
 use serde::{Deserialize, Serialize};

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use base::hist::Hist;
-use base::report::{ReportRequest, ShardReport, Stage};
+use ringmesh_base::hist::Hist;
+use ringmesh_base::report::{ReportRequest, ShardReport, Stage};
 use serde::Serialize;
 
 use super::Source;

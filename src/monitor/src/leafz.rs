@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use base::report::{ConnectionKind, ConnectionReport};
+use ringmesh_base::report::{ConnectionKind, ConnectionReport};
 use serde::{Deserialize, Serialize};
 
 use super::format::{duration, is_false, time};
@@ -108,7 +108,7 @@ impl Leaf {
             is_spoke: report.kind == ConnectionKind::Hub,
             is_isolated: report.is_isolated,
             websocket: report.is_websocket,
-            unix_socket: report.peer == ring::socket::UNIX_PEER,
+            unix_socket: report.peer == ringmesh_ring::socket::UNIX_PEER,
             account: report.account,
             ip: report.peer.ip().to_canonical().to_string(),
             port: report.peer.port(),

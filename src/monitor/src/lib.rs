@@ -61,11 +61,11 @@ use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 
-use auth::HashJob;
-use auth::account::Accounts;
-use base::report::{ReportRequest, ServerDetails, ShardReport};
-use config::{AccountOptions, MonitoringOptions};
-use ring::Clocks;
+use ringmesh_auth::HashJob;
+use ringmesh_auth::account::Accounts;
+use ringmesh_base::report::{ReportRequest, ServerDetails, ShardReport};
+use ringmesh_config::{AccountOptions, MonitoringOptions};
+use ringmesh_ring::Clocks;
 
 pub use account_stats::{AccountStats, Traffic};
 pub use body::{Body, Refused};

@@ -4,9 +4,9 @@ use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::net::IpAddr;
 
-use auth::{AuthConfig, AuthMethod, Authenticator, Credentials, HashJob, User, Verdict};
-use config::HttpUser;
 use hyper::header::HeaderValue;
+use ringmesh_auth::{AuthConfig, AuthMethod, Authenticator, Credentials, HashJob, User, Verdict};
+use ringmesh_config::HttpUser;
 
 use super::Source;
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use proto::route_info::SubjectRules;
+use ringmesh_proto::route_info::SubjectRules;
 use serde::Serialize;
 
 /// The cluster as one of its servers sees it.

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use ring::Time;
+use ringmesh_ring::Time;
 
 /// Measures CPU usage between samples.
 #[derive(Debug, Default)]

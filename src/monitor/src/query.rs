@@ -1,6 +1,6 @@
 //! Query string parsing, with Go's semantics and nats-server's error texts.
 
-use base::duration::quote;
+use ringmesh_base::duration::quote;
 
 /// The parameters of one request.
 #[derive(Debug, Default)]
@@ -112,7 +112,7 @@ fn decoding_error(kind: &str, key: &str, function: &str, text: &str, why: &str) 
 
 /// Percent-decodes `text`, with `+` as a space. Returns `None` if it is malformed.
 fn decode(text: &str) -> Option<String> {
-    base::percent::decode(&text.replace('+', " ")).ok()
+    ringmesh_base::percent::decode(&text.replace('+', " ")).ok()
 }
 
 const SYNTAX: &str = "invalid syntax";

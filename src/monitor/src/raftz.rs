@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use base::ids::AccountId;
-use base::report::JetStreamRequest;
+use ringmesh_base::ids::AccountId;
+use ringmesh_base::report::JetStreamRequest;
 use serde::Deserialize;
 use serde_json::Value;
 

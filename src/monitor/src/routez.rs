@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use base::report::{ReportRequest, RouteReport, ShardReport, SubscriptionReport};
-use ring::Clocks;
+use ringmesh_base::report::{ReportRequest, RouteReport, ShardReport, SubscriptionReport};
+use ringmesh_ring::Clocks;
 use serde::{Deserialize, Serialize};
 
 use super::format::{Float, duration, ratio, time, uptime};

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use base::report::{ReportRequest, SERVICES_MAX, ServiceReport};
+use ringmesh_base::report::{ReportRequest, SERVICES_MAX, ServiceReport};
 use serde::Serialize;
 
 use super::format::time;

@@ -3,8 +3,8 @@
 use std::cmp::Reverse;
 use std::net::IpAddr;
 
-use base::report::{INCIDENTS_MAX, Incident, IncidentKind, PendingSubject, ReportRequest};
-use ring::{Bottleneck, Clocks, TcpStats};
+use ringmesh_base::report::{INCIDENTS_MAX, Incident, IncidentKind, PendingSubject, ReportRequest};
+use ringmesh_ring::{Bottleneck, Clocks, TcpStats};
 use serde::Serialize;
 
 use super::Source;

@@ -1,8 +1,8 @@
 //! `/subsz`: the subscription table.
 
-use base::ids::AccountId;
-use base::report::{ReportRequest, ShardReport, SublistStats, SubscriptionReport};
-use ring::WallTime;
+use ringmesh_base::ids::AccountId;
+use ringmesh_base::report::{ReportRequest, ShardReport, SublistStats, SubscriptionReport};
+use ringmesh_ring::WallTime;
 use serde::{Deserialize, Serialize};
 
 use super::format::{Float, is_zero, ratio, time};

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use base::report::{
+use ringmesh_base::report::{
     ClusterSettings, GatewaySettings, HubSettings, MqttSettings, ServerDetails, ShardReport,
     WebSocketSettings,
 };
-use base::stats::Counters;
-use ring::Clocks;
+use ringmesh_base::stats::Counters;
+use ringmesh_ring::Clocks;
 use serde::Serialize;
 
 use super::RequestCounts;

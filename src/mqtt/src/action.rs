@@ -1,10 +1,10 @@
 //! What a session sees of its shard, and what it asks the shard to do.
 
-use base::ids::{AccountId, ConnId, ShardSet};
-use base::secrets::Secrets;
-use proto::mqtt::Qos;
-use ring::{Time, WallTime};
-use routing::outbound::{MqttLink, Resumption};
+use ringmesh_base::ids::{AccountId, ConnId, ShardSet};
+use ringmesh_base::secrets::Secrets;
+use ringmesh_proto::mqtt::Qos;
+use ringmesh_ring::{Time, WallTime};
+use ringmesh_routing::outbound::{MqttLink, Resumption};
 
 use crate::{Node, Options, Released, Request, Retained};
 

@@ -1,8 +1,8 @@
 //! Disconnects: wills, redelivery of unacknowledged messages, and removal of clean sessions.
 
-use base::ids::{AccountId, ConnId};
-use proto::mqtt::{Publish, Qos, topic};
-use routing::outbound::MqttLink;
+use ringmesh_base::ids::{AccountId, ConnId};
+use ringmesh_proto::mqtt::{Publish, Qos, topic};
+use ringmesh_routing::outbound::MqttLink;
 
 use crate::jobs::Target;
 use crate::request::{RELEASES_CONSUMER, consumers_of};

@@ -6,11 +6,11 @@
 
 use std::time::Duration;
 
-use base::ids::{AccountId, ShardSet};
-use base::secrets::Secrets;
-use proto::mqtt::record::Record;
-use proto::mqtt::{AckKind, Connack, Connect, Packet, Qos, acknowledge, connack};
-use proto::route::node_hash;
+use ringmesh_base::ids::{AccountId, ShardSet};
+use ringmesh_base::secrets::Secrets;
+use ringmesh_proto::mqtt::record::Record;
+use ringmesh_proto::mqtt::{AckKind, Connack, Connect, Packet, Qos, acknowledge, connack};
+use ringmesh_proto::route::node_hash;
 use serde_json::json;
 
 use crate::pending::{Purpose, Step};
@@ -104,9 +104,9 @@ pub fn check_packet(packet: &Packet<'_>, is_first: bool) -> Result<(), Rejection
 /// The credentials of a CONNECT, as those of a NATS client. The password may also be a token or a
 /// JWT.
 #[must_use]
-pub fn credentials(packet: &Connect<'_>) -> proto::connect::Connect {
+pub fn credentials(packet: &Connect<'_>) -> ringmesh_proto::connect::Connect {
     let password = packet.password.map(|bytes| Box::<str>::from(String::from_utf8_lossy(bytes)));
-    proto::connect::Connect {
+    ringmesh_proto::connect::Connect {
         verbose: false,
         pedantic: false,
         headers: true,
@@ -114,7 +114,7 @@ pub fn credentials(packet: &Connect<'_>) -> proto::connect::Connect {
         pass: password.clone(),
         auth_token: password.clone(),
         jwt: password,
-        ..proto::connect::Connect::default()
+        ..ringmesh_proto::connect::Connect::default()
     }
 }
 
@@ -307,10 +307,12 @@ impl Session {
                 env.node.on_session_started(&self.key(env.account));
                 // A consumer is missing if it has expired, or if the request for it was lost.
                 let creations = consumers_of(&self.record).map(Request::create_consumer).collect();
-                if !base::planted::is("a recorded consumer is taken to exist") {
+                if !ringmesh_base::planted::is("a recorded consumer is taken to exist") {
                     self.reconcile(env, creations);
                 }
-                if self.has_qos2() && !base::planted::is("packet ids end with their connection") {
+                if self.has_qos2()
+                    && !ringmesh_base::planted::is("packet ids end with their connection")
+                {
                     self.load_ids(env);
                 }
             }

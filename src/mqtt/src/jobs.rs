@@ -9,11 +9,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-use base::ids::AccountId;
-use proto::headers;
-use proto::mqtt::Publish;
-use ring::{Time, WallTime};
-use routing::router::mqtt::RETAINED;
+use ringmesh_base::ids::AccountId;
+use ringmesh_proto::headers;
+use ringmesh_proto::mqtt::Publish;
+use ringmesh_ring::{Time, WallTime};
+use ringmesh_routing::router::mqtt::RETAINED;
 use serde_json::json;
 
 use crate::request::EXPECTED_SEQUENCE;

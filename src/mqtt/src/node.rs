@@ -3,9 +3,9 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use base::ids::{AccountId, ShardId};
-use proto::route::node_hash;
-use ring::Time;
+use ringmesh_base::ids::{AccountId, ShardId};
+use ringmesh_proto::route::node_hash;
+use ringmesh_ring::Time;
 
 use crate::jobs::{Jobs, Target};
 use crate::releases::Releases;

@@ -7,11 +7,11 @@
 //! 2. The message is acknowledged. A redelivery after PUBREL would be a new message to the client.
 //!
 //! The stored PUBREL names the message's ack subject, so that a later connection can repeat the
-//! second step. [`MqttLink`](routing::outbound::MqttLink) tracks the step of each packet id.
+//! second step. [`MqttLink`](ringmesh_routing::outbound::MqttLink) tracks the step of each packet id.
 
-use proto::mqtt::{AckKind, acknowledge};
-use routing::outbound::{OnPubrec, consumer_of_ack, sequence_of_ack};
-use routing::router::mqtt::{ACK_HEADER, RELEASE_HEADER};
+use ringmesh_proto::mqtt::{AckKind, acknowledge};
+use ringmesh_routing::outbound::{OnPubrec, consumer_of_ack, sequence_of_ack};
+use ringmesh_routing::router::mqtt::{ACK_HEADER, RELEASE_HEADER};
 use serde_json::json;
 
 use crate::pending::Purpose;
@@ -67,7 +67,7 @@ impl Session {
     }
 
     /// Continues after the link has answered a stored PUBREL with
-    /// [`OnRelease::Settle`](routing::outbound::OnRelease::Settle).
+    /// [`OnRelease::Settle`](ringmesh_routing::outbound::OnRelease::Settle).
     pub fn on_pubrel_delivered(&mut self, env: &mut Env<'_>, packet: u16) {
         self.settle(env, packet, 0);
     }

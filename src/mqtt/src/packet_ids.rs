@@ -20,10 +20,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use base::fields::{Fields, Reader};
-use proto::mqtt::IDS;
-use ring::Time;
-use routing::outbound::{MqttLink, Reservation, Resumption};
+use ringmesh_base::fields::{Fields, Reader};
+use ringmesh_proto::mqtt::IDS;
+use ringmesh_ring::Time;
+use ringmesh_routing::outbound::{MqttLink, Reservation, Resumption};
 use serde_json::json;
 
 use crate::pending::{Purpose, Step};

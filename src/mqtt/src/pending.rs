@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use ring::Time;
+use ringmesh_ring::Time;
 
 use crate::publish::Staging;
 use crate::response::Tag;

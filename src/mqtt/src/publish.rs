@@ -20,10 +20,10 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::ops::Range;
 use std::time::Duration;
 
-use proto::headers;
-use proto::mqtt::record::StagedId;
-use proto::mqtt::{AckKind, Publish, Qos, acknowledge};
-use routing::router::mqtt::QOS_HEADER;
+use ringmesh_proto::headers;
+use ringmesh_proto::mqtt::record::StagedId;
+use ringmesh_proto::mqtt::{AckKind, Publish, Qos, acknowledge};
+use ringmesh_routing::router::mqtt::QOS_HEADER;
 use serde_json::json;
 
 use crate::jobs::{LIFETIME, Target};

@@ -6,9 +6,9 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use base::ids::{AccountId, ConnId};
-use ring::Time;
-use routing::outbound::MqttLink;
+use ringmesh_base::ids::{AccountId, ConnId};
+use ringmesh_ring::Time;
+use ringmesh_routing::outbound::MqttLink;
 
 /// After a takeover, further takeovers of the session are rejected for this long.
 pub(crate) const TAKEOVER_COOLDOWN: Duration = Duration::from_secs(1);

@@ -7,8 +7,8 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use base::ids::AccountId;
-use ring::{Time, Token};
+use ringmesh_base::ids::AccountId;
+use ringmesh_ring::{Time, Token};
 
 use crate::pending::Purpose;
 use crate::{Job, Node, Reply, Request, Session, Tag};

@@ -2,12 +2,12 @@
 
 use std::borrow::Cow;
 
-use auth::permissions::namespace::Namespace;
-use base::ids::AccountId;
-use proto::encode::single_line;
-use proto::mqtt::record::{Consumer, Record};
-use proto::mqtt::{Publish, Qos};
-use routing::router::mqtt::{QOS_HEADER, STORED};
+use ringmesh_auth::permissions::namespace::Namespace;
+use ringmesh_base::ids::AccountId;
+use ringmesh_proto::encode::single_line;
+use ringmesh_proto::mqtt::record::{Consumer, Record};
+use ringmesh_proto::mqtt::{Publish, Qos};
+use ringmesh_routing::router::mqtt::{QOS_HEADER, STORED};
 
 /// The stream of QoS 1 and 2 messages.
 pub(crate) const MESSAGES: &str = "$MQTT_msgs";

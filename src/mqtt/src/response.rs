@@ -4,11 +4,11 @@
 //! job, in their last token.
 
 use data_encoding::BASE64;
-use proto::headers;
-use ring::Token;
-use ring::WallTime;
-use routing::outbound::ConsumerPosition;
-use routing::router::{Delivered, WITH_CRLF};
+use ringmesh_proto::headers;
+use ringmesh_ring::Token;
+use ringmesh_ring::WallTime;
+use ringmesh_routing::outbound::ConsumerPosition;
+use ringmesh_routing::router::{Delivered, WITH_CRLF};
 use serde::Deserialize;
 
 use crate::{Node, SessionKey};

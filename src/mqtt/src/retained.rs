@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use auth::Authenticator;
-use base::ids::AccountId;
-use proto::headers;
-use proto::mqtt::{Publish, Qos, sparkplug, topic};
-use routing::router::mqtt::{FLAGS_HEADER, RETAINED, is_wide};
+use ringmesh_auth::Authenticator;
+use ringmesh_base::ids::AccountId;
+use ringmesh_proto::headers;
+use ringmesh_proto::mqtt::{Publish, Qos, sparkplug, topic};
+use ringmesh_routing::router::mqtt::{FLAGS_HEADER, RETAINED, is_wide};
 use serde_json::json;
 
 use crate::pending::Purpose;

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use proto::mqtt::Qos;
-use ring::WallTime;
+use ringmesh_proto::mqtt::Qos;
+use ringmesh_ring::WallTime;
 
 /// A cursor over the retained messages that match a subscription.
 #[derive(Clone, Debug)]

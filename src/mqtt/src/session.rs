@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use base::ids::AccountId;
-use base::secrets::Secrets;
-use proto::mqtt::record::Record;
-use ring::Time;
+use ringmesh_base::ids::AccountId;
+use ringmesh_base::secrets::Secrets;
+use ringmesh_proto::mqtt::record::Record;
+use ringmesh_ring::Time;
 
 use crate::handshake::Handshake;
 use crate::outbound::release;
@@ -195,7 +195,7 @@ impl Session {
     /// Handles PINGREQ.
     pub fn on_ping(&mut self, env: &mut Env<'_>) {
         let mut packet = Vec::new();
-        proto::mqtt::pong(&mut packet);
+        ringmesh_proto::mqtt::pong(&mut packet);
         self.send_after_barrier(env, packet);
     }
 

@@ -13,9 +13,9 @@ use std::collections::BTreeSet;
 use std::collections::btree_map::Entry;
 use std::time::Duration;
 
-use proto::mqtt::record::Consumer;
-use proto::mqtt::{Qos, suback, topic};
-use routing::router::mqtt::{STORED, Source, is_wide};
+use ringmesh_proto::mqtt::record::Consumer;
+use ringmesh_proto::mqtt::{Qos, suback, topic};
+use ringmesh_routing::router::mqtt::{STORED, Source, is_wide};
 
 use crate::pending::{Purpose, Step};
 use crate::request::RELEASES_CONSUMER;
@@ -122,7 +122,9 @@ impl Session {
         let releases = self.record.releases.as_ref().filter(|_| has_qos2);
         let consumers = keys.iter().filter_map(|key| self.record.consumers.get(key));
         let creations = consumers.chain(releases).map(Request::create_consumer).collect();
-        if change.has_new_consumers || !base::planted::is("a recorded consumer is taken to exist") {
+        if change.has_new_consumers
+            || !ringmesh_base::planted::is("a recorded consumer is taken to exist")
+        {
             self.reconcile(env, creations);
         }
         if self.requests.has_steps() {

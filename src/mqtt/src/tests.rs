@@ -5,13 +5,13 @@ mod losses;
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use base::ids::{AccountId, ConnId, ShardId, ShardSet};
-use base::secrets::Secrets;
 use data_encoding::BASE64;
-use proto::mqtt::{AckKind, Connack, Packet, Publish, Qos, Step, next};
-use ring::{Time, Token, WallTime};
-use routing::outbound::{MqttLink, Resumption};
-use routing::router::Delivered;
+use ringmesh_base::ids::{AccountId, ConnId, ShardId, ShardSet};
+use ringmesh_base::secrets::Secrets;
+use ringmesh_proto::mqtt::{AckKind, Connack, Packet, Publish, Qos, Step, next};
+use ringmesh_ring::{Time, Token, WallTime};
+use ringmesh_routing::outbound::{MqttLink, Resumption};
+use ringmesh_routing::router::Delivered;
 use serde_json::{Value, json};
 
 use crate::response::RESPONSES;
@@ -177,7 +177,7 @@ impl Rig {
             body: body.to_string().into_bytes().into(),
             requester: None,
             traced: None,
-            principal: auth::permissions::Principal::Response,
+            principal: ringmesh_auth::permissions::Principal::Response,
         }
     }
 

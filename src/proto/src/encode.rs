@@ -3,8 +3,8 @@
 //! They append to the caller's buffer. The publish path reserves [`MsgHead::len_max`] bytes first,
 //! so they do not allocate.
 
-use base::close::ErrorText;
-use base::subject::Subject;
+use ringmesh_base::close::ErrorText;
+use ringmesh_base::subject::Subject;
 
 use super::quote::quoted;
 
@@ -192,7 +192,7 @@ pub fn decimal(out: &mut Vec<u8>, value: u64) {
 
 #[cfg(test)]
 mod tests {
-    use base::subject::valid;
+    use ringmesh_base::subject::valid;
 
     use super::*;
 

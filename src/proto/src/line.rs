@@ -5,8 +5,8 @@
 //!
 //! Invariant: a result for a prefix of a line also holds for the complete line.
 
-use base::limits::SIZE_DIGITS_MAX;
 use memchr::memchr;
+use ringmesh_base::limits::SIZE_DIGITS_MAX;
 
 /// A verb's name, its value, and whether whitespace must follow it.
 ///

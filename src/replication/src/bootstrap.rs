@@ -10,7 +10,7 @@
 use std::cmp::Reverse;
 use std::time::Duration;
 
-use ring::Time;
+use ringmesh_ring::Time;
 use serde::{Deserialize, Serialize};
 
 use crate::catalog::{self, Catalog, Phase, Server};

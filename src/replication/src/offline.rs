@@ -3,8 +3,8 @@
 //! Only the metadata leader can change an assignment. A decision is therefore stored with the
 //! server's identity, and the server submits it after its next start.
 
-use ring::Time;
-use storage::{Directory, Partition, PartitionId, Store, Totals};
+use ringmesh_ring::Time;
+use ringmesh_storage::{Directory, Partition, PartitionId, Store, Totals};
 
 use crate::bootstrap::Identity;
 use crate::catalog::{self, Catalog, Record, Standing, is_managed};
@@ -34,7 +34,7 @@ pub struct Item {
 pub enum Error {
     /// The store cannot be opened.
     #[error(transparent)]
-    Storage(#[from] storage::Error),
+    Storage(#[from] ringmesh_storage::Error),
     /// The store has no complete replica of the catalog.
     #[error("the store has no readable catalog: run its server in its cluster first")]
     NoCatalog,

@@ -5,12 +5,12 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
 
-use jetstream::abandoned::{self, Item, Standing};
-use jetstream::convert::STORE;
-use ring::file::LocalDisk;
+use ringmesh_jetstream::abandoned::{self, Item, Standing};
+use ringmesh_jetstream::convert::STORE;
+use ringmesh_ring::file::LocalDisk;
+use ringmesh_storage::{Directory, Encryption};
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
-use storage::{Directory, Encryption};
 
 /// The store of a stopped server, locked against servers and other commands.
 pub(super) struct StoppedStore {
@@ -37,8 +37,10 @@ impl StoppedStore {
         let shards = Directory::shard_count(Arc::new(LocalDisk), &path);
         let shards = shards.map_err(|error| failed(&error))?;
         let shards = shards.ok_or_else(|| failed(&"the store is empty"))?;
-        let options =
-            storage::Options { encryption, ..storage::Options::new(path, fastrand::u64(..)) };
+        let options = ringmesh_storage::Options {
+            encryption,
+            ..ringmesh_storage::Options::new(path, fastrand::u64(..))
+        };
         let directory = Directory::open(Arc::new(LocalDisk), options, shards);
         Ok(Self { directory: directory.map_err(|error| failed(&error))?, _lock: lock })
     }

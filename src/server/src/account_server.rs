@@ -5,12 +5,12 @@
 use std::io;
 use std::net::SocketAddr;
 
-use config::RouteUrl;
 use data_encoding::BASE64;
+use ringmesh_config::RouteUrl;
+use ringmesh_transport::tls::TlsConnector;
 use rustls_pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
-use transport::tls::TlsConnector;
 
 /// The largest JWT, plus HTTP headers.
 const RESPONSE_BYTES_MAX: usize = (1 << 20) + (64 << 10);

@@ -10,16 +10,16 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
-use auth::jwt::{self, Jwt};
-use base::files;
-use config::{
+use ringmesh_auth::jwt::{self, Jwt};
+use ringmesh_base::files;
+use ringmesh_config::{
     AccountDeletion, AccountDirectory, CheckedAccount, OperatorOptions, Options, ResolvedAccounts,
     Resolver,
 };
-use ring::Clocks;
-use ring::file::{Disk as _, FileOp, FileOutcome, LocalDisk};
+use ringmesh_ring::Clocks;
+use ringmesh_ring::file::{Disk as _, FileOp, FileOutcome, LocalDisk};
+use ringmesh_system_account::{ClaimsRequest, ClaimsResponse, ResolverApi, ResolverSyncOptions};
 use sha2::{Digest as _, Sha256};
-use system_account::{ClaimsRequest, ClaimsResponse, ResolverApi, ResolverSyncOptions};
 
 /// The extension of an account's file.
 const EXTENSION: &str = "jwt";
@@ -561,8 +561,8 @@ fn read(operator: &OperatorOptions, path: &Path, account: &str) -> Result<Stored
 #[cfg(test)]
 mod tests {
     use nkeys::{KeyPair, KeyPairType};
+    use ringmesh_test_support::jwt::sign;
     use serde_json::json;
-    use support::jwt::sign;
 
     use super::*;
 

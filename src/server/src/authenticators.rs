@@ -2,13 +2,15 @@
 
 use std::sync::Arc;
 
-use auth::account::Accounts;
-use auth::callout::Delegation;
-use auth::{
+use ringmesh_auth::account::Accounts;
+use ringmesh_auth::callout::Delegation;
+use ringmesh_auth::{
     AuthConfig, AuthMethod, Authenticator, CertificatePolicy, ConnectionTypes, Trust, User,
 };
-use base::ids::AccountId;
-use config::{GLOBAL_ACCOUNT, LeafnodeOptions, ListenerAuth, ListenerCredentials, Options};
+use ringmesh_base::ids::AccountId;
+use ringmesh_config::{
+    GLOBAL_ACCOUNT, LeafnodeOptions, ListenerAuth, ListenerCredentials, Options,
+};
 
 /// The authenticator for one connection type.
 pub(super) fn authenticator(
@@ -145,7 +147,7 @@ fn only_user(name: &str, password: Option<&String>) -> AuthMethod {
 
 fn users(options: &Options, accounts: &Accounts, no_auth_user: Option<&str>) -> Vec<User> {
     let delegation = delegation(options, accounts);
-    let permissions = |account, user: &config::User| match &delegation {
+    let permissions = |account, user: &ringmesh_config::User| match &delegation {
         Some(delegation) => delegation.limit(account, user.permissions.clone()),
         None => user.permissions.clone(),
     };

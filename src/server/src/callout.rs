@@ -7,16 +7,18 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use auth::callout::{Admission, Callout, SUBJECT, ServerDetails};
-use auth::permissions::Principal;
-use base::ids::AccountId;
-use base::secrets::Secrets;
-use base::system::{CalloutRefusal, Scope};
-use config::{GLOBAL_ACCOUNT, Options};
-use monitor::Source as _;
-use proto::headers;
-use routing::router::Delivered;
-use shard::{CALLOUT_RESPONSES, CalloutOutcome, CalloutRequest, InternalCommand, ShardCommand};
+use ringmesh_auth::callout::{Admission, Callout, SUBJECT, ServerDetails};
+use ringmesh_auth::permissions::Principal;
+use ringmesh_base::ids::AccountId;
+use ringmesh_base::secrets::Secrets;
+use ringmesh_base::system::{CalloutRefusal, Scope};
+use ringmesh_config::{GLOBAL_ACCOUNT, Options};
+use ringmesh_monitor::Source as _;
+use ringmesh_proto::headers;
+use ringmesh_routing::router::Delivered;
+use ringmesh_shard::{
+    CALLOUT_RESPONSES, CalloutOutcome, CalloutRequest, InternalCommand, ShardCommand,
+};
 use tokio::sync::oneshot;
 use tokio::task::{spawn_blocking, spawn_local};
 use tokio::time::timeout;
@@ -205,8 +207,11 @@ impl Control {
         let auth_timeout = self.options().authorization.timeout;
         let source = callout_client.address.into();
         let signed = self.callouts.compute(source, move || {
-            let pending =
-                callout.build_request(&callout_client, ring::Clocks::read().wall, auth_timeout);
+            let pending = callout.build_request(
+                &callout_client,
+                ringmesh_ring::Clocks::read().wall,
+                auth_timeout,
+            );
             (callout, callout_client, pending)
         });
         let (callout, callout_client, pending) = signed.await.ok_or(FAILED)?;
@@ -231,7 +236,7 @@ impl Control {
                 &pending,
                 &callout_client,
                 &response,
-                ring::Clocks::read().wall,
+                ringmesh_ring::Clocks::read().wall,
             );
             verified.map_err(|denial| callout.explain(&denial))
         });

@@ -7,8 +7,8 @@
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::time::Duration;
 
-use config::{Options, TlsOptions};
-use ring::WallTime;
+use ringmesh_config::{Options, TlsOptions};
+use ringmesh_ring::WallTime;
 use tokio::time::{Interval, MissedTickBehavior};
 
 use super::tls::{Certificates, Rejection};

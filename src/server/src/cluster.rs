@@ -7,16 +7,16 @@ use std::rc::Rc;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use auth::HashJob;
-use base::files;
-use base::ids::{ConnId, ShardId};
-use config::{Advertise, ClusterOptions, GatewayOptions, Options};
-use mesh::{Action, ClientUrls, Event, Mesh, MeshOptions, Task};
-use monitor::{Member, MeshView, RouteRules};
-use proto::info::COMPATIBLE_VERSION;
-use proto::route_info;
-use ring::{Clocks, Time};
-use shard::ShardCommand;
+use ringmesh_auth::HashJob;
+use ringmesh_base::files;
+use ringmesh_base::ids::{ConnId, ShardId};
+use ringmesh_config::{Advertise, ClusterOptions, GatewayOptions, Options};
+use ringmesh_mesh::{Action, ClientUrls, Event, Mesh, MeshOptions, Task};
+use ringmesh_monitor::{Member, MeshView, RouteRules};
+use ringmesh_proto::info::COMPATIBLE_VERSION;
+use ringmesh_proto::route_info;
+use ringmesh_ring::{Clocks, Time};
+use ringmesh_shard::ShardCommand;
 use tokio::sync::mpsc;
 
 use super::derived::Identity;
@@ -44,7 +44,7 @@ pub(super) enum Outcome {
     /// A member gossiped a remote gateway's name and URLs.
     Gateway(String, Vec<String>),
     /// The JetStream servers of the cluster changed.
-    JetStreamPeers(base::jetstream::Peers),
+    JetStreamPeers(ringmesh_base::jetstream::Peers),
 }
 
 /// The mesh and its driver state.
@@ -100,7 +100,7 @@ impl Cluster {
     pub(super) fn view(&self, options: &Options) -> MeshView {
         let links = self.mesh.borrow().links();
         let conns = links.iter().flat_map(|link| &link.conns);
-        let rules = |conn: &mesh::LinkConn| RouteRules {
+        let rules = |conn: &ringmesh_mesh::LinkConn| RouteRules {
             import: conn.import.clone(),
             export: conn.export.clone(),
         };
@@ -210,13 +210,13 @@ pub(super) fn mesh_options(
     identity: &Identity,
     bound: Option<IpAddr>,
 ) -> MeshOptions {
-    let auth = |user: &str, password: &str| mesh::RouteAuth {
+    let auth = |user: &str, password: &str| ringmesh_mesh::RouteAuth {
         user: user.to_owned(),
         password: password.to_owned(),
     };
     let RouteRules { import, export } = own_rules(cluster);
     let port = cluster.port.unwrap_or(0);
-    let known = [auth::account::GLOBAL.to_owned(), options.system_account.clone()];
+    let known = [ringmesh_auth::account::GLOBAL.to_owned(), options.system_account.clone()];
     MeshOptions {
         server_id: identity.info.server_id.clone(),
         server_name: identity.info.server_name.clone(),
@@ -233,7 +233,7 @@ pub(super) fn mesh_options(
         routes: cluster
             .routes
             .iter()
-            .map(|url| mesh::RouteUrl {
+            .map(|url| ringmesh_mesh::RouteUrl {
                 host: url.host.clone(),
                 port: url.port,
                 auth: url
@@ -275,7 +275,7 @@ pub(super) fn mesh_options(
 
 /// The locally configured route permissions.
 fn own_rules(cluster: &ClusterOptions) -> RouteRules {
-    let rules = |rules: &config::SubjectRules| route_info::SubjectRules {
+    let rules = |rules: &ringmesh_config::SubjectRules| route_info::SubjectRules {
         allow: rules.allow.clone(),
         deny: rules.deny.clone(),
     };
@@ -350,10 +350,10 @@ fn is_reachable(ip: IpAddr) -> bool {
 }
 
 /// Receives shard events in the control loop.
-pub(super) type ShardEvents = mpsc::UnboundedReceiver<shard::ShardEvent>;
+pub(super) type ShardEvents = mpsc::UnboundedReceiver<ringmesh_shard::ShardEvent>;
 
 /// Creates the shard event channel.
-pub(super) fn shard_events() -> (mpsc::UnboundedSender<shard::ShardEvent>, ShardEvents) {
+pub(super) fn shard_events() -> (mpsc::UnboundedSender<ringmesh_shard::ShardEvent>, ShardEvents) {
     mpsc::unbounded_channel()
 }
 

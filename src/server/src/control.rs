@@ -8,26 +8,26 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
-use auth::HashJob;
-use auth::account::Accounts;
-use auth::callout::ServerKeys;
-use auth::jwt::{self, Jwt};
-use base::close::CloseReason;
-use base::files::{self, Ports, PortsFile};
-use base::ids::ShardId;
-use base::report::{ReportRequest, ServerDetails};
-use base::secrets::Secrets;
-use config::{
+use ringmesh_auth::HashJob;
+use ringmesh_auth::account::Accounts;
+use ringmesh_auth::callout::ServerKeys;
+use ringmesh_auth::jwt::{self, Jwt};
+use ringmesh_base::close::CloseReason;
+use ringmesh_base::files::{self, Ports, PortsFile};
+use ringmesh_base::ids::ShardId;
+use ringmesh_base::report::{ReportRequest, ServerDetails};
+use ringmesh_base::secrets::Secrets;
+use ringmesh_config::{
     AccountOptions, ChangedOption, LeafRemote, Loaded, MonitoringOptions, Options, Reloaded,
 };
-use mesh::Event;
-use monitor::{MeshView, Monitor, Reports, Source, Verification};
-use proto::info::ServerInfo;
-use ring::{Clocks, WallTime};
-use shard::{ShardCommand, ShardEvent};
-use system_account::{ClaimsRequest, QueryResult, ResolverApi};
+use ringmesh_mesh::Event;
+use ringmesh_monitor::{MeshView, Monitor, Reports, Source, Verification};
+use ringmesh_proto::info::ServerInfo;
+use ringmesh_ring::{Clocks, WallTime};
+use ringmesh_shard::{ShardCommand, ShardEvent};
+use ringmesh_system_account::{ClaimsRequest, QueryResult, ResolverApi};
+use ringmesh_transport::tls::TlsAcceptor;
 use tokio::sync::{mpsc, oneshot};
-use transport::tls::TlsAcceptor;
 
 use super::Shared;
 use super::account_lookup::Lookups;
@@ -342,11 +342,11 @@ impl Control {
                 self.callouts.take_responses(&mut deliveries);
                 self.lookups.take_responses(&mut deliveries);
                 self.take_dashboard_messages(&mut deliveries);
-                system_account::Event::Deliveries(deliveries)
+                ringmesh_system_account::Event::Deliveries(deliveries)
             }
-            ShardEvent::Accounts(accounts) => system_account::Event::Changed(accounts),
-            ShardEvent::Clients(batch) => system_account::Event::Clients(batch.take()),
-            ShardEvent::Traces(traces) => system_account::Event::Traces(traces.take()),
+            ShardEvent::Accounts(accounts) => ringmesh_system_account::Event::Changed(accounts),
+            ShardEvent::Clients(batch) => ringmesh_system_account::Event::Clients(batch.take()),
+            ShardEvent::Traces(traces) => ringmesh_system_account::Event::Traces(traces.take()),
         };
         self.step_events(Some(event))
     }
@@ -365,13 +365,13 @@ impl Control {
             self.complete_when_applied(query_id, response);
             return Next::Wait;
         }
-        self.step_events(Some(system_account::Event::QueryResult { query_id, response }))
+        self.step_events(Some(ringmesh_system_account::Event::QueryResult { query_id, response }))
     }
 
     /// Updates the server metadata in system events.
     fn update_event_metadata(self: &Rc<Self>) {
         let details = system::metadata_of(&self.details(), &self.derived.borrow().cluster.name);
-        self.step_events(Some(system_account::Event::ServerMetadata(Box::new(details))));
+        self.step_events(Some(ringmesh_system_account::Event::ServerMetadata(Box::new(details))));
     }
 
     /// Passes an event, or a timeout for `None`, to the mesh and executes its actions.
@@ -396,10 +396,10 @@ impl Control {
                     self.update_event_metadata();
                 }
                 Outcome::Joined => {
-                    self.step_events(Some(system_account::Event::Joined));
+                    self.step_events(Some(ringmesh_system_account::Event::Joined));
                 }
                 Outcome::Left(id) => {
-                    self.step_events(Some(system_account::Event::Left { id }));
+                    self.step_events(Some(ringmesh_system_account::Event::Left { id }));
                 }
                 Outcome::Gateway(name, urls) => self.on_gateway_gossip(&name, &urls, false),
                 Outcome::JetStreamPeers(peers) => self.on_jetstream_peers(peers),
@@ -451,7 +451,7 @@ impl Control {
         tracing::info!("Entering lame duck mode, stop accepting new clients");
         self.send_to_each(|| ShardCommand::ResignJetStream);
         self.step_mesh(Some(Event::LameDuck));
-        self.step_events(Some(system_account::Event::LameDuck));
+        self.step_events(Some(ringmesh_system_account::Event::LameDuck));
         let (duration, grace) = {
             let loaded = self.loaded.borrow();
             (loaded.options.lame_duck_duration, loaded.options.lame_duck_grace_period)
@@ -624,7 +624,7 @@ impl Control {
         let accounts = Arc::new(accounts);
         self.derived.borrow_mut().accounts = Arc::clone(&accounts);
         self.broadcast_options(recheck, false);
-        self.step_events(Some(system_account::Event::Accounts(accounts)));
+        self.step_events(Some(ringmesh_system_account::Event::Accounts(accounts)));
     }
 
     /// Switches new connections to certificates whose files have changed.
@@ -645,7 +645,7 @@ impl Control {
     /// # Errors
     /// The new configuration is rejected, and the old one stays in effect.
     fn reload(self: &Rc<Self>, logging: Option<&Logging>) -> Result<(), String> {
-        let reloaded = config::reload(&self.loaded.borrow()).and_then(|mut reloaded| {
+        let reloaded = ringmesh_config::reload(&self.loaded.borrow()).and_then(|mut reloaded| {
             let options = &mut reloaded.loaded.options;
             if logging.is_none() {
                 super::embedded::check(options)?;
@@ -728,7 +728,7 @@ impl Control {
             self.execute(cluster.reload(Clocks::read().now, &loaded.options, &self.identity));
         }
         let accounts = Arc::clone(&self.derived.borrow().accounts);
-        self.step_events(Some(system_account::Event::Accounts(accounts)));
+        self.step_events(Some(ringmesh_system_account::Event::Accounts(accounts)));
         self.update_event_metadata();
         let digest = loaded.digest.as_deref().unwrap_or_default();
         tracing::info!("Reloaded server configuration ({digest})");

@@ -6,10 +6,10 @@
 use std::io;
 use std::time::Duration;
 
-use base::files::os_error;
-use base::ids::ShardId;
-use config::Options;
-use ring::cpus;
+use ringmesh_base::files::os_error;
+use ringmesh_base::ids::ShardId;
+use ringmesh_config::Options;
+use ringmesh_ring::cpus;
 use rustix::process::{Resource, getrlimit};
 
 /// How much of the heap is faulted in for each shard, and for the other threads together.
@@ -97,9 +97,9 @@ pub(super) fn check_memory_limit(options: &Options) -> Result<(), String> {
 /// The kernel refuses.
 pub(super) fn lock_memory(options: &Options, shards: u16) -> Result<(), String> {
     if options.lock_memory {
-        ring::lock_memory(PREFAULT_BYTES * (usize::from(shards) + 1)).map_err(|error| {
-            format!("lock_memory failed: {}. {RAISE_MEMLOCK}", os_error(&error))
-        })?;
+        ringmesh_ring::lock_memory(PREFAULT_BYTES * (usize::from(shards) + 1)).map_err(
+            |error| format!("lock_memory failed: {}. {RAISE_MEMLOCK}", os_error(&error)),
+        )?;
         tracing::info!("Memory is locked");
     }
     Ok(())

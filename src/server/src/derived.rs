@@ -3,27 +3,27 @@
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
-use auth::ConnectionTypes;
-use auth::account::mapping::Mapping;
-use auth::account::{self, Accounts, Discovery, StorageLimits};
-use auth::callout::ServerKeys;
-use auth::jwt;
-use base::ids::AccountId;
-use base::jetstream::{ConsumerLimits, JetStreamOptions};
-use base::report::{ClusterSettings, HubSettings, ServerDetails};
-use config::{
+use ringmesh_auth::ConnectionTypes;
+use ringmesh_auth::account::mapping::Mapping;
+use ringmesh_auth::account::{self, Accounts, Discovery, StorageLimits};
+use ringmesh_auth::callout::ServerKeys;
+use ringmesh_auth::jwt;
+use ringmesh_base::ids::AccountId;
+use ringmesh_base::jetstream::{ConsumerLimits, JetStreamOptions};
+use ringmesh_base::report::{ClusterSettings, HubSettings, ServerDetails};
+use ringmesh_config::{
     AccountOptions, Advertise, ClusterOptions, HandshakeFirst, LeafRemote, Loaded, Options,
     Resolver, RoutePermissions, RouteUrl, SubBarrier, SubjectRules, TlsOptions, WriteTimeout,
     domain_mappings,
 };
-use conn::route::{RouteOptions, RouteTls, SubjectRule};
-use conn::{ClientLimits, EngineOptions, TraceOptions};
-use jetstream::convert;
-use mesh::ClientUrls;
-use proto::info::{
+use ringmesh_conn::route::{RouteOptions, RouteTls, SubjectRule};
+use ringmesh_conn::{ClientLimits, EngineOptions, TraceOptions};
+use ringmesh_jetstream::convert;
+use ringmesh_mesh::ClientUrls;
+use ringmesh_proto::info::{
     COMPATIBLE_VERSION, GIT_COMMIT, InfoTemplate, LANGUAGE, OWN_VERSION, ServerInfo,
 };
-use routing::outbound::OutboundLimits;
+use ringmesh_routing::outbound::OutboundLimits;
 use rustix::fs::statvfs;
 
 use super::authenticators::authenticator;
@@ -294,7 +294,7 @@ pub(super) fn engine(
         work_per_turn: TURN_BUDGET,
         info: InfoTemplate::new(&info),
         drop_for_slow: options.no_fast_producer_stall,
-        balances_queues: options.queue_balance == config::QueueBalance::Load,
+        balances_queues: options.queue_balance == ringmesh_config::QueueBalance::Load,
         // The limit is divided among the shards.
         max_closed: count(options.max_closed_clients)
             .div_ceil(usize::from(shard_count(options.shards))),

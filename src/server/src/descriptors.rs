@@ -1,9 +1,9 @@
 //! Divides the file descriptors of the process between clients and the server's own needs.
 
-use auth::account::Discovery;
-use conn::EngineOptions;
+use ringmesh_auth::account::Discovery;
+use ringmesh_conn::EngineOptions;
+use ringmesh_shard::DescriptorReserve;
 use rustix::process::{Resource, getrlimit};
-use shard::DescriptorReserve;
 
 /// What every server reserves: for reloads, name lookups and a few monitoring requests.
 const BASIC: usize = 16;

@@ -6,9 +6,9 @@ use std::fmt::Write;
 use std::fs;
 use std::path::Path;
 
-use config::Options;
-use ring::epoll::Epoll;
-use ring::{BusyPoll, PoolState, RegisteredPool, uring};
+use ringmesh_config::Options;
+use ringmesh_ring::epoll::Epoll;
+use ringmesh_ring::{BusyPoll, PoolState, RegisteredPool, uring};
 use rustix::process::{Resource, getrlimit};
 use rustix::system::uname;
 
@@ -81,7 +81,7 @@ impl Machine {
             pool: pool.unwrap_or_default(),
             descriptors_max: getrlimit(Resource::Nofile).maximum,
             cpus: std::thread::available_parallelism().map_or(1, usize::from),
-            quota: ring::cpu_quota(),
+            quota: ringmesh_ring::cpu_quota(),
             governor,
         }
     }

@@ -4,7 +4,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::mpsc as blocking;
 use std::thread::{self, JoinHandle};
 
-use config::{Loaded, Options};
+use ringmesh_config::{Loaded, Options};
 use tokio::sync::mpsc;
 
 use crate::{Host, serve};

@@ -9,8 +9,8 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use base::ids::ShardId;
-use shard::{HandshakeStep, HandshakeStepDone};
+use ringmesh_base::ids::ShardId;
+use ringmesh_shard::{HandshakeStep, HandshakeStepDone};
 
 use super::fair_queue::FairQueue;
 use super::shards::lock;

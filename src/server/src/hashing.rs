@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, mpsc};
 use std::thread;
 
-use shard::{HashRequest, HashWaiter};
+use ringmesh_shard::{HashRequest, HashWaiter};
 
 use super::fair_queue::Source;
 
@@ -106,8 +106,8 @@ fn source_of(waiter: &HashWaiter) -> Source {
 mod tests {
     use std::net::IpAddr;
 
-    use auth::{AuthConfig, AuthMethod, Authenticator, Credentials, User, Verdict};
-    use base::ids::ShardId;
+    use ringmesh_auth::{AuthConfig, AuthMethod, Authenticator, Credentials, User, Verdict};
+    use ringmesh_base::ids::ShardId;
 
     use super::*;
 
@@ -165,7 +165,7 @@ mod tests {
         start(CORES, requests, on_done).unwrap();
         for request in queue.requests.try_iter() {
             sender.send(request).unwrap();
-            results.recv_timeout(support::TIMEOUT).expect("no worker is free");
+            results.recv_timeout(ringmesh_test_support::TIMEOUT).expect("no worker is free");
         }
     }
 

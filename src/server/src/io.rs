@@ -1,7 +1,7 @@
 //! The choice between io_uring and epoll, made once at start.
 
-use config::Io;
-use ring::uring;
+use ringmesh_config::Io;
+use ringmesh_ring::uring;
 
 /// The selected I/O backend.
 #[derive(Clone, Debug, Default)]

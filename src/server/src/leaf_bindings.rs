@@ -9,9 +9,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use config::{LeafRemote, Options, RemoteCredentials};
 use data_encoding::HEXLOWER;
-use jetstream::convert;
+use ringmesh_config::{LeafRemote, Options, RemoteCredentials};
+use ringmesh_jetstream::convert;
 use sha2::{Digest, Sha256};
 
 const DIRECTORY: &str = "confirmed-remotes";

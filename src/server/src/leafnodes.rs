@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use auth::ConnectionTypes;
-use base::report::LeafnodeSettings;
-use config::{LeafWriteOptions, LeafnodeOptions, Options, WriteTimeout};
-use conn::WriteLimit;
-use conn::leaf::LeafnodeRules;
-use proto::info::ServerInfo;
-use proto::leaf_handshake::LeafInfo;
+use ringmesh_auth::ConnectionTypes;
+use ringmesh_base::report::LeafnodeSettings;
+use ringmesh_config::{LeafWriteOptions, LeafnodeOptions, Options, WriteTimeout};
+use ringmesh_conn::WriteLimit;
+use ringmesh_conn::leaf::LeafnodeRules;
+use ringmesh_proto::info::ServerInfo;
+use ringmesh_proto::leaf_handshake::LeafInfo;
 
 use super::authenticators::authenticator;
 use super::cluster::client_urls;

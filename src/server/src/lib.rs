@@ -76,12 +76,12 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use base::files;
-use base::secrets::Secrets;
-use config::{Loaded, Options, TlsOptions};
-use conn::EngineOptions;
-use monitor::{Monitor, MonitorLimits};
-use ring::socket;
+use ringmesh_base::files;
+use ringmesh_base::secrets::Secrets;
+use ringmesh_config::{Loaded, Options, TlsOptions};
+use ringmesh_conn::EngineOptions;
+use ringmesh_monitor::{Monitor, MonitorLimits};
+use ringmesh_ring::socket;
 use tokio::sync::mpsc;
 use tokio::task::LocalSet;
 
@@ -105,7 +105,7 @@ pub use embedded::Embedded;
 pub fn run(loaded: Loaded, program: &str) -> Result<u8, String> {
     // Parsing has freed a syntax tree as large as the options themselves. Return its pages now:
     // once they are reused, they stay resident however sparsely they are filled.
-    ring::trim_heap();
+    ringmesh_ring::trim_heap();
     dedicated::leave_shard_cpus(&loaded.options)?;
     let logging = Logging::install(log_options(&loaded.options))?;
     let ended = serve(loaded, Host::Process { program, logging: &logging });
@@ -238,7 +238,10 @@ fn serve(mut loaded: Loaded, host: Host<'_>) -> Result<(), String> {
 /// Derives the options of the shards and of the mesh, for a host that runs them on its own rings,
 /// as the simulations do. It reads neither certificates nor account JWTs.
 #[must_use]
-pub fn derive_options(options: &Options, id: &str) -> (EngineOptions, Option<mesh::MeshOptions>) {
+pub fn derive_options(
+    options: &Options,
+    id: &str,
+) -> (EngineOptions, Option<ringmesh_mesh::MeshOptions>) {
     let mut identity = Identity::new(options.server_name.clone());
     id.clone_into(&mut identity.info.server_id);
     let derived = DerivedOptions {
@@ -260,11 +263,11 @@ fn start_mesh(
     identity: &Identity,
     shards: u16,
     routes_at: Option<SocketAddr>,
-) -> (cluster::Handle, mpsc::UnboundedReceiver<mesh::Event>) {
+) -> (cluster::Handle, mpsc::UnboundedReceiver<ringmesh_mesh::Event>) {
     let cluster = options.cluster.as_ref().filter(|cluster| cluster.port.is_some());
     match cluster {
         Some(cluster) => {
-            let clocks = ring::Clocks::read();
+            let clocks = ringmesh_ring::Clocks::read();
             let bound = routes_at.map(|at| at.ip());
             let (mesh, mesh_results) =
                 Cluster::new(options, cluster, identity, shards, bound, clocks);
@@ -320,9 +323,9 @@ impl Signals {
 fn announce(loaded: &Loaded, identity: &Identity) {
     let details = &identity.info;
     tracing::info!("Starting nats-server");
-    tracing::info!("  Version:  {}", proto::info::COMPATIBLE_VERSION);
-    tracing::info!("  Git:      [{}]", proto::info::GIT_COMMIT);
-    tracing::info!("  Ringmesh: {}", proto::info::OWN_VERSION);
+    tracing::info!("  Version:  {}", ringmesh_proto::info::COMPATIBLE_VERSION);
+    tracing::info!("  Git:      [{}]", ringmesh_proto::info::GIT_COMMIT);
+    tracing::info!("  Ringmesh: {}", ringmesh_proto::info::OWN_VERSION);
     // A generated name is logged once the cluster agrees on it.
     if let Some(cluster) = loaded.options.cluster.as_ref().and_then(|cluster| cluster.name.as_ref())
     {
@@ -339,10 +342,10 @@ fn announce(loaded: &Loaded, identity: &Identity) {
     if loaded.options.has_plaintext_password() {
         tracing::warn!("Plaintext passwords detected, use nkeys or bcrypt");
     }
-    if loaded.options.max_payload > base::limits::MAX_PAYLOAD_WARN {
+    if loaded.options.max_payload > ringmesh_base::limits::MAX_PAYLOAD_WARN {
         tracing::warn!(
             "Maximum payloads over {}.00 MB are generally discouraged and could lead to poor performance",
-            base::limits::MAX_PAYLOAD_WARN >> 20
+            ringmesh_base::limits::MAX_PAYLOAD_WARN >> 20
         );
     }
     let system = &loaded.options.system_account;

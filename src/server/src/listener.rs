@@ -8,9 +8,9 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, T
 use std::os::fd::OwnedFd;
 use std::time::Duration;
 
-use base::files::{local_addresses, os_error};
-use config::{GatewayOptions, HandshakeFirst, Options};
-use ring::{OwnedSocket, Socket, socket};
+use ringmesh_base::files::{local_addresses, os_error};
+use ringmesh_config::{GatewayOptions, HandshakeFirst, Options};
+use ringmesh_ring::{OwnedSocket, Socket, socket};
 use rustix::net::{self, AddressFamily, SocketFlags, SocketType, sockopt};
 
 use super::cluster::advertised_addresses;

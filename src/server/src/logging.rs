@@ -17,10 +17,10 @@ use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use base::files;
-use config::LogFormat;
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
+use ringmesh_base::files;
+use ringmesh_config::LogFormat;
 use tracing::field::{Field, Visit};
 use tracing::level_filters::LevelFilter;
 use tracing::subscriber::Interest;

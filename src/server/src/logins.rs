@@ -6,9 +6,9 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use base::ids::ShardId;
-use ring::Token;
-use shard::ShardCommand;
+use ringmesh_base::ids::ShardId;
+use ringmesh_ring::Token;
+use ringmesh_shard::ShardCommand;
 use tokio::task::{AbortHandle, spawn_local};
 
 use super::control::Control;

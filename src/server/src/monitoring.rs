@@ -3,14 +3,14 @@
 use std::net::IpAddr;
 use std::rc::Rc;
 
-use auth::HashJob;
-use auth::permissions::Principal;
-use base::ids::AccountId;
-use base::system::Scope;
-use proto::headers;
-use ring::Clocks;
-use routing::router::Delivered;
-use shard::{DASHBOARD_MESSAGES, InternalCommand, ShardCommand};
+use ringmesh_auth::HashJob;
+use ringmesh_auth::permissions::Principal;
+use ringmesh_base::ids::AccountId;
+use ringmesh_base::system::Scope;
+use ringmesh_proto::headers;
+use ringmesh_ring::Clocks;
+use ringmesh_routing::router::Delivered;
+use ringmesh_shard::{DASHBOARD_MESSAGES, InternalCommand, ShardCommand};
 use tokio::sync::oneshot;
 use tokio::task::{spawn_blocking, spawn_local};
 

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use auth::ConnectionTypes;
-use base::report::MqttSettings;
-use config::{MqttOptions, Options};
-use conn::MqttRules;
+use ringmesh_auth::ConnectionTypes;
+use ringmesh_base::report::MqttSettings;
+use ringmesh_config::{MqttOptions, Options};
+use ringmesh_conn::MqttRules;
 
 use super::authenticators::authenticator;
 use super::derived::{DerivedOptions, TLS_TIMEOUT_DEFAULT};
@@ -17,7 +17,7 @@ pub(super) fn rules(options: &Options, derived: &DerivedOptions) -> Option<Arc<M
         auth: Arc::new(authenticator(options, &derived.accounts, ConnectionTypes::MQTT)),
         tls: derived.tls.mqtt.clone(),
         js_domain: mqtt.js_domain.clone(),
-        sessions: mqtt::Options {
+        sessions: ringmesh_mqtt::Options {
             ack_wait: mqtt.ack_wait,
             max_ack_pending: mqtt.max_ack_pending,
             api_timeout: mqtt.api_timeout,

@@ -7,17 +7,17 @@ use std::sync::{Arc, Barrier, Mutex, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use base::ids::ShardId;
-use base::secrets::Secrets;
-use config::Options;
-use conn::EngineOptions;
-use ring::epoll::Epoll;
-use ring::uring::{Uring, UringOptions};
-use ring::{BusyPoll, Doorbell, RegisteredPool, Ring, socket};
-use routing::mailbox::{self, ListenerKind, Mailboxes};
+use ringmesh_base::ids::ShardId;
+use ringmesh_base::secrets::Secrets;
+use ringmesh_config::Options;
+use ringmesh_conn::EngineOptions;
+use ringmesh_ring::epoll::Epoll;
+use ringmesh_ring::uring::{Uring, UringOptions};
+use ringmesh_ring::{BusyPoll, Doorbell, RegisteredPool, Ring, socket};
+use ringmesh_routing::mailbox::{self, ListenerKind, Mailboxes};
+use ringmesh_shard::event_loop::{KernelRing, Shard};
+use ringmesh_shard::{Engine, HashRequest, ShardCommand, ShardEvent, Shared};
 use rustix::process::{Resource, getrlimit};
-use shard::event_loop::{KernelRing, Shard};
-use shard::{Engine, HashRequest, ShardCommand, ShardEvent, Shared};
 use tokio::sync::mpsc::UnboundedSender;
 
 use super::dedicated;
@@ -401,21 +401,21 @@ pub(super) fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
 }
 
 /// The shard count. ARCHITECTURE.md explains the choice for `auto`.
-pub(super) fn shard_count(shards: config::Shards) -> u16 {
+pub(super) fn shard_count(shards: ringmesh_config::Shards) -> u16 {
     match shards {
-        config::Shards::Count(count) => u16::from(count),
-        config::Shards::Auto => {
+        ringmesh_config::Shards::Count(count) => u16::from(count),
+        ringmesh_config::Shards::Auto => {
             let usable = thread::available_parallelism().map_or(1, usize::from);
             u16::try_from((usable / 4).clamp(1, 8)).unwrap_or(1)
         }
     }
 }
 
-fn busy_poll(option: config::BusyPoll) -> BusyPoll {
+fn busy_poll(option: ringmesh_config::BusyPoll) -> BusyPoll {
     match option {
-        config::BusyPoll::Auto => BusyPoll::Auto,
-        config::BusyPoll::Off => BusyPoll::Off,
-        config::BusyPoll::Always => BusyPoll::Always,
-        config::BusyPoll::For(window) => BusyPoll::For(window),
+        ringmesh_config::BusyPoll::Auto => BusyPoll::Auto,
+        ringmesh_config::BusyPoll::Off => BusyPoll::Off,
+        ringmesh_config::BusyPoll::Always => BusyPoll::Always,
+        ringmesh_config::BusyPoll::For(window) => BusyPoll::For(window),
     }
 }

@@ -4,7 +4,7 @@ use std::fs;
 use std::io;
 use std::thread::{self, JoinHandle};
 
-use config::{ServerSignal, SignalRequest, SignalTarget};
+use ringmesh_config::{ServerSignal, SignalRequest, SignalTarget};
 use rustix::io::Errno;
 use rustix::process::{Pid, kill_process};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM, SIGUSR1, SIGUSR2};

@@ -4,11 +4,11 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use config::StoreCommand;
 use indicatif::{HumanBytes, ProgressBar, ProgressFinish, ProgressStyle};
-use jetstream::convert::{self, Conversion, Progress, STORE};
-use ring::file::LocalDisk;
-use storage::{Encryption, Verification};
+use ringmesh_config::StoreCommand;
+use ringmesh_jetstream::convert::{self, Conversion, Progress, STORE};
+use ringmesh_ring::file::LocalDisk;
+use ringmesh_storage::{Encryption, Verification};
 
 use crate::abandoned_replicas::StoppedStore;
 
@@ -85,10 +85,13 @@ fn verify(
 ) -> Result<String, String> {
     let home = find_home(directory)?;
     let _lock = super::streams::lock_stopped(&home)?;
-    let options = storage::Options { encryption, ..storage::Options::new(home.join(STORE), 0) };
+    let options = ringmesh_storage::Options {
+        encryption,
+        ..ringmesh_storage::Options::new(home.join(STORE), 0)
+    };
     let mut on_progress = |done, total| advance(bar, done, total);
     let Verification { partitions, segment_bytes, errors, lost, damaged_logs } =
-        storage::verify(Arc::new(LocalDisk), &options, &mut on_progress)
+        ringmesh_storage::verify(Arc::new(LocalDisk), &options, &mut on_progress)
             .map_err(|error| error.to_string())?;
     errors.iter().for_each(|error| print(bar, &error.to_string()));
     for (id, lost) in &lost {

@@ -55,7 +55,8 @@ fn configured_store(process: &Path) -> Option<PathBuf> {
         let mut entries = environment.iter();
         entries.find_map(|entry| Some(entry.strip_prefix(name)?.strip_prefix('=')?.to_owned()))
     };
-    let store_dir = config::store_dir_of(args, &|path| resolve(process, path.as_ref()), &variable)?;
+    let store_dir =
+        ringmesh_config::store_dir_of(args, &|path| resolve(process, path.as_ref()), &variable)?;
     Some(store_dir.join(JETSTREAM))
 }
 

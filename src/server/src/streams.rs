@@ -6,16 +6,16 @@ use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::ids::ShardId;
-use base::jetstream::JetStreamOptions;
-use base::secrets::Secrets;
-use jetstream::convert::{self, STORE};
-use jetstream::{JetStream, SharedState};
-use ring::Clocks;
-use ring::file::{Disk, LocalDisk};
+use ringmesh_base::ids::ShardId;
+use ringmesh_base::jetstream::JetStreamOptions;
+use ringmesh_base::secrets::Secrets;
+use ringmesh_jetstream::convert::{self, STORE};
+use ringmesh_jetstream::{JetStream, SharedState};
+use ringmesh_ring::Clocks;
+use ringmesh_ring::file::{Disk, LocalDisk};
+use ringmesh_storage::{Directory, Store};
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
-use storage::{Directory, Store};
 
 use super::descriptors::Shares;
 use super::store_users;
@@ -114,7 +114,7 @@ pub(super) fn lock_stopped(directory: &Path) -> Result<Option<File>, String> {
 
 /// Sets aside a store that cannot be opened, so that the cluster rebuilds this server's replicas.
 /// Nothing is deleted: it may have the only replica of some streams.
-fn quarantine_if_lost(path: &Path, settings: &storage::Options) -> Result<(), String> {
+fn quarantine_if_lost(path: &Path, settings: &ringmesh_storage::Options) -> Result<(), String> {
     let lost = Directory::find_fatal_damage(Arc::new(LocalDisk), settings);
     let Some(damage) = lost.map_err(cannot_start)? else { return Ok(()) };
     let target = path.join(format!("{DAMAGED}{:08x}", fastrand::u32(..)));
@@ -140,7 +140,7 @@ fn has_quarantined_store(path: &Path) -> bool {
 /// The highest format level of this server. Tests make a debug build pose as another version.
 fn format_level() -> u32 {
     let posed = std::env::var("RINGMESH_TEST_FORMAT_LEVEL").ok().filter(|_| cfg!(debug_assertions));
-    posed.and_then(|level| level.parse().ok()).unwrap_or(jetstream::FORMAT_LEVEL)
+    posed.and_then(|level| level.parse().ok()).unwrap_or(ringmesh_jetstream::FORMAT_LEVEL)
 }
 
 /// The locked store directory of a server.
@@ -161,7 +161,7 @@ impl StoreDir {
     /// converted.
     pub(super) fn open(
         options: Option<Arc<JetStreamOptions>>,
-        encryption: Option<&storage::Encryption>,
+        encryption: Option<&ringmesh_storage::Encryption>,
         sync_interval: Option<Duration>,
         shards: u16,
     ) -> Result<Option<Self>, String> {
@@ -186,9 +186,12 @@ impl StoreDir {
             tracing::info!("  Sync Interval:   {interval:?}, for streams with one replica");
         }
         let mut secrets = Secrets::from_os().map_err(cannot_start)?;
-        let defaults = storage::Options::new(path.join(STORE), secrets.number());
-        let settings =
-            storage::Options { encryption: encryption.cloned(), sync_interval, ..defaults };
+        let defaults = ringmesh_storage::Options::new(path.join(STORE), secrets.number());
+        let settings = ringmesh_storage::Options {
+            encryption: encryption.cloned(),
+            sync_interval,
+            ..defaults
+        };
         if options.is_replicated {
             quarantine_if_lost(&path, &settings)?;
         }
@@ -245,16 +248,16 @@ impl StoreDir {
 /// change. Operators free space by purging streams, which needs a running server.
 fn open_directory(
     disk: &Arc<dyn Disk>,
-    settings: &storage::Options,
+    settings: &ringmesh_storage::Options,
     shards: usize,
-) -> Result<Directory, storage::Error> {
+) -> Result<Directory, ringmesh_storage::Error> {
     let open = |shards| {
         let open_files_max = Shares::current().segments_per_shard(shards);
-        let settings = storage::Options { open_files_max, ..settings.clone() };
+        let settings = ringmesh_storage::Options { open_files_max, ..settings.clone() };
         Directory::open(Arc::clone(disk), settings, shards)
     };
     let error = match open(shards) {
-        Err(error @ storage::Error::DiskFull { .. }) => error,
+        Err(error @ ringmesh_storage::Error::DiskFull { .. }) => error,
         result => return result,
     };
     let Some(present) = Directory::shard_count(Arc::clone(disk), &settings.directory)? else {
@@ -301,11 +304,11 @@ mod tests {
     #[test]
     fn store_is_quarantined_only_if_both_manifests_are_lost() {
         let home = tempfile::tempdir().unwrap();
-        let settings = storage::Options::new(home.path().join(STORE), 1);
+        let settings = ringmesh_storage::Options::new(home.path().join(STORE), 1);
         let open = || {
             quarantine_if_lost(home.path(), &settings).unwrap();
             let directory = Directory::open(Arc::new(LocalDisk), settings.clone(), 2).unwrap();
-            Store::open(&directory, 1, ring::Time::ZERO).unwrap();
+            Store::open(&directory, 1, ringmesh_ring::Time::ZERO).unwrap();
             has_quarantined_store(home.path())
         };
         let damage = |copy: &str| {
@@ -323,16 +326,16 @@ mod tests {
 
     #[test]
     fn full_disk_keeps_the_shard_count_until_there_is_space() {
-        let drive = ring::sim::SimDisk::new(1);
+        let drive = ringmesh_ring::sim::SimDisk::new(1);
         let disk: Arc<dyn Disk> = Arc::new(drive.clone());
-        let settings = storage::Options::new("/store".into(), 1);
+        let settings = ringmesh_storage::Options::new("/store".into(), 1);
         open_directory(&disk, &settings, 2).unwrap();
         // The second size is enough for a part of the new layout.
         for free in [0, settings.wal_file_bytes_min * 3 / 2] {
             drive.set_free_space(Some(free));
             let directory = open_directory(&disk, &settings, 3).unwrap();
             assert_eq!(directory.shards(), 2);
-            Store::open(&directory, 1, ring::Time::ZERO).unwrap();
+            Store::open(&directory, 1, ringmesh_ring::Time::ZERO).unwrap();
         }
         drive.set_free_space(None);
         assert_eq!(open_directory(&disk, &settings, 3).unwrap().shards(), 3);

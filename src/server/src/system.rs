@@ -7,17 +7,17 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use auth::account::Accounts;
-use base::report::{
+use ringmesh_auth::account::Accounts;
+use ringmesh_base::report::{
     AccountReport, GatewayReport, JetStreamRequest, ReportRequest, RouteReport, ServerDetails,
     ShardReport,
 };
-use base::system::{ClientCommand, Scope};
-use config::Options;
-use monitor::{ProcessMeter, Source, cores, jetstream_statsz, resident_bytes};
-use ring::Clocks;
-use shard::{InternalCommand, ShardCommand};
-use system_account::{
+use ringmesh_base::system::{ClientCommand, Scope};
+use ringmesh_config::Options;
+use ringmesh_monitor::{ProcessMeter, Source, cores, jetstream_statsz, resident_bytes};
+use ringmesh_ring::Clocks;
+use ringmesh_shard::{InternalCommand, ShardCommand};
+use ringmesh_system_account::{
     Action, ClaimsRequest, Event, Events, GatewayTraffic, Query, QueryResult, RouteTraffic,
     ServerMetadata, Statistics,
 };
@@ -152,7 +152,7 @@ impl Control {
                     self.send_to_each(|| ShardCommand::CloseExcess(account));
                 }
                 Action::PeerShutdown { id } => {
-                    self.step_mesh(Some(mesh::Event::PeerShutdown { id }));
+                    self.step_mesh(Some(ringmesh_mesh::Event::PeerShutdown { id }));
                 }
                 Action::Query { query_id, query } => self.start_query(system, query_id, query),
             }

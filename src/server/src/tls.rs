@@ -5,13 +5,15 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use config::{HandshakeFirst, LeafRemote, Options, Resolver, RouteUrl, TlsOptions, TlsVersion};
-use conn::ClientTls;
-use conn::peer::OutboundTls;
-use conn::route::RouteTls;
-use ring::WallTime;
-use transport::tls::user::ServerNames;
-use transport::tls::{self, Chain, ChainError, TlsAcceptor, TlsConnector, TlsFileError};
+use ringmesh_config::{
+    HandshakeFirst, LeafRemote, Options, Resolver, RouteUrl, TlsOptions, TlsVersion,
+};
+use ringmesh_conn::ClientTls;
+use ringmesh_conn::peer::OutboundTls;
+use ringmesh_conn::route::RouteTls;
+use ringmesh_ring::WallTime;
+use ringmesh_transport::tls::user::ServerNames;
+use ringmesh_transport::tls::{self, Chain, ChainError, TlsAcceptor, TlsConnector, TlsFileError};
 
 use super::certificate_watch::{Fingerprint, blocks};
 

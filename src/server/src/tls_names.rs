@@ -7,8 +7,8 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use base::close::CloseReason;
-use config::RouteUrl;
+use ringmesh_base::close::CloseReason;
+use ringmesh_config::RouteUrl;
 
 /// The TLS server names for the URLs of one remote cluster.
 #[derive(Default)]

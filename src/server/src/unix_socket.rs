@@ -10,10 +10,10 @@ use std::os::fd::OwnedFd;
 use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
 use std::time::Duration;
 
-use base::files::os_error;
-use config::{Options, UnixSocket};
-use ring::OwnedSocket;
-use routing::mailbox::ListenerKind;
+use ringmesh_base::files::os_error;
+use ringmesh_config::{Options, UnixSocket};
+use ringmesh_ring::OwnedSocket;
+use ringmesh_routing::mailbox::ListenerKind;
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 use rustix::net::{self, AddressFamily, SocketAddrUnix, SocketFlags, SocketType};

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use auth::ConnectionTypes;
-use base::report::WebSocketSettings;
-use config::{Options, WebSocketOptions};
-use conn::WebSocketRules;
-use proto::info::{InfoTemplate, ServerInfo};
-use transport::websocket::upgrade::Rules;
+use ringmesh_auth::ConnectionTypes;
+use ringmesh_base::report::WebSocketSettings;
+use ringmesh_config::{Options, WebSocketOptions};
+use ringmesh_conn::WebSocketRules;
+use ringmesh_proto::info::{InfoTemplate, ServerInfo};
+use ringmesh_transport::websocket::upgrade::Rules;
 
 use super::authenticators::authenticator;
 use super::cluster::client_urls;

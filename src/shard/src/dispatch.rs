@@ -9,24 +9,24 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use auth::Identity;
-use base::close::{CloseReason, ErrorText};
-use base::ids::{ConnId, ConnSlot, SubscriptionId};
-use base::report::{ConnectionKind as ReportedKind, Peer};
-use conn::peer::Dialect;
-use conn::route::RoutePhase;
-use conn::{
+use memchr::memchr;
+use ringmesh_auth::Identity;
+use ringmesh_base::close::{CloseReason, ErrorText};
+use ringmesh_base::ids::{ConnId, ConnSlot, SubscriptionId};
+use ringmesh_base::report::{ConnectionKind as ReportedKind, Peer};
+use ringmesh_conn::peer::Dialect;
+use ringmesh_conn::route::RoutePhase;
+use ringmesh_conn::{
     ConnectionKind, Disconnect, INLINE_MESSAGE_MAX, Phase, Protocol, ProtocolState, Session, Timer,
 };
-use memchr::memchr;
-use proto::client::{self, ClientOp};
-use proto::encode::{self, CRLF, Violation};
-use proto::mqtt;
-use proto::route::{self, RouteOp};
-use ring::{Block, OwnedSocket, Token};
-use routing::mailbox::{ListenerKind, ShardMessage};
-use routing::outbound::Link;
-use routing::sublist::{Owner, Subscription};
+use ringmesh_proto::client::{self, ClientOp};
+use ringmesh_proto::encode::{self, CRLF, Violation};
+use ringmesh_proto::mqtt;
+use ringmesh_proto::route::{self, RouteOp};
+use ringmesh_ring::{Block, OwnedSocket, Token};
+use ringmesh_routing::mailbox::{ListenerKind, ShardMessage};
+use ringmesh_routing::outbound::Link;
+use ringmesh_routing::sublist::{Owner, Subscription};
 
 use super::Engine;
 use crate::protocols::{self, peer};

@@ -7,11 +7,11 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use base::ids::ShardId;
-use ring::epoll::Epoll;
-use ring::uring::Uring;
-use ring::{Completion, Errno, Op, Outcome, OwnedSocket, Ring, Time, Token};
-use routing::mailbox::ListenerKind;
+use ringmesh_base::ids::ShardId;
+use ringmesh_ring::epoll::Epoll;
+use ringmesh_ring::uring::Uring;
+use ringmesh_ring::{Completion, Errno, Op, Outcome, OwnedSocket, Ring, Time, Token};
+use ringmesh_routing::mailbox::ListenerKind;
 
 use crate::Engine;
 

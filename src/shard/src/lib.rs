@@ -52,22 +52,22 @@ use std::sync::Arc;
 use std::sync::mpsc::Sender;
 use std::time::Duration;
 
-use base::ids::{AccountId, ShardId};
-use base::report::MessageTrace;
-use base::secrets::Secrets;
-use base::stats::Counters;
-use base::system::ClientEvent;
-use conn::gateway::GatewayEvent;
-use conn::leaf::{HubEvent, Leafs};
-use conn::peer::InterestTables;
-use conn::route::RouteEvent;
-use conn::{EngineOptions, SessionTable};
 use protocols::gateway::Gateways;
 use protocols::route::Routes;
-use ring::{Clocks, Completion, Op, Outcome, RegisteredPool, Time, Token, WallTime};
-use routing::mailbox::{Inbound, Mailboxes};
-use routing::outbound::LinkTable;
-use routing::router::{Delivered, Router};
+use ringmesh_base::ids::{AccountId, ShardId};
+use ringmesh_base::report::MessageTrace;
+use ringmesh_base::secrets::Secrets;
+use ringmesh_base::stats::Counters;
+use ringmesh_base::system::ClientEvent;
+use ringmesh_conn::gateway::GatewayEvent;
+use ringmesh_conn::leaf::{HubEvent, Leafs};
+use ringmesh_conn::peer::InterestTables;
+use ringmesh_conn::route::RouteEvent;
+use ringmesh_conn::{EngineOptions, SessionTable};
+use ringmesh_ring::{Clocks, Completion, Op, Outcome, RegisteredPool, Time, Token, WallTime};
+use ringmesh_routing::mailbox::{Inbound, Mailboxes};
+use ringmesh_routing::outbound::LinkTable;
+use ringmesh_routing::router::{Delivered, Router};
 
 pub use auth::callout::{CalloutOutcome, CalloutRequest};
 pub use auth::lookup::AccountRequest;
@@ -89,7 +89,7 @@ pub enum ShardEvent {
     Route(RouteEvent),
     /// An event of an outbound leaf node connection.
     Hub {
-        /// The [index](conn::leaf::Hub::index) of the remote.
+        /// The [index](ringmesh_conn::leaf::Hub::index) of the remote.
         index: usize,
         /// The event.
         event: HubEvent,
@@ -189,7 +189,7 @@ impl Engine {
         let Clocks { now, wall } = clocks;
         let seed = secrets.number();
         let mut router = Router::new(
-            conn::watermarks::marks(&options.outbound),
+            ringmesh_conn::watermarks::marks(&options.outbound),
             Arc::clone(&options.accounts),
             seed,
         );
@@ -384,7 +384,7 @@ impl Engine {
     }
 
     /// Copies the ring's counters.
-    pub(crate) fn note_ring(&mut self, ring: &ring::Counters) {
+    pub(crate) fn note_ring(&mut self, ring: &ringmesh_ring::Counters) {
         self.counters.spins = ring.spins;
         self.counters.sleeps = ring.sleeps;
         self.counters.spin_backoffs = ring.spin_backoffs;

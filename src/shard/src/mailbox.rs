@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use base::ids::{ConnSlot, ShardId};
-use base::subject::Name;
-use ring::{Time, Token};
-use routing::mailbox::{
+use ringmesh_base::ids::{ConnSlot, ShardId};
+use ringmesh_base::subject::Name;
+use ringmesh_ring::{Time, Token};
+use ringmesh_routing::mailbox::{
     BatchedMessage, GroupLists, MessageBatch, RequestId, Run, ShardMessage, UnansweredRequest,
 };
-use routing::router::{CachedPublish, Message, Origin, RemoteTarget, Requester, names};
+use ringmesh_routing::router::{CachedPublish, Message, Origin, RemoteTarget, Requester, names};
 
 use super::imports::responses::ImportedRequest;
 use super::scheduling::churn::Step;

@@ -10,8 +10,8 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use ring::Op;
-use ring::file::Disk;
+use ringmesh_ring::Op;
+use ringmesh_ring::file::Disk;
 
 use crate::error::{Error, Result};
 use crate::frame::{Codec, FILE_HEADER, FileKind};
@@ -437,7 +437,8 @@ pub(crate) fn readme_path(root: &Path) -> PathBuf {
 /// The current shard directories of an existing store.
 pub(crate) fn shard_directories(fs: &Fs, root: &Path) -> Result<Vec<PathBuf>> {
     let layout = read_layout(fs, root)?;
-    let layout = layout.ok_or_else(|| Error::io(root, "find a store", ring::Errno::NO_FILE))?;
+    let layout =
+        layout.ok_or_else(|| Error::io(root, "find a store", ringmesh_ring::Errno::NO_FILE))?;
     Ok((0..layout.shards).map(|shard| root.join(SHARDS).join(layout.name_of(shard))).collect())
 }
 

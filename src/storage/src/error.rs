@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use ring::Errno;
+use ringmesh_ring::Errno;
 
 /// A storage error. It displays as one line, with a remedy where there is one.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

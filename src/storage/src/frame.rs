@@ -20,9 +20,9 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use ring_crypto::aead::{self, Aad, LessSafeKey, Nonce, Tag, UnboundKey};
-use ring_crypto::hkdf;
-use ring_crypto::rand::{SecureRandom, SystemRandom};
+use ring::aead::{self, Aad, LessSafeKey, Nonce, Tag, UnboundKey};
+use ring::hkdf;
+use ring::rand::{SecureRandom, SystemRandom};
 
 use crate::error::{Error, Result};
 

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use ring::file::Access;
+use ringmesh_ring::file::Access;
 
 use crate::Encryption;
 

@@ -4,8 +4,8 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use ring::file::Disk;
-use ring::{Errno, FileOp, FileOutcome};
+use ringmesh_ring::file::Disk;
+use ringmesh_ring::{Errno, FileOp, FileOutcome};
 
 use crate::error::{Error, Result};
 use crate::frame::Codec;
@@ -118,11 +118,16 @@ impl Disk for ReadOnly {
         self.0.list_directories(directory)
     }
 
-    fn read_at(&self, file: ring::File, at: u64, bytes: &mut [u8]) -> Result<usize, Errno> {
+    fn read_at(
+        &self,
+        file: ringmesh_ring::File,
+        at: u64,
+        bytes: &mut [u8],
+    ) -> Result<usize, Errno> {
         self.0.read_at(file, at, bytes)
     }
 
-    fn write_at(&self, _: ring::File, _: u64, _: &[u8]) -> Result<(), Errno> {
+    fn write_at(&self, _: ringmesh_ring::File, _: u64, _: &[u8]) -> Result<(), Errno> {
         Err(READ_ONLY)
     }
 

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use base::report::{ConnectionKind, ConnectionReport};
-use monitor::Traffic;
-use ring::Clocks;
+use ringmesh_base::report::{ConnectionKind, ConnectionReport};
+use ringmesh_monitor::Traffic;
+use ringmesh_ring::Clocks;
 use serde::Serialize;
 
 use super::server_info::{ServerInfo, time};

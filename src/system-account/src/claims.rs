@@ -1,8 +1,8 @@
 //! Requests about the JWTs of accounts, as `nsc` and `nats auth` send them.
 
-use proto::headers;
-use ring::Time;
-use routing::router::Delivered;
+use ringmesh_proto::headers;
+use ringmesh_ring::Time;
+use ringmesh_routing::router::Delivered;
 use serde::Serialize;
 use serde_json::json;
 

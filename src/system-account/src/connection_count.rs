@@ -1,6 +1,6 @@
 //! The account connections advisory.
 
-use monitor::AccountStats;
+use ringmesh_monitor::AccountStats;
 use serde::Serialize;
 
 use super::server_info::ServerInfo;

@@ -4,7 +4,7 @@ use std::io::{self, Write as _};
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use proto::headers;
+use ringmesh_proto::headers;
 use snap::write::FrameEncoder;
 
 /// The content encoding that a message requests for its response or trace.

@@ -3,15 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use auth::account::Accounts;
-use auth::permissions::Principal;
-use base::ids::AccountId;
-use base::report::{AccountReport, MessageTrace};
-use base::stats::Counters;
-use base::system::{ClientCommand, ClientEvent, Scope};
-use monitor::{Body, Refused};
-use ring::WallTime;
-use routing::router::Delivered;
+use ringmesh_auth::account::Accounts;
+use ringmesh_auth::permissions::Principal;
+use ringmesh_base::ids::AccountId;
+use ringmesh_base::report::{AccountReport, MessageTrace};
+use ringmesh_base::stats::Counters;
+use ringmesh_base::system::{ClientCommand, ClientEvent, Scope};
+use ringmesh_monitor::{Body, Refused};
+use ringmesh_ring::WallTime;
+use ringmesh_routing::router::Delivered;
 use serde_json::Value;
 
 /// Server metadata included in system events.

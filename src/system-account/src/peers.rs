@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use ring::Time;
+use ringmesh_ring::Time;
 
 /// Maximum tracked servers: several times the size of any practical full mesh.
 const PEERS_MAX: usize = 1024;

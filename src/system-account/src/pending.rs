@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use base::ids::AccountId;
-use ring::Time;
+use ringmesh_base::ids::AccountId;
+use ringmesh_ring::Time;
 
 use super::queries::ReplyTo;
 

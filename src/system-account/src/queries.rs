@@ -5,8 +5,8 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use base::ids::AccountId;
-use routing::router::Delivered;
+use ringmesh_base::ids::AccountId;
+use ringmesh_routing::router::Delivered;
 
 use super::encoding::Encoding;
 use super::event::{Action, Query};

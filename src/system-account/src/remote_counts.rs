@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use auth::account::Accounts;
-use base::ids::AccountId;
-use ring::Time;
+use ringmesh_auth::account::Accounts;
+use ringmesh_base::ids::AccountId;
+use ringmesh_ring::Time;
 use serde::Deserialize;
 
 /// A count expires after several missed refreshes.

@@ -1,8 +1,8 @@
 //! Request options and response envelopes.
 
-use auth::permissions::{Lists, Permissions, Responses, Rules};
-use proto::headers;
-use routing::router::Delivered;
+use ringmesh_auth::permissions::{Lists, Permissions, Responses, Rules};
+use ringmesh_proto::headers;
+use ringmesh_routing::router::Delivered;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 

@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use auth::permissions::Principal;
-use base::ids::AccountId;
-use base::report::AccountReport;
-use base::system::ClientCommand;
-use monitor::{Body, NOT_LEADER};
-use proto::headers;
-use ring::{Time, WallTime};
-use routing::router::Delivered;
+use ringmesh_auth::permissions::Principal;
+use ringmesh_base::ids::AccountId;
+use ringmesh_base::report::AccountReport;
+use ringmesh_base::system::ClientCommand;
+use ringmesh_monitor::{Body, NOT_LEADER};
+use ringmesh_proto::headers;
+use ringmesh_ring::{Time, WallTime};
+use ringmesh_routing::router::Delivered;
 use serde::Serialize;
 use serde_json::Value;
 

@@ -6,9 +6,9 @@
 
 use std::time::Duration;
 
-use auth::permissions::Principal;
-use base::ids::AccountId;
-use ring::Time;
+use ringmesh_auth::permissions::Principal;
+use ringmesh_base::ids::AccountId;
+use ringmesh_ring::Time;
 
 use super::event::{Action, ClaimsRequest, ClaimsResponse, Query};
 use super::queries::Purpose;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use jiff::Timestamp;
-use ring::{Clocks, Time, WallTime};
+use ringmesh_ring::{Clocks, Time, WallTime};
 use serde::Serialize;
 
 use super::event::ServerMetadata;

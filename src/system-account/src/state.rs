@@ -4,14 +4,14 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use auth::account::Accounts;
-use auth::permissions::Principal;
-use base::ids::AccountId;
-use base::report::{AccountReport, ConnectionKind};
-use base::system::{ACCOUNT_AUTH_ERRORS, ClientChange, ClientEvent, Scope};
 use fastrand::Rng;
-use monitor::AccountStats;
-use ring::{Clocks, Time};
+use ringmesh_auth::account::Accounts;
+use ringmesh_auth::permissions::Principal;
+use ringmesh_base::ids::AccountId;
+use ringmesh_base::report::{AccountReport, ConnectionKind};
+use ringmesh_base::system::{ACCOUNT_AUTH_ERRORS, ClientChange, ClientEvent, Scope};
+use ringmesh_monitor::AccountStats;
+use ringmesh_ring::{Clocks, Time};
 
 use super::advisory::{Connected, Disconnected, LeafConnected};
 use super::connection_count::{CONNECTION_COUNT, ConnectionCount};

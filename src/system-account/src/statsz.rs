@@ -1,9 +1,9 @@
 //! The STATSZ payload.
 
-use base::stats::Counters;
-use monitor::Traffic;
-use proto::info::OWN_VERSION;
-use ring::WallTime;
+use ringmesh_base::stats::Counters;
+use ringmesh_monitor::Traffic;
+use ringmesh_proto::info::OWN_VERSION;
+use ringmesh_ring::WallTime;
 use serde::Serialize;
 use serde_json::Value;
 

@@ -3,14 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use auth::account::Accounts;
-use base::close::CloseReason;
-use base::ids::AccountId;
-use base::report::{AccountReport, ConnectionKind, ConnectionReport, End};
-use base::system::{ClientChange, ClientCommand, ClientEvent, Scope};
-use monitor::Body;
-use ring::{Clocks, Time, WallTime};
-use routing::router::{Delivered, Requester};
+use ringmesh_auth::account::Accounts;
+use ringmesh_base::close::CloseReason;
+use ringmesh_base::ids::AccountId;
+use ringmesh_base::report::{AccountReport, ConnectionKind, ConnectionReport, End};
+use ringmesh_base::system::{ClientChange, ClientCommand, ClientEvent, Scope};
+use ringmesh_monitor::Body;
+use ringmesh_ring::{Clocks, Time, WallTime};
+use ringmesh_routing::router::{Delivered, Requester};
 use serde_json::{Value, json};
 
 use super::*;
@@ -90,7 +90,8 @@ impl World {
             .subscribed
             .iter()
             .filter(|(_, of, filter, _)| {
-                *of == account && base::subject::matches(filter.as_bytes(), subject.as_bytes())
+                *of == account
+                    && ringmesh_base::subject::matches(filter.as_bytes(), subject.as_bytes())
             })
             .map(|(id, ..)| *id)
             .collect();
@@ -102,7 +103,7 @@ impl World {
             header_len: 0,
             body: body.as_bytes().into(),
             requester: Some(Box::new(requester.clone())),
-            principal: auth::permissions::Principal::User,
+            principal: ringmesh_auth::permissions::Principal::User,
             traced: None,
         });
         let deliveries = Event::Deliveries(deliveries.collect());
@@ -631,7 +632,7 @@ fn arbitrary_input_does_not_panic() {
             header_len: if random.u8(..10) == 0 { random.u32(..) } else { 0 },
             body: body.into(),
             requester: random.bool().then(Box::default),
-            principal: auth::permissions::Principal::User,
+            principal: ringmesh_auth::permissions::Principal::User,
             traced: None,
         };
         let out = world.handle(Event::Deliveries(vec![delivered]));

@@ -1,9 +1,9 @@
 //! System subscriptions and their handlers.
 
-use base::api::{self, Operation, SysOp};
-use base::system::{ClientCommand, Scope};
-use monitor::Body;
-use proto::route::node_hash;
+use ringmesh_base::api::{self, Operation, SysOp};
+use ringmesh_base::system::{ClientCommand, Scope};
+use ringmesh_monitor::Body;
+use ringmesh_proto::route::node_hash;
 
 /// Selects the handler for a subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

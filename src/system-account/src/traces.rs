@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use auth::permissions::Principal;
-use base::report::{MessageTrace, Step};
-use proto::headers;
-use ring::Time;
+use ringmesh_auth::permissions::Principal;
+use ringmesh_base::report::{MessageTrace, Step};
+use ringmesh_proto::headers;
+use ringmesh_ring::Time;
 use serde::Serialize;
 
 use super::encoding::Encoding;

@@ -16,7 +16,7 @@
 
 use std::time::Duration;
 
-use ring::Time;
+use ringmesh_ring::Time;
 
 use super::Level;
 

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use ring::Time;
+use ringmesh_ring::Time;
 
 use super::adaptive::AdaptiveLevel;
 use super::s2::{Decoder, Encoder, Progress, S2Error};

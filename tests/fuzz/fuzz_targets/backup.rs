@@ -6,9 +6,9 @@
 use std::time::Duration;
 
 use libfuzzer_sys::fuzz_target;
-use transport::Level;
-use transport::s2::Encoder;
 use ringmesh_fuzz::jetstream::{Harness, Publish};
+use ringmesh_transport::Level;
+use ringmesh_transport::s2::Encoder;
 
 /// The input's length selects one, so that a seed is just an archive.
 const CONFIGS: [&str; 5] = [
@@ -60,7 +60,8 @@ fn restore(harness: &mut Harness, archive: &[u8]) -> bool {
     let request = format!(r#"{{"config":{{"subjects":["s.>"],{}}}}}"#, config_for(archive));
     let response = harness.request(account, b"$JS.API.STREAM.RESTORE.S", request.as_bytes());
     let response = response.expect("a response");
-    let subject = response.split('"').find(|part| part.starts_with("$JS.")).expect(&response).as_bytes();
+    let subject =
+        response.split('"').find(|part| part.starts_with("$JS.")).expect(&response).as_bytes();
     let mut encoder = Encoder::new();
     for plain in archive.chunks(archive.len() / 3 + 1) {
         let mut payload = Vec::new();

@@ -3,8 +3,8 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use proto::client::{ClientOp, ParseError, PublishLimits, Step, next, payload_end};
 use ringmesh_fuzz::{Next, check_cuts, message};
+use ringmesh_proto::client::{ClientOp, ParseError, PublishLimits, Step, next, payload_end};
 
 /// So short that inputs come across it.
 const MAX_CONTROL_LINE: usize = 64;

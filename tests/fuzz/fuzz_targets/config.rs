@@ -3,7 +3,7 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use config::load_text;
+use ringmesh_config::load_text;
 
 fuzz_target!(|text: &[u8]| {
     let commented = [b"# more\n", text].concat();

@@ -3,7 +3,7 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use proto::headers::{strip, value};
+use ringmesh_proto::headers::{strip, value};
 
 fuzz_target!(|block: &[u8]| {
     for key in [&b"A"[..], b"Nats-Msg-Id", b"", b"\r\n", b":"] {

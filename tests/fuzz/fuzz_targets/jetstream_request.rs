@@ -14,7 +14,7 @@
 use std::time::Duration;
 
 use libfuzzer_sys::fuzz_target;
-use base::{subject};
+use ringmesh_base::subject;
 use ringmesh_fuzz::jetstream::{Harness, Publish};
 
 const STEPS_MAX: usize = 64;
@@ -64,7 +64,10 @@ fuzz_target!(|script: &[u8]| {
                 let mut fields = line.split(|byte| *byte == b'|');
                 let mut subjects = fields.next().unwrap_or_default().split(|byte| *byte == b' ');
                 let message = Publish {
-                    subject: subjects.next().filter(|subject| *subject != b"<").unwrap_or(&last_reply),
+                    subject: subjects
+                        .next()
+                        .filter(|subject| *subject != b"<")
+                        .unwrap_or(&last_reply),
                     reply: subjects.next().or(Some(b"in.reply")),
                     payload: fields.next().unwrap_or_default(),
                     headers: &header_block(fields),

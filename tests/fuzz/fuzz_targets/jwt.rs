@@ -11,10 +11,10 @@ use std::time::Duration;
 
 use libfuzzer_sys::fuzz_target;
 use nkeys::{KeyPair, KeyPairType};
-use auth::account::Accounts;
-use auth::jwt::{self, Claims, Jwt, Validity};
-use auth::{AuthConfig, AuthMethod, Authenticator, Credentials, Trust, Verdict};
-use config::OperatorOptions;
+use ringmesh_auth::account::Accounts;
+use ringmesh_auth::jwt::{self, Claims, Jwt, Validity};
+use ringmesh_auth::{AuthConfig, AuthMethod, Authenticator, Credentials, Trust, Verdict};
+use ringmesh_config::OperatorOptions;
 use serde_json::Value;
 
 /// Unix seconds.

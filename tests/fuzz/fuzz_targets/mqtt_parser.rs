@@ -3,8 +3,8 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use proto::mqtt::{Packet, PacketError, Step, missing, next, topic};
 use ringmesh_fuzz::{Next, check_cuts};
+use ringmesh_proto::mqtt::{Packet, PacketError, Step, missing, next, topic};
 
 /// So short that inputs come across it.
 const MAX_PACKET: usize = 200;

@@ -4,12 +4,12 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use proto::route::{
+use ringmesh_base::subject::{Filter, Name};
+use ringmesh_fuzz::{Next, check_cuts, message};
+use ringmesh_proto::route::{
     Interest, RouteError, RouteOp, Routed, RoutedHead, Step, encode_interest, interest_len_max,
     next, payload_end,
 };
-use base::subject::{Filter, Name};
-use ringmesh_fuzz::{Next, check_cuts, message};
 
 fuzz_target!(|stream: &[u8]| {
     for accounts in [true, false] {

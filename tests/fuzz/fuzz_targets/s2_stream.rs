@@ -4,7 +4,7 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use transport::{Level, Progress, Scratch, Transport, TransportError};
+use ringmesh_transport::{Level, Progress, Scratch, Transport, TransportError};
 
 /// The number of bytes that may come out before the peer is known.
 const BUDGET: usize = 200_000;

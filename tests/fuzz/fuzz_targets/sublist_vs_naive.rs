@@ -6,9 +6,9 @@ use std::collections::BTreeMap;
 
 use libfuzzer_sys::arbitrary::{self, Arbitrary};
 use libfuzzer_sys::fuzz_target;
-use base::ids::{ConnSlot, SubscriptionId};
-use base::subject;
-use routing::sublist::{Groups, Matches, Member, QueueMatch, QueueMembership, Sublist};
+use ringmesh_base::ids::{ConnSlot, SubscriptionId};
+use ringmesh_base::subject;
+use ringmesh_routing::sublist::{Groups, Matches, Member, QueueMatch, QueueMembership, Sublist};
 
 #[derive(Arbitrary, Debug)]
 enum Op {

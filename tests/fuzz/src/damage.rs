@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::path::Path;
 
-use ring::sim::SimDisk;
+use ringmesh_ring::sim::SimDisk;
 
 const FILE_HEADER: usize = 32;
 const FRAME_HEADER: usize = 12;
@@ -109,5 +109,8 @@ fn forge(disk: &SimDisk, path: &Path, frame: &Range<usize>, offset: usize, mask:
         }
         bytes = file;
     }
-    ring::file::Disk::run(disk, ring::FileOp::Replace { path: path.into(), bytes });
+    ringmesh_ring::file::Disk::run(
+        disk,
+        ringmesh_ring::FileOp::Replace { path: path.into(), bytes },
+    );
 }

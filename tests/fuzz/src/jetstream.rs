@@ -4,18 +4,18 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use auth::account::Accounts;
-use auth::permissions::Principal;
-use base::ids::{AccountId, ShardId, SubscriptionId};
-use base::jetstream::{JetStreamOptions, Peers};
-use base::report::Step;
-use base::secrets::Secrets;
-use base::subject;
-use jetstream::{JetStream, MessageBus, PublishOutcome, SharedState};
-use ring::sim::{SimOptions, SimRing, SimWorld};
-use ring::{Completion, Outcome, Ring};
-use routing::router::{Delivered, InterestKey, Message};
-use storage::{Directory, Store};
+use ringmesh_auth::account::Accounts;
+use ringmesh_auth::permissions::Principal;
+use ringmesh_base::ids::{AccountId, ShardId, SubscriptionId};
+use ringmesh_base::jetstream::{JetStreamOptions, Peers};
+use ringmesh_base::report::Step;
+use ringmesh_base::secrets::Secrets;
+use ringmesh_base::subject;
+use ringmesh_jetstream::{JetStream, MessageBus, PublishOutcome, SharedState};
+use ringmesh_ring::sim::{SimOptions, SimRing, SimWorld};
+use ringmesh_ring::{Completion, Outcome, Ring};
+use ringmesh_routing::router::{Delivered, InterestKey, Message};
+use ringmesh_storage::{Directory, Store};
 
 use super::damage::Damage;
 
@@ -169,7 +169,7 @@ impl Harness {
         });
         let mut ring = world.ring_at([10, 0, 0, 1 + number].into());
         let (seed, now) = (ring.random_seed(), ring.now());
-        let settings = storage::Options::tiny("store".into(), seed);
+        let settings = ringmesh_storage::Options::tiny("store".into(), seed);
         let directory = Directory::open(Arc::new(ring.disk()), settings, 1).ok()?;
         let store = Store::open(&directory, 0, now).ok()?;
         let shard = (SharedState::new(1, seed), ShardId::FIRST);

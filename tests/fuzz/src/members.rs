@@ -3,8 +3,8 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use base::ids::AccountId;
-use ring::sim::{SimOptions, SimWorld};
+use ringmesh_base::ids::AccountId;
+use ringmesh_ring::sim::{SimOptions, SimWorld};
 
 use super::jetstream::{Harness, Publish};
 

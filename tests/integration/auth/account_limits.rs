@@ -1,6 +1,8 @@
 //! The `limits` of a configured account.
 
-use support::{Broker, Kind, Listener, await_interest, credentials, on_each_kind, poll};
+use ringmesh_test_support::{
+    Broker, Kind, Listener, await_interest, credentials, on_each_kind, poll,
+};
 
 on_each_kind! {
     account_limits_are_enforced

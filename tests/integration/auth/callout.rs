@@ -11,14 +11,14 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use serde_json::{Value, json};
 
-use support::Event;
-use support::Listener;
-use support::client::encode_pub;
-use support::http;
-use support::jwt::{Operator, now};
-use support::mqtt;
-use support::tls::Authority;
-use support::{Broker, Kind, on_each_kind, poll};
+use ringmesh_test_support::Event;
+use ringmesh_test_support::Listener;
+use ringmesh_test_support::client::encode_pub;
+use ringmesh_test_support::http;
+use ringmesh_test_support::jwt::{Operator, now};
+use ringmesh_test_support::mqtt;
+use ringmesh_test_support::tls::Authority;
+use ringmesh_test_support::{Broker, Kind, on_each_kind, poll};
 
 /// The bcrypt hash of `hashed`.
 const HASH: &str = "$2a$04$abcdefghijklmnopqrstuu369LYjJlegQeGD0CWsjs58fASePKjWq";
@@ -528,7 +528,7 @@ fn a_refusal_is_published_in_the_account_of_the_service() {
     let mut observer = broker.login("auth", "auth");
     observer.subscribe("$SYS.ACCOUNT.CLIENT.AUTH.ERR");
     observer.flush();
-    let credentials = support::credentials("empty", "secret");
+    let credentials = ringmesh_test_support::credentials("empty", "secret");
     assert!(broker.connect(Listener::Client).handshake(&credentials).is_err());
     let event = observer.message();
     assert!(!event.text().contains("secret"));

@@ -5,8 +5,8 @@ use nkeys::{KeyPair, KeyPairType, XKey};
 use serde_json::{Value, json};
 
 use super::callout::{Service, decode, login, run_scenario, sign, without_keys};
-use support::jwt::{Operator, jwt, key, merge, now};
-use support::{Broker, Kind};
+use ringmesh_test_support::jwt::{Operator, jwt, key, merge, now};
+use ringmesh_test_support::{Broker, Kind};
 
 /// An operator with a callout service in `AUTH` that assigns clients to `APP`.
 struct Fixture {

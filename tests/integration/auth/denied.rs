@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use support::Broker;
-use support::{Kind, on_each_kind};
+use ringmesh_test_support::Broker;
+use ringmesh_test_support::{Kind, on_each_kind};
 
 on_each_kind! {
     no_subscription_bypasses_a_deny_rule

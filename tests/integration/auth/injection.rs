@@ -1,8 +1,8 @@
 //! CRLF injection: a name must never split a protocol line.
 
-use support::Broker;
-use support::Listener;
-use support::{Kind, on_each_kind};
+use ringmesh_test_support::Broker;
+use ringmesh_test_support::Listener;
+use ringmesh_test_support::{Kind, on_each_kind};
 
 on_each_kind! { crlf_in_a_name_cannot_inject_protocol_lines }
 
@@ -43,7 +43,7 @@ fn crlf_in_a_name_cannot_inject_protocol_lines(kind: Kind) {
     let one =
         Broker::with_config(kind, &format!("server_name: one\n{}{}", cluster(""), stores("one")));
     // nats-server accepts clients before it accepts routes.
-    let address = support::poll(|| {
+    let address = ringmesh_test_support::poll(|| {
         let log = one.log();
         let (_, rest) = log.split_once("Listening for route connections on ")?;
         rest.split_once('\n').map(|(address, _)| address.trim().to_owned())
@@ -64,7 +64,7 @@ fn crlf_in_a_name_cannot_inject_protocol_lines(kind: Kind) {
     }
     // Wait for interest to propagate before the first injection.
     let mut client = one.bare_client("\"headers\":true,\"no_responders\":true");
-    support::poll(|| {
+    ringmesh_test_support::poll(|| {
         client.exchange("PUB ready 0\n");
         witnesses[1].ping().contains("MSG ready ").then_some(())
     });

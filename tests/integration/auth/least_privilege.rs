@@ -1,7 +1,9 @@
 //! Narrow permissions and limits under which programs work on nats-server, and so must work here.
 
+use ringmesh_test_support::{
+    Broker, Client, Kind, Listener, await_interest, eventually, mqtt, on_each_kind,
+};
 use serde_json::{Value, json};
-use support::{Broker, Client, Kind, Listener, await_interest, eventually, mqtt, on_each_kind};
 
 on_each_kind! {
     a_reply_subject_needs_no_permission

@@ -9,9 +9,9 @@ use nkeys::{KeyPair, KeyPairType};
 use rcgen::SanType;
 use rustls::ClientConfig;
 
-use support::tls::Authority;
-use support::{Broker, Kind};
-use support::{Client, Listener};
+use ringmesh_test_support::tls::Authority;
+use ringmesh_test_support::{Broker, Kind};
+use ringmesh_test_support::{Client, Listener};
 
 /// The minimum size of the matrix; each cell is one connection.
 const CELLS_MIN: usize = 5000;

@@ -2,8 +2,8 @@
 
 use nkeys::{KeyPair, KeyPairType};
 
-use support::{Broker, Kind, on_each_kind};
-use support::{Client, Listener};
+use ringmesh_test_support::{Broker, Kind, on_each_kind};
+use ringmesh_test_support::{Client, Listener};
 
 on_each_kind! { reload_keeps_an_nkey_client_while_it_is_authorized }
 

@@ -5,11 +5,11 @@ use std::io::{Read, Write};
 use nkeys::{KeyPair, KeyPairType};
 use serde_json::{Value, json};
 
-use support::jwt::{Operator, jwt, key, merge, now};
-use support::ports::Port;
-use support::websocket::WebSocket;
-use support::{Broker, Kind, on_each_kind};
-use support::{Client, Listener};
+use ringmesh_test_support::jwt::{Operator, jwt, key, merge, now};
+use ringmesh_test_support::ports::Port;
+use ringmesh_test_support::websocket::WebSocket;
+use ringmesh_test_support::{Broker, Kind, on_each_kind};
+use ringmesh_test_support::{Client, Listener};
 
 on_each_kind! {
     jwt_permissions_are_enforced
@@ -283,7 +283,7 @@ fn account_connection_limit_is_enforced(kind: Kind) {
     };
     assert_eq!(third(), "-ERR 'maximum account active connections exceeded' <closed>");
     drop(one);
-    support::poll(|| third().is_empty().then_some(()));
+    ringmesh_test_support::poll(|| third().is_empty().then_some(()));
 }
 
 fn jwt_imports_and_exports_take_effect(kind: Kind) {
@@ -397,12 +397,12 @@ fn servers_of_a_cluster_have_the_same_accounts(kind: Kind) {
             format!("listen: \"127.0.0.1:-1\", routes: [ \"nats://{}\" ]", port.address());
         let second = start(kind, "two", &dialling);
         let file = home.path().join("two").join(format!("{}.jwt", tree.account.public_key()));
-        let found = support::poll(|| {
+        let found = ringmesh_test_support::poll(|| {
             std::fs::read_to_string(&file).ok().filter(|stored| *stored == pushed)
         });
         assert!(found.is_some(), "{other}: {}", second.log());
         // Accounts take effect shortly after they are persisted.
-        let client = support::poll(|| {
+        let client = ringmesh_test_support::poll(|| {
             let (mut client, connect) = greet(&second, &user, Some(&tree.user));
             client.send_lines(&connect);
             client.ping().is_empty().then_some(client)
@@ -556,7 +556,7 @@ fn a_user_that_requires_a_proxy_is_rejected(kind: Kind) {
     let jwt = tree.user_jwt(&tree.account, &none, &json!({"proxy_required": true}));
     let refused = server.connect(Listener::Client).jwt_handshake(&jwt, &tree.user);
     assert!(refused.err().unwrap().contains("Authorization Violation"));
-    support::eventually("the reason is reported", || {
+    ringmesh_test_support::eventually("the reason is reported", || {
         server.monitor("/connz?state=closed").to_string().contains("Proxy Required")
     });
 }

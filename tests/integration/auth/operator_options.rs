@@ -3,8 +3,8 @@
 use nkeys::{KeyPair, KeyPairType};
 use serde_json::{Value, json};
 
-use support::jwt::{Operator, jwt, key, merge, now};
-use support::{Broker, Client, Kind, Listener, on_each_kind};
+use ringmesh_test_support::jwt::{Operator, jwt, key, merge, now};
+use ringmesh_test_support::{Broker, Client, Kind, Listener, on_each_kind};
 
 on_each_kind! {
     clients_without_a_jwt_get_the_default_sentinel

@@ -1,7 +1,7 @@
 //! Permission behaviour that transcripts cannot cover: reloads, logging and user info.
 
-use support::Broker;
-use support::{Kind, on_each_kind};
+use ringmesh_test_support::Broker;
+use ringmesh_test_support::{Kind, on_each_kind};
 
 on_each_kind! {
     reload_removes_subscriptions_that_are_no_longer_permitted

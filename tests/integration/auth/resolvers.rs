@@ -12,11 +12,11 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use serde_json::{Value, json};
 
 use super::operator_options::login;
-use support::certificates::Authority;
-use support::client::await_interest_all;
-use support::jwt::{Operator, jwt, key, now};
-use support::ports::Port;
-use support::{Broker, Client, Kind, Listener, eventually, on_each_kind, poll};
+use ringmesh_test_support::certificates::Authority;
+use ringmesh_test_support::client::await_interest_all;
+use ringmesh_test_support::jwt::{Operator, jwt, key, now};
+use ringmesh_test_support::ports::Port;
+use ringmesh_test_support::{Broker, Client, Kind, Listener, eventually, on_each_kind, poll};
 
 on_each_kind! {
     the_url_resolver_loads_accounts_and_their_exporters

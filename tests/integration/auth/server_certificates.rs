@@ -1,7 +1,7 @@
 //! Routes and gateways that authenticate by certificate.
 
-use support::certificates::Authority;
-use support::{Broker, Kind, Listener, await_interest, on_each_kind};
+use ringmesh_test_support::certificates::Authority;
+use ringmesh_test_support::{Broker, Kind, Listener, await_interest, on_each_kind};
 
 on_each_kind! {
     routes_authenticate_by_certificate_name

@@ -5,10 +5,10 @@ use serde_json::{Value, json};
 
 use super::operator::greet;
 use super::operator_options::login;
-use support::Broker;
-use support::client::Client;
-use support::jwt::{Operator, jwt, key};
-use support::{Cluster, Kind, eventually};
+use ringmesh_test_support::Broker;
+use ringmesh_test_support::client::Client;
+use ringmesh_test_support::jwt::{Operator, jwt, key};
+use ringmesh_test_support::{Cluster, Kind, eventually};
 
 const REQUESTS: [(&str, &str); 14] = [
     ("INFO", ""),

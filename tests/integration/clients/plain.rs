@@ -6,7 +6,7 @@
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 
-use support::{Broker, Kind, cli_home, nats_cli, on_each_kind, run_nats_py};
+use ringmesh_test_support::{Broker, Kind, cli_home, nats_cli, on_each_kind, run_nats_py};
 
 on_each_kind! { nats_py_works nats_cli_works }
 
@@ -16,7 +16,9 @@ fn nats_py_works(kind: Kind) {
 
 fn nats_cli_works(kind: Kind) {
     let Some(program) = nats_cli() else {
-        support::skipped(&format!("the nats command with {kind}: Go is not installed"));
+        ringmesh_test_support::skipped(&format!(
+            "the nats command with {kind}: Go is not installed"
+        ));
         return;
     };
     let broker = Broker::start(kind, &[] as &[&str]);
@@ -62,7 +64,7 @@ impl Cli<'_> {
     /// The subscription is active once a request no longer gets the no-responders status.
     fn start(&self, args: &[&str], subject: &str) -> Child {
         let child = self.command(args).spawn().unwrap();
-        let received = support::poll(|| {
+        let received = ringmesh_test_support::poll(|| {
             let output =
                 self.command(&["pub", subject, "probe", "--reply", "nobody.cares"]).output();
             let probe = self.command(&["request", subject, "probe", "--timeout", "100ms"]).output();

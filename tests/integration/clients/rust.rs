@@ -5,10 +5,10 @@ use std::time::Duration;
 use async_nats::{Client, ConnectErrorKind, ConnectOptions, Event, HeaderMap, RequestErrorKind};
 use futures_util::StreamExt;
 use futures_util::future::join_all;
-use support::ports::Port;
-use support::{Broker, Kind, TIMEOUT};
+use ringmesh_test_support::ports::Port;
+use ringmesh_test_support::{Broker, Kind, TIMEOUT};
 
-support::on_each_kind! { async_nats_works }
+ringmesh_test_support::on_each_kind! { async_nats_works }
 
 #[tokio::main(flavor = "current_thread")]
 async fn async_nats_works(kind: Kind) {

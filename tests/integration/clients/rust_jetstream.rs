@@ -5,7 +5,7 @@ use async_nats::jetstream::context::ContextBuilder;
 use async_nats::jetstream::message::PublishMessage;
 use async_nats::jetstream::{AckKind, Context, kv, object_store, stream};
 use futures_util::{StreamExt, TryStreamExt};
-use support::{Broker, Kind, TIMEOUT};
+use ringmesh_test_support::{Broker, Kind, TIMEOUT};
 use tokio::io::AsyncReadExt;
 
 #[tokio::test]

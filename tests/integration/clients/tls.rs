@@ -4,8 +4,8 @@ use std::process::{Command, Stdio};
 
 use async_nats::{ConnectError, ConnectOptions};
 use futures_util::StreamExt;
-use support::tls::Authority;
-use support::{Broker, Kind, TIMEOUT, cli_home, nats_cli, on_each_kind, run_nats_py};
+use ringmesh_test_support::tls::Authority;
+use ringmesh_test_support::{Broker, Kind, TIMEOUT, cli_home, nats_cli, on_each_kind, run_nats_py};
 
 on_each_kind! {
     nats_py_speaks_tls
@@ -84,7 +84,9 @@ async fn round_trip(connected: Result<async_nats::Client, ConnectError>) {
 
 fn nats_cli_speaks_tls(kind: Kind) {
     let Some(program) = nats_cli() else {
-        support::skipped(&format!("the nats command through TLS with {kind}: Go is not installed"));
+        ringmesh_test_support::skipped(&format!(
+            "the nats command through TLS with {kind}: Go is not installed"
+        ));
         return;
     };
     let ca = Authority::new();

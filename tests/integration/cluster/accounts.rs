@@ -2,10 +2,10 @@
 
 use std::fmt;
 
-use support::client::await_interest_all;
-use support::layout::{layouts, on_each};
-use support::{Client, Cluster, Layout, Plan, await_interest, on_each_layout};
-use support::{Kind, poll};
+use ringmesh_test_support::client::await_interest_all;
+use ringmesh_test_support::layout::{layouts, on_each};
+use ringmesh_test_support::{Client, Cluster, Layout, Plan, await_interest, on_each_layout};
+use ringmesh_test_support::{Kind, poll};
 
 /// These accounts hash to different routes for pool sizes 3 and 5.
 const ACCOUNTS: [&str; 4] = ["A", "C", "ACC1", "D"];

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use support::certificates::{Authority, self_signed};
-use support::client::await_interest_all;
-use support::poll;
-use support::{Cluster, Plan, on_each_layout};
+use ringmesh_test_support::certificates::{Authority, self_signed};
+use ringmesh_test_support::client::await_interest_all;
+use ringmesh_test_support::poll;
+use ringmesh_test_support::{Cluster, Plan, on_each_layout};
 
 /// A minimum-cost bcrypt hash of `secret`.
 fn hashed(secret: &str) -> String {

@@ -5,9 +5,9 @@ use futures_util::StreamExt;
 use tokio::runtime::Builder;
 use tokio::time::timeout;
 
-use support::layout::{kinds, on_each};
-use support::{Plan, cluster_dir, on_each_layout, skipped};
-use support::{TIMEOUT, nats_cli, nats_server, run_nats_py};
+use ringmesh_test_support::layout::{kinds, on_each};
+use ringmesh_test_support::{Plan, cluster_dir, on_each_layout, skipped};
+use ringmesh_test_support::{TIMEOUT, nats_cli, nats_server, run_nats_py};
 
 /// Runs one class of `tests/data/python/test_cluster.py` with each kind as the client-facing
 /// server.

@@ -3,8 +3,8 @@
 use std::fmt;
 
 use super::matrix::MODES;
-use support::layout::{layouts, on_each};
-use support::{Client, Layout, Plan, await_interest};
+use ringmesh_test_support::layout::{layouts, on_each};
+use ringmesh_test_support::{Client, Layout, Plan, await_interest};
 
 /// Two nodes, each with a mode.
 struct Modes(Layout, [&'static str; 2]);
@@ -66,7 +66,7 @@ fn compression_is_negotiated_for_every_pair_of_modes() {
         for (column, other) in MODES.into_iter().enumerate() {
             // By default each pair runs once, and the layouts take turns.
             let turn = (row + column) % layouts.len();
-            let chosen = support::scaled(&layouts[turn..=turn], &layouts);
+            let chosen = ringmesh_test_support::scaled(&layouts[turn..=turn], &layouts);
             cases.extend(chosen.iter().map(|layout| Modes(layout.clone(), [one, other])));
         }
     }

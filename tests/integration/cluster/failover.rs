@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use ringmesh_test_support::client::new_inbox;
+use ringmesh_test_support::{Client, eventually, files_containing};
 use serde_json::{Value, json};
-use support::client::new_inbox;
-use support::{Client, eventually, files_containing};
 
 use super::placement::{await_messages, call, configure, on, start, step_down};
 

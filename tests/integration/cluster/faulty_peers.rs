@@ -8,11 +8,11 @@ use std::io::{ErrorKind, Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use support::certificates::Authority;
-use support::layout::{layouts, on_each};
-use support::{Cluster, Layout, Plan, on_each_layout};
-use support::{TIMEOUT, poll};
-use transport::{Level, Scratch, Transport};
+use ringmesh_test_support::certificates::Authority;
+use ringmesh_test_support::layout::{layouts, on_each};
+use ringmesh_test_support::{Cluster, Layout, Plan, on_each_layout};
+use ringmesh_test_support::{TIMEOUT, poll};
+use ringmesh_transport::{Level, Scratch, Transport};
 
 /// The expected reaction of the server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -659,7 +659,7 @@ impl fmt::Display for Dialled<'_> {
 #[test]
 fn the_keepalive_of_routes_also_ends_a_silent_handshake() {
     let peer = TcpListener::bind("127.0.0.1:0").unwrap();
-    let _broker = support::Broker::new(&format!(
+    let _broker = ringmesh_test_support::Broker::new(&format!(
         "cluster {{ name: C, listen: 127.0.0.1:-1, ping_interval: \"50ms\", ping_max: 1
            routes: [\"nats://{}\"] }}",
         peer.local_addr().unwrap()
@@ -672,7 +672,7 @@ fn the_keepalive_of_routes_also_ends_a_silent_handshake() {
 
 #[test]
 fn an_inbound_route_without_info_exchanges_interest_and_messages() {
-    use support::{Broker, Kind, Listener};
+    use ringmesh_test_support::{Broker, Kind, Listener};
     let login = "authorization { user: r, password: p }";
     for kind in [Kind::NatsServer, Kind::DEFAULT] {
         let config = format!("cluster {{ name: C, listen: {{route}}, {login} }}\nno_sys_acc: true");
@@ -681,7 +681,7 @@ fn an_inbound_route_without_info_exchanges_interest_and_messages() {
         client.subscribe("in");
         client.flush();
         let route = |password: &str| {
-            let mut route = support::Client::new(broker.dial(Listener::Route));
+            let mut route = ringmesh_test_support::Client::new(broker.dial(Listener::Route));
             let fields = format!(r#""name":"peer","cluster":"C","user":"r","pass":"{password}""#);
             let message = format!("RMSG $G in 1\r\n{password}");
             route.send(format!("CONNECT {{{fields}}}\r\nRS+ $G out\r\n{message}\r\nPING\r\n"));

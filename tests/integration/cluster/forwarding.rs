@@ -1,8 +1,8 @@
 //! Requests that another shard or server serves than the one that has received them.
 
+use ringmesh_test_support::client::new_inbox;
+use ringmesh_test_support::eventually;
 use serde_json::json;
-use support::client::new_inbox;
-use support::eventually;
 
 use super::placement::{configure, on, start};
 

@@ -1,8 +1,8 @@
 //! Interest propagation and withdrawal.
 
-use support::layout::{on_each, ringmesh};
-use support::poll;
-use support::{Client, Layout, Message, Plan, await_interest, on_each_layout};
+use ringmesh_test_support::layout::{on_each, ringmesh};
+use ringmesh_test_support::poll;
+use ringmesh_test_support::{Client, Layout, Message, Plan, await_interest, on_each_layout};
 
 /// Polls until a request gets the no-responders status.
 #[track_caller]

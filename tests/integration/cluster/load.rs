@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use support::client::{await_interest_all, encode_pub};
-use support::{Client, Cluster, Plan, on_each_layout};
+use ringmesh_test_support::client::{await_interest_all, encode_pub};
+use ringmesh_test_support::{Client, Cluster, Plan, on_each_layout};
 
 const EACH: usize = 20_000;
 

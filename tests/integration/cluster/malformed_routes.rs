@@ -13,12 +13,12 @@ use std::net::{Shutdown, TcpStream};
 use std::process::{Child, Stdio};
 use std::sync::Mutex;
 
+use ringmesh_test_support::mutate;
+use ringmesh_test_support::ports::Port;
+use ringmesh_test_support::soak::{for_each_shard_count, soak};
+use ringmesh_test_support::{Client, Kind, TIMEOUT, poll};
+use ringmesh_transport::{Level, Progress, Scratch, Transport};
 use serde_json::Value;
-use support::mutate;
-use support::ports::Port;
-use support::soak::{for_each_shard_count, soak};
-use support::{Client, Kind, TIMEOUT, poll};
-use transport::{Level, Progress, Scratch, Transport};
 
 /// The default for `STREAMS`.
 const DEFAULT_STREAMS: u64 = 4_000;
@@ -361,7 +361,7 @@ impl Server {
     fn monitor_json(&self, path: &str) -> Value {
         let stream = TcpStream::connect(("127.0.0.1", self.monitor.number));
         let stream = stream.unwrap_or_else(|error| panic!("no server: {error}\n{}", self.log()));
-        support::http::get(stream, path).expect("monitoring responds")
+        ringmesh_test_support::http::get(stream, path).expect("monitoring responds")
     }
 
     /// Waits until all routes and remote interest are gone; returns the memory usage.

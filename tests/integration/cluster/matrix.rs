@@ -6,10 +6,10 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
-use support::certificates::Authority;
-use support::client::await_interest_all;
-use support::layout::{layouts, on_each};
-use support::{Layout, Plan};
+use ringmesh_test_support::certificates::Authority;
+use ringmesh_test_support::client::await_interest_all;
+use ringmesh_test_support::layout::{layouts, on_each};
+use ringmesh_test_support::{Layout, Plan};
 
 /// Every mode that a configuration may name, without the aliases.
 pub(super) const MODES: [&str; 8] =

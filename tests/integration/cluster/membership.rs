@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use support::client::await_interest_all;
-use support::{Client, Cluster, Plan, on_each_layout};
-use support::{Kind, poll};
+use ringmesh_test_support::client::await_interest_all;
+use ringmesh_test_support::{Client, Cluster, Plan, on_each_layout};
+use ringmesh_test_support::{Kind, poll};
 
 #[track_caller]
 fn assert_connected(cluster: &Cluster) {
@@ -74,7 +74,7 @@ fn new_node_connects_to_every_member() {
         cluster.await_full_mesh();
         // The new node receives existing interest.
         let mut client = cluster.client(3);
-        old.iter_mut().for_each(|old| support::await_interest(&mut client, old));
+        old.iter_mut().for_each(|old| ringmesh_test_support::await_interest(&mut client, old));
         client.publish("hello", "x");
         old.iter_mut().for_each(|old| assert_eq!(old.message().text(), "x"));
     });
@@ -113,7 +113,7 @@ fn interest_is_resent_after_a_restart() {
             cluster.restart(node);
             cluster.await_full_mesh();
             let mut publisher = cluster.client(node);
-            support::await_interest(&mut publisher, &mut subscriber);
+            ringmesh_test_support::await_interest(&mut publisher, &mut subscriber);
             publisher.publish("before", "x");
             subscriber.message_of(plain);
             subscriber.message_of(queued);

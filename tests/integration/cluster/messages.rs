@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use support::client::await_interest_all;
-use support::{Message, Plan, await_interest, on_each_layout};
+use ringmesh_test_support::client::await_interest_all;
+use ringmesh_test_support::{Message, Plan, await_interest, on_each_layout};
 
 /// Payloads that have arrived, in order.
 fn texts(messages: &[Message]) -> Vec<String> {

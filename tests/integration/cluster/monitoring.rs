@@ -2,9 +2,9 @@
 
 use serde_json::Value;
 
-use support::client::encode_pub;
-use support::{Cluster, Plan, on_each_layout};
-use support::{await_interest, eventually, poll};
+use ringmesh_test_support::client::encode_pub;
+use ringmesh_test_support::{Cluster, Plan, on_each_layout};
+use ringmesh_test_support::{await_interest, eventually, poll};
 
 /// The values of a key in each pooled route of `/routez` to another node.
 fn pooled<'a>(routez: &'a Value, remote: &str, key: &str) -> Vec<&'a Value> {

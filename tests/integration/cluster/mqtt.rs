@@ -1,9 +1,9 @@
 //! MQTT sessions are available on every cluster member.
 
-use support::layout::{Layout, on_each, ringmesh};
-use support::mqtt::{Client, Options, dial};
-use support::{Cluster, Plan};
-use support::{Kind, cluster_dir, poll, scaled};
+use ringmesh_test_support::layout::{Layout, on_each, ringmesh};
+use ringmesh_test_support::mqtt::{Client, Options, dial};
+use ringmesh_test_support::{Cluster, Plan};
+use ringmesh_test_support::{Kind, cluster_dir, poll, scaled};
 
 /// Connects once JetStream is available.
 #[track_caller]

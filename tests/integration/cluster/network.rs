@@ -3,14 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use ringmesh_test_support::client::{await_interest_all, encode_pub};
+use ringmesh_test_support::layout::{self, layouts, on_each};
+use ringmesh_test_support::netns::{Namespace, Switch, Veth, available};
+use ringmesh_test_support::node::Host;
+use ringmesh_test_support::relay::{Direction, Flow, Relay};
+use ringmesh_test_support::{Cluster, Layout, Plan, await_interest, on_each_layout};
+use ringmesh_test_support::{Kind, eventually, poll};
 use serde_json::{Value, json};
-use support::client::{await_interest_all, encode_pub};
-use support::layout::{self, layouts, on_each};
-use support::netns::{Namespace, Switch, Veth, available};
-use support::node::Host;
-use support::relay::{Direction, Flow, Relay};
-use support::{Cluster, Layout, Plan, await_interest, on_each_layout};
-use support::{Kind, eventually, poll};
 
 /// Detects an unresponsive peer within about two seconds.
 const FAST_PINGS: &str = "ping_interval: \"1s\"\nping_max: 1";
@@ -213,8 +213,8 @@ fn producers_wait_for_a_stalled_route() {
     const BODY: usize = 1_000_000;
     const REQUESTS: usize = 400;
     let relay = Relay::new();
-    let store = support::cluster_dir();
-    support::establish_store(store.path());
+    let store = ringmesh_test_support::cluster_dir();
+    ringmesh_test_support::establish_store(store.path());
     let plan = Plan::new(&Layout(vec![Kind::DEFAULT; 2]));
     let plan =
         plan.cluster("write_deadline: 10m\nmax_pending: 8MB").each(|index, node| match index {
@@ -389,7 +389,7 @@ fn a_snapshot_crosses_a_link_on_which_a_full_frame_takes_longer_than_a_failover(
         (1..=100).for_each(|seq| client.store("s", seq, &"x".repeat(20_000)));
         config["num_replicas"] = 2.into();
         client.js_ok("STREAM.UPDATE.S", &config);
-        let is_complete = |node: &support::node::Node| {
+        let is_complete = |node: &ringmesh_test_support::node::Node| {
             let report = node.try_monitor("/jsz?streams=true").unwrap_or_default();
             report["account_details"][0]["stream_detail"][0]["state"]["messages"] == 100
         };

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use ringmesh_test_support::layout::{Layout, ringmesh};
+use ringmesh_test_support::{Client, Cluster, Plan, await_interest, eventually, now, poll};
 use serde_json::{Value, json};
-use support::layout::{Layout, ringmesh};
-use support::{Client, Cluster, Plan, await_interest, eventually, now, poll};
 
 const ACCOUNTS: &str = "accounts {
     A { jetstream: enabled, users: [{ user: a, password: p }] }

@@ -1,7 +1,7 @@
 //! Queue groups span the cluster.
 
-use support::client::{await_interest_all, encode_pub};
-use support::{Client, Plan, await_interest, on_each_layout};
+use ringmesh_test_support::client::{await_interest_all, encode_pub};
+use ringmesh_test_support::{Client, Plan, await_interest, on_each_layout};
 
 /// Each client's queue delivery count, once all messages have arrived.
 fn counts(clients: &mut [Client]) -> Vec<usize> {

@@ -5,11 +5,11 @@
 use std::net::TcpStream;
 use std::time::Duration;
 
-use support::client::await_interest_all;
-use support::layout::on_each;
-use support::relay::{Direction, Relay};
-use support::{Client, Cluster, Layout, Plan, await_interest};
-use support::{Kind, TIMEOUT, poll};
+use ringmesh_test_support::client::await_interest_all;
+use ringmesh_test_support::layout::on_each;
+use ringmesh_test_support::relay::{Direction, Relay};
+use ringmesh_test_support::{Client, Cluster, Layout, Plan, await_interest};
+use ringmesh_test_support::{Kind, TIMEOUT, poll};
 
 /// A route may reconnect to the same shard or to a different one.
 fn shards() -> Vec<Layout> {

@@ -1,8 +1,8 @@
 //! A rollout that replaces the members of a nats-server JetStream cluster, one at a time.
 
+use ringmesh_test_support::layout::Layout;
+use ringmesh_test_support::{Cluster, Kind, Plan, eventually};
 use serde_json::json;
-use support::layout::Layout;
-use support::{Cluster, Kind, Plan, eventually};
 
 /// The Helm chart's probes of startup, readiness and liveness, and one more.
 const PROBES: [&str; 4] =

@@ -1,7 +1,7 @@
 //! Mirrors and sources whose origin restarts empty.
 
+use ringmesh_test_support::{Client, eventually};
 use serde_json::{Value, json};
-use support::{Client, eventually};
 
 use super::placement::{call, configure, on, start, step_down};
 

@@ -2,9 +2,9 @@
 
 use serde_json::{Value, json};
 
-use support::layout::{Layout, layouts, on_each, ringmesh};
-use support::{Client, Cluster, Plan};
-use support::{Kind, poll, scaled};
+use ringmesh_test_support::layout::{Layout, layouts, on_each, ringmesh};
+use ringmesh_test_support::{Client, Cluster, Plan};
+use ringmesh_test_support::{Kind, poll, scaled};
 
 fn plan(layout: &Layout) -> Plan {
     Plan::new(layout).top("jetstream { store_dir: {dir} }")

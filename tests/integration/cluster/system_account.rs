@@ -5,9 +5,9 @@ use std::process::{Command, Stdio};
 
 use serde_json::{Value, json};
 
-use support::layout::{Layout, ringmesh};
-use support::{Cluster, Plan, cli_home, on_each_layout, skipped};
-use support::{nats_cli, poll};
+use ringmesh_test_support::layout::{Layout, ringmesh};
+use ringmesh_test_support::{Cluster, Plan, cli_home, on_each_layout, skipped};
+use ringmesh_test_support::{nats_cli, poll};
 
 const ACCOUNTS: &str = "accounts {
     APP: { users: [{ user: app, password: app }] }
@@ -153,7 +153,7 @@ fn server_info_and_requests_reach_every_node() {
 fn a_named_system_account_has_its_own_route_despite_no_system_account() {
     let config = "no_system_account: true, system_account: S, accounts { S {} }";
     let cluster = Cluster::new(2, config);
-    support::eventually("a route for the account", || {
+    ringmesh_test_support::eventually("a route for the account", || {
         cluster.routez(0)["routes"].as_array().unwrap().iter().any(|route| route["account"] == "S")
     });
 }
@@ -168,7 +168,7 @@ fn cluster_with_consumers() -> Cluster {
     });
     let cluster = plan.start();
     for node in &cluster.nodes {
-        support::eventually("a formed cluster", || {
+        ringmesh_test_support::eventually("a formed cluster", || {
             node.try_monitor("/healthz").is_some_and(|health| health["status"] == "ok")
                 && node.monitor("/jsz")["meta_cluster"]["cluster_size"] == 3
         });

@@ -2,8 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
+use ringmesh_test_support::{Broker, Client, Cluster, eventually, poll, root};
 use serde_json::{Value, json};
-use support::{Broker, Client, Cluster, eventually, poll, root};
 
 use super::placement::{await_messages, call, start};
 
@@ -34,7 +34,9 @@ fn install(cluster: &mut Cluster, node: usize, level: u64) {
 #[test]
 fn an_upgrade_can_be_undone_until_it_is_finalized() {
     if !cfg!(debug_assertions) {
-        return support::skipped("upgrades: only a debug build poses as another version");
+        return ringmesh_test_support::skipped(
+            "upgrades: only a debug build poses as another version",
+        );
     }
     let mut cluster = start(2, "");
     let [old, supported] = levels(&cluster.nodes[0]);
@@ -126,7 +128,7 @@ fn fixtures() -> PathBuf {
 
 #[track_caller]
 fn run(program: &str, args: &[&str], dir: &Path) {
-    let output = support::run(Path::new(program), args, dir);
+    let output = ringmesh_test_support::run(Path::new(program), args, dir);
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }
 

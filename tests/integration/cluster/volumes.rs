@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
+use ringmesh_test_support::{Cluster, eventually, files_containing};
 use serde_json::{Value, json};
-use support::{Cluster, eventually, files_containing};
 
 use super::placement::{call, configure, on, start};
 
@@ -34,7 +34,8 @@ fn state(cluster: &Cluster) -> Value {
 fn store(cluster: &Cluster, command: &str, id: Option<&str>) -> Result<String, String> {
     let dir = cluster.nodes[2].dir();
     let args: Vec<_> = ["store", command, dir.to_str().unwrap()].into_iter().chain(id).collect();
-    let output = support::run(&support::Kind::DEFAULT.binary(), &args, dir);
+    let output =
+        ringmesh_test_support::run(&ringmesh_test_support::Kind::DEFAULT.binary(), &args, dir);
     let text = |bytes| String::from_utf8(bytes).unwrap();
     if output.status.success() { Ok(text(output.stdout)) } else { Err(text(output.stderr)) }
 }

@@ -3,8 +3,8 @@
 use nkeys::KeyPairType;
 use serde_json::{Value, json};
 
-use support::jwt::{Operator, jwt, key};
-use support::{Broker, Kind, Listener, on_each_kind, poll};
+use ringmesh_test_support::jwt::{Operator, jwt, key};
+use ringmesh_test_support::{Broker, Kind, Listener, on_each_kind, poll};
 
 on_each_kind! {
     monitoring_shows_the_claims_of_operators_accounts_and_users

@@ -4,8 +4,8 @@ use std::net::TcpListener;
 use std::path::Path;
 
 use super::run::{RINGMESH, Server};
-use support::certificates::Authority;
-use support::{Kind, poll};
+use ringmesh_test_support::certificates::Authority;
+use ringmesh_test_support::{Kind, poll};
 
 /// Arguments of the official image; `DIR` stands for a directory of the test.
 const LINES: &[&str] = &[

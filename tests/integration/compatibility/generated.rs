@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use support::{Kind, root};
+use ringmesh_test_support::{Kind, root};
 
 #[test]
 fn generated_programs_behave_as_on_nats_server() {

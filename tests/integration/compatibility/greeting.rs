@@ -1,7 +1,7 @@
 //! The initial INFO.
 
 use super::run::{Server, both};
-use support::poll;
+use ringmesh_test_support::poll;
 
 /// Some clients reject unknown fields, and others require known ones.
 #[test]

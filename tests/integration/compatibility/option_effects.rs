@@ -4,15 +4,15 @@ use std::io::Read;
 use std::net::TcpListener;
 use std::sync::Arc;
 
+use ringmesh_test_support::jwt::Operator;
+use ringmesh_test_support::ports::Port;
+use ringmesh_test_support::tls::{Authority, secure};
+use ringmesh_test_support::websocket::{WebSocket, upgrade};
+use ringmesh_test_support::{Broker, Client, Kind, Listener, eventually, on_each_kind};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use rustls::{CipherSuite, ClientConfig, NamedGroup, RootCertStore};
 use serde_json::json;
-use support::jwt::Operator;
-use support::ports::Port;
-use support::tls::{Authority, secure};
-use support::websocket::{WebSocket, upgrade};
-use support::{Broker, Client, Kind, Listener, eventually, on_each_kind};
 
 on_each_kind! {
     trace_verbose_includes_the_system_account

@@ -3,8 +3,8 @@
 
 use std::collections::BTreeSet;
 
-use config::load_text;
-use support::{Broker, Kind, root};
+use ringmesh_config::load_text;
+use ringmesh_test_support::{Broker, Kind, root};
 
 const TABLE: &str = include_str!("../../data/options.txt");
 

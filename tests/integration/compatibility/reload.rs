@@ -4,7 +4,7 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 
 use super::run::{Server, both};
-use support::{Broker, Kind, poll, send_signal};
+use ringmesh_test_support::{Broker, Kind, poll, send_signal};
 
 /// Sends `text` and a PING, then reads until the PONG or the end of the connection.
 fn exchange(stream: &mut TcpStream, text: &str) -> String {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use serde_json::{Map, Value};
 
-use support::{Kind, Log, TIMEOUT, wait_exit};
+use ringmesh_test_support::{Kind, Log, TIMEOUT, wait_exit};
 
 pub(crate) const RINGMESH: Kind = Kind::Ringmesh { shards: 2 };
 

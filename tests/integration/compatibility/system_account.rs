@@ -1,8 +1,8 @@
 //! System account requests and messages.
 
 use super::run::{Server, both};
-use support::client::Message;
-use support::{Broker, Client, Kind, credentials, on_each_kind};
+use ringmesh_test_support::client::Message;
+use ringmesh_test_support::{Broker, Client, Kind, credentials, on_each_kind};
 
 on_each_kind! {
     an_account_reports_its_jetstream_usage

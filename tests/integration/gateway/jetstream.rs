@@ -1,9 +1,9 @@
 //! JetStream in a supercluster.
 
+use ringmesh_test_support::client::{Client, Message, await_interest};
+use ringmesh_test_support::layout::ringmesh;
+use ringmesh_test_support::{Kind, eventually, poll};
 use serde_json::{Value, json};
-use support::client::{Client, Message, await_interest};
-use support::layout::ringmesh;
-use support::{Kind, eventually, poll};
 
 use super::supercluster::Cluster;
 use super::{Site, await_gateways};

@@ -4,8 +4,8 @@ mod jetstream;
 mod peers;
 mod supercluster;
 
-use support::client::{Client, await_interest};
-use support::{Broker, Kind, on_each_kind, poll};
+use ringmesh_test_support::client::{Client, await_interest};
+use ringmesh_test_support::{Broker, Kind, on_each_kind, poll};
 
 on_each_kind! {
     messages_and_requests_cross_in_both_directions
@@ -39,7 +39,7 @@ impl Site {
     }
 
     fn run(kind: Kind, text: &str) -> Self {
-        let home = support::cluster_dir();
+        let home = ringmesh_test_support::cluster_dir();
         let path = home.path().join("server.conf");
         std::fs::write(&path, text.replace("{dir}", &format!("{:?}", home.path()))).unwrap();
         let broker = Broker::start(kind, &["-m", "-1", "-c", path.to_str().unwrap()]);
@@ -209,7 +209,7 @@ fn cross_account_replies_cross_gateways(kind: Kind) {
         service.subscribe("stock");
         await_interest(&mut a.client_as(r#""user":"b","pass":"pb""#), &mut service);
         for response in ["seven", "eight"] {
-            let inbox = support::client::new_inbox();
+            let inbox = ringmesh_test_support::client::new_inbox();
             let sid = requester.subscribe(&inbox);
             requester.publish_with_reply("shop", &inbox, "?");
             let question = service.message();

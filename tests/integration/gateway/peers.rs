@@ -4,9 +4,9 @@ use std::net::{TcpListener, TcpStream};
 use std::time::Duration;
 
 use super::{Site, await_gateways, two};
-use support::client::{Client, await_interest};
-use support::ports::Port;
-use support::{Kind, on_each_kind};
+use ringmesh_test_support::client::{Client, await_interest};
+use ringmesh_test_support::ports::Port;
+use ringmesh_test_support::{Kind, on_each_kind};
 
 on_each_kind! {
     interest_is_propagated_to_gateways
@@ -129,7 +129,7 @@ fn connect_retries_and_backoff_follow_the_options() {
     let (port, refused) = (Port::reserve(), Port::reserve());
     let inside = "listen: \"127.0.0.1:-1\"\nconnect_retries: 2\nconnect_backoff: true";
     let site = Site::start_with(Kind::Ringmesh { shards: 1 }, "A", inside, &[], "debug: true");
-    let since = support::now();
+    let since = ringmesh_test_support::now();
     let (peer, _) = join_as(&site, "X", &port.address());
     site.broker.await_log("(attempt 1)");
     drop(peer);
@@ -137,7 +137,11 @@ fn connect_retries_and_backoff_follow_the_options() {
     // Backoff of one second, then two.
     assert!(since.elapsed() >= Duration::from_secs(3));
     let knows_x = || join_as(&site, "Y", &refused.address()).1.contains(r#""gateway":"X""#);
-    assert!(support::poll(|| (!knows_x()).then_some(())).is_some(), "{}", site.broker.log());
+    assert!(
+        ringmesh_test_support::poll(|| (!knows_x()).then_some(())).is_some(),
+        "{}",
+        site.broker.log()
+    );
     let to_x = format!("gateway \"X\" ({})", port.address());
     let dials = site.broker.log().matches(&format!("Connecting to implicit {to_x}")).count();
     assert_eq!(dials, 3, "{}", site.broker.log());
@@ -284,7 +288,7 @@ fn a_gateway_that_reads_nothing_is_closed_as_a_slow_consumer() {
     let [from, to] = &mut clients;
     to.subscribe("x");
     await_interest(from, to);
-    let closed = support::poll(|| {
+    let closed = ringmesh_test_support::poll(|| {
         from.publish("x", vec![b'x'; 500_000]);
         assert_eq!(to.message().payload.len(), 500_000);
         site.broker.log().contains("Slow Consumer Detected").then_some(())
@@ -326,13 +330,13 @@ fn remote_queue_delivery_prefers_the_lowest_rtt(kind: Kind) {
         listeners.each_ref().map(|listener| Client::new(listener.accept().unwrap().0));
     far.send(format!("INFO {INFO}\r\n"));
     far.await_text("PING\r\n");
-    let since = support::now();
+    let since = ringmesh_test_support::now();
     let info = INFO.replace("\"X\"", "\"Y\"").replace("X1", "Y1").replace("NX", "NY");
     near.send(format!("INFO {info}\r\n"));
     near.await_text("PING\r\n");
     near.send("PONG\r\n");
     near.drain();
-    let taken = support::now() - since;
+    let taken = ringmesh_test_support::now() - since;
     std::thread::park_timeout(taken + Duration::from_millis(20));
     far.send("PONG\r\n");
     for (peer, name) in [(&mut far, "X"), (&mut near, "Y")] {

@@ -1,9 +1,9 @@
 //! Clusters with several servers, and more than two clusters.
 
 use super::{Site, await_gateways, pairs};
-use support::client::{Client, await_interest, await_interest_all, exchange_all};
-use support::tls::Authority;
-use support::{Kind, on_each_kind};
+use ringmesh_test_support::client::{Client, await_interest, await_interest_all, exchange_all};
+use ringmesh_test_support::tls::Authority;
+use ringmesh_test_support::{Kind, on_each_kind};
 
 on_each_kind! {
     every_subscriber_receives_each_message_once
@@ -75,7 +75,7 @@ fn reply_is_routed_to_the_requesting_server(kind: Kind) {
                 let mut requester = requester.client();
                 await_interest(&mut requester, &mut service);
                 for _ in 0..5 {
-                    let inbox = support::client::new_inbox();
+                    let inbox = ringmesh_test_support::client::new_inbox();
                     let own = requester.subscribe(&inbox);
                     requester.publish_with_reply("service", &inbox, "?");
                     let question = service.message_of(sid);
@@ -160,7 +160,7 @@ fn leaf_nodes_reach_other_clusters(kind: Kind) {
                 let [from, to] = clients.get_disjoint_mut([from, to]).unwrap();
                 let service = to.subscribe("service");
                 await_interest(from, to);
-                let inbox = support::client::new_inbox();
+                let inbox = ringmesh_test_support::client::new_inbox();
                 let own = from.subscribe(&inbox);
                 from.publish_with_reply("service", &inbox, "?");
                 let question = to.message_of(service);
@@ -189,7 +189,7 @@ fn gateways_use_tls_and_authenticate(kind: Kind) {
 }
 
 fn tools_find_all_servers(kind: Kind) {
-    let Some(cli) = support::nats_cli() else { return };
+    let Some(cli) = ringmesh_test_support::nats_cli() else { return };
     let system = "accounts { SYS { users: [{ user: s, password: p }] } }\nsystem_account: SYS";
     for kinds in pairs(kind) {
         let [a, b] = two_clusters(kinds, system);
@@ -201,7 +201,7 @@ fn tools_find_all_servers(kind: Kind) {
         for url in &mut clients {
             for args in [&["server", "list", "4"][..], &["server", "report", "gateways"]] {
                 let args = [&["-s", url, "--user", "s", "--password", "p"], args].concat();
-                let output = support::run(&cli, &args, std::path::Path::new("/"));
+                let output = ringmesh_test_support::run(&cli, &args, std::path::Path::new("/"));
                 let printed =
                     [&output.stderr[..], &output.stdout].map(String::from_utf8_lossy).concat();
                 for name in ["A0", "A1", "B0", "B1"] {
@@ -231,7 +231,7 @@ fn gateway_fails_over_to_another_server(kind: Kind) {
 fn varz_lists_the_discovered_urls_of_a_gateway() {
     let far = Cluster::start("B", &[Kind::DEFAULT; 2], &[], "");
     let near = Site::start(Kind::DEFAULT, "A", &[&far.0[0]], "");
-    support::eventually("both servers are listed", || {
+    ringmesh_test_support::eventually("both servers are listed", || {
         let urls = near.monitor_json("/varz")["gateway"]["gateways"][0]["urls"].take();
         urls.as_array().is_some_and(|urls| urls.len() == 2)
     });

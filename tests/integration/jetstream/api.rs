@@ -10,8 +10,8 @@
 
 use std::path::Path;
 
+use ringmesh_test_support::{Broker, Client, Kind, on_each_kind, root};
 use serde_json::{Value, json};
-use support::{Broker, Client, Kind, on_each_kind, root};
 
 on_each_kind! {
     api_responses_match_nats_server
@@ -40,7 +40,7 @@ fn api_responses_match_nats_server(kind: Kind) {
                 // nats-server updates pending counts lazily, so it is polled, while Ringmesh's
                 // first response is the one compared. Both receive every request to keep the API
                 // counters equal.
-                support::poll(|| {
+                ringmesh_test_support::poll(|| {
                     expected = peer.request_once(&request);
                     let again = ours.request_once(&request);
                     if kind == Kind::NatsServer {
@@ -85,8 +85,8 @@ fn limits_of_an_account_change_by_a_reload(kind: Kind) {
     assert!(stores("\"seq\":1}"));
     assert!(stores("10002"));
     write(100);
-    support::send_signal(pid, "HUP");
-    assert!(support::poll(|| stores("\"seq\":2}").then_some(())).is_some());
+    ringmesh_test_support::send_signal(pid, "HUP");
+    assert!(ringmesh_test_support::poll(|| stores("\"seq\":2}").then_some(())).is_some());
 }
 
 fn pending_pull_request_is_notified_of_shutdown(kind: Kind) {
@@ -206,7 +206,7 @@ fn a_push_consumer_waits_for_its_own_subscriber() {
         let info = fixture.request_all("> $JS.API.CONSUMER.INFO.S.G").concat().concat();
         (!info.contains("\"push_bound\":true")).then_some(())
     };
-    assert!(support::poll(is_unbound).is_some());
+    assert!(ringmesh_test_support::poll(is_unbound).is_some());
     fixture.request_all("> S second\n> $JS.API.STREAM.INFO.S");
 
     let member = client.queue_subscribe("out.G", "g");
@@ -248,8 +248,10 @@ fn corrupt_store(count: u64, corrupt: u64) -> Broker {
         }
     }
     broker.stop();
-    let mut files =
-        support::files_containing(broker.dir(), format!("body {corrupt} of S").as_bytes());
+    let mut files = ringmesh_test_support::files_containing(
+        broker.dir(),
+        format!("body {corrupt} of S").as_bytes(),
+    );
     files.retain(|(path, _)| path.iter().any(|part| part == "segments"));
     assert!(!files.is_empty(), "a segment has the message");
     for (path, at) in files {
@@ -421,7 +423,7 @@ impl Fixture {
         if !request.retries_on_error {
             return self.request_once(request);
         }
-        let found = support::poll(|| {
+        let found = ringmesh_test_support::poll(|| {
             let found = self.request_once(request);
             (!found[0].contains("\"error\"")).then_some(found)
         });
@@ -431,7 +433,9 @@ impl Fixture {
     /// Waits until the info of consumer `C` on stream `S` contains `text`.
     fn await_info(&mut self, text: &str) {
         let request = requests("> $JS.API.CONSUMER.INFO.S.C").remove(0).1;
-        let found = support::poll(|| self.request_once(&request)[0].contains(text).then_some(()));
+        let found = ringmesh_test_support::poll(|| {
+            self.request_once(&request)[0].contains(text).then_some(())
+        });
         assert!(found.is_some(), "no {text} in {:?}", self.request_once(&request));
     }
 

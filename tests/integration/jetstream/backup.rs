@@ -3,8 +3,8 @@
 
 use std::path::Path;
 
+use ringmesh_test_support::{Broker, Client, Kind};
 use serde_json::{Value, json};
-use support::{Broker, Client, Kind};
 
 /// Enough messages for several chunks.
 const MESSAGES: u64 = 3000;

@@ -1,7 +1,7 @@
 //! Deleted data leaves the disk.
 
+use ringmesh_test_support::{Cluster, eventually, files_containing};
 use serde_json::json;
-use support::{Cluster, eventually, files_containing};
 
 #[test]
 fn a_deleted_stream_leaves_the_files_of_every_replica() {

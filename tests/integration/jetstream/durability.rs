@@ -1,7 +1,7 @@
 //! `sync_interval`, on a real disk.
 
+use ringmesh_test_support::{Broker, Listener, http};
 use serde_json::json;
-use support::{Broker, Listener, http};
 
 const MESSAGES: u64 = 200;
 

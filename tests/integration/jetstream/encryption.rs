@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use support::client::Client;
-use support::{Broker, Kind};
+use ringmesh_test_support::client::Client;
+use ringmesh_test_support::{Broker, Kind};
 
 const RINGMESH: Kind = Kind::Ringmesh { shards: 1 };
 const SECRET: &str = "the password of the vault";
@@ -43,7 +43,7 @@ fn check_messages(broker: &Broker) {
 
 /// Whether any store file contains a plaintext message.
 fn is_readable(home: &Path) -> bool {
-    !support::files_containing(&home.join("store"), SECRET.as_bytes()).is_empty()
+    !ringmesh_test_support::files_containing(&home.join("store"), SECRET.as_bytes()).is_empty()
 }
 
 #[test]

@@ -1,9 +1,9 @@
 //! The import of nats-server's stores: runs `tests/data/python/test_import.py`.
 
-use support::{Kind, nats_cli, nats_server, run_nats_py};
+use ringmesh_test_support::{Kind, nats_cli, nats_server, run_nats_py};
 
 fn run(class: &str) {
-    let (peer, seeds) = (nats_server(), if support::is_full() { "5" } else { "1" });
+    let (peer, seeds) = (nats_server(), if ringmesh_test_support::is_full() { "5" } else { "1" });
     let more = [("PEER", peer.as_os_str()), ("SEEDS", seeds.as_ref())];
     run_nats_py(Kind::Ringmesh { shards: 2 }, &[&format!("test_import.{class}")], &more);
 }
@@ -21,7 +21,7 @@ fn imports_resume_choose_replicas_and_refuse_what_they_cannot_read() {
 #[test]
 fn an_import_serves_what_a_restart_of_nats_server_does() {
     let peer = nats_server();
-    let is_full = if support::is_full() { "1" } else { "" };
+    let is_full = if ringmesh_test_support::is_full() { "1" } else { "" };
     let more = [("PEER", peer.as_os_str()), ("FULL", is_full.as_ref())];
     run_nats_py(Kind::Ringmesh { shards: 2 }, &["test_import_comparison.Comparison"], &more);
 }
@@ -29,9 +29,10 @@ fn an_import_serves_what_a_restart_of_nats_server_does() {
 #[test]
 fn the_commands_of_the_migration_guide_work() {
     let Some(cli) = nats_cli() else {
-        return support::skipped("docs/migration.md: Go is not installed");
+        return ringmesh_test_support::skipped("docs/migration.md: Go is not installed");
     };
-    let (peer, is_clustered) = (nats_server(), if support::is_full() { "1" } else { "" });
+    let (peer, is_clustered) =
+        (nats_server(), if ringmesh_test_support::is_full() { "1" } else { "" });
     let more = [
         ("PEER", peer.as_os_str()),
         ("CLI", cli.as_os_str()),

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::io::Write;
 use std::process::{Command, Output, Stdio};
 
+use ringmesh_test_support::{Broker, Client, Cluster, Listener, eventually, http, poll, root};
 use serde_json::json;
-use support::{Broker, Client, Cluster, Listener, eventually, http, poll, root};
 
 const CONFIG: &str = "server_name: one, jetstream { store_dir: {dir} }";
 
@@ -199,7 +199,7 @@ fn promtool(args: &[&str], input: &str) -> Option<Output> {
 fn promtool_accepts_the_rules_and_the_metrics() {
     for args in [["check", "rules", "alerts.yml"], ["test", "rules", "alerts.test.yml"]] {
         let Some(output) = promtool(&args, "") else {
-            return support::skipped("the alert rules: promtool is not installed");
+            return ringmesh_test_support::skipped("the alert rules: promtool is not installed");
         };
         assert!(output.status.success(), "{output:?}");
     }

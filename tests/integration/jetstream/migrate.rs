@@ -1,6 +1,6 @@
 //! `ringmesh migrate`: runs `tests/data/python/test_migrate.py`.
 
-use support::{Kind, nats_server, run_nats_py};
+use ringmesh_test_support::{Kind, nats_server, run_nats_py};
 
 fn run(megabytes: &str, servers: &str, kills: &str) {
     let peer = nats_server();

@@ -1,7 +1,7 @@
 //! Reloads of the server's JetStream limits, and health checks of single streams.
 
+use ringmesh_test_support::{Broker, Kind, on_each_kind};
 use serde_json::json;
-use support::{Broker, Kind, on_each_kind};
 
 on_each_kind! {
     a_reload_raises_the_storage_limits
@@ -22,7 +22,7 @@ fn a_reload_raises_the_storage_limits(kind: Kind) {
     };
     assert_eq!([create("file"), create("memory")], [Some(10047), Some(10028)]);
     broker.reload(&config("max_file: 4MB, max_mem: 4MB"));
-    support::eventually("the new limits apply", || create("file").is_none());
+    ringmesh_test_support::eventually("the new limits apply", || create("file").is_none());
     assert_eq!(create("memory"), None);
     let log = broker.try_reload(&config("max_file: 1MB, max_mem: 4MB")).unwrap_err();
     assert!(log.contains("not supported for decreasing jetstream max memory and store"), "{log}");

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use async_nats::{Client, Subscriber};
 use futures_util::StreamExt;
+use ringmesh_test_support::{Broker, Kind, TIMEOUT, on_each_kind};
 use serde_json::{Value, json};
-use support::{Broker, Kind, TIMEOUT, on_each_kind};
 
 on_each_kind! {
     rate_limit_throttles_delivery
@@ -33,8 +33,8 @@ impl Site {
 
     /// Starts a cluster member with its own JetStream domain; `peer` is another member's port.
     async fn start_member(domain: &str, peer: Option<u16>) -> Self {
-        let store = support::cluster_dir();
-        support::establish_store(store.path());
+        let store = ringmesh_test_support::cluster_dir();
+        ringmesh_test_support::establish_store(store.path());
         let (file, path) = (store.path().join("server.conf"), store.path().display());
         let routes =
             peer.map_or(String::new(), |port| format!("routes: [nats://127.0.0.1:{port}]"));

@@ -1,7 +1,7 @@
 //! Streams on all shards of one server.
 
+use ringmesh_test_support::{Broker, Client, Kind};
 use serde_json::json;
-use support::{Broker, Client, Kind};
 
 /// Enough streams to reach every shard. Consecutive clients are on consecutive shards, too.
 const STREAMS: usize = 8;
@@ -140,7 +140,7 @@ fn compression_shrinks_the_segments() {
         (0..4).for_each(|_| drop(client.request("S", &"x".repeat(500_000))));
         // An erasure ends with a checkpoint.
         client.js_ok("STREAM.MSG.DELETE.S", json!({"seq": 4}));
-        let files = support::files_containing(broker.dir(), b"RINGMESH");
+        let files = ringmesh_test_support::files_containing(broker.dir(), b"RINGMESH");
         let files = files.into_iter().map(|(file, _)| file);
         let segments = files
             .filter(|file| file.parent().is_some_and(|directory| directory.ends_with("segments")));

@@ -1,7 +1,7 @@
 //! Stream behaviour that depends on time or on other clients, which the API scripts cannot compare.
 
+use ringmesh_test_support::{Broker, Client, Kind, eventually, on_each_kind};
 use serde_json::{Value, json};
-use support::{Broker, Client, Kind, eventually, on_each_kind};
 
 on_each_kind! {
     a_file_stream_rejects_a_message_above_32_mib
@@ -118,7 +118,7 @@ fn acknowledgements_may_name_the_domain_and_the_account() {
     client.request("S", "");
     client.request("$JS.API.CONSUMER.MSG.NEXT.S.C", "1");
     let ack = |scope: &str| format!("$JS.ACK.{scope}.S.C.1.1.1.1.0.extra");
-    let hash = proto::route::node_hash("$G");
+    let hash = ringmesh_proto::route::node_hash("$G");
     let own = ack(&format!("_.{hash}"));
     denied.publish(&own, "");
     assert!(denied.errors().concat().contains("Permissions Violation"));

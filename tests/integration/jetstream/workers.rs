@@ -1,8 +1,8 @@
 //! Ordering by key, dead letters and redrive: across shards, crashes, leader changes and imports.
 
+use ringmesh_test_support::client::{Message, new_inbox};
+use ringmesh_test_support::{Broker, Client, Cluster, Listener, eventually, http};
 use serde_json::{Value, json};
-use support::client::{Message, new_inbox};
-use support::{Broker, Client, Cluster, Listener, eventually, http};
 
 const CONFIG: &str = "jetstream { store_dir: {dir} }";
 const HOUR: u64 = 3_600_000_000_000;

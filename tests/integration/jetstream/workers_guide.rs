@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use async_nats::jetstream::{self, AckKind, consumer::pull, stream};
 use futures_util::StreamExt;
+use ringmesh_test_support::{Broker, cli_home, nats_cli, poll, python, root};
 use serde_json::{Value, json};
-use support::{Broker, cli_home, nats_cli, poll, python, root};
 
 const CONFIG: &str = "jetstream { store_dir: {dir} }";
 
@@ -30,7 +30,7 @@ fn run(command: &mut Command) -> (bool, String) {
 #[test]
 fn the_cli_examples_print_what_they_promise() {
     let Some(cli) = nats_cli() else {
-        return support::skipped("docs/workers.md: Go is not installed");
+        return ringmesh_test_support::skipped("docs/workers.md: Go is not installed");
     };
     let broker = Broker::new(CONFIG);
     for line in code("sh").lines() {

@@ -1,8 +1,8 @@
 //! Leaf nodes of a clustered hub: interest and messages cross the hub's routes.
 
 use super::{Leaf, client_of, start};
-use support::client::{Client, await_interest, exchange_all};
-use support::{Broker, Kind, on_each_kind};
+use ringmesh_test_support::client::{Client, await_interest, exchange_all};
+use ringmesh_test_support::{Broker, Kind, on_each_kind};
 
 on_each_kind! {
     leaf_nodes_of_two_hubs_reach_everyone_once

@@ -1,7 +1,7 @@
 //! Leaf nodes together with wildcards, permissions, mappings, imports and gateways.
 
-use support::client::{Client, await_interest, await_interest_all};
-use support::{Broker, Kind, Listener, on_each_kind};
+use ringmesh_test_support::client::{Client, await_interest, await_interest_all};
+use ringmesh_test_support::{Broker, Kind, Listener, on_each_kind};
 
 on_each_kind! {
     subjects_with_wildcards_cross

@@ -2,9 +2,9 @@
 
 use std::net::TcpStream;
 
-use support::client::await_interest;
-use support::{Kind, on_each_kind};
-use transport::{Level, Scratch, Transport};
+use ringmesh_test_support::client::await_interest;
+use ringmesh_test_support::{Kind, on_each_kind};
+use ringmesh_transport::{Level, Scratch, Transport};
 
 use super::hubs::{HUBS, count};
 use super::{Hub, http};

@@ -3,8 +3,8 @@
 use serde_json::json;
 
 use super::hubs::HUBS;
-use support::mqtt::{Client as Device, Options};
-use support::{Broker, Kind, Listener, await_interest, eventually, on_each_kind};
+use ringmesh_test_support::mqtt::{Client as Device, Options};
+use ringmesh_test_support::{Broker, Kind, Listener, await_interest, eventually, on_each_kind};
 
 on_each_kind! {
     default_js_domain_leads_requests_to_the_hub

@@ -3,12 +3,12 @@
 use std::io::{BufRead, BufReader, Write};
 use std::time::Duration;
 
+use ringmesh_test_support::client::{Client, Message, await_interest, new_inbox};
+use ringmesh_test_support::jwt::Operator;
+use ringmesh_test_support::layout::ringmesh;
+use ringmesh_test_support::mqtt::{Client as Device, Options};
+use ringmesh_test_support::{Broker, Kind, Listener, eventually, poll};
 use serde_json::{Value, json};
-use support::client::{Client, Message, await_interest, new_inbox};
-use support::jwt::Operator;
-use support::layout::ringmesh;
-use support::mqtt::{Client as Device, Options};
-use support::{Broker, Kind, Listener, eventually, poll};
 
 const ACCOUNTS: &str = "accounts {
     SYS { users: [ { user: sys, password: p } ] }
@@ -143,7 +143,7 @@ fn use_everywhere(servers: &[&Broker], name: &str) {
         assert!(client.messages(3).iter().all(|reply| !reply.is_no_responders()));
     }
     // A duplicate would be ahead of these messages.
-    support::client::await_interest_all(&mut clients);
+    ringmesh_test_support::client::await_interest_all(&mut clients);
     clients.iter_mut().for_each(|client| assert_eq!(client.take_all(), []));
     assert_eq!(messages(servers[0], name), servers.len());
 }

@@ -1,10 +1,10 @@
 //! A hub or a cluster member sends a publish to each interested server. A stream stores one copy.
 
+use ringmesh_test_support::client::{Client, await_interest, credentials};
+use ringmesh_test_support::layout::ringmesh;
+use ringmesh_test_support::relay::{Direction, Flow, Relay};
+use ringmesh_test_support::{Broker, Kind, Listener, eventually};
 use serde_json::json;
-use support::client::{Client, await_interest, credentials};
-use support::layout::ringmesh;
-use support::relay::{Direction, Flow, Relay};
-use support::{Broker, Kind, Listener, eventually};
 
 /// The leaf nodes join `A`, whose permissions name a queue group. `B` exports a stream to it.
 const HUB: &str = "accounts {

@@ -1,6 +1,6 @@
 //! The leaf node handshake, and what servers report about it.
 
-use support::{Broker, Kind, Listener, eventually, on_each_kind};
+use ringmesh_test_support::{Broker, Kind, Listener, eventually, on_each_kind};
 
 on_each_kind! {
     unnamed_leaf_nodes_do_not_replace_each_other
@@ -25,7 +25,7 @@ fn a_later_info_with_an_invalid_cluster_name_is_rejected(kind: Kind) {
 }
 
 fn a_leaf_node_publishes_events_of_its_hub_connection(kind: Kind) {
-    let port = support::ports::Port::reserve();
+    let port = ringmesh_test_support::ports::Port::reserve();
     let address = port.address();
     let leaf = Broker::with_config(
         kind,
@@ -63,7 +63,7 @@ fn cluster_no_advertise_does_not_hide_servers_from_leaf_nodes() {
 
 #[test]
 fn both_sides_log_a_mismatch_of_handshake_first() {
-    let tls = support::tls::Authority::new();
+    let tls = ringmesh_test_support::tls::Authority::new();
     let block = tls.block("handshake_first: true, timeout: 60");
     let hub = Broker::new(&format!("leafnodes {{ listen: 127.0.0.1:-1\n{block} }}"));
     let url = format!("nats://{}", hub.address(Listener::Leaf));
@@ -76,12 +76,12 @@ fn both_sides_log_a_mismatch_of_handshake_first() {
 
 #[test]
 fn restricted_remotes_are_logged_at_startup() {
-    let tree = support::jwt::Operator::new();
+    let tree = ringmesh_test_support::jwt::Operator::new();
     let rights = serde_json::json!({"pub": {"deny": ["x"]}});
     let user = tree.user_jwt(&tree.account, &serde_json::json!({}), &rights);
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&file, format!("{user}\n{}\n", tree.user.seed().unwrap())).unwrap();
-    let (port, path) = (support::ports::Port::reserve(), file.path().display());
+    let (port, path) = (ringmesh_test_support::ports::Port::reserve(), file.path().display());
     let remote = format!("url: \"nats://{}\", credentials: \"{path}\"", port.address());
     let leaf = Broker::new(&format!(
         "accounts {{ SYS {{}}, APP {{}} }}, system_account: SYS

@@ -8,10 +8,10 @@ use nkeys::KeyPair;
 use serde_json::{Value, json};
 
 use super::{Hub, Leaf, client_of, http, start};
-use support::client::{Client, await_interest};
-use support::ports::Port;
-use support::tls::Authority;
-use support::{Kind, on_each_kind, poll};
+use ringmesh_test_support::client::{Client, await_interest};
+use ringmesh_test_support::ports::Port;
+use ringmesh_test_support::tls::Authority;
+use ringmesh_test_support::{Kind, on_each_kind, poll};
 
 on_each_kind! {
     messages_and_requests_cross
@@ -56,7 +56,8 @@ pub(super) fn count(from: &mut Client, to: &mut Client, subject: &str) {
         from.publish(subject, number.to_string());
     }
     await_interest(from, to);
-    let texts: Vec<_> = to.take_all().iter().map(support::client::Message::text).collect();
+    let texts: Vec<_> =
+        to.take_all().iter().map(ringmesh_test_support::client::Message::text).collect();
     let expected: Vec<_> = (0..MESSAGES).map(|number| number.to_string()).collect();
     assert_eq!(texts, expected);
     to.unsubscribe(sid);
@@ -205,12 +206,12 @@ fn a_server_may_be_a_leaf_node_and_a_hub(kind: Kind) {
             client.subscribe("news");
             client.queue_subscribe("news", "q");
         }
-        support::client::await_interest_all(&mut all);
+        ringmesh_test_support::client::await_interest_all(&mut all);
         for from in 0..all.len() {
             for _ in 0..20 {
                 all[from].publish("news", from.to_string());
             }
-            support::client::await_interest_all(&mut all);
+            ringmesh_test_support::client::await_interest_all(&mut all);
             let counts = all.each_mut().map(|client| client.take_all().len());
             assert_eq!(counts.iter().sum::<usize>(), 100, "{from}: {counts:?}");
             assert!(counts.iter().all(|count| *count >= 20), "{from}: {counts:?}");
@@ -327,7 +328,7 @@ fn two_servers_that_dial_each_other_keep_one_connection(kind: Kind) {
         };
         // The relay holds the second connection until the first is up: nats-server has no
         // tie-break for simultaneous dials, and may close the one that Ringmesh keeps.
-        let relay = support::relay::Relay::new();
+        let relay = ringmesh_test_support::relay::Relay::new();
         let own = Hub::start(kind, &dialling(&relay.address.to_string()), "server_name: OWN");
         let other = Hub::start(of, &dialling(&own.leaf_address()), "");
         let (mut here, mut there) = (own.client(), other.client());
@@ -436,7 +437,9 @@ fn an_account_has_as_many_leaf_nodes_as_its_jwt_allows(kind: Kind) {
     let hub = Hub::start(kind, "", &realm.trust);
     let _one = realm.leaf(Kind::NatsServer, &hub, "ONE");
     // A leaf node logs its connection before the hub has admitted it.
-    support::eventually("the first leaf node", || hub.broker.monitor("/leafz")["leafnodes"] == 1);
+    ringmesh_test_support::eventually("the first leaf node", || {
+        hub.broker.monitor("/leafz")["leafnodes"] == 1
+    });
     let two = realm.leaf(Kind::NatsServer, &hub, "TWO");
     two.broker.await_log("maximum account active connections exceeded");
 }

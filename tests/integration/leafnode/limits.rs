@@ -4,7 +4,7 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
 
 use super::{Hub, start};
-use support::{Broker, Kind, eventually, on_each_kind, poll};
+use ringmesh_test_support::{Broker, Kind, eventually, on_each_kind, poll};
 
 on_each_kind! {
     server_below_min_version_gets_an_error

@@ -16,9 +16,9 @@ mod websocket;
 
 use std::net::TcpStream;
 
-use support::client::{Client, await_interest};
-use support::tls::Authority;
-use support::{Broker, Kind, http, on_each_kind, poll};
+use ringmesh_test_support::client::{Client, await_interest};
+use ringmesh_test_support::tls::Authority;
+use ringmesh_test_support::{Broker, Kind, http, on_each_kind, poll};
 
 on_each_kind! {
     messages_and_requests_cross_in_both_directions

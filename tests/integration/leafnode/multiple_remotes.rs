@@ -3,8 +3,8 @@
 use super::clusters::Cluster;
 use super::hubs::{HUBS, count};
 use super::{Hub, Leaf, start};
-use support::client::{Client, await_interest};
-use support::{Kind, on_each_kind, poll};
+use ringmesh_test_support::client::{Client, await_interest};
+use ringmesh_test_support::{Kind, on_each_kind, poll};
 
 on_each_kind! {
     an_account_has_several_hubs

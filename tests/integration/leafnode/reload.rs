@@ -1,6 +1,8 @@
 //! Remotes that a reload adds, changes and removes.
 
-use support::{Broker, Client, Cluster, Kind, Listener, await_interest, eventually, on_each_kind};
+use ringmesh_test_support::{
+    Broker, Client, Cluster, Kind, Listener, await_interest, eventually, on_each_kind,
+};
 
 on_each_kind! {
     a_reload_adds_disables_and_removes_remotes

@@ -4,9 +4,9 @@ use serde_json::Value;
 
 use super::hubs::HUBS;
 use super::{Hub, Leaf};
-use support::client::{Client, await_interest};
-use support::mqtt::{Client as Device, Options};
-use support::{Kind, on_each_kind};
+use ringmesh_test_support::client::{Client, await_interest};
+use ringmesh_test_support::mqtt::{Client as Device, Options};
+use ringmesh_test_support::{Kind, on_each_kind};
 
 on_each_kind! {
     an_object_is_stored_once

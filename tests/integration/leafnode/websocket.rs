@@ -2,10 +2,10 @@
 
 use super::hubs::{HUBS, count};
 use super::{Hub, Leaf, start};
-use support::Client;
-use support::client::await_interest;
-use support::tls::Authority;
-use support::{Kind, on_each_kind};
+use ringmesh_test_support::Client;
+use ringmesh_test_support::client::await_interest;
+use ringmesh_test_support::tls::Authority;
+use ringmesh_test_support::{Kind, on_each_kind};
 
 on_each_kind! {
     a_hub_is_reached_by_websocket

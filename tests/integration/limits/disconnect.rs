@@ -1,8 +1,8 @@
 //! `ringmesh.redeliver_on_disconnect`. The ack wait is an hour, so only a disconnect redelivers.
 
+use ringmesh_test_support::client::new_inbox;
+use ringmesh_test_support::{Broker, Client, Listener, Message, await_interest, eventually};
 use serde_json::json;
-use support::client::new_inbox;
-use support::{Broker, Client, Listener, Message, await_interest, eventually};
 
 use super::JETSTREAM;
 

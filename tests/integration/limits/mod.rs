@@ -6,7 +6,7 @@ mod rust_examples;
 
 use std::process::Command;
 
-use support::{Broker, cli_home, nats_cli, python, root};
+use ringmesh_test_support::{Broker, cli_home, nats_cli, python, root};
 
 const PAGE: &str = "docs/disconnects-and-rate-limits.md";
 const JETSTREAM: &str = "jetstream { store_dir: {dir} }";
@@ -44,7 +44,7 @@ fn python_examples_lose_nothing() {
 fn cli_examples_lose_nothing() {
     let has_curl = Command::new("curl").arg("--version").output().is_ok();
     let Some(cli) = nats_cli().filter(|_| has_curl) else {
-        return support::skipped(&format!("{PAGE}: Go or curl is not installed"));
+        return ringmesh_test_support::skipped(&format!("{PAGE}: Go or curl is not installed"));
     };
     let path = format!("{}:{}", cli.parent().unwrap().display(), std::env::var("PATH").unwrap());
     let run = |broker: &Broker, index: usize| {

@@ -3,10 +3,12 @@
 
 use std::net::Shutdown;
 
+use ringmesh_test_support::client::encode_pub;
+use ringmesh_test_support::jwt::Operator;
+use ringmesh_test_support::{
+    Broker, Client, Listener, await_interest, credentials, eventually, mqtt,
+};
 use serde_json::json;
-use support::client::encode_pub;
-use support::jwt::Operator;
-use support::{Broker, Client, Listener, await_interest, credentials, eventually, mqtt};
 
 const SIZE: usize = 1000;
 
@@ -35,7 +37,8 @@ fn send_three(publisher: &mut Client) {
 #[track_caller]
 fn assert_held(broker: &Broker, subscriber: &mut Client) {
     eventually("a connection is throttled", || {
-        let metrics = support::http::text(broker.dial(Listener::Monitor), "/metrics").unwrap();
+        let metrics =
+            ringmesh_test_support::http::text(broker.dial(Listener::Monitor), "/metrics").unwrap();
         String::from_utf8(metrics).unwrap().lines().any(|line| {
             line.starts_with("ringmesh_throttled_seconds_total{")
                 && line.rsplit(' ').next().unwrap().parse::<f64>().unwrap() > 0.0

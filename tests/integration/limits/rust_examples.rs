@@ -48,8 +48,9 @@ async fn send_readings(url: &str) -> Result<usize, async_nats::Error> {
 #[tokio::test]
 async fn rust_example_gets_the_job_of_a_crashed_worker() {
     assert!(include_str!("rust_examples.rs").contains(&super::example("rust", 0)));
-    let broker = support::Broker::new(super::JETSTREAM);
-    let deliveries = tokio::time::timeout(support::TIMEOUT, survive_a_crash(&broker.url())).await;
+    let broker = ringmesh_test_support::Broker::new(super::JETSTREAM);
+    let deliveries =
+        tokio::time::timeout(ringmesh_test_support::TIMEOUT, survive_a_crash(&broker.url())).await;
     assert_eq!(deliveries.unwrap().unwrap(), 2);
 }
 
@@ -57,6 +58,7 @@ async fn rust_example_gets_the_job_of_a_crashed_worker() {
 async fn rust_example_loses_no_reading() {
     assert!(include_str!("rust_examples.rs").contains(&super::example("rust", 1)));
     let broker = super::limited_broker();
-    let readings = tokio::time::timeout(support::TIMEOUT, send_readings(&broker.url())).await;
+    let readings =
+        tokio::time::timeout(ringmesh_test_support::TIMEOUT, send_readings(&broker.url())).await;
     assert_eq!(readings.unwrap().unwrap(), 750);
 }

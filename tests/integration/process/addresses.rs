@@ -3,9 +3,9 @@
 use std::net::{TcpListener, TcpStream};
 use std::process::Command;
 
-use support::netns::{self, Namespace};
-use support::ports::Port;
-use support::{Broker, Kind, Listener, eventually, skipped};
+use ringmesh_test_support::netns::{self, Namespace};
+use ringmesh_test_support::ports::Port;
+use ringmesh_test_support::{Broker, Kind, Listener, eventually, skipped};
 
 const LISTENERS: [Listener; 7] = [
     Listener::Client,

@@ -3,8 +3,8 @@
 use std::io::{Read as _, Write as _};
 use std::process::Command;
 
+use ringmesh_test_support::{Broker, Kind, Layout, Listener, Plan, eventually, root, skipped};
 use serde_json::{Value, json};
-use support::{Broker, Kind, Layout, Listener, Plan, eventually, root, skipped};
 
 /// Runs a script of `tests/data/browser` with the first of `programs` that is installed.
 fn run_script(script: &str, programs: &[&str], scene: &str) {
@@ -12,7 +12,7 @@ fn run_script(script: &str, programs: &[&str], scene: &str) {
     let Some(program) = programs.iter().find(is_installed) else {
         return skipped(&format!("{script} {scene}: {} is not installed", programs[0]));
     };
-    let home = support::cluster_dir();
+    let home = ringmesh_test_support::cluster_dir();
     let mut command = Command::new("python3");
     command.env("TMPDIR", home.path()).arg(root().join("tests/data/browser").join(script));
     let output = command.arg(Kind::DEFAULT.binary()).args([program, scene]).output().unwrap();

@@ -3,8 +3,8 @@
 use std::fs;
 use std::path::Path;
 
+use ringmesh_test_support::{Broker, Kind, OnPanic, eventually, root};
 use serde_json::json;
-use support::{Broker, Kind, OnPanic, eventually, root};
 
 /// The CPUs on which a thread may run; `None` if it has ended.
 fn allowed_cpus(task: &Path) -> Option<Vec<usize>> {
@@ -27,7 +27,7 @@ fn threads(broker: &Broker) -> Vec<(String, Vec<usize>)> {
 fn a_shard_has_its_cpu_to_itself() {
     let mut others = allowed_cpus(Path::new("/proc/thread-self")).unwrap();
     let Some(cpu) = others.pop().filter(|_| !others.is_empty()) else {
-        return support::skipped("shard_cpus: there is only one CPU");
+        return ringmesh_test_support::skipped("shard_cpus: there is only one CPU");
     };
     for io in ["auto", "epoll"] {
         let config = format!("shard_cpus: {cpu}\nio: {io}\njetstream {{ store_dir: {{dir}} }}");

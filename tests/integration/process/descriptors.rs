@@ -2,9 +2,9 @@
 
 use std::net::TcpStream;
 
+use ringmesh_test_support::client::await_interest;
+use ringmesh_test_support::{Broker, Listener, eventually};
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
-use support::client::await_interest;
-use support::{Broker, Listener, eventually};
 
 const LIMIT: u64 = 128;
 

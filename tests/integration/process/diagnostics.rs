@@ -2,8 +2,8 @@
 
 use std::io::Write;
 
-use support::tls::Authority;
-use support::{Broker, Listener};
+use ringmesh_test_support::tls::Authority;
+use ringmesh_test_support::{Broker, Listener};
 
 #[test]
 fn a_member_without_the_gateways_of_its_cluster_reports_them() {

@@ -5,10 +5,10 @@
 use std::io::{BufRead, BufReader};
 use std::net::TcpStream;
 
+use ringmesh_test_support::ports::Port;
+use ringmesh_test_support::{Broker, Kind, TIMEOUT, poll, root};
+use ringmesh_test_support::{Client, await_interest, http};
 use serde_json::Value;
-use support::ports::Port;
-use support::{Broker, Kind, TIMEOUT, poll, root};
-use support::{Client, await_interest, http};
 use tempfile::TempDir;
 
 /// A server that runs an example.

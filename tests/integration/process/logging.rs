@@ -7,7 +7,7 @@ use std::io::{Read, Write};
 use std::net::{Shutdown, TcpStream};
 use std::path::Path;
 
-use support::{Broker, Kind, TIMEOUT, poll};
+use ringmesh_test_support::{Broker, Kind, TIMEOUT, poll};
 
 const RINGMESH: [Kind; 2] = [Kind::Ringmesh { shards: 1 }, Kind::Ringmesh { shards: 4 }];
 

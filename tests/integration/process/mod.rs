@@ -24,8 +24,8 @@ use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::Path;
 use std::process::Command;
 
-use support::Listener;
-use support::{Broker, Kind, http, poll, send_signal};
+use ringmesh_test_support::Listener;
+use ringmesh_test_support::{Broker, Kind, http, poll, send_signal};
 use tempfile::TempDir;
 
 const RINGMESH: Kind = Kind::Ringmesh { shards: 1 };
@@ -33,7 +33,7 @@ const RINGMESH: Kind = Kind::Ringmesh { shards: 1 };
 /// Runs a test on Ringmesh, and in a full run on nats-server first.
 fn on_each_broker(test: impl Fn(Kind)) {
     let all = vec![Kind::NatsServer, RINGMESH, Kind::Ringmesh { shards: 4 }];
-    for kind in support::scaled(vec![Kind::DEFAULT], all) {
+    for kind in ringmesh_test_support::scaled(vec![Kind::DEFAULT], all) {
         test(kind);
     }
 }
@@ -53,7 +53,7 @@ fn run_to_exit(kind: Kind, args: &[&str], dir: &Path) -> RunOutput {
     let link = dir.join("nats-server");
     let _ = std::fs::remove_file(&link);
     symlink(kind.binary(), &link).unwrap();
-    let output = support::run(&link, args, dir);
+    let output = ringmesh_test_support::run(&link, args, dir);
     let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
     RunOutput {
         exit_code: output.status.code(),

@@ -5,8 +5,8 @@ use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
-use support::{Client, skipped};
-use support::{Kind, Log, root, wait_exit};
+use ringmesh_test_support::{Client, skipped};
+use ringmesh_test_support::{Kind, Log, root, wait_exit};
 
 const RINGMESH: Kind = Kind::Ringmesh { shards: 1 };
 
@@ -68,7 +68,7 @@ fn a_release_has_a_tarball_a_package_a_list_of_dependencies_and_right_checksums(
 /// `scripts/check-arm64` runs this under emulation.
 #[test]
 fn a_stream_survives_a_kill() {
-    let mut broker = support::Broker::new("jetstream { store_dir: {dir} }");
+    let mut broker = ringmesh_test_support::Broker::new("jetstream { store_dir: {dir} }");
     let mut client = broker.client();
     client.js_ok("STREAM.CREATE.S", serde_json::json!({"name": "S", "subjects": ["s"]}));
     (1..=20).for_each(|seq| client.store("s", seq, "payload"));

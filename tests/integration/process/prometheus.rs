@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::io::Write;
 use std::process::{Command, Stdio};
 
+use ringmesh_test_support::{Broker, Listener, http, python, root};
 use serde_json::json;
-use support::{Broker, Listener, http, python, root};
 
 /// The name and labels of a series.
 type Series = (String, BTreeMap<String, String>);

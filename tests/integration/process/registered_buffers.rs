@@ -6,11 +6,11 @@ use std::net::TcpStream;
 use std::os::unix::process::CommandExt;
 use std::sync::Arc;
 
-use ring::PoolState;
+use ringmesh_ring::PoolState;
+use ringmesh_test_support::client::{await_interest, encode_pub};
+use ringmesh_test_support::netns::{Namespace, Veth, available};
+use ringmesh_test_support::{Broker, Client, Kind, TIMEOUT, eventually, skipped};
 use serde_json::{Value, json};
-use support::client::{await_interest, encode_pub};
-use support::netns::{Namespace, Veth, available};
-use support::{Broker, Client, Kind, TIMEOUT, eventually, skipped};
 
 const RINGMESH: Kind = Kind::Ringmesh { shards: 1 };
 const ADDRESSES: [&str; 2] = ["10.96.0.1", "10.96.0.2"];
@@ -220,7 +220,10 @@ impl Network {
 impl Server {
     /// A client on loopback.
     fn client(&self) -> Client {
-        Client::login(self.space.enter(|| self.broker.dial(support::Listener::Client)), "")
+        Client::login(
+            self.space.enter(|| self.broker.dial(ringmesh_test_support::Listener::Client)),
+            "",
+        )
     }
 
     fn buffers(&self) -> Value {
@@ -244,7 +247,7 @@ const ARGS: [&str; 4] = ["-a", "0.0.0.0", "-m", "-1"];
 fn has_pool() -> bool {
     let limit = rustix::process::getrlimit(rustix::process::Resource::Memlock).current;
     let is_enough = limit.is_none_or(|bytes| bytes >= 8 << 20);
-    let state = ring::uring::probe_pool(256 << 10).unwrap_or_default();
+    let state = ringmesh_ring::uring::probe_pool(256 << 10).unwrap_or_default();
     let has_pool = is_enough && state == PoolState::Registered;
     if !has_pool {
         skipped(&format!("registered buffers: {}, limit {limit:?}", state.as_str()));

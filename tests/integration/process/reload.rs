@@ -1,8 +1,8 @@
 //! Configuration reload.
 
 use super::{on_each_broker, text};
-use support::Listener;
-use support::{Broker, Kind};
+use ringmesh_test_support::Listener;
+use ringmesh_test_support::{Broker, Kind};
 
 #[test]
 fn a_reload_needs_a_file() {

@@ -4,7 +4,7 @@
 
 use std::path::Path;
 
-use support::{Broker, Kind};
+use ringmesh_test_support::{Broker, Kind};
 
 const RINGMESH: Kind = Kind::Ringmesh { shards: 1 };
 /// The three io_uring system calls.
@@ -33,7 +33,11 @@ fn epoll_fallback_is_logged_once_with_its_cause() {
 #[test]
 fn a_broker_that_must_use_io_uring_does_not_start_without() {
     refuse(IO_URING, libc::EPERM);
-    let ended = support::run(&RINGMESH.binary(), &["-p", "-1", "--io", "uring"], Path::new("."));
+    let ended = ringmesh_test_support::run(
+        &RINGMESH.binary(),
+        &["-p", "-1", "--io", "uring"],
+        Path::new("."),
+    );
     let log = String::from_utf8(ended.stderr).unwrap();
     assert_eq!(ended.status.code(), Some(1), "{log}");
     assert!(log.contains("io: uring does not work here: a seccomp profile forbids"), "{log}");
@@ -42,7 +46,7 @@ fn a_broker_that_must_use_io_uring_does_not_start_without() {
 #[test]
 fn the_doctor_names_a_filter_and_its_remedy() {
     let examine = || {
-        let ended = support::run(&RINGMESH.binary(), &["--doctor"], Path::new("."));
+        let ended = ringmesh_test_support::run(&RINGMESH.binary(), &["--doctor"], Path::new("."));
         assert_eq!(ended.status.code(), Some(0));
         String::from_utf8(ended.stdout).unwrap()
     };
@@ -58,7 +62,7 @@ fn the_doctor_names_a_filter_and_its_remedy() {
 fn the_system_calls_of_linux_4_18_are_enough() {
     refuse(AFTER_4_18, libc::ENOSYS);
     crate::protocol::runner::play_all(RINGMESH, "queues");
-    let ended = support::run(&RINGMESH.binary(), &["--doctor"], Path::new("."));
+    let ended = ringmesh_test_support::run(&RINGMESH.binary(), &["--doctor"], Path::new("."));
     assert_eq!(ended.status.code(), Some(0));
 }
 

@@ -2,10 +2,10 @@
 
 use std::net::TcpStream;
 
+use ringmesh_test_support::client::await_interest;
+use ringmesh_test_support::netns::{Namespace, Veth, available};
+use ringmesh_test_support::{Broker, Client, Kind, Listener, TIMEOUT, poll};
 use serde_json::Value;
-use support::client::await_interest;
-use support::netns::{Namespace, Veth, available};
-use support::{Broker, Client, Kind, Listener, TIMEOUT, poll};
 
 /// Stalls begin at 512 KiB. No timer closes a connection.
 const LIMITS: &str = "max_pending: 8MB\nwrite_deadline: 1h\nping_max: 1000\n";

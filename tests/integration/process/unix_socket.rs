@@ -6,7 +6,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 
-use support::{Broker, Client, await_interest, credentials, root};
+use ringmesh_test_support::{Broker, Client, await_interest, credentials, root};
 
 const USERS: &str = "authorization { users: [{ user: ann, password: secret }] }";
 
@@ -79,7 +79,9 @@ fn only_a_stale_socket_is_replaced() {
 
     broker.kill();
     // The kernel releases a dead process's io_uring listeners asynchronously.
-    support::eventually("the socket is stale", || UnixStream::connect(&path).is_err());
+    ringmesh_test_support::eventually("the socket is stale", || {
+        UnixStream::connect(&path).is_err()
+    });
     assert!(path.exists());
     broker.restart();
     login(home.path(), "secret").unwrap();
@@ -94,7 +96,7 @@ fn only_a_stale_socket_is_replaced() {
 mod full {
     use std::process::Command;
 
-    use support::Broker;
+    use ringmesh_test_support::Broker;
 
     use super::example;
 
@@ -103,7 +105,7 @@ mod full {
     #[test]
     fn the_go_example_connects() {
         if Command::new("go").arg("version").output().is_err() {
-            return support::skipped("docs/latency-tuning.md: Go is not installed");
+            return ringmesh_test_support::skipped("docs/latency-tuning.md: Go is not installed");
         }
         let home = tempfile::tempdir().unwrap();
         let dir = home.path();

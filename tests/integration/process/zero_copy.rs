@@ -7,7 +7,7 @@
 use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv4Addr, TcpStream};
 
-use support::{Broker, Client, Kind};
+use ringmesh_test_support::{Broker, Client, Kind};
 
 /// Above the zero-copy threshold.
 const PAYLOAD_LEN: usize = 100_000;
@@ -62,7 +62,7 @@ fn tried_and_copied(host: IpAddr) -> (u64, u64) {
 fn zero_copy_is_disabled_when_the_kernel_copies() {
     match own_address() {
         Some(own) => assert_eq!(tried_and_copied(IpAddr::V4(own)), (1, 1)),
-        None => support::skipped("sends without copying: no address but loopback"),
+        None => ringmesh_test_support::skipped("sends without copying: no address but loopback"),
     }
 }
 

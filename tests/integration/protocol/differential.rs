@@ -10,7 +10,7 @@ use std::fmt::Write as _;
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpStream};
 
-use support::{Broker, Kind, TIMEOUT};
+use ringmesh_test_support::{Broker, Kind, TIMEOUT};
 
 const SEEDS: u64 = 400;
 

@@ -3,7 +3,7 @@
 use std::io::{Read, Write};
 use std::net::Shutdown;
 
-use support::{Broker, Client, Kind, Listener};
+use ringmesh_test_support::{Broker, Client, Kind, Listener};
 use tempfile::TempDir;
 
 #[test]

@@ -8,12 +8,12 @@ use std::net::{Shutdown, TcpStream};
 use std::sync::Arc;
 use std::time::Duration;
 
+use ringmesh_test_support::Listener;
+use ringmesh_test_support::mutate;
+use ringmesh_test_support::tls::{Authority, secure};
+use ringmesh_test_support::websocket::{WebSocket, deflated, frame, request};
+use ringmesh_test_support::{Broker, Kind};
 use rustls::ClientConfig;
-use support::Listener;
-use support::mutate;
-use support::tls::{Authority, secure};
-use support::websocket::{WebSocket, deflated, frame, request};
-use support::{Broker, Kind};
 
 /// The default for `STREAMS`.
 const STREAMS: u64 = 600;

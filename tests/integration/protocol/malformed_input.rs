@@ -9,10 +9,10 @@ use std::fmt::Write as _;
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Shutdown, TcpStream};
 
+use ringmesh_test_support::mutate;
+use ringmesh_test_support::soak::{for_each_shard_count, soak};
+use ringmesh_test_support::{Broker, Kind, TIMEOUT, poll};
 use serde_json::Value;
-use support::mutate;
-use support::soak::{for_each_shard_count, soak};
-use support::{Broker, Kind, TIMEOUT, poll};
 
 /// The default for `STREAMS`.
 const DEFAULT_STREAMS: u64 = 6_000;

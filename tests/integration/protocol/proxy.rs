@@ -3,7 +3,7 @@
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
-use support::{Broker, Kind, TIMEOUT, http, on_each_kind};
+use ringmesh_test_support::{Broker, Kind, TIMEOUT, http, on_each_kind};
 
 on_each_kind! {
     client_address_comes_from_the_proxy_header

@@ -4,7 +4,7 @@
 //! shards. Input is written whole, byte by byte and split at random offsets.
 //! `TRANSCRIPT=part-of-a-name` selects files. The directory's README describes the format.
 
-use support::Kind;
+use ringmesh_test_support::Kind;
 
 // Not `on_each_kind`: the transcripts run on every kind in the default run too.
 #[test]

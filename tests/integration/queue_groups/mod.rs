@@ -1,13 +1,15 @@
 //! Load-aware queue groups, and the examples of `docs/queue-groups.md`. The choices themselves are
-//! tested by the simulations in `routing::balance`.
+//! tested by the simulations in `ringmesh_routing::balance`.
 
 mod rust_example;
 
 use std::process::Command;
 use std::time::Duration;
 
-use support::client::await_interest_all;
-use support::{Broker, Cluster, Listener, cli_home, eventually, nats_cli, python, root};
+use ringmesh_test_support::client::await_interest_all;
+use ringmesh_test_support::{
+    Broker, Cluster, Listener, cli_home, eventually, nats_cli, python, root,
+};
 
 /// Of the 60 requests of an example, random choice would give 15 to the frozen member.
 const TIMEOUTS_MAX: usize = 7;
@@ -38,7 +40,7 @@ fn python_example_avoids_the_frozen_member() {
 fn cli_example_shows_the_service() {
     let has_curl = Command::new("curl").arg("--version").output().is_ok();
     let Some(cli) = nats_cli().filter(|_| has_curl) else {
-        return support::skipped("docs/queue-groups.md: Go or curl is not installed");
+        return ringmesh_test_support::skipped("docs/queue-groups.md: Go or curl is not installed");
     };
     let broker = Broker::new("");
     let script = example("sh").replace("localhost:8222", &broker.monitor_address());
@@ -85,7 +87,8 @@ fn imported_service_avoids_a_hung_member_until_balancing_is_turned_off() {
         (&service()["account"], &service()["responses"]),
         (&"A".into(), &(100 - lost).into())
     );
-    let metrics = support::http::text(broker.dial(Listener::Monitor), "/metrics").unwrap();
+    let metrics =
+        ringmesh_test_support::http::text(broker.dial(Listener::Monitor), "/metrics").unwrap();
     let labels = r#"{account="A",subject="resize",queue="workers"}"#;
     let series = format!("ringmesh_service_unanswered_total{labels} {lost}\n");
     assert!(String::from_utf8(metrics).unwrap().contains(&series));
@@ -123,7 +126,7 @@ fn member_that_responds_through_another_server_keeps_its_share() {
         bypassed
     };
     // A member counts as hung after 250 ms, and then gets no requests beyond its saved credit.
-    let started = support::now();
+    let started = ringmesh_test_support::now();
     eventually("an even share", || offer() >= 40 && started.elapsed() > Duration::from_secs(1));
     assert!((0..5).map(|_| offer()).sum::<usize>() >= 200);
 }

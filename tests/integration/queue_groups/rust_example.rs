@@ -28,7 +28,7 @@ async fn example(url: &str) -> Result<usize, async_nats::Error> {
 #[tokio::test]
 async fn rust_example_avoids_the_frozen_member() {
     assert!(include_str!("rust_example.rs").contains(&super::example("rust")));
-    let broker = support::Broker::new("");
+    let broker = ringmesh_test_support::Broker::new("");
     let timeouts = example(&broker.url()).await.unwrap();
     assert!(timeouts <= super::TIMEOUTS_MAX, "{timeouts}");
 }

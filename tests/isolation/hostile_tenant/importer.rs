@@ -5,10 +5,10 @@
 //!
 //! The requests come from [`ENDPOINTS`], so a new endpoint is attacked without a change here.
 
-use base::api::{ENDPOINTS, Object, Operation, Scope};
+use ringmesh_base::api::{ENDPOINTS, Object, Operation, Scope};
+use ringmesh_test_support::client::new_inbox;
+use ringmesh_test_support::{Broker, Client, Cluster, eventually, files_containing};
 use serde_json::{Value, json};
-use support::client::new_inbox;
-use support::{Broker, Client, Cluster, eventually, files_containing};
 
 /// The growth of a server's peak memory that an account with limits of 4 MB may cause.
 const MEMORY_GROWTH_MAX: u64 = 200 << 20;

@@ -1,7 +1,7 @@
 //! Hostile values in JetStream requests, message headers and backups.
 
+use ringmesh_test_support::{Client, eventually, poll};
 use serde_json::{Value, json};
-use support::{Client, eventually, poll};
 
 use super::{check, mutations};
 
@@ -53,7 +53,9 @@ fn stream_configuration() {
             }
             client.js_ok("STREAM.CREATE.S", &template);
             // An update shares its validation with a creation.
-            for config in mutations(&template, value).into_iter().filter(|_| support::is_full()) {
+            for config in
+                mutations(&template, value).into_iter().filter(|_| ringmesh_test_support::is_full())
+            {
                 send(&mut client, "STREAM.UPDATE.S", &config);
             }
             client.js_ok("STREAM.DELETE.S", "");

@@ -12,10 +12,10 @@ mod slow_link;
 use std::collections::BTreeSet;
 use std::sync::mpsc::{self, Receiver};
 
-use serde_json::{Value, json};
-use support::{
+use ringmesh_test_support::{
     Broker, Client, Cluster, Event, Message, OnPanic, TIMEOUT, await_interest, eventually,
 };
+use serde_json::{Value, json};
 
 /// Some clients are idle for a whole test, and do not respond to PINGs meanwhile.
 const CONFIG: &str = r"
@@ -51,7 +51,7 @@ fn hostile_values() -> Vec<String> {
     values.extend(["", "+", "|", "a b\tc", "a\rb", "a\nb", "a..>.b", ">"].map(String::from));
     let fragments = ["x", ".", "*", ">", "+", "@", "0", " ", "\0", "\u{85}", "\r\n", "$1", forged];
     let mut random = fastrand::Rng::with_seed(1);
-    for _ in 0..if support::is_full() { 100 } else { 3 } {
+    for _ in 0..if ringmesh_test_support::is_full() { 100 } else { 3 } {
         values.push((0..random.usize(2..6)).map(|_| random.choice(fragments).unwrap()).collect());
     }
     values

@@ -2,17 +2,17 @@
 
 use std::io::{Read, Write};
 
-use proto::route::node_hash;
+use ringmesh_proto::route::node_hash;
+use ringmesh_test_support::mqtt::{self, Options, packet, text};
+use ringmesh_test_support::{Broker, Client, Listener};
 use serde_json::{Value, json};
-use support::mqtt::{self, Options, packet, text};
-use support::{Broker, Client, Listener};
 
 use super::{check, mutations};
 
 /// Sends CONNECT and `lines`, and waits until the server has processed them or closed.
 fn session(mut client: Client, mut connect: Value, lines: &str) {
     let login = json!({"user": "a", "pass": "p", "headers": true, "verbose": false});
-    support::jwt::merge(&mut connect, &login);
+    ringmesh_test_support::jwt::merge(&mut connect, &login);
     // A malformed line may swallow a PING as its payload; an unknown operation ends the session.
     let _ = client.try_send(format!("CONNECT {connect}\r\n{lines}\r\nPING\r\n?\r\n"));
     client.read_to_end();

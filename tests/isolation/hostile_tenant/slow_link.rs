@@ -7,9 +7,9 @@
 
 use std::time::Duration;
 
+use ringmesh_test_support::relay::{Direction, Flow, Relay};
+use ringmesh_test_support::{Client, Cluster, Kind, Layout, Plan};
 use serde_json::json;
-use support::relay::{Direction, Flow, Relay};
-use support::{Client, Cluster, Kind, Layout, Plan};
 
 /// Account A imports B's response, so that one connection sees the order of all responses.
 const CONFIG: &str = r#"

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use ring::sim::Peer;
+use ringmesh_ring::sim::Peer;
 
 use super::history::History;
 use crate::wire::{self, ServerOp};

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use base::close::CloseReason;
-use ring::sim::SimOptions;
+use ringmesh_base::close::CloseReason;
+use ringmesh_ring::sim::SimOptions;
 
 use super::harness::Cluster;
 use super::plan::{Plan, Shape};

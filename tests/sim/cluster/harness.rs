@@ -5,20 +5,20 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 
-use auth::{AuthConfig, AuthMethod, Authenticator};
-use base::ids::ShardId;
-use base::report::{ReportRequest, ShardReport};
-use base::secrets::Secrets;
-use conn::route::RouteOptions;
-use conn::{ClientLimits, EngineOptions};
-use mesh::{ClientUrls, Mesh, MeshOptions, RouteUrl};
-use proto::info::{InfoTemplate, ServerInfo};
-use ring::sim::{RingId, Rng, SimOptions, SimRing, SimWorld, Simulation};
-use ring::{Ring, Time};
-use routing::mailbox::{self, ListenerKind, Mailboxes};
-use routing::outbound::OutboundLimits;
-use shard::event_loop::Shard;
-use shard::{Engine, HashRequest, ShardCommand, Shared};
+use ringmesh_auth::{AuthConfig, AuthMethod, Authenticator};
+use ringmesh_base::ids::ShardId;
+use ringmesh_base::report::{ReportRequest, ShardReport};
+use ringmesh_base::secrets::Secrets;
+use ringmesh_conn::route::RouteOptions;
+use ringmesh_conn::{ClientLimits, EngineOptions};
+use ringmesh_mesh::{ClientUrls, Mesh, MeshOptions, RouteUrl};
+use ringmesh_proto::info::{InfoTemplate, ServerInfo};
+use ringmesh_ring::sim::{RingId, Rng, SimOptions, SimRing, SimWorld, Simulation};
+use ringmesh_ring::{Ring, Time};
+use ringmesh_routing::mailbox::{self, ListenerKind, Mailboxes};
+use ringmesh_routing::outbound::OutboundLimits;
+use ringmesh_shard::event_loop::Shard;
+use ringmesh_shard::{Engine, HashRequest, ShardCommand, Shared};
 
 use super::node::{ControlLoop, ShardHandles, SimNode};
 use super::plan::Shape;
@@ -370,7 +370,7 @@ impl Cluster {
             leafnodes: None,
             gateways: None,
             has_hubs: false,
-            enforcement: auth::permissions::Enforcement::default(),
+            enforcement: ringmesh_auth::permissions::Enforcement::default(),
             leaf_write_limit: None,
             limits: ClientLimits {
                 max_payload: 1 << 20,
@@ -411,7 +411,7 @@ impl Cluster {
     }
 }
 
-fn connect_bells(mail: &mut Mailboxes<ShardCommand>, bells: &[ring::Doorbell]) {
+fn connect_bells(mail: &mut Mailboxes<ShardCommand>, bells: &[ringmesh_ring::Doorbell]) {
     let own = mail.shard;
     for (other, bell) in (0..).map(ShardId).zip(bells).filter(|(other, _)| *other != own) {
         mail.set_bell(other, bell.clone());

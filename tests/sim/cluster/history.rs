@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use base::subject;
+use ringmesh_base::subject;
 
 /// A logical timestamp.
 pub type Timestamp = u64;

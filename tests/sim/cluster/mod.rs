@@ -21,8 +21,8 @@ use std::ops::Range;
 use std::panic::catch_unwind;
 
 use plan::{Plan, Stats};
+use ringmesh_test_support::{OnPanic, scaled};
 use scenarios::play;
-use support::{OnPanic, scaled};
 
 /// Prints the replay command if the test fails.
 fn replay_hint(name: &'static str, seed: u64) -> OnPanic<impl Fn() -> String> {

@@ -7,14 +7,14 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::mpsc;
 use std::time::Duration;
 
-use base::close::CloseReason;
-use base::ids::ShardId;
-use conn::route::{RouteCommand, RouteEvent};
-use mesh::{Event, Mesh, Task};
-use ring::sim::{Node, SimRing};
-use ring::{Doorbell, Ring};
-use shard::event_loop::Shard;
-use shard::{ShardCommand, ShardEvent};
+use ringmesh_base::close::CloseReason;
+use ringmesh_base::ids::ShardId;
+use ringmesh_conn::route::{RouteCommand, RouteEvent};
+use ringmesh_mesh::{Event, Mesh, Task};
+use ringmesh_ring::sim::{Node, SimRing};
+use ringmesh_ring::{Doorbell, Ring};
+use ringmesh_shard::event_loop::Shard;
+use ringmesh_shard::{ShardCommand, ShardEvent};
 
 /// nats-server's RTT thresholds for `s2_auto`.
 const THRESHOLDS: [Duration; 4] = [

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use ring::sim::Rng;
-use transport::Mode;
+use ringmesh_ring::sim::Rng;
+use ringmesh_transport::Mode;
 
 /// The number of servers in the largest clusters.
 const NODES_MAX: usize = 40;

@@ -3,11 +3,11 @@
 
 use std::time::Duration;
 
-use base::stats::Counters;
-use ring::Time;
-use ring::sim::{Peer, Rng, SimOptions};
-use support::scaled;
-use transport::Mode;
+use ringmesh_base::stats::Counters;
+use ringmesh_ring::Time;
+use ringmesh_ring::sim::{Peer, Rng, SimOptions};
+use ringmesh_test_support::scaled;
+use ringmesh_transport::Mode;
 
 use super::harness::Cluster;
 use super::plan::Shape;
@@ -38,7 +38,7 @@ struct World {
 impl World {
     fn new(seed: u64, memory_limits: &[usize]) -> Self {
         let options = SimOptions { seed, window: 16 << 10, ..SimOptions::default() };
-        let mut rng = ring::sim::SimWorld::new(seed).rng("pressure");
+        let mut rng = ringmesh_ring::sim::SimWorld::new(seed).rng("pressure");
         let shape = Shape {
             nodes: 2 + rng.below(2),
             shards: [1, 2, 3][rng.below(3)],

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use ring::sim::{Peer, SimOptions};
-use transport::Mode;
+use ringmesh_ring::sim::{Peer, SimOptions};
+use ringmesh_transport::Mode;
 
 use super::harness::Cluster;
 use super::node::SimNode;

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use ring::Time;
-use ring::sim::{Faults, Rng, SimOptions};
+use ringmesh_ring::Time;
+use ringmesh_ring::sim::{Faults, Rng, SimOptions};
 
 use super::client::Client;
 use super::harness::Cluster;

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use base::close::CloseReason;
-use ring::sim::{Faults, SimOptions};
-use transport::Mode;
+use ringmesh_base::close::CloseReason;
+use ringmesh_ring::sim::{Faults, SimOptions};
+use ringmesh_transport::Mode;
 
 use super::client::Client;
 use super::harness::Cluster;

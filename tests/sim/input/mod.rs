@@ -12,10 +12,10 @@ mod output;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use base::report::ReportRequest;
-use ring::sim::{Faults, SimOptions};
-use shard::ShardCommand;
-use support::OnPanic;
+use ringmesh_base::report::ReportRequest;
+use ringmesh_ring::sim::{Faults, SimOptions};
+use ringmesh_shard::ShardCommand;
+use ringmesh_test_support::OnPanic;
 
 use crate::server::{Config, Server};
 use model::{Prediction, predict};
@@ -32,7 +32,8 @@ fn responses_match_the_model_for_any_input_fragmentation() {
     let number = |key, usual| {
         std::env::var(key).map_or(usual, |text| text.parse::<u64>().expect("a number"))
     };
-    let (first, count) = (number("SEED", 0), number("STREAMS", support::scaled(10_000, 20_000)));
+    let (first, count) =
+        (number("SEED", 0), number("STREAMS", ringmesh_test_support::scaled(10_000, 20_000)));
     let mut tally = Tally::default();
     for from in (first..first + count).step_by(usize::try_from(STREAMS_PER_SERVER).unwrap()) {
         let to = (first + count).min(from + STREAMS_PER_SERVER);
@@ -118,7 +119,7 @@ fn check(received: &Output, foreseen: &Prediction, stream: &str) {
 #[track_caller]
 fn check_no_leaks(server: &mut Server) {
     let reports = Arc::new(Mutex::new(Vec::new()));
-    for shard in base::ids::ShardId::first(server.shards) {
+    for shard in ringmesh_base::ids::ShardId::first(server.shards) {
         let reports = Arc::clone(&reports);
         let response = Box::new(move |report| reports.lock().unwrap().push(report));
         server.send(

@@ -1,7 +1,7 @@
 //! A model that predicts the server's responses from CONNECT state alone.
 
-use proto::client::{ClientOp, ParseError, PublishLimits, Step, next, payload_end};
-use proto::connect::Connect;
+use ringmesh_proto::client::{ClientOp, ParseError, PublishLimits, Step, next, payload_end};
+use ringmesh_proto::connect::Connect;
 
 /// The expected outcome of a stream.
 #[derive(Debug, Default, PartialEq, Eq)]

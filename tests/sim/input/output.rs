@@ -1,6 +1,6 @@
 //! Parses and validates the server's output.
 
-use ring::sim::PeerEnd;
+use ringmesh_ring::sim::PeerEnd;
 
 /// The output without INFO and PING, which are asynchronous.
 pub struct Output {

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use ring::sim::{Peer, SimWorld};
+use ringmesh_ring::sim::{Peer, SimWorld};
 
 use super::oracle::{ClientProfile, History, IDENTITY_LEN, Message, Timestamp, payload};
 use crate::server::Server;

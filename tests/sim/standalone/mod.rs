@@ -11,7 +11,7 @@ mod scenarios;
 mod turns;
 mod workload;
 
-use support::{OnPanic, scaled};
+use ringmesh_test_support::{OnPanic, scaled};
 use workload::{Kind, Stats, play};
 
 /// Prints the replay command if the test fails.

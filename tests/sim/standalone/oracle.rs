@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use base::subject;
+use ringmesh_base::subject;
 
 use crate::wire::Delivered;
 

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use base::ids::ShardId;
-use base::report::Stage;
-use ring::Ring;
-use ring::sim::{Faults, SimOptions};
+use ringmesh_base::ids::ShardId;
+use ringmesh_base::report::Stage;
+use ringmesh_ring::Ring;
+use ringmesh_ring::sim::{Faults, SimOptions};
 
 use super::client::{Behaviour, Client, ConnectOptions};
 use super::oracle::History;

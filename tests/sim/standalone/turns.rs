@@ -3,8 +3,8 @@
 use std::fmt::Write;
 use std::time::Duration;
 
-use base::report::ShardReport;
-use ring::sim::{Peer, SimOptions};
+use ringmesh_base::report::ShardReport;
+use ringmesh_ring::sim::{Peer, SimOptions};
 
 use crate::server::{Config, Server};
 

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
-use auth::{AuthMethod, User};
-use base::close::CloseReason;
-use base::ids::ShardId;
-use base::stats::Counters;
-use ring::sim::{Faults, Rng, SimOptions};
-use shard::ShardCommand;
+use ringmesh_auth::{AuthMethod, User};
+use ringmesh_base::close::CloseReason;
+use ringmesh_base::ids::ShardId;
+use ringmesh_base::stats::Counters;
+use ringmesh_ring::sim::{Faults, Rng, SimOptions};
+use ringmesh_shard::ShardCommand;
 
 use super::client::{Behaviour, Client, ConnectOptions};
 use super::oracle::{History, mix};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use base::report::JetStreamReport;
+use ringmesh_base::report::JetStreamReport;
 use serde_json::{Value, json};
 
 use super::model::{Ack, Kind, Phase, SUBJECTS, Stream};

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use ring::sim::{Peer, SimWorld};
+use ringmesh_ring::sim::{Peer, SimWorld};
 
 use super::machine::Machine;
 use super::process::CLIENT_PORT;

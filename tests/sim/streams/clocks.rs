@@ -3,9 +3,9 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use ring::sim::{SimOptions, SimWorld, Simulation};
+use ringmesh_ring::sim::{SimOptions, SimWorld, Simulation};
+use ringmesh_test_support::jwt::Operator;
 use serde_json::{Value, json};
-use support::jwt::Operator;
 
 use super::client::{Client, Message};
 use super::machine::Machine;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use ring::sim::{DiskFaults, Faults};
+use ringmesh_ring::sim::{DiskFaults, Faults};
 use serde_json::{Value, json};
 
 use super::client::{Client, Message, Response};
@@ -124,7 +124,7 @@ impl Cluster {
         self.world.sim.world().partition(machines[one].ip, machines[other].ip);
     }
 
-    fn report(&mut self, server: usize) -> base::report::JetStreamReport {
+    fn report(&mut self, server: usize) -> ringmesh_base::report::JetStreamReport {
         self.world.machines[server].process.as_ref().unwrap().report(&mut self.world.sim)
     }
 }

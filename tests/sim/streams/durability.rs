@@ -4,9 +4,9 @@
 use std::panic::catch_unwind;
 use std::time::Duration;
 
-use ring::FileOp;
-use ring::file::Disk;
-use ring::sim::Faults;
+use ringmesh_ring::FileOp;
+use ringmesh_ring::file::Disk;
+use ringmesh_ring::sim::Faults;
 use serde_json::{Value, json};
 
 use super::actors::{Device, Exchange, Watcher};
@@ -24,7 +24,7 @@ const SECOND: Duration = Duration::from_secs(1);
 /// Checks that a scenario fails with `bug`, with a message that contains `symptom`.
 #[track_caller]
 pub fn detects(bug: &'static str, symptom: &str, scenario: fn()) {
-    let result = base::planted::with(bug, || catch_unwind(scenario));
+    let result = ringmesh_base::planted::with(bug, || catch_unwind(scenario));
     let message = super::message_of(&*result.expect_err(bug));
     assert!(message.contains(symptom), "with the bug '{bug}': {message}");
 }
@@ -236,7 +236,7 @@ fn a_replica_whose_last_block_is_corrupt_elects_no_leader() {
     for ((path, old), (_, new)) in before.iter().zip(world.machines[corrupt].wal_files()) {
         if let Some(at) = old.iter().zip(new).position(|(old, new)| *old != new) {
             let disk = &world.machines[corrupt].disk;
-            if base::planted::is("a disk forgets its last write") {
+            if ringmesh_base::planted::is("a disk forgets its last write") {
                 disk.run(FileOp::Replace { path: path.clone(), bytes: old.clone() });
             } else {
                 disk.damage(path, at + 60);

@@ -4,10 +4,10 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use ring::file::Disk;
-use ring::sim::{Rng, SimDisk};
-use ring::{FileOp, Time};
-use storage::{Directory, Store};
+use ringmesh_ring::file::Disk;
+use ringmesh_ring::sim::{Rng, SimDisk};
+use ringmesh_ring::{FileOp, Time};
+use ringmesh_storage::{Directory, Store};
 
 use super::plan::Plan;
 use super::process::{CLIENT_PORT, MQTT_PORT, Process, ROUTE_PORT, Sim};
@@ -100,8 +100,8 @@ impl Machine {
         self.process = Some(Process::start(sim, self.ip, &config, stores, &mut self.rng));
     }
 
-    fn recover(&mut self, now: Time) -> Result<Vec<Store>, storage::Error> {
-        let options = storage::Options::tiny(STORE.into(), self.rng.any());
+    fn recover(&mut self, now: Time) -> Result<Vec<Store>, ringmesh_storage::Error> {
+        let options = ringmesh_storage::Options::tiny(STORE.into(), self.rng.any());
         if !self.faults.is_corrupt {
             self.verify(&options);
         }
@@ -110,9 +110,10 @@ impl Machine {
     }
 
     /// Checks the files. A server would rebuild an index or fetch a segment, and hide the defect.
-    fn verify(&self, options: &storage::Options) {
+    fn verify(&self, options: &ringmesh_storage::Options) {
         // It fails if the store is yet to be created.
-        let Ok(found) = storage::verify(Arc::new(self.disk.clone()), options, &mut |_, _| {})
+        let Ok(found) =
+            ringmesh_storage::verify(Arc::new(self.disk.clone()), options, &mut |_, _| {})
         else {
             return;
         };

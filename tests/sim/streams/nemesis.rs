@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use ring::Time;
-use ring::sim::{DiskFaults, Faults};
+use ringmesh_ring::Time;
+use ringmesh_ring::sim::{DiskFaults, Faults};
 use serde_json::json;
 
 use super::plan::{Plan, random_span};

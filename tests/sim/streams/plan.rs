@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use ring::sim::{DiskFaults, Faults, Rng, SimOptions};
+use ringmesh_ring::sim::{DiskFaults, Faults, Rng, SimOptions};
 
 use super::episodes::Episode;
 use super::nemesis::Fault;

@@ -8,18 +8,18 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-use base::ids::ShardId;
-use base::report::{JetStreamReport, JetStreamRequest, ReportRequest};
-use base::secrets::Secrets;
-use conn::EngineOptions;
-use jetstream::{JetStream, SharedState};
-use mesh::{Mesh, MeshOptions};
-use ring::sim::{Node, RingId, Rng, SimRing, Simulation};
-use ring::{Doorbell, OwnedSocket, Ring};
-use routing::mailbox::{self, ListenerKind};
-use shard::event_loop::Shard;
-use shard::{Engine, ShardCommand, Shared};
-use storage::Store;
+use ringmesh_base::ids::ShardId;
+use ringmesh_base::report::{JetStreamReport, JetStreamRequest, ReportRequest};
+use ringmesh_base::secrets::Secrets;
+use ringmesh_conn::EngineOptions;
+use ringmesh_jetstream::{JetStream, SharedState};
+use ringmesh_mesh::{Mesh, MeshOptions};
+use ringmesh_ring::sim::{Node, RingId, Rng, SimRing, Simulation};
+use ringmesh_ring::{Doorbell, OwnedSocket, Ring};
+use ringmesh_routing::mailbox::{self, ListenerKind};
+use ringmesh_shard::event_loop::Shard;
+use ringmesh_shard::{Engine, ShardCommand, Shared};
+use ringmesh_storage::Store;
 
 use crate::cluster::node::{ControlLoop, ShardHandles};
 
@@ -263,8 +263,8 @@ impl Process {
 }
 
 fn derive_options(config: &str, id: u64, ip: IpAddr) -> (Arc<EngineOptions>, Option<MeshOptions>) {
-    let loaded = config::load_text(config.as_bytes()).unwrap();
-    let (engine, mesh) = server::derive_options(&loaded.options, &format!("N{id:016X}"));
+    let loaded = ringmesh_config::load_text(config.as_bytes()).unwrap();
+    let (engine, mesh) = ringmesh_server::derive_options(&loaded.options, &format!("N{id:016X}"));
     (Arc::new(engine), mesh.map(|mesh| MeshOptions { interfaces: vec![ip], ..mesh }))
 }
 

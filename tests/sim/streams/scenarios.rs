@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use ring::sim::{DiskFaults, Faults};
+use ringmesh_ring::sim::{DiskFaults, Faults};
 
 use super::audit;
 use super::client::Client;

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use ring::Time;
-use ring::sim::{Rng, SimWorld, Simulation};
+use ringmesh_ring::Time;
+use ringmesh_ring::sim::{Rng, SimWorld, Simulation};
 
 use super::actors::{Actors, TICK};
 use super::client::{Client, Response};
@@ -102,7 +102,7 @@ impl World {
     pub fn start(plan: &Plan) -> Self {
         tracing::info!("{plan:?}");
         // What an earlier run has left on this thread.
-        base::work::take_incurred();
+        ringmesh_base::work::take_incurred();
         let mut world = Self::new(plan);
         audit::await_health(&mut world);
         world

@@ -5,9 +5,9 @@
 //! passes [`to_importer`]. The rules are here and not with those callers, so that a new caller
 //! cannot forget one.
 
-use base::ids::AccountId;
-use base::subject::{self, Subject, SubjectBuf};
-use proto::headers;
+use ringmesh_base::ids::AccountId;
+use ringmesh_base::subject::{self, Subject, SubjectBuf};
+use ringmesh_proto::headers;
 
 use super::Accounts;
 use super::imports::ServiceImport;

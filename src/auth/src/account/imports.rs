@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::subject::transform::Transform;
-use base::subject::{self, FilterBuf, SubjectBuf};
+use ringmesh_base::subject::transform::Transform;
+use ringmesh_base::subject::{self, FilterBuf, SubjectBuf};
 
 /// The response policy of a service export.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

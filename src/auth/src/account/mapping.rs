@@ -4,8 +4,8 @@
 
 use std::collections::BTreeMap;
 
-use base::subject::transform::Transform;
-use base::subject::{self, Subject, SubjectBuf, SubjectError};
+use ringmesh_base::subject::transform::Transform;
+use ringmesh_base::subject::{self, Subject, SubjectBuf, SubjectError};
 
 /// A mapping of one source, to one or several destinations by weight.
 #[derive(Clone, Debug, PartialEq, Eq)]

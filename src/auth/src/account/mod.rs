@@ -13,8 +13,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use base::ids::AccountId;
-use base::subject::{Name, NameBuf};
+use ringmesh_base::ids::AccountId;
+use ringmesh_base::subject::{Name, NameBuf};
 use serde::Serialize;
 
 use crate::jwt::is_public_key;

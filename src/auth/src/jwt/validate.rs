@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use base::subject;
+use ringmesh_base::subject;
 use serde::Deserialize;
 
 use super::{

@@ -3,9 +3,9 @@
 //!
 //! Searching and dropping the tree are recursive. Its depth is bounded by that of a [`Subject`].
 
-use base::subject::Subject;
-use base::work;
 use memchr::memchr;
+use ringmesh_base::subject::Subject;
+use ringmesh_base::work;
 
 /// The entries of one list.
 #[derive(Clone, Debug, Default)]
@@ -191,7 +191,7 @@ fn split(subject: &[u8]) -> (&[u8], Option<&[u8]>) {
     }
 }
 
-/// Whether `filter` covers `other`. Unlike [`covers`](base::subject::covers), it treats a
+/// Whether `filter` covers `other`. Unlike [`covers`](ringmesh_base::subject::covers), it treats a
 /// non-final `>` as a literal, so it works for any queue group name.
 pub(super) fn covers(mut filter: &[u8], mut other: &[u8]) -> bool {
     loop {

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use base::subject;
-use ring::Time;
+use ringmesh_base::subject;
+use ringmesh_ring::Time;
 
 use super::replies::Replies;
 use super::{Enforcement, Permissions, namespace};

@@ -18,8 +18,8 @@ pub mod stream_access;
 #[cfg(test)]
 mod tests;
 
-use base::ids::PermissionsId;
-use base::subject;
+use ringmesh_base::ids::PermissionsId;
+use ringmesh_base::subject;
 
 use filters::Filters;
 

@@ -2,8 +2,8 @@
 
 use std::borrow::Cow;
 
-use base::ids::AccountId;
-use base::subject;
+use ringmesh_base::ids::AccountId;
+use ringmesh_base::subject;
 
 /// The part of the server that acts on messages with a given subject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -5,7 +5,7 @@
 //! becoming a confused deputy. The wire protocols cannot carry it, so the server where a message
 //! originates enforces it, before matching.
 
-use base::ids::AccountId;
+use ringmesh_base::ids::AccountId;
 
 use super::namespace::{self, Namespace};
 

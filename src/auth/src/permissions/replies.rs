@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use foldhash::quality::FixedState;
 use hashbrown::HashMap;
-use ring::Time;
+use ringmesh_ring::Time;
 
 use super::Responses;
 

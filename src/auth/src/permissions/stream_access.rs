@@ -2,8 +2,8 @@
 
 use std::borrow::Cow;
 
-use base::subject;
-use proto::headers;
+use ringmesh_base::subject;
+use ringmesh_proto::headers;
 
 use super::namespace;
 

@@ -1,8 +1,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::{subject, work};
-use ring::Time;
+use ringmesh_base::{subject, work};
+use ringmesh_ring::Time;
 
 use super::filters::covers;
 use super::*;

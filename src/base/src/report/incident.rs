@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use ring::{TcpStats, Time};
+use ringmesh_ring::{TcpStats, Time};
 
 use crate::close::CloseReason;
 

@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ring::{Clocks, PoolUsage, Time, WallTime};
+use ringmesh_ring::{Clocks, PoolUsage, Time, WallTime};
 
 use crate::hist::Hist;
 use crate::ids::{AccountId, ShardId};

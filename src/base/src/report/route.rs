@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use ring::Time;
+use ringmesh_ring::Time;
 
 /// One registered connection to another server.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -1,6 +1,6 @@
 //! Message trace events.
 
-use ring::WallTime;
+use ringmesh_ring::WallTime;
 use serde::{Serialize, Serializer};
 
 use crate::ids::AccountId;

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use auth::account::imports::{LatencyTracking, ResponsePolicy};
-use base::duration::{self, quote};
-use base::subject;
+use ringmesh_auth::account::imports::{LatencyTracking, ResponsePolicy};
+use ringmesh_base::duration::{self, quote};
+use ringmesh_base::subject;
 
 use super::imports::{Export, Import, Kind};
 use crate::keys::{ConfigReader, decode};

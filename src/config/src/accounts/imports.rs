@@ -5,9 +5,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use auth::account::imports::{LatencyTracking, ResponsePolicy, ServiceImport, StreamImport};
-use base::duration::quote;
-use base::subject;
+use ringmesh_auth::account::imports::{
+    LatencyTracking, ResponsePolicy, ServiceImport, StreamImport,
+};
+use ringmesh_base::duration::quote;
+use ringmesh_base::subject;
 
 use super::AccountOptions;
 use crate::keys::ConfigReader;

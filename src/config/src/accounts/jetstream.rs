@@ -1,7 +1,7 @@
 //! Per-account JetStream enablement and limits.
 
-use auth::account::StorageLimits;
-use base::duration::quote;
+use ringmesh_auth::account::StorageLimits;
+use ringmesh_base::duration::quote;
 
 use super::AccountOptions;
 use crate::keys::ConfigReader;

@@ -1,9 +1,9 @@
 //! `mappings`, of the global account at the top level and of others in their blocks.
 
-use auth::account::mapping::{Mapping, WeightedDestination};
-use base::duration::quote;
-use base::subject;
-use base::subject::transform::Transform;
+use ringmesh_auth::account::mapping::{Mapping, WeightedDestination};
+use ringmesh_base::duration::quote;
+use ringmesh_base::subject;
+use ringmesh_base::subject::transform::Transform;
 
 use crate::keys::ConfigReader;
 use crate::syntax::tree::{ConfigError, Node, Value, ValueKind};

@@ -12,12 +12,12 @@ pub(super) mod msg_trace;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use auth::JwtAccount;
-use auth::account::imports::{ServiceImport, StreamImport};
-use auth::account::mapping::Mapping;
-use auth::account::{AccountLimits, MsgTrace, StorageLimits, Tiers};
-use base::duration::quote;
-use base::subject::Name;
+use ringmesh_auth::JwtAccount;
+use ringmesh_auth::account::imports::{ServiceImport, StreamImport};
+use ringmesh_auth::account::mapping::Mapping;
+use ringmesh_auth::account::{AccountLimits, MsgTrace, StorageLimits, Tiers};
+use ringmesh_base::duration::quote;
+use ringmesh_base::subject::Name;
 
 use super::authorization::Block;
 use super::authorization::permissions::apply_default_permissions;

@@ -1,8 +1,8 @@
 //! An account's `msg_trace`: the destination for distributed tracing events.
 
-use auth::account::MsgTrace;
-use base::duration::quote;
-use base::subject;
+use ringmesh_auth::account::MsgTrace;
+use ringmesh_base::duration::quote;
+use ringmesh_base::subject;
 
 use super::AccountOptions;
 use crate::keys::ConfigReader;

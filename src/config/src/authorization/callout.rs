@@ -1,8 +1,8 @@
 //! `auth_callout`: delegates authentication to an external service.
 
-use auth::jwt::is_public_key;
-use base::duration::quote;
 use nkeys::XKey;
+use ringmesh_auth::jwt::is_public_key;
+use ringmesh_base::duration::quote;
 
 use crate::accounts::GLOBAL_ACCOUNT;
 use crate::keys::{ConfigReader, decode};

@@ -6,9 +6,9 @@ pub(super) mod permissions;
 
 use std::sync::Arc;
 
-use auth::permissions::Permissions;
-use auth::{ConnectionTypes, is_public_user_key};
-use base::duration;
+use ringmesh_auth::permissions::Permissions;
+use ringmesh_auth::{ConnectionTypes, is_public_user_key};
+use ringmesh_base::duration;
 
 use super::cluster::permissions::{RoutePermissions, route_permissions};
 use super::keys::{ConfigReader, decode, field_warning};

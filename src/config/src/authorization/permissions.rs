@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use auth::permissions::{Lists, Permissions, Responses, Rules};
-use base::duration::{self, quote};
+use ringmesh_auth::permissions::{Lists, Permissions, Responses, Rules};
+use ringmesh_base::duration::{self, quote};
 
 use crate::cluster::permissions::{Side, SubjectRules, rules};
 use crate::keys::{ConfigReader, decode};

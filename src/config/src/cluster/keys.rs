@@ -1,6 +1,6 @@
 //! The keys of the block `cluster {}`.
 
-use base::duration;
+use ringmesh_base::duration;
 use serde::Deserialize;
 
 use super::PING_INTERVAL_MAX;

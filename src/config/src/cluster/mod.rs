@@ -9,7 +9,7 @@ pub(super) mod settings;
 
 use std::time::Duration;
 
-use transport::{Compression, Mode};
+use ringmesh_transport::{Compression, Mode};
 
 use super::options::{Advertise, WriteTimeout};
 use super::tls::TlsOptions;

@@ -1,7 +1,7 @@
 //! Route permissions, and the allow/deny syntax that they share with user permissions.
 
-use base::duration::quote;
-use base::subject::is_valid_filter;
+use ringmesh_base::duration::quote;
+use ringmesh_base::subject::is_valid_filter;
 
 use crate::keys::ConfigReader;
 use crate::syntax::tree::{ConfigError, Node, Value};

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use base::duration::quote;
+use ringmesh_base::duration::quote;
 
 use super::{ClusterOptions, PING_INTERVAL_MAX};
 use crate::accounts::{GLOBAL_ACCOUNT, SYSTEM_ACCOUNT_DEFAULT};
@@ -49,7 +49,7 @@ impl Changes {
         self.silent(O::ClusterPoolSize, old.pool_size != new.pool_size);
         self.silent(O::ClusterAccounts, old.accounts != new.accounts);
         let compression = old.compression != new.compression
-            || (new.compression == transport::Mode::Auto
+            || (new.compression == ringmesh_transport::Mode::Auto
                 && old.rtt_thresholds != new.rtt_thresholds);
         self.silent(O::ClusterCompression, compression);
         self.silent(O::ClusterMaxPending, old.max_pending != new.max_pending);

@@ -5,8 +5,8 @@
 
 use std::fmt;
 
-use base::duration::quote;
-use base::percent::{self, InvalidEscape};
+use ringmesh_base::duration::quote;
+use ringmesh_base::percent::{self, InvalidEscape};
 
 use crate::settings::split_host_port;
 

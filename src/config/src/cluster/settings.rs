@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use base::duration;
-use transport::Compression;
+use ringmesh_base::duration;
+use ringmesh_transport::Compression;
 
 use super::permissions::RoutePermissions;
 use super::route_url::{CLUSTER_PORT_DEFAULT, RouteUrl, Url};

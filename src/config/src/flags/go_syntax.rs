@@ -6,8 +6,8 @@
 use std::any::TypeId;
 use std::error::Error as _;
 
-use base::duration::quote;
 use clap::{Arg, ArgAction, ArgMatches, Command};
+use ringmesh_base::duration::quote;
 
 /// Parses `args`, which exclude the program name. Also returns the first positional argument.
 ///

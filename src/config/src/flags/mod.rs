@@ -4,10 +4,10 @@ mod definition;
 mod go_syntax;
 mod store;
 
-use base::duration::quote;
 use clap::{ArgAction, Command, CommandFactory as _, FromArgMatches as _};
 use clap_complete::Shell;
 use clap_mangen::roff::{Roff, roman};
+use ringmesh_base::duration::quote;
 
 pub use definition::Flags;
 pub(super) use store::StoreCli;

@@ -5,9 +5,9 @@ pub(super) mod remotes;
 use std::fmt;
 use std::time::Duration;
 
-use base::duration::quote;
-use proto::leaf_handshake::Version;
-use transport::{Compression, Mode};
+use ringmesh_base::duration::quote;
+use ringmesh_proto::leaf_handshake::Version;
+use ringmesh_transport::{Compression, Mode};
 
 use super::accounts::GLOBAL_ACCOUNT;
 use super::authorization::{check_nkey, check_password, timeout_seconds};
@@ -75,7 +75,7 @@ pub struct LeafnodeUser {
     /// The account that the connection binds to.
     pub account: String,
     /// `rate_limit` (Ringmesh only): what each of the user's connections may publish.
-    pub rate_limit: auth::RateLimit,
+    pub rate_limit: ringmesh_auth::RateLimit,
 }
 
 /// Redacts the password.
@@ -303,7 +303,8 @@ impl LeafnodeSettings {
         };
         let account = Some(self.user.account.clone()).filter(|account| !account.is_empty());
         check_password("leafnode", &self.user.name, &self.user.password)?;
-        if self.user.name.is_empty() && self.user.rate_limit != auth::RateLimit::default() {
+        if self.user.name.is_empty() && self.user.rate_limit != ringmesh_auth::RateLimit::default()
+        {
             return Err(
                 "leafnode authorization has a rate_limit but no user: move it into a user, \
                         or into the limits of an account"

@@ -3,10 +3,10 @@
 use std::fmt;
 use std::time::Duration;
 
-use auth::UserKey;
-use auth::jwt::is_public_key;
-use base::duration::quote;
-use transport::{Compression, Mode};
+use ringmesh_auth::UserKey;
+use ringmesh_auth::jwt::is_public_key;
+use ringmesh_base::duration::quote;
+use ringmesh_transport::{Compression, Mode};
 
 use crate::accounts::GLOBAL_ACCOUNT;
 use crate::cluster::permissions::plain_subjects;

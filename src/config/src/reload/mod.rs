@@ -7,7 +7,7 @@ mod blocks;
 
 use std::fmt;
 
-use base::duration::show;
+use ringmesh_base::duration::show;
 
 use super::accounts::SYSTEM_ACCOUNT_DEFAULT;
 use super::options::Options;

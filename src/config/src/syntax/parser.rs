@@ -9,8 +9,8 @@ use std::fmt;
 use std::io::Read as _;
 use std::sync::Arc;
 
-use base::files::os_error;
 use jiff::civil::DateTime;
+use ringmesh_base::files::os_error;
 
 use super::lexer::{Lexer, Spanned, Token};
 use super::tree::{Map, Node, Position, Value};

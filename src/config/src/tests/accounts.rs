@@ -1,6 +1,6 @@
 //! Accounts and their users. The table's texts come from nats-server 2.15.1.
 
-use auth::account::StorageLimits;
+use ringmesh_auth::account::StorageLimits;
 
 use super::*;
 

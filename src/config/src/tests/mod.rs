@@ -24,8 +24,8 @@ use std::fmt::Debug;
 use std::time::Duration;
 
 use proptest::prelude::*;
-use storage::{Algorithm, Encryption};
-use transport::Mode;
+use ringmesh_storage::{Algorithm, Encryption};
+use ringmesh_transport::Mode;
 
 use super::syntax::parser::{Inputs, parse_file};
 use super::syntax::tree::{self, Map};
@@ -234,7 +234,7 @@ fn jetstream_is_on_or_off_and_has_limits() {
     let text = "jetstream { store_dir: /a, max_mem: 1M, max_file: 2G, domain: hub, sync: always, \
                 limits { max_ack_pending: 5, max_request_batch: 6 }, key: a, prev_ek: b, cipher: AES }";
     let expected = JetStreamConfig {
-        inbox_limits: base::jetstream::InboxLimits::default(),
+        inbox_limits: ringmesh_base::jetstream::InboxLimits::default(),
         store_dir: "/a/jetstream".into(),
         max_memory: 1_000_000,
         max_footprint: 768 << 20,
@@ -245,7 +245,7 @@ fn jetstream_is_on_or_off_and_has_limits() {
         ignores_unknown_fields: false,
         max_ack_pending: 5,
         max_request_batch: 6,
-        stream_limits: base::jetstream::StreamLimits::default(),
+        stream_limits: ringmesh_base::jetstream::StreamLimits::default(),
         max_ha_assets: 0,
         max_outstanding_catchup: 64 << 20,
         failure_timeout: Duration::from_millis(700),

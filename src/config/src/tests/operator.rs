@@ -2,8 +2,8 @@
 //! `tests/integration/auth/operator.rs`.
 
 use nkeys::{KeyPair, KeyPairType};
+use ringmesh_test_support::jwt::sign;
 use serde_json::{Value, json};
-use support::jwt::sign;
 
 use super::*;
 

@@ -1,6 +1,6 @@
 //! User permissions. Error messages are those of nats-server 2.15.1, which omits some positions.
 
-use auth::permissions::{Lists, Responses, Rules};
+use ringmesh_auth::permissions::{Lists, Responses, Rules};
 
 use super::*;
 
@@ -132,7 +132,7 @@ fn a_user_may_have_a_key_instead_of_a_name() {
 
 #[test]
 fn connection_types_are_named_in_any_case() {
-    use auth::ConnectionTypes as Types;
+    use ringmesh_auth::ConnectionTypes as Types;
     let standard = Types::STANDARD;
     for (value, expected) in [
         ("standard", standard),

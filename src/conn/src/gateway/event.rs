@@ -1,9 +1,9 @@
 //! Gateway events for the control plane, including discovered URLs.
 
-use base::close::CloseReason;
-use base::ids::ConnId;
-use proto::gateway_handshake::{GOSSIP, GatewayInfo};
-use routing::mailbox::Inbound;
+use ringmesh_base::close::CloseReason;
+use ringmesh_base::ids::ConnId;
+use ringmesh_proto::gateway_handshake::{GOSSIP, GatewayInfo};
+use ringmesh_routing::mailbox::Inbound;
 
 /// The maximum number of URLs accepted from one INFO.
 const URLS_MAX: usize = 64;

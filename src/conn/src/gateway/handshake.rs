@@ -3,14 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::close::{CloseReason, ErrorText};
-use base::ids::ConnId;
-use proto::client::ParseError;
-use proto::connect::Connect;
-use proto::encode;
-use proto::gateway_handshake::{GatewayInfo, JetStreamRole};
-use proto::route_info::{MESSAGE_TRACES, RouteConnect};
-use routing::router::Peer;
+use ringmesh_base::close::{CloseReason, ErrorText};
+use ringmesh_base::ids::ConnId;
+use ringmesh_proto::client::ParseError;
+use ringmesh_proto::connect::Connect;
+use ringmesh_proto::encode;
+use ringmesh_proto::gateway_handshake::{GatewayInfo, JetStreamRole};
+use ringmesh_proto::route_info::{MESSAGE_TRACES, RouteConnect};
+use ringmesh_routing::router::Peer;
 
 use super::event::{GatewayEvent, GatewayUrls};
 use super::options::RemoteCluster;
@@ -362,8 +362,8 @@ fn check_cluster(
 
 #[cfg(test)]
 mod tests {
-    use base::ids::ShardId;
-    use ring::Token;
+    use ringmesh_base::ids::ShardId;
+    use ringmesh_ring::Token;
 
     use super::*;
 
@@ -484,7 +484,7 @@ mod tests {
     fn unacceptable_and_out_of_order_input_is_rejected() {
         use CloseReason::*;
         let namesake = INFO.replace(r#""b""#, r#""a""#);
-        let malformed = Disconnect::from(proto::client::ParseError::BadArguments).reason;
+        let malformed = Disconnect::from(ringmesh_proto::client::ParseError::BadArguments).reason;
         let inbound = Handshake::default;
         for (mut handshake, inputs, expected) in [
             (inbound(), &["CONNECT {"][..], malformed),

@@ -5,12 +5,12 @@
 
 use std::collections::BTreeMap;
 
-use base::close::CloseReason;
-use base::ids::AccountId;
-use base::subject::SubjectError;
-use proto::route::Interest;
-use ring::Token;
-use routing::router::{InterestKey, LocalInterest, Part, Sum, stays_in_domain};
+use ringmesh_base::close::CloseReason;
+use ringmesh_base::ids::AccountId;
+use ringmesh_base::subject::SubjectError;
+use ringmesh_proto::route::Interest;
+use ringmesh_ring::Token;
+use ringmesh_routing::router::{InterestKey, LocalInterest, Part, Sum, stays_in_domain};
 
 use crate::peer::{LOOP_PREFIX, SYNC_BATCH_SIZE, SyncCursor};
 
@@ -230,7 +230,7 @@ impl GatewayInterest {
 
 #[cfg(test)]
 mod tests {
-    use proto::route::{self, RouteOp, Step};
+    use ringmesh_proto::route::{self, RouteOp, Step};
 
     use super::*;
 

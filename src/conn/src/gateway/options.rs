@@ -4,10 +4,10 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use auth::Authenticator;
-use proto::gateway_handshake::GatewayInfo;
-use proto::route_info::RouteConnect;
-use transport::tls::user::ServerNames;
+use ringmesh_auth::Authenticator;
+use ringmesh_proto::gateway_handshake::GatewayInfo;
+use ringmesh_proto::route_info::RouteConnect;
+use ringmesh_transport::tls::user::ServerNames;
 
 use crate::ClientTls;
 use crate::peer::OutboundTls;

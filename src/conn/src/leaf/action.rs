@@ -1,15 +1,15 @@
 //! What the leaf node state machines ask of their shard.
 
-use auth::Identity;
-use base::close::CloseReason;
-use base::ids::ConnId;
-use base::subject::SharedName;
-use proto::connect::Connect;
-use proto::encode;
-use ring::Time;
-use routing::outbound::LeafLink;
-use transport::Compression;
-use transport::websocket::upgrade::{ClientHandshake, Key};
+use ringmesh_auth::Identity;
+use ringmesh_base::close::CloseReason;
+use ringmesh_base::ids::ConnId;
+use ringmesh_base::subject::SharedName;
+use ringmesh_proto::connect::Connect;
+use ringmesh_proto::encode;
+use ringmesh_ring::Time;
+use ringmesh_routing::outbound::LeafLink;
+use ringmesh_transport::Compression;
+use ringmesh_transport::websocket::upgrade::{ClientHandshake, Key};
 
 use super::outbound::HubEvent;
 use crate::Disconnect;

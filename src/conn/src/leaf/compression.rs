@@ -10,10 +10,10 @@
 //!
 //! If the negotiation disables compression, the leaf node sends CONNECT immediately.
 
-use base::close::CloseReason;
-use proto::hub_handshake::HubInfo;
-use ring::Time;
-use transport::{Compression, Level, Mode, UnsupportedMode, negotiate};
+use ringmesh_base::close::CloseReason;
+use ringmesh_proto::hub_handshake::HubInfo;
+use ringmesh_ring::Time;
+use ringmesh_transport::{Compression, Level, Mode, UnsupportedMode, negotiate};
 
 use super::action::{Action, close_silently};
 use crate::{Disconnect, Session};

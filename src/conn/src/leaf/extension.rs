@@ -15,14 +15,14 @@
 //! request only on remotes with the addresses of the system account's: any other hub could pass on
 //! the real hub's challenge, and present the proof as its own.
 
-use auth::permissions::{Permissions, Rules};
-use base::close::CloseReason;
-use base::ids::AccountId;
-use base::jetstream::replication_prefix;
 use data_encoding::HEXLOWER;
-use proto::hub_handshake::HubInfo;
-use proto::leaf_handshake::{ExtensionRequest, ExtensionVerdict, LeafConnect, MemberInfo};
-use routing::router::is_jetstream_subject;
+use ringmesh_auth::permissions::{Permissions, Rules};
+use ringmesh_base::close::CloseReason;
+use ringmesh_base::ids::AccountId;
+use ringmesh_base::jetstream::replication_prefix;
+use ringmesh_proto::hub_handshake::HubInfo;
+use ringmesh_proto::leaf_handshake::{ExtensionRequest, ExtensionVerdict, LeafConnect, MemberInfo};
+use ringmesh_routing::router::is_jetstream_subject;
 use sha2::{Digest, Sha256};
 use subtle::ConstantTimeEq;
 

@@ -9,17 +9,17 @@
 //! The shard completes TLS and the WebSocket upgrade, and checks the credentials, as it does for
 //! all listeners.
 
-use base::close::{CloseReason, ErrorText};
-use base::subject::Name;
-use proto::client::ParseError;
-use proto::connect::Connect;
-use proto::hub_handshake::HubInfo;
-use proto::leaf_handshake::{LeafConnect, Version};
-use proto::route::RouteOp;
-use proto::route_info::MESSAGE_TRACES;
-use routing::outbound::LeafLink;
-use routing::router::UNNAMED;
-use transport::Compression;
+use ringmesh_base::close::{CloseReason, ErrorText};
+use ringmesh_base::subject::Name;
+use ringmesh_proto::client::ParseError;
+use ringmesh_proto::connect::Connect;
+use ringmesh_proto::hub_handshake::HubInfo;
+use ringmesh_proto::leaf_handshake::{LeafConnect, Version};
+use ringmesh_proto::route::RouteOp;
+use ringmesh_proto::route_info::MESSAGE_TRACES;
+use ringmesh_routing::outbound::LeafLink;
+use ringmesh_routing::router::UNNAMED;
+use ringmesh_transport::Compression;
 
 use super::action::{Action, Severity, log_and_reject, reject};
 use super::compression::negotiated_mode;

@@ -1,9 +1,9 @@
 //! The INFO that is sent to inbound leaf nodes.
 
-use auth::permissions::Lists;
-use proto::leaf_handshake::{ExtensionVerdict, LeafBinding, LeafInfo};
-use proto::route_info::SubjectRules;
-use transport::Mode;
+use ringmesh_auth::permissions::Lists;
+use ringmesh_proto::leaf_handshake::{ExtensionVerdict, LeafBinding, LeafInfo};
+use ringmesh_proto::route_info::SubjectRules;
+use ringmesh_transport::Mode;
 
 use super::action::Action;
 use super::view::View;

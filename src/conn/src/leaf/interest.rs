@@ -7,12 +7,12 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Mutex;
 
-use auth::permissions::Permissions;
-use base::ids::{AccountId, ConnId, ConnSlot};
-use base::subject::{self, FilterBuf};
-use proto::route::Interest;
-use ring::Token;
-use routing::router::{
+use ringmesh_auth::permissions::Permissions;
+use ringmesh_base::ids::{AccountId, ConnId, ConnSlot};
+use ringmesh_base::subject::{self, FilterBuf};
+use ringmesh_proto::route::Interest;
+use ringmesh_ring::Token;
+use ringmesh_routing::router::{
     InterestKey, LocalInterest, OriginClusters, Sum, fence, is_jetstream_subject, must_announce,
 };
 

@@ -6,9 +6,9 @@
 use std::sync::Mutex;
 use std::time::Duration;
 
-use base::close::CloseReason;
-use base::secrets::Secrets;
-use base::subject::FilterBuf;
+use ringmesh_base::close::CloseReason;
+use ringmesh_base::secrets::Secrets;
+use ringmesh_base::subject::FilterBuf;
 
 use super::action::{Action, log_and_reject};
 use super::registry::{Registry, lock};

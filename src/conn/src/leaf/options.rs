@@ -3,12 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use auth::{Authenticator, Identity, UserKey};
-use base::ids::AccountId;
-use proto::hub_handshake::HubConnect;
-use proto::leaf_handshake::{LeafInfo, Version};
-use transport::Compression;
-use transport::websocket::upgrade::ClientHandshake;
+use ringmesh_auth::{Authenticator, Identity, UserKey};
+use ringmesh_base::ids::AccountId;
+use ringmesh_proto::hub_handshake::HubConnect;
+use ringmesh_proto::leaf_handshake::{LeafInfo, Version};
+use ringmesh_transport::Compression;
+use ringmesh_transport::websocket::upgrade::ClientHandshake;
 
 use crate::ClientTls;
 use crate::peer::OutboundTls;

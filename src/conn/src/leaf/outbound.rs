@@ -13,18 +13,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use auth::Identity;
-use base::close::CloseReason;
-use base::subject::Name;
-use proto::hub_handshake::{HubConnect, HubInfo};
-use proto::leaf_handshake::{LeafConnect, LeafInfo};
-use proto::route::RouteOp;
-use proto::route_info::{MESSAGE_TRACES, SubjectRules};
-use ring::Time;
-use routing::outbound::LeafLink;
-use routing::router::UNNAMED;
-use transport::Mode;
-use transport::websocket::upgrade::{ClientHandshake, Key};
+use ringmesh_auth::Identity;
+use ringmesh_base::close::CloseReason;
+use ringmesh_base::subject::Name;
+use ringmesh_proto::hub_handshake::{HubConnect, HubInfo};
+use ringmesh_proto::leaf_handshake::{LeafConnect, LeafInfo};
+use ringmesh_proto::route::RouteOp;
+use ringmesh_proto::route_info::{MESSAGE_TRACES, SubjectRules};
+use ringmesh_ring::Time;
+use ringmesh_routing::outbound::LeafLink;
+use ringmesh_routing::router::UNNAMED;
+use ringmesh_transport::Mode;
+use ringmesh_transport::websocket::upgrade::{ClientHandshake, Key};
 
 use super::action::{Action, Severity, close_silently, reject};
 use super::compression::negotiate_with_hub;

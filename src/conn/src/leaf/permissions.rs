@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use auth::permissions::{Lists, Permissions, Rules};
-use base::ids::AccountId;
-use base::subject::{self, Name};
-use proto::hub_handshake::HubInfo;
-use proto::route_info::SubjectRules;
-use routing::outbound::LeafLink;
-use routing::router::{
+use ringmesh_auth::permissions::{Lists, Permissions, Rules};
+use ringmesh_base::ids::AccountId;
+use ringmesh_base::subject::{self, Name};
+use ringmesh_proto::hub_handshake::HubInfo;
+use ringmesh_proto::route_info::SubjectRules;
+use ringmesh_routing::outbound::LeafLink;
+use ringmesh_routing::router::{
     InterestKey, SESSIONS, fence, is_jetstream_subject, is_mqtt_session_subject, jetstream_subjects,
 };
 

@@ -7,9 +7,9 @@
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use base::ids::{AccountId, ConnId};
-use base::subject::FilterBuf;
-use proto::leaf_handshake::LeafConnect;
+use ringmesh_base::ids::{AccountId, ConnId};
+use ringmesh_base::subject::FilterBuf;
+use ringmesh_proto::leaf_handshake::LeafConnect;
 
 /// The registered leaf node connections, by local account.
 #[derive(Debug, Default)]

@@ -1,7 +1,7 @@
 //! Monitoring reports of leaf nodes.
 
-use routing::outbound::Link;
-use transport::{Mode, Transport};
+use ringmesh_routing::outbound::Link;
+use ringmesh_transport::{Mode, Transport};
 
 use crate::Session;
 

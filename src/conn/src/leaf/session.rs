@@ -1,9 +1,9 @@
 //! Per-connection state of a leaf node.
 
-use auth::permissions::Permissions;
-use base::subject::FilterBuf;
-use proto::leaf_handshake::LeafConnect;
-use transport::Compression;
+use ringmesh_auth::permissions::Permissions;
+use ringmesh_base::subject::FilterBuf;
+use ringmesh_proto::leaf_handshake::LeafConnect;
+use ringmesh_transport::Compression;
 
 use super::extension::Extension;
 

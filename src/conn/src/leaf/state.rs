@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 
-use base::close::CloseReason;
-use base::ids::{AccountId, ConnId, ConnSlot};
-use base::jetstream::ExtensionStatus;
-use base::subject::FilterBuf;
-use proto::route::RouteOp;
-use transport::websocket::upgrade::{ClientHandshake, Key};
+use ringmesh_base::close::CloseReason;
+use ringmesh_base::ids::{AccountId, ConnId, ConnSlot};
+use ringmesh_base::jetstream::ExtensionStatus;
+use ringmesh_base::subject::FilterBuf;
+use ringmesh_proto::route::RouteOp;
+use ringmesh_transport::websocket::upgrade::{ClientHandshake, Key};
 
 use super::action::Action;
 use super::inbound::Inbound;

@@ -2,11 +2,11 @@
 
 use std::sync::Mutex;
 
-use base::ids::{AccountId, ConnId};
-use base::jetstream::ExtensionStatus;
-use proto::leaf_handshake::{LeafInfo, Version};
-use ring::Time;
-use transport::Compression;
+use ringmesh_base::ids::{AccountId, ConnId};
+use ringmesh_base::jetstream::ExtensionStatus;
+use ringmesh_proto::leaf_handshake::{LeafInfo, Version};
+use ringmesh_ring::Time;
+use ringmesh_transport::Compression;
 
 use super::registry::Registry;
 use crate::EngineOptions;

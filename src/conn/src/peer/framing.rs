@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use base::ids::{AccountId, ConnSlot};
-use proto::route::{self, RouteError, Routed, Step};
-use ring::Block;
-use routing::router::{Message, Origin};
+use ringmesh_base::ids::{AccountId, ConnSlot};
+use ringmesh_proto::route::{self, RouteError, Routed, Step};
+use ringmesh_ring::Block;
+use ringmesh_routing::router::{Message, Origin};
 
 use crate::{Disconnect, Policy, SessionTable};
 

@@ -8,9 +8,9 @@
 use std::collections::BTreeSet;
 use std::ops::{Range, RangeInclusive};
 
-use proto::route::Interest;
-use ring::Token;
-use routing::router::LocalInterest;
+use ringmesh_proto::route::Interest;
+use ringmesh_ring::Token;
+use ringmesh_routing::router::LocalInterest;
 
 /// The number of table entries that an interest sync visits per turn.
 pub const SYNC_BATCH_SIZE: usize = 4096;

@@ -13,8 +13,8 @@ mod framing;
 mod interest;
 mod options;
 
-use base::subject::GATEWAY_HASH_LEN;
-use proto::route::node_hash;
+use ringmesh_base::subject::GATEWAY_HASH_LEN;
+use ringmesh_proto::route::node_hash;
 
 pub use framing::{Dialect, Frame};
 pub use interest::{

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use transport::tls::TlsConnector;
+use ringmesh_transport::tls::TlsConnector;
 
 /// The TLS configuration of an outbound leaf node or gateway connection.
 #[derive(Clone)]

@@ -3,9 +3,9 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use base::close::CloseReason;
-use ring::Token;
-use transport::Mode;
+use ringmesh_base::close::CloseReason;
+use ringmesh_ring::Token;
+use ringmesh_transport::Mode;
 
 use super::session::Registration;
 

@@ -3,8 +3,8 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use base::close::CloseReason;
-use base::ids::ConnId;
+use ringmesh_base::close::CloseReason;
+use ringmesh_base::ids::ConnId;
 
 /// A route event for the control plane.
 #[derive(Debug)]

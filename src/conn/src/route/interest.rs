@@ -9,11 +9,11 @@
 
 use std::collections::VecDeque;
 
-use base::ids::AccountId;
-use base::subject::{Name, SubjectError};
-use proto::route::Interest;
-use ring::Token;
-use routing::router::{InterestKey, LocalInterest, OriginClusters, must_announce};
+use ringmesh_base::ids::AccountId;
+use ringmesh_base::subject::{Name, SubjectError};
+use ringmesh_proto::route::Interest;
+use ringmesh_ring::Token;
+use ringmesh_routing::router::{InterestKey, LocalInterest, OriginClusters, must_announce};
 
 use super::session::SubjectRule;
 use crate::peer::{SyncCursor, weight_of};
@@ -310,8 +310,8 @@ fn is_set(carried: &[bool], account: AccountId) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use proto::route::{self, RouteOp, Step};
-    use routing::router::Part;
+    use ringmesh_proto::route::{self, RouteOp, Step};
+    use ringmesh_routing::router::Part;
 
     use super::*;
 

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use routing::outbound::OutboundLimits;
-use transport::Mode;
-use transport::tls::user::ServerNames;
-use transport::tls::{TlsAcceptor, TlsConnector};
+use ringmesh_routing::outbound::OutboundLimits;
+use ringmesh_transport::Mode;
+use ringmesh_transport::tls::user::ServerNames;
+use ringmesh_transport::tls::{TlsAcceptor, TlsConnector};
 
 use super::session::SubjectRule;
 

@@ -11,12 +11,12 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use auth::account::Accounts;
-use base::ids::{AccountId, ShardSet};
-use base::subject;
-use proto::route::pool_index;
-use ring::{Time, Token};
-use transport::{Compression, Mode, Transport};
+use ringmesh_auth::account::Accounts;
+use ringmesh_base::ids::{AccountId, ShardSet};
+use ringmesh_base::subject;
+use ringmesh_proto::route::pool_index;
+use ringmesh_ring::{Time, Token};
+use ringmesh_transport::{Compression, Mode, Transport};
 
 use super::interest::{InterestView, RouteInterest, Update};
 use crate::Publisher;

@@ -1,10 +1,10 @@
 //! Requests addressed to one consumer: pull (`MSG.NEXT`) and `RESET`.
 
-use base::api::JsOp;
-use base::duration::show_signed;
-use base::ids::AccountId;
-use proto::headers;
-use routing::router::Delivered;
+use ringmesh_base::api::JsOp;
+use ringmesh_base::duration::show_signed;
+use ringmesh_base::ids::AccountId;
+use ringmesh_proto::headers;
+use ringmesh_routing::router::Delivered;
 use serde::{Deserialize, Serialize};
 
 use super::consumers::ConsumerInfo;
@@ -244,7 +244,7 @@ impl Consumer {
             DeliverPolicy::All => Ok(seq),
             DeliverPolicy::ByStartTime => {
                 let time = self.config.opt_start_time.unwrap_or_default().0;
-                let start = storage::blocking(|| messages.first_at(time));
+                let start = ringmesh_storage::blocking(|| messages.first_at(time));
                 if seq >= start { Ok(seq) } else { rejected("below start time") }
             }
             DeliverPolicy::ByStartSequence if seq >= self.config.opt_start_seq => Ok(seq),

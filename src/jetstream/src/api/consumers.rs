@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use proto::headers;
+use ringmesh_proto::headers;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 

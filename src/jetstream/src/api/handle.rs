@@ -1,7 +1,7 @@
 //! What an API handler can reach: the one object that the subject of its request names.
 //!
 //! Permissions and imports are written in terms of subjects, so a request must change nothing that
-//! its subject does not name. [`JsOp::changes`](base::api::JsOp::changes) states the kind of object
+//! its subject does not name. [`JsOp::changes`](ringmesh_base::api::JsOp::changes) states the kind of object
 //! for each operation, and selects the handle that its handler gets in place of the shard's
 //! [`Streams`]. The fields of a handle are private to this module.
 //!
@@ -10,7 +10,7 @@
 
 use std::ops::Range;
 
-use routing::router::Delivered;
+use ringmesh_routing::router::Delivered;
 
 use super::{ApiResult, Completion, Request};
 use crate::consumer::config::ConsumerConfig;

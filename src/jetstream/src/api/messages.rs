@@ -2,12 +2,12 @@
 
 use std::collections::VecDeque;
 
-use base::api::JsOp;
-use base::subject;
 use data_encoding::BASE64;
-use routing::router::Delivered;
+use ringmesh_base::api::JsOp;
+use ringmesh_base::subject;
+use ringmesh_routing::router::Delivered;
+use ringmesh_storage::{Meta, Pending, Scan, Ticket};
 use serde::{Deserialize, Serialize};
-use storage::{Meta, Pending, Scan, Ticket};
 
 use super::handle::{ReadHandle, StreamHandle};
 use super::{ApiResult, Request, json_response, success};

@@ -8,10 +8,10 @@ pub(super) mod streams;
 
 use std::cell::{Cell, RefCell};
 
-use base::api::{self, Call, JsOp, Object};
-use base::ids::AccountId;
-use proto::headers;
-use routing::router::{ClientDetails, Delivered};
+use ringmesh_base::api::{self, Call, JsOp, Object};
+use ringmesh_base::ids::AccountId;
+use ringmesh_proto::headers;
+use ringmesh_routing::router::{ClientDetails, Delivered};
 use serde::Serialize;
 
 use self::handle::{ConsumerHandle, ReadHandle, StreamHandle};

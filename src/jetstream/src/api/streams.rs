@@ -1,13 +1,13 @@
 //! The part of the stream API that a stream's leader serves. The catalog decides on creation,
 //! updates and deletion first; see [`node`](crate::node).
 
-use base::api::JsOp;
-use base::report::JetStreamRequest;
-use base::subject;
-use routing::router::Delivered;
+use ringmesh_base::api::JsOp;
+use ringmesh_base::report::JetStreamRequest;
+use ringmesh_base::subject;
+use ringmesh_routing::router::Delivered;
+use ringmesh_storage::{Pending, blocking};
 use serde::{Deserialize, Serialize, Serializer};
 use serde_json::{Value, json};
-use storage::{Pending, blocking};
 
 use super::handle::{ReadHandle, StreamHandle};
 use super::messages::DeleteRequest;

@@ -6,10 +6,10 @@
 //! A backup is untrusted input: its messages and consumers pass the same limits as new ones. Each
 //! turn does a bounded amount of work, and unacknowledged chunks are limited in number and size.
 
-use auth::permissions::Principal;
-use base::ids::{AccountId, SubscriptionId};
-use base::subject::Subject;
-use routing::router::Delivered;
+use ringmesh_auth::permissions::Principal;
+use ringmesh_base::ids::{AccountId, SubscriptionId};
+use ringmesh_base::subject::Subject;
+use ringmesh_routing::router::Delivered;
 use serde::{Deserialize, Serialize};
 
 use super::archive::{

@@ -6,12 +6,12 @@
 
 use std::rc::Rc;
 
-use base::ids::{AccountId, SubscriptionId};
-use base::subject;
-use routing::router::Delivered;
+use ringmesh_base::ids::{AccountId, SubscriptionId};
+use ringmesh_base::subject;
+use ringmesh_routing::router::Delivered;
+use ringmesh_transport::Level;
+use ringmesh_transport::s2::Encoder;
 use serde::{Deserialize, Serialize};
-use transport::Level;
-use transport::s2::Encoder;
 
 use super::archive::{self, ConsumerState, StoredState};
 use crate::api::handle::ReadHandle;
@@ -44,7 +44,7 @@ pub(crate) struct Snapshot {
     /// The stream's slot and id.
     stream: (u32, u32),
     /// Covers the state and the consumers that it has copied.
-    ticket: storage::Ticket,
+    ticket: ringmesh_storage::Ticket,
     /// The response to the request, which precedes the chunks, is before this place in the outbox.
     response: Option<Position>,
     name: String,

@@ -3,7 +3,7 @@
 //! A few compressed bytes can stand for gigabytes, so each step either parses one entry or
 //! decompresses at most 5 MiB, and the buffer holds one entry plus one such step.
 
-use transport::s2::{Decoder, Progress};
+use ringmesh_transport::s2::{Decoder, Progress};
 
 use super::archive::{Entry, MAGIC, read_entry};
 use super::legacy_archive::LegacyArchive;
@@ -127,8 +127,8 @@ impl Unpacker {
 
 #[cfg(test)]
 mod tests {
-    use transport::Level;
-    use transport::s2::Encoder;
+    use ringmesh_transport::Level;
+    use ringmesh_transport::s2::Encoder;
 
     use super::super::archive::{self, StoredState};
     use super::*;

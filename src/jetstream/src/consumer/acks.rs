@@ -2,8 +2,8 @@
 
 use std::borrow::Cow;
 
-use base::ids::AccountId;
-use routing::router::Delivered;
+use ringmesh_base::ids::AccountId;
+use ringmesh_routing::router::Delivered;
 
 use super::config::AckPolicy;
 use super::deliver::MessageAdvisory;
@@ -85,7 +85,7 @@ impl<'a> AckKind<'a> {
         match body {
             b"" | b"+ACK" | b"+OK" => Self::Ack,
             b"+WPI" => Self::InProgress,
-            routing::outbound::ACK_GONE => Self::Gone,
+            ringmesh_routing::outbound::ACK_GONE => Self::Gone,
             _ => {
                 if let Some(rest) = body.strip_prefix(b"+NXT") {
                     Self::Next(rest)
@@ -128,7 +128,7 @@ pub(crate) struct Applied<'a> {
 /// except that an MQTT session learns of redeliveries, which it must not pass on after its PUBREL.
 pub(crate) fn confirmation(reply: &[u8], redelivered_up_to: Option<u64>) -> Cow<'static, [u8]> {
     match redelivered_up_to.filter(|_| reply.starts_with(b"$MQTT.JSA.")) {
-        Some(seq) if !base::planted::is("a confirmation hides redeliveries") => {
+        Some(seq) if !ringmesh_base::planted::is("a confirmation hides redeliveries") => {
             format!("{{\"delivered\":{{\"consumer_seq\":{seq}}}}}\r\n").into_bytes().into()
         }
         Some(_) | None => Cow::Borrowed(b"\r\n"),

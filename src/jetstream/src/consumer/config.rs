@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use base::duration::show_signed;
-use base::subject::{self, Name};
+use ringmesh_base::duration::show_signed;
+use ringmesh_base::subject::{self, Name};
 use serde::{Deserialize, Serialize};
 
 use super::options::{CONFIRMATION, Options};

@@ -17,11 +17,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use auth::permissions::Principal;
-use auth::permissions::namespace::Namespace;
-use base::report::DeadLetterMetrics;
-use proto::headers;
-use routing::router::Delivered;
+use ringmesh_auth::permissions::Principal;
+use ringmesh_auth::permissions::namespace::Namespace;
+use ringmesh_base::report::DeadLetterMetrics;
+use ringmesh_proto::headers;
+use ringmesh_routing::router::Delivered;
 use serde::Deserialize;
 
 use super::Consumer;
@@ -313,7 +313,7 @@ fn encode_copy(message: LoadedMessage<'_>, origin: &Origin<'_>) -> (u32, Vec<u8>
     };
     let mut body = Vec::with_capacity(message.body.len() + 512);
     let header_len = extend_headers(&mut body, b"", |lines| {
-        if !base::planted::is("a dead letter has no id") {
+        if !ringmesh_base::planted::is("a dead letter has no id") {
             line(lines, "Nats-Msg-Id", &format!("{stream}.{consumer}.{seq}.{}", failure.at));
         }
         line(lines, "Ringmesh-Dead-Stream", stream);
@@ -586,8 +586,8 @@ impl Consumers {
 
 #[cfg(test)]
 mod tests {
-    use base::ids::AccountId;
-    use storage::Meta;
+    use ringmesh_base::ids::AccountId;
+    use ringmesh_storage::Meta;
 
     use super::*;
     use crate::quotas::Quotas;

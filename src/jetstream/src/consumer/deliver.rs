@@ -6,11 +6,11 @@
 use std::borrow::Cow;
 use std::rc::Rc;
 
-use auth::permissions::Principal;
-use base::ids::AccountId;
-use ring::WallTime;
+use ringmesh_auth::permissions::Principal;
+use ringmesh_base::ids::AccountId;
+use ringmesh_ring::WallTime;
+use ringmesh_storage::Meta;
 use serde::Serialize;
-use storage::Meta;
 
 use super::config::{AckPolicy, PriorityPolicy};
 use super::held::{Kind, Needs, SLOW_BACKOFF};
@@ -100,7 +100,7 @@ impl Consumer {
         // Nor does it record a redelivery. The messages stay pending until the restart.
         if has_failed
             && self.persistence.is_some()
-            && !base::planted::is("a failed store redelivers")
+            && !ringmesh_base::planted::is("a failed store redelivers")
         {
             self.redeliveries.clear();
         }
@@ -109,7 +109,7 @@ impl Consumer {
             let mut served = 0;
             while self.deliver_one(core, bus, log, &mut acked) == Flow::Continue {
                 served += 1;
-                core.charge_work(base::work::STREAM_DELIVERY);
+                core.charge_work(ringmesh_base::work::STREAM_DELIVERY);
                 core.charge(self.waiting.len() / 32);
                 if served == DELIVERIES_PER_TURN || core.is_budget_spent() {
                     self.wake(core, log.slot);
@@ -158,7 +158,7 @@ impl Consumer {
 
     /// What the next delivery needs if its message has committed.
     fn next_needs(&self, core: &Core, log: &MessageLog) -> Needs {
-        if base::planted::is("a delivery waits for no quorum") {
+        if ringmesh_base::planted::is("a delivery waits for no quorum") {
             return Needs::Order;
         }
         let is_confirmed =
@@ -393,7 +393,7 @@ fn encode_body<'a>(
             line(lines, "Nats-Pin-Id", pin);
         }
         if has_holder {
-            line(lines, routing::outbound::HOLDER_HEADER, super::disconnect::HOLDER_VALUE);
+            line(lines, ringmesh_routing::outbound::HOLDER_HEADER, super::disconnect::HOLDER_VALUE);
         }
     });
     body.extend_from_slice(if headers_only { b"" } else { payload });

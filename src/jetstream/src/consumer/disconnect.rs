@@ -5,8 +5,8 @@
 //! therefore carry [`HOLDER_HEADER`]. The server of the recipient remembers them, and acknowledges
 //! those that are left with `-GONE` when the connection closes.
 
-use routing::outbound::HOLDER_HEADER;
-use storage::Meta;
+use ringmesh_routing::outbound::HOLDER_HEADER;
+use ringmesh_storage::Meta;
 
 use super::Consumer;
 use super::state::Change;
@@ -35,12 +35,12 @@ impl Consumer {
     /// grace period.
     pub(super) fn on_holder_gone(&mut self, core: &mut Core, seq: u64, deliveries: u32) {
         let Some(grace) = self.options.redeliver_on_disconnect else { return };
-        if base::planted::is("a disconnect is ignored") {
+        if ringmesh_base::planted::is("a disconnect is ignored") {
             return;
         }
         // Otherwise a former holder would take the message from its successor.
         let is_current = deliveries == self.delivery_count(seq)
-            || base::planted::is("any former holder counts as the current one");
+            || ringmesh_base::planted::is("any former holder counts as the current one");
         if is_current && self.ack_wait_end(seq).is_some_and(|end| core.now + grace < end) {
             // Without any delay the message would be queued at once, and would reach `max_deliver`
             // only when a worker next asks for one.

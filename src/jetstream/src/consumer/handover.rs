@@ -10,8 +10,8 @@
 
 use std::collections::BTreeSet;
 
-use base::fields::{Fields, Reader};
-use base::ids::AccountId;
+use ringmesh_base::fields::{Fields, Reader};
+use ringmesh_base::ids::AccountId;
 
 use super::Consumer;
 use super::config::AckPolicy;

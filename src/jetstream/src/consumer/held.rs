@@ -22,8 +22,8 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use base::ids::AccountId;
-use storage::Ticket;
+use ringmesh_base::ids::AccountId;
+use ringmesh_storage::Ticket;
 
 use super::Consumer;
 use super::table::Consumers;

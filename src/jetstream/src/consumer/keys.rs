@@ -16,7 +16,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use storage::{Pending, Scan};
+use ringmesh_storage::{Pending, Scan};
 
 use super::options::OrderBy;
 use super::state::{Change, Progress};
@@ -229,7 +229,7 @@ impl Keys {
     pub(super) fn is_available(&self, subject: &[u8]) -> bool {
         let key = self.key_of(subject);
         match self.states.get(key) {
-            Some(state) => state.unacked == 0 || base::planted::is("a busy key is free"),
+            Some(state) => state.unacked == 0 || ringmesh_base::planted::is("a busy key is free"),
             // A consumer without busy keys may exceed the quota by one key, because no
             // acknowledgement would wake it.
             None => {
@@ -430,7 +430,7 @@ impl Consumer {
 
 #[cfg(test)]
 mod tests {
-    use base::ids::AccountId;
+    use ringmesh_base::ids::AccountId;
 
     use super::*;
     use crate::quotas::Quotas;
@@ -449,7 +449,9 @@ mod tests {
             for order_by in [OrderBy::Subject, OrderBy::Prefix(1), OrderBy::Prefix(2)] {
                 let filters = order_by.filters_of(order_by.key_of(subject));
                 assert!(filters.is_sorted() && any_matches(&filters, subject));
-                assert!(filters.iter().all(|filter| base::subject::is_valid_filter(filter)));
+                assert!(
+                    filters.iter().all(|filter| ringmesh_base::subject::is_valid_filter(filter))
+                );
             }
         }
     }

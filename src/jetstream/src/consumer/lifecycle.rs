@@ -1,6 +1,6 @@
 //! The creation, update and deletion of a stream's consumers.
 
-use auth::permissions::Principal;
+use ringmesh_auth::permissions::Principal;
 use serde::Serialize;
 
 use super::config::{AckPolicy, ConsumerConfig, DeliverPolicy};

@@ -28,10 +28,10 @@ pub(super) mod table;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 
-use base::ids::{AccountId, SubscriptionId};
-use ring::Clocks;
+use ringmesh_base::ids::{AccountId, SubscriptionId};
+use ringmesh_ring::Clocks;
+use ringmesh_storage::{Meta, Scan};
 use serde::{Deserialize, Serialize};
-use storage::{Meta, Scan};
 
 use self::acks::Terminated;
 use self::config::ConsumerConfig;
@@ -352,7 +352,7 @@ impl Consumer {
         &mut self,
         core: &mut Core,
         messages: &Messages,
-    ) -> Result<Pick, storage::Pending> {
+    ) -> Result<Pick, ringmesh_storage::Pending> {
         self.skipped_from = None;
         if let Some(seq) = self.redeliveries.first().copied() {
             let Some(stored) = messages.get(seq)? else {
@@ -389,7 +389,7 @@ impl Consumer {
                 (stored.seq, Ok(Pick::Message { seq: stored.seq, deliveries: 1, stored }))
             }
             Scan::Paused(next) => (next, Ok(Pick::Skipped)),
-            Scan::Pending(next) => (next, Err(storage::Pending::UNSPECIFIED)),
+            Scan::Pending(next) => (next, Err(ringmesh_storage::Pending::UNSPECIFIED)),
             Scan::End => (self.next, Ok(Pick::Nothing)),
         };
         self.next = next;
@@ -431,7 +431,7 @@ impl Consumer {
         deliveries: u32,
         left: u64,
     ) {
-        let decimal = proto::encode::decimal;
+        let decimal = ringmesh_proto::encode::decimal;
         out.extend_from_slice(&self.ack_prefix);
         decimal(out, deliveries.into());
         let numbers =

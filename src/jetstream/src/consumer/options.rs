@@ -4,7 +4,7 @@
 //! nats-server stores such keys and ignores them, so consumer info confirms the active ones under
 //! [`CONFIRMATION`].
 
-use base::{duration, subject};
+use ringmesh_base::{duration, subject};
 
 use super::Consumer;
 use super::config::{AckPolicy, ConsumerConfig, DeliverPolicy, PriorityPolicy, ReplayPolicy};

@@ -3,9 +3,9 @@
 //! Its configuration is one value. Its delivery state is another: a checkpoint, to which changes
 //! are appended until they outweigh it. Each change therefore costs a constant number of bytes.
 
-use base::fields::{Fields, Reader};
-use base::ids::AccountId;
-use storage::{Health, Partition};
+use ringmesh_base::fields::{Fields, Reader};
+use ringmesh_base::ids::AccountId;
+use ringmesh_storage::{Health, Partition};
 
 use super::config::{ConsumerConfig, DeliverPolicy};
 use super::dead_letter::Failure;
@@ -55,7 +55,8 @@ impl ConsumerConfig {
         log.is_persisted
             && self.is_persisted(core.options.is_replicated)
             && (is_writable || !self.is_ordered())
-            && !(self.is_ordered() && base::planted::is("a step-down drops ordered consumers"))
+            && !(self.is_ordered()
+                && ringmesh_base::planted::is("a step-down drops ordered consumers"))
     }
 }
 

@@ -1,7 +1,7 @@
 //! Pull requests and priority groups.
 
-use base::ids::AccountId;
-use base::subject::without_gateway_prefix;
+use ringmesh_base::ids::AccountId;
+use ringmesh_base::subject::without_gateway_prefix;
 use serde::Deserialize;
 
 use super::Consumer;

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use base::ids::AccountId;
+use ringmesh_base::ids::AccountId;
 
 use super::config::AckPolicy;
 use super::held::{CONFIRMATION_TIME_MAX, Needs};

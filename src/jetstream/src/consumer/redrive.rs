@@ -6,8 +6,8 @@
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
+use ringmesh_storage::{Meta, Pending};
 use serde::{Deserialize, Serialize};
-use storage::{Meta, Pending};
 
 use super::Consumer;
 use super::config::{AckPolicy, DeliverPolicy};

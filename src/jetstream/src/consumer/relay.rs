@@ -4,7 +4,7 @@
 //! straight to their subscriber. A pull consumer need not wait, because its client pulls only after
 //! the response.
 
-use routing::router::Delivered;
+use ringmesh_routing::router::Delivered;
 
 use super::{Announcement, Consumer};
 use crate::bus::{MessageBus, Waiter};

@@ -6,7 +6,7 @@
 
 use std::ops::ControlFlow;
 
-use storage::Pending;
+use ringmesh_storage::Pending;
 
 use super::config::DeliverPolicy;
 use super::{Consumer, SequencePair};

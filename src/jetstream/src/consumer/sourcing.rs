@@ -4,8 +4,8 @@
 //! retention they are durable and acknowledge through flow control, so that no message is removed
 //! before the other stream has stored it.
 
-use proto::headers;
-use routing::router::Delivered;
+use ringmesh_proto::headers;
+use ringmesh_routing::router::Delivered;
 
 use super::Consumer;
 use super::config::AckPolicy;

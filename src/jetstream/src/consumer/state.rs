@@ -7,7 +7,7 @@
 //! A wait is persisted as the date of its start, and runs on the monotonic clock. Whatever the
 //! clocks of two leaders show, the second one waits for the full length at most.
 
-use ring::Clocks;
+use ringmesh_ring::Clocks;
 
 use super::config::AckPolicy;
 use super::dead_letter::Failure;
@@ -393,7 +393,7 @@ impl Consumer {
         core: &Core,
         messages: &Messages,
         from: u64,
-    ) -> Result<Option<u64>, storage::Pending> {
+    ) -> Result<Option<u64>, ringmesh_storage::Pending> {
         let pending = self.pending.range(from..).next().map(|(seq, _)| seq);
         let others = [&self.exhausted, &self.listed].map(|seqs| seqs.range(from..).next());
         let Some(seq) = others.into_iter().flatten().chain(pending).min().copied() else {

@@ -8,12 +8,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Index, IndexMut};
 use std::rc::Rc;
 
-use base::ids::SubscriptionId;
-use base::subject::Filter;
-use base::work;
-use routing::sublist::{Member, Sublist};
+use ringmesh_base::ids::SubscriptionId;
+use ringmesh_base::subject::Filter;
+use ringmesh_base::work;
+use ringmesh_routing::sublist::{Member, Sublist};
+use ringmesh_storage::Meta;
 use slab::Slab;
-use storage::Meta;
 
 use super::Consumer;
 use super::config::ConsumerConfig;

@@ -10,8 +10,8 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use highway::{HighwayHash, HighwayHasher};
+use ringmesh_transport::s2::{Decoder, Progress};
 use roaring::RoaringTreemap;
-use transport::s2::{Decoder, Progress};
 
 use super::cipher::{DataKey, Keyring, META_KEY};
 use super::index::{Index, hasher};

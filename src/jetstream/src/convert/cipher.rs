@@ -13,8 +13,8 @@ use aes::cipher::{KeyIvInit, StreamCipher, StreamCipherSeek};
 use aes_gcm::aead::{Aead, KeyInit};
 use chacha20::XChaCha20;
 use chacha20poly1305::XChaCha20Poly1305;
-use ring_crypto::hmac;
-use storage::Encryption;
+use ring::hmac;
+use ringmesh_storage::Encryption;
 
 use super::layout::is_absence;
 use super::{Error, Result};

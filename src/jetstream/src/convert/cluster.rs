@@ -7,9 +7,9 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use ringmesh_transport::s2;
 use serde::Deserialize;
 use serde_json::Value;
-use transport::s2;
 
 use super::blocks::decompress_stream;
 use super::cipher::Keyring;

@@ -24,7 +24,7 @@ use std::cell::Cell;
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-use storage::Encryption;
+use ringmesh_storage::Encryption;
 
 use self::blocks::Event;
 use self::cipher::{Keyring, META_KEY};

@@ -1,7 +1,7 @@
 //! The MQTT records that nats-server stores differently from Ringmesh.
 
 use data_encoding::BASE64;
-use proto::encode::single_line;
+use ringmesh_proto::encode::single_line;
 use serde::Deserialize;
 
 use crate::backup::archive::StoredMessage;

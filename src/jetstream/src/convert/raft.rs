@@ -5,7 +5,7 @@
 use std::path::{Path, PathBuf};
 
 use highway::HighwayHash;
-use transport::s2;
+use ringmesh_transport::s2;
 
 use super::blocks::Blocks;
 use super::cipher::Keyring;

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use base::subject::Subject;
 use data_encoding::HEXLOWER;
 use highway::HighwayHash;
+use ringmesh_base::subject::Subject;
 use roaring::RoaringTreemap;
 use serde::de::DeserializeOwned;
 

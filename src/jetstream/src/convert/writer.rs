@@ -9,15 +9,15 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use auth::account::{Accounts, GLOBAL};
-use base::ids::AccountId;
-use base::jetstream::JetStreamOptions;
-use base::secrets::Secrets;
-use replication::{Create, Destination, GroupId, Limits, Node, Profile, Spec};
-use ring::file::{Disk, LocalDisk};
-use ring::{Clocks, Op};
+use ringmesh_auth::account::{Accounts, GLOBAL};
+use ringmesh_base::ids::AccountId;
+use ringmesh_base::jetstream::JetStreamOptions;
+use ringmesh_base::secrets::Secrets;
+use ringmesh_replication::{Create, Destination, GroupId, Limits, Node, Profile, Spec};
+use ringmesh_ring::file::{Disk, LocalDisk};
+use ringmesh_ring::{Clocks, Op};
+use ringmesh_storage::{Directory, Encryption, Health, Partition, Store, blocking};
 use roaring::RoaringTreemap;
-use storage::{Directory, Encryption, Health, Partition, Store, blocking};
 
 use super::blocks::Event;
 use super::source::{End, MemoryStream, SourceConsumer, SourceStream};
@@ -57,10 +57,10 @@ impl Writer {
     ) -> Result<Self> {
         let now = Clocks::read().now;
         let mut secrets = Secrets::from_os().map_err(failed)?;
-        let settings = storage::Options::new(path.clone(), secrets.number());
-        let settings = storage::Options { encryption, ..settings };
+        let settings = ringmesh_storage::Options::new(path.clone(), secrets.number());
+        let settings = ringmesh_storage::Options { encryption, ..settings };
         let directory = Directory::open(Arc::new(LocalDisk), settings, 1).map_err(failed)?;
-        let options = replication::Options {
+        let options = ringmesh_replication::Options {
             shard: 0,
             shards: 1,
             boot_id: secrets.number(),

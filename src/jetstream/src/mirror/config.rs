@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use base::subject::transform::Transform;
-use base::subject::{self, Filter, Subject};
+use ringmesh_base::subject::transform::Transform;
+use ringmesh_base::subject::{self, Filter, Subject};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
@@ -444,7 +444,7 @@ pub(crate) fn write_header(key: &str, seq: u64, subject: &str, identity: &str) -
 
 #[cfg(test)]
 mod tests {
-    use base::ids::AccountId;
+    use ringmesh_base::ids::AccountId;
 
     use super::*;
     use crate::quotas::{Quotas, Resource};

@@ -20,14 +20,14 @@ pub(super) mod upstream;
 
 use std::collections::BTreeMap;
 
-use auth::account::crossing::Admission;
-use auth::permissions::Principal;
-use auth::permissions::namespace::Namespace;
-use base::ids::SubscriptionId;
-use base::subject::{self, Subject};
-use proto::headers;
-use routing::router::Delivered;
-use storage::blocking;
+use ringmesh_auth::account::crossing::Admission;
+use ringmesh_auth::permissions::Principal;
+use ringmesh_auth::permissions::namespace::Namespace;
+use ringmesh_base::ids::SubscriptionId;
+use ringmesh_base::subject::{self, Subject};
+use ringmesh_proto::headers;
+use ringmesh_routing::router::Delivered;
+use ringmesh_storage::blocking;
 
 use self::config::{Source, SourceProgress, SourceTracker, hash, write_header};
 use self::upstream::{CreateResponse, Delivery, Event, Phase, Upstream};
@@ -607,7 +607,7 @@ fn copy_headers(out: &mut Vec<u8>, block: &[u8], source: Option<&str>) -> u32 {
 mod tests {
     use std::time::Duration;
 
-    use ring::sim::{SimOptions, SimWorld};
+    use ringmesh_ring::sim::{SimOptions, SimWorld};
 
     use super::*;
     use crate::tests::process::Process;

@@ -1,9 +1,9 @@
 //! Where a mirror or source sends its requests: to its own account, or across an import.
 
-use auth::account::Accounts;
-use auth::account::crossing::{self, Crossing, Refusal};
-use auth::permissions::Principal;
-use base::ids::AccountId;
+use ringmesh_auth::account::Accounts;
+use ringmesh_auth::account::crossing::{self, Crossing, Refusal};
+use ringmesh_auth::permissions::Principal;
+use ringmesh_base::ids::AccountId;
 
 use crate::bus::{Destination, MessageBus, PublishOutcome, publish};
 use crate::error::ApiError;

@@ -3,12 +3,12 @@
 //! It uses an ordinary push consumer, so the origin may be on any server and in any account. The
 //! parent module drives the state machine.
 
-use auth::account::crossing::{self, Admission};
-use base::ids::{AccountId, SubscriptionId};
-use base::subject;
-use base::subject::transform::Transform;
-use proto::headers;
-use routing::router::Delivered;
+use ringmesh_auth::account::crossing::{self, Admission};
+use ringmesh_base::ids::{AccountId, SubscriptionId};
+use ringmesh_base::subject;
+use ringmesh_base::subject::transform::Transform;
+use ringmesh_proto::headers;
+use ringmesh_routing::router::Delivered;
 use serde::{Deserialize, Serialize};
 
 use super::config::{External, Source};
@@ -567,7 +567,7 @@ mod tests {
                 header_len: u32::try_from(status.len()).unwrap(),
                 body: format!("{status}\r\n").into_bytes().into(),
                 requester: None,
-                principal: auth::permissions::Principal::User,
+                principal: ringmesh_auth::permissions::Principal::User,
                 traced: None,
             };
             let reply = Some(reply.as_bytes()).filter(|reply| !reply.is_empty());

@@ -1,8 +1,8 @@
 //! Requests that change where streams are and who leads them.
 
-use base::api::{JsOp, Object};
-use replication::{Error, GroupId, NodeId, Server};
-use routing::router::Delivered;
+use ringmesh_base::api::{JsOp, Object};
+use ringmesh_replication::{Error, GroupId, NodeId, Server};
+use ringmesh_routing::router::Delivered;
 use serde::Deserialize;
 use serde_json::{Value, json};
 

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use base::ids::AccountId;
-use ring::Time;
+use ringmesh_base::ids::AccountId;
+use ringmesh_ring::Time;
+use ringmesh_storage::Health;
 use serde_json::json;
-use storage::Health;
 
 use super::context::Context;
 use crate::bus::MessageBus;

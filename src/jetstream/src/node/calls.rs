@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
-use replication::{Address, GroupId, Node, NodeId};
-use ring::Time;
+use ringmesh_replication::{Address, GroupId, Node, NodeId};
+use ringmesh_ring::Time;
 
 use super::envelope::{Caller, Head, Method, Outcome};
 use super::transport::Transport;
@@ -307,15 +307,15 @@ impl Network<'_> {
     fn may_answer(&self, to: Address) -> bool {
         let is_gone = to.node != self.transport.address.node
             && self.node.catalog().server(to.node).is_some_and(|server| to.shard >= server.shards)
-            && !base::planted::is("a former shard is awaited");
+            && !ringmesh_base::planted::is("a former shard is awaited");
         self.is_online(to.node) && !is_gone
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use replication::{Limits, Options, Profile};
-    use storage::Store;
+    use ringmesh_replication::{Limits, Options, Profile};
+    use ringmesh_storage::Store;
 
     use super::*;
 

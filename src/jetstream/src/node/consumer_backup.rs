@@ -10,9 +10,9 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use base::ids::AccountId;
-use replication::GroupId;
-use ring::Time;
+use ringmesh_base::ids::AccountId;
+use ringmesh_replication::GroupId;
+use ringmesh_ring::Time;
 
 use super::calls::{Owner, Target};
 use super::context::Context;

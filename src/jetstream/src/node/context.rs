@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use base::ids::AccountId;
-use base::jetstream::JetStreamOptions;
 use bytes::Bytes;
-use replication::{Address, Node};
-use ring::Time;
-use routing::router::Delivered;
+use ringmesh_base::ids::AccountId;
+use ringmesh_base::jetstream::JetStreamOptions;
+use ringmesh_replication::{Address, Node};
+use ringmesh_ring::Time;
+use ringmesh_routing::router::Delivered;
 use serde::Serialize;
 
 use super::alerts::Alerts;

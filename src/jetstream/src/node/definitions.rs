@@ -1,7 +1,7 @@
 //! Creates, updates and restores streams in the catalog, on the metadata leader.
 
-use base::ids::AccountId;
-use replication::{Create, Error, GroupId, Spec};
+use ringmesh_base::ids::AccountId;
+use ringmesh_replication::{Create, Error, GroupId, Spec};
 use serde::Deserialize;
 
 use super::context::Context;

@@ -8,8 +8,8 @@
 
 use std::time::Duration;
 
-use replication::{Address, Assignment, GroupId, Node, NodeId, Stage};
-use ring::Time;
+use ringmesh_replication::{Address, Assignment, GroupId, Node, NodeId, Stage};
+use ringmesh_ring::Time;
 
 use super::listing::Listed;
 use crate::api::{ApiResult, success};

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use base::api::JsOp;
-use base::ids::AccountId;
 use bytes::Bytes;
-use replication::{Event, GroupId, NodeId};
-use routing::router::Delivered;
+use ringmesh_base::api::JsOp;
+use ringmesh_base::ids::AccountId;
+use ringmesh_replication::{Event, GroupId, NodeId};
+use ringmesh_routing::router::Delivered;
 use serde_json::{Value, json};
 
 use super::calls::{Owner, Target};

@@ -3,12 +3,12 @@
 //! An envelope is a JSON head, a newline and an opaque payload. Later versions may add fields. A
 //! head that cannot be parsed is dropped, and its call times out.
 
-use auth::account::Accounts;
-use auth::permissions::Principal;
-use base::ids::AccountId;
 use bytes::Bytes;
-use replication::{Address, GroupId, Node, NodeId};
-use routing::router::{ClientDetails, Delivered, Requester};
+use ringmesh_auth::account::Accounts;
+use ringmesh_auth::permissions::Principal;
+use ringmesh_base::ids::AccountId;
+use ringmesh_replication::{Address, GroupId, Node, NodeId};
+use ringmesh_routing::router::{ClientDetails, Delivered, Requester};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 

@@ -7,9 +7,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use auth::account::Accounts;
-use replication::{Node, Topology};
-use ring::Time;
+use ringmesh_auth::account::Accounts;
+use ringmesh_replication::{Node, Topology};
+use ringmesh_ring::Time;
 
 /// How long a server waits for its hub before it logs a warning.
 const WARNING_AFTER: Duration = Duration::from_secs(5);

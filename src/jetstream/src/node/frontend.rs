@@ -14,12 +14,12 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use base::api::{self, JsOp};
-use base::ids::AccountId;
 use bytes::Bytes;
-use replication::GroupId;
-use ring::Time;
-use routing::router::Delivered;
+use ringmesh_base::api::{self, JsOp};
+use ringmesh_base::ids::AccountId;
+use ringmesh_replication::GroupId;
+use ringmesh_ring::Time;
+use ringmesh_routing::router::Delivered;
 use serde_json::Value;
 
 use super::calls::{Call, Finished, Owner, Target};

@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use base::ids::AccountId;
 use bytes::Bytes;
-use replication::{Address, GroupId};
-use routing::router::Delivered;
+use ringmesh_base::ids::AccountId;
+use ringmesh_replication::{Address, GroupId};
+use ringmesh_routing::router::Delivered;
 
 use super::calls::{Finished, Owner, Target};
 use super::context::{Context, HOLD};

@@ -12,11 +12,11 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use base::api;
-use base::ids::AccountId;
-use replication::{Barrier, GroupId};
-use ring::Time;
-use routing::router::Delivered;
+use ringmesh_base::api;
+use ringmesh_base::ids::AccountId;
+use ringmesh_replication::{Barrier, GroupId};
+use ringmesh_ring::Time;
+use ringmesh_routing::router::Delivered;
 use slab::Slab;
 
 use super::calls::Owner;

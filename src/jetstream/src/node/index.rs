@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use replication::{Assignment, Catalog, GroupId};
+use ringmesh_replication::{Assignment, Catalog, GroupId};
 
 use crate::error::ApiError;
 use crate::json;
@@ -196,7 +196,7 @@ impl AccountIndex {
 
 #[cfg(test)]
 mod tests {
-    use base::subject::overlap;
+    use ringmesh_base::subject::overlap;
 
     use super::*;
 

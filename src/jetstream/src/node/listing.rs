@@ -1,7 +1,7 @@
 //! `STREAM.NAMES` and `STREAM.LIST`.
 
 use bytes::Bytes;
-use replication::GroupId;
+use ringmesh_replication::GroupId;
 use serde::Serialize;
 
 use super::context::Context;

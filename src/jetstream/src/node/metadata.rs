@@ -6,12 +6,12 @@
 
 use std::collections::VecDeque;
 
-use base::api::JsOp;
-use base::ids::AccountId;
 use bytes::Bytes;
-use replication::GroupId;
-use routing::router::Delivered;
-use storage::Ticket;
+use ringmesh_base::api::JsOp;
+use ringmesh_base::ids::AccountId;
+use ringmesh_replication::GroupId;
+use ringmesh_routing::router::Delivered;
+use ringmesh_storage::Ticket;
 
 use super::calls::Finished;
 use super::context::Context;

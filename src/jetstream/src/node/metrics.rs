@@ -3,15 +3,15 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use base::ids::AccountId;
-use base::report::{
+use ringmesh_base::ids::AccountId;
+use ringmesh_base::report::{
     Children, ConsumerMetrics, ConsumerPosition, FollowerMetrics, JetStreamReport,
     JetStreamRequest, LeaderMetrics, METRICS_ACCOUNTS_MAX, METRICS_PAGE_WORK, MetricsPage,
     MetricsRequest, Placement, ReplicaHealth, ServerMetrics, SourceMetrics, StoreMetrics,
     StreamMetrics,
 };
-use replication::{Assignment, GroupId, Role, Status, Unhealthy};
-use storage::Health;
+use ringmesh_replication::{Assignment, GroupId, Role, Status, Unhealthy};
+use ringmesh_storage::Health;
 
 use super::context::Context;
 use super::replicas::Replicas;
@@ -183,8 +183,9 @@ fn check_health(
     let group = assignment.group;
     let has_leader = status.is_some_and(|status| status.leader.is_some());
     health.leaderless += u64::from(!has_leader || replicas.error_of(group).is_some());
-    health.forced +=
-        u64::from(assignment.data_loss.is_some_and(|loss| loss != replication::DataLoss::Diverged));
+    health.forced += u64::from(
+        assignment.data_loss.is_some_and(|loss| loss != ringmesh_replication::DataLoss::Diverged),
+    );
     health.undecided +=
         u64::from(assignment.has_conflict() || (assignment.is_blocked && !has_leader));
     for lost in ctx.node.partition(group).map(|partition| partition.lost()).unwrap_or_default() {

@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use auth::account::{Accounts, Discovery};
-use ring::Time;
+use ringmesh_auth::account::{Accounts, Discovery};
+use ringmesh_ring::Time;
 
 use super::context::Context;
 
@@ -65,6 +65,6 @@ impl MissingAccounts {
 fn is_missing(name: &str, accounts: &Accounts) -> bool {
     let lacks_jwt = |id| accounts.get(id).jwt.is_none();
     accounts.discovery == Discovery::OnDemand
-        && auth::jwt::is_public_key(name, &['A'])
+        && ringmesh_auth::jwt::is_public_key(name, &['A'])
         && accounts.find(name.as_bytes()).is_none_or(lacks_jwt)
 }

@@ -50,11 +50,11 @@ mod window;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
 
-use base::secrets::Secrets;
 use bytes::Bytes;
-use replication::{Limits, Node, OpenError, Profile, Topology};
-use ring::{Clocks, FileOutcome, Op, Time, Token};
-use storage::Store;
+use ringmesh_base::secrets::Secrets;
+use ringmesh_replication::{Limits, Node, OpenError, Profile, Topology};
+use ringmesh_ring::{Clocks, FileOutcome, Op, Time, Token};
+use ringmesh_storage::Store;
 
 use self::calls::Calls;
 pub(crate) use self::consumer_backup::BYTES_MAX as CONSUMER_BACKUP_BYTES_MAX;
@@ -67,13 +67,15 @@ use self::responses::Responses;
 use self::subscriptions::Subscriptions;
 use self::transport::Transport;
 
-use auth::account::Accounts;
-use base::hist::Hist;
-use base::ids::{AccountId, ShardId};
-use base::jetstream::ExtensionStatus;
-use base::jetstream::{JetStreamOptions, Peers};
-use base::report::{JetStreamReport, JetStreamRequest, MetricsPage, MetricsRequest, Stage};
-use routing::router::Delivered;
+use ringmesh_auth::account::Accounts;
+use ringmesh_base::hist::Hist;
+use ringmesh_base::ids::{AccountId, ShardId};
+use ringmesh_base::jetstream::ExtensionStatus;
+use ringmesh_base::jetstream::{JetStreamOptions, Peers};
+use ringmesh_base::report::{
+    JetStreamReport, JetStreamRequest, MetricsPage, MetricsRequest, Stage,
+};
+use ringmesh_routing::router::Delivered;
 
 use self::usage::Reporter;
 use super::bus::{API_ID, DOMAIN_ID, FORWARDED_ID, GROUP_ID, MessageBus, RESCUE_ID};
@@ -188,7 +190,7 @@ impl JetStream {
         let (shard, shards) = (u32::from(shard.0), u32::from(shared.shards));
         let catchup_bytes =
             (options.max_outstanding_catchup as u64 / u64::from(shards)).max(CATCHUP_BYTES_MIN);
-        let node_options = replication::Options {
+        let node_options = ringmesh_replication::Options {
             shard,
             shards,
             boot_id: shared.boot_id,
@@ -339,10 +341,10 @@ impl JetStream {
         self.ctx.streams.begin_turn(clocks);
     }
 
-    /// Limits the [work](base::work) of each part of the following turns: deliveries, timers, tasks
+    /// Limits the [work](ringmesh_base::work) of each part of the following turns: deliveries, timers, tasks
     /// and applying replicated entries.
     pub fn set_work_limit(&mut self, work: u64) {
-        self.ctx.streams.core.visits_max = work / base::work::SUBJECT;
+        self.ctx.streams.core.visits_max = work / ringmesh_base::work::SUBJECT;
         self.ctx.node.set_apply_bytes((work * APPLIED_BYTES_PER_WORK).max(APPLIED_BYTES_MIN));
     }
 
@@ -440,7 +442,7 @@ impl JetStream {
         }
     }
 
-    /// Returns and resets the work charged since the last call, in [`base::work`] units.
+    /// Returns and resets the work charged since the last call, in [`ringmesh_base::work`] units.
     pub fn take_visits(&mut self) -> u64 {
         self.ctx.streams.take_visits()
     }
@@ -490,7 +492,7 @@ impl JetStream {
     }
 
     /// Lets the store write from the ring's registered pool.
-    pub fn set_registered_pool(&mut self, pool: &ring::RegisteredPool) {
+    pub fn set_registered_pool(&mut self, pool: &ringmesh_ring::RegisteredPool) {
         self.ctx.node.store().set_registered_pool(pool.clone());
     }
 

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use base::jetstream::Peers;
+use ringmesh_base::jetstream::Peers;
 
 /// What a server knows of the nats-server members that have JetStream in its domain.
 #[derive(Debug, Default)]

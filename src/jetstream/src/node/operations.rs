@@ -1,7 +1,7 @@
 //! Who serves each API operation.
 
-use base::api::{self, JsOp};
-use routing::router::Delivered;
+use ringmesh_base::api::{self, JsOp};
+use ringmesh_routing::router::Delivered;
 
 use crate::api::messages::is_erasure;
 

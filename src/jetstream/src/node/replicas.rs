@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use base::api::JsOp;
-use base::ids::AccountId;
 use bytes::Bytes;
-use replication::{Barrier, GroupId, StopReason};
-use ring::Time;
-use routing::router::Delivered;
+use ringmesh_base::api::JsOp;
+use ringmesh_base::ids::AccountId;
+use ringmesh_replication::{Barrier, GroupId, StopReason};
+use ringmesh_ring::Time;
+use ringmesh_routing::router::Delivered;
+use ringmesh_storage::{Partition, Ticket};
 use serde_json::{Value, json};
-use storage::{Partition, Ticket};
 
 use super::consumer_backup::ConsumerBackups;
 use super::context::Context;

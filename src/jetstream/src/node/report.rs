@@ -2,13 +2,13 @@
 
 use std::rc::Rc;
 
-use base::ids::AccountId;
-use base::report::{
+use ringmesh_base::ids::AccountId;
+use ringmesh_base::report::{
     JetStreamAccount, JetStreamProblem, JetStreamReport, JetStreamRequest, MissingAsset,
 };
-use replication::{Assignment, DataLoss, GroupId, Unhealthy};
+use ringmesh_replication::{Assignment, DataLoss, GroupId, Unhealthy};
+use ringmesh_storage::{Health, Partition};
 use serde_json::{Value, json};
-use storage::{Health, Partition};
 
 use super::context::Context;
 use super::replicas::Replicas;
@@ -200,7 +200,7 @@ fn add_details(
         };
         let Some(mut detail) = detail else { return };
         let consumers = detail.get("consumer_detail").and_then(Value::as_array).map_or(0, Vec::len);
-        ctx.streams.core.charge_work((1 + consumers as u64) * base::work::DESCRIPTION);
+        ctx.streams.core.charge_work((1 + consumers as u64) * ringmesh_base::work::DESCRIPTION);
         if request.raft && ctx.is_clustered() {
             view::add_group_names(&mut detail, assignment);
         }

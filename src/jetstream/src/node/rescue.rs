@@ -3,9 +3,9 @@
 //! Only one server applies a request, because two would start rival epochs. As in nats-server, all
 //! of them respond to one that is invalid or unnecessary.
 
-use auth::permissions::Principal;
-use base::ids::AccountId;
-use routing::router::Delivered;
+use ringmesh_auth::permissions::Principal;
+use ringmesh_base::ids::AccountId;
+use ringmesh_routing::router::Delivered;
 use serde::Deserialize;
 use serde_json::{Value, json};
 

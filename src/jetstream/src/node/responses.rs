@@ -7,13 +7,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use base::ids::{AccountId, SubscriptionId};
-use base::report::Step;
-use base::secrets::Secrets;
 use bytes::Bytes;
-use replication::{Address, GroupId};
-use ring::Time;
-use routing::router::{Delivered, InterestKey, Message};
+use ringmesh_base::ids::{AccountId, SubscriptionId};
+use ringmesh_base::report::Step;
+use ringmesh_base::secrets::Secrets;
+use ringmesh_replication::{Address, GroupId};
+use ringmesh_ring::Time;
+use ringmesh_routing::router::{Delivered, InterestKey, Message};
 use serde_json::Value;
 
 use super::envelope::{Caller, Outcome};
@@ -311,8 +311,8 @@ impl MessageBus for Intercept<'_> {
 
 #[cfg(test)]
 mod tests {
-    use auth::permissions::Principal;
-    use replication::{Address, NodeId};
+    use ringmesh_auth::permissions::Principal;
+    use ringmesh_replication::{Address, NodeId};
 
     use super::*;
     use crate::bus::{API_ID, Destination, publish};

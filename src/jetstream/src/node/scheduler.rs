@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
-use ring::Time;
+use ringmesh_ring::Time;
 
 use super::envelope::Caller;
 

@@ -5,10 +5,10 @@
 
 use std::sync::Arc;
 
-use auth::account::imports::ServiceImport;
-use base::api::{ENDPOINTS, JsOp, Operation, Scope};
-use base::ids::{AccountId, SubscriptionId};
-use base::subject::API_QUEUE;
+use ringmesh_auth::account::imports::ServiceImport;
+use ringmesh_base::api::{ENDPOINTS, JsOp, Operation, Scope};
+use ringmesh_base::ids::{AccountId, SubscriptionId};
+use ringmesh_base::subject::API_QUEUE;
 
 use super::context::Context;
 use crate::bus::{API_ID, DOMAIN_ID, MessageBus, RESCUE_ID, subscribe};

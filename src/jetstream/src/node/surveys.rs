@@ -8,9 +8,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use base::ids::AccountId;
 use bytes::Bytes;
-use replication::{Address, GroupId};
+use ringmesh_base::ids::AccountId;
+use ringmesh_replication::{Address, GroupId};
 use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;
 

@@ -8,12 +8,12 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use auth::permissions::Principal;
-use base::ids::{AccountId, ShardId, SubscriptionId};
-use base::jetstream::replication_prefix;
 use bytes::Bytes;
-use replication::{Address, Destination, Frame, Node, NodeId};
-use ring::Time;
+use ringmesh_auth::permissions::Principal;
+use ringmesh_base::ids::{AccountId, ShardId, SubscriptionId};
+use ringmesh_base::jetstream::replication_prefix;
+use ringmesh_replication::{Address, Destination, Frame, Node, NodeId};
+use ringmesh_ring::Time;
 
 use super::envelope::{Caller, Envelope, Head, Outcome};
 use super::scheduler::{FRAGMENT, Packet, Reassembly, Scheduler};

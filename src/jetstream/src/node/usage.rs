@@ -4,9 +4,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use auth::account::StorageLimits;
-use base::ids::AccountId;
-use ring::Time;
+use ringmesh_auth::account::StorageLimits;
+use ringmesh_base::ids::AccountId;
+use ringmesh_ring::Time;
 use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;
 
@@ -21,7 +21,7 @@ use crate::stream::messages::{index_bytes, stored_bytes};
 const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 /// An entry of a report: the hash of an account's name, a cell of its [`Table`], and the bytes.
 const ENTRY_BYTES: usize = 17;
-/// The limit of [`replication::Usage::report`].
+/// The limit of [`ringmesh_replication::Usage::report`].
 const REPORT_BYTES_MAX: usize = 256 << 10;
 
 /// What one shard holds for an account. Its streams are those that the shard leads.
@@ -231,5 +231,9 @@ fn exchange(ctx: &mut Context) {
     }
     report.truncate(REPORT_BYTES_MAX / ENTRY_BYTES * ENTRY_BYTES);
     let (store_bytes, memory_bytes) = (ledger.used(Storage::File), ledger.used(Storage::Memory));
-    ctx.node.set_usage(replication::Usage { store_bytes, memory_bytes, report: report.into() });
+    ctx.node.set_usage(ringmesh_replication::Usage {
+        store_bytes,
+        memory_bytes,
+        report: report.into(),
+    });
 }

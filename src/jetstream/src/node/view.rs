@@ -2,16 +2,16 @@
 
 use std::time::Duration;
 
-use base::ids::AccountId;
-use replication::{Assignment, GroupId, MemberStatus, NodeId, Role, Status};
-use ring::Time;
+use ringmesh_base::ids::AccountId;
+use ringmesh_replication::{Assignment, GroupId, MemberStatus, NodeId, Role, Status};
+use ringmesh_ring::Time;
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 
 use super::context::Context;
 use crate::api::streams::NAMES_PER_PAGE;
 use crate::json::{Stamp, is_default};
-pub(super) use proto::route::node_hash as peer_id;
+pub(super) use ringmesh_proto::route::node_hash as peer_id;
 
 /// A replica that is silent for this time is reported as offline.
 const OFFLINE_AFTER: Duration = Duration::from_secs(3);

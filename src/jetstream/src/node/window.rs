@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use ring::Time;
+use ringmesh_ring::Time;
 
 /// Byte counts are cumulative.
 pub(super) struct Window {

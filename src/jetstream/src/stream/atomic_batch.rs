@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use routing::router::Delivered;
+use ringmesh_routing::router::Delivered;
 use serde::Serialize;
 
 use super::config::{Discard, LEVEL};
@@ -454,7 +454,7 @@ fn too_large(core: &Core) -> ApiError {
 
 #[cfg(test)]
 mod tests {
-    use ring::sim::{SimOptions, SimWorld};
+    use ringmesh_ring::sim::{SimOptions, SimWorld};
 
     use crate::tests::process::Process;
 

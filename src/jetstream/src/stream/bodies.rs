@@ -10,10 +10,10 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
-use base::ids::AccountId;
-use ring::Time;
-use routing::router::Delivered;
-use storage::{Meta, Partition, Pending, Ticket};
+use ringmesh_base::ids::AccountId;
+use ringmesh_ring::Time;
+use ringmesh_routing::router::Delivered;
+use ringmesh_storage::{Meta, Partition, Pending, Ticket};
 
 use super::get_flow::Flow;
 use super::log::MessageLog;

@@ -3,7 +3,7 @@
 
 use std::collections::VecDeque;
 
-use storage::{ErasureMark, Health, Ticket};
+use ringmesh_storage::{ErasureMark, Health, Ticket};
 
 use super::config::PersistMode;
 use super::log::MessageLog;

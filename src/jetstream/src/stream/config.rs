@@ -5,10 +5,10 @@
 
 use std::collections::BTreeMap;
 
-use base::duration::show_signed;
-use base::subject;
-use base::subject::transform::Transform;
-use proto::info::{API_LEVEL, COMPATIBLE_VERSION};
+use ringmesh_base::duration::show_signed;
+use ringmesh_base::subject;
+use ringmesh_base::subject::transform::Transform;
+use ringmesh_proto::info::{API_LEVEL, COMPATIBLE_VERSION};
 use serde::{Deserialize, Serialize};
 
 use super::filters::OverlapIndex;

@@ -3,8 +3,8 @@
 //! A [`Consumer`](crate::consumer::Consumer) only reads the [log](super::log), and returns what the
 //! rest of the stream has to do: release acknowledged messages, or run a scan.
 
-use auth::permissions::Principal;
-use routing::router::Delivered;
+use ringmesh_auth::permissions::Principal;
+use ringmesh_routing::router::Delivered;
 
 use super::Stream;
 use super::table::{Definition, Key};

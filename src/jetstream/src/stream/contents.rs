@@ -6,8 +6,8 @@
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
-use base::fields::Reader;
-use storage::{Message, Meta};
+use ringmesh_base::fields::Reader;
+use ringmesh_storage::{Message, Meta};
 
 use super::bodies::{COPIED_BYTES_PER_VISIT, Evicted};
 use super::dedup::DedupWindow;

@@ -8,9 +8,9 @@
 use std::collections::BTreeMap;
 
 use num_bigint::BigInt;
-use proto::headers;
+use ringmesh_proto::headers;
+use ringmesh_storage::blocking;
 use serde::Deserialize;
-use storage::blocking;
 
 use super::headers::PublishHeaders;
 use super::publish::Origin;

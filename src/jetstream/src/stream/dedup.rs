@@ -6,10 +6,10 @@
 
 use std::collections::VecDeque;
 
-use base::fields::{Fields, Reader};
 use hashbrown::HashTable;
+use ringmesh_base::fields::{Fields, Reader};
+use ringmesh_storage::Partition;
 use siphasher::sip128::SipHasher13;
-use storage::Partition;
 
 use super::released::ReleasedRanges;
 use super::table::Key;
@@ -196,7 +196,7 @@ impl DedupWindow {
 
 #[cfg(test)]
 mod tests {
-    use base::ids::AccountId;
+    use ringmesh_base::ids::AccountId;
 
     use super::*;
     use crate::quotas::Quotas;
@@ -233,7 +233,7 @@ mod tests {
 
     #[test]
     fn the_table_holds_the_ids_within_the_window() {
-        let (mut ids, table) = (empty(), Partition::volatile(storage::PartitionId(1)));
+        let (mut ids, table) = (empty(), Partition::volatile(ringmesh_storage::PartitionId(1)));
         (1..=3000_u64).for_each(|seq| ids.insert(Some(&table), seq, &seq.to_le_bytes(), seq));
         ids.insert(Some(&table), 3001, &2000_u64.to_le_bytes(), 3001);
         ids.expire(Some(&table), 3001, 1500);

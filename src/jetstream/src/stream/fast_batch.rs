@@ -8,7 +8,7 @@
 
 use std::collections::BTreeMap;
 
-use routing::router::Delivered;
+use ringmesh_routing::router::Delivered;
 use serde::Serialize;
 
 use super::atomic_batch::check_staged;

@@ -5,7 +5,7 @@
 
 use std::cell::Cell;
 
-use base::subject;
+use ringmesh_base::subject;
 
 use crate::error::ApiError;
 

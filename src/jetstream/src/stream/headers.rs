@@ -1,8 +1,8 @@
 //! Parsing and writing of JetStream's message headers.
 
-use proto::encode::single_line;
-use proto::headers;
-use routing::router::Delivered;
+use ringmesh_proto::encode::single_line;
+use ringmesh_proto::headers;
+use ringmesh_routing::router::Delivered;
 
 use crate::error::{ApiError, TTL_INVALID};
 use crate::json::Stamp;
@@ -251,13 +251,13 @@ mod tests {
         let check = |block: &str, expected: &str| {
             let mut message = Delivered {
                 subscription: 0,
-                account: base::ids::AccountId::GLOBAL,
+                account: ringmesh_base::ids::AccountId::GLOBAL,
                 subject: Box::default(),
                 reply: None,
                 header_len: u32::try_from(block.len()).unwrap(),
                 body: format!("{block}hi\r\n").into_bytes().into(),
                 requester: None,
-                principal: auth::permissions::Principal::User,
+                principal: ringmesh_auth::permissions::Principal::User,
                 traced: None,
             };
             strip_request_info(&mut message);

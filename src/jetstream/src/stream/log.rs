@@ -2,11 +2,11 @@
 
 use std::rc::Rc;
 
-use base::fields::Fields;
-use base::ids::AccountId;
-use ring::WallTime;
+use ringmesh_base::fields::Fields;
+use ringmesh_base::ids::AccountId;
+use ringmesh_ring::WallTime;
+use ringmesh_storage::{Health, Partition, Settings};
 use serde::Serialize;
-use storage::{Health, Partition, Settings};
 
 use super::bodies::Readers;
 use super::commit::Commits;

@@ -6,7 +6,7 @@
 use std::ops::Bound;
 
 use memchr::{memchr, memchr2};
-use storage::{Pending, SubjectState, Visit};
+use ringmesh_storage::{Pending, SubjectState, Visit};
 
 use super::messages::Messages;
 
@@ -148,7 +148,7 @@ fn pass_all(tokens: &[u8], next: &mut Vec<u8>) {
 mod tests {
     use std::collections::BTreeSet;
 
-    use base::subject;
+    use ringmesh_base::subject;
 
     use super::super::messages::tests::messages;
     use super::*;

@@ -1,14 +1,14 @@
 //! A stream's view of its partition: sizes as nats-server counts them, and searches by filter.
 //!
 //! Reads return [`Pending`] on a cache miss. Callers suspend and retry when the partition is ready,
-//! or use [`storage::blocking`] where [`prefetch`](super::prefetch) has already loaded the data.
+//! or use [`ringmesh_storage::blocking`] where [`prefetch`](super::prefetch) has already loaded the data.
 
 use std::cell::Cell;
 use std::ops::{ControlFlow, Deref};
 use std::rc::Rc;
 
-use base::subject;
-use storage::{Meta, Partition, Pending, Scan, SubjectState, blocking};
+use ringmesh_base::subject;
+use ringmesh_storage::{Meta, Partition, Pending, Scan, SubjectState, blocking};
 
 use super::config::Storage;
 use super::filters::any_matches;
@@ -310,7 +310,7 @@ impl Messages {
 }
 
 /// The sum of [`message_size`] over the messages of a partition.
-pub(crate) const fn stored_bytes(totals: &storage::Totals, storage: Storage) -> u64 {
+pub(crate) const fn stored_bytes(totals: &ringmesh_storage::Totals, storage: Storage) -> u64 {
     // Each stored body includes its CR LF.
     match storage {
         Storage::Memory => totals.bytes + 14 * totals.messages,
@@ -329,7 +329,7 @@ fn scan_result(seq: u64, found: Result<Option<Meta>, Pending>) -> Scan {
 
 #[cfg(test)]
 pub(super) mod tests {
-    use storage::{Message, PartitionId};
+    use ringmesh_storage::{Message, PartitionId};
 
     use super::*;
 

@@ -50,13 +50,13 @@ pub(super) mod validate;
 use std::ops::Deref;
 use std::time::Duration;
 
-use base::fields::Reader;
-use base::ids::{AccountId, SubscriptionId};
-use base::subject::NameBuf;
-use ring::Time;
-use routing::router::Delivered;
-use routing::router::fence::{self, INTEREST_ONLY};
-use storage::Partition;
+use ringmesh_base::fields::Reader;
+use ringmesh_base::ids::{AccountId, SubscriptionId};
+use ringmesh_base::subject::NameBuf;
+use ringmesh_ring::Time;
+use ringmesh_routing::router::Delivered;
+use ringmesh_routing::router::fence::{self, INTEREST_ONLY};
+use ringmesh_storage::Partition;
 
 use self::atomic_batch::Batches;
 use self::contents::Contents;
@@ -178,7 +178,8 @@ impl Stream {
         let is_fenced = match identity.role {
             Role::ReplicatedLeader => true,
             Role::Leader => {
-                core.options.is_replicated && !base::planted::is("an only replica has no fence")
+                core.options.is_replicated
+                    && !ringmesh_base::planted::is("an only replica has no fence")
             }
             Role::Reader => false,
         };
@@ -371,7 +372,7 @@ impl Stream {
         }
         if self.log.config.allow_direct && !requires_domain_prefix {
             for subject in direct_get_subjects(&self.log.config.name) {
-                let queue = Some(base::subject::RESERVED_QUEUE);
+                let queue = Some(ringmesh_base::subject::RESERVED_QUEUE);
                 self.subscriptions.extend(bus.subscribe(account, &subject, queue, DIRECT_ID));
             }
         }

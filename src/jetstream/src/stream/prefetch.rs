@@ -4,7 +4,7 @@
 //! until the reads that can be predicted are cached, so that a miss delays the stream and not the
 //! shard. A read that was not predicted still succeeds, by blocking.
 
-use storage::Pending;
+use ringmesh_storage::Pending;
 
 use super::config::Discard;
 use super::headers::PublishHeaders;

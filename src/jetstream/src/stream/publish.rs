@@ -2,10 +2,10 @@
 //!
 //! Checks run in nats-server's order, so that a message that fails several gets the same error.
 
-use auth::permissions::Principal;
-use base::subject::transform::Transform;
-use base::subject::{Subject, SubjectBuf, SubjectError};
-use proto::mqtt::record::StagedId;
+use ringmesh_auth::permissions::Principal;
+use ringmesh_base::subject::transform::Transform;
+use ringmesh_base::subject::{Subject, SubjectBuf, SubjectError};
+use ringmesh_proto::mqtt::record::StagedId;
 
 use super::config::{Retention, StreamConfig};
 use super::contents::Contents;
@@ -132,7 +132,7 @@ impl Intake {
 
     fn write_ack(&self, text: &mut Vec<u8>, accepted: &Accepted) {
         text.extend_from_slice(&self.ack_prefix);
-        proto::encode::decimal(text, accepted.seq);
+        ringmesh_proto::encode::decimal(text, accepted.seq);
         if accepted.is_duplicate {
             text.extend_from_slice(b",\"duplicate\": true");
         }
@@ -153,14 +153,14 @@ impl Intake {
         count: u64,
     ) {
         text.extend_from_slice(&self.ack_prefix);
-        proto::encode::decimal(text, seq);
+        ringmesh_proto::encode::decimal(text, seq);
         if is_duplicate {
             text.extend_from_slice(b",\"duplicate\": true");
         }
         text.extend_from_slice(b",\"batch\":");
         json::write(text, &String::from_utf8_lossy(id));
         text.extend_from_slice(b",\"count\":");
-        proto::encode::decimal(text, count);
+        ringmesh_proto::encode::decimal(text, count);
         text.extend_from_slice(b"}\r\n");
     }
 
@@ -365,7 +365,7 @@ impl Appender<'_> {
     /// The parts of a message id, if MQTT has released the message to this stream.
     fn staged_id(&self, id: &[u8]) -> Option<StagedId> {
         let applies = self.log().config.name == released::STREAM
-            && !base::planted::is("a release is forgotten");
+            && !ringmesh_base::planted::is("a release is forgotten");
         applies.then(|| StagedId::parse(id))?
     }
 

@@ -7,9 +7,9 @@
 
 use std::collections::BTreeMap;
 
-use base::fields::{Fields, Reader};
-use proto::mqtt::record::StagedId;
-use storage::Partition;
+use ringmesh_base::fields::{Fields, Reader};
+use ringmesh_proto::mqtt::record::StagedId;
+use ringmesh_storage::Partition;
 
 use super::table::Key;
 use crate::quotas::Permit;
@@ -103,7 +103,7 @@ impl ReleasedRanges {
 
 #[cfg(test)]
 mod tests {
-    use base::ids::AccountId;
+    use ringmesh_base::ids::AccountId;
 
     use super::*;
     use crate::quotas::{Quotas, Resource};
@@ -118,7 +118,8 @@ mod tests {
 
     #[test]
     fn ranges_merge_in_any_order_and_are_in_the_table() {
-        let (mut released, table) = (empty(), Partition::volatile(storage::PartitionId(1)));
+        let (mut released, table) =
+            (empty(), Partition::volatile(ringmesh_storage::PartitionId(1)));
         let mut seqs: Vec<u64> = (1..=100).filter(|seq| *seq != 40).collect();
         fastrand::Rng::with_seed(1).shuffle(&mut seqs);
         seqs.iter().for_each(|seq| released.insert(Some(&table), id(*seq, 10 * seq)));

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use base::fields::Fields;
-use storage::{Meta, Pending, blocking};
+use ringmesh_base::fields::Fields;
+use ringmesh_storage::{Meta, Pending, blocking};
 
 use super::config::{Discard, Retention, StreamConfig};
 use super::contents::Contents;

@@ -4,8 +4,8 @@
 
 use std::ops::ControlFlow;
 
-use base::subject;
-use storage::{Meta, Pending, Scan, SubjectState};
+use ringmesh_base::subject;
+use ringmesh_storage::{Meta, Pending, Scan, SubjectState};
 
 use super::filters::any_matches;
 use super::matching::SubjectPage;

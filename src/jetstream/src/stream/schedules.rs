@@ -8,11 +8,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use base::fields::{Fields, Reader};
-use base::subject;
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
-use storage::{Meta, Pending};
+use ringmesh_base::fields::{Fields, Reader};
+use ringmesh_base::subject;
+use ringmesh_storage::{Meta, Pending};
 
 use super::contents::Contents;
 use super::cron::Cron;
@@ -418,7 +418,7 @@ mod tests {
     use std::ops::RangeInclusive;
     use std::time::Duration;
 
-    use ring::sim::{SimOptions, SimWorld};
+    use ringmesh_ring::sim::{SimOptions, SimWorld};
 
     use crate::tests::process::Process;
 

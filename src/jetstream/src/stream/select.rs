@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
-use storage::{Pending, Pin, SubjectState};
+use ringmesh_storage::{Pending, Pin, SubjectState};
 
 use super::messages::Messages;
 use super::scan::SubjectScan;

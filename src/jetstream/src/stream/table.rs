@@ -4,9 +4,9 @@
 //! the messages. A new leader, or the same server after a restart, loads the stream from it. The
 //! keys are listed in `docs/storage.md`.
 
-use base::secrets::Secrets;
+use ringmesh_base::secrets::Secrets;
+use ringmesh_storage::Partition;
 use serde::{Deserialize, Serialize};
-use storage::Partition;
 
 use super::config::StreamConfig;
 use super::messages::Messages;

@@ -13,9 +13,9 @@ use std::cmp::Reverse;
 use std::collections::{BTreeSet, BinaryHeap, VecDeque};
 use std::ops::ControlFlow;
 
-use base::fields::{Fields, Reader};
-use base::subject;
-use storage::Pending;
+use ringmesh_base::fields::{Fields, Reader};
+use ringmesh_base::subject;
+use ringmesh_storage::Pending;
 
 use super::config::{Discard, Retention};
 use super::contents::{Contents, StaleKeys};

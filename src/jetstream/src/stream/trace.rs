@@ -1,8 +1,8 @@
 //! The JetStream event of a message trace.
 
-use base::report::Step;
-use proto::headers::{self, TRACE_DEST, TRACE_DISABLED};
-use routing::router::Delivered;
+use ringmesh_base::report::Step;
+use ringmesh_proto::headers::{self, TRACE_DEST, TRACE_DISABLED};
+use ringmesh_routing::router::Delivered;
 
 use super::headers::PublishHeaders;
 use super::publish::{Appender, Arrival, Origin};

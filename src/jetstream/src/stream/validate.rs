@@ -1,6 +1,6 @@
 //! Checks a message against a stream's configuration and messages, without changing anything.
 
-use storage::blocking;
+use ringmesh_storage::blocking;
 
 use super::config::{Discard, Storage, StreamConfig};
 use super::counters::Count;
@@ -72,7 +72,7 @@ impl Validator<'_> {
         } else if origin == Origin::Publisher && self.raises_ttl(headers) {
             // Mirrors and sources take the TTL from the header.
             let seconds = self.config.ttl_min().div_ceil(SECOND).to_string();
-            let (header_len, body) = proto::headers::without(body, header_len, "Nats-TTL");
+            let (header_len, body) = ringmesh_proto::headers::without(body, header_len, "Nats-TTL");
             let (header_len, body) = with_header(&body, header_len, "Nats-TTL", &seconds);
             Rewritten { header_len, body, count: None }
         } else {

@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use auth::permissions::Principal;
-use base::ids::{AccountId, ShardId};
-use base::secrets::Secrets;
-use ring::sim::SimRing;
-use ring::{Completion, Outcome, Ring};
-use routing::router::Delivered;
-use storage::{Directory, Options, Store};
+use ringmesh_auth::permissions::Principal;
+use ringmesh_base::ids::{AccountId, ShardId};
+use ringmesh_base::secrets::Secrets;
+use ringmesh_ring::sim::SimRing;
+use ringmesh_ring::{Completion, Outcome, Ring};
+use ringmesh_routing::router::Delivered;
+use ringmesh_storage::{Directory, Options, Store};
 
 use super::bus::TestBus;
 use super::process::server_options;

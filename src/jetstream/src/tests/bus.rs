@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use base::ids::{AccountId, SubscriptionId};
-use base::report::Step;
-use routing::router::{InterestKey, Message};
+use ringmesh_base::ids::{AccountId, SubscriptionId};
+use ringmesh_base::report::Step;
+use ringmesh_routing::router::{InterestKey, Message};
 
 use crate::bus::{MessageBus, PublishOutcome};
 

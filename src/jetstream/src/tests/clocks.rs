@@ -1,6 +1,6 @@
 //! Steps of the wall clock: dates follow them, and intervals do not.
 
-use ring::Ring;
+use ringmesh_ring::Ring;
 
 use super::*;
 use crate::json::Stamp;

@@ -222,7 +222,7 @@ fn an_acknowledgement_without_a_recorded_delivery_is_not_confirmed() {
 
 #[test]
 fn a_pull_from_another_cluster_needs_interest_only_after_a_grace_period() {
-    use base::ids::AccountId;
+    use ringmesh_base::ids::AccountId;
 
     use crate::consumer::pull::{Pull, PullRequest};
     let mut server = Server::new(&json!({}));

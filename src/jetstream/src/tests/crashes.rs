@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use auth::account::{Accounts, GLOBAL};
-use ring::sim::{DiskFaults, Faults, Rng, SimOptions, SimWorld};
+use ringmesh_auth::account::{Accounts, GLOBAL};
+use ringmesh_ring::sim::{DiskFaults, Faults, Rng, SimOptions, SimWorld};
 
 use super::process::Process;
 use super::seeds;
@@ -20,7 +20,7 @@ fn recovered_streams_attach_to_an_account_that_is_added_later() {
     process.ring.power_off();
     let mut process = Process::start_for(
         &sim,
-        |seed| storage::Options::new("store".into(), seed),
+        |seed| ringmesh_storage::Options::new("store".into(), seed),
         &Arc::default(),
     );
     let mut accounts = Accounts::default();

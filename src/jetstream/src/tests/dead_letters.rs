@@ -1,6 +1,6 @@
 //! Dead letters. The tests play the target stream.
 
-use base::limits::MAX_PAYLOAD_DEFAULT;
+use ringmesh_base::limits::MAX_PAYLOAD_DEFAULT;
 use serde_json::{Value, json};
 
 use super::bus::Sent;

@@ -1,6 +1,6 @@
 //! A delivery waits until its leader is confirmed and, if it is counted, until it is recorded.
 
-use base::ids::AccountId;
+use ringmesh_base::ids::AccountId;
 
 use super::*;
 use crate::quotas::Resource;

@@ -1,7 +1,7 @@
 //! No request can use up the space that removals need on a full disk.
 
-use base::ids::AccountId;
-use storage::Health;
+use ringmesh_base::ids::AccountId;
+use ringmesh_storage::Health;
 
 use super::*;
 

@@ -1,6 +1,6 @@
 //! The clients of a consumer continue at once after its leader has crashed.
 
-use storage::Health;
+use ringmesh_storage::Health;
 
 use super::*;
 
@@ -105,7 +105,11 @@ fn a_watcher_writes_nothing_to_a_failed_disk() {
     let mut server = Server { process: Process::start_clustered(&sim), sim };
     server.configure("CREATE", &json!({}));
     watch(&mut server);
-    let error = storage::Error::Corruption { path: "wal".into(), offset: 0, reason: String::new() };
+    let error = ringmesh_storage::Error::Corruption {
+        path: "wal".into(),
+        offset: 0,
+        reason: String::new(),
+    };
     server.process.jetstream.set_health(Health::Failed(error), &mut server.process.bus);
     let deletion = server.request("CONSUMER.DELETE.S.W", &Value::Null);
     server.process.confirm_barriers();

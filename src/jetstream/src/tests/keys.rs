@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use ring::sim::Rng;
+use ringmesh_ring::sim::Rng;
 use serde_json::{Value, json};
 
 use super::{SECOND, Server, run_seeds, seeds};

@@ -24,8 +24,8 @@ mod visibility;
 
 use std::time::Duration;
 
-use base::work;
-use ring::sim::{SimOptions, SimWorld};
+use ringmesh_base::work;
+use ringmesh_ring::sim::{SimOptions, SimWorld};
 use serde_json::{Value, json};
 
 use self::bus::Sent;
@@ -95,7 +95,7 @@ impl Server {
     /// Loads the first message and resumes the readers, without committing anything.
     fn complete_reads(&mut self) {
         let Process { jetstream, bus, .. } = &mut self.process;
-        storage::blocking(|| jetstream.streams[0].messages.read_body(1, &mut Vec::new()));
+        ringmesh_storage::blocking(|| jetstream.streams[0].messages.read_body(1, &mut Vec::new()));
         jetstream.streams[0].log.readers.wake_all(&mut jetstream.core);
         while !jetstream.core.ready_readers.is_empty() {
             jetstream.end_turn(bus);

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use ring::sim::{DiskFaults, Faults, Rng, SimOptions, SimWorld};
+use ringmesh_ring::sim::{DiskFaults, Faults, Rng, SimOptions, SimWorld};
 use serde_json::json;
 
 use super::process::Process;

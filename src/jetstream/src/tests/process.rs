@@ -4,15 +4,15 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use auth::account::{Accounts, GLOBAL};
-use auth::permissions::Principal;
-use base::ids::AccountId;
-use base::jetstream::{ConsumerLimits, InboxLimits, JetStreamOptions, StreamLimits};
-use base::secrets::Secrets;
-use ring::sim::{SimRing, SimWorld};
-use ring::{Completion, Outcome, Ring};
-use routing::router::Delivered;
-use storage::{
+use ringmesh_auth::account::{Accounts, GLOBAL};
+use ringmesh_auth::permissions::Principal;
+use ringmesh_base::ids::AccountId;
+use ringmesh_base::jetstream::{ConsumerLimits, InboxLimits, JetStreamOptions, StreamLimits};
+use ringmesh_base::secrets::Secrets;
+use ringmesh_ring::sim::{SimRing, SimWorld};
+use ringmesh_ring::{Completion, Outcome, Ring};
+use ringmesh_routing::router::Delivered;
+use ringmesh_storage::{
     Algorithm, Directory, Encryption, Entry, LogMark, Options, Partition, PartitionId, Store,
     blocking,
 };
@@ -191,7 +191,7 @@ impl Process {
         body: &str,
     ) {
         let mut all = self.bus.subscriptions.iter().flatten();
-        let found = all.find(|(filter, _)| base::subject::matches(filter, subject));
+        let found = all.find(|(filter, _)| ringmesh_base::subject::matches(filter, subject));
         let api = subject.starts_with(b"$JS.API.").then_some(API_ID);
         self.requests += 1;
         let Some(subscription) = found.map(|(_, id)| *id).or(api) else { return };
@@ -338,7 +338,7 @@ fn replay(partition: &Partition) {
     for index in partition.applied() + 1..=partition.last_index() {
         let entry = blocking(|| partition.entries(index..index + 1, 0)).remove(0);
         let applied = blocking(|| Ok(partition.apply(index, &entry.data, &mut { u64::MAX })));
-        assert_eq!(applied, Ok(storage::Applied::Done));
+        assert_eq!(applied, Ok(ringmesh_storage::Applied::Done));
     }
 }
 

@@ -1,7 +1,7 @@
 //! What small requests can make the server write, read or keep.
 
-use base::ids::AccountId;
-use ring::Ring;
+use ringmesh_base::ids::AccountId;
+use ringmesh_ring::Ring;
 
 use super::*;
 use crate::quotas::Resource;
@@ -31,7 +31,7 @@ fn state_that_a_small_request_rewrites_is_charged_to_its_account() {
 fn run_without_disk(process: &mut Process, sim: &SimWorld, seconds: u64) {
     sim.advance(Duration::from_secs(seconds));
     // The ring's own time advances only with a turn, which would complete the writes.
-    let clocks = ring::Clocks { now: process.ring.clock(), ..process.ring.clocks() };
+    let clocks = ringmesh_ring::Clocks { now: process.ring.clock(), ..process.ring.clocks() };
     process.jetstream.begin_turn(clocks);
     process.jetstream.end_turn(&mut process.bus);
 }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use ring::sim::Rng;
+use ringmesh_ring::sim::Rng;
 
 use super::*;
 

@@ -1,6 +1,6 @@
 //! Long operations: bounded turns, no visible partial result, and completion after a crash.
 
-use base::ids::AccountId;
+use ringmesh_base::ids::AccountId;
 
 use super::*;
 use crate::quotas::Resource;

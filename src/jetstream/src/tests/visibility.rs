@@ -190,7 +190,7 @@ fn a_key_that_changes_faster_than_it_commits_can_be_read() {
 fn a_get_that_waited_for_the_disk_does_not_reveal_an_uncommitted_removal() {
     for body in [json!({"seq": 1}), json!({"seq": 1, "batch": 1})] {
         let mut server = Server::cold(&"x".repeat(100_000));
-        storage::blocking(|| server.process.jetstream.streams[0].messages.get(1));
+        ringmesh_storage::blocking(|| server.process.jetstream.streams[0].messages.get(1));
         let get = server.request("DIRECT.GET.S", &body);
         server.request("STREAM.MSG.DELETE.S", &json!({"seq": 1, "no_erase": true}));
         server.complete_reads();

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use fastrand::Rng;
-use transport::Mode;
+use ringmesh_transport::Mode;
 
 use super::world::{World, address};
 use crate::{ClientUrls, Event, MeshOptions, RouteUrl};

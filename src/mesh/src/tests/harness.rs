@@ -3,10 +3,10 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use base::ids::{ConnId, ShardId};
-use conn::route::RouteEvent;
-use proto::route_info::{RouteConnect, RouteInfo};
-use ring::{Time, Token};
+use ringmesh_base::ids::{ConnId, ShardId};
+use ringmesh_conn::route::RouteEvent;
+use ringmesh_proto::route_info::{RouteConnect, RouteInfo};
+use ringmesh_ring::{Time, Token};
 
 use crate::{Action, Event, Mesh, MeshOptions, Registration, RouteUrl};
 

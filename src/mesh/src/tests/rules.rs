@@ -3,14 +3,14 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use base::close::CloseReason as R;
-use base::ids::{ConnId, ShardId};
-use conn::route::RouteEvent;
 use proptest::prelude::*;
-use proto::route::pool_index;
-use proto::route_info::{Ringmesh, RouteConnect, RouteInfo, SubjectRules};
-use ring::Token;
-use transport::Mode;
+use ringmesh_base::close::CloseReason as R;
+use ringmesh_base::ids::{ConnId, ShardId};
+use ringmesh_conn::route::RouteEvent;
+use ringmesh_proto::route::pool_index;
+use ringmesh_proto::route_info::{Ringmesh, RouteConnect, RouteInfo, SubjectRules};
+use ringmesh_ring::Token;
+use ringmesh_transport::Mode;
 
 use super::harness::*;
 use crate::{Action, ClientUrls, Event, Lane, MeshOptions, RemoteGateways, RouteAuth, RouteUrl};

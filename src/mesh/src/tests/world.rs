@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use base::close::CloseReason;
-use base::ids::{ConnId, ShardId};
-use conn::route::RouteEvent;
 use fastrand::Rng;
-use ring::{Time, Token};
+use ringmesh_base::close::CloseReason;
+use ringmesh_base::ids::{ConnId, ShardId};
+use ringmesh_conn::route::RouteEvent;
+use ringmesh_ring::{Time, Token};
 
 use crate::{Action, ClientUrls, Event, Lane, Mesh, MeshOptions, Registration};
 
@@ -39,7 +39,7 @@ pub(super) struct Node {
     pub(super) epoch: u32,
     pub(super) client_urls: ClientUrls,
     /// The last reported JetStream servers.
-    pub(super) peers: base::jetstream::Peers,
+    pub(super) peers: ringmesh_base::jetstream::Peers,
     options: MeshOptions,
 }
 
@@ -109,7 +109,7 @@ impl World {
                 mesh: None,
                 epoch: 0,
                 client_urls: ClientUrls::default(),
-                peers: base::jetstream::Peers::default(),
+                peers: ringmesh_base::jetstream::Peers::default(),
                 options,
             });
         }

@@ -1,7 +1,7 @@
 //! The JetStream metrics. Those that start with `jetstream_` have the names, types and labels of
 //! prometheus-nats-exporter with `-jsz=all`.
 
-use base::report::{
+use ringmesh_base::report::{
     ConsumerMetrics, JetStreamReport, LeaderMetrics, ReplicaHealth, SourceMetrics, StoreMetrics,
     StreamMetrics,
 };

@@ -10,14 +10,14 @@ mod text;
 
 use std::fmt::Display;
 
-use ring::{Clocks, PoolState, Time};
+use ringmesh_ring::{Clocks, PoolState, Time};
 use serde::Serialize;
 use serde_json::Value;
 
 pub(super) use self::jetstream::collect;
 use self::text::{Kind, Labels, MetricName, Text};
-use base::report::{RouteReport, ServiceReport, ShardReport, Stage};
-use base::stats::Counters;
+use ringmesh_base::report::{RouteReport, ServiceReport, ShardReport, Stage};
+use ringmesh_base::stats::Counters;
 
 use super::account_stats::AccountStats;
 use super::inventory::Inventory;

@@ -1,6 +1,6 @@
 //! The metrics of queue groups that respond to requests.
 
-use base::report::ServiceReport;
+use ringmesh_base::report::ServiceReport;
 
 use super::text::{Kind, Labels, MetricName, Text};
 

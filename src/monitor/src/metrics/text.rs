@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 use std::fmt::{Display, Write as _};
 
-use base::hist::{CLASSIC_BOUNDS_NANOS, Hist};
+use ringmesh_base::hist::{CLASSIC_BOUNDS_NANOS, Hist};
 
 /// A name that matches `[a-zA-Z_][a-zA-Z0-9_]*`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use base::ids::AccountId;
-use base::report::{
+use ringmesh_base::ids::AccountId;
+use ringmesh_base::report::{
     AccountReport, ClusterSettings, RouteReport, ShardReport, SublistStats, SubscriptionReport,
     TransportCost, WireCounts,
 };
-use proto::route_info::SubjectRules;
+use ringmesh_proto::route_info::SubjectRules;
 use serde_json::{Value, json};
 
 use super::{FakeServer, Running, at, server, subscription};

@@ -10,15 +10,15 @@ use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use auth::account::Accounts;
-use base::hist::Hist;
-use base::ids::ShardId;
-use base::report::{
+use ringmesh_auth::account::Accounts;
+use ringmesh_base::hist::Hist;
+use ringmesh_base::ids::ShardId;
+use ringmesh_base::report::{
     AccountReport, ConnectionReport, End, ReportRequest, ServerDetails, ShardReport, Slots, Stage,
     SublistStats, SubscriptionReport,
 };
-use base::stats::Counters;
-use ring::{Clocks, Time, WallTime};
+use ringmesh_base::stats::Counters;
+use ringmesh_ring::{Clocks, Time, WallTime};
 use tokio::sync::oneshot;
 
 use super::{MeshView, Monitor, MonitorLimits, Reports, Source};
@@ -62,11 +62,15 @@ impl Source for FakeServer {
         self.mesh.clone()
     }
 
-    fn monitoring_options(&self) -> config::MonitoringOptions {
-        config::MonitoringOptions::default()
+    fn monitoring_options(&self) -> ringmesh_config::MonitoringOptions {
+        ringmesh_config::MonitoringOptions::default()
     }
 
-    fn verify_password(&self, _: std::net::IpAddr, job: auth::HashJob) -> super::Verification<'_> {
+    fn verify_password(
+        &self,
+        _: std::net::IpAddr,
+        job: ringmesh_auth::HashJob,
+    ) -> super::Verification<'_> {
         Box::pin(std::future::ready(job.is_right()))
     }
 
@@ -166,7 +170,7 @@ fn connection(cid: u64) -> ConnectionReport {
         mqtt_client: String::new(),
         tls: None,
         cid,
-        kind: base::report::ConnectionKind::Client,
+        kind: ringmesh_base::report::ConnectionKind::Client,
         peer: "127.0.0.1:1000".parse().unwrap(),
         start: at(cid),
         last_activity: at(50),
@@ -491,7 +495,7 @@ impl NatsServer {
         let directory = tempfile::tempdir().unwrap();
         let config = directory.path().join("peer.conf");
         std::fs::write(&config, NATS_SERVER_CONFIG).unwrap();
-        let mut process = Command::new(support::nats_server())
+        let mut process = Command::new(ringmesh_test_support::nats_server())
             .arg("-c")
             .arg(&config)
             .arg("--ports_file_dir")

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::ops::Range;
 use std::rc::Rc;
 
-use base::report::{
+use ringmesh_base::report::{
     ConsumerMetrics, FollowerMetrics, JetStreamRequest, METRICS_PAGE_WORK, MetricsPage,
     MetricsRequest, Placement, StreamMetrics,
 };

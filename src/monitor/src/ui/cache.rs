@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ring::{Clocks, Time};
+use ringmesh_ring::{Clocks, Time};
 use tokio::sync::watch;
 use tokio::task::spawn_local;
 use tokio::time::sleep;

@@ -17,7 +17,7 @@ mod peers;
 mod question;
 mod survey;
 
-use ring::WallTime;
+use ringmesh_ring::WallTime;
 
 /// Forbids inline code and other origins, in case a name that a client chose is not escaped.
 pub(super) const CONTENT_SECURITY_POLICY: &str =

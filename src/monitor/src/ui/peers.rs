@@ -11,8 +11,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use proto::route::node_hash;
-use ring::WallTime;
+use ringmesh_proto::route::node_hash;
+use ringmesh_ring::WallTime;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::sync::{Semaphore, oneshot};

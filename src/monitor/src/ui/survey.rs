@@ -3,8 +3,8 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use base::report::MetricsRequest;
-use ring::{Clocks, Time};
+use ringmesh_base::report::MetricsRequest;
+use ringmesh_ring::{Clocks, Time};
 use serde_json::json;
 use tokio::sync::watch;
 use tokio::time::timeout;

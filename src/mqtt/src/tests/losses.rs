@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use base::subject;
-use proto::mqtt::PublishHead;
-use proto::mqtt::record::Record;
-use routing::outbound::OnRelease;
-use routing::router::mqtt::{ACK_HEADER, RELEASE_HEADER};
+use ringmesh_base::subject;
+use ringmesh_proto::mqtt::PublishHead;
+use ringmesh_proto::mqtt::record::Record;
+use ringmesh_routing::outbound::OnRelease;
+use ringmesh_routing::router::mqtt::{ACK_HEADER, RELEASE_HEADER};
 
 use super::*;
 use crate::request::{EXPECTED_SEQUENCE, consumers_of};

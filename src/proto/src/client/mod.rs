@@ -11,8 +11,8 @@
 
 use std::fmt;
 
-use base::close::{CloseReason, ErrorText};
-use base::subject::{Subject, SubjectError};
+use ringmesh_base::close::{CloseReason, ErrorText};
+use ringmesh_base::subject::{Subject, SubjectError};
 
 use super::info;
 use super::line::{
@@ -183,7 +183,7 @@ impl std::error::Error for ParseError {}
 ///
 /// `max_control_line` limits the arguments, in bytes. Extra whitespace after the verb and ignored
 /// text after PING count too, so the caller never buffers more than
-/// [`control_line_bytes_max`](base::limits::control_line_bytes_max).
+/// [`control_line_bytes_max`](ringmesh_base::limits::control_line_bytes_max).
 #[inline(always)]
 pub fn next(bytes: &[u8], max_control_line: usize) -> Step<'_> {
     match plain_publish(bytes, max_control_line) {

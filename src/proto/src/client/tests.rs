@@ -1,8 +1,8 @@
 //! The expected results were recorded from nats-server 2.15.1.
 
-use base::limits::{MAX_CONTROL_LINE_DEFAULT, control_line_bytes_max};
-use base::subject::valid;
 use proptest::prelude::*;
+use ringmesh_base::limits::{MAX_CONTROL_LINE_DEFAULT, control_line_bytes_max};
+use ringmesh_base::subject::valid;
 
 use super::*;
 

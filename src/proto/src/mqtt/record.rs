@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use base::subject;
+use ringmesh_base::subject;
 use serde::{Deserialize, Serialize};
 
 /// The stored state of an MQTT session.

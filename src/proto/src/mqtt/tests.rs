@@ -112,7 +112,7 @@ proptest! {
     #[test]
     fn topic_round_trips(topic in "[a-c/.$ä]{1,12}") {
         let subject = topic::subject(&topic).unwrap();
-        prop_assert!(base::subject::is_valid_literal(subject.as_bytes()), "{}", subject);
+        prop_assert!(ringmesh_base::subject::is_valid_literal(subject.as_bytes()), "{}", subject);
         let mut out = Vec::new();
         prop_assert!(topic::write(subject.as_bytes(), &mut out));
         prop_assert_eq!(String::from_utf8(out).unwrap(), topic);

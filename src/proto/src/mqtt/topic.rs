@@ -5,7 +5,7 @@
 
 use std::fmt;
 
-use base::subject::Bounds;
+use ringmesh_base::subject::Bounds;
 
 /// The size limits of a topic. They are lower than a subject's, which leaves room for the prefixes
 /// of the MQTT streams.

@@ -2,8 +2,8 @@
 //!
 //! They append to the caller's buffer, whose capacity the publish path reserves first.
 
-use base::limits::ROUTE_CONTROL_LINE_MAX;
-use base::subject::{Bounds, Filter, Name, Subject};
+use ringmesh_base::limits::ROUTE_CONTROL_LINE_MAX;
+use ringmesh_base::subject::{Bounds, Filter, Name, Subject};
 
 use crate::encode::{CRLF, U32_DIGITS_MAX, decimal};
 

@@ -10,9 +10,9 @@
 
 use std::fmt;
 
-use base::close::{CloseReason, ErrorText};
-use base::limits::ROUTE_CONTROL_LINE_MAX;
-use base::subject::Subject;
+use ringmesh_base::close::{CloseReason, ErrorText};
+use ringmesh_base::limits::ROUTE_CONTROL_LINE_MAX;
+use ringmesh_base::subject::Subject;
 
 use super::client;
 use super::line::{

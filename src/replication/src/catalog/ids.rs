@@ -93,7 +93,8 @@ pub(crate) fn is_managed(partition: u64) -> bool {
 
 /// The shard that hosts a partition.
 pub(crate) fn shard_of(partition: u64, shards: u32) -> u32 {
-    u32::try_from(storage::PartitionId(partition).shard(shards.max(1) as usize)).expect("16 bits")
+    u32::try_from(ringmesh_storage::PartitionId(partition).shard(shards.max(1) as usize))
+        .expect("16 bits")
 }
 
 /// Lower tags are reserved for partitions that the catalog does not manage.

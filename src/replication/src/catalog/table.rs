@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::rc::Rc;
 
-use storage::{Partition, Ticket};
+use ringmesh_storage::{Partition, Ticket};
 
 use super::{Assignment, Catalog, Header, Record, Server};
 use crate::group::GroupId;

@@ -69,7 +69,7 @@ impl Controller<'_> {
     /// Whether a replica's data is out of reach, and may yet come back.
     pub(super) fn is_away(&self, replica: &Replica) -> bool {
         (replica.loss == Some(Loss::Removed) || !self.is_present(&replica.member))
-            && !base::planted::is("an absent volume counts as destroyed")
+            && !ringmesh_base::planted::is("an absent volume counts as destroyed")
     }
 
     fn is_present(&self, member: &Member) -> bool {

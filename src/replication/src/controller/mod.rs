@@ -15,7 +15,7 @@ mod upgrade;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use ring::Time;
+use ringmesh_ring::Time;
 
 use crate::catalog::{Assignment, Catalog, Spec, Stage, Standing, Table};
 use crate::group::{Address, GroupId, NodeId, ReplicaId};

@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use ring::Time;
+use ringmesh_ring::Time;
 
 use super::Controller;
 use super::plan::target_nodes;

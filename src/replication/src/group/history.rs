@@ -11,8 +11,8 @@
 //! The log keeps the hash with each entry. Of compacted entries, a [`Lineage`] keeps the high half.
 
 use bytes::Bytes;
+use ringmesh_storage::Entry;
 use serde::{Deserialize, Serialize};
-use storage::Entry;
 
 use super::membership::Membership;
 

@@ -1,7 +1,7 @@
 //! Reads the state of a partition that no replica runs.
 
 use bytes::Bytes;
-use storage::{Applied, Partition, blocking};
+use ringmesh_storage::{Applied, Partition, blocking};
 
 use super::consensus::KIND_CHANGES;
 

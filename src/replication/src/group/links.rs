@@ -9,7 +9,7 @@ use std::mem;
 use std::time::Duration;
 
 use bytes::Bytes;
-use ring::Time;
+use ringmesh_ring::Time;
 
 use super::frame::{FRAME_BYTES_MIN, Header, Priority, Queue, Reassembly};
 use super::timeouts::{self, Timeouts};

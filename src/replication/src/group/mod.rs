@@ -25,8 +25,8 @@ use std::mem;
 use std::time::Duration;
 
 use bytes::Bytes;
-use ring::Time;
-use storage::{Partition, PartitionId};
+use ringmesh_ring::Time;
+use ringmesh_storage::{Partition, PartitionId};
 
 use hard_state::HardState;
 pub(crate) use inspect::apply_log;

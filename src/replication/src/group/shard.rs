@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use ring::Time;
+use ringmesh_ring::Time;
 
 use super::links::Links;
 use super::meter::Meter;

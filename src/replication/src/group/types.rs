@@ -43,7 +43,7 @@ pub struct Member {
     pub replica: ReplicaId,
     /// The server that hosts the replica.
     pub node: NodeId,
-    /// The replica's [`PartitionId`](storage::PartitionId), which determines its shard.
+    /// The replica's [`PartitionId`](ringmesh_storage::PartitionId), which determines its shard.
     pub partition: u64,
 }
 

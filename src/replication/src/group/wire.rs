@@ -139,7 +139,7 @@ impl RaftBody {
             let EntryHeader { term, kind, length, leadership } = header;
             let data = (length <= payload.len()).then(|| payload.split_to(length))?;
             let hash = history::of_leadership(leadership);
-            message.entries.push(storage::Entry { index, term, kind, hash, data });
+            message.entries.push(ringmesh_storage::Entry { index, term, kind, hash, data });
         }
         Some(message)
     }

@@ -1,6 +1,6 @@
 //! A server's side of abandoned replicas: what they hold, and what an operator has decided.
 
-use storage::{Partition, PartitionId};
+use ringmesh_storage::{Partition, PartitionId};
 
 use super::shard::Shard;
 use crate::catalog::{Abandoned, Assignment, Standing};

@@ -1,6 +1,6 @@
 //! The operations that the host requests: barriers, step-downs and catalog mutations.
 
-use storage::Ticket;
+use ringmesh_storage::Ticket;
 
 #[cfg(doc)]
 use super::Event;

@@ -5,7 +5,7 @@
 //! reported as lost, and the controller adds a new one. The catalog learns of a replica's first
 //! acknowledgement only afterwards, so a volume that is rolled back in between goes unnoticed here.
 
-use storage::{Partition, PartitionId};
+use ringmesh_storage::{Partition, PartitionId};
 
 use super::shard::Shard;
 use crate::catalog::{Assignment, Loss, Replica, Seed, StartPermit};

@@ -15,8 +15,8 @@ mod tests;
 mod types;
 
 use bytes::Bytes;
-use ring::Time;
-use storage::{Partition, Store};
+use ringmesh_ring::Time;
+use ringmesh_storage::{Partition, Store};
 pub use types::*;
 
 use crate::catalog::{self, Catalog, Profile, Table};

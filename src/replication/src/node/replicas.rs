@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use ring::Time;
-use storage::{Partition, PartitionId};
+use ringmesh_ring::Time;
+use ringmesh_storage::{Partition, PartitionId};
 
 use super::abandoned;
 use super::launch::{self, Run};

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use ring::Time;
+use ringmesh_ring::Time;
 
 use super::shard::Shard;
 use crate::group::{Address, GroupId};

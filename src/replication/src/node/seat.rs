@@ -1,6 +1,6 @@
 //! A server's persistent identity and its replica of the metadata group.
 
-use storage::{LogMark, Partition, PartitionId};
+use ringmesh_storage::{LogMark, Partition, PartitionId};
 
 use super::launch;
 use super::shard::Shard;

@@ -3,9 +3,9 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
-use ring::Time;
+use ringmesh_ring::Time;
+use ringmesh_storage::{Health, PartitionId, Store};
 use serde::Serialize;
-use storage::{Health, PartitionId, Store};
 
 use super::{Destination, Event, Frame, Options};
 use crate::group::{Address, Config, DiskHealth, GroupId, Groups, NodeId};
@@ -67,7 +67,9 @@ impl Shard {
 
     pub(super) fn disk_health(&self) -> DiskHealth {
         match self.store.health() {
-            Health::Ok if base::planted::is("a stalled disk keeps its leaders") => DiskHealth::Ok,
+            Health::Ok if ringmesh_base::planted::is("a stalled disk keeps its leaders") => {
+                DiskHealth::Ok
+            }
             Health::Ok | Health::Congested if self.store.is_stalled() => DiskHealth::Stalled,
             Health::Ok => DiskHealth::Ok,
             Health::Congested => DiskHealth::Congested,

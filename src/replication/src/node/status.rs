@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use storage::{Partition, Ticket};
+use ringmesh_storage::{Partition, Ticket};
 
 #[cfg(doc)]
 use super::Event;

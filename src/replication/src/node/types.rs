@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use ringmesh_storage::Ticket;
 use serde::{Deserialize, Serialize};
-use storage::Ticket;
 
 use crate::catalog::{Profile, Server, Spec};
 use crate::group::{Address, GroupId, Limits, NodeId};

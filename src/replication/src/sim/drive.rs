@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use ring::file::Disk;
-use ring::sim::SimDisk;
-use ring::{FileOutcome, Op, Time, Token};
+use ringmesh_ring::file::Disk;
+use ringmesh_ring::sim::SimDisk;
+use ringmesh_ring::{FileOutcome, Op, Time, Token};
 
 pub(crate) struct Drive {
     pub(crate) disk: SimDisk,
@@ -14,7 +14,7 @@ pub(crate) struct Drive {
     pub(crate) is_stalled: bool,
     rng: fastrand::Rng,
     submitted: u64,
-    in_flight: BTreeMap<(Time, u64), (u32, Token, ring::FileOp)>,
+    in_flight: BTreeMap<(Time, u64), (u32, Token, ringmesh_ring::FileOp)>,
 }
 
 impl Drive {

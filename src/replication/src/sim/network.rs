@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use ring::Time;
+use ringmesh_ring::Time;
 
 use crate::group::{Address, NodeId};
 

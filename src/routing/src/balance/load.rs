@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use ring::Time;
+use ringmesh_ring::Time;
 
 /// The most requests that one response accounts for in [`Load::stride`].
 pub(super) const STRIDE_MAX: u64 = 16;

@@ -38,10 +38,10 @@ use std::hash::BuildHasher;
 use std::ops::Range;
 use std::time::Duration;
 
-use base::ids::{AccountId, SubscriptionId};
-use base::report::ServiceReport;
 use foldhash::quality::FixedState;
-use ring::Time;
+use ringmesh_base::ids::{AccountId, SubscriptionId};
+use ringmesh_base::report::ServiceReport;
+use ringmesh_ring::Time;
 use slab::Slab;
 
 use load::Load;

@@ -7,7 +7,7 @@
 //! evenly. A fast majority may be failing, so it does not set the norm if the responses of a slower
 //! candidate look different, or if the whole group used to be slower.
 
-use ring::Time;
+use ringmesh_ring::Time;
 use slab::Slab;
 
 use super::likeness::Likeness;

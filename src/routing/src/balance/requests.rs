@@ -1,7 +1,7 @@
 //! The requests of one account that await a response, by reply subject.
 
 use hashbrown::HashTable;
-use ring::Time;
+use ringmesh_ring::Time;
 
 use super::ReplyKey;
 

@@ -7,11 +7,11 @@ use std::collections::BTreeMap;
 use std::hash::BuildHasher;
 use std::ops::Range;
 
-use base::hist::Hist;
-use base::ids::AccountId;
-use base::report::{SERVICES_MAX, ServiceReport};
-use base::slot_index::{SlotIndex, hash_of};
 use foldhash::quality::FixedState;
+use ringmesh_base::hist::Hist;
+use ringmesh_base::ids::AccountId;
+use ringmesh_base::report::{SERVICES_MAX, ServiceReport};
+use ringmesh_base::slot_index::{SlotIndex, hash_of};
 use slab::Slab;
 
 use super::policy::Norm;

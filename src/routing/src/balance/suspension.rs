@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use ring::Time;
+use ringmesh_ring::Time;
 
 /// The requests without any response after which tracking is suspended.
 pub(super) const STREAK_MAX: u32 = 4096;

@@ -16,13 +16,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc;
 
-use auth::permissions::Principal;
-use base::ids::{AccountId, ConnSlot, ShardId, ShardSet};
-use base::report::{MessageTrace, Step};
-use base::subject::{NameBuf, Subject, SubjectBuf};
-use proto::route::Fill;
-use ring::spsc::{self, Consumer, Producer};
-use ring::{Doorbell, OwnedSocket, Time, Token};
+use ringmesh_auth::permissions::Principal;
+use ringmesh_base::ids::{AccountId, ConnSlot, ShardId, ShardSet};
+use ringmesh_base::report::{MessageTrace, Step};
+use ringmesh_base::subject::{NameBuf, Subject, SubjectBuf};
+use ringmesh_proto::route::Fill;
+use ringmesh_ring::spsc::{self, Consumer, Producer};
+use ringmesh_ring::{Doorbell, OwnedSocket, Time, Token};
 
 use crate::router::{
     Delivered, Message, Origin, Peer, Provenance, RemoteTarget, Requester, Traced, WeightedInterest,

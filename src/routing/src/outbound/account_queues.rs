@@ -5,9 +5,9 @@
 //!
 //! Invariant: `pending_bytes` is the length of everything in the queues.
 
-use base::ids::AccountId;
-use base::report::TransportCost;
-use ring::Segment;
+use ringmesh_base::ids::AccountId;
+use ringmesh_base::report::TransportCost;
+use ringmesh_ring::Segment;
 
 use super::pool::Pool;
 use super::queue::Queue;
@@ -167,7 +167,7 @@ mod tests {
     fn small_messages_are_not_batched_with_a_large_segment() {
         let mut queues = AccountQueues::default();
         let mut pool = Pool::default();
-        let block = std::sync::Arc::new(ring::Block::Heap(vec![b'p'; 5000]));
+        let block = std::sync::Arc::new(ringmesh_ring::Block::Heap(vec![b'p'; 5000]));
         for _ in 0..3 {
             let queue = queues.queue(AccountId(0));
             queue.copy(&mut pool, b"head");
@@ -223,7 +223,7 @@ mod tests {
         let mut queues = AccountQueues::default();
         let mut pool = Pool::default();
         let mut out = Vec::new();
-        let block = std::sync::Arc::new(ring::Block::Heap(vec![b'p'; 100_000]));
+        let block = std::sync::Arc::new(ringmesh_ring::Block::Heap(vec![b'p'; 100_000]));
         for account in [0, 1] {
             for _ in 0..3 {
                 let queue = queues.queue(AccountId(account));

@@ -173,7 +173,7 @@ fn parse_packet(bytes: &[u8]) -> Option<Frame<'_>> {
 mod tests {
     use std::sync::Arc;
 
-    use ring::{Block, OwnedSocket, Time};
+    use ringmesh_ring::{Block, OwnedSocket, Time};
 
     use super::super::Pool;
     use super::*;

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use ring::Time;
+use ringmesh_ring::Time;
 
 /// The minimum measurement window.
 const WINDOW: Duration = Duration::from_millis(10);

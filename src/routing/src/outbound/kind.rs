@@ -2,8 +2,8 @@
 
 use std::collections::VecDeque;
 
-use base::subject::{Name, SharedName};
-use ring::Time;
+use ringmesh_base::subject::{Name, SharedName};
+use ringmesh_ring::Time;
 
 use super::mqtt::MqttLink;
 

@@ -8,8 +8,8 @@
 
 use std::time::Duration;
 
-use proto::route::Fill;
-use ring::Time;
+use ringmesh_proto::route::Fill;
+use ringmesh_ring::Time;
 
 /// The time for which a recipient lags after catching up, as a multiple of the time that it was
 /// behind. In effect, recipients whose speeds differ by less than about four times share a pace.

@@ -9,12 +9,12 @@
 
 use std::time::Duration;
 
-use auth::permissions::Guard;
-use base::ids::{AccountId, ConnSlot};
-use ring::{
+use ringmesh_auth::permissions::Guard;
+use ringmesh_base::ids::{AccountId, ConnSlot};
+use ringmesh_ring::{
     BULK_RECEIVE_BYTES_MAX, Batch, Op, OwnedSocket, RECEIVE_BYTES_MAX, Segment, Socket, Time, Token,
 };
-use transport::Transport;
+use ringmesh_transport::Transport;
 
 use super::account_queues::AccountQueues;
 use super::bandwidth::{BandwidthEstimator, LowBandwidth};

@@ -13,7 +13,7 @@
 
 use std::collections::BTreeMap;
 
-use proto::mqtt::{IDS, PublishHead, Qos};
+use ringmesh_proto::mqtt::{IDS, PublishHead, Qos};
 
 use super::mqtt_held::Held;
 use super::mqtt_stale::{ConsumerPosition, Positions};
@@ -160,7 +160,7 @@ impl MqttLink {
     pub fn is_stale(&self, ack: &[u8], qos: Qos) -> bool {
         qos == Qos::ExactlyOnce
             && self.positions.is_stale(ack)
-            && !base::planted::is("a late QoS 2 delivery is new")
+            && !ringmesh_base::planted::is("a late QoS 2 delivery is new")
     }
 
     /// The next unused id, if there is one. 0 is not a valid id.

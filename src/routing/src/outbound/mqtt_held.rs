@@ -6,7 +6,7 @@
 
 use std::collections::VecDeque;
 
-use proto::mqtt::{PublishHead, Qos};
+use ringmesh_proto::mqtt::{PublishHead, Qos};
 
 /// The packets that wait, and the versions of the packet ids. Each change makes a new version.
 #[derive(Debug, Default)]

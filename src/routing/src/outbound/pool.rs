@@ -5,8 +5,8 @@
 
 use std::sync::Arc;
 
-use ring::{Batch, Block, Segment};
-use transport::Scratch;
+use ringmesh_ring::{Batch, Block, Segment};
+use ringmesh_transport::Scratch;
 
 use super::registered::RegisteredBlocks;
 

@@ -9,7 +9,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use ring::{Batch, Block, Segment};
+use ringmesh_ring::{Batch, Block, Segment};
 
 use super::pool::{LARGE_BYTES, MEDIUM_BYTES, Pool, SMALL_BYTES};
 use super::registered::Eviction;

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ring::{AllocateError, Block, PoolUsage, RegisteredPool, Time};
+use ringmesh_ring::{AllocateError, Block, PoolUsage, RegisteredPool, Time};
 
 use super::pool::Pool;
 

@@ -6,8 +6,8 @@
 
 use std::time::Duration;
 
-use base::ids::AccountId;
-use ring::Time;
+use ringmesh_base::ids::AccountId;
+use ringmesh_ring::Time;
 
 /// Bytes beyond twice the limit at which everything but replication is shed. They cover the output
 /// that is in flight when JetStream is told to wait.

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use base::subject::Subject;
+use ringmesh_base::subject::Subject;
 
 /// Marks a delivery whose consumer is told if the recipient disconnects without acknowledging it.
 pub const HOLDER_HEADER: &str = "Ringmesh-Holder";
@@ -26,7 +26,7 @@ pub struct Unacked {
 impl Unacked {
     /// Whether a delivery with these headers and this reply subject is to be remembered.
     pub(crate) fn applies_to(headers: &[u8], reply: &Subject) -> bool {
-        proto::headers::value(headers, HOLDER_HEADER.as_bytes()).is_some()
+        ringmesh_proto::headers::value(headers, HOLDER_HEADER.as_bytes()).is_some()
             && reply.starts_with(b"$JS.ACK.")
             && reply.len() <= SUBJECT_LEN_MAX
     }

@@ -1,9 +1,9 @@
 //! Connects the fan-out to the [`Balancer`]: which messages are requests, and who may get them.
 
-use base::ids::SubscriptionId;
-use base::subject::{self, API_QUEUE, Name, RESERVED_QUEUE};
-use proto::encode::CRLF;
-use proto::headers;
+use ringmesh_base::ids::SubscriptionId;
+use ringmesh_base::subject::{self, API_QUEUE, Name, RESERVED_QUEUE};
+use ringmesh_proto::encode::CRLF;
+use ringmesh_proto::headers;
 use slab::Slab;
 
 use super::publish::FanOut;
@@ -29,7 +29,7 @@ impl BalancedRequest {
         balancer: &Balancer,
         matches: &Matches,
         message: &Message<'_>,
-        now: ring::Time,
+        now: ringmesh_ring::Time,
     ) -> Option<Self> {
         let reply = message.reply?;
         if !matches.queues.iter().any(|queue| is_balanced(&queue.name)) {

@@ -5,7 +5,7 @@
 
 use std::ops::Range;
 
-use base::ids::{AccountId, ConnSlot, ShardSet, SubscriptionId};
+use ringmesh_base::ids::{AccountId, ConnSlot, ShardSet, SubscriptionId};
 
 use crate::balance::ReplyKey;
 
@@ -22,7 +22,7 @@ pub struct CachedPublish {
     pub generation: Option<u64>,
     /// Whether the fast path applies.
     pub simple: bool,
-    /// The cost of one message with this line, in the unit of [`work`](base::work).
+    /// The cost of one message with this line, in the unit of [`work`](ringmesh_base::work).
     pub work: u64,
     /// The encoded outbound control lines, one per group.
     pub(crate) heads: Vec<u8>,

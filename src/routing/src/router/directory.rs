@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use base::ids::{ConnSlot, ShardId};
+use ringmesh_base::ids::{ConnSlot, ShardId};
 
 use crate::sublist::Owner;
 

@@ -18,12 +18,12 @@
 
 use std::collections::BTreeMap;
 
-use auth::account::imports::StreamImport;
-use base::ids::ConnSlot;
-use base::secrets::Secrets;
-use base::subject::{Name, NameBuf};
-use proto::headers;
-use ring::Time;
+use ringmesh_auth::account::imports::StreamImport;
+use ringmesh_base::ids::ConnSlot;
+use ringmesh_base::secrets::Secrets;
+use ringmesh_base::subject::{Name, NameBuf};
+use ringmesh_proto::headers;
+use ringmesh_ring::Time;
 
 use super::Message;
 

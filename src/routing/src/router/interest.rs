@@ -2,9 +2,9 @@
 //!
 //! Remote interest is stored as one subscription per owner, account, subject and queue group.
 
-use base::ids::{AccountId, SubscriptionId};
-use base::slot_index::hash_of;
-use base::subject::{Filter, FilterBuf, Name, NameBuf, SubjectError};
+use ringmesh_base::ids::{AccountId, SubscriptionId};
+use ringmesh_base::slot_index::hash_of;
+use ringmesh_base::subject::{Filter, FilterBuf, Name, NameBuf, SubjectError};
 
 use super::{Router, fence};
 use crate::sublist::{Importer, Member, Owner, QueueMembership, Subscription};
@@ -242,8 +242,8 @@ impl Router {
 mod tests {
     use std::sync::Arc;
 
-    use base::ids::ConnSlot;
-    use base::subject::valid;
+    use ringmesh_base::ids::ConnSlot;
+    use ringmesh_base::subject::valid;
 
     use super::*;
     use crate::router::tests::UNLIMITED;

@@ -1,8 +1,8 @@
 //! What the router observes about recipients while it delivers, for the engine's backpressure.
 
-use base::ids::{AccountId, ConnSlot};
-use proto::route::Fill;
-use ring::Time;
+use ringmesh_base::ids::{AccountId, ConnSlot};
+use ringmesh_proto::route::Fill;
+use ringmesh_ring::Time;
 
 use crate::outbound::{Admission, Cargo, Link, PendingWatermarks};
 
@@ -30,7 +30,7 @@ pub struct RecipientLoad {
     /// An account whose JetStream queue the publisher's messages have filled beyond its high-water
     /// mark.
     pub congested: Option<AccountId>,
-    /// The [`work`](base::work) by which matching the last message exceeded its deliveries.
+    /// The [`work`](ringmesh_base::work) by which matching the last message exceeded its deliveries.
     pub excess_work: u64,
     /// The messages that routes and gateways have shed since the start. Never cleared.
     pub shed_msgs: u64,

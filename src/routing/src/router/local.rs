@@ -7,10 +7,10 @@
 
 use std::ops::Range;
 
-use base::ids::{AccountId, InterestSlot};
-use base::slot_index::{SlotIndex, hash_of};
-use base::subject::{FilterBuf, NameBuf};
 use foldhash::quality::FixedState;
+use ringmesh_base::ids::{AccountId, InterestSlot};
+use ringmesh_base::slot_index::{SlotIndex, hash_of};
+use ringmesh_base::subject::{FilterBuf, NameBuf};
 
 use super::InterestKey;
 
@@ -182,7 +182,7 @@ pub const fn must_announce(key: &InterestKey<'_>, before: u32, after: u32) -> bo
 
 #[cfg(test)]
 mod tests {
-    use base::subject::valid;
+    use ringmesh_base::subject::valid;
 
     use super::*;
 

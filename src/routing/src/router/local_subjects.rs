@@ -1,8 +1,8 @@
 //! JetStream and MQTT subjects that do not leave their domain through leaf node connections or
 //! gateways.
 
-use base::ids::{AccountId, ConnSlot};
-use base::subject;
+use ringmesh_base::ids::{AccountId, ConnSlot};
+use ringmesh_base::subject;
 
 use crate::outbound::LinkTable;
 use crate::sublist::{Owner, Subscription};

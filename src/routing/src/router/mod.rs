@@ -31,14 +31,14 @@ mod traced;
 
 use std::sync::Arc;
 
-use auth::account::Accounts;
-use auth::permissions::{Permissions, Principal};
-use base::ids::{AccountId, ConnSlot, ShardId, ShardSet, SubscriptionId};
-use base::slot_index::SlotIndex;
-use base::subject::{self, Name, SharedName, Subject};
 use foldhash::quality::FixedState;
-use proto::headers;
-use ring::Block;
+use ringmesh_auth::account::Accounts;
+use ringmesh_auth::permissions::{Permissions, Principal};
+use ringmesh_base::ids::{AccountId, ConnSlot, ShardId, ShardSet, SubscriptionId};
+use ringmesh_base::slot_index::SlotIndex;
+use ringmesh_base::subject::{self, Name, SharedName, Subject};
+use ringmesh_proto::headers;
+use ringmesh_ring::Block;
 use slab::Slab;
 
 use crate::balance::{Balancer, Candidate};
@@ -382,7 +382,7 @@ pub struct Requester {
     /// The name in the client's JWT; empty without one.
     pub display_name: Box<str>,
     /// When the client's user expires.
-    pub expires_at: Option<ring::WallTime>,
+    pub expires_at: Option<ringmesh_ring::WallTime>,
     /// The permissions of the client's user, if it has any.
     pub permissions: Option<Arc<Permissions>>,
     /// How advisories describe the client.
@@ -427,7 +427,7 @@ pub struct Router {
     /// The recipients that the current publisher reached.
     pub load: RecipientLoad,
     /// The cost of deliveries since this was last taken, in the unit of
-    /// [`work`](base::work).
+    /// [`work`](ringmesh_base::work).
     pub work: u64,
     /// Links that have exceeded `max_pending`, for the caller to close.
     pub overflowed: Vec<ConnSlot>,
@@ -440,7 +440,7 @@ pub struct Router {
     /// Messages for internal subscriptions.
     pub inbox: Vec<Delivered>,
     /// When this turn began.
-    pub now: ring::Time,
+    pub now: ringmesh_ring::Time,
     /// Whether to record deliveries for protocol tracing.
     pub trace: bool,
     /// The delivery attempts of the last message, if it is traced.
@@ -498,7 +498,7 @@ impl Router {
             settled: Vec::new(),
             targets: RemoteTargets::default(),
             inbox: Vec::new(),
-            now: ring::Time::ZERO,
+            now: ringmesh_ring::Time::ZERO,
             trace: false,
             offers: Vec::new(),
             hops: Hops::default(),

@@ -4,12 +4,12 @@
 //! 1 and 2 messages from a stream, and for PUBREL packets from another stream. The server generates
 //! the sid, which encodes the kind.
 
-use base::ids::{AccountId, ConnSlot, SubscriptionId};
-use base::subject::Subject;
-use proto::encode::CRLF;
-use proto::headers;
-use proto::mqtt::{self, AckKind, PublishHead, Qos, sparkplug, topic};
-use ring::Token;
+use ringmesh_base::ids::{AccountId, ConnSlot, SubscriptionId};
+use ringmesh_base::subject::Subject;
+use ringmesh_proto::encode::CRLF;
+use ringmesh_proto::headers;
+use ringmesh_proto::mqtt::{self, AckKind, PublishHead, Qos, sparkplug, topic};
+use ringmesh_ring::Token;
 
 use super::Message;
 use super::publish::FanOut;

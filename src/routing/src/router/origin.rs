@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use base::subject::{Name, SharedName};
+use ringmesh_base::subject::{Name, SharedName};
 use slab::Slab;
 
 use super::LocalInterest;

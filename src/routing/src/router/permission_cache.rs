@@ -6,8 +6,8 @@
 //!
 //! Invariant: a change of permissions calls [`Router::invalidate`] before the next message.
 
-use auth::permissions::Publishing;
-use base::ids::{AccountId, ConnSlot};
+use ringmesh_auth::permissions::Publishing;
+use ringmesh_base::ids::{AccountId, ConnSlot};
 
 use super::{Message, Router};
 use crate::outbound::LinkTable;

@@ -4,9 +4,9 @@
 //! The general fan-out gives such a client the same bytes. This loop stops at the first subscriber
 //! that needs any decision, and leaves the rest to it.
 
-use auth::permissions::namespace::may_have_prefix;
-use base::subject::Subject;
-use proto::encode::MsgHead;
+use ringmesh_auth::permissions::namespace::may_have_prefix;
+use ringmesh_base::subject::Subject;
+use ringmesh_proto::encode::MsgHead;
 
 use super::publish::{size_of_body, write};
 use super::{Message, RecipientLoad};

@@ -1,14 +1,14 @@
 //! Fan-out of a single message.
 
-use auth::account::Accounts;
-use auth::permissions::Principal;
-use auth::permissions::namespace::{self, Namespace};
-use base::ids::{AccountId, ConnSlot, ShardSet, SubscriptionId};
-use base::subject::{self, Name, Subject};
-use base::work;
-use proto::encode::{CRLF, MsgHead};
-use proto::headers;
-use proto::route::RoutedHead;
+use ringmesh_auth::account::Accounts;
+use ringmesh_auth::permissions::Principal;
+use ringmesh_auth::permissions::namespace::{self, Namespace};
+use ringmesh_base::ids::{AccountId, ConnSlot, ShardSet, SubscriptionId};
+use ringmesh_base::subject::{self, Name, Subject};
+use ringmesh_base::work;
+use ringmesh_proto::encode::{CRLF, MsgHead};
+use ringmesh_proto::headers;
+use ringmesh_proto::route::RoutedHead;
 
 use super::balanced::{BalancedRequest, draws_responses};
 use super::local_subjects::{crosses_gateway, is_stored_here};
@@ -77,7 +77,7 @@ pub(super) struct FanOut<'a> {
     pub(super) settled: &'a mut Vec<super::mqtt::Settlement>,
     pub(super) targets: &'a mut RemoteTargets,
     inbox: &'a mut Vec<Delivered>,
-    now: ring::Time,
+    now: ringmesh_ring::Time,
     /// Queue members that have rejected the message.
     pub(super) refused: &'a mut Vec<Chosen>,
     pub(super) balancer: &'a mut Balancer,
@@ -816,7 +816,7 @@ fn write_to_leaf<'a>(
     message: &Message<'a>,
     names: &Names<'a, impl Iterator<Item = &'a Name> + Clone>,
     QueueLimits { marks, load, overflowed }: QueueLimits<'_>,
-    now: ring::Time,
+    now: ringmesh_ring::Time,
 ) -> bool {
     let Some((link, pool)) = links.writer(slot) else { return false };
     if link.queue.pending_bytes() + message.body.len() > marks.max {

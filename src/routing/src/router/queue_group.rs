@@ -4,8 +4,8 @@
 //! would bias it towards their neighbours. For a request, the [balancer](crate::balance) selects
 //! among the same members.
 
-use base::ids::{AccountId, ConnSlot};
-use base::subject::{API_QUEUE, Name, RESERVED_QUEUE};
+use ringmesh_base::ids::{AccountId, ConnSlot};
+use ringmesh_base::subject::{API_QUEUE, Name, RESERVED_QUEUE};
 
 use super::balanced::{is_balanced, relayed_reply};
 use super::fence::Fencing;

@@ -6,12 +6,12 @@
 
 use std::sync::Arc;
 
-use base::ids::{AccountId, ShardSet};
-use base::subject::Subject;
-use base::work;
-use proto::encode::{CRLF, MsgHead};
-use proto::route::RoutedHead;
-use ring::Block;
+use ringmesh_base::ids::{AccountId, ShardSet};
+use ringmesh_base::subject::Subject;
+use ringmesh_base::work;
+use ringmesh_proto::encode::{CRLF, MsgHead};
+use ringmesh_proto::route::RoutedHead;
+use ringmesh_ring::Block;
 
 use super::cached_publish::{CachedPublish, Recipient, RecipientGroup};
 use super::{Origin, Router, crosses_gateway, fence};

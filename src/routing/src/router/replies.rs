@@ -7,11 +7,11 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use base::ids::AccountId;
-use base::subject::{self, Subject, SubjectBuf};
 use foldhash::quality::FixedState;
 use hashbrown::HashMap;
-use ring::Time;
+use ringmesh_base::ids::AccountId;
+use ringmesh_base::subject::{self, Subject, SubjectBuf};
+use ringmesh_ring::Time;
 
 /// The time after which interest is assumed to have reached all clusters.
 const KNOWN_AFTER: Duration = Duration::from_secs(2);

@@ -9,12 +9,12 @@
 
 use std::sync::Arc;
 
-use auth::account::imports::StreamImport;
-use auth::permissions::namespace::Namespace;
-use base::ids::{AccountId, ConnSlot, SubscriptionId};
-use base::subject::{Name, NameBuf, SubjectBuf};
 use foldhash::quality::FixedState;
 use hashbrown::HashMap;
+use ringmesh_auth::account::imports::StreamImport;
+use ringmesh_auth::permissions::namespace::Namespace;
+use ringmesh_base::ids::{AccountId, ConnSlot, SubscriptionId};
+use ringmesh_base::subject::{Name, NameBuf, SubjectBuf};
 
 use super::publish::{FanOut, may_go_to_leaf};
 use super::{Message, Router, WeightedInterest, fence};

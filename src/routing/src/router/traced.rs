@@ -3,8 +3,8 @@
 //! It records each delivery attempt and why it failed. A trace-only message is matched but not
 //! delivered.
 
-use base::ids::{ConnSlot, SubscriptionId};
-use proto::headers;
+use ringmesh_base::ids::{ConnSlot, SubscriptionId};
+use ringmesh_proto::headers;
 
 use super::Message;
 use super::publish::FanOut;

@@ -13,7 +13,7 @@
 //!
 //! Invariant: the slots' buffers together hold at most [`BYTES_MAX`] (and the last one stored).
 
-use base::ids::PermissionsId;
+use ringmesh_base::ids::PermissionsId;
 
 use super::Matches;
 

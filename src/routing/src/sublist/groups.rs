@@ -4,9 +4,9 @@
 //! name. Names are interned, so a match can merge same-named groups from different filters by
 //! stamping the name instead of searching the result.
 
-use base::ids::{ConnSlot, SubscriptionId};
-use base::slot_index::SlotIndex;
-use base::subject::{self, SharedName};
+use ringmesh_base::ids::{ConnSlot, SubscriptionId};
+use ringmesh_base::slot_index::SlotIndex;
+use ringmesh_base::subject::{self, SharedName};
 use slab::Slab;
 
 use super::hashing::{self, Hashing, NIL, slot};

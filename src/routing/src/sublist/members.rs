@@ -3,9 +3,9 @@
 //! A single member, the common case, is stored inline. Large sets are indexed, so that removal
 //! takes constant time.
 
-use base::ids::SubscriptionId;
-use base::slot_index::spread;
 use hashbrown::HashTable;
+use ringmesh_base::ids::SubscriptionId;
+use ringmesh_base::slot_index::spread;
 
 use super::Member;
 use super::hashing::{owned, slot};

@@ -21,9 +21,9 @@ pub use cache::Publishers;
 pub use groups::{Chosen, Eligible, Groups};
 pub use subscription::{Importer, Owner, Subscription};
 
-use base::ids::{ConnSlot, SubscriptionId};
-use base::subject::{self, Filter, Name, SharedName};
-use base::work;
+use ringmesh_base::ids::{ConnSlot, SubscriptionId};
+use ringmesh_base::subject::{self, Filter, Name, SharedName};
+use ringmesh_base::work;
 
 use cache::{Cache, Probe};
 use hashing::Hashing;

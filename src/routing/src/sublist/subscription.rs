@@ -1,7 +1,7 @@
 //! Subscriptions and their owners.
 
-use base::ids::{AccountId, ConnSlot, ShardId};
-use base::subject::{FilterBuf, NameBuf};
+use ringmesh_base::ids::{AccountId, ConnSlot, ShardId};
+use ringmesh_base::subject::{FilterBuf, NameBuf};
 
 /// The owner of a subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

@@ -6,7 +6,7 @@
 //!
 //! Invariant: every node but the root has a member, a queue group or a child below it.
 
-use base::slot_index::SlotIndex;
+use ringmesh_base::slot_index::SlotIndex;
 use slab::Slab;
 
 use super::hashing::{self, Hashing, NIL, slot};

@@ -4,9 +4,9 @@
 //! client can be excluded with all its subscriptions, because it is the publisher or is closing.
 //! Other members (shards and servers) are few and are scanned linearly.
 
-use base::ids::{ConnSlot, SubscriptionId};
-use base::slot_index::spread;
 use hashbrown::HashTable;
+use ringmesh_base::ids::{ConnSlot, SubscriptionId};
+use ringmesh_base::slot_index::spread;
 
 use super::Member;
 use super::hashing::{owned, slot};

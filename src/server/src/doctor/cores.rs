@@ -5,9 +5,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::thread;
 
-use base::ids::ShardId;
-use config::{BusyPoll, CpuList, Options};
-use ring::epoll::Epoll;
+use ringmesh_base::ids::ShardId;
+use ringmesh_config::{BusyPoll, CpuList, Options};
+use ringmesh_ring::epoll::Epoll;
 
 use super::{Finding, ok, warning};
 use crate::dedicated;
@@ -22,7 +22,7 @@ pub(super) fn try_options(options: &Options) -> Result<(), String> {
     dedicated::check_memory_limit(options)?;
     // Both backends have had NAPI busy polling since the same kernel release.
     dedicated::enable_napi(options.napi_busy_poll, |micros| {
-        Epoll::new(ring::BusyPoll::Off)?.enable_napi(micros)
+        Epoll::new(ringmesh_ring::BusyPoll::Off)?.enable_napi(micros)
     })?;
     let pin = || {
         dedicated::leave_shard_cpus(options)?;

@@ -4,13 +4,13 @@
 //! rejection. An unresponsive service therefore delays no other client. Only the limits on
 //! connections bound the number of requests: a lower limit would let anybody lock others out.
 
-use auth::callout::{Admission, CalloutClient, CalloutClientTls};
-use auth::{Identity, Login, Recheck, Verdict};
-use base::close::CloseReason;
-use base::ids::{AccountId, ConnSlot, ShardId};
-use base::system::CalloutRefusal;
-use conn::{Claim, ConnectionKind, Disconnect, PauseReason, Phase, Session};
-use ring::Token;
+use ringmesh_auth::callout::{Admission, CalloutClient, CalloutClientTls};
+use ringmesh_auth::{Identity, Login, Recheck, Verdict};
+use ringmesh_base::close::CloseReason;
+use ringmesh_base::ids::{AccountId, ConnSlot, ShardId};
+use ringmesh_base::system::CalloutRefusal;
+use ringmesh_conn::{Claim, ConnectionKind, Disconnect, PauseReason, Phase, Session};
+use ringmesh_ring::Token;
 
 use crate::{Engine, ShardEvent};
 
@@ -84,7 +84,7 @@ impl Engine {
             login,
             nonce: client.nonce.clone(),
             name: metadata.name,
-            mqtt_id: client.state.mqtt().map_or("", mqtt::Session::client_id).into(),
+            mqtt_id: client.state.mqtt().map_or("", ringmesh_mqtt::Session::client_id).into(),
             lang: metadata.lang,
             version: metadata.version,
             protocol: u8::from(client.options.async_info),

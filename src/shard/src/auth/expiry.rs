@@ -1,9 +1,9 @@
 //! Expiry of user and account JWTs.
 
-use base::close::{CloseReason, ErrorText};
-use base::ids::ConnSlot;
-use conn::Disconnect;
-use ring::Token;
+use ringmesh_base::close::{CloseReason, ErrorText};
+use ringmesh_base::ids::ConnSlot;
+use ringmesh_conn::Disconnect;
+use ringmesh_ring::Token;
 
 use crate::Engine;
 

@@ -1,16 +1,16 @@
 //! Logins. Every accepted connection but a route gets its verdict from `authenticate` and its
 //! identity from `open_session`, whatever its listener and protocol.
 
-use auth::jwt::Invalid;
-use auth::{Authenticator, Credentials, HashJob, Identity, JwtRejection, Login, Verdict};
-use base::close::CloseReason;
-use base::ids::{AccountId, ConnSlot};
-use base::work;
-use conn::{ConnectionKind, Disconnect, PauseReason, Phase, Session, Timer};
-use proto::client::may_be_connect;
-use proto::connect::Connect;
-use proto::quote::Quoted;
-use ring::{Time, Token};
+use ringmesh_auth::jwt::Invalid;
+use ringmesh_auth::{Authenticator, Credentials, HashJob, Identity, JwtRejection, Login, Verdict};
+use ringmesh_base::close::CloseReason;
+use ringmesh_base::ids::{AccountId, ConnSlot};
+use ringmesh_base::work;
+use ringmesh_conn::{ConnectionKind, Disconnect, PauseReason, Phase, Session, Timer};
+use ringmesh_proto::client::may_be_connect;
+use ringmesh_proto::connect::Connect;
+use ringmesh_proto::quote::Quoted;
+use ringmesh_ring::{Time, Token};
 
 use crate::Engine;
 

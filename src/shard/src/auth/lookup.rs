@@ -4,10 +4,10 @@
 
 use std::net::IpAddr;
 
-use auth::Verdict;
-use base::ids::{ConnSlot, ShardId};
-use conn::{Disconnect, PauseReason, Phase};
-use ring::Token;
+use ringmesh_auth::Verdict;
+use ringmesh_base::ids::{ConnSlot, ShardId};
+use ringmesh_conn::{Disconnect, PauseReason, Phase};
+use ringmesh_ring::Token;
 
 use crate::{Engine, ShardEvent};
 

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use auth::permissions::{Guard, Permissions, Publishing};
-use base::ids::{AccountId, ConnSlot};
-use base::subject::Name;
-use proto::encode::Violation;
-use routing::sublist::Subscription;
+use ringmesh_auth::permissions::{Guard, Permissions, Publishing};
+use ringmesh_base::ids::{AccountId, ConnSlot};
+use ringmesh_base::subject::Name;
+use ringmesh_proto::encode::Violation;
+use ringmesh_routing::sublist::Subscription;
 
 use super::rule::Rule;
 use crate::Engine;

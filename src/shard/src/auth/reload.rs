@@ -10,13 +10,13 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::mpsc::Sender;
 
-use auth::{HashJob, Recheck};
-use base::close::CloseReason;
-use base::ids::{AccountId, ConnSlot};
-use conn::EngineOptions;
 use foldhash::quality::FixedState;
 use hashbrown::HashMap;
-use routing::outbound::Closing;
+use ringmesh_auth::{HashJob, Recheck};
+use ringmesh_base::close::CloseReason;
+use ringmesh_base::ids::{AccountId, ConnSlot};
+use ringmesh_conn::EngineOptions;
+use ringmesh_routing::outbound::Closing;
 
 use super::expiry::expired;
 use crate::{Engine, HashRequest, HashWaiter};
@@ -69,7 +69,7 @@ impl Rechecks {
 
 impl Engine {
     /// Submits the bcrypt check of a login.
-    pub(crate) fn hash(&mut self, token: ring::Token, address: IpAddr, job: HashJob) {
+    pub(crate) fn hash(&mut self, token: ringmesh_ring::Token, address: IpAddr, job: HashJob) {
         let waiter = Arc::new(HashWaiter::new(address));
         self.rechecks.logins.insert(ConnSlot::of(token), Arc::clone(&waiter));
         let request = HashRequest { shard: self.mail.shard, token: Some(token), waiter, job };

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 
-use base::close::CloseReason;
-use base::ids::ConnSlot;
-use conn::{EngineOptions, HandshakeProgress, Publisher, Session};
-use routing::outbound::Closing;
+use ringmesh_base::close::CloseReason;
+use ringmesh_base::ids::ConnSlot;
+use ringmesh_conn::{EngineOptions, HandshakeProgress, Publisher, Session};
+use ringmesh_routing::outbound::Closing;
 
 use crate::{Engine, ShardCommand};
 
@@ -32,7 +32,12 @@ impl Engine {
             ShardCommand::JetStreamPeers(peers) => self.set_jetstream_peers(peers),
             ShardCommand::DialHub { dial, address, hub } => self.dial_hub(dial, address, hub),
             ShardCommand::AdoptHub { socket, hub } => {
-                crate::protocols::leaf::on_connected(self, socket, ring::socket::UNIX_PEER, hub);
+                crate::protocols::leaf::on_connected(
+                    self,
+                    socket,
+                    ringmesh_ring::socket::UNIX_PEER,
+                    hub,
+                );
             }
             ShardCommand::CloseHub { index } => self.close_hub(index),
             ShardCommand::DialGateway { dial, address, cluster } => {

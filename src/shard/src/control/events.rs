@@ -8,13 +8,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 
-use base::close::CloseReason;
-use base::ids::{AccountId, ConnSlot, ShardId};
-use base::report::{ConnectionReport, End};
-use base::system::{ACCOUNT_AUTH_ERRORS, ClientChange, ClientEvent};
-use base::system::{CalloutRefusal, ClientCommand};
-use routing::mailbox::{Inbound, ShardMessage};
-use routing::router::Delivered;
+use ringmesh_base::close::CloseReason;
+use ringmesh_base::ids::{AccountId, ConnSlot, ShardId};
+use ringmesh_base::report::{ConnectionReport, End};
+use ringmesh_base::system::{ACCOUNT_AUTH_ERRORS, ClientChange, ClientEvent};
+use ringmesh_base::system::{CalloutRefusal, ClientCommand};
+use ringmesh_routing::mailbox::{Inbound, ShardMessage};
+use ringmesh_routing::router::Delivered;
 
 use crate::{Engine, EventSink, ShardEvent};
 

@@ -1,10 +1,10 @@
 //! The internal client, through which the control plane subscribes and publishes.
 
-use auth::permissions::Principal;
-use base::ids::{AccountId, ConnSlot};
-use base::subject::Subject;
-use base::system::Scope;
-use routing::router::{ClientDetails, InterestKey, Message, Origin, Requester};
+use ringmesh_auth::permissions::Principal;
+use ringmesh_base::ids::{AccountId, ConnSlot};
+use ringmesh_base::subject::Subject;
+use ringmesh_base::system::Scope;
+use ringmesh_routing::router::{ClientDetails, InterestKey, Message, Origin, Requester};
 
 use crate::Engine;
 use crate::imports::{latency, responses};
@@ -92,7 +92,7 @@ impl Engine {
         }
         let mut inbox = std::mem::take(&mut self.router.inbox);
         inbox
-            .extract_if(.., |one| mqtt::is_response(one))
+            .extract_if(.., |one| ringmesh_mqtt::is_response(one))
             .for_each(|response| self.mqtt.queue_response(response));
         for response in inbox.extract_if(.., |one| one.subscription == responses::RESPONSES) {
             self.forward_response(&response);

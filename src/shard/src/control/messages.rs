@@ -4,17 +4,17 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
-use auth::HashJob;
-use base::close::CloseReason;
-use base::ids::{AccountId, ShardId};
-use base::jetstream::Peers;
-use base::report::{ReportRequest, ShardReport};
-use base::system::ClientCommand;
-use conn::gateway::RemoteCluster;
-use conn::leaf::Hub;
-use conn::route::RouteCommand;
-use conn::{ConnectionKind, EngineOptions};
-use ring::Token;
+use ringmesh_auth::HashJob;
+use ringmesh_base::close::CloseReason;
+use ringmesh_base::ids::{AccountId, ShardId};
+use ringmesh_base::jetstream::Peers;
+use ringmesh_base::report::{ReportRequest, ShardReport};
+use ringmesh_base::system::ClientCommand;
+use ringmesh_conn::gateway::RemoteCluster;
+use ringmesh_conn::leaf::Hub;
+use ringmesh_conn::route::RouteCommand;
+use ringmesh_conn::{ConnectionKind, EngineOptions};
+use ringmesh_ring::Token;
 
 use crate::auth::domains::ClusterDomains;
 use crate::handshake::descriptors::LentDescriptors;
@@ -41,9 +41,9 @@ pub struct Shared {
     /// The reserved file descriptors that connections hold.
     pub(crate) lent_descriptors: LentDescriptors,
     /// The leaf node connections.
-    pub(crate) leafs: Mutex<conn::leaf::Registry>,
+    pub(crate) leafs: Mutex<ringmesh_conn::leaf::Registry>,
     /// The MQTT sessions.
-    pub(crate) mqtt: Mutex<mqtt::Registry>,
+    pub(crate) mqtt: Mutex<ringmesh_mqtt::Registry>,
     /// The JetStream domains of the other cluster members.
     pub(crate) cluster_domains: ClusterDomains,
 }
@@ -104,7 +104,7 @@ pub enum ShardCommand {
     /// Starts a leaf node connection on a Unix socket that the control plane has connected.
     AdoptHub {
         /// The connected socket.
-        socket: ring::OwnedSocket,
+        socket: ringmesh_ring::OwnedSocket,
         /// The remote's options.
         hub: Arc<Hub>,
     },

@@ -3,12 +3,12 @@
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
 
-use base::close::CloseReason;
-use base::ids::{ConnSlot, ShardId};
-use conn::{ConnectionKind, Session, Timer};
-use ring::{OwnedSocket, Token};
-use routing::mailbox::{ListenerKind, ShardMessage};
-use routing::outbound::{Link, ReceiveMode};
+use ringmesh_base::close::CloseReason;
+use ringmesh_base::ids::{ConnSlot, ShardId};
+use ringmesh_conn::{ConnectionKind, Session, Timer};
+use ringmesh_ring::{OwnedSocket, Token};
+use ringmesh_routing::mailbox::{ListenerKind, ShardMessage};
+use ringmesh_routing::outbound::{Link, ReceiveMode};
 
 use crate::Engine;
 use crate::scheduling::churn::Step;
@@ -102,7 +102,7 @@ impl Engine {
         client.kind = kind;
         let auth = self.options.auth_of(&client);
         client.nonce = (auth.wants_nonce() || profile.always_has_nonce)
-            .then(|| auth::nonce(&mut self.secrets));
+            .then(|| ringmesh_auth::nonce(&mut self.secrets));
         self.sessions.insert(slot, client);
         self.log_accepted(slot);
         if self.options.accepts_proxy_protocol && profile.allows_proxy_header {

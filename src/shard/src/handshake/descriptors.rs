@@ -9,9 +9,9 @@ use std::collections::BTreeSet;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use conn::EngineOptions;
-use ring::{Socket, Time};
-use routing::mailbox::ListenerKind;
+use ringmesh_conn::EngineOptions;
+use ringmesh_ring::{Socket, Time};
+use ringmesh_routing::mailbox::ListenerKind;
 
 use crate::Engine;
 

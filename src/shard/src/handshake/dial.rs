@@ -4,12 +4,12 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::close::CloseReason;
-use conn::Timer;
-use conn::gateway::{GatewayEvent, RemoteCluster};
-use conn::leaf::{Hub, HubEvent};
-use conn::route::RouteEvent;
-use ring::{Errno, Op, OwnedSocket, Token};
+use ringmesh_base::close::CloseReason;
+use ringmesh_conn::Timer;
+use ringmesh_conn::gateway::{GatewayEvent, RemoteCluster};
+use ringmesh_conn::leaf::{Hub, HubEvent};
+use ringmesh_conn::route::RouteEvent;
+use ringmesh_ring::{Errno, Op, OwnedSocket, Token};
 
 use crate::protocols::route::RouteDial;
 use crate::{Engine, NO_CONNECTION, ShardEvent};

@@ -6,10 +6,10 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::net::SocketAddr;
 
-use base::close::CloseReason;
-use base::ids::ConnSlot;
-use conn::Disconnect;
 use ppp::{v1, v2};
+use ringmesh_base::close::CloseReason;
+use ringmesh_base::ids::ConnSlot;
+use ringmesh_conn::Disconnect;
 
 use crate::Engine;
 

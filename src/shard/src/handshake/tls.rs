@@ -19,15 +19,17 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
-use base::close::{CloseReason, ErrorText};
-use base::ids::ConnSlot;
-use conn::{ClientTls, ConnectionKind, Disconnect, EngineOptions, PauseReason, ReadState, Timer};
 use foldhash::quality::FixedState;
 use hashbrown::HashMap;
-use ring::{Time, Token};
-use routing::outbound::{Closing, ReceiveMode, Wire};
-use transport::tls::{self, HandshakeFirst, Tls, TlsError};
-use transport::{Progress, Transport};
+use ringmesh_base::close::{CloseReason, ErrorText};
+use ringmesh_base::ids::ConnSlot;
+use ringmesh_conn::{
+    ClientTls, ConnectionKind, Disconnect, EngineOptions, PauseReason, ReadState, Timer,
+};
+use ringmesh_ring::{Time, Token};
+use ringmesh_routing::outbound::{Closing, ReceiveMode, Wire};
+use ringmesh_transport::tls::{self, HandshakeFirst, Tls, TlsError};
+use ringmesh_transport::{Progress, Transport};
 
 use crate::{Engine, NO_CONNECTION};
 

@@ -5,16 +5,16 @@
 
 use std::sync::atomic::Ordering;
 
-use base::close::CloseReason;
-use base::ids::ConnSlot;
-use base::work;
-use conn::{ConnectionKind, Timer};
 use foldhash::quality::FixedState;
 use hashbrown::HashMap;
-use proto::connect::Connect;
-use ring::Token;
-use transport::websocket::upgrade::{self, ClientHandshake, Key, Outcome};
-use transport::websocket::{Limits, WebSocket};
+use ringmesh_base::close::CloseReason;
+use ringmesh_base::ids::ConnSlot;
+use ringmesh_base::work;
+use ringmesh_conn::{ConnectionKind, Timer};
+use ringmesh_proto::connect::Connect;
+use ringmesh_ring::Token;
+use ringmesh_transport::websocket::upgrade::{self, ClientHandshake, Key, Outcome};
+use ringmesh_transport::websocket::{Limits, WebSocket};
 
 use crate::Engine;
 
@@ -96,7 +96,7 @@ impl Engine {
                         self.shared.leaf_nodes.fetch_add(1, Ordering::Relaxed);
                         self.shared.clients.fetch_sub(1, Ordering::Relaxed);
                         client.kind = ConnectionKind::InboundLeaf;
-                        client.nonce = Some(auth::nonce(&mut self.secrets));
+                        client.nonce = Some(ringmesh_auth::nonce(&mut self.secrets));
                         client.state.init_leaf().is_websocket = true;
                     }
                 }

@@ -9,12 +9,12 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use auth::permissions::Principal;
-use base::api::{self, JsOp};
-use base::ids::{AccountId, ConnSlot};
-use base::subject::SubjectBuf;
-use ring::{Time, Token};
-use routing::router::{Message, Origin};
+use ringmesh_auth::permissions::Principal;
+use ringmesh_base::api::{self, JsOp};
+use ringmesh_base::ids::{AccountId, ConnSlot};
+use ringmesh_base::subject::SubjectBuf;
+use ringmesh_ring::{Time, Token};
+use ringmesh_routing::router::{Message, Origin};
 
 /// Requests of one account that may wait for a retry.
 const DEFERRED_MAX: usize = 1024;

@@ -11,15 +11,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use auth::account::imports::LatencyTracking;
-use auth::permissions::namespace;
-use base::ids::{AccountId, ShardId};
-use base::subject::SubjectBuf;
 use fastrand::Rng;
 use hashlink::LinkedHashMap;
-use proto::route::node_hash;
-use ring::Time;
-use routing::router::Message;
+use ringmesh_auth::account::imports::LatencyTracking;
+use ringmesh_auth::permissions::namespace;
+use ringmesh_base::ids::{AccountId, ShardId};
+use ringmesh_base::subject::SubjectBuf;
+use ringmesh_proto::route::node_hash;
+use ringmesh_ring::Time;
+use ringmesh_routing::router::Message;
 
 use super::latency_metric::{Metric, Status, TracingHeaders, sampled_headers};
 use super::responses::{Name, RESPONSES, name_of};

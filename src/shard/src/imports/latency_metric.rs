@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use proto::headers;
-use ring::WallTime;
+use ringmesh_proto::headers;
+use ringmesh_ring::WallTime;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 

@@ -15,8 +15,8 @@ pub(super) mod rules;
 mod service_import;
 mod stream_import;
 
-use base::ids::AccountId;
-use ring::Time;
+use ringmesh_base::ids::AccountId;
+use ringmesh_ring::Time;
 
 /// The requests of a shard's connections that have left their account or wait to be retried.
 #[derive(Default)]
@@ -37,17 +37,17 @@ impl Imports {
 
 /// A request of the global account, for tests.
 #[cfg(test)]
-fn test_request(subject: &'static str) -> routing::router::Message<'static> {
-    use base::subject::Subject;
-    routing::router::Message {
+fn test_request(subject: &'static str) -> ringmesh_routing::router::Message<'static> {
+    use ringmesh_base::subject::Subject;
+    ringmesh_routing::router::Message {
         account: AccountId::GLOBAL,
         subject: Subject::from_static(subject),
         reply: Some(Subject::from_static("inbox")),
         header_len: None,
         body: b"\r\n",
         block: None,
-        origin: routing::router::Origin::Internal,
-        principal: auth::permissions::Principal::User,
+        origin: ringmesh_routing::router::Origin::Internal,
+        principal: ringmesh_auth::permissions::Principal::User,
         traced: None,
     }
 }

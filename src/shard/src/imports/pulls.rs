@@ -11,9 +11,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use auth::permissions::namespace::Namespace;
-use base::ids::{AccountId, SubscriptionId};
-use ring::Time;
+use ringmesh_auth::permissions::namespace::Namespace;
+use ringmesh_base::ids::{AccountId, SubscriptionId};
+use ringmesh_ring::Time;
 
 use super::responses::{ImportedRequest, Name};
 

@@ -2,12 +2,12 @@
 
 use std::net::SocketAddr;
 
-use auth::account::crossing::{self, Disclosure};
-use base::ids::ConnSlot;
-use conn::{EngineOptions, SessionTable};
-use proto::headers;
-use ring::{Clocks, WallTime};
-use routing::router::Message;
+use ringmesh_auth::account::crossing::{self, Disclosure};
+use ringmesh_base::ids::ConnSlot;
+use ringmesh_conn::{EngineOptions, SessionTable};
+use ringmesh_proto::headers;
+use ringmesh_ring::{Clocks, WallTime};
+use ringmesh_routing::router::Message;
 
 /// Describes requesters.
 pub(crate) struct RequestInfo<'a> {

@@ -11,16 +11,16 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use auth::account::imports::ResponsePolicy;
-use auth::permissions::Principal;
-use auth::permissions::namespace::Namespace;
-use base::ids::{AccountId, ConnSlot};
-use base::secrets::Secrets;
-use base::subject::{Subject, SubjectBuf};
 use foldhash::quality::FixedState;
 use hashbrown::HashMap;
-use ring::{Time, Token};
-use routing::router::{Delivered, Message, WITH_CRLF};
+use ringmesh_auth::account::imports::ResponsePolicy;
+use ringmesh_auth::permissions::Principal;
+use ringmesh_auth::permissions::namespace::Namespace;
+use ringmesh_base::ids::{AccountId, ConnSlot};
+use ringmesh_base::secrets::Secrets;
+use ringmesh_base::subject::{Subject, SubjectBuf};
+use ringmesh_ring::{Time, Token};
+use ringmesh_routing::router::{Delivered, Message, WITH_CRLF};
 
 use super::pulls::ImportedPulls;
 

@@ -2,11 +2,11 @@
 
 use std::borrow::Cow;
 
-use auth::permissions::namespace;
-use base::ids::AccountId;
-use base::subject::{self, SubjectBuf};
-use conn::EngineOptions;
-use routing::router::Message;
+use ringmesh_auth::permissions::namespace;
+use ringmesh_base::ids::AccountId;
+use ringmesh_base::subject::{self, SubjectBuf};
+use ringmesh_conn::EngineOptions;
+use ringmesh_routing::router::Message;
 
 use super::jetstream_import::{PREFIX, is_imported};
 use super::responses::ImportedRequest;

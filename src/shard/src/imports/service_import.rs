@@ -5,12 +5,12 @@
 
 use std::sync::Arc;
 
-use auth::account::Accounts;
-use auth::account::crossing::{self, Crossing, Refusal};
-use auth::account::imports::ServiceImport;
-use base::ids::{AccountId, ConnSlot};
-use base::subject::{Name, SubjectBuf};
-use routing::router::{Message, Origin, Provenance, Traced};
+use ringmesh_auth::account::Accounts;
+use ringmesh_auth::account::crossing::{self, Crossing, Refusal};
+use ringmesh_auth::account::imports::ServiceImport;
+use ringmesh_base::ids::{AccountId, ConnSlot};
+use ringmesh_base::subject::{Name, SubjectBuf};
+use ringmesh_routing::router::{Message, Origin, Provenance, Traced};
 
 /// An account that a request has reached.
 pub(super) struct Hop {

@@ -1,10 +1,10 @@
 //! Stream imports: which subscriptions get shadows in the exporting account.
 
-use auth::account::Accounts;
-use base::ids::{AccountId, SubscriptionId};
-use conn::SessionTable;
-use routing::router::{OriginClusters, Router};
-use routing::sublist::{Importer, Owner};
+use ringmesh_auth::account::Accounts;
+use ringmesh_base::ids::{AccountId, SubscriptionId};
+use ringmesh_conn::SessionTable;
+use ringmesh_routing::router::{OriginClusters, Router};
+use ringmesh_routing::sublist::{Importer, Owner};
 
 /// The importer behind a subscription; `None` if its kind does not import. Other servers and
 /// shards have their own shadows, and APIs must not be reachable from another account.
@@ -15,7 +15,7 @@ pub(super) fn importer(sessions: &SessionTable, owner: Owner) -> Option<Importer
             let cluster = sessions.get(slot)?.state.leaf()?.cluster;
             Some(Importer::Leaf(slot, OriginClusters::of_shadows(cluster)))
         }
-        Owner::Internal(id) => jetstream::is_stream_id(id).then_some(Importer::Stream(id)),
+        Owner::Internal(id) => ringmesh_jetstream::is_stream_id(id).then_some(Importer::Stream(id)),
         Owner::Import(_)
         | Owner::Route(_)
         | Owner::RouteLeafs(..)

@@ -11,12 +11,12 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use base::close::CloseReason;
-use base::ids::ConnSlot;
-use base::report::{ConnectionReport, End as ReportedEnd};
-use conn::{Disconnect, Input, Phase, Timer};
-use ring::{Direction, Op};
-use routing::outbound::{Closing, Link};
+use ringmesh_base::close::CloseReason;
+use ringmesh_base::ids::ConnSlot;
+use ringmesh_base::report::{ConnectionReport, End as ReportedEnd};
+use ringmesh_conn::{Disconnect, Input, Phase, Timer};
+use ringmesh_ring::{Direction, Op};
+use ringmesh_routing::outbound::{Closing, Link};
 
 use crate::handshake::websocket;
 use crate::scheduling::churn::Step;

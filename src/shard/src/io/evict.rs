@@ -1,9 +1,9 @@
 //! Takes the registered pool back from slow consumers and slow publishers.
 
-use base::ids::ConnSlot;
-use conn::SessionTable;
-use ring::Time;
-use routing::outbound::LinkTable;
+use ringmesh_base::ids::ConnSlot;
+use ringmesh_conn::SessionTable;
+use ringmesh_ring::Time;
+use ringmesh_routing::outbound::LinkTable;
 
 /// Moves queued and partly received payloads to the heap, if an eviction is due.
 pub(crate) fn evict_if_exhausted(links: &mut LinkTable, sessions: &mut SessionTable, now: Time) {

@@ -2,11 +2,11 @@
 
 use std::sync::atomic::Ordering;
 
-use base::close::CloseReason;
-use base::ids::ConnSlot;
-use conn::EngineOptions;
-use ring::{Batch, Errno, Op, SendMode, Time, Token};
-use routing::outbound::{Closing, Link, SendState};
+use ringmesh_base::close::CloseReason;
+use ringmesh_base::ids::ConnSlot;
+use ringmesh_conn::EngineOptions;
+use ringmesh_ring::{Batch, Errno, Op, SendMode, Time, Token};
+use ringmesh_routing::outbound::{Closing, Link, SendState};
 
 use crate::Engine;
 use crate::io::evict;

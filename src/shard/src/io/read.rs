@@ -5,14 +5,14 @@
 
 use std::sync::Arc;
 
-use base::close::CloseReason;
-use base::ids::ConnSlot;
-use conn::{DetachedInput, Disconnect, INLINE_MESSAGE_MAX, PartialPayload, ReadState};
-use proto::client;
-use proto::encode::{self, CRLF};
-use ring::Token;
-use routing::outbound::{Closing, ReceiveMode, ReceiveState, Wire};
-use transport::Transport;
+use ringmesh_base::close::CloseReason;
+use ringmesh_base::ids::ConnSlot;
+use ringmesh_conn::{DetachedInput, Disconnect, INLINE_MESSAGE_MAX, PartialPayload, ReadState};
+use ringmesh_proto::client;
+use ringmesh_proto::encode::{self, CRLF};
+use ringmesh_ring::Token;
+use ringmesh_routing::outbound::{Closing, ReceiveMode, ReceiveState, Wire};
+use ringmesh_transport::Transport;
 
 use crate::Engine;
 
@@ -52,8 +52,10 @@ impl ReadMemory {
 
     /// A bulk-sized buffer for `len` bytes; `None` if the pool is empty and `len` is small.
     fn input(&mut self, len: usize) -> Option<Vec<u8>> {
-        let made =
-            || (len > INLINE_MESSAGE_MAX).then(|| Vec::with_capacity(ring::BULK_RECEIVE_BYTES_MAX));
+        let made = || {
+            (len > INLINE_MESSAGE_MAX)
+                .then(|| Vec::with_capacity(ringmesh_ring::BULK_RECEIVE_BYTES_MAX))
+        };
         self.inputs.pop().or_else(made)
     }
 }
@@ -341,7 +343,7 @@ impl Engine {
         let Some(publisher) = self.sessions.publisher_mut(slot) else { return };
         if let Some(memory) = publisher.input.put_back(waiting, used)
             && self.memory.inputs.len() < SPARE_INPUTS
-            && memory.capacity() == ring::BULK_RECEIVE_BYTES_MAX
+            && memory.capacity() == ringmesh_ring::BULK_RECEIVE_BYTES_MAX
         {
             self.memory.inputs.push(memory);
             // A small buffer for the next incomplete operation.

@@ -2,10 +2,10 @@
 
 use std::collections::VecDeque;
 
-use base::close::CloseReason;
-use base::ids::ConnSlot;
-use ring::{EndReason, Op, Token};
-use routing::outbound::{Closing, ReceiveMode, ReceiveState};
+use ringmesh_base::close::CloseReason;
+use ringmesh_base::ids::ConnSlot;
+use ringmesh_ring::{EndReason, Op, Token};
+use ringmesh_routing::outbound::{Closing, ReceiveMode, ReceiveState};
 
 use crate::Engine;
 

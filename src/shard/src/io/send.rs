@@ -1,12 +1,12 @@
 //! Protocol responses: PONG, `+OK`, `-ERR` and status 503.
 
-use base::close::ErrorText;
-use base::ids::{AccountId, ConnSlot, ShardSet};
-use base::limits;
-use base::subject::Subject;
-use conn::{HandshakeProgress, PauseReason, round_trip};
-use proto::encode::{self, Violation};
-use routing::mailbox::ShardMessage;
+use ringmesh_base::close::ErrorText;
+use ringmesh_base::ids::{AccountId, ConnSlot, ShardSet};
+use ringmesh_base::limits;
+use ringmesh_base::subject::Subject;
+use ringmesh_conn::{HandshakeProgress, PauseReason, round_trip};
+use ringmesh_proto::encode::{self, Violation};
+use ringmesh_routing::mailbox::ShardMessage;
 
 use crate::Engine;
 use crate::subscriptions::cluster_barrier::BarrierWaiter;
@@ -51,7 +51,7 @@ impl Engine {
     pub(crate) fn on_pong(&mut self, slot: ConnSlot) {
         let Some(client) = self.sessions.get_mut(slot) else { return };
         client.pings.outstanding = 0;
-        if client.pings.sent_at > ring::Time::ZERO {
+        if client.pings.sent_at > ringmesh_ring::Time::ZERO {
             client.pings.rtt = round_trip(self.now - client.pings.sent_at);
         }
     }

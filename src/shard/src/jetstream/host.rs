@@ -12,17 +12,19 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use auth::permissions::Principal;
-use base::hist::Hist;
-use base::ids::{AccountId, SubscriptionId};
-use base::jetstream::Peers;
-use base::report::{JetStreamReport, JetStreamRequest, MetricsPage, MetricsRequest, Stage, Step};
-use base::work;
 use bytes::Bytes;
-use jetstream::{JetStream, MessageBus, PublishOutcome, SharedState};
-use ring::{Clocks, FileOutcome, Time, Token};
-use routing::mailbox::ShardMessage;
-use routing::router::{Delivered, InterestKey, Message, Requester, WITH_CRLF};
+use ringmesh_auth::permissions::Principal;
+use ringmesh_base::hist::Hist;
+use ringmesh_base::ids::{AccountId, SubscriptionId};
+use ringmesh_base::jetstream::Peers;
+use ringmesh_base::report::{
+    JetStreamReport, JetStreamRequest, MetricsPage, MetricsRequest, Stage, Step,
+};
+use ringmesh_base::work;
+use ringmesh_jetstream::{JetStream, MessageBus, PublishOutcome, SharedState};
+use ringmesh_ring::{Clocks, FileOutcome, Time, Token};
+use ringmesh_routing::mailbox::ShardMessage;
+use ringmesh_routing::router::{Delivered, InterestKey, Message, Requester, WITH_CRLF};
 
 use super::inbox::{Inbox, Ingress, PublisherId};
 use crate::imports::rules::ImportRules;
@@ -51,7 +53,7 @@ pub(crate) struct JetStreamHost {
     /// The servers whose routes are marked as silent.
     offline_servers: Vec<String>,
     /// The ring's registered buffers, kept in case a reload enables JetStream.
-    registered_pool: Option<ring::RegisteredPool>,
+    registered_pool: Option<ringmesh_ring::RegisteredPool>,
 }
 
 /// When JetStream needs to run without new input.
@@ -118,7 +120,7 @@ fn is_blocked(jetstream: &JetStream, full_routes: &FullRoutes, account: AccountI
 
 impl JetStreamHost {
     /// Lets the store write from the ring's registered pool.
-    pub(crate) fn set_registered_pool(&mut self, pool: &ring::RegisteredPool) {
+    pub(crate) fn set_registered_pool(&mut self, pool: &ringmesh_ring::RegisteredPool) {
         if let Some(jetstream) = &mut self.jetstream {
             jetstream.set_registered_pool(pool);
         }
@@ -256,7 +258,7 @@ impl Engine {
         for mut message in self.router.inbox.extract_if(.., |copy| copy.subscription >= WITH_CRLF) {
             let account = message.account;
             message.requester.clone_from(&requester);
-            let is_for_stream = jetstream::is_stream_id(message.subscription);
+            let is_for_stream = ringmesh_jetstream::is_stream_id(message.subscription);
             self.router.work += work::stream_message(message.body.len());
             if self.jetstream_host.inbox.push(message, ingress) {
                 self.router.load.congested = Some(account);

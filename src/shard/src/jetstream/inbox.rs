@@ -15,11 +15,11 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use base::ids::{AccountId, ShardId};
-use base::jetstream::InboxLimits;
-use jetstream::{DISCARDED_ID, JetStream, StreamBacklog};
-use ring::Token;
-use routing::router::Delivered;
+use ringmesh_base::ids::{AccountId, ShardId};
+use ringmesh_base::jetstream::InboxLimits;
+use ringmesh_jetstream::{DISCARDED_ID, JetStream, StreamBacklog};
+use ringmesh_ring::Token;
+use ringmesh_routing::router::Delivered;
 
 /// More than one turn reads, so that publishers are not throttled while JetStream keeps up.
 const THROTTLE_AT: InboxLimits = InboxLimits { messages: 16_384, bytes: 16 << 20 };
@@ -288,7 +288,7 @@ mod tests {
 
     fn message(account: AccountId) -> Delivered {
         Delivered {
-            subscription: jetstream::FIRST_ID,
+            subscription: ringmesh_jetstream::FIRST_ID,
             account,
             subject: Box::default(),
             reply: None,
@@ -296,7 +296,7 @@ mod tests {
             body: Box::default(),
             requester: None,
             traced: None,
-            principal: auth::permissions::Principal::User,
+            principal: ringmesh_auth::permissions::Principal::User,
         }
     }
 
@@ -316,7 +316,7 @@ mod tests {
     #[test]
     fn the_backlog_of_a_stream_holds_up_only_its_own_publishers() {
         let mut inbox = Inbox::new(InboxLimits { messages: 100, ..InboxLimits::default() });
-        let subscription = jetstream::FIRST_ID + 0x100;
+        let subscription = ringmesh_jetstream::FIRST_ID + 0x100;
         let silent = Delivered { subscription, ..message(A) };
         let request = Delivered { reply: Some(Box::default()), ..silent.clone() };
         let [first, second] =

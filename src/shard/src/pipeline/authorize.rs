@@ -4,14 +4,14 @@
 //! normalized and then checked here. By default, permissions apply to its own subject, as in
 //! nats-server, and to the others only with [`Enforcement::Strict`].
 
-use auth::permissions::namespace::{self, Namespace};
-use auth::permissions::stream_access::StreamAccess;
-use auth::permissions::{Enforcement, Permissions};
-use base::ids::AccountId;
-use base::subject::{self, Subject};
-use conn::{Sender, Trust};
-use proto::encode::Violation;
-use routing::router::Message;
+use ringmesh_auth::permissions::namespace::{self, Namespace};
+use ringmesh_auth::permissions::stream_access::StreamAccess;
+use ringmesh_auth::permissions::{Enforcement, Permissions};
+use ringmesh_base::ids::AccountId;
+use ringmesh_base::subject::{self, Subject};
+use ringmesh_conn::{Sender, Trust};
+use ringmesh_proto::encode::Violation;
+use ringmesh_routing::router::Message;
 
 use crate::Engine;
 use crate::auth::rule::Rule;
@@ -209,20 +209,20 @@ impl Engine {
                 Denial::Reserved(violation)
             });
         }
-        let (is_reserved, is_closed_storage) = if let Some(leaf) =
-            self.sessions.get(slot).and_then(|session| session.state.leaf())
-        {
-            let subject = namespace::strip_gateway_prefix(subject);
-            let is_state = is_mqtt && namespace::mqtt_topic(subject).is_none();
-            (
-                subject::is_reserved(subject) || conn::leaf::is_local_only(leaf, account, subject),
-                is_state && !self.may_use_mqtt_internals(sender),
-            )
-        } else {
-            // As in nats-server, system users may address its Raft groups.
-            let is_raft = account == AccountId::SYSTEM && subject::is_raft_subject(subject);
-            (subject::is_reserved(subject) && !is_raft, is_mqtt && self.is_strict())
-        };
+        let (is_reserved, is_closed_storage) =
+            if let Some(leaf) = self.sessions.get(slot).and_then(|session| session.state.leaf()) {
+                let subject = namespace::strip_gateway_prefix(subject);
+                let is_state = is_mqtt && namespace::mqtt_topic(subject).is_none();
+                (
+                    subject::is_reserved(subject)
+                        || ringmesh_conn::leaf::is_local_only(leaf, account, subject),
+                    is_state && !self.may_use_mqtt_internals(sender),
+                )
+            } else {
+                // As in nats-server, system users may address its Raft groups.
+                let is_raft = account == AccountId::SYSTEM && subject::is_raft_subject(subject);
+                (subject::is_reserved(subject) && !is_raft, is_mqtt && self.is_strict())
+            };
         if is_reserved {
             Err(Denial::Reserved(violation))
         } else if is_closed_storage {

@@ -11,18 +11,18 @@
 
 use std::sync::Arc;
 
-use base::ids::{AccountId, ConnSlot, ShardSet};
-use base::subject::Name;
-use conn::route::RoutePhase;
-use conn::{Disconnect, HeaderSupport, INLINE_MESSAGE_MAX, Policy};
-use proto::client::{self, ClientOp, ParseError, Publish, PublishLimits};
-use proto::encode::CRLF;
-use proto::route::{self, RouteOp};
-use ring::{Block, Token};
-use routing::mailbox::{GroupLists, Run};
-use routing::router::fence::Fencing;
-use routing::router::repeat::{PublishTemplate, Repeated};
-use routing::router::{CachedPublish, Delivery, Message, Origin, names};
+use ringmesh_base::ids::{AccountId, ConnSlot, ShardSet};
+use ringmesh_base::subject::Name;
+use ringmesh_conn::route::RoutePhase;
+use ringmesh_conn::{Disconnect, HeaderSupport, INLINE_MESSAGE_MAX, Policy};
+use ringmesh_proto::client::{self, ClientOp, ParseError, Publish, PublishLimits};
+use ringmesh_proto::encode::CRLF;
+use ringmesh_proto::route::{self, RouteOp};
+use ringmesh_ring::{Block, Token};
+use ringmesh_routing::mailbox::{GroupLists, Run};
+use ringmesh_routing::router::fence::Fencing;
+use ringmesh_routing::router::repeat::{PublishTemplate, Repeated};
+use ringmesh_routing::router::{CachedPublish, Delivery, Message, Origin, names};
 
 use crate::Engine;
 use crate::imports::latency::is_tracked;

@@ -1,11 +1,11 @@
 //! Subject mappings.
 
-use auth::account::mapping;
-use base::close::ErrorText;
-use base::ids::{AccountId, ConnSlot};
-use base::subject::{Subject, SubjectBuf};
-use conn::{Sender, Trust};
-use proto::route::node_hash;
+use ringmesh_auth::account::mapping;
+use ringmesh_base::close::ErrorText;
+use ringmesh_base::ids::{AccountId, ConnSlot};
+use ringmesh_base::subject::{Subject, SubjectBuf};
+use ringmesh_conn::{Sender, Trust};
+use ringmesh_proto::route::node_hash;
 
 use crate::Engine;
 

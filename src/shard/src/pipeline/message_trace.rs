@@ -12,17 +12,17 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use base::ids::{AccountId, ConnSlot, ShardId};
-use base::report::{MessageTrace, Peer, Step};
-use base::subject::{self, Name, Subject};
-use base::work;
-use conn::{Policy, Sender, Trust};
-use proto::client::Publish;
-use proto::encode::{self, Violation};
-use proto::headers;
-use routing::mailbox::{Inbound, ShardMessage};
-use routing::router::{Message, Origin, Provenance, Refusal, Traced};
-use routing::sublist::{Importer, Owner};
+use ringmesh_base::ids::{AccountId, ConnSlot, ShardId};
+use ringmesh_base::report::{MessageTrace, Peer, Step};
+use ringmesh_base::subject::{self, Name, Subject};
+use ringmesh_base::work;
+use ringmesh_conn::{Policy, Sender, Trust};
+use ringmesh_proto::client::Publish;
+use ringmesh_proto::encode::{self, Violation};
+use ringmesh_proto::headers;
+use ringmesh_routing::mailbox::{Inbound, ShardMessage};
+use ringmesh_routing::router::{Message, Origin, Provenance, Refusal, Traced};
+use ringmesh_routing::sublist::{Importer, Owner};
 
 use crate::{Engine, ShardEvent, dispatch};
 

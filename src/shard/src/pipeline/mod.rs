@@ -17,15 +17,15 @@ pub(super) mod message_trace;
 pub(super) mod no_responders;
 mod ordinary;
 
-use auth::account::crossing::Disclosure;
-use base::close::ErrorText;
-use base::ids::{ConnSlot, ShardSet};
-use base::subject;
-use conn::{HeaderSupport, Ingested, Policy, Sender, Trust};
-use proto::encode::{CRLF, Violation};
-use proto::headers;
-use ring::Token;
-use routing::router::{Delivery, Message, Origin};
+use ringmesh_auth::account::crossing::Disclosure;
+use ringmesh_base::close::ErrorText;
+use ringmesh_base::ids::{ConnSlot, ShardSet};
+use ringmesh_base::subject;
+use ringmesh_conn::{HeaderSupport, Ingested, Policy, Sender, Trust};
+use ringmesh_proto::encode::{CRLF, Violation};
+use ringmesh_proto::headers;
+use ringmesh_ring::Token;
+use ringmesh_routing::router::{Delivery, Message, Origin};
 
 use self::authorize::Denial;
 use self::mappings::ACK_PREFIX;

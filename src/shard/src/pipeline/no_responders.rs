@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 use std::num::NonZeroU32;
 
-use routing::mailbox::RequestId;
+use ringmesh_routing::mailbox::RequestId;
 
 /// Tracked requests. Older ones get no status.
 const REQUESTS_MAX: usize = 1024;

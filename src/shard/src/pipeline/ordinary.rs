@@ -4,13 +4,13 @@
 //! What the other stages would decide depends only on the client and its account then. It is decided
 //! once for all consecutive messages of a read, whatever their subjects, sizes and headers.
 
-use auth::permissions::namespace::may_have_prefix;
-use base::ids::ConnSlot;
-use conn::{HeaderSupport, INLINE_MESSAGE_MAX, Policy, Sender};
-use proto::client::{self, ClientOp, Publish};
-use proto::encode::CRLF;
-use proto::headers;
-use routing::router::{Message, Origin};
+use ringmesh_auth::permissions::namespace::may_have_prefix;
+use ringmesh_base::ids::ConnSlot;
+use ringmesh_conn::{HeaderSupport, INLINE_MESSAGE_MAX, Policy, Sender};
+use ringmesh_proto::client::{self, ClientOp, Publish};
+use ringmesh_proto::encode::CRLF;
+use ringmesh_proto::headers;
+use ringmesh_routing::router::{Message, Origin};
 
 use crate::Engine;
 

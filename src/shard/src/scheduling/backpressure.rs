@@ -5,18 +5,18 @@
 //!
 //! | module | question |
 //! |---|---|
-//! | [`Lag`](routing::outbound::Lag) | does a recipient keep up? |
+//! | [`Lag`](ringmesh_routing::outbound::Lag) | does a recipient keep up? |
 //! | [`queues`](super::queues) | what is the [`Fill`] of one that lags? |
 //! | [`feed`](super::feed) | whom has a publisher fed lately, and does one of them keep up? |
 //! | [`pacing`](super::pacing) | at which fill does the publisher wait? |
 //!
 //! The fill travels towards the publisher: to its shard in a `Backlog` message, and to its server
-//! in a [control line](proto::route::encode_backlog). A route or gateway is thus never paused for a
+//! in a [control line](ringmesh_proto::route::encode_backlog). A route or gateway is thus never paused for a
 //! recipient; the server at its other end pauses the publishers that can afford it. The same goes
 //! for a leaf node connection, unless the peer ignores the line.
 //!
 //! If the publishers cannot wait, the recipient pays: a client or leaf node is closed at
-//! `max_pending`, and a route or gateway [sheds](routing::outbound::Shedding). So does the largest
+//! `max_pending`, and a route or gateway [sheds](ringmesh_routing::outbound::Shedding). So does the largest
 //! backlog at the server's [memory limit](super::memory_limit). `no_fast_producer_stall` makes
 //! every fill empty, and drops messages for clients above three quarters of `max_pending`.
 //!
@@ -31,10 +31,10 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use base::ids::{AccountId, ConnSlot, ShardId, ShardSet};
-use conn::{PauseReason, Publisher, SessionTable};
-use proto::route::Fill;
-use ring::{Time, Token};
+use ringmesh_base::ids::{AccountId, ConnSlot, ShardId, ShardSet};
+use ringmesh_conn::{PauseReason, Publisher, SessionTable};
+use ringmesh_proto::route::Fill;
+use ringmesh_ring::{Time, Token};
 
 use super::TICK;
 use super::feed::Feeds;
@@ -213,7 +213,7 @@ impl Backpressure {
                     feed.pacing.on_healthy(queues.now);
                     return true;
                 };
-                let marks = conn::watermarks::marks(&queues.options.outbound);
+                let marks = ringmesh_conn::watermarks::marks(&queues.options.outbound);
                 feed.pacing.resumes(fill, sent(publisher), &marks, queues.now)
             }
             Some(

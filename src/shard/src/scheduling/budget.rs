@@ -16,8 +16,8 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use base::work;
-use ring::{Lease, Time, Token};
+use ringmesh_base::work;
+use ringmesh_ring::{Lease, Time, Token};
 
 use super::bulk_limit::BulkLimit;
 

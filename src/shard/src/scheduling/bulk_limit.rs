@@ -13,10 +13,10 @@
 
 use std::time::Duration;
 
-use base::timer::TICK;
-use ring::Time;
+use ringmesh_base::timer::TICK;
+use ringmesh_ring::Time;
 
-/// The limit while low-rate sources are active, in the unit of [`work`](base::work).
+/// The limit while low-rate sources are active, in the unit of [`work`](ringmesh_base::work).
 pub(super) const SHORT_WORK: u64 = 100_000;
 /// The work allowed for each socket that bulk work uses, at several times its cost.
 const BULK_SOCKET_WORK: u64 = 50_000;

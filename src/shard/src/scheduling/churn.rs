@@ -14,9 +14,9 @@
 use std::collections::VecDeque;
 use std::net::SocketAddr;
 
-use base::work;
-use ring::{OwnedSocket, Token};
-use routing::mailbox::ListenerKind;
+use ringmesh_base::work;
+use ringmesh_ring::{OwnedSocket, Token};
+use ringmesh_routing::mailbox::ListenerKind;
 
 /// A step in the life of a connection.
 pub(crate) enum Step {

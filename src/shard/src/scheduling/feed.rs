@@ -5,11 +5,11 @@
 
 use std::time::Duration;
 
-use base::ids::{AccountId, ConnSlot, ShardId, ShardSet};
-use proto::route::Fill;
-use ring::{Time, Token};
-use routing::outbound::LinkTable;
-use routing::router::RecipientLoad;
+use ringmesh_base::ids::{AccountId, ConnSlot, ShardId, ShardSet};
+use ringmesh_proto::route::Fill;
+use ringmesh_ring::{Time, Token};
+use ringmesh_routing::outbound::LinkTable;
+use ringmesh_routing::router::RecipientLoad;
 
 use super::pacing::Pacing;
 use super::queues::{Health, Queues};

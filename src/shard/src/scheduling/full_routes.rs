@@ -6,8 +6,8 @@
 
 use std::collections::BTreeMap;
 
-use base::ids::{AccountId, ShardId, ShardSet};
-use ring::Token;
+use ringmesh_base::ids::{AccountId, ShardId, ShardSet};
+use ringmesh_ring::Token;
 
 /// The full routes of the whole server, by the account that has filled them.
 #[derive(Default)]

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use conn::Pings;
-use ring::Time;
+use ringmesh_conn::Pings;
+use ringmesh_ring::Time;
 
 /// The delay between CONNECT and the first PING, which measures the RTT.
 const FIRST_PING: Duration = Duration::from_secs(2);

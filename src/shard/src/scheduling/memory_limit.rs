@@ -10,9 +10,9 @@ use std::cmp::Reverse;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use base::ids::{ConnSlot, ShardId};
-use ring::Time;
-use routing::outbound::{Closing, LinkTable};
+use ringmesh_base::ids::{ConnSlot, ShardId};
+use ringmesh_ring::Time;
+use ringmesh_routing::outbound::{Closing, LinkTable};
 
 use super::TICK;
 

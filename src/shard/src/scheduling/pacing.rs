@@ -11,9 +11,9 @@
 
 use std::time::Duration;
 
-use proto::route::Fill;
-use ring::Time;
-use routing::outbound::PendingWatermarks;
+use ringmesh_proto::route::Fill;
+use ringmesh_ring::Time;
+use ringmesh_routing::outbound::PendingWatermarks;
 
 use super::feed::RECENT;
 
@@ -133,14 +133,14 @@ impl Pacing {
 
 #[cfg(test)]
 mod tests {
-    use routing::outbound::OutboundLimits;
+    use ringmesh_routing::outbound::OutboundLimits;
 
     use super::*;
 
     #[test]
     fn a_burst_is_queued_and_a_sustained_producer_is_held_at_a_short_queue() {
         let limits = OutboundLimits { max_pending: 64 << 20, write_deadline: Duration::ZERO };
-        let marks = &conn::watermarks::marks(&limits);
+        let marks = &ringmesh_conn::watermarks::marks(&limits);
         let now = Time::ZERO + WINDOW;
         let mut pacing = Pacing::default();
         for (fill, sent, expected) in [
@@ -162,7 +162,7 @@ mod tests {
     #[test]
     fn a_recipient_that_stays_full_is_overrun_while_another_keeps_up_at_times() {
         let limits = OutboundLimits { max_pending: 64 << 20, write_deadline: Duration::ZERO };
-        let marks = &conn::watermarks::marks(&limits);
+        let marks = &ringmesh_conn::watermarks::marks(&limits);
         let start = Time::ZERO + WINDOW;
         for has_healthy in [false, true] {
             let mut pacing = Pacing::default();

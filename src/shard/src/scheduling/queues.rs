@@ -3,12 +3,12 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use base::ids::{AccountId, ConnSlot, ShardSet};
-use conn::EngineOptions;
-use proto::route::Fill;
-use ring::{Time, Token};
-use routing::mailbox::Mailboxes;
-use routing::outbound::{Closing, Link, LinkTable};
+use ringmesh_base::ids::{AccountId, ConnSlot, ShardSet};
+use ringmesh_conn::EngineOptions;
+use ringmesh_proto::route::Fill;
+use ringmesh_ring::{Time, Token};
+use ringmesh_routing::mailbox::Mailboxes;
+use ringmesh_routing::outbound::{Closing, Link, LinkTable};
 
 use super::memory_limit;
 use crate::ShardCommand;
@@ -93,7 +93,7 @@ impl Queues<'_> {
         }
         if link.is_multiplexed() {
             // The backlog may all be for one client of the peer, and arrive faster than that reads.
-            let of_client = conn::watermarks::marks(&self.options.outbound).pause;
+            let of_client = ringmesh_conn::watermarks::marks(&self.options.outbound).pause;
             mark = mark.min(of_client - of_client / 8);
         }
         let own = pending.saturating_mul(Fill::FULL.get()) / mark.max(1);

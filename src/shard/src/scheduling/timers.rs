@@ -4,12 +4,12 @@
 
 use std::time::Duration;
 
-use base::calendar::Calendar;
-use base::ids::ConnSlot;
-use base::timer::Wheel;
-use conn::{EngineOptions, Timer};
-use ring::{Clocks, Time, Token, WallTime};
-use routing::outbound::{Closing, Link};
+use ringmesh_base::calendar::Calendar;
+use ringmesh_base::ids::ConnSlot;
+use ringmesh_base::timer::Wheel;
+use ringmesh_conn::{EngineOptions, Timer};
+use ringmesh_ring::{Clocks, Time, Token, WallTime};
+use ringmesh_routing::outbound::{Closing, Link};
 
 /// How long a connection that is being closed may still be read from.
 pub(crate) const LINGER: Duration = Duration::from_secs(1);

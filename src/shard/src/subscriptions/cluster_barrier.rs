@@ -8,11 +8,11 @@
 
 use std::time::Duration;
 
-use base::ids::{ConnSlot, ShardId};
-use conn::Timer;
-use conn::route::PINGS_MAX;
-use ring::Token;
-use routing::mailbox::ShardMessage;
+use ringmesh_base::ids::{ConnSlot, ShardId};
+use ringmesh_conn::Timer;
+use ringmesh_conn::route::PINGS_MAX;
+use ringmesh_ring::Token;
+use ringmesh_routing::mailbox::ShardMessage;
 
 use crate::Engine;
 

@@ -6,12 +6,12 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use base::ids::{AccountId, ConnSlot};
-use base::subject::Name;
-use conn::route::PINGS_MAX;
-use proto::encode;
-use routing::outbound::{HubPing, LeafLink, LinkKind};
-use routing::router::fence;
+use ringmesh_base::ids::{AccountId, ConnSlot};
+use ringmesh_base::subject::Name;
+use ringmesh_conn::route::PINGS_MAX;
+use ringmesh_proto::encode;
+use ringmesh_routing::outbound::{HubPing, LeafLink, LinkKind};
+use ringmesh_routing::router::fence;
 
 use crate::Engine;
 use crate::protocols::route;

@@ -7,18 +7,18 @@
 //! | leaf nodes | routes, leaf nodes of other origin clusters, gateways |
 //! | gateways | leaf nodes |
 //!
-//! Each protocol filters and encodes what it sends; the tables are in [`conn::peer`].
+//! Each protocol filters and encodes what it sends; the tables are in [`ringmesh_conn::peer`].
 //!
 //! Every shard applies every change to its own tables, wherever it originates, and notifies its own
 //! connections. The tables of all shards therefore converge.
 
-use base::ids::{ConnSlot, ShardId, ShardSet};
-use base::subject::Name;
-use conn::EngineOptions;
-use conn::peer::InterestSource;
-use routing::mailbox::{PeerSide, ShardMessage, Side};
-use routing::router::{InterestKey, Part, UNNAMED, WeightedInterest, must_announce};
-use routing::sublist::Owner;
+use ringmesh_base::ids::{ConnSlot, ShardId, ShardSet};
+use ringmesh_base::subject::Name;
+use ringmesh_conn::EngineOptions;
+use ringmesh_conn::peer::InterestSource;
+use ringmesh_routing::mailbox::{PeerSide, ShardMessage, Side};
+use ringmesh_routing::router::{InterestKey, Part, UNNAMED, WeightedInterest, must_announce};
+use ringmesh_routing::sublist::Owner;
 
 use crate::Engine;
 

@@ -1,9 +1,9 @@
 //! Subscriptions of clients and of internal subscribers.
 
-use base::ids::{ConnSlot, SubscriptionId};
-use conn::Session;
-use routing::router::InterestKey;
-use routing::sublist::{Owner, Subscription};
+use ringmesh_base::ids::{ConnSlot, SubscriptionId};
+use ringmesh_conn::Session;
+use ringmesh_routing::router::InterestKey;
+use ringmesh_routing::sublist::{Owner, Subscription};
 
 use crate::Engine;
 

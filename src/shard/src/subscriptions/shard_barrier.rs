@@ -10,9 +10,9 @@
 
 use std::collections::BTreeMap;
 
-use base::ids::{ConnSlot, ShardId, ShardSet};
-use ring::Token;
-use routing::mailbox::ShardMessage;
+use ringmesh_base::ids::{ConnSlot, ShardId, ShardSet};
+use ringmesh_ring::Token;
+use ringmesh_routing::mailbox::ShardMessage;
 
 use crate::Engine;
 use crate::jetstream::host::BARRIER;

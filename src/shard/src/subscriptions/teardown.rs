@@ -8,9 +8,9 @@
 
 use std::collections::VecDeque;
 
-use base::ids::{ConnSlot, SubscriptionId};
-use base::work;
-use conn::Session;
+use ringmesh_base::ids::{ConnSlot, SubscriptionId};
+use ringmesh_base::work;
+use ringmesh_conn::Session;
 
 use crate::Engine;
 

@@ -5,15 +5,15 @@
 //! the remaining ack subjects. That message takes the way of the client's own acknowledgements, to
 //! any shard, server or account.
 
-use auth::permissions::Publishing;
-use base::ids::{AccountId, ConnSlot};
-use base::subject::Subject;
-use base::work;
-use conn::Policy;
-use proto::encode::CRLF;
-use routing::mailbox::ListenerKind;
-use routing::outbound::ACK_GONE;
-use routing::router::{Message, Origin};
+use ringmesh_auth::permissions::Publishing;
+use ringmesh_base::ids::{AccountId, ConnSlot};
+use ringmesh_base::subject::Subject;
+use ringmesh_base::work;
+use ringmesh_conn::Policy;
+use ringmesh_proto::encode::CRLF;
+use ringmesh_routing::mailbox::ListenerKind;
+use ringmesh_routing::outbound::ACK_GONE;
+use ringmesh_routing::router::{Message, Origin};
 
 use crate::Engine;
 

@@ -1,18 +1,18 @@
 //! Brief subscriptions to reply subjects, which draw a response through this shard.
 //!
 //! A queue member that responds through another connection can bypass the shard that chose it, and
-//! then looks hung. The [balancer](routing::balance) tells the two apart by *watching* a few of its
+//! then looks hung. The [balancer](ringmesh_routing::balance) tells the two apart by *watching* a few of its
 //! requests. Such a subscription delivers nothing: the router only notes the response.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use auth::permissions::namespace::may_have_prefix;
-use base::ids::{AccountId, SubscriptionId};
-use base::subject;
-use ring::Time;
-use routing::balance::WATCH_ID;
-use routing::router::InterestKey;
+use ringmesh_auth::permissions::namespace::may_have_prefix;
+use ringmesh_base::ids::{AccountId, SubscriptionId};
+use ringmesh_base::subject;
+use ringmesh_ring::Time;
+use ringmesh_routing::balance::WATCH_ID;
+use ringmesh_routing::router::InterestKey;
 
 use crate::Engine;
 

@@ -2,8 +2,8 @@
 //!
 //! Traffic and slow consumers are counters; clients and subscriptions are gauges.
 
-use base::ids::AccountId;
-use base::report::AccountReport;
+use ringmesh_base::ids::AccountId;
+use ringmesh_base::report::AccountReport;
 
 /// Statistics indexed by account id.
 #[derive(Default)]

@@ -2,15 +2,15 @@
 
 use std::fmt;
 
-use base::close::CloseReason;
-use base::ids::ConnSlot;
-use base::report::{ReportRequest, ShardReport, Slots, SublistStats, SubscriptionReport};
-use base::stats::Counters;
-use conn::{Disconnect, Label, Session};
-use proto::client::ParseError;
-use proto::diagnostics;
-use proto::encode::Violation;
-use routing::sublist::{Owner, Subscription};
+use ringmesh_base::close::CloseReason;
+use ringmesh_base::ids::ConnSlot;
+use ringmesh_base::report::{ReportRequest, ShardReport, Slots, SublistStats, SubscriptionReport};
+use ringmesh_base::stats::Counters;
+use ringmesh_conn::{Disconnect, Label, Session};
+use ringmesh_proto::client::ParseError;
+use ringmesh_proto::diagnostics;
+use ringmesh_proto::encode::Violation;
+use ringmesh_routing::sublist::{Owner, Subscription};
 
 use super::log::Log;
 use super::protocol_trace::{Direction, Tracer};

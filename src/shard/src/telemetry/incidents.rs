@@ -7,13 +7,13 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use auth::account::Accounts;
-use base::close::CloseReason;
-use base::ids::{AccountId, ConnSlot};
-use base::report::{INCIDENTS_MAX, Incident, IncidentKind, PendingSubject};
-use conn::SessionTable;
-use ring::{Socket, TcpStats, Time};
-use routing::outbound::{Link, heaviest_subjects};
+use ringmesh_auth::account::Accounts;
+use ringmesh_base::close::CloseReason;
+use ringmesh_base::ids::{AccountId, ConnSlot};
+use ringmesh_base::report::{INCIDENTS_MAX, Incident, IncidentKind, PendingSubject};
+use ringmesh_conn::SessionTable;
+use ringmesh_ring::{Socket, TcpStats, Time};
+use ringmesh_routing::outbound::{Link, heaviest_subjects};
 
 use crate::dispatch;
 

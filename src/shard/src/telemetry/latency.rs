@@ -5,9 +5,9 @@
 
 use std::time::Duration;
 
-use base::hist::Hist;
-use base::report::Stage;
-use ring::Time;
+use ringmesh_base::hist::Hist;
+use ringmesh_base::report::Stage;
+use ringmesh_ring::Time;
 
 /// Histograms by stage, and their reference times.
 #[derive(Default)]

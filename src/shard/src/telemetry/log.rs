@@ -5,13 +5,15 @@
 use std::fmt;
 use std::time::Duration;
 
-use base::close::CloseReason;
-use base::ids::ConnSlot;
-use conn::{Claim, ClientMetadata, EngineOptions, Label, Session, SessionTable, identity_label};
-use proto::encode::Violation;
-use proto::quote::{Plain, Quoted};
-use proto::redact;
-use ring::Time;
+use ringmesh_base::close::CloseReason;
+use ringmesh_base::ids::ConnSlot;
+use ringmesh_conn::{
+    Claim, ClientMetadata, EngineOptions, Label, Session, SessionTable, identity_label,
+};
+use ringmesh_proto::encode::Violation;
+use ringmesh_proto::quote::{Plain, Quoted};
+use ringmesh_proto::redact;
+use ringmesh_ring::Time;
 
 use crate::auth::rule::Rule;
 

@@ -14,7 +14,7 @@ mod report;
 
 use std::collections::VecDeque;
 
-use base::report::ConnectionReport;
+use ringmesh_base::report::ConnectionReport;
 
 /// The measurements and the recent history of a shard.
 #[derive(Default)]

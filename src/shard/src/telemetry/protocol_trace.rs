@@ -4,17 +4,17 @@
 
 use std::fmt;
 
-use auth::callout;
-use base::close::ErrorText;
-use base::ids::ConnSlot;
-use base::subject::{self, Name, Subject};
-use conn::{EngineOptions, Label, Session, SessionTable, TraceOptions};
-use proto::encode::{self, Violation};
-use proto::quote::{Plain, Quoted};
-use proto::{client, redact};
-use routing::outbound::{Link, LinkTable};
-use routing::router::{InterestKey, Message, Router};
-use routing::sublist::Owner;
+use ringmesh_auth::callout;
+use ringmesh_base::close::ErrorText;
+use ringmesh_base::ids::ConnSlot;
+use ringmesh_base::subject::{self, Name, Subject};
+use ringmesh_conn::{EngineOptions, Label, Session, SessionTable, TraceOptions};
+use ringmesh_proto::encode::{self, Violation};
+use ringmesh_proto::quote::{Plain, Quoted};
+use ringmesh_proto::{client, redact};
+use ringmesh_routing::outbound::{Link, LinkTable};
+use ringmesh_routing::router::{InterestKey, Message, Router};
+use ringmesh_routing::sublist::Owner;
 
 /// The log prefix of the internal client.
 const SYSTEM: &str = "SYSTEM";

@@ -1,13 +1,13 @@
 //! Monitoring reports.
 
-use base::ids::{ConnSlot, SubscriptionId};
-use base::report::{ConnectionReport, SublistStats, SubscriptionReport};
-use base::subject::Name;
-use conn::{EngineOptions, Session, SessionTable};
-use jetstream::is_stream_id;
-use routing::outbound::{Link, LinkTable};
-use routing::router::Router;
-use routing::sublist::{self, Importer, Owner, Subscription};
+use ringmesh_base::ids::{ConnSlot, SubscriptionId};
+use ringmesh_base::report::{ConnectionReport, SublistStats, SubscriptionReport};
+use ringmesh_base::subject::Name;
+use ringmesh_conn::{EngineOptions, Session, SessionTable};
+use ringmesh_jetstream::is_stream_id;
+use ringmesh_routing::outbound::{Link, LinkTable};
+use ringmesh_routing::router::Router;
+use ringmesh_routing::sublist::{self, Importer, Owner, Subscription};
 
 use crate::dispatch;
 
@@ -69,7 +69,7 @@ impl Reporter<'_> {
     /// The report of one connection.
     pub(crate) fn connection(&self, client: &Session, link: &Link) -> ConnectionReport {
         let metadata = client.metadata.as_deref();
-        let string = |field: fn(&conn::ClientMetadata) -> &str| {
+        let string = |field: fn(&ringmesh_conn::ClientMetadata) -> &str| {
             metadata.map_or_else(String::new, |metadata| field(metadata).to_owned())
         };
         ConnectionReport {
@@ -88,7 +88,7 @@ impl Reporter<'_> {
             stalls: client.stalls,
             throttled: client.throttled,
             subscriptions: dispatch::subscription_count(client),
-            compression: conn::leaf::compression_mode(client, link),
+            compression: ringmesh_conn::leaf::compression_mode(client, link),
             name: string(|metadata| &metadata.name),
             lang: string(|metadata| &metadata.lang),
             version: string(|metadata| &metadata.version),

@@ -4,8 +4,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use ring::file::{Access, Disk, Preallocation};
-use ring::{Errno, FileOp, FileOutcome, OwnedFile};
+use ringmesh_ring::file::{Access, Disk, Preallocation};
+use ringmesh_ring::{Errno, FileOp, FileOutcome, OwnedFile};
 
 use crate::error::{Error, Result};
 
@@ -37,7 +37,7 @@ struct Shared {
 struct Handle {
     fs: Fs,
     path: PathBuf,
-    id: ring::File,
+    id: ringmesh_ring::File,
     owned: Option<OwnedFile>,
 }
 
@@ -182,7 +182,7 @@ impl File {
         &self.0.path
     }
 
-    pub(crate) fn id(&self) -> ring::File {
+    pub(crate) fn id(&self) -> ringmesh_ring::File {
         self.0.id
     }
 

@@ -10,9 +10,9 @@ use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
 
-pub(crate) use ring::file::{Access, Lane, Pages, Queue};
-use ring::file::{Disk, Job};
-use ring::{FileOp, FileOutcome, Op, Time, Token};
+pub(crate) use ringmesh_ring::file::{Access, Lane, Pages, Queue};
+use ringmesh_ring::file::{Disk, Job};
+use ringmesh_ring::{FileOp, FileOutcome, Op, Time, Token};
 use slab::Slab;
 
 pub(crate) use self::fs::{File, Fs};

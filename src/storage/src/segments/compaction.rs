@@ -7,7 +7,7 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ring::Time;
+use ringmesh_ring::Time;
 use roaring::RoaringTreemap;
 
 use super::batch::{Batch, Usage};

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
-use ring::Time;
+use ringmesh_ring::Time;
 
 use super::cache::CachedBatch;
 use super::directory::{Entry, position};

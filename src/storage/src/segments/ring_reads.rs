@@ -6,7 +6,7 @@
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
-use ring::{FileOp, FileOutcome};
+use ringmesh_ring::{FileOp, FileOutcome};
 
 use super::directory::Entry;
 use super::files::to_usize;

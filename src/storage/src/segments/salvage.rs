@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use ring::{Errno, Time};
+use ringmesh_ring::{Errno, Time};
 use roaring::RoaringTreemap;
 
 use super::batch::{Usage, to_u32};

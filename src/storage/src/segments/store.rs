@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
 
-use ring::Time;
+use ringmesh_ring::Time;
 
 use super::Segments;
 use super::cache::Caches;

@@ -10,7 +10,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use ring::Time;
+use ringmesh_ring::Time;
 
 use super::files::Files;
 use super::format::Appender;

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use ring::Time;
+use ringmesh_ring::Time;
 
 use super::{Member, Members};
 use crate::PartitionId;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use ring::Time;
+use ringmesh_ring::Time;
 
 use super::checkpointer::Checkpointer;
 use super::erasure::Erasures;

@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use ring::Time;
+use ringmesh_ring::Time;
 
 use super::durable::Durable;
 use crate::PartitionId;

@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
-use ring::{FileOutcome, Op, RegisteredPool, Time, Token};
+use ringmesh_ring::{FileOutcome, Op, RegisteredPool, Time, Token};
 
 use self::durable::Durable;
 pub(crate) use self::watchdog::StalledStores;

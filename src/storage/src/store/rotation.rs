@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use ring::Time;
+use ringmesh_ring::Time;
 
 use super::durable::Durable;
 

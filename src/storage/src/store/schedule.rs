@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use ring::Time;
+use ringmesh_ring::Time;
 
 use super::checkpointer::{Conditions, Report};
 use super::durable::Durable;
@@ -289,7 +289,7 @@ impl Durable {
         {
             self.wal.clear_cache();
             self.wal.free_memory();
-            ring::trim_heap();
+            ringmesh_ring::trim_heap();
         }
     }
 

@@ -7,8 +7,8 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use ring::Time;
-use ring::file::Preallocation;
+use ringmesh_ring::Time;
+use ringmesh_ring::file::Preallocation;
 
 use crate::Options;
 use crate::error::Result;

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use ring::Time;
+use ringmesh_ring::Time;
 
 use crate::io::Io;
 use crate::wal::Wal;

@@ -8,8 +8,8 @@ use std::rc::Rc;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use ring::file::Job;
-use ring::{Errno, FileOp, FileOutcome, Time};
+use ringmesh_ring::file::Job;
+use ringmesh_ring::{Errno, FileOp, FileOutcome, Time};
 
 use super::block::Block;
 use super::cache::{Address, Cache, Row, Version};

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Arc;
 
-use ring::Time;
+use ringmesh_ring::Time;
 
 use super::database::{Record, Snapshot, parse_file_name};
 use super::durable::{DurableIndex, Frozen};

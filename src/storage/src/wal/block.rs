@@ -5,7 +5,7 @@
 //! fit continues in the next block. Headers are encoded with `postcard`.
 
 use bytes::Bytes;
-use ring::file::PAGE;
+use ringmesh_ring::file::PAGE;
 use serde::{Deserialize, Serialize};
 
 use super::sectors;

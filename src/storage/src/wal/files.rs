@@ -8,8 +8,8 @@ use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use ring::file::{PAGE, Preallocation};
-use ring::{Errno, Time};
+use ringmesh_ring::file::{PAGE, Preallocation};
+use ringmesh_ring::{Errno, Time};
 
 use crate::Options;
 use crate::error::{Error, Result};

@@ -21,8 +21,8 @@ use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ring::file::Preallocation;
-use ring::{RegisteredPool, Time};
+use ringmesh_ring::file::Preallocation;
+use ringmesh_ring::{RegisteredPool, Time};
 
 use self::files::{FIRST_BLOCK, Files};
 pub(crate) use self::files::{Location, RETRY_INTERVAL};

@@ -7,7 +7,7 @@
 use std::collections::VecDeque;
 use std::ops::Range;
 
-use ring::file::PAGE;
+use ringmesh_ring::file::PAGE;
 
 use super::block::{
     Assembler, BLOCK_BYTES_MAX, BlockHeader, COPY_OFFSET, Record, claimed_len, frame_of,

@@ -10,7 +10,7 @@
 
 use std::sync::LazyLock;
 
-use ring::file::PAGE;
+use ringmesh_ring::file::PAGE;
 
 use crate::frame::Place;
 use crate::io::Pages;

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use ring::{FileOp, Time};
+use ringmesh_ring::{FileOp, Time};
 
 use crate::error::{Error, Result};
 use crate::io::{File, Io, Task};

@@ -7,8 +7,8 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use bytes::Bytes;
-use ring::file::{Durable, PAGE};
-use ring::{Errno, FileOp, FileOutcome, RegisteredPool, Time};
+use ringmesh_ring::file::{Durable, PAGE};
+use ringmesh_ring::{Errno, FileOp, FileOutcome, RegisteredPool, Time};
 use serde::{Deserialize, Serialize};
 
 use super::block::{

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fastrand::Rng;
-use ring::file::Disk;
-use ring::sim::SimDisk;
-use ring::{FileOp, FileOutcome, Op, Time, Token};
+use ringmesh_ring::file::Disk;
+use ringmesh_ring::sim::SimDisk;
+use ringmesh_ring::{FileOp, FileOutcome, Op, Time, Token};
 use ringmesh_storage::{Directory, Health, Options, PartitionId, Pending, Store, Totals};
 
 /// The power failed in the middle of a step.

@@ -18,7 +18,7 @@ mod verify;
 
 use std::fmt;
 
-use base::report::TlsReport;
+use ringmesh_base::report::TlsReport;
 use rustls::client::UnbufferedClientConnection;
 use rustls::server::UnbufferedServerConnection;
 use rustls::unbuffered::{ConnectionState, EncodeError, EncryptError, UnbufferedStatus};

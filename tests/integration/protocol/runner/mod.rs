@@ -11,7 +11,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use pattern::Line;
-use support::{Broker, Kind, http, poll, root};
+use ringmesh_test_support::{Broker, Kind, http, poll, root};
 use wire::Wire;
 
 /// Most of the time goes into waiting for timers and processes, so more threads than cores help.

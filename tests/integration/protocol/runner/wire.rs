@@ -7,7 +7,7 @@ use serde_json::{Map, Value};
 
 use super::Chunks;
 use super::pattern::Line;
-use support::TIMEOUT;
+use ringmesh_test_support::TIMEOUT;
 
 /// For long input, only this many bytes at each end are written individually.
 const SINGLE_BYTES: usize = 2_000;

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
-use ring::Time;
-use ring::sim::Peer;
+use ringmesh_ring::Time;
+use ringmesh_ring::sim::Peer;
 
 use super::super::process::MQTT_PORT;
 use super::super::world::World;

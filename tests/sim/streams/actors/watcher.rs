@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use ring::Time;
+use ringmesh_ring::Time;
 use serde_json::json;
 
 use super::super::client::{Client, Message, Response};

@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use ring::Time;
-use ring::sim::Rng;
+use ringmesh_ring::Time;
+use ringmesh_ring::sim::Rng;
 use serde_json::json;
 
 use super::super::client::{Client, Message, Response};

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use ring::Time;
+use ringmesh_ring::Time;
 use serde_json::Value;
 
 use super::{Messages, Span, Tick, Watermark};

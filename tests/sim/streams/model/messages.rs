@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use ring::sim::Rng;
+use ringmesh_ring::sim::Rng;
 
 use super::{Span, Tick, Watermark};
 

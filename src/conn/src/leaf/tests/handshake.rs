@@ -1,8 +1,8 @@
 //! The inbound and outbound handshakes, alone and connected to each other.
 
 use CloseReason::{AuthenticationFailure, ClientClosed, IncorrectPort, ProtocolViolation};
-use proto::leaf_handshake::ExtensionRequest;
-use transport::websocket::upgrade::ClientHandshake;
+use ringmesh_proto::leaf_handshake::ExtensionRequest;
+use ringmesh_transport::websocket::upgrade::ClientHandshake;
 
 use super::*;
 
@@ -94,7 +94,7 @@ fn inbound_rejects_an_unacceptable_connect() {
 #[test]
 fn inbound_rejects_input_out_of_order() {
     let offer = "INFO {\"compression\":\"s2_fast\"}\r\n";
-    let unreadable = Disconnect::from(proto::client::ParseError::BadArguments).reason;
+    let unreadable = Disconnect::from(ringmesh_proto::client::ParseError::BadArguments).reason;
     for (mode, lines, reason) in [
         (Mode::Fast, &["PING\r\n"][..], AuthenticationFailure),
         (Mode::Fast, &["LS+ a\r\n"], AuthenticationFailure),

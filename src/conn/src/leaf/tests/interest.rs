@@ -1,6 +1,6 @@
 //! Interest to and from leaf nodes.
 
-use routing::router::{InterestKey, LocalInterest, Part, Sum};
+use ringmesh_routing::router::{InterestKey, LocalInterest, Part, Sum};
 
 use super::*;
 use crate::peer::SYNC_BATCH_SIZE;
@@ -156,7 +156,7 @@ fn the_loop_subject_of_one_connection_is_a_loop_on_another() {
     let mut hub = Endpoint::accept(Server::new("HUB"), 0);
     let mut leaf = Endpoint::dial(Server::new("LEAF"), 0, |_| {});
     exchange(&mut leaf, &mut hub);
-    let mut secrets = base::secrets::Secrets::simulated(1);
+    let mut secrets = ringmesh_base::secrets::Secrets::simulated(1);
     let mut subscribe = |session: &mut Session, registry: &Mutex<Registry>| {
         let subject = loop_subject(session, registry, &mut secrets);
         format!("LS+ {}\r\n", String::from_utf8_lossy(subject.as_bytes()))

@@ -7,17 +7,17 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use auth::Identity;
-use auth::permissions::{Lists, Permissions, Rules};
-use base::close::CloseReason;
-use base::ids::{AccountId, ConnId, ConnSlot, ShardId};
-use base::jetstream::ExtensionStatus;
-use proto::hub_handshake::HubConnect;
-use proto::leaf_handshake::{LeafInfo, Version};
-use proto::route::{RouteOp, Step, next_of_leaf};
-use ring::{Time, Token};
-use routing::outbound::LeafLink;
-use transport::{Compression, Mode};
+use ringmesh_auth::Identity;
+use ringmesh_auth::permissions::{Lists, Permissions, Rules};
+use ringmesh_base::close::CloseReason;
+use ringmesh_base::ids::{AccountId, ConnId, ConnSlot, ShardId};
+use ringmesh_base::jetstream::ExtensionStatus;
+use ringmesh_proto::hub_handshake::HubConnect;
+use ringmesh_proto::leaf_handshake::{LeafInfo, Version};
+use ringmesh_proto::route::{RouteOp, Step, next_of_leaf};
+use ringmesh_ring::{Time, Token};
+use ringmesh_routing::outbound::LeafLink;
+use ringmesh_transport::{Compression, Mode};
 
 use super::view::{JetStreamMode, Listener, LocalAccount};
 use super::*;

@@ -1,7 +1,7 @@
 //! The expected results were recorded from nats-server 2.15.1.
 
-use base::limits::CONTROL_LINE_FRAME_MAX;
 use proptest::prelude::*;
+use ringmesh_base::limits::CONTROL_LINE_FRAME_MAX;
 
 use super::*;
 

@@ -2,7 +2,7 @@
 
 use std::iter;
 
-use base::subject::valid;
+use ringmesh_base::subject::valid;
 
 use super::*;
 
@@ -198,7 +198,7 @@ proptest! {
     fn interest_round_trips(
         add: bool,
         account in prop::option::of(name()),
-        subject in name().prop_filter("a filter", |name| base::subject::is_valid_filter(name)),
+        subject in name().prop_filter("a filter", |name| ringmesh_base::subject::is_valid_filter(name)),
         queue in prop::option::of(name()),
         weight in 1_u32..1_000_000_000,
     ) {
@@ -318,7 +318,7 @@ fn mutated_input_parses_the_same_however_it_is_fragmented() {
 
 #[test]
 fn the_longest_values_fit_a_line_and_further_queue_groups_overflow() {
-    use base::subject::Bounds;
+    use ringmesh_base::subject::Bounds;
     let (subject, name) = (vec![b's'; Bounds::WIRE.bytes], vec![b'n'; Bounds::NAME.bytes]);
     let subject = valid::subject(&subject);
     let name = valid::name(&name);

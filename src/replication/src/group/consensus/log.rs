@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use raft::eraftpb::{self, EntryType, Snapshot};
 use raft::{GetEntriesContext, RaftState, StorageError};
-use storage::{Entry, Partition, Pending};
+use ringmesh_storage::{Entry, Partition, Pending};
 
 use crate::group::history;
 use crate::group::meter::Charge;

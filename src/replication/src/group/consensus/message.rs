@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use raft::CAMPAIGN_TRANSFER;
 use raft::eraftpb::{self, MessageType};
+use ringmesh_storage::Entry;
 use serde::{Deserialize, Serialize};
-use storage::Entry;
 
 use super::{Consensus, log};
 use crate::group::history::Position;

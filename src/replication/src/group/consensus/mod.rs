@@ -20,7 +20,7 @@ mod validate;
 use bytes::Bytes;
 use raft::eraftpb::{self, MessageType};
 use raft::{INVALID_ID, ProgressState, RaftState, RawNode, SnapshotStatus, StateRole};
-use storage::Entry;
+use ringmesh_storage::Entry;
 
 pub(super) use self::log::{KIND_CHANGES, KIND_MEMBERSHIP, Log};
 pub(super) use self::message::{Kind, Message};

@@ -103,7 +103,7 @@ impl Replica {
     pub(super) fn advance_follower_reads(&mut self, shard: &mut Shard) {
         self.answer_inquiries(shard);
         let reads = &mut self.follower_reads;
-        if base::planted::is("a follower reads without its leader")
+        if ringmesh_base::planted::is("a follower reads without its leader")
             && reads.requested > reads.issued
         {
             reads.issued = reads.requested;

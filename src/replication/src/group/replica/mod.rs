@@ -19,7 +19,7 @@ use std::collections::VecDeque;
 use std::mem;
 
 use bytes::Bytes;
-use storage::{Entry, LogMark, Partition, PartitionId};
+use ringmesh_storage::{Entry, LogMark, Partition, PartitionId};
 
 use super::consensus::{Consensus, Log, State};
 use super::frame::Priority;

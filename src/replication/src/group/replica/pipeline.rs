@@ -2,7 +2,7 @@
 
 use std::mem;
 
-use storage::{Applied, Entry, LogMark};
+use ringmesh_storage::{Applied, Entry, LogMark};
 
 use super::Replica;
 use crate::group::consensus::{KIND_CHANGES, KIND_MEMBERSHIP, Kind, Message};

@@ -7,7 +7,7 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use storage::{InstallProgress, LogMark, SnapshotReceiver};
+use ringmesh_storage::{InstallProgress, LogMark, SnapshotReceiver};
 
 use super::send_snapshot::WINDOW_CHUNKS;
 use super::{Replica, open_log};

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use storage::{SendProgress, SnapshotSender};
+use ringmesh_storage::{SendProgress, SnapshotSender};
 
 use super::Replica;
 use crate::group::Member;

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use ring::Time;
-use storage::{Partition, PartitionId};
+use ringmesh_ring::Time;
+use ringmesh_storage::{Partition, PartitionId};
 
 use super::model::Model;
 use super::server::{Process, Server, Service};

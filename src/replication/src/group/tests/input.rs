@@ -1,7 +1,7 @@
 //! Malformed and impossible messages.
 
 use bytes::Bytes;
-use storage::Entry;
+use ringmesh_storage::Entry;
 
 use super::cluster::{Cluster, id, node};
 use super::scenarios::cluster;
@@ -136,7 +136,7 @@ fn random_frame(rng: &mut fastrand::Rng, cluster: &Cluster, server: usize) -> Ve
         _ => Body::Raft(RaftBody::new(&message)),
     };
     let payload = cluster.partition(server, 0).id();
-    let payload = storage::Partition::volatile(payload).begin_snapshot().request();
+    let payload = ringmesh_storage::Partition::volatile(payload).begin_snapshot().request();
     frame(rng.u64(..5), status.identity.replica.0, near(rng, status.term), body, payload)
 }
 

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use storage::{Message, Partition, blocking};
+use ringmesh_storage::{Message, Partition, blocking};
 
 #[derive(Default)]
 pub(super) struct Model {

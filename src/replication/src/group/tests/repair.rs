@@ -67,7 +67,7 @@ fn is_intact(cluster: &Cluster) -> bool {
 
 /// Reads one message of group 0 on server 0.
 fn can_read(cluster: &Cluster, seq: u64) -> bool {
-    storage::blocking(|| cluster.partition(0, 0).read_body(seq, &mut Vec::new()))
+    ringmesh_storage::blocking(|| cluster.partition(0, 0).read_body(seq, &mut Vec::new()))
 }
 
 #[test]
@@ -221,7 +221,7 @@ fn a_repair_from_the_only_intact_replica_keeps_the_removals_that_it_has_missed()
     for server in [0, 2] {
         let partition = cluster.partition(server, 0);
         for seq in 1..=24 {
-            storage::blocking(|| partition.read_body(seq, &mut Vec::new()));
+            ringmesh_storage::blocking(|| partition.read_body(seq, &mut Vec::new()));
         }
         assert!(!partition.lost().is_empty());
         cluster.process(server);
@@ -253,7 +253,7 @@ fn cluster_with_many_lost_ranges(last: [usize; 2]) -> Cluster {
         }
         let partition = cluster.partition(server, 0);
         for seq in 1..=2200 {
-            storage::blocking(|| partition.read_body(seq, &mut Vec::new()));
+            ringmesh_storage::blocking(|| partition.read_body(seq, &mut Vec::new()));
         }
         assert_eq!(partition.lost().len(), last / 2);
         cluster.process(server);

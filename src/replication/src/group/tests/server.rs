@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use ring::Time;
-use storage::{Directory, Health, Options, Partition, Store, Ticket};
+use ringmesh_ring::Time;
+use ringmesh_storage::{Directory, Health, Options, Partition, Store, Ticket};
 
 use crate::group::{Address, Config, DiskHealth, GroupId, Groups, Limits, NodeId};
 use crate::sim::Drive;

@@ -2,8 +2,8 @@
 
 mod presence;
 
-use ring::Time;
-use storage::Ticket;
+use ringmesh_ring::Time;
+use ringmesh_storage::Ticket;
 
 use super::feed::{Feed, Readiness};
 use super::reports::{Reports, Topic};

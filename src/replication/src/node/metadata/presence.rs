@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use ring::Time;
+use ringmesh_ring::Time;
 
 use super::{Metadata, is_detached};
 use crate::bootstrap::{self, Step};
@@ -57,7 +57,7 @@ impl Metadata {
         if self.seat.is_observer(shard) {
             return Err(Error::Invalid("this server extends a hub: send the request to the hub"));
         }
-        let is_usable = |partition: &storage::Partition| {
+        let is_usable = |partition: &ringmesh_storage::Partition| {
             partition.applied() > 0 && !partition.has_partial_snapshot()
         };
         if !self.table.partition().is_some_and(is_usable) {

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ring::Time;
-use storage::Ticket;
+use ringmesh_ring::Time;
+use ringmesh_storage::Ticket;
 
 use super::model::Model;
 use super::seconds;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use storage::{Partition, blocking};
+use ringmesh_storage::{Partition, blocking};
 
 use crate::GroupId;
 

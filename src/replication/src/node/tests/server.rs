@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use ring::Time;
-use storage::{Directory, Message, Store, Ticket};
+use ringmesh_ring::Time;
+use ringmesh_storage::{Directory, Message, Store, Ticket};
 
 use super::model::Model;
 use crate::sim::Drive;
@@ -70,7 +70,7 @@ impl Server {
     }
 
     pub(super) fn directory(&self, seed: u64) -> Directory {
-        let options = storage::Options::tiny("/store".into(), seed);
+        let options = ringmesh_storage::Options::tiny("/store".into(), seed);
         let disk = Arc::new(self.drive.disk.clone());
         Directory::open(disk, options, self.shard_count as usize).unwrap()
     }

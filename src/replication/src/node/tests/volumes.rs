@@ -1,6 +1,6 @@
 //! Volumes that are absent, that return, and that return after new writes.
 
-use storage::{Partition, blocking};
+use ringmesh_storage::{Partition, blocking};
 
 use super::cluster::{Cluster, request};
 use super::{durable, seconds, tagged};

@@ -3,9 +3,9 @@
 mod scenarios;
 mod simulation;
 
-use base::ids::{AccountId, SubscriptionId};
-use base::report::{SERVICES_MAX, ServiceReport};
-use ring::Time;
+use ringmesh_base::ids::{AccountId, SubscriptionId};
+use ringmesh_base::report::{SERVICES_MAX, ServiceReport};
+use ringmesh_ring::Time;
 
 use super::requests::RECORDS_MAX;
 use super::{Balancer, Candidate, ServiceKey};

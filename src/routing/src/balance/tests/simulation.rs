@@ -4,8 +4,8 @@ use std::cmp::Reverse;
 use std::collections::{BTreeSet, BinaryHeap};
 use std::ops::Range;
 
-use base::ids::{AccountId, SubscriptionId};
-use ring::Time;
+use ringmesh_base::ids::{AccountId, SubscriptionId};
+use ringmesh_ring::Time;
 
 use super::key;
 use crate::balance::{Balancer, Candidate};

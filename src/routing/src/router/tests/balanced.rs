@@ -1,8 +1,8 @@
 //! Requests through real routers. The members respond at once, except for those that hang.
 
-use base::ids::{AccountId, ConnSlot, ShardId};
-use base::subject::valid;
-use ring::{OwnedSocket, Time};
+use ringmesh_base::ids::{AccountId, ConnSlot, ShardId};
+use ringmesh_base::subject::valid;
+use ringmesh_ring::{OwnedSocket, Time};
 
 use super::{GROUP, SUBJECT, Shard, message};
 use crate::outbound::{Link, LinkKind, RouteLink};

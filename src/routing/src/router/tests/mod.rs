@@ -3,10 +3,12 @@
 mod balanced;
 mod permitted;
 
-use auth::permissions::{Enforcement, Guard, Lists, Permissions, Publishing, Responses, Rules};
-use base::ids::{AccountId, ConnSlot, ShardId, SubscriptionId};
-use base::subject::valid;
-use ring::{OwnedSocket, Time, Token};
+use ringmesh_auth::permissions::{
+    Enforcement, Guard, Lists, Permissions, Publishing, Responses, Rules,
+};
+use ringmesh_base::ids::{AccountId, ConnSlot, ShardId, SubscriptionId};
+use ringmesh_base::subject::valid;
+use ringmesh_ring::{OwnedSocket, Time, Token};
 
 use super::{InterestKey, Message, Origin, Provenance, RemoteTarget, Router, fence};
 use crate::outbound::{Closing, Link, LinkKind, LinkTable, PendingWatermarks, RouteLink};
@@ -96,7 +98,7 @@ fn message(origin: Origin<'_>) -> Message<'_> {
         body: b"x\r\n",
         block: None,
         origin,
-        principal: auth::permissions::Principal::User,
+        principal: ringmesh_auth::permissions::Principal::User,
         traced: None,
     }
 }
@@ -206,7 +208,7 @@ fn redirected_message_reaches_only_its_queue_group() {
 
 #[test]
 fn a_fence_group_must_be_named_only_by_ringmesh_routes_and_hubs() {
-    let mut secrets = base::secrets::Secrets::simulated(1);
+    let mut secrets = ringmesh_base::secrets::Secrets::simulated(1);
     let current = fence::group(&mut secrets, false);
     let earlier = fence::group(&mut secrets, false);
     let mut shard = Shard::new(7);

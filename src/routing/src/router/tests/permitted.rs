@@ -1,7 +1,7 @@
 //! Compares cached permission checks with a reference model.
 
-use base::subject;
-use base::subject::valid;
+use ringmesh_base::subject;
+use ringmesh_base::subject::valid;
 
 use super::*;
 

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use base::ids::{ConnSlot, SubscriptionId};
-use base::subject::valid;
+use ringmesh_base::ids::{ConnSlot, SubscriptionId};
+use ringmesh_base::subject::valid;
 
 use crate::sublist::{Eligible, Member, QueueMembership, Sublist};
 

@@ -4,9 +4,9 @@ mod choice;
 
 use std::collections::BTreeMap;
 
-use base::ids::PermissionsId;
-use base::subject::valid;
 use proptest::prelude::*;
+use ringmesh_base::ids::PermissionsId;
+use ringmesh_base::subject::valid;
 
 use super::*;
 

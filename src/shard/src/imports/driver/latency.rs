@@ -1,14 +1,14 @@
 //! Publishes latency metrics, and the reports that shards and servers exchange for them.
 
-use auth::account::crossing::Disclosure;
-use auth::account::imports::ServiceImport;
-use auth::permissions::{Principal, namespace};
-use base::ids::{AccountId, ConnSlot};
-use base::subject::{Subject, SubjectBuf};
-use conn::Timer;
-use proto::encode::CRLF;
-use proto::headers;
-use routing::router::{Delivered, InterestKey, Message, Origin};
+use ringmesh_auth::account::crossing::Disclosure;
+use ringmesh_auth::account::imports::ServiceImport;
+use ringmesh_auth::permissions::{Principal, namespace};
+use ringmesh_base::ids::{AccountId, ConnSlot};
+use ringmesh_base::subject::{Subject, SubjectBuf};
+use ringmesh_conn::Timer;
+use ringmesh_proto::encode::CRLF;
+use ringmesh_proto::headers;
+use ringmesh_routing::router::{Delivered, InterestKey, Message, Origin};
 
 use crate::imports::latency::{Answered, Finished, REPORTS, Sampled, measurable_name};
 use crate::imports::latency_metric::{Metric, ResponderReport, Status};

@@ -2,16 +2,16 @@
 
 use std::sync::Arc;
 
-use auth::account::crossing::{Crossing, Disclosure, Refusal};
-use auth::account::imports::{ResponsePolicy, ServiceImport};
-use auth::permissions::Principal;
-use base::ids::{AccountId, ConnSlot};
-use base::subject::{self, Subject};
-use conn::Timer;
-use conn::leaf::is_imported_by_peer;
-use proto::encode::Violation;
-use proto::headers;
-use routing::router::{Delivery, Message, Origin};
+use ringmesh_auth::account::crossing::{Crossing, Disclosure, Refusal};
+use ringmesh_auth::account::imports::{ResponsePolicy, ServiceImport};
+use ringmesh_auth::permissions::Principal;
+use ringmesh_base::ids::{AccountId, ConnSlot};
+use ringmesh_base::subject::{self, Subject};
+use ringmesh_conn::Timer;
+use ringmesh_conn::leaf::is_imported_by_peer;
+use ringmesh_proto::encode::Violation;
+use ringmesh_proto::headers;
+use ringmesh_routing::router::{Delivery, Message, Origin};
 
 use crate::Engine;
 use crate::auth::rule::Rule;
@@ -103,7 +103,7 @@ impl Engine {
         if let OutOfScope::TenantOperation(op) = request
             && let Some(reply) = message.reply.filter(|_| message.traced.is_none())
         {
-            jetstream::reject_system_account(op, reply, self);
+            ringmesh_jetstream::reject_system_account(op, reply, self);
         }
         true
     }

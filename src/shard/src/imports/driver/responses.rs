@@ -1,11 +1,11 @@
 //! Subscribes to the responses of imported services, and forwards them to their requesters.
 
-use auth::account::imports::ResponsePolicy;
-use base::ids::{AccountId, ConnSlot};
-use base::subject::{Subject, SubjectBuf};
-use base::work;
-use conn::Timer;
-use routing::router::{Delivered, InterestKey, Message, Origin};
+use ringmesh_auth::account::imports::ResponsePolicy;
+use ringmesh_base::ids::{AccountId, ConnSlot};
+use ringmesh_base::subject::{Subject, SubjectBuf};
+use ringmesh_base::work;
+use ringmesh_conn::Timer;
+use ringmesh_routing::router::{Delivered, InterestKey, Message, Origin};
 
 use crate::imports::latency::is_tracked;
 use crate::imports::latency_metric::Status;
@@ -25,7 +25,8 @@ impl Engine {
         if pulls::is_pull(exporter, subject) {
             return self.expect_pulled_messages(exporter, responses, request);
         }
-        let Some(batch) = jetstream::fast_batch_tokens(&request.reply).map(<[u8]>::to_vec) else {
+        let Some(batch) = ringmesh_jetstream::fast_batch_tokens(&request.reply).map(<[u8]>::to_vec)
+        else {
             return self.expect_response(exporter, responses, request);
         };
         // Most messages of a fast batch get no response, so their eviction is not a failure.

@@ -5,12 +5,12 @@
 
 use std::sync::Arc;
 
-use auth::account::crossing::{self, Admission};
-use base::ids::{ConnSlot, SubscriptionId};
-use base::subject;
-use conn::EngineOptions;
-use routing::router::{Delivered, InterestKey, Message};
-use routing::sublist::{Importer, Owner};
+use ringmesh_auth::account::crossing::{self, Admission};
+use ringmesh_base::ids::{ConnSlot, SubscriptionId};
+use ringmesh_base::subject;
+use ringmesh_conn::EngineOptions;
+use ringmesh_routing::router::{Delivered, InterestKey, Message};
+use ringmesh_routing::sublist::{Importer, Owner};
 
 use crate::Engine;
 use crate::imports::stream_import::{affected_by_reload, importer};

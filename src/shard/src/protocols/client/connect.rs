@@ -1,10 +1,10 @@
 //! CONNECT: client options and authentication.
 
-use base::ids::ConnSlot;
-use base::work;
-use conn::Disconnect;
-use conn::client::{CheckedConnect, Verdict, check_connect};
-use proto::client::ParseError;
+use ringmesh_base::ids::ConnSlot;
+use ringmesh_base::work;
+use ringmesh_conn::Disconnect;
+use ringmesh_conn::client::{CheckedConnect, Verdict, check_connect};
+use ringmesh_proto::client::ParseError;
 
 use crate::Engine;
 

@@ -1,8 +1,8 @@
 //! The INFO messages sent to clients.
 
-use base::ids::{AccountId, ConnSlot};
-use conn::{EngineOptions, Session};
-use proto::info::{ConnectInfo, InfoExtra};
+use ringmesh_base::ids::{AccountId, ConnSlot};
+use ringmesh_conn::{EngineOptions, Session};
+use ringmesh_proto::info::{ConnectInfo, InfoExtra};
 
 use crate::Engine;
 

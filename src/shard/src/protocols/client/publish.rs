@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use auth::permissions::namespace;
-use base::ids::ConnSlot;
-use conn::{Disconnect, Policy};
-use proto::client::{self, ClientOp, ParseError, Publish};
-use proto::encode::CRLF;
-use ring::Block;
-use routing::router::{Message, Origin};
+use ringmesh_auth::permissions::namespace;
+use ringmesh_base::ids::ConnSlot;
+use ringmesh_conn::{Disconnect, Policy};
+use ringmesh_proto::client::{self, ClientOp, ParseError, Publish};
+use ringmesh_proto::encode::CRLF;
+use ringmesh_ring::Block;
+use ringmesh_routing::router::{Message, Origin};
 
 use crate::Engine;
 use crate::telemetry::protocol_trace::Direction;

@@ -1,11 +1,11 @@
 //! Framing and dispatch of client operations.
 
-use base::close::CloseReason;
-use base::ids::ConnSlot;
-use base::work;
-use conn::Disconnect;
-use proto::client::{self, ClientOp};
-use proto::quote::Plain;
+use ringmesh_base::close::CloseReason;
+use ringmesh_base::ids::ConnSlot;
+use ringmesh_base::work;
+use ringmesh_conn::Disconnect;
+use ringmesh_proto::client::{self, ClientOp};
+use ringmesh_proto::quote::Plain;
 
 use super::connect::{may_connect, on_connect};
 use super::publish::on_publish;

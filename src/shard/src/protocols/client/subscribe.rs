@@ -1,11 +1,11 @@
 //! SUB and UNSUB, with their permission and limit checks.
 
-use auth::permissions::namespace::Namespace;
-use base::close::ErrorText;
-use base::ids::ConnSlot;
-use base::subject::{self, Filter, Name};
-use proto::encode::Violation;
-use routing::router::{InterestKey, fence};
+use ringmesh_auth::permissions::namespace::Namespace;
+use ringmesh_base::close::ErrorText;
+use ringmesh_base::ids::ConnSlot;
+use ringmesh_base::subject::{self, Filter, Name};
+use ringmesh_proto::encode::Violation;
+use ringmesh_routing::router::{InterestKey, fence};
 
 use crate::Engine;
 

@@ -1,9 +1,9 @@
 //! Shutdown of gateway connections.
 
-use base::close::CloseReason;
-use base::ids::{ConnSlot, SubscriptionId};
-use conn::ConnectionKind;
-use routing::sublist::Owner;
+use ringmesh_base::close::CloseReason;
+use ringmesh_base::ids::{ConnSlot, SubscriptionId};
+use ringmesh_conn::ConnectionKind;
+use ringmesh_routing::sublist::Owner;
 
 use crate::{Engine, ShardEvent};
 

@@ -4,16 +4,16 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use auth::Identity;
-use base::ids::{AccountId, ConnSlot};
-use conn::gateway::{
+use ringmesh_auth::Identity;
+use ringmesh_base::ids::{AccountId, ConnSlot};
+use ringmesh_conn::gateway::{
     Action, Gateway, GatewayEvent, GatewayInterest, GatewayUrls, Handshake, LocalServer, Rejection,
     RemoteCluster,
 };
-use conn::{ConnectionKind, Disconnect, HandshakeProgress, ProtocolState, Timer};
-use ring::OwnedSocket;
-use routing::mailbox::ListenerKind;
-use routing::outbound::LinkKind;
+use ringmesh_conn::{ConnectionKind, Disconnect, HandshakeProgress, ProtocolState, Timer};
+use ringmesh_ring::OwnedSocket;
+use ringmesh_routing::mailbox::ListenerKind;
+use ringmesh_routing::outbound::LinkKind;
 
 use super::gateway_mut;
 use super::interest::start_sync;

@@ -1,14 +1,14 @@
 //! Interest updates sent and received over gateways.
 
-use base::close::{CloseReason, ErrorText};
-use base::ids::ConnSlot;
-use conn::gateway::{Pong, Received, SyncProgress, Update};
-use conn::{Disconnect, EngineOptions};
-use proto::gateway_handshake::encode_account;
-use proto::route::{Interest, encode_interest, interest_len_max};
-use routing::outbound::LinkTable;
-use routing::router::{InterestKey, Sum};
-use routing::sublist::Owner;
+use ringmesh_base::close::{CloseReason, ErrorText};
+use ringmesh_base::ids::ConnSlot;
+use ringmesh_conn::gateway::{Pong, Received, SyncProgress, Update};
+use ringmesh_conn::{Disconnect, EngineOptions};
+use ringmesh_proto::gateway_handshake::encode_account;
+use ringmesh_proto::route::{Interest, encode_interest, interest_len_max};
+use ringmesh_routing::outbound::LinkTable;
+use ringmesh_routing::router::{InterestKey, Sum};
+use ringmesh_routing::sublist::Owner;
 
 use super::gateway_mut;
 use crate::Engine;

@@ -1,6 +1,6 @@
 //! The driver of gateways: connections between clusters.
 //!
-//! The state machines of [`conn::gateway`] decide the handshake and which interest is exchanged.
+//! The state machines of [`ringmesh_conn::gateway`] decide the handshake and which interest is exchanged.
 //! This module parses input, passes messages to the publish pipeline, routes replies, and carries
 //! out the decisions of the machines.
 
@@ -13,9 +13,9 @@ mod reply;
 mod report;
 mod state;
 
-use base::ids::ConnSlot;
-use conn::SessionTable;
-use conn::gateway::Gateway;
+use ringmesh_base::ids::ConnSlot;
+use ringmesh_conn::SessionTable;
+use ringmesh_conn::gateway::Gateway;
 
 pub(crate) use close::{make_room, on_closing, slots, unregister};
 pub(crate) use handshake::{

@@ -1,9 +1,9 @@
 //! Messages from gateways.
 
-use base::ids::ConnSlot;
-use conn::Policy;
-use conn::peer::Frame;
-use routing::router::{Origin, crosses_gateway};
+use ringmesh_base::ids::ConnSlot;
+use ringmesh_conn::Policy;
+use ringmesh_conn::peer::Frame;
+use ringmesh_routing::router::{Origin, crosses_gateway};
 
 use crate::Engine;
 

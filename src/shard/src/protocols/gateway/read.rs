@@ -1,11 +1,11 @@
 //! Parsing and dispatch of gateway operations.
 
-use base::close::CloseReason;
-use base::ids::ConnSlot;
-use base::work;
-use conn::Disconnect;
-use conn::peer::Dialect;
-use proto::route::{RouteOp, Step};
+use ringmesh_base::close::CloseReason;
+use ringmesh_base::ids::ConnSlot;
+use ringmesh_base::work;
+use ringmesh_conn::Disconnect;
+use ringmesh_conn::peer::Dialect;
+use ringmesh_proto::route::{RouteOp, Step};
 
 use super::gateway_mut;
 use super::handshake::{on_connect, on_info, set_rtt};

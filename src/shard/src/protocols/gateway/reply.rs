@@ -3,11 +3,11 @@
 //! A request that crosses a gateway gets the reply prefix `_GR_.<cluster>.<server>.`, so that the
 //! reply reaches the requester even if its subscription has not propagated yet.
 
-use base::ids::{ConnSlot, ShardSet};
-use base::subject::{self, Subject};
-use conn::peer::name_hash;
-use routing::mailbox::GroupLists;
-use routing::router::{Message, Origin, Provenance};
+use ringmesh_base::ids::{ConnSlot, ShardSet};
+use ringmesh_base::subject::{self, Subject};
+use ringmesh_conn::peer::name_hash;
+use ringmesh_routing::mailbox::GroupLists;
+use ringmesh_routing::router::{Message, Origin, Provenance};
 
 use crate::Engine;
 use crate::protocols::peer::touch_shards;

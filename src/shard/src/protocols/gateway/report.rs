@@ -1,8 +1,8 @@
 //! Monitoring reports of gateways.
 
-use base::report::{AccountInterest, ConnectionReport, GatewayReport};
-use conn::{ConnectionKind, Session};
-use routing::outbound::Link;
+use ringmesh_base::report::{AccountInterest, ConnectionReport, GatewayReport};
+use ringmesh_conn::{ConnectionKind, Session};
+use ringmesh_routing::outbound::Link;
 
 use crate::Engine;
 

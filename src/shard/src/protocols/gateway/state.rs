@@ -2,10 +2,10 @@
 
 use std::collections::VecDeque;
 
-use base::ids::ConnSlot;
-use conn::gateway::ClusterInterest;
-use ring::Token;
-use routing::router::InterestKey;
+use ringmesh_base::ids::ConnSlot;
+use ringmesh_conn::gateway::ClusterInterest;
+use ringmesh_ring::Token;
+use ringmesh_routing::router::InterestKey;
 
 /// The gateway state of a shard.
 pub(crate) struct Gateways {

@@ -1,10 +1,10 @@
 //! Runs one step of a leaf node state machine, and applies its actions.
 
-use base::ids::{ConnId, ConnSlot};
-use base::subject::Name;
-use conn::leaf::{Action, Extended, Leafs, Severity, View};
-use conn::{Disconnect, Session, Timer};
-use routing::outbound::{LeafLink, LinkKind};
+use ringmesh_base::ids::{ConnId, ConnSlot};
+use ringmesh_base::subject::Name;
+use ringmesh_conn::leaf::{Action, Extended, Leafs, Severity, View};
+use ringmesh_conn::{Disconnect, Session, Timer};
+use ringmesh_routing::outbound::{LeafLink, LinkKind};
 
 use super::interest::register;
 use super::{compress, lift_decompression_limit, start_tls};

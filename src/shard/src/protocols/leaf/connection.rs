@@ -4,14 +4,14 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use auth::Identity;
-use base::close::CloseReason;
-use base::ids::{ConnId, ConnSlot};
-use base::jetstream::ExtensionStatus;
-use conn::ConnectionKind;
-use conn::leaf::{self, Hub, Outbound};
-use ring::OwnedSocket;
-use routing::mailbox::ListenerKind;
+use ringmesh_auth::Identity;
+use ringmesh_base::close::CloseReason;
+use ringmesh_base::ids::{ConnId, ConnSlot};
+use ringmesh_base::jetstream::ExtensionStatus;
+use ringmesh_conn::ConnectionKind;
+use ringmesh_conn::leaf::{self, Hub, Outbound};
+use ringmesh_ring::OwnedSocket;
+use ringmesh_routing::mailbox::ListenerKind;
 
 use super::actions::run_or_close;
 use super::new_outbound;

@@ -1,14 +1,14 @@
 //! Interest to and from leaf node connections.
 
-use base::close::{CloseReason, ErrorText};
-use base::ids::{AccountId, ConnId, ConnSlot, SubscriptionId};
-use conn::Disconnect;
-use conn::leaf::{self, InterestChange, InterestVerdict, Recipient};
-use proto::encode::Violation;
-use proto::route::{Interest, encode_leaf_interest, interest_len_max};
-use routing::outbound::LinkTable;
-use routing::router::{InterestKey, Sum};
-use routing::sublist::Owner;
+use ringmesh_base::close::{CloseReason, ErrorText};
+use ringmesh_base::ids::{AccountId, ConnId, ConnSlot, SubscriptionId};
+use ringmesh_conn::Disconnect;
+use ringmesh_conn::leaf::{self, InterestChange, InterestVerdict, Recipient};
+use ringmesh_proto::encode::Violation;
+use ringmesh_proto::route::{Interest, encode_leaf_interest, interest_len_max};
+use ringmesh_routing::outbound::LinkTable;
+use ringmesh_routing::router::{InterestKey, Sum};
+use ringmesh_routing::sublist::Owner;
 
 use super::actions::run;
 use super::{InterestSource, touch_shards};

@@ -1,4 +1,4 @@
-//! The driver of leaf node connections: it feeds the state machines of [`conn::leaf`], and applies
+//! The driver of leaf node connections: it feeds the state machines of [`ringmesh_conn::leaf`], and applies
 //! their actions.
 
 mod actions;
@@ -10,7 +10,7 @@ mod read;
 use super::peer::{
     compress, lift_decompression_limit, new_outbound, read_message, start_tls, touch_shards,
 };
-use conn::peer::{Dialect, Frame, InterestSource};
+use ringmesh_conn::peer::{Dialect, Frame, InterestSource};
 
 pub(crate) use connection::{
     bind_account, close_duplicate, on_authenticated, on_closing, on_connected,

@@ -1,11 +1,11 @@
 //! Messages from leaf nodes and hubs.
 
-use base::close::{CloseReason, ErrorText};
-use base::ids::ConnSlot;
-use conn::{ConnectionKind, Disconnect, Ingested, Policy};
-use proto::route::Routed;
-use routing::router::Origin;
-use routing::router::fence::Fencing;
+use ringmesh_base::close::{CloseReason, ErrorText};
+use ringmesh_base::ids::ConnSlot;
+use ringmesh_conn::{ConnectionKind, Disconnect, Ingested, Policy};
+use ringmesh_proto::route::Routed;
+use ringmesh_routing::router::Origin;
+use ringmesh_routing::router::fence::Fencing;
 
 use super::{Dialect, Frame, read_message};
 use crate::Engine;

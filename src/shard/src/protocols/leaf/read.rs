@@ -1,9 +1,9 @@
 //! Parsing and dispatch of leaf node operations.
 
-use base::ids::ConnSlot;
-use base::work;
-use conn::{ConnectionKind, Disconnect};
-use proto::route::{RouteOp, Step};
+use ringmesh_base::ids::ConnSlot;
+use ringmesh_base::work;
+use ringmesh_conn::{ConnectionKind, Disconnect};
+use ringmesh_proto::route::{RouteOp, Step};
 
 use super::Dialect;
 use super::actions::run;

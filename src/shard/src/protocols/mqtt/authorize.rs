@@ -3,11 +3,11 @@
 //! MQTT clients have the same permissions as NATS clients, applied to the subject that a topic
 //! translates to. MQTT 3.1.1 cannot reject a PUBLISH, so a denied one is logged and dropped.
 
-use base::ids::ConnSlot;
-use base::subject;
-use conn::{Policy, Sender};
-use mqtt::{Will, subjects};
-use proto::encode::Violation;
+use ringmesh_base::ids::ConnSlot;
+use ringmesh_base::subject;
+use ringmesh_conn::{Policy, Sender};
+use ringmesh_mqtt::{Will, subjects};
+use ringmesh_proto::encode::Violation;
 
 use super::account_at;
 use crate::Engine;

@@ -1,12 +1,12 @@
 //! Carries requests to the streams that back MQTT. Responses are handled at the end of a turn.
 
-use auth::account::imports::ResponsePolicy;
-use auth::permissions::Principal;
-use base::ids::{AccountId, ConnSlot};
-use base::subject::Subject;
-use mqtt::{Action, Attempt, Job, Recipient, Reply, Request, Session, write_message};
-use routing::router::mqtt::Settlement;
-use routing::router::{Delivered, InterestKey, Message, Origin};
+use ringmesh_auth::account::imports::ResponsePolicy;
+use ringmesh_auth::permissions::Principal;
+use ringmesh_base::ids::{AccountId, ConnSlot};
+use ringmesh_base::subject::Subject;
+use ringmesh_mqtt::{Action, Attempt, Job, Recipient, Reply, Request, Session, write_message};
+use ringmesh_routing::router::mqtt::Settlement;
+use ringmesh_routing::router::{Delivered, InterestKey, Message, Origin};
 use serde_json::json;
 
 use super::publish::flush_acks;

@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use base::close::{CloseReason, ErrorText};
-use base::ids::{ConnId, ConnSlot};
-use conn::{Disconnect, Timer};
-use mqtt::{Disconnected, KeepAlive, Session};
-use proto::mqtt::{Connack, connack};
-use ring::Token;
+use ringmesh_base::close::{CloseReason, ErrorText};
+use ringmesh_base::ids::{ConnId, ConnSlot};
+use ringmesh_conn::{Disconnect, Timer};
+use ringmesh_mqtt::{Disconnected, KeepAlive, Session};
+use ringmesh_proto::mqtt::{Connack, connack};
+use ringmesh_ring::Token;
 
 use super::authorize::authorize_will;
 use super::publish::publish_will;

@@ -19,13 +19,13 @@ mod read;
 
 use std::sync::{MutexGuard, PoisonError};
 
-use base::close::CloseReason;
-use base::ids::{AccountId, ConnId, ConnSlot};
-use conn::{PauseReason, Timer};
-use mqtt::{Action, Close, Disconnected, Env, Node, Registry, Session};
-use ring::Time;
-use routing::outbound::LinkKind;
-use routing::router::{Delivered, InterestKey};
+use ringmesh_base::close::CloseReason;
+use ringmesh_base::ids::{AccountId, ConnId, ConnSlot};
+use ringmesh_conn::{PauseReason, Timer};
+use ringmesh_mqtt::{Action, Close, Disconnected, Env, Node, Registry, Session};
+use ringmesh_ring::Time;
+use ringmesh_routing::outbound::LinkKind;
+use ringmesh_routing::router::{Delivered, InterestKey};
 
 pub(crate) use jetstream::{on_undelivered, process_responses};
 pub(crate) use lifecycle::{
@@ -141,11 +141,11 @@ fn apply(engine: &mut Engine, slot: ConnSlot, account: AccountId, action: Action
         Action::Barrier(shards) => engine.post_barrier(shards, engine.links.token(slot)),
         Action::SetTimer(at, timer) => {
             let timer = match timer {
-                mqtt::Timer::KeepAlive => Timer::MqttKeepAlive,
-                mqtt::Timer::Flapping => Timer::MqttFlapping,
-                mqtt::Timer::Request => Timer::MqttRequest,
-                mqtt::Timer::Ids => Timer::MqttIds,
-                mqtt::Timer::Retained => Timer::MqttRetained,
+                ringmesh_mqtt::Timer::KeepAlive => Timer::MqttKeepAlive,
+                ringmesh_mqtt::Timer::Flapping => Timer::MqttFlapping,
+                ringmesh_mqtt::Timer::Request => Timer::MqttRequest,
+                ringmesh_mqtt::Timer::Ids => Timer::MqttIds,
+                ringmesh_mqtt::Timer::Retained => Timer::MqttRetained,
             };
             engine.timers.schedule(at, engine.links.token(slot), timer);
         }

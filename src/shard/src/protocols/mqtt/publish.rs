@@ -2,15 +2,15 @@
 
 use std::rc::Rc;
 
-use base::close::CloseReason;
-use base::ids::{AccountId, ConnSlot};
-use base::subject::Subject;
-use conn::{Disconnect, Ingested, Policy};
-use mqtt::{Job, Released, Request, Retained, Session, Will, qos_header, write_message};
-use proto::encode::CRLF;
-use proto::mqtt::{PacketError, Publish, PublishHead, Qos, acknowledge, sparkplug, topic};
-use routing::router::mqtt::published_qos;
-use routing::router::{Message, Origin};
+use ringmesh_base::close::CloseReason;
+use ringmesh_base::ids::{AccountId, ConnSlot};
+use ringmesh_base::subject::Subject;
+use ringmesh_conn::{Disconnect, Ingested, Policy};
+use ringmesh_mqtt::{Job, Released, Request, Retained, Session, Will, qos_header, write_message};
+use ringmesh_proto::encode::CRLF;
+use ringmesh_proto::mqtt::{PacketError, Publish, PublishHead, Qos, acknowledge, sparkplug, topic};
+use ringmesh_routing::router::mqtt::published_qos;
+use ringmesh_routing::router::{Message, Origin};
 
 use super::authorize::{authorize_qos2, retaining_user};
 use super::jetstream::{self, internal_message};

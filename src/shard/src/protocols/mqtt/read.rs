@@ -2,12 +2,12 @@
 
 use std::fmt;
 
-use base::close::CloseReason;
-use base::ids::ConnSlot;
-use base::work;
-use conn::{Disconnect, Phase, ProtocolState};
-use mqtt::{Change, Rejection, Session};
-use proto::mqtt::{AckKind, Connect, Filters, Packet, PacketError, Step, connack, next};
+use ringmesh_base::close::CloseReason;
+use ringmesh_base::ids::ConnSlot;
+use ringmesh_base::work;
+use ringmesh_conn::{Disconnect, Phase, ProtocolState};
+use ringmesh_mqtt::{Change, Rejection, Session};
+use ringmesh_proto::mqtt::{AckKind, Connect, Filters, Packet, PacketError, Step, connack, next};
 
 use super::authorize::authorize_filter;
 use super::jetstream::ack_delivery;
@@ -36,7 +36,7 @@ pub(crate) fn read_packet(
         Step::Failed(refusal) => Err(refuse_packet(engine, slot, refusal)),
         Step::Packet(packet, len) => {
             engine.budget.spend(work::OPERATION);
-            mqtt::check_packet(&packet, is_first)
+            ringmesh_mqtt::check_packet(&packet, is_first)
                 .map_err(|rejection| reject(engine, slot, &rejection))?;
             engine.mqtt.publisher = Some(slot);
             let outcome = on_packet(engine, slot, &packet);
@@ -51,7 +51,7 @@ pub(crate) fn read_packet(
 }
 
 /// The packet length limit, which depends on whether the client is authenticated.
-pub(crate) fn max_packet_len(engine: &Engine, client: &conn::Session) -> usize {
+pub(crate) fn max_packet_len(engine: &Engine, client: &ringmesh_conn::Session) -> usize {
     if client.is_open() {
         engine.options.limits.max_payload as usize + TOPIC_MAX
     } else {
@@ -93,7 +93,7 @@ fn on_connect(engine: &mut Engine, slot: ConnSlot, packet: &Connect<'_>) -> Resu
     let session = Session::connect(packet, &rules.sessions, &engine.mqtt.node, &mut engine.secrets)
         .map_err(|rejection| reject(engine, slot, &rejection))?;
     let Some(client) = engine.sessions.get_mut(slot) else { return Ok(()) };
-    let mut connect = mqtt::credentials(packet);
+    let mut connect = ringmesh_mqtt::credentials(packet);
     client.state = ProtocolState::Mqtt(Box::new(session));
     client.describe(&mut connect);
     client.connect(&connect, true, engine.now);
@@ -104,7 +104,9 @@ fn on_subscribe(engine: &mut Engine, slot: ConnSlot, id: u16, filters: Filters<'
     let mut change = Change::subscribe(id);
     for (filter, qos) in filters {
         engine.budget.spend_change();
-        match mqtt::subject_filter(filter).filter(|filter| authorize_filter(engine, slot, filter)) {
+        match ringmesh_mqtt::subject_filter(filter)
+            .filter(|filter| authorize_filter(engine, slot, filter))
+        {
             Some(filter) => {
                 drive(engine, slot, |session, env| {
                     session.subscribe(env, &mut change, &filter, qos)

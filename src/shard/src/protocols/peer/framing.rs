@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use base::ids::ConnSlot;
-use conn::Disconnect;
-use conn::peer::{Dialect, Frame};
-use proto::encode::CRLF;
-use proto::route::{RouteOp, Routed, Step};
-use ring::Block;
+use ringmesh_base::ids::ConnSlot;
+use ringmesh_conn::Disconnect;
+use ringmesh_conn::peer::{Dialect, Frame};
+use ringmesh_proto::encode::CRLF;
+use ringmesh_proto::route::{RouteOp, Routed, Step};
+use ringmesh_ring::Block;
 
 use crate::Engine;
 

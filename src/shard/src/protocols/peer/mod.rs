@@ -5,9 +5,9 @@ mod transport;
 
 use std::sync::atomic::Ordering;
 
-use base::ids::{ConnSlot, ShardSet};
-use routing::mailbox::ShardMessage;
-use routing::router::Peer;
+use ringmesh_base::ids::{ConnSlot, ShardSet};
+use ringmesh_routing::mailbox::ShardMessage;
+use ringmesh_routing::router::Peer;
 
 pub(crate) use self::framing::{read_assembled, read_message};
 pub(crate) use self::transport::{

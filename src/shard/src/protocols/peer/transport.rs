@@ -3,16 +3,16 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use base::close::CloseReason;
-use base::ids::ConnSlot;
-use conn::peer::OutboundTls;
-use conn::{Disconnect, Session};
-use proto::encode;
-use ring::{OwnedSocket, Token};
-use routing::outbound::{Link, Wire};
-use transport::tls::Tls;
-use transport::tls::user::ServerNames;
-use transport::{Compression, Progress, Transport};
+use ringmesh_base::close::CloseReason;
+use ringmesh_base::ids::ConnSlot;
+use ringmesh_conn::peer::OutboundTls;
+use ringmesh_conn::{Disconnect, Session};
+use ringmesh_proto::encode;
+use ringmesh_ring::{OwnedSocket, Token};
+use ringmesh_routing::outbound::{Link, Wire};
+use ringmesh_transport::tls::Tls;
+use ringmesh_transport::tls::user::ServerNames;
+use ringmesh_transport::{Compression, Progress, Transport};
 
 use super::next_connection_id;
 use crate::Engine;

@@ -3,9 +3,9 @@
 //! CONNECT and INFO are checked by the control plane (the crate `mesh`). Nothing that follows them is
 //! parsed until it responds.
 
-use base::ids::ConnSlot;
-use conn::route::{RouteEvent, RoutePhase};
-use conn::{Disconnect, PauseReason, ReadState};
+use ringmesh_base::ids::ConnSlot;
+use ringmesh_conn::route::{RouteEvent, RoutePhase};
+use ringmesh_conn::{Disconnect, PauseReason, ReadState};
 
 use super::emit;
 use crate::Engine;

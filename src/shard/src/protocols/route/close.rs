@@ -1,8 +1,8 @@
 //! Shutdown of routes.
 
-use base::close::CloseReason;
-use base::ids::ConnSlot;
-use conn::route::RouteEvent;
+use ringmesh_base::close::CloseReason;
+use ringmesh_base::ids::ConnSlot;
+use ringmesh_conn::route::RouteEvent;
 
 use super::emit;
 use crate::Engine;

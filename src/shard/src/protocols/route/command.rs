@@ -1,11 +1,11 @@
 //! Route commands from the control plane.
 
-use base::ids::ConnSlot;
-use conn::Disconnect;
-use conn::route::RouteCommand;
-use proto::encode;
-use ring::Token;
-use transport::Compression;
+use ringmesh_base::ids::ConnSlot;
+use ringmesh_conn::Disconnect;
+use ringmesh_conn::route::RouteCommand;
+use ringmesh_proto::encode;
+use ringmesh_ring::Token;
+use ringmesh_transport::Compression;
 
 use super::auth::resume_parsing;
 use super::handshake::{register, start_compression};

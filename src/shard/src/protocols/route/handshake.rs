@@ -2,17 +2,17 @@
 
 use std::net::SocketAddr;
 
-use base::close::CloseReason;
-use base::ids::ConnSlot;
-use conn::Timer;
-use conn::peer::name_hash;
-use conn::route::{Registration, Route, RouteEvent, RoutePhase};
-use ring::{OwnedSocket, Token};
-use routing::mailbox::ListenerKind;
-use routing::outbound::{AccountQueues, Link, LinkKind, RouteLink, Wire};
-use routing::router::Peer;
-use transport::tls::{Tls, TlsError};
-use transport::{Compression, Transport};
+use ringmesh_base::close::CloseReason;
+use ringmesh_base::ids::ConnSlot;
+use ringmesh_conn::Timer;
+use ringmesh_conn::peer::name_hash;
+use ringmesh_conn::route::{Registration, Route, RouteEvent, RoutePhase};
+use ringmesh_ring::{OwnedSocket, Token};
+use ringmesh_routing::mailbox::ListenerKind;
+use ringmesh_routing::outbound::{AccountQueues, Link, LinkKind, RouteLink, Wire};
+use ringmesh_routing::router::Peer;
+use ringmesh_transport::tls::{Tls, TlsError};
+use ringmesh_transport::{Compression, Transport};
 
 use super::auth::resume_parsing;
 use super::emit;

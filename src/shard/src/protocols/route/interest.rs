@@ -1,17 +1,17 @@
 //! Interest updates sent and received over routes.
 
-use auth::account::Accounts;
-use base::close::ErrorText;
-use base::ids::{AccountId, ConnSlot};
-use base::subject::Name;
-use conn::peer::InterestTables;
-use conn::route::{InterestView, Received, Update};
-use conn::{EngineOptions, note_interest};
-use proto::encode;
-use proto::route::{Interest, encode_interest, interest_len_max};
-use routing::outbound::{Link, Pool};
-use routing::router::{InterestKey, Router};
-use routing::sublist::Owner;
+use ringmesh_auth::account::Accounts;
+use ringmesh_base::close::ErrorText;
+use ringmesh_base::ids::{AccountId, ConnSlot};
+use ringmesh_base::subject::Name;
+use ringmesh_conn::peer::InterestTables;
+use ringmesh_conn::route::{InterestView, Received, Update};
+use ringmesh_conn::{EngineOptions, note_interest};
+use ringmesh_proto::encode;
+use ringmesh_proto::route::{Interest, encode_interest, interest_len_max};
+use ringmesh_routing::outbound::{Link, Pool};
+use ringmesh_routing::router::{InterestKey, Router};
+use ringmesh_routing::sublist::Owner;
 
 use crate::Engine;
 use crate::protocols::peer::touch_shards;

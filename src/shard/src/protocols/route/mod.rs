@@ -1,6 +1,6 @@
 //! The driver of routes: connections between the servers of a cluster.
 //!
-//! The control plane decides the handshake, and [`conn::route::RouteInterest`] decides which
+//! The control plane decides the handshake, and [`ringmesh_conn::route::RouteInterest`] decides which
 //! interest is exchanged. This module parses input, passes messages to the publish pipeline, and
 //! carries out the decisions of both.
 
@@ -17,7 +17,7 @@ mod report;
 mod state;
 mod sync;
 
-use conn::route::RouteEvent;
+use ringmesh_conn::route::RouteEvent;
 
 pub(crate) use close::{close_all, on_closing, unregister};
 pub(crate) use command::on_command;

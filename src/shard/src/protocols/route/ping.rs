@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use base::close::CloseReason;
-use base::ids::{ConnSlot, ShardId};
-use conn::route::{PINGS_MAX, PingSent, Route, RouteEvent, RoutePhase};
-use conn::{Disconnect, Timer};
-use proto::encode;
-use ring::Token;
+use ringmesh_base::close::CloseReason;
+use ringmesh_base::ids::{ConnSlot, ShardId};
+use ringmesh_conn::route::{PINGS_MAX, PingSent, Route, RouteEvent, RoutePhase};
+use ringmesh_conn::{Disconnect, Timer};
+use ringmesh_proto::encode;
+use ringmesh_ring::Token;
 
 use super::emit;
 use crate::Engine;

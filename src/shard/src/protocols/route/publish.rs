@@ -1,14 +1,14 @@
 //! Messages from routes.
 
-use auth::permissions::namespace::Namespace;
-use base::ids::ConnSlot;
-use base::subject::{self, Name};
-use conn::Policy;
-use conn::peer::Frame;
-use conn::route::RoutePhase;
-use proto::route::Routed;
-use routing::router::Origin;
-use routing::router::fence::Fencing;
+use ringmesh_auth::permissions::namespace::Namespace;
+use ringmesh_base::ids::ConnSlot;
+use ringmesh_base::subject::{self, Name};
+use ringmesh_conn::Policy;
+use ringmesh_conn::peer::Frame;
+use ringmesh_conn::route::RoutePhase;
+use ringmesh_proto::route::Routed;
+use ringmesh_routing::router::Origin;
+use ringmesh_routing::router::fence::Fencing;
 
 use super::interest::account_of;
 use crate::Engine;

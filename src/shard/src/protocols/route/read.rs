@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use base::close::CloseReason;
-use base::ids::ConnSlot;
-use conn::Disconnect;
-use conn::peer::Dialect;
-use conn::route::{Route, RouteEvent, RoutePhase};
-use proto::route::{RouteOp, Step};
-use routing::outbound::Closing;
-use transport::{Progress, Transport, TransportError};
+use ringmesh_base::close::CloseReason;
+use ringmesh_base::ids::ConnSlot;
+use ringmesh_conn::Disconnect;
+use ringmesh_conn::peer::Dialect;
+use ringmesh_conn::route::{Route, RouteEvent, RoutePhase};
+use ringmesh_proto::route::{RouteOp, Step};
+use ringmesh_routing::outbound::Closing;
+use ringmesh_transport::{Progress, Transport, TransportError};
 
 use super::auth::{on_connect, on_info};
 use super::emit;

@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use base::ids::{AccountId, ConnSlot};
-use base::subject::{FilterBuf, NameBuf};
-use conn::route::{RouteOptions, SubjectRule};
-use ring::Token;
-use routing::router::InterestKey;
-use routing::sublist::Owner;
-use transport::Compression;
+use ringmesh_base::ids::{AccountId, ConnSlot};
+use ringmesh_base::subject::{FilterBuf, NameBuf};
+use ringmesh_conn::route::{RouteOptions, SubjectRule};
+use ringmesh_ring::Token;
+use ringmesh_routing::router::InterestKey;
+use ringmesh_routing::sublist::Owner;
+use ringmesh_transport::Compression;
 
 use super::command::is_live_route;
 use super::interest::{count_subscription, interest_view, write_interest};

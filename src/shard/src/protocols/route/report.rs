@@ -1,11 +1,11 @@
 //! Route reports for monitoring.
 
-use base::ids::ConnSlot;
-use base::report::{RouteReport, SubscriptionReport, WireCounts};
-use base::subject::Name;
-use conn::route::{Route, RouteLane};
-use routing::sublist::{Owner, Subscription};
-use transport::{Level, Mode};
+use ringmesh_base::ids::ConnSlot;
+use ringmesh_base::report::{RouteReport, SubscriptionReport, WireCounts};
+use ringmesh_base::subject::Name;
+use ringmesh_conn::route::{Route, RouteLane};
+use ringmesh_routing::sublist::{Owner, Subscription};
+use ringmesh_transport::{Level, Mode};
 
 use crate::Engine;
 

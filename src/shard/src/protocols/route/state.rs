@@ -2,8 +2,8 @@
 
 use std::collections::VecDeque;
 
-use base::ids::ConnSlot;
-use ring::Token;
+use ringmesh_base::ids::ConnSlot;
+use ringmesh_ring::Token;
 
 /// The route state of a shard.
 #[derive(Default)]

@@ -1,8 +1,8 @@
 //! The incremental transfer of all local interest to a route.
 
-use base::ids::ConnSlot;
-use conn::peer::SYNC_BATCH_SIZE;
-use conn::route::SyncProgress;
+use ringmesh_base::ids::ConnSlot;
+use ringmesh_conn::peer::SYNC_BATCH_SIZE;
+use ringmesh_conn::route::SyncProgress;
 
 use super::interest::{interest_view, write_interest};
 use super::ping::send_ping;

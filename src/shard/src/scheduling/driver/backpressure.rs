@@ -1,13 +1,13 @@
 //! Pauses and resumes publishers, reports backlogs to their shards and servers, and closes slow
 //! consumers.
 
-use base::close::CloseReason;
-use base::ids::{AccountId, ConnSlot, ShardId, ShardSet};
-use conn::{Disconnect, PauseReason, Protocol};
-use proto::route::{Fill, encode_backlog};
-use ring::Token;
-use routing::mailbox::{MessageSource, ShardMessage};
-use routing::outbound::ReceiveMode;
+use ringmesh_base::close::CloseReason;
+use ringmesh_base::ids::{AccountId, ConnSlot, ShardId, ShardSet};
+use ringmesh_conn::{Disconnect, PauseReason, Protocol};
+use ringmesh_proto::route::{Fill, encode_backlog};
+use ringmesh_ring::Token;
+use ringmesh_routing::mailbox::{MessageSource, ShardMessage};
+use ringmesh_routing::outbound::ReceiveMode;
 
 use crate::Engine;
 use crate::jetstream::inbox::PublisherId;
@@ -104,7 +104,8 @@ impl Engine {
     }
 
     fn is_server(&self, slot: ConnSlot) -> bool {
-        let is_peer = |session: &conn::Session| session.kind.is_leaf() || session.kind.is_gateway();
+        let is_peer =
+            |session: &ringmesh_conn::Session| session.kind.is_leaf() || session.kind.is_gateway();
         self.sessions.is_route(slot) || self.sessions.get(slot).is_some_and(is_peer)
     }
 

@@ -1,10 +1,10 @@
 //! Serves the run queue and bulk input within the turn's budget.
 
-use base::ids::{AccountId, ConnSlot};
-use base::work;
-use conn::route::RouteLane;
-use conn::{PauseReason, Publisher, ReadState, Timer};
-use ring::Token;
+use ringmesh_base::ids::{AccountId, ConnSlot};
+use ringmesh_base::work;
+use ringmesh_conn::route::RouteLane;
+use ringmesh_conn::{PauseReason, Publisher, ReadState, Timer};
+use ringmesh_ring::Token;
 
 use crate::Engine;
 use crate::scheduling::bulk_limit::SHORT_WORK;

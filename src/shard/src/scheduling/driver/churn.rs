@@ -1,7 +1,7 @@
 //! Runs the steps of opening and closing connections, at once or in a later turn.
 
-use base::ids::ConnSlot;
-use conn::ReadState;
+use ringmesh_base::ids::ConnSlot;
+use ringmesh_conn::ReadState;
 
 use crate::Engine;
 use crate::scheduling::churn::Step;

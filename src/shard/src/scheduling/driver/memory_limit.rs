@@ -2,8 +2,8 @@
 
 use std::sync::atomic::Ordering;
 
-use base::close::CloseReason;
-use base::ids::ConnSlot;
+use ringmesh_base::close::CloseReason;
+use ringmesh_base::ids::ConnSlot;
 
 use crate::Engine;
 use crate::scheduling::memory_limit::Payment;

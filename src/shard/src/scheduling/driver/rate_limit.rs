@@ -6,8 +6,8 @@
 
 use std::time::Duration;
 
-use base::ids::ConnSlot;
-use conn::{PauseReason, Timer};
+use ringmesh_base::ids::ConnSlot;
+use ringmesh_conn::{PauseReason, Timer};
 
 use crate::Engine;
 

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use base::close::CloseReason;
-use base::ids::ConnSlot;
-use conn::{PauseReason, Timer};
-use proto::encode;
-use ring::Token;
-use routing::outbound::Closing;
+use ringmesh_base::close::CloseReason;
+use ringmesh_base::ids::ConnSlot;
+use ringmesh_conn::{PauseReason, Timer};
+use ringmesh_proto::encode;
+use ringmesh_ring::Token;
+use ringmesh_routing::outbound::Closing;
 
 use crate::Engine;
 use crate::scheduling::keep_alive::{self, KeepAlive, Liveness};

@@ -10,9 +10,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ring::file::Disk;
-use ring::sim::SimDisk;
-use ring::{FileOp, Op, Time, Token};
+use ringmesh_ring::file::Disk;
+use ringmesh_ring::sim::SimDisk;
+use ringmesh_ring::{FileOp, Op, Time, Token};
 
 use super::{SegmentStore, Segments, Verified, Verifier};
 use crate::frame::Codec;

@@ -1,6 +1,6 @@
 //! Which loads are operations of the ring, and what happens when they fail.
 
-use ring::FileOp;
+use ringmesh_ring::FileOp;
 
 use super::{Shard, body};
 use crate::{Options, Settings};

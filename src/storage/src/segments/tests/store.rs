@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use ring::Time;
-use ring::sim::SimDisk;
+use ringmesh_ring::Time;
+use ringmesh_ring::sim::SimDisk;
 
 use super::{ID, body, message};
 use crate::{Applied, Directory, Entry, Options, Partition, Store, Verification, blocking};

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use fastrand::Rng;
-use ring::file::{Access, Disk};
-use ring::{FileOp, Op, Token};
+use ringmesh_ring::file::{Access, Disk};
+use ringmesh_ring::{FileOp, Op, Token};
 
 use super::{Server, apply, encryption, entries};
 use crate::{Entry, Health, LogMark, Options, Partition, PartitionId, Settings};

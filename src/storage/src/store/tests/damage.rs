@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use ring::file::{Access, PAGE};
+use ringmesh_ring::file::{Access, PAGE};
 
 use super::{A, B, Server};
 use crate::io::Fs;

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use ring::file::Disk;
-use ring::sim::SimDisk;
-use ring::{Errno, File, FileOp, FileOutcome};
+use ringmesh_ring::file::Disk;
+use ringmesh_ring::sim::SimDisk;
+use ringmesh_ring::{Errno, File, FileOp, FileOutcome};
 
 use super::{A, Server};
 use crate::{Directory, Health, Store, blocking};

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::sync::Mutex;
 
-use ring::file::Disk;
-use ring::{Errno, File, FileOp, FileOutcome, Op};
+use ringmesh_ring::file::Disk;
+use ringmesh_ring::{Errno, File, FileOp, FileOutcome, Op};
 
 use super::*;
 

@@ -30,8 +30,8 @@ fn an_erasure_completes_while_later_ones_arrive() {
         store.end_turn(server.now);
         store.take_ops(server.now, &mut ops);
         for (token, op) in ops.drain(..) {
-            let ring::Op::File(op) = op else { unreachable!() };
-            store.complete(token, ring::file::Disk::run(&server.disk, op));
+            let ringmesh_ring::Op::File(op) = op else { unreachable!() };
+            store.complete(token, ringmesh_ring::file::Disk::run(&server.disk, op));
         }
         store.take_ready();
         partition.commit(partition.last_index());
@@ -82,8 +82,8 @@ fn an_erasure_completes_after_its_partition_is_removed() {
             let mut ops = Vec::new();
             store.take_ops(server.now, &mut ops);
             for (_, op) in ops {
-                let ring::Op::File(op) = op else { unreachable!() };
-                ring::file::Disk::run(&server.disk, op);
+                let ringmesh_ring::Op::File(op) = op else { unreachable!() };
+                ringmesh_ring::file::Disk::run(&server.disk, op);
             }
             server.restart();
         }

@@ -15,9 +15,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use ring::Time;
-use ring::file::Access;
-use ring::sim::SimDisk;
+use ringmesh_ring::Time;
+use ringmesh_ring::file::Access;
+use ringmesh_ring::sim::SimDisk;
 
 use crate::{
     Algorithm, Applied, Directory, Encryption, Entry, Error, Message, Options, Partition,
@@ -348,7 +348,7 @@ fn a_real_disk_works_with_direct_and_buffered_writes() {
     for (round, access) in (0..).zip([Access::Direct, Access::Cached, Access::Direct]) {
         options.wal_access = access;
         let directory =
-            Directory::open(Arc::new(ring::file::LocalDisk), options.clone(), 1).unwrap();
+            Directory::open(Arc::new(ringmesh_ring::file::LocalDisk), options.clone(), 1).unwrap();
         let mut store = Store::open(&directory, 0, Time::ZERO).unwrap();
         let partition = store.partition(A).unwrap_or_else(|| store.create(A));
         let entry =

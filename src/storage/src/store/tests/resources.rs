@@ -204,8 +204,8 @@ fn a_lookup_that_cannot_start_is_retried_after_a_pause() {
     let store = &mut server.stores[0];
     let now = server.now;
     store.take_ops(now, &mut ops);
-    let (token, ring::Op::File(job)) = ops.remove(0) else { panic!("a job") };
-    store.complete(token, job.refused(ring::Errno(11)));
+    let (token, ringmesh_ring::Op::File(job)) = ops.remove(0) else { panic!("a job") };
+    store.complete(token, job.refused(ringmesh_ring::Errno(11)));
     assert!(partition.subject(b"s").is_err());
     store.end_turn(now);
     store.take_ops(now, &mut ops);

@@ -1,7 +1,7 @@
 //! Disks that hang, and disks that are merely slow.
 
-use ring::file::Disk;
-use ring::{FileOp, Op, Token};
+use ringmesh_ring::file::Disk;
+use ringmesh_ring::{FileOp, Op, Token};
 
 use super::*;
 

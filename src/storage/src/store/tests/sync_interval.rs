@@ -1,7 +1,7 @@
 //! Unreplicated entries whose fsync or write may wait. `crashes` has them too, with more faults.
 
-use ring::file::Disk;
-use ring::{FileOp, Op};
+use ringmesh_ring::file::Disk;
+use ringmesh_ring::{FileOp, Op};
 
 use super::*;
 use crate::{Health, Settings};
@@ -106,7 +106,7 @@ fn a_crash_loses_nothing_and_a_power_failure_leaves_a_prefix() {
 }
 
 /// Runs a turn in which no fsync of the WAL completes.
-fn turn_without_fsyncs(server: &mut Server, held: &mut Vec<(ring::Token, FileOp)>) {
+fn turn_without_fsyncs(server: &mut Server, held: &mut Vec<(ringmesh_ring::Token, FileOp)>) {
     let store = &mut server.stores[0];
     let mut ops = Vec::new();
     store.end_turn(server.now);
@@ -139,7 +139,7 @@ fn a_hung_fsync_delays_only_what_needs_it_and_is_a_stall() {
     assert!(server.stores[0].is_stalled());
 
     for (token, op) in held.drain(..) {
-        server.stores[0].complete(token, op.refused(ring::Errno::NO_SPACE));
+        server.stores[0].complete(token, op.refused(ringmesh_ring::Errno::NO_SPACE));
     }
     assert!(matches!(server.stores[0].health(), Health::Failed(_)));
     log(&partition, b"body");

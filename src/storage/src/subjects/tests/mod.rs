@@ -6,8 +6,8 @@ use std::ops::Bound;
 use std::path::Path;
 use std::sync::Arc;
 
-use ring::file::Disk;
-use ring::sim::SimDisk;
+use ringmesh_ring::file::Disk;
+use ringmesh_ring::sim::SimDisk;
 
 use super::{DurableIndex, SubjectStore};
 use crate::frame::Codec;
@@ -138,7 +138,9 @@ fn the_lookups_of_a_turn_share_one_job() {
     (1..500).for_each(|seq| assert_eq!(index.subject(&key(seq * 37)), Err(Pending::UNSPECIFIED)));
     let mut ops = Vec::new();
     shard.io.take_ops(&mut ops);
-    let Ok([(token, ring::Op::File(op))]) = <[_; 1]>::try_from(ops) else { panic!("one job") };
+    let Ok([(token, ringmesh_ring::Op::File(op))]) = <[_; 1]>::try_from(ops) else {
+        panic!("one job")
+    };
     shard.io.complete(token, shard.io.fs().disk().run(op));
     (1..500).for_each(|seq| assert_eq!(index.subject(&key(seq * 37)), Ok(only(seq * 37))));
 }

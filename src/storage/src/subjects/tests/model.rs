@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 
-use ring::sim::SimDisk;
+use ringmesh_ring::sim::SimDisk;
 
 use super::Shard;
 use crate::subjects::{DurableIndex, VolatileIndex};
