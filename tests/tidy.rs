@@ -101,10 +101,6 @@ fn the_data_plane_reads_no_clock_and_hashes_with_a_seed() {
         if path.ends_with("jetstream/src/convert/writer.rs") {
             continue;
         }
-        // A simulation plants a bug in all its servers at once.
-        if path.ends_with("base/src/planted.rs") {
-            continue;
-        }
         for (number, line) in code_lines(&text) {
             // Each turn resets this counter, so shards that share a thread do not affect each other.
             let is_work_counter = path.ends_with("base/src/work.rs") && line == "thread_local! {";

@@ -18,7 +18,6 @@
 //! | [`stats`], [`hist`], [`report`] | counters, histograms and the reports that shards send |
 //! | [`jetstream`], [`system`] | what other layers know of JetStream and the system account |
 //! | [`secrets`] | names and keys that peers cannot guess |
-//! | [`planted`] | bugs that a simulation switches on to test its own checks |
 //! | [`fields`] | the binary encoding of persisted stream and consumer state |
 //! | [`duration`], [`percent`], [`files`] | Go's durations; URL escapes; the pid and ports files |
 //!
@@ -44,7 +43,6 @@ pub mod ids;
 pub mod jetstream;
 pub mod limits;
 pub mod percent;
-pub mod planted;
 pub mod report;
 pub mod secrets;
 pub mod slot_index;

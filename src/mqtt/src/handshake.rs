@@ -307,12 +307,8 @@ impl Session {
                 env.node.on_session_started(&self.key(env.account));
                 // A consumer is missing if it has expired, or if the request for it was lost.
                 let creations = consumers_of(&self.record).map(Request::create_consumer).collect();
-                if !ringmesh_base::planted::is("a recorded consumer is taken to exist") {
-                    self.reconcile(env, creations);
-                }
-                if self.has_qos2()
-                    && !ringmesh_base::planted::is("packet ids end with their connection")
-                {
+                self.reconcile(env, creations);
+                if self.has_qos2() {
                     self.load_ids(env);
                 }
             }

@@ -122,11 +122,7 @@ impl Session {
         let releases = self.record.releases.as_ref().filter(|_| has_qos2);
         let consumers = keys.iter().filter_map(|key| self.record.consumers.get(key));
         let creations = consumers.chain(releases).map(Request::create_consumer).collect();
-        if change.has_new_consumers
-            || !ringmesh_base::planted::is("a recorded consumer is taken to exist")
-        {
-            self.reconcile(env, creations);
-        }
+        self.reconcile(env, creations);
         if self.requests.has_steps() {
             self.phase = Phase::Reconciling(change);
         } else {

@@ -1,11 +1,7 @@
-//! Scenarios for volumes, deposed leaders, watchers, mirrors and MQTT sessions. Most also run with
-//! a planted bug, which they must detect.
+//! Scenarios for volumes, deposed leaders, watchers, mirrors and MQTT sessions.
 
-use std::panic::catch_unwind;
 use std::time::Duration;
 
-use ringmesh_ring::FileOp;
-use ringmesh_ring::file::Disk;
 use ringmesh_ring::sim::Faults;
 use serde_json::{Value, json};
 
@@ -16,109 +12,10 @@ use super::plan::Plan;
 use super::request::Request;
 use super::scenarios::{depose, start};
 use super::world::World;
-use super::{audit, currency, episodes, workload};
+use super::{audit, episodes, workload};
 
 const MILLISECOND: Duration = Duration::from_millis(1);
 const SECOND: Duration = Duration::from_secs(1);
-
-/// Checks that a scenario fails with `bug`, with a message that contains `symptom`.
-#[track_caller]
-pub fn detects(bug: &'static str, symptom: &str, scenario: fn()) {
-    let result = ringmesh_base::planted::with(bug, || catch_unwind(scenario));
-    let message = super::message_of(&*result.expect_err(bug));
-    assert!(message.contains(symptom), "with the bug '{bug}': {message}");
-}
-
-#[cfg(debug_assertions)]
-mod planted {
-    use super::*;
-
-    #[test]
-    fn a_discarded_volume_is_detected() {
-        detects("an absent volume counts as destroyed", "went back", a_returning_volume_wins);
-    }
-
-    #[test]
-    fn a_publish_for_a_deleted_stream_is_detected() {
-        let scenario = a_delayed_publish_is_not_stored_in_a_namesake;
-        detects("an only replica has no fence", "the old one's message", scenario);
-    }
-
-    #[test]
-    fn a_call_to_a_former_shard_is_detected() {
-        let scenario = requests_are_answered_after_a_restart_with_fewer_shards;
-        detects("a former shard is awaited", "gets no response", scenario);
-    }
-
-    #[test]
-    fn a_late_qos_2_delivery_is_detected() {
-        let bug = "a late QoS 2 delivery is new";
-        detects(bug, "arrives twice", an_overtaken_qos_2_delivery_is_dropped);
-        detects(bug, "arrives twice", a_qos_2_delivery_for_an_earlier_connection_is_dropped);
-    }
-
-    #[test]
-    fn a_late_qos_2_redelivery_is_detected() {
-        let bug = "a confirmation hides redeliveries";
-        detects(bug, "arrives twice", a_qos_2_redelivery_that_its_pubrel_has_overtaken_is_dropped);
-    }
-
-    #[test]
-    fn a_forgotten_packet_id_is_detected() {
-        let bug = "packet ids end with their connection";
-        detects(bug, "arrives twice", a_qos_2_message_keeps_its_packet_id_on_another_server);
-    }
-
-    #[test]
-    fn a_forgotten_release_is_detected() {
-        let scenario = a_pubrel_that_is_repeated_after_the_duplicate_window_stores_nothing;
-        detects("a release is forgotten", "arrives twice", scenario);
-    }
-
-    #[test]
-    fn a_vote_without_the_last_block_is_detected() {
-        let scenario = a_replica_whose_last_block_is_corrupt_elects_no_leader;
-        detects("a disk forgets its last write", "without the last write", scenario);
-    }
-
-    #[test]
-    fn a_leader_on_a_hung_disk_is_detected() {
-        let scenario =
-            currency::a_stalled_server_gives_up_all_its_leaderships_until_its_disk_returns;
-        detects("a stalled disk keeps its leaders", "only the unreplicated stream stays", scenario);
-    }
-
-    #[test]
-    fn an_unconfirmed_delivery_is_detected() {
-        let bug = "a delivery waits for no quorum";
-        detects(bug, "after its ack", a_paused_leader_redelivers_to_no_long_pull);
-        detects(bug, "after its ack", a_paused_leader_redelivers_to_no_push_subscriber);
-    }
-
-    #[test]
-    fn an_unrecorded_redelivery_is_detected() {
-        let scenario = a_failed_store_delivers_new_messages_but_redelivers_none;
-        detects("a failed store redelivers", "repeats a delivery count", scenario);
-    }
-
-    #[test]
-    fn a_stale_direct_get_is_detected() {
-        let bug = "a follower reads without its leader";
-        detects(bug, "goes back", a_follower_that_is_cut_off_does_not_go_back);
-    }
-
-    #[test]
-    fn a_silenced_watcher_is_detected() {
-        let bug = "a step-down drops ordered consumers";
-        detects(bug, "the watcher of S0", a_watcher_continues_at_once_after_a_step_down);
-    }
-
-    #[test]
-    fn a_dead_mqtt_subscription_is_detected() {
-        let bug = "a recorded consumer is taken to exist";
-        detects(bug, "does not arrive", an_mqtt_subscription_survives_a_failover_during_subscribe);
-    }
-}
 
 pub fn add_stream(world: &mut World, kind: Kind, replicas: usize, is_memory: bool) -> usize {
     let index = world.streams.len();
@@ -235,12 +132,7 @@ fn a_replica_whose_last_block_is_corrupt_elects_no_leader() {
     // The first byte that has changed is in the block with that write.
     for ((path, old), (_, new)) in before.iter().zip(world.machines[corrupt].wal_files()) {
         if let Some(at) = old.iter().zip(new).position(|(old, new)| *old != new) {
-            let disk = &world.machines[corrupt].disk;
-            if ringmesh_base::planted::is("a disk forgets its last write") {
-                disk.run(FileOp::Replace { path: path.clone(), bytes: old.clone() });
-            } else {
-                disk.damage(path, at + 60);
-            }
+            world.machines[corrupt].disk.damage(path, at + 60);
         }
     }
     world.machines[corrupt].faults.is_corrupt = true;

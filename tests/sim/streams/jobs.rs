@@ -1,4 +1,4 @@
-//! Scenarios for the consumer options of workers, and the planted bugs that they must detect.
+//! Scenarios for the consumer options of workers.
 
 use std::time::Duration;
 
@@ -11,34 +11,6 @@ use super::world::World;
 
 const MILLISECOND: Duration = Duration::from_millis(1);
 const SECOND: Duration = Duration::from_secs(1);
-
-#[cfg(debug_assertions)]
-mod planted {
-    use super::super::durability::detects;
-    use super::*;
-
-    #[test]
-    fn a_reordered_key_is_detected() {
-        detects("a busy key is free", "reorders its key", a_key_keeps_its_order_across_a_failover);
-    }
-
-    #[test]
-    fn a_doubled_dead_letter_is_detected() {
-        detects("a dead letter has no id", "two dead letters", a_repeated_copy_is_stored_once);
-    }
-
-    #[test]
-    fn a_stolen_job_is_detected() {
-        let scenario = a_former_holder_that_disconnects_leaves_the_job_to_its_successor;
-        detects("any former holder counts as the current one", "is taken from", scenario);
-    }
-
-    #[test]
-    fn an_ignored_disconnect_is_detected() {
-        let scenario = the_job_of_a_worker_that_disconnects_does_not_wait_for_its_ack_wait;
-        detects("a disconnect is ignored", "stays with a worker that has disconnected", scenario);
-    }
-}
 
 /// Returns the queue, and the unreplicated stream of its dead letters.
 fn start_workers(policy: Policy) -> (World, usize, usize) {

@@ -6,7 +6,6 @@
 //! `STREAM_SIM_SEEDS=0..1000` runs a range and lists all failures. `SEED=7` replays one, and
 //! prints its faults, requests, responses and server logs. `STREAM_SIM_FAULTS=Pause,Scale` allows
 //! only those faults, and `STREAM_SIM_EXTRA=Workers` gives every seed that [workload](Extra).
-//! `STREAM_SIM_BUG="a busy key is free"` [plants](ringmesh_base::planted) a bug in a range of seeds.
 
 #![allow(clippy::print_stderr, reason = "a failure names its seed")]
 
@@ -87,9 +86,8 @@ fn run_seeds(name: &str, usual: Range<u64>, plan: fn(u64) -> Plan) {
         return seeds.for_each(|seed| log::printing(|| drop(World::run(&plan(seed)))));
     }
     let (mut coverage, mut failures) = (Coverage::default(), Vec::new());
-    let bug: &str = std::env::var("STREAM_SIM_BUG").unwrap_or_default().leak();
     for seed in range("STREAM_SIM_SEEDS").unwrap_or(usual) {
-        match ringmesh_base::planted::with(bug, || try_run(&plan(seed))) {
+        match try_run(&plan(seed)) {
             Ok(covered) => coverage.merge(covered),
             Err(error) => {
                 eprintln!("replay: SEED={seed} cargo test -p ringmesh-sim {name} -- --nocapture");

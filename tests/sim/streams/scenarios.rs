@@ -51,6 +51,22 @@ pub fn depose(world: &mut World, leader: usize, request: &Request) {
 }
 
 #[test]
+fn a_leader_without_a_quorum_acknowledges_no_publish() {
+    let (mut world, leader) = start();
+    nemesis::partition(&mut world, Fault::Isolate, leader);
+    // The leader has not noticed the partition yet, so it appends the message and persists it.
+    world.streams[0].messages.new_write(0, 0, &mut world.rng).has_id = true;
+    let publish = world.send_to(leader, 0, Request::Publish(1));
+    world.run_for(300 * MILLISECOND);
+    let outcome = &world.calls[publish].outcome;
+    assert!(outcome.is_none(), "a publish is acknowledged without a quorum: {outcome:?}");
+
+    // The majority gives the same sequence to another message.
+    world.streams[0].messages.new_write(0, 0, &mut world.rng).has_id = true;
+    depose(&mut world, leader, &Request::Publish(2));
+}
+
+#[test]
 fn a_deposed_leader_serves_no_stale_read() {
     let (mut world, leader) = start();
     world.streams[0].messages.new_write(0, 0, &mut world.rng).has_id = true;

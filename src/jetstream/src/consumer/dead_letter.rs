@@ -313,9 +313,7 @@ fn encode_copy(message: LoadedMessage<'_>, origin: &Origin<'_>) -> (u32, Vec<u8>
     };
     let mut body = Vec::with_capacity(message.body.len() + 512);
     let header_len = extend_headers(&mut body, b"", |lines| {
-        if !ringmesh_base::planted::is("a dead letter has no id") {
-            line(lines, "Nats-Msg-Id", &format!("{stream}.{consumer}.{seq}.{}", failure.at));
-        }
+        line(lines, "Nats-Msg-Id", &format!("{stream}.{consumer}.{seq}.{}", failure.at));
         line(lines, "Ringmesh-Dead-Stream", stream);
         line(lines, "Ringmesh-Dead-Consumer", consumer);
         line(lines, "Ringmesh-Dead-Sequence", &seq.to_string());

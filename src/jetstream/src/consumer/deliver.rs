@@ -98,10 +98,7 @@ impl Consumer {
         let has_failed = log.has_failed(core);
         let may_reorder = self.keys.is_some() && has_failed;
         // Nor does it record a redelivery. The messages stay pending until the restart.
-        if has_failed
-            && self.persistence.is_some()
-            && !ringmesh_base::planted::is("a failed store redelivers")
-        {
+        if has_failed && self.persistence.is_some() {
             self.redeliveries.clear();
         }
         let mut acked = Vec::new();
@@ -158,9 +155,6 @@ impl Consumer {
 
     /// What the next delivery needs if its message has committed.
     fn next_needs(&self, core: &Core, log: &MessageLog) -> Needs {
-        if ringmesh_base::planted::is("a delivery waits for no quorum") {
-            return Needs::Order;
-        }
         let is_confirmed =
             log.commits.confirmed_at == Some(core.now) && self.sends_before_recording();
         let needs_record = self.is_counted() && self.persistence.is_some();

@@ -35,12 +35,8 @@ impl Consumer {
     /// grace period.
     pub(super) fn on_holder_gone(&mut self, core: &mut Core, seq: u64, deliveries: u32) {
         let Some(grace) = self.options.redeliver_on_disconnect else { return };
-        if ringmesh_base::planted::is("a disconnect is ignored") {
-            return;
-        }
         // Otherwise a former holder would take the message from its successor.
-        let is_current = deliveries == self.delivery_count(seq)
-            || ringmesh_base::planted::is("any former holder counts as the current one");
+        let is_current = deliveries == self.delivery_count(seq);
         if is_current && self.ack_wait_end(seq).is_some_and(|end| core.now + grace < end) {
             // Without any delay the message would be queued at once, and would reach `max_deliver`
             // only when a worker next asks for one.

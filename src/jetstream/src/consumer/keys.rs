@@ -229,7 +229,7 @@ impl Keys {
     pub(super) fn is_available(&self, subject: &[u8]) -> bool {
         let key = self.key_of(subject);
         match self.states.get(key) {
-            Some(state) => state.unacked == 0 || ringmesh_base::planted::is("a busy key is free"),
+            Some(state) => state.unacked == 0,
             // A consumer without busy keys may exceed the quota by one key, because no
             // acknowledgement would wake it.
             None => {

@@ -55,8 +55,6 @@ impl ConsumerConfig {
         log.is_persisted
             && self.is_persisted(core.options.is_replicated)
             && (is_writable || !self.is_ordered())
-            && !(self.is_ordered()
-                && ringmesh_base::planted::is("a step-down drops ordered consumers"))
     }
 }
 

@@ -306,8 +306,7 @@ impl Network<'_> {
     /// shards, nothing would report a call to a former one as lost.
     fn may_answer(&self, to: Address) -> bool {
         let is_gone = to.node != self.transport.address.node
-            && self.node.catalog().server(to.node).is_some_and(|server| to.shard >= server.shards)
-            && !ringmesh_base::planted::is("a former shard is awaited");
+            && self.node.catalog().server(to.node).is_some_and(|server| to.shard >= server.shards);
         self.is_online(to.node) && !is_gone
     }
 }

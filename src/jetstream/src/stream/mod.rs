@@ -177,10 +177,7 @@ impl Stream {
         // A stalled route can also hold a publish until a namesake has replaced the stream.
         let is_fenced = match identity.role {
             Role::ReplicatedLeader => true,
-            Role::Leader => {
-                core.options.is_replicated
-                    && !ringmesh_base::planted::is("an only replica has no fence")
-            }
+            Role::Leader => core.options.is_replicated,
             Role::Reader => false,
         };
         let mut stream = Self {

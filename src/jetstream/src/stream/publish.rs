@@ -364,9 +364,7 @@ impl Appender<'_> {
 
     /// The parts of a message id, if MQTT has released the message to this stream.
     fn staged_id(&self, id: &[u8]) -> Option<StagedId> {
-        let applies = self.log().config.name == released::STREAM
-            && !ringmesh_base::planted::is("a release is forgotten");
-        applies.then(|| StagedId::parse(id))?
+        if self.log().config.name == released::STREAM { StagedId::parse(id) } else { None }
     }
 
     /// Records the message id for deduplication and `Nats-Expected-Last-Msg-Id`.

@@ -68,8 +68,7 @@ impl Controller<'_> {
 
     /// Whether a replica's data is out of reach, and may yet come back.
     pub(super) fn is_away(&self, replica: &Replica) -> bool {
-        (replica.loss == Some(Loss::Removed) || !self.is_present(&replica.member))
-            && !ringmesh_base::planted::is("an absent volume counts as destroyed")
+        replica.loss == Some(Loss::Removed) || !self.is_present(&replica.member)
     }
 
     fn is_present(&self, member: &Member) -> bool {

@@ -67,9 +67,6 @@ impl Shard {
 
     pub(super) fn disk_health(&self) -> DiskHealth {
         match self.store.health() {
-            Health::Ok if ringmesh_base::planted::is("a stalled disk keeps its leaders") => {
-                DiskHealth::Ok
-            }
             Health::Ok | Health::Congested if self.store.is_stalled() => DiskHealth::Stalled,
             Health::Ok => DiskHealth::Ok,
             Health::Congested => DiskHealth::Congested,

@@ -158,9 +158,7 @@ impl MqttLink {
     /// since. The caller should answer it with a NAK.
     #[must_use]
     pub fn is_stale(&self, ack: &[u8], qos: Qos) -> bool {
-        qos == Qos::ExactlyOnce
-            && self.positions.is_stale(ack)
-            && !ringmesh_base::planted::is("a late QoS 2 delivery is new")
+        qos == Qos::ExactlyOnce && self.positions.is_stale(ack)
     }
 
     /// The next unused id, if there is one. 0 is not a valid id.

@@ -102,14 +102,6 @@ impl Replica {
     /// It must run before `advance_service`, to see every interruption of the leader's service.
     pub(super) fn advance_follower_reads(&mut self, shard: &mut Shard) {
         self.answer_inquiries(shard);
-        let reads = &mut self.follower_reads;
-        if ringmesh_base::planted::is("a follower reads without its leader")
-            && reads.requested > reads.issued
-        {
-            reads.issued = reads.requested;
-            let number = reads.issued;
-            shard.events.push_back(Event::FollowerReadConfirmed(self.group(), number));
-        }
         // A stalled disk may not complete the reads either.
         if self.awaits_read_index() && self.health(shard) < DiskHealth::Stalled {
             self.request_read_index(shard);
