@@ -166,7 +166,7 @@ impl Rig {
 
     /// Ends the short turns that follow a handshake, in which the pools' high-water marks depend on
     /// how the kernel fragments the input.
-    fn settle(&mut self) {
+    fn end_short_turns(&mut self) {
         let ring = self.shard.ring_mut();
         ring.now = ring.now + Duration::from_millis(200);
     }
@@ -340,7 +340,7 @@ fn allocations(rounds: &[Round], fan_out: usize, chunk: usize) -> usize {
     let Some(mut rig) = Rig::start() else { return 0 };
     let mut to: Vec<Client> = (0..fan_out).map(|_| rig.client("SUB > 1\r\n")).collect();
     let mut from = rig.client("");
-    rig.settle();
+    rig.end_short_turns();
     // A large fragmented message allocates once. Fragmentation depends on the kernel, so force it
     // here.
     play(&mut rig, &mut from, &mut to, &rounds[0], 20_000);
@@ -400,7 +400,7 @@ fn requests_and_their_replies_allocate_nothing() {
         let mut asks = [rig.client("SUB _INBOX.a.* 1\r\n")];
         // Two members make the balancer choose. They share a connection, which gets every request.
         let mut serves = [rig.client("SUB service workers 1\r\nSUB service workers 2\r\n")];
-        rig.settle();
+        rig.end_short_turns();
         let pairs: Vec<(Round, Round)> = (0..WARM_UP_ROUNDS + ROUNDS)
             .map(|at| {
                 let reply = format!("_INBOX.a.{at}");

@@ -80,7 +80,8 @@ fn repeated_lines(buffer: &[u8]) -> usize {
     };
     let mut line = CachedPublish::default();
     line.remember(&buffer[..line_len], publish.size, AccountId::GLOBAL);
-    line.count(buffer, usize::MAX).0
+    let (messages, _) = line.count(buffer, usize::MAX);
+    messages
 }
 
 fn route_lines(mut buffer: &[u8]) -> usize {

@@ -35,17 +35,18 @@ fn bench_encode(criterion: &mut Criterion, name: &str, level: Level, batch: &[u8
 fn bench_decode(criterion: &mut Criterion, name: &str, level: Level, batch: &[u8]) {
     let mut group = criterion.benchmark_group("s2/decode");
     group.throughput(Throughput::Bytes(batch.len() as u64));
-    let (mut decoder, mut plain, mut wire) = (Decoder::new(usize::MAX), Vec::new(), Vec::new());
+    let (mut decoder, mut uncompressed, mut wire) =
+        (Decoder::new(usize::MAX), Vec::new(), Vec::new());
     group.bench_function(BenchmarkId::new(name, level.as_str()), |bencher| {
         if wire.is_empty() {
             Encoder::new().seal(level, [batch], &mut wire);
         }
         bencher.iter(|| {
-            plain.clear();
-            assert_eq!(decoder.open(black_box(&wire), &mut plain), Ok(Progress::Done));
-            plain.len()
+            uncompressed.clear();
+            assert_eq!(decoder.open(black_box(&wire), &mut uncompressed), Ok(Progress::Done));
+            uncompressed.len()
         });
-        assert_eq!(plain, batch);
+        assert_eq!(uncompressed, batch);
     });
 }
 

@@ -46,10 +46,19 @@ const LIGHT_SWITCHES_MAX: i64 = 1;
 /// Light contention also requires this much run queue delay (5 %), which excludes the brief
 /// preemptions by kernel threads.
 const WAITED_MAX: Duration = Duration::from_micros(500);
-/// The initial and maximum backoff after light contention.
-const BACK_OFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(2));
-/// The initial and maximum backoff after heavy contention, where each retry hurts both threads.
-const LONG_BACK_OFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(16));
+/// The backoff after light contention.
+const BACK_OFF: BackOff =
+    BackOff { initial: Duration::from_millis(50), max: Duration::from_secs(2) };
+/// The backoff after heavy contention, where each retry hurts both threads.
+const LONG_BACK_OFF: BackOff =
+    BackOff { initial: Duration::from_secs(1), max: Duration::from_secs(16) };
+
+/// The bounds of a pause in polling.
+#[derive(Clone, Copy)]
+struct BackOff {
+    initial: Duration,
+    max: Duration,
+}
 
 #[derive(Debug)]
 pub(crate) struct PollPolicy {
@@ -102,7 +111,7 @@ impl PollPolicy {
             last_arrival: Time::ZERO,
             before: (nanos(GAP_COUNTED_MAX), Time::ZERO),
             bulk: false,
-            back_off: BACK_OFF.0,
+            back_off: BACK_OFF.initial,
             resume_at: Time::ZERO,
             checked_at: Time::ZERO,
             switches: 0,
@@ -216,16 +225,16 @@ impl PollPolicy {
             return false;
         }
         if all.preemptions == 0 {
-            self.back_off = (self.back_off - self.back_off / 8).max(BACK_OFF.0);
+            self.back_off = (self.back_off - self.back_off / 8).max(BACK_OFF.initial);
         }
         true
     }
 
-    fn start_backoff(&mut self, now: Time, (first, longest): (Duration, Duration)) {
-        let back_off = self.back_off.max(first);
+    fn start_backoff(&mut self, now: Time, bounds: BackOff) {
+        let back_off = self.back_off.max(bounds.initial);
         self.resume_at = now + back_off;
         // Light contention does not shorten an existing long backoff.
-        self.back_off = (back_off * 2).min(longest.max(back_off));
+        self.back_off = (back_off * 2).min(bounds.max.max(back_off));
         self.checks = 0;
         self.contention = Contention::default();
     }
@@ -258,7 +267,7 @@ fn waited(schedstat: &fs::File) -> Option<Duration> {
 
 /// How often this thread has been preempted.
 fn involuntary_switches() -> i64 {
-    // SAFETY: all zeros is a valid value of this plain structure.
+    // SAFETY: all zeros is a valid value of this C structure.
     let mut usage: libc::rusage = unsafe { std::mem::zeroed() };
     // SAFETY: writes the structure passed, which outlives the call.
     unsafe { libc::getrusage(libc::RUSAGE_THREAD, &raw mut usage) };

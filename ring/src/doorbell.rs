@@ -19,7 +19,7 @@ pub struct Doorbell {
 #[derive(Debug)]
 struct Shared {
     rung: AtomicBool,
-    /// Written only by swaps, because loom does not order a plain store against a concurrent swap.
+    /// Written only by swaps, because loom does not order a store against a concurrent swap.
     /// The ring writes it only around a sleep, where the cost is negligible.
     asleep: AtomicBool,
     /// The eventfd that a sleeping kernel ring reads; a simulated ring has none.

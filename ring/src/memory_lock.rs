@@ -28,7 +28,10 @@ pub fn lock_memory(prefault_bytes: usize) -> io::Result<()> {
 /// The addresses in a line of `/proc/self/maps`, unless the mapping is a guard or a reservation.
 fn readable_range(line: &str) -> Option<(usize, usize)> {
     let (range, permissions) = line.split_once(' ')?;
-    let (start, end) = range.split_once('-').filter(|_| permissions.starts_with('r'))?;
+    if !permissions.starts_with('r') {
+        return None;
+    }
+    let (start, end) = range.split_once('-')?;
     Some((usize::from_str_radix(start, 16).ok()?, usize::from_str_radix(end, 16).ok()?))
 }
 

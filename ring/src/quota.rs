@@ -13,7 +13,8 @@ pub fn cpu_quota() -> Option<f64> {
 /// The smallest quota of the cgroup in one line of `/proc/self/cgroup` and of its ancestors. A
 /// container often sees its own cgroup as the root.
 fn quota_of(line: &str) -> Option<f64> {
-    let (controllers, group) = line.split_once(':')?.1.split_once(':')?;
+    let (_hierarchy, rest) = line.split_once(':')?;
+    let (controllers, group) = rest.split_once(':')?;
     let is_v1 = controllers.split(',').any(|name| name == "cpu");
     if !controllers.is_empty() && !is_v1 {
         return None;

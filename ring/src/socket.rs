@@ -84,7 +84,7 @@ pub(crate) fn queued_bytes(fd: i32) -> u64 {
 
 /// `TCP_INFO`, and how many bytes of it this kernel has filled.
 pub(crate) fn tcp_info(fd: i32) -> Option<(libc::tcp_info, usize)> {
-    // SAFETY: all zeros is a valid value of this plain structure.
+    // SAFETY: all zeros is a valid value of this C structure.
     let mut info: libc::tcp_info = unsafe { mem::zeroed() };
     #[expect(clippy::cast_possible_truncation, reason = "some two hundred")]
     let mut len = size_of::<libc::tcp_info>() as libc::socklen_t;
@@ -140,7 +140,7 @@ pub(crate) fn shutdown(socket: Socket, how: Direction) {
 
 /// Resets the connection and purges its queues, but keeps the descriptor open.
 pub(crate) fn reset(socket: Socket) {
-    // SAFETY: all zeros is a valid value of this plain structure. Its family is `AF_UNSPEC`.
+    // SAFETY: all zeros is a valid value of this C structure. Its family is `AF_UNSPEC`.
     let nowhere: libc::sockaddr = unsafe { mem::zeroed() };
     #[expect(clippy::cast_possible_truncation, reason = "16 bytes")]
     let len = size_of::<libc::sockaddr>() as libc::socklen_t;
@@ -213,7 +213,7 @@ pub(crate) fn new_outbound(address: SocketAddr) -> Result<OwnedSocket, Errno> {
 
 /// Converts an address to a `sockaddr` and its length.
 pub(crate) fn encode_address(address: SocketAddr) -> (libc::sockaddr_storage, libc::socklen_t) {
-    // SAFETY: all zeros is a valid value of this plain structure.
+    // SAFETY: all zeros is a valid value of this C structure.
     let mut storage: libc::sockaddr_storage = unsafe { mem::zeroed() };
     let len = match address {
         SocketAddr::V4(v4) => {

@@ -1,6 +1,6 @@
 //! A conformance suite that runs against io_uring, epoll and the simulator.
 //!
-//! Tests use only the `Ring` trait and a plain TCP peer.
+//! Tests use only the `Ring` trait and a raw TCP peer.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 

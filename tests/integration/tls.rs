@@ -17,7 +17,7 @@ use rustls::pki_types::CertificateDer;
 
 on_each_kind! {
     only_the_first_info_is_plaintext
-    a_plain_client_gets_nothing_where_tls_is_required
+    a_plaintext_client_gets_nothing_where_tls_is_required
     tls_handshake_times_out
     tls_can_be_optional
     handshake_first_starts_tls_before_info
@@ -108,7 +108,7 @@ fn only_the_first_info_is_plaintext(kind: Kind) {
     }
 }
 
-fn a_plain_client_gets_nothing_where_tls_is_required(kind: Kind) {
+fn a_plaintext_client_gets_nothing_where_tls_is_required(kind: Kind) {
     let ca = Authority::new();
     let broker = start(&ca, kind, "", "");
     let mut stream = connect(&broker);
@@ -433,8 +433,8 @@ fn monitoring_is_served_over_https(kind: Kind) {
     assert!(response.contains("{\"status\":\"ok\"}"), "{response}");
     assert_eq!(stream.conn.peer_certificates().unwrap()[0], renewed);
     // Without TLS there is nothing to read.
-    let plain = http::text(dial(), "/varz").unwrap_or_default();
-    assert!(!String::from_utf8_lossy(&plain).contains("server_id"));
+    let plaintext = http::text(dial(), "/varz").unwrap_or_default();
+    assert!(!String::from_utf8_lossy(&plaintext).contains("server_id"));
 }
 
 fn tls_flags_match_the_config_options(kind: Kind) {
@@ -466,11 +466,11 @@ fn tls_flags_match_the_config_options(kind: Kind) {
 #[test]
 fn a_user_needs_a_certificate_only_if_a_listener_can_map_one_to_it() {
     let ca = Authority::new();
-    let (mapping, plain) = (ca.block("verify_and_map: true"), "no_tls: true");
+    let (mapping, plaintext) = (ca.block("verify_and_map: true"), "no_tls: true");
     for (leaf_users, websocket, types, is_accepted) in [
-        ("", plain, "LEAFNODE", false),
-        ("authorization { users: [{user: leaf}] }", plain, "LEAFNODE", true),
-        ("", plain, "LEAFNODE_WS", true),
+        ("", plaintext, "LEAFNODE", false),
+        ("authorization { users: [{user: leaf}] }", plaintext, "LEAFNODE", true),
+        ("", plaintext, "LEAFNODE_WS", true),
         ("", &*ca.block("verify: true"), "LEAFNODE_WS", false),
     ] {
         let broker = Broker::new(&format!(

@@ -57,8 +57,8 @@ fn protocol_works_over_websocket_frames(kind: Kind) {
     assert_eq!(client.await_text("still there?"), "still there?");
     assert!(client.await_text(&format!("{body}\r\n")).starts_with("MSG a 1 100000\r\n"));
     // Messages reach a TCP client, and the close frame is echoed.
-    let mut plain = TcpStream::connect(("127.0.0.1", broker.port)).unwrap();
-    plain.write_all(b"CONNECT {}\r\nPUB a 2\r\nhi\r\n").unwrap();
+    let mut plaintext = TcpStream::connect(("127.0.0.1", broker.port)).unwrap();
+    plaintext.write_all(b"CONNECT {}\r\nPUB a 2\r\nhi\r\n").unwrap();
     client.await_text("MSG a 1 2\r\nhi\r\n");
     client.send_frame(0x88, &[3, 232, b'b', b'y', b'e']);
     while client.read_frame() {}
@@ -165,10 +165,10 @@ fn websocket_works_over_tls(kind: Kind) {
     client.send_frame(0xc2, &deflated(format!("PUB a {}\r\n{body}\r\n", body.len()).as_bytes()));
     client.await_text(&format!("MSG a 1 {}\r\n{body}\r\n", body.len()));
     // A certificate-mapped user has no password, so it cannot connect without a certificate.
-    let mut plain = TcpStream::connect(("127.0.0.1", broker.port)).unwrap();
-    plain.write_all(b"CONNECT {\"user\":\"CN=ann\"}\r\nPING\r\n").unwrap();
+    let mut plaintext = TcpStream::connect(("127.0.0.1", broker.port)).unwrap();
+    plaintext.write_all(b"CONNECT {\"user\":\"CN=ann\"}\r\nPING\r\n").unwrap();
     let mut output = String::new();
-    plain.read_to_string(&mut output).unwrap();
+    plaintext.read_to_string(&mut output).unwrap();
     assert!(output.ends_with("-ERR 'Authorization Violation'\r\n"), "{output}");
 }
 

@@ -37,9 +37,9 @@ fn tar_header(name: &str, len: usize) -> Vec<u8> {
     format!("{name:\0<124}{len:011o}{:\0<122}{:\0<255}", "", "ustar").into_bytes()
 }
 
-fn compress(plain: &[u8]) -> Vec<u8> {
+fn compress(uncompressed: &[u8]) -> Vec<u8> {
     let mut compressed = Vec::new();
-    Encoder::new().seal(Level::Fast, [plain], &mut compressed);
+    Encoder::new().seal(Level::Fast, [uncompressed], &mut compressed);
     compressed
 }
 
@@ -49,9 +49,9 @@ fn begin(client: &mut Client, config: &Value) -> String {
     response["deliver_subject"].as_str().unwrap().to_owned()
 }
 
-fn restore(client: &mut Client, config: &Value, plain: &[u8]) -> Value {
+fn restore(client: &mut Client, config: &Value, uncompressed: &[u8]) -> Value {
     let subject = begin(client, config);
-    let response = client.request_with_headers(&subject, &[], compress(plain));
+    let response = client.request_with_headers(&subject, &[], compress(uncompressed));
     if response.payload.is_empty() { client.request(&subject, "").json() } else { response.json() }
 }
 
@@ -79,8 +79,8 @@ fn a_backup_beyond_a_limit_is_refused_and_leaves_nothing() {
     ];
     for storage in ["file", "memory"] {
         let stream = json!({"storage": storage, "max_msg_size": 7000});
-        for (plain, expected) in &cases {
-            let response = restore(&mut client, &stream, plain);
+        for (uncompressed, expected) in &cases {
+            let response = restore(&mut client, &stream, uncompressed);
             assert!(response["error"].to_string().contains(expected), "{expected}: {response}");
         }
     }
@@ -139,8 +139,9 @@ fn a_mirrored_work_queue_can_be_restored() {
     let broker = Broker::new(&config("", "enabled"));
     let sourcing =
         r#","sourcing":true,"deliver_subject":"d","flow_control":true,"idle_heartbeat":1000000000"#;
-    let plain = archive(&[consumer("MIRROR", sourcing, ""), consumer("WORKER", "", "")]);
-    let response = restore(&mut broker.login("a", "p"), &json!({"retention": "workqueue"}), &plain);
+    let uncompressed = archive(&[consumer("MIRROR", sourcing, ""), consumer("WORKER", "", "")]);
+    let response =
+        restore(&mut broker.login("a", "p"), &json!({"retention": "workqueue"}), &uncompressed);
     assert_eq!(response["state"]["consumer_count"], 2, "{response}");
 }
 
@@ -150,9 +151,9 @@ fn a_schedule_for_a_former_subject_can_be_restored() {
     let headers =
         b"NATS/1.0\r\nNats-Schedule: @at 2200-01-01T00:00:00Z\r\nNats-Schedule-Target: old\r\n\r\n";
     let header = vec![1, 2, 1, u8::try_from(headers.len()).unwrap(), 0, b'S'];
-    let (stream, plain) =
+    let (stream, uncompressed) =
         (json!({"allow_msg_schedules": true}), archive(&[header, headers.into()]));
-    let response = restore(&mut broker.login("a", "p"), &stream, &plain);
+    let response = restore(&mut broker.login("a", "p"), &stream, &uncompressed);
     assert_eq!(response["state"]["messages"], 1, "{response}");
 }
 

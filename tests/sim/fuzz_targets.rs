@@ -100,11 +100,13 @@ fn smoke(name: &'static str, target: fn(&[u8])) {
     };
     for run in 0..runs {
         let mut random = fastrand::Rng::with_seed(run);
-        let seed = random.choice(&seeds).filter(|_| run % 4 > 0).cloned();
-        let mut input = seed.unwrap_or_else(|| {
-            let len = random.usize(..RANDOM_BYTES_MAX);
-            std::iter::repeat_with(|| random.u8(..)).take(len).collect()
-        });
+        let mut input = match random.choice(&seeds) {
+            Some(seed) if run % 4 > 0 => seed.clone(),
+            _ => {
+                let len = random.usize(..RANDOM_BYTES_MAX);
+                std::iter::repeat_with(|| random.u8(..)).take(len).collect()
+            }
+        };
         for _ in 0..random.usize(1..5) {
             ringmesh_test_support::mutate(&mut input, &mut random);
         }

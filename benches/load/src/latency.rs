@@ -76,12 +76,21 @@ fn push_line(text: &mut String, value: f64, quantile: f64, count: u64) {
     };
 }
 
+/// A point of a percentile curve.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) struct Point {
+    /// From 0 to 1.
+    pub(crate) quantile: f64,
+    /// The latency in microseconds.
+    pub(crate) us: f64,
+}
+
 /// A percentile curve: what is drawn, and what a `.hgrm` file holds.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Curve {
     pub(crate) label: String,
-    /// Ascending pairs of quantile (0 to 1) and latency in microseconds.
-    pub(crate) points: Vec<(f64, f64)>,
+    /// In ascending order.
+    pub(crate) points: Vec<Point>,
 }
 
 impl Curve {
@@ -90,18 +99,21 @@ impl Curve {
     /// # Errors
     /// If a line is malformed or out of order.
     pub(crate) fn parse(label: &str, text: &str) -> Result<Self, String> {
-        let mut points: Vec<(f64, f64)> = Vec::new();
+        let mut points: Vec<Point> = Vec::new();
         for (number, line) in (1..).zip(text.lines().map(str::trim)) {
             if line.is_empty() || line.starts_with('#') || line.starts_with("Value") {
                 continue;
             }
-            let Some((quantile, value)) = parse_line(line) else {
+            let Some(point) = parse_line(line) else {
                 return Err(format!("line {number} is not `value percentile count`: {line:.40}"));
             };
-            if points.last().is_some_and(|before| quantile < before.0 || value < before.1) {
+            if points
+                .last()
+                .is_some_and(|before| point.quantile < before.quantile || point.us < before.us)
+            {
                 return Err(format!("line {number}: the percentiles do not ascend"));
             }
-            points.push((quantile, value));
+            points.push(point);
         }
         if points.is_empty() {
             return Err("no percentile in it".into());
@@ -110,12 +122,12 @@ impl Curve {
     }
 }
 
-fn parse_line(line: &str) -> Option<(f64, f64)> {
+fn parse_line(line: &str) -> Option<Point> {
     let mut words = line.split_whitespace();
     let value: f64 = words.next()?.parse().ok()?;
     let quantile: f64 = words.next()?.parse().ok()?;
     words.next()?.parse::<u64>().ok()?;
-    (value >= 0.0 && (0.0..=1.0).contains(&quantile)).then_some((quantile, value))
+    (value >= 0.0 && (0.0..=1.0).contains(&quantile)).then_some(Point { quantile, us: value })
 }
 
 #[cfg(test)]
@@ -130,7 +142,7 @@ mod tests {
 
     /// Microseconds at `quantile`, by the first point that reaches it.
     fn at(curve: &Curve, quantile: f64) -> f64 {
-        curve.points.iter().find(|point| point.0 >= quantile).expect("a curve ends at 1").1
+        curve.points.iter().find(|point| point.quantile >= quantile).expect("a curve ends at 1").us
     }
 
     #[test]
@@ -156,7 +168,7 @@ mod tests {
         let curve = Curve::parse("a", &text).unwrap();
         assert!((at(&curve, 0.5) - 500.0).abs() < 1.0, "{}", at(&curve, 0.5));
         assert!((at(&curve, 0.99) - 990.0).abs() < 2.0, "{}", at(&curve, 0.99));
-        assert_eq!(curve.points.last().map(|point| point.0), Some(1.0));
+        assert_eq!(curve.points.last().map(|point| point.quantile), Some(1.0));
         assert!(text.contains("Total count    =         1000]"), "{text}");
     }
 
@@ -176,7 +188,8 @@ mod tests {
     fn the_hgrm_of_another_program_is_read() {
         let rows = " 0.921 0.00 1 1.00\n 3.000 0.50 10 2.00\n 12.000 1.00 20 inf\n#[Mean = 1]\n";
         let curve = Curve::parse("other", &format!("{HGRM_HEAD}{rows}")).unwrap();
-        assert_eq!(curve.points, [(0.0, 0.921), (0.5, 3.0), (1.0, 12.0)]);
+        let expected = [(0.0, 0.921), (0.5, 3.0), (1.0, 12.0)];
+        assert_eq!(curve.points, expected.map(|(quantile, us)| Point { quantile, us }));
     }
 
     #[test]

@@ -99,17 +99,17 @@ fn nines(quantile: f64) -> f64 {
 
 /// The curve on the axis: up to 99.99 %, where the next known percentile closes it.
 fn on_axis(curve: &Curve) -> Vec<(f64, f64)> {
-    let points = curve.points.iter().map(|&(quantile, us)| (nines(quantile), us.max(US_MIN)));
+    let points = curve.points.iter().map(|point| (nines(point.quantile), point.us.max(US_MIN)));
     let mut points: Vec<_> = points.take_while(|&(at, _)| at <= NINES_MAX).collect();
-    if let Some(&(_, beyond)) = curve.points.get(points.len()) {
-        points.push((NINES_MAX, beyond.max(US_MIN)));
+    if let Some(beyond) = curve.points.get(points.len()) {
+        points.push((NINES_MAX, beyond.us.max(US_MIN)));
     }
     points
 }
 
 /// Whole powers of ten around everything that is drawn.
 fn decades(curves: &[Curve]) -> (f64, f64) {
-    let values = || curves.iter().flat_map(on_axis).map(|point| point.1);
+    let values = || curves.iter().flat_map(on_axis).map(|(_, us)| us);
     let most = values().fold(US_MIN, f64::max);
     let least = values().fold(most, f64::min);
     let (low, high) = (10f64.powf(least.log10().floor()), 10f64.powf(most.log10().ceil()));
@@ -129,6 +129,7 @@ fn show_us(us: f64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::latency::Point;
 
     #[test]
     fn each_nine_is_as_wide_as_the_one_before() {
@@ -139,7 +140,8 @@ mod tests {
     }
 
     fn curve(label: &str, points: &[(f64, f64)]) -> Curve {
-        Curve { label: label.into(), points: points.to_vec() }
+        let points = points.iter().map(|&(quantile, us)| Point { quantile, us }).collect();
+        Curve { label: label.into(), points }
     }
 
     #[test]

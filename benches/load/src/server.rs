@@ -154,14 +154,14 @@ mod tests {
 
     #[test]
     fn tls_is_used_when_the_url_or_the_server_requires_it() {
-        let (plain, secure) = ("nats://127.0.0.1", "tls://127.0.0.1");
-        for (info, of_plain, of_secure) in [
+        let (plaintext, secure) = ("nats://127.0.0.1", "tls://127.0.0.1");
+        for (info, of_plaintext, of_secure) in [
             ("{}", Some(false), None),
             (r#"{"tls_available":true}"#, Some(false), Some(true)),
             (r#"{"tls_required":true}"#, Some(true), Some(true)),
             (r#"{"tls_required":true,"tls_available":true}"#, Some(true), Some(true)),
         ] {
-            check_upgrade(plain, info, of_plain);
+            check_upgrade(plaintext, info, of_plaintext);
             check_upgrade(secure, info, of_secure);
         }
     }

@@ -1,6 +1,6 @@
 //! A non-blocking socket with optional TLS.
 //!
-//! Certificates are configured in [`crate::tls`]. Plain connections pay one branch per call.
+//! Certificates are configured in [`crate::tls`]. Plaintext connections pay one branch per call.
 //!
 //! Invariant: after [`receive`](Stream::receive), all data read from the socket is in the inbox,
 //! except for a partial record. epoll readiness therefore covers all remaining input. Buffered
@@ -28,7 +28,7 @@ pub(crate) struct Session {
 }
 
 impl Stream {
-    /// Plain until [`secure`](Self::secure); the socket must not block.
+    /// Plaintext until [`secure`](Self::secure); the socket must not block.
     pub(crate) fn new(socket: TcpStream) -> Self {
         Self { socket, tls: None }
     }

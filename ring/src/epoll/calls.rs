@@ -149,7 +149,7 @@ pub(super) unsafe fn send(socket: Socket, slices: &[libc::iovec]) -> Result<usiz
         // SAFETY: the caller guarantees that the slice is readable.
         return check_len(unsafe { libc::send(socket.fd, one.iov_base, one.iov_len, FLAGS) });
     }
-    // SAFETY: all zeros is a valid value of this plain structure.
+    // SAFETY: all zeros is a valid value of this C structure.
     let mut header: libc::msghdr = unsafe { std::mem::zeroed() };
     header.msg_iov = slices.as_ptr().cast_mut();
     header.msg_iovlen = slices.len() as _;

@@ -9,13 +9,13 @@ use crate::{Batch, OwnedSocket, Socket, Token};
 /// Invariant: every readable socket with a pending read is in the queue exactly once.
 #[derive(Default)]
 pub(super) struct Sockets {
-    states: Vec<State>,
+    states: Vec<SocketState>,
     queue: VecDeque<i32>,
 }
 
 /// The state of one socket.
 #[derive(Default)]
-pub(super) struct State {
+pub(super) struct SocketState {
     /// Whether the socket is registered with epoll.
     pub(super) is_watched: bool,
     /// Whether the socket may be readable: it has not been drained since the last event.
@@ -51,10 +51,10 @@ pub(super) enum PendingWrite {
 }
 
 impl Sockets {
-    pub(super) fn at(&mut self, socket: Socket) -> &mut State {
+    pub(super) fn at(&mut self, socket: Socket) -> &mut SocketState {
         let index = usize::try_from(socket.fd).expect("the kernel numbers descriptors from zero");
         if index >= self.states.len() {
-            self.states.resize_with(index + 1, State::default);
+            self.states.resize_with(index + 1, SocketState::default);
         }
         &mut self.states[index]
     }
@@ -79,7 +79,9 @@ impl Sockets {
             let socket = Socket::current(self.queue.pop_front()?);
             let state = self.at(socket);
             state.is_queued = false;
-            if let Some(reading) = state.reading.filter(|_| state.is_readable) {
+            if state.is_readable
+                && let Some(reading) = state.reading
+            {
                 return Some((socket, reading));
             }
         }
@@ -88,12 +90,12 @@ impl Sockets {
     /// Resets the state of a closed socket, before its descriptor is reused.
     pub(super) fn remove(&mut self, socket: Socket) {
         let state = self.at(socket);
-        *state = State { is_queued: state.is_queued, ..State::default() };
+        *state = SocketState { is_queued: state.is_queued, ..SocketState::default() };
     }
 
     /// Takes the socket of the pending connect with this token.
     pub(super) fn take_dialled(&mut self, token: Token) -> Option<OwnedSocket> {
-        let matches = |state: &State| matches!(&state.writing, Some(PendingWrite::Connect { token: own, .. }) if *own == token);
+        let matches = |state: &SocketState| matches!(&state.writing, Some(PendingWrite::Connect { token: own, .. }) if *own == token);
         let state = self.states.iter_mut().find(|state| matches(state))?;
         let Some(PendingWrite::Connect { dialled, .. }) = state.writing.take() else { return None };
         self.remove(dialled.id());

@@ -1,7 +1,7 @@
 //! Background threads for blocking file operations.
 
 use std::io;
-use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::mpsc::{Receiver, SendError, Sender, channel};
 use std::thread;
 
 use super::{Disk, FileOp, FileOutcome, Lane, LocalDisk, Queue};
@@ -43,7 +43,7 @@ impl Worker {
                     self.in_flight += 1;
                     return Ok(());
                 }
-                Err(unsent) => unsent.0.1,
+                Err(SendError((_, op))) => op,
             },
             None => op,
         };

@@ -67,7 +67,8 @@ impl<N: Node> Simulation<N> {
     /// Removes a node. Dropping it with its ring simulates a process crash.
     pub fn remove(&mut self, ring: RingId) -> Option<N> {
         let at = self.nodes.iter().position(|(id, _)| *id == ring)?;
-        Some(self.nodes.remove(at).1)
+        let (_, node) = self.nodes.remove(at);
+        Some(node)
     }
 
     /// The node of this ring.
@@ -169,13 +170,13 @@ impl World {
 
     /// Whether a ring's wait is over.
     fn wakes(&mut self, ring: usize) -> bool {
-        self.settle();
+        self.run_due_events();
         self.is_runnable(ring, true)
     }
 
     /// Moves the clock to the next moment with something to do; false when there is no such time.
     fn pass_time(&mut self, rings: &[usize]) -> bool {
-        self.settle();
+        self.run_due_events();
         let soon = self.now + self.options.step;
         if rings.iter().any(|ring| self.is_awake(*ring)) {
             self.advance_to(soon);

@@ -31,7 +31,7 @@ impl Peer {
         let mut inner = world.write();
         let from = inner.fresh_address(ip);
         let end = inner.dial(from, to, Dialer::Peer);
-        inner.settle();
+        inner.run_due_events();
         drop(inner);
         Self { world, end }
     }
@@ -139,7 +139,7 @@ impl Peer {
     /// Runs due events, then calls `read` on this end.
     fn with_end<T>(&self, read: impl FnOnce(&mut End) -> T) -> T {
         let mut world = self.world.write();
-        world.settle();
+        world.run_due_events();
         read(world.end(self.end))
     }
 
@@ -180,7 +180,7 @@ impl PeerListener {
     #[must_use]
     pub fn accept(&self) -> Option<Peer> {
         let mut world = self.world.write();
-        world.settle();
+        world.run_due_events();
         let Some(ListenerOwner::Peer { backlog }) = world.listeners.get_mut(&self.address) else {
             return None;
         };

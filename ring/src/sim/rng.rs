@@ -108,7 +108,7 @@ mod tests {
     #[test]
     fn a_rate_is_met_within_a_tenth() {
         let mut rng = Rng::new(3);
-        let hits = (0..100_000).filter(|_| rng.happens(2_500)).count();
+        let hits = (0..100_000).map(|_| u32::from(rng.happens(2_500))).sum::<u32>();
         assert!((22_500..27_500).contains(&hits), "{hits}");
         assert!(!(0..1000).any(|_| rng.happens(0)));
         assert!((0..1000).all(|_| rng.happens(10_000)));

@@ -92,7 +92,7 @@ impl World {
         if !self.servers[self.rings[ring].server].is_up {
             return Err(io::Error::other("the simulated server is down"));
         }
-        self.settle();
+        self.run_due_events();
         self.counts.turns += 1;
         self.counts.leases_held_over += self.rings[ring].leases_held() as u64;
         self.update_clock(ring);
@@ -303,13 +303,13 @@ impl World {
                 let from = self.fresh_address(self.servers[server].ip);
                 let to = self.as_reached_from(server, address);
                 self.dial(from, to, Dialer::Ring { ring, token });
-                self.settle();
+                self.run_due_events();
             }
             Op::CancelConnect => self.cancel_dial(ring, token),
             Op::Shutdown { socket, how } => self.shut_down(server, number(socket), how),
             Op::File(op) => {
                 self.start_file_op(ring, token, op);
-                self.settle();
+                self.run_due_events();
             }
             // Send buffer sizing is not modelled.
             Op::TuneSendBuffer { .. } => {}

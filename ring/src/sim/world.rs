@@ -156,14 +156,16 @@ impl World {
     pub(super) fn advance_to(&mut self, time: Time) {
         while let Some(at) = self.next_event().filter(|at| *at <= time) {
             self.now = self.now.max(at);
-            self.settle();
+            self.run_due_events();
         }
         self.now = self.now.max(time);
     }
 
     /// Runs the events that are due.
-    pub(super) fn settle(&mut self) {
-        while let Some(entry) = self.events.first_entry().filter(|entry| entry.key().0 <= self.now)
+    pub(super) fn run_due_events(&mut self) {
+        while let Some(entry) = self.events.first_entry()
+            && let (at, _) = *entry.key()
+            && at <= self.now
         {
             let event = entry.remove();
             self.handle(event);

@@ -164,7 +164,7 @@ impl Sends {
     /// A message header for the slices from `from` on. Neither vector grows beyond its capacity, so
     /// the addresses stay good until the submission.
     fn header(&mut self, from: usize) -> *const libc::msghdr {
-        // SAFETY: all zeros is a valid value of this plain structure.
+        // SAFETY: all zeros is a valid value of this C structure.
         let mut header: libc::msghdr = unsafe { std::mem::zeroed() };
         let slices = &mut self.slices[from..];
         header.msg_iov = slices.as_mut_ptr();

@@ -12,7 +12,7 @@ use std::path::PathBuf;
 use ringmesh_ring::file::Disk;
 use ringmesh_ring::{Doorbell, OwnedSocket, Ring};
 
-/// A ring, and plain peers to talk to it.
+/// A ring, and raw TCP peers to talk to it.
 pub(crate) trait World: Sized {
     type Ring: Ring;
     type Peer: Peer;
@@ -24,7 +24,7 @@ pub(crate) trait World: Sized {
     /// How many leases a ring gives out at most.
     const BUFFERS: usize;
 
-    /// A world for one test. Run zero is the plainest.
+    /// A world for one test. Run zero is the most predictable.
     fn new(run: u64) -> Self;
 
     fn ring(&mut self) -> &mut Self::Ring;

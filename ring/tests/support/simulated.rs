@@ -15,7 +15,7 @@ use super::{Peer, Reading, World};
 pub(crate) struct Simulated {
     world: SimWorld,
     ring: SimRing,
-    is_plain: bool,
+    is_first_run: bool,
 }
 
 impl World for Simulated {
@@ -36,7 +36,7 @@ impl World for Simulated {
             ..SimOptions::default()
         });
         let ring = world.ring();
-        Self { world, ring, is_plain: run == 0 }
+        Self { world, ring, is_first_run: run == 0 }
     }
 
     fn ring(&mut self) -> &mut SimRing {
@@ -66,7 +66,7 @@ impl World for Simulated {
     }
 
     fn copies(&self) -> Option<bool> {
-        self.is_plain.then_some(false)
+        self.is_first_run.then_some(false)
     }
 
     fn directory(&self) -> PathBuf {

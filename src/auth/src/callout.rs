@@ -347,10 +347,10 @@ impl Callout {
 
     /// Decrypts a response; `None` if it is plaintext.
     fn open(&self, response: &[u8]) -> Result<Option<Vec<u8>>, Denial> {
-        let Some(key) = self.xkey.as_ref().filter(|_| response.starts_with(ENCRYPTED_PREFIX))
-        else {
+        let Some(key) = &self.xkey else { return Ok(None) };
+        if !response.starts_with(ENCRYPTED_PREFIX) {
             return Ok(None);
-        };
+        }
         let opened =
             XKey::from_public_key(key).and_then(|key| self.keys.sealing.open(response, &key));
         opened.map(Some).map_err(|_| Denial::Decryption)
@@ -527,7 +527,7 @@ impl CalloutClient {
         info.insert("id".into(), self.cid.into());
         info.insert("kind".into(), kind.into());
         // The service may check the signature itself.
-        let nonce = self.nonce.as_deref().filter(|_| self.login.signature.is_some());
+        let nonce = if self.login.signature.is_some() { self.nonce.as_deref() } else { None };
         let user = self.claimed();
         let jwt = self.jwt();
         for (key, text) in [

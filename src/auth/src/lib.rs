@@ -73,7 +73,7 @@ pub struct AuthConfig {
     /// The required credentials.
     pub method: AuthMethod,
     /// The user that a client without any credentials becomes: one of [`AuthMethod::Users`], with
-    /// a plain password. It has no effect with the other methods.
+    /// a plaintext password. It has no effect with the other methods.
     pub no_auth_user: Option<String>,
     /// Admit clients whose CONNECT has no credentials to the global account. Set when only the
     /// system account has users.
@@ -552,7 +552,7 @@ impl Authenticator {
     fn credentials_of<'a>(&'a self, name: &'a str) -> Credentials<'a> {
         let named = Credentials { user: Some(name), ..Credentials::default() };
         match self.rule.user(name).map(|entry| &entry.secret) {
-            Some(Secret::Plain(password)) => Credentials { pass: Some(password), ..named },
+            Some(Secret::Plaintext(password)) => Credentials { pass: Some(password), ..named },
             Some(Secret::Nkey(_)) => Credentials { nkey: Some(name), ..Credentials::default() },
             Some(Secret::Bcrypt(_)) | None => named,
         }
@@ -871,7 +871,7 @@ enum Anonymous {
 
 /// A secret that a client must know.
 enum Secret {
-    Plain(Box<str>),
+    Plaintext(Box<str>),
     Bcrypt(Arc<str>),
     /// The public key that verifies the nonce signature.
     Nkey(Box<KeyPair>),
@@ -881,24 +881,24 @@ impl Secret {
     /// Whether the configured values are identical.
     fn is_same(&self, other: &Self) -> bool {
         match (self, other) {
-            (Self::Plain(one), Self::Plain(other)) => one == other,
+            (Self::Plaintext(one), Self::Plaintext(other)) => one == other,
             (Self::Bcrypt(one), Self::Bcrypt(other)) => one == other,
             // The key is the user name, which the caller has matched.
             (Self::Nkey(_), Self::Nkey(_)) => true,
-            (Self::Plain(_) | Self::Bcrypt(_) | Self::Nkey(_), _) => false,
+            (Self::Plaintext(_) | Self::Bcrypt(_) | Self::Nkey(_), _) => false,
         }
     }
 
     fn new(text: &str) -> Self {
-        if is_bcrypt(text) { Self::Bcrypt(text.into()) } else { Self::Plain(text.into()) }
+        if is_bcrypt(text) { Self::Bcrypt(text.into()) } else { Self::Plaintext(text.into()) }
     }
 
     fn check(&self, secret: &str, identity: Identity) -> Verdict {
         match self {
-            Self::Plain(expected) if expected.as_bytes().ct_eq(secret.as_bytes()).into() => {
+            Self::Plaintext(expected) if expected.as_bytes().ct_eq(secret.as_bytes()).into() => {
                 Verdict::Accepted(identity)
             }
-            Self::Plain(_) | Self::Nkey(_) => Verdict::Rejected,
+            Self::Plaintext(_) | Self::Nkey(_) => Verdict::Rejected,
             Self::Bcrypt(hash) => {
                 Verdict::Hash(HashJob { hash: Arc::clone(hash), secret: secret.into(), identity })
             }

@@ -226,7 +226,7 @@ impl Trust {
     fn scope(&self, identity: &Identity) -> Option<&Rights> {
         let mut keys = self.account(identity.account)?.jwt.claims.signing_keys.iter();
         match keys.find(|key| Some(key.key()) == identity.issuer.as_deref())? {
-            SigningKey::Plain(_) => None,
+            SigningKey::Unscoped(_) => None,
             SigningKey::Scoped { template, .. } => Some(template),
         }
     }

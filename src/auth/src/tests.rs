@@ -160,10 +160,10 @@ fn malformed_hash_matches_nothing() {
         let single = authenticator(AuthMethod::User(user("a", junk)), None);
         rejects(&single, &login("a", junk));
     }
-    for plain in ["x$2a$04$zz", "$2c$04$zz", "$2a$4$zz", "$2a$04", "$2a$0x$"] {
-        assert!(!is_bcrypt(plain));
-        let single = authenticator(AuthMethod::User(user("a", plain)), None);
-        accepts(&single, &login("a", plain), Some("a"));
+    for plaintext in ["x$2a$04$zz", "$2c$04$zz", "$2a$4$zz", "$2a$04", "$2a$0x$"] {
+        assert!(!is_bcrypt(plaintext));
+        let single = authenticator(AuthMethod::User(user("a", plaintext)), None);
+        accepts(&single, &login("a", plaintext), Some("a"));
     }
 }
 

@@ -72,10 +72,10 @@ pub fn parse(text: &str) -> Result<i64, String> {
         if unit.is_empty() {
             return Err(format!("time: missing unit in duration {}", quote(text)));
         }
-        let scale = UNITS.iter().find(|(name, _)| *name == unit).ok_or_else(|| {
+        let (_, scale) = UNITS.iter().find(|(name, _)| *name == unit).ok_or_else(|| {
             format!("time: unknown unit {} in duration {}", quote(unit), quote(text))
         })?;
-        total += number.times(scale.1).ok_or_else(invalid)?;
+        total += number.times(*scale).ok_or_else(invalid)?;
         // The magnitude of `i64::MIN` is one more than `i64::MAX`.
         if total > i64::MAX as u128 + 1 {
             return Err(invalid());

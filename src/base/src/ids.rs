@@ -192,7 +192,10 @@ impl ShardSet {
     pub fn iter(self) -> impl Iterator<Item = ShardId> {
         let mut left = self.0;
         std::iter::from_fn(move || {
-            let lowest = u16::try_from(left.trailing_zeros()).ok().filter(|_| left != 0)?;
+            if left == 0 {
+                return None;
+            }
+            let lowest = u16::try_from(left.trailing_zeros()).ok()?;
             left &= left - 1;
             Some(ShardId(lowest))
         })

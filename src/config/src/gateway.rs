@@ -51,7 +51,7 @@ pub struct GatewayOptions {
 pub struct GatewayLogin {
     /// The name.
     pub user: String,
-    /// The password, plain or bcrypt.
+    /// The password, plaintext or bcrypt.
     pub password: String,
 }
 

@@ -1,7 +1,7 @@
 //! Maps top-level configuration keys to settings.
 //!
 //! Keys are decoded independently, in file order, so that all errors are reported at once. Messages
-//! follow nats-server's, except that they name types in plain words and may add a remedy.
+//! follow nats-server's, except that they name types in everyday words and may add a remedy.
 
 use std::collections::BTreeMap;
 

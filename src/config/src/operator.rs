@@ -178,7 +178,7 @@ impl ConfigReader {
         if keys.operators.is_empty() && keys.trusted.is_empty() {
             let unused = keys.unused_without_operator();
             self.lacks_operator = unused.is_some();
-            let sentinel = keys.sentinel.as_ref().filter(|_| sentinel.is_some());
+            let sentinel = if sentinel.is_some() { keys.sentinel.as_ref() } else { None };
             let text = "default sentinel requires operators and accounts";
             return self.errors.extend(unused.or_else(|| sentinel.map(|node| node.error(text))));
         }
@@ -291,8 +291,11 @@ impl OperatorOptions {
             options.jwt = Some(Arc::new(JwtAccount::new(jwt.clone(), validity)?));
             Ok(validity)
         });
-        let imports = jwt.claims.imports.iter().filter(|_| validity.is_ok());
-        let activations = imports.map(|import| Jwt::decode_again(&import.token).ok()).collect();
+        let activations = if validity.is_ok() {
+            jwt.claims.imports.iter().map(|import| Jwt::decode_again(&import.token).ok()).collect()
+        } else {
+            Vec::new()
+        };
         CheckedAccount { options, validity, activations }
     }
 
@@ -300,7 +303,10 @@ impl OperatorOptions {
     /// admits the users that its identity key has signed, so that one of them can push the JWT.
     #[must_use]
     pub fn bootstrap_account(&self, key: &str) -> Option<CheckedAccount> {
-        let issuer = self.signers.keys().next().filter(|_| jwt::is_public_key(key, &['A']))?;
+        let issuer = self.signers.keys().next()?;
+        if !jwt::is_public_key(key, &['A']) {
+            return None;
+        }
         let limits = jwt::AccountLimits {
             subs: -1,
             payload: -1,

@@ -413,9 +413,9 @@ pub struct Advertise {
 pub struct Authorization {
     /// The single user.
     pub user: Option<String>,
-    /// The single user's password, plain or bcrypt.
+    /// The single user's password, plaintext or bcrypt.
     pub password: Option<String>,
-    /// The token, plain or bcrypt.
+    /// The token, plaintext or bcrypt.
     pub token: Option<String>,
     /// The list of users, each name once.
     pub users: Vec<User>,
@@ -458,7 +458,7 @@ impl Default for Authorization {
 pub struct User {
     /// The name, never empty.
     pub user: String,
-    /// The password, plain or bcrypt; may be empty.
+    /// The password, plaintext or bcrypt; may be empty.
     pub password: String,
     /// `nkey`: the name is the public key, and there is no password.
     pub has_nkey: bool,

@@ -344,8 +344,8 @@ fn validate(options: &Options) -> Result<(), String> {
     if options.server_name.as_ref().is_some_and(|name| name.contains(' ')) {
         return Err(NAME_HAS_SPACES.into());
     }
-    if let Some(password) =
-        options.authorization.password.as_ref().filter(|_| !options.auth_required())
+    if let Some(password) = &options.authorization.password
+        && !options.auth_required()
     {
         super::authorization::check_password("client", "", password)?;
     }
@@ -441,7 +441,9 @@ impl Advertise {
     pub(super) fn parse(text: &str) -> Result<Self, String> {
         let with_port = format!("{text}:0");
         let (host, port) = match split_host_port(text) {
-            Err(MISSING_PORT) => split_host_port(&with_port).map_err(|e| address(&with_port, e))?,
+            Err(AddressError::MissingPort) => {
+                split_host_port(&with_port).map_err(|e| address(&with_port, e))?
+            }
             split => split.map_err(|e| address(text, e))?,
         };
         let port = port.trim();
@@ -453,35 +455,46 @@ impl Advertise {
     }
 }
 
-fn address(text: &str, error: &str) -> String {
+fn address(text: &str, error: AddressError) -> String {
     format!("address {text}: {error}")
 }
 
-const MISSING_PORT: &str = "missing port in address";
+/// Why a text is not `host:port`, in the words of Go's `net.SplitHostPort`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum AddressError {
+    #[error("missing port in address")]
+    MissingPort,
+    #[error("missing ']' in address")]
+    MissingBracket,
+    #[error("too many colons in address")]
+    TooManyColons,
+    #[error("unexpected '{0}' in address")]
+    Unexpected(char),
+}
 
-/// Splits `host:port` as Go's `net.SplitHostPort`; the error is its text without the address.
-pub(super) fn split_host_port(text: &str) -> Result<(&str, &str), &'static str> {
-    let colon = text.rfind(':').ok_or(MISSING_PORT)?;
+/// Splits `host:port` as Go's `net.SplitHostPort`.
+pub(super) fn split_host_port(text: &str) -> Result<(&str, &str), AddressError> {
+    let colon = text.rfind(':').ok_or(AddressError::MissingPort)?;
     let (host, rest_of_host, rest) = if let Some(inner) = text.strip_prefix('[') {
-        let end = 1 + inner.find(']').ok_or("missing ']' in address")?;
+        let end = 1 + inner.find(']').ok_or(AddressError::MissingBracket)?;
         match text.as_bytes().get(end + 1) {
             Some(b':') if end + 1 == colon => {}
-            Some(b':') => return Err("too many colons in address"),
-            _ => return Err(MISSING_PORT),
+            Some(b':') => return Err(AddressError::TooManyColons),
+            _ => return Err(AddressError::MissingPort),
         }
         (&text[1..end], &text[1..], &text[end + 1..])
     } else {
         let host = &text[..colon];
         if host.contains(':') {
-            return Err("too many colons in address");
+            return Err(AddressError::TooManyColons);
         }
         (host, text, text)
     };
     if rest_of_host.contains('[') {
-        return Err("unexpected '[' in address");
+        return Err(AddressError::Unexpected('['));
     }
     if rest.contains(']') {
-        return Err("unexpected ']' in address");
+        return Err(AddressError::Unexpected(']'));
     }
     Ok((host, &text[colon + 1..]))
 }

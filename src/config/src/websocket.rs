@@ -216,7 +216,7 @@ impl WebSocketSettings {
             host,
             port,
             advertise: self.advertise.filter(|text| !text.is_empty()).map(advertise).transpose()?,
-            tls: self.tls.filter(|_| !self.no_tls),
+            tls: if self.no_tls { None } else { self.tls },
             same_origin: self.same_origin,
             allowed_origins: self.allowed_origins.iter().map(origin).collect::<Result<_, _>>()?,
             handshake_timeout: self.handshake_timeout.filter(|timeout| !timeout.is_zero()),

@@ -47,7 +47,10 @@ impl fmt::Display for Label<'_> {
         // nats-server adds nothing for server connections.
         let is_client = !kind.is_leaf() && !kind.is_gateway();
         let is_in = is_client && matches!(phase, Phase::Open(_)) && self.client.has_connected();
-        let Some(metadata) = metadata.as_deref().filter(|_| is_in) else { return Ok(()) };
+        if !is_in {
+            return Ok(());
+        }
+        let Some(metadata) = metadata.as_deref() else { return Ok(()) };
         let library = library(metadata);
         if !library.is_empty() {
             write!(f, " - {}", Quoted(library.as_bytes()))?;

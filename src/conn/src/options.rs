@@ -202,17 +202,19 @@ impl EngineOptions {
         if session.kind.is_gateway() {
             return ping_interval(self.ping_interval);
         }
-        let websocket =
-            self.websocket.as_ref().filter(|_| session.kind == ConnectionKind::WebSocket);
-        websocket.map_or(self.ping_interval, |websocket| websocket.ping_interval)
+        match &self.websocket {
+            Some(websocket) if session.kind == ConnectionKind::WebSocket => websocket.ping_interval,
+            _ => self.ping_interval,
+        }
     }
 
     /// The INFO for a client.
     #[must_use]
     pub fn info_of(&self, session: &Session) -> &InfoTemplate {
-        let websocket =
-            self.websocket.as_ref().filter(|_| session.kind == ConnectionKind::WebSocket);
-        websocket.map_or(&self.info, |websocket| &websocket.info)
+        match &self.websocket {
+            Some(websocket) if session.kind == ConnectionKind::WebSocket => &websocket.info,
+            _ => &self.info,
+        }
     }
 }
 

@@ -377,8 +377,11 @@ impl Session {
     /// The session's credentials, given the TLS state of its connection.
     #[must_use]
     pub fn credentials<'a>(&'a self, tls: Option<&'a Tls>, now: WallTime) -> Credentials<'a> {
-        let certificate =
-            tls.and_then(Tls::client_certificate).filter(|_| !self.has_untrusted_certificate);
+        let certificate = if self.has_untrusted_certificate {
+            None
+        } else {
+            tls.and_then(Tls::client_certificate)
+        };
         let presented = self.login.as_deref().map(Login::credentials).unwrap_or_default();
         let connection = self.connection_type();
         let nonce = self.nonce.as_deref();

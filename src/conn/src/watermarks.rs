@@ -47,8 +47,10 @@ impl EngineOptions {
 
     /// The `write_deadline` of a link.
     pub fn write_deadline_of(&self, link: &Link) -> Duration {
-        let own = self.leaf_write_limit.filter(|_| link.kind.leaf().is_some());
-        own.map_or_else(|| self.limits_of(link).write_deadline, |own| own.deadline)
+        match self.leaf_write_limit {
+            Some(own) if link.kind.leaf().is_some() => own.deadline,
+            _ => self.limits_of(link).write_deadline,
+        }
     }
 
     /// The watermarks of a link.

@@ -55,9 +55,12 @@ impl Mesh {
         let rid = conn.rid;
         let remote = conn.remote_id.clone();
         let account = conn.key().and_then(|key| key.account.clone());
-        let account = account.filter(|_| ACCOUNT_ERRORS.iter().any(|about| text.contains(about)));
-        let is_first_refusal =
-            account.is_none_or(|account| self.account_refused(&remote, &account, step));
+        let is_first_refusal = match (RouteError::parse(text), account) {
+            (RouteError::AccountRejected, Some(account)) => {
+                self.account_refused(&remote, &account, step)
+            }
+            _ => true,
+        };
         if is_first_refusal {
             tracing::error!("{peer} - rid:{rid} - Route Error {text}");
         } else {
@@ -153,7 +156,7 @@ impl Mesh {
 
     /// The delay before a lost route is redialled.
     fn delay_after_loss(&mut self, conn: &Conn, lifetime: Duration) -> Duration {
-        let key = conn.key().filter(|_| conn.rtt.is_none() && !conn.configured);
+        let key = if conn.rtt.is_none() && !conn.configured { conn.key() } else { None };
         let target = key.and_then(|key| self.targets.get_mut(&key.endpoint));
         let delay = match (key, target) {
             // A gossiped peer that never sent a PONG probably rejected our credentials: INFO
@@ -269,9 +272,28 @@ impl Mesh {
     }
 }
 
-/// `-ERR` texts with which a peer rejects a dedicated route.
-const ACCOUNT_ERRORS: [&str; 3] =
-    ["No route for account", "Unable to lookup account", "Not possible to have a dedicated route"];
+/// What a peer's `-ERR` on a route means. The protocol has no codes, so the text decides.
+#[derive(Clone, Copy, Debug)]
+enum RouteError {
+    /// The peer does not accept a dedicated route for the account.
+    AccountRejected,
+    Other,
+}
+
+impl RouteError {
+    fn parse(text: &str) -> Self {
+        const ACCOUNT_REJECTED: [&str; 3] = [
+            "No route for account",
+            "Unable to lookup account",
+            "Not possible to have a dedicated route",
+        ];
+        if ACCOUNT_REJECTED.iter().any(|phrase| text.contains(phrase)) {
+            Self::AccountRejected
+        } else {
+            Self::Other
+        }
+    }
+}
 
 /// The gossip mode of a route that must not be announced to other servers.
 pub(super) const GOSSIP_DISABLED: i64 = 1;

@@ -216,9 +216,10 @@ impl Mesh {
         if !self.options.tls {
             return None;
         }
-        let is_name = endpoint.address().is_none();
-        let configured = self.options.tls_name().filter(|_| !is_name);
-        Some(configured.map_or_else(|| endpoint.host.clone(), str::to_owned))
+        match self.options.tls_name() {
+            Some(configured) if endpoint.address().is_some() => Some(configured.to_owned()),
+            _ => Some(endpoint.host.clone()),
+        }
     }
 
     /// The time of the next scheduled dial or DNS lookup.

@@ -39,10 +39,11 @@ impl Mesh {
             let is_redundant = is_for_account
                 && is_announced
                 && (remote.is_ringmesh || remote.pool_size.is_none());
-            let via = remote.accounts.get(account).copied().or_else(|| remote.first_pooled());
-            let Some(via) = via.filter(|_| *other != info.server_id && !is_redundant) else {
+            if *other == info.server_id || is_redundant {
                 continue;
-            };
+            }
+            let via = remote.accounts.get(account).copied().or_else(|| remote.first_pooled());
+            let Some(via) = via else { continue };
             let other_is_configured = self.conns.get(&via).is_some_and(|conn| conn.configured);
             let gossip_mode = match (is_acceptor, is_configured, other_is_configured) {
                 (true, _, true) | (false, true, _) => GOSSIP_OVERRIDE,
@@ -62,7 +63,7 @@ impl Mesh {
         let Some(lost_at) = found.and_then(|target| target.lost_at.take()) else { return };
         for (other, remote) in &self.remotes {
             let is_newer = remote.joined > lost_at && *other != info.server_id;
-            if let Some(via) = remote.first_pooled().filter(|_| is_newer) {
+            if is_newer && let Some(via) = remote.first_pooled() {
                 step.gossip(via, info, GOSSIP_DISABLED);
             }
         }

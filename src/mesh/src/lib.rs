@@ -9,9 +9,9 @@
 //! waits for the mesh. The handshake states are:
 //!
 //! ```text
-//! accepted ─ INFO ▶ await CONNECT ▶ (bcrypt) ▶ await INFO ┬ plain ─────────────────▶ registered
+//! accepted ─ INFO ▶ await CONNECT ▶ (bcrypt) ▶ await INFO ┬ no S2 ─────────────────▶ registered
 //!                                                         └ S2: INFO ▶ await INFO ─▶ registered
-//! dialled ─ CONNECT ▶ await INFO ┬ plain ───────────────────────▶ registered ─ INFO, interest ▶
+//! dialled ─ CONNECT ▶ await INFO ┬ no S2 ───────────────────────▶ registered ─ INFO, interest ▶
 //!                                └ INFO, then S2 ▶ await INFO ──▶ registered ─ INFO, interest ▶
 //! ```
 //!

@@ -329,8 +329,10 @@ impl Mesh {
             |pick: fn(&Conn) -> bool| pool.iter().any(|id| self.conns.get(id).is_some_and(pick));
         let solicited = marks(|c| c.solicited);
         let configured = marks(|c| c.configured);
-        for id in pool.into_iter().filter(|_| solicited) {
-            self.mark_solicited(id, configured, step);
+        if solicited {
+            for id in pool {
+                self.mark_solicited(id, configured, step);
+            }
         }
     }
 

@@ -192,7 +192,7 @@ impl Mesh {
             ip,
             cluster: self.cluster.name.clone(),
             cluster_dynamic: self.cluster.was_generated,
-            connect_urls: urls.plain,
+            connect_urls: urls.nats,
             ws_connect_urls: urls.websocket,
             gateway_url: options.client_urls.gateways.first().cloned().unwrap_or_default(),
             leafnode_urls: urls.leafnodes,

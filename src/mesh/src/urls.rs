@@ -8,7 +8,7 @@ use ringmesh_proto::route_info::RouteInfo;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClientUrls {
     /// For TCP and TLS clients.
-    pub plain: Vec<String>,
+    pub nats: Vec<String>,
     /// For WebSocket clients.
     pub websocket: Vec<String>,
     /// For leaf nodes.
@@ -21,13 +21,13 @@ impl ClientUrls {
     /// Applies `cluster.no_advertise`, which hides servers from clients, but not from leaf nodes
     /// and gateways.
     pub(super) fn advertised(self, no_advertise: bool) -> Self {
-        if no_advertise { Self { plain: Vec::new(), websocket: Vec::new(), ..self } } else { self }
+        if no_advertise { Self { nats: Vec::new(), websocket: Vec::new(), ..self } } else { self }
     }
 
     /// Extracts the valid URLs from a peer's INFO.
     pub(super) fn of(info: &RouteInfo) -> Self {
         Self {
-            plain: sanitize_urls(&info.connect_urls),
+            nats: sanitize_urls(&info.connect_urls),
             websocket: sanitize_urls(&info.ws_connect_urls),
             leafnodes: sanitize_urls(&info.leafnode_urls),
             gateways: sanitize_urls(std::slice::from_ref(&info.gateway_url)),
@@ -39,7 +39,7 @@ impl ClientUrls {
 #[derive(Debug, Default)]
 pub(super) struct KnownUrls {
     own: ClientUrls,
-    plain: BTreeMap<String, u32>,
+    nats: BTreeMap<String, u32>,
     websocket: BTreeMap<String, u32>,
     leafnodes: BTreeMap<String, u32>,
     gateways: BTreeMap<String, u32>,
@@ -57,7 +57,7 @@ impl KnownUrls {
         let websocket =
             self.advertises_websocket.then(|| merged(&self.own.websocket, &self.websocket));
         ClientUrls {
-            plain: merged(&self.own.plain, &self.plain),
+            nats: merged(&self.own.nats, &self.nats),
             websocket: websocket.unwrap_or_default(),
             leafnodes: merged(&self.own.leafnodes, &self.leafnodes),
             gateways: merged(&self.own.gateways, &self.gateways),
@@ -75,7 +75,7 @@ impl KnownUrls {
     pub(super) fn add(&mut self, urls: &ClientUrls) -> bool {
         self.advertises_websocket |= !urls.websocket.is_empty();
         // `|` instead of `||`, because every table must be updated.
-        let is_longer = acquire(&mut self.plain, &urls.plain);
+        let is_longer = acquire(&mut self.nats, &urls.nats);
         let is_longer = acquire(&mut self.websocket, &urls.websocket) | is_longer;
         let is_longer = acquire(&mut self.leafnodes, &urls.leafnodes) | is_longer;
         acquire(&mut self.gateways, &urls.gateways) | is_longer
@@ -83,7 +83,7 @@ impl KnownUrls {
 
     /// Returns whether the list has changed.
     pub(super) fn remove(&mut self, urls: &ClientUrls) -> bool {
-        let is_shorter = release(&mut self.plain, &urls.plain);
+        let is_shorter = release(&mut self.nats, &urls.nats);
         let is_shorter = release(&mut self.websocket, &urls.websocket) | is_shorter;
         let is_shorter = release(&mut self.leafnodes, &urls.leafnodes) | is_shorter;
         release(&mut self.gateways, &urls.gateways) | is_shorter
@@ -139,21 +139,21 @@ mod tests {
         list.iter().map(|&text| text.to_owned()).collect()
     }
 
-    fn plain(list: &[&str]) -> ClientUrls {
-        ClientUrls { plain: texts(list), ..ClientUrls::default() }
+    fn nats(list: &[&str]) -> ClientUrls {
+        ClientUrls { nats: texts(list), ..ClientUrls::default() }
     }
 
     #[test]
     fn urls_are_reference_counted() {
-        let mut urls = KnownUrls::new(plain(&["own:1"]));
-        assert!(urls.add(&plain(&["a:1", "b:1"])));
-        assert!(!urls.add(&plain(&["a:1"])));
-        assert_eq!(urls.list(), plain(&["own:1", "a:1", "b:1"]));
-        assert!(!urls.remove(&plain(&["a:1"])));
-        assert!(urls.remove(&plain(&["a:1", "b:1"])));
-        assert!(!urls.remove(&plain(&["b:1"])));
-        assert_eq!(urls.list(), plain(&["own:1"]));
-        assert!(urls.set_own(plain(&["own:2"])));
+        let mut urls = KnownUrls::new(nats(&["own:1"]));
+        assert!(urls.add(&nats(&["a:1", "b:1"])));
+        assert!(!urls.add(&nats(&["a:1"])));
+        assert_eq!(urls.list(), nats(&["own:1", "a:1", "b:1"]));
+        assert!(!urls.remove(&nats(&["a:1"])));
+        assert!(urls.remove(&nats(&["a:1", "b:1"])));
+        assert!(!urls.remove(&nats(&["b:1"])));
+        assert_eq!(urls.list(), nats(&["own:1"]));
+        assert!(urls.set_own(nats(&["own:2"])));
     }
 
     #[test]
@@ -161,8 +161,8 @@ mod tests {
         let websocket =
             |list: &[&str]| ClientUrls { websocket: texts(list), ..ClientUrls::default() };
         let mut urls = KnownUrls::new(websocket(&["own:1"]));
-        urls.add(&plain(&["a:1"]));
-        assert_eq!(urls.list(), plain(&["a:1"]));
+        urls.add(&nats(&["a:1"]));
+        assert_eq!(urls.list(), nats(&["a:1"]));
         assert!(urls.add(&websocket(&["a:2"])));
         assert_eq!(urls.list().websocket, texts(&["own:1", "a:2"]));
         assert!(urls.remove(&websocket(&["a:2"])));

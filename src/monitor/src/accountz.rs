@@ -45,11 +45,10 @@ impl Params {
         }
         // An account removed by a reload keeps its id, so check the configuration too.
         let listed = source.details().accounts.contains(name);
-        let found = source.accounts().find(name.as_bytes());
-        found
-            .filter(|_| listed)
-            .map(|account| Self(Some(account)))
-            .ok_or_else(|| format!("Account {name} does not exist"))
+        match source.accounts().find(name.as_bytes()) {
+            Some(account) if listed => Ok(Self(Some(account))),
+            _ => Err(format!("Account {name} does not exist")),
+        }
     }
 }
 

@@ -120,8 +120,8 @@ impl Params {
     /// Rejects a leader-only request unless this server is the JetStream leader.
     ///
     /// # Errors
-    /// [`NOT_LEADER`](crate::NOT_LEADER).
-    pub(super) async fn check_leader(&self, source: &dyn Source) -> Result<(), String> {
+    /// [`Refused::NotLeader`].
+    pub(super) async fn check_leader(&self, source: &dyn Source) -> Result<(), Refused> {
         match self {
             Self::Jsz(params) => params.check_leader(source).await,
             _ => Ok(()),
@@ -131,20 +131,20 @@ impl Params {
     /// Parses JSON options.
     ///
     /// # Errors
-    /// Status 400 for an option of the wrong type, 500 for an invalid value.
+    /// If an option has the wrong type or an invalid value.
     fn from_options(body: Body, options: &Value, source: &dyn Source) -> Result<Self, Refused> {
         Ok(match body {
             Body::Varz => Self::Varz,
-            Body::Connz => {
-                Self::Connz(connz::Params::new(parse_options(options)?).map_err(invalid_value)?)
-            }
-            Body::Subsz => {
-                Self::Subsz(subsz::Params::new(parse_options(options)?).map_err(invalid_value)?)
-            }
+            Body::Connz => Self::Connz(
+                connz::Params::new(parse_options(options)?).map_err(Refused::InvalidValue)?,
+            ),
+            Body::Subsz => Self::Subsz(
+                subsz::Params::new(parse_options(options)?).map_err(Refused::InvalidValue)?,
+            ),
             Body::Routez => Self::Routez(parse_options(options)?),
             Body::Accountz => {
                 let params = accountz::Params::new(&parse_options(options)?, source);
-                Self::Accountz(params.map_err(invalid_value)?)
+                Self::Accountz(params.map_err(Refused::InvalidValue)?)
             }
             Body::Accstatz => Self::Accstatz(parse_options(options)?),
             Body::Gatewayz => Self::Gatewayz(parse_options(options)?),
@@ -159,19 +159,41 @@ impl Params {
     }
 }
 
-/// A failed request: status code and description.
-pub type Refused = (u16, String);
+/// Why a request failed. The text is the description that the requester sees.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Refused {
+    /// An option has the wrong type.
+    #[error("{0}")]
+    MalformedOptions(String),
+    /// An option has an invalid value.
+    #[error("{0}")]
+    InvalidValue(String),
+    /// The request is only for the JetStream leader, which this server is not.
+    #[error("filtered response: not leader")]
+    NotLeader,
+    /// A shard is too busy to report.
+    #[error("the shards did not respond in time")]
+    Timeout,
+}
+
+impl Refused {
+    /// The status code. As in nats-server, an invalid value is a 500.
+    #[must_use]
+    pub const fn status(&self) -> u16 {
+        match self {
+            Self::MalformedOptions(_) | Self::NotLeader => 400,
+            Self::InvalidValue(_) => 500,
+            Self::Timeout => 503,
+        }
+    }
+}
 
 /// Deserializes options. `null` selects the defaults.
 fn parse_options<T: DeserializeOwned + Default>(options: &Value) -> Result<T, Refused> {
     if options.is_null() {
         return Ok(T::default());
     }
-    T::deserialize(options).map_err(|error| (400, error.to_string()))
-}
-
-const fn invalid_value(text: String) -> Refused {
-    (500, text)
+    T::deserialize(options).map_err(|error| Refused::MalformedOptions(error.to_string()))
 }
 
 /// An output representation of a response body.
@@ -210,14 +232,13 @@ impl Monitor {
     /// nats-server's field names; `null` selects the defaults.
     ///
     /// # Errors
-    /// Status 400 for malformed options, 500 for invalid values (as in nats-server), and 503 if
-    /// the shards time out.
+    /// See [`Refused`].
     pub async fn body(&self, body: Body, options: &Value) -> Result<Value, Refused> {
         let params = Params::from_options(body, options, &*self.source)?;
-        params.check_leader(&*self.source).await.map_err(|text| (400, text))?;
+        params.check_leader(&*self.source).await?;
         timeout(self.limits.response_timeout, self.dispatch(params, JsonRenderer))
             .await
-            .map_err(|_| (503, "the shards did not respond in time".into()))
+            .map_err(|_| Refused::Timeout)
     }
 
     /// Collects and renders the response.

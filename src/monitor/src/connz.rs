@@ -70,7 +70,7 @@ pub(super) struct Params {
     offset: usize,
     limit: usize,
     cid: Option<u64>,
-    state: State,
+    state: StateFilter,
     user: String,
     account: String,
     mqtt_client: String,
@@ -82,7 +82,7 @@ pub(super) struct Params {
 
 /// The connection state filter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum State {
+enum StateFilter {
     Open,
     Closed,
     All,
@@ -121,7 +121,7 @@ impl Params {
             offset: query.int("offset")?,
             limit: query.int("limit")?,
             cid: query.uint("cid")?,
-            state: State::parse(query.text("state"))?.number(),
+            state: StateFilter::parse(query.text("state"))?.number(),
             sort: query.text("sort").into(),
             user: query.text("user").into(),
             acc: query.text("acc").into(),
@@ -136,7 +136,7 @@ impl Params {
     /// # Errors
     /// The error text for an invalid option.
     pub(super) fn new(options: Options) -> Result<Self, String> {
-        let state = State::from_number(options.state);
+        let state = StateFilter::from_number(options.state);
         if !options.filter_subject.is_empty() && options.acc.is_empty() {
             return Err("filter by subject only valid with account filtering".into());
         }
@@ -205,7 +205,7 @@ impl Params {
     }
 }
 
-impl State {
+impl StateFilter {
     fn parse(text: &str) -> Result<Self, String> {
         match text.to_ascii_lowercase().as_str() {
             "" | "open" => Ok(Self::Open),
@@ -234,7 +234,7 @@ impl State {
 }
 
 impl Sort {
-    fn parse(text: &str, state: State) -> Result<Self, String> {
+    fn parse(text: &str, state: StateFilter) -> Result<Self, String> {
         let sort = match text {
             "" | "cid" | "start" => Self::Cid,
             "subs" => Self::Subs,
@@ -251,7 +251,7 @@ impl Sort {
             "rtt" => Self::Rtt,
             _ => return Err(format!("invalid sorting option: {text}")),
         };
-        if matches!(sort, Self::Stop | Self::Reason) && state != State::Closed {
+        if matches!(sort, Self::Stop | Self::Reason) && state != StateFilter::Closed {
             return Err(format!("sort by {text} only valid on closed connections"));
         }
         Ok(sort)
@@ -304,10 +304,10 @@ impl Page {
     }
 
     async fn gather(&mut self, source: &dyn Source) {
-        if self.params.state != State::Closed {
+        if self.params.state != StateFilter::Closed {
             gather::connections(source, |connection| self.push(connection)).await;
         }
-        if self.params.state != State::Open {
+        if self.params.state != StateFilter::Open {
             gather::closed(source, |connection| self.push(connection)).await;
         }
         self.sort_and_truncate();

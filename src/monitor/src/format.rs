@@ -23,7 +23,7 @@ pub(super) fn json_compact(value: &impl Serialize) -> String {
     json.finish()
 }
 
-pub(super) const SERIALIZABLE: &str = "a plain struct with string keys always has a JSON form";
+pub(super) const SERIALIZABLE: &str = "a struct with string keys always has a JSON form";
 
 /// Collects JSON and escapes it as Go does. A page can have megabytes, so it also lets a shard that
 /// shares this thread's CPU run in between.

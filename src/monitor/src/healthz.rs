@@ -106,7 +106,10 @@ impl Monitor {
         if let Some(reason) = report.as_ref().and_then(|report| report.off_reason.clone()) {
             return vec![Problem::new(503, "JETSTREAM", reason)];
         }
-        let report = report.filter(|_| !params.js_server_only).unwrap_or_default();
+        if params.js_server_only {
+            return Vec::new();
+        }
+        let Some(report) = report else { return Vec::new() };
         let problems = report.problems.into_iter().map(|JetStreamProblem { stream, error }| {
             let kind = if stream.is_some() { "STREAM" } else { "JETSTREAM" };
             Problem { status: 503, kind, error, stream }

@@ -243,7 +243,7 @@ impl Monitor {
             Ok(Params::Healthz(params)) => healthz::reply(&self.health(&params).await),
             Ok(params) => match params.check_leader(&*self.source).await {
                 Ok(()) => self.dispatch(params, HttpRenderer).await,
-                Err(text) => HttpReply::bad_request(text),
+                Err(refused) => HttpReply::bad_request(refused.to_string()),
             },
         }
     }

@@ -9,10 +9,7 @@ use serde_json::Value;
 
 use super::format::{is_false, is_zero, time};
 use super::query::Query;
-use super::{Source, list_limit};
-
-/// The error for a leader-only request on a server that is not the leader.
-pub const NOT_LEADER: &str = "filtered response: not leader";
+use super::{Refused, Source, list_limit};
 
 /// The parameters of a request.
 #[derive(Debug, Default, Deserialize)]
@@ -69,12 +66,12 @@ impl Params {
     /// Rejects a leader-only request unless this server is the JetStream leader.
     ///
     /// # Errors
-    /// [`NOT_LEADER`].
-    pub(super) async fn check_leader(&self, source: &dyn Source) -> Result<(), String> {
+    /// [`Refused::NotLeader`].
+    pub(super) async fn check_leader(&self, source: &dyn Source) -> Result<(), Refused> {
         if self.leader_only
             && !report(source, JetStreamRequest::default()).await.is_some_and(|report| report.leads)
         {
-            return Err(NOT_LEADER.into());
+            return Err(Refused::NotLeader);
         }
         Ok(())
     }
@@ -264,7 +261,7 @@ pub fn jetstream_statsz(reports: &[ShardReport]) -> Value {
     config.store_dir.clear();
     let leads =
         reports.iter().filter_map(|report| report.jetstream.as_ref()).any(|report| report.leads);
-    if let Some(meta) = summary.meta.as_object_mut().filter(|_| !leads) {
+    if !leads && let Some(meta) = summary.meta.as_object_mut() {
         meta.remove("replicas");
     }
     serde_json::json!(summary)

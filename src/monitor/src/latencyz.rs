@@ -14,7 +14,7 @@ pub(super) async fn latencyz(source: &dyn Source, buckets: bool) -> Latencyz {
     let request = ReportRequest { latency: true, ..ReportRequest::default() };
     let reports = source.reports(request).await;
     let latency = |(stage, hist): (&Stage, &Hist)| Latency {
-        buckets: hist.buckets().filter(|_| buckets).collect(),
+        buckets: if buckets { hist.buckets().collect() } else { Vec::new() },
         ..Latency::new(*stage, hist)
     };
     Latencyz {

@@ -12,14 +12,14 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 /// A stream that percent-encodes request lines as they are read. Assumes requests have no body.
 pub(super) struct Lenient<S> {
     stream: S,
-    state: State,
+    state: RequestPart,
     /// Encoded bytes that did not fit in the caller's buffer.
     rest: Vec<u8>,
 }
 
 /// The part of a request that the next byte belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum State {
+enum RequestPart {
     RequestLine,
     Header {
         /// Whether the line is empty so far, apart from CR. An empty line ends the request.
@@ -29,11 +29,11 @@ enum State {
 
 impl<S> Lenient<S> {
     pub(super) const fn new(stream: S) -> Self {
-        Self { stream, state: State::RequestLine, rest: Vec::new() }
+        Self { stream, state: RequestPart::RequestLine, rest: Vec::new() }
     }
 }
 
-impl State {
+impl RequestPart {
     /// Appends `byte`, encoded if necessary, and advances the state.
     fn push(&mut self, byte: u8, out: &mut Vec<u8>) {
         let is_escaped = *self == Self::RequestLine && !is_passed_through(byte);
@@ -102,7 +102,7 @@ mod tests {
 
     #[test]
     fn only_request_lines_are_escaped() {
-        let mut state = State::RequestLine;
+        let mut state = RequestPart::RequestLine;
         let mut out = Vec::new();
         let requests = "GET /a?b=\"c>é%3E HTTP/1.1\r\nX: <y>\r\n\r\nGET /|\r\n\r\n";
         requests.bytes().for_each(|byte| state.push(byte, &mut out));

@@ -70,7 +70,7 @@ use ringmesh_ring::Clocks;
 pub use account_stats::{AccountStats, Traffic};
 pub use body::{Body, Refused};
 pub use http::{Monitor, MonitorLimits};
-pub use jsz::{NOT_LEADER, jetstream_statsz};
+pub use jsz::jetstream_statsz;
 pub use mesh::{Member, MeshView, RouteRules};
 pub use process::{ProcessMeter, cores, resident_bytes};
 
@@ -79,7 +79,7 @@ pub trait Source: 'static {
     /// The current time and date.
     fn clocks(&self) -> Clocks;
 
-    /// The TLS configuration for HTTPS, or `None` for plain HTTP.
+    /// The TLS configuration for HTTPS, or `None` for unencrypted HTTP.
     fn tls(&self) -> Option<Arc<rustls::ServerConfig>> {
         None
     }

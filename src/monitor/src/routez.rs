@@ -169,7 +169,7 @@ struct RouteExtensions {
     /// The pool index; `None` for a dedicated route.
     #[serde(skip_serializing_if = "Option::is_none")]
     pool_index: Option<u16>,
-    /// The outbound compression ratio; 1 for a plain connection.
+    /// The outbound compression ratio; 1 for an uncompressed connection.
     ratio: Float,
     /// The recent cost of compression and encryption; 0 where there is neither.
     ns_per_byte: Float,
@@ -217,7 +217,11 @@ impl RouteExtensions {
         let none = wire.wire_out == 0;
         Self {
             pool_index: report.pool_index,
-            ratio: if none { Float(1.0) } else { ratio(wire.plain_out, wire.wire_out).rounded() },
+            ratio: if none {
+                Float(1.0)
+            } else {
+                ratio(wire.protocol_out, wire.wire_out).rounded()
+            },
             ns_per_byte: ratio(sealing.nanos, sealing.bytes).rounded(),
             added_delay_us: Float(sealing.delay().as_secs_f64() * 1e6).rounded(),
             silence: (report.silence >= SILENCE_MIN).then(|| duration(report.silence)),

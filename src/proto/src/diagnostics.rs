@@ -122,16 +122,17 @@ fn context(text: &str) -> &'static str {
 
 /// The parser state and offset of the first byte that matches no verb.
 fn no_verb(bytes: &[u8]) -> (usize, usize) {
-    let mut best = (0, 0);
+    let (mut best_state, mut longest) = (0, 0);
     for (verb, state) in STATES {
         let same =
             bytes.iter().zip(verb).take_while(|(byte, want)| byte.eq_ignore_ascii_case(want));
         let same = same.count();
-        if same > best.1 {
-            best = (state + same - 1, same);
+        if same > longest {
+            best_state = state + same - 1;
+            longest = same;
         }
     }
-    best
+    (best_state, longest)
 }
 
 fn parser_error(state: usize, at: usize, rest: &[u8]) -> String {

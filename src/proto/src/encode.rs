@@ -32,7 +32,7 @@ pub struct MsgHead<'a> {
     pub sid: &'a [u8],
     /// The reply subject.
     pub reply: Option<&'a Subject>,
-    /// How many of the `size` bytes are headers; 0 makes a plain MSG.
+    /// How many of the `size` bytes are headers; 0 makes a MSG instead of an HMSG.
     pub header_len: u32,
     /// The size of headers and payload, excluding the CRLF.
     pub size: u32,

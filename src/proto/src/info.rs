@@ -260,7 +260,7 @@ fn json_text(out: &mut Vec<u8>, text: &str) {
             '\0'..='\u{1f}' | '<' | '>' | '&' | '\u{2028}' | '\u{2029}' => {
                 out.extend_from_slice(format!("\\u{:04x}", c as u32).as_bytes());
             }
-            _plain => out.extend_from_slice(c.encode_utf8(&mut [0; 4]).as_bytes()),
+            _unescaped => out.extend_from_slice(c.encode_utf8(&mut [0; 4]).as_bytes()),
         }
     }
     out.push(b'"');
@@ -363,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_are_written_plainly() {
+    fn addresses_are_written_unescaped() {
         for (ip, expected) in [
             ("10.0.200.1", "10.0.200.1"),
             ("::1", "::1"),

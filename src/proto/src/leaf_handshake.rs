@@ -18,7 +18,7 @@ impl Version {
         let end = text.find(['-', '+']).unwrap_or(text.len());
         let mut parts = text[..end].split('.').map(|part| {
             let is_number = part.bytes().all(|byte| byte.is_ascii_digit());
-            part.parse().ok().filter(|_| is_number)
+            if is_number { part.parse().ok() } else { None }
         });
         let version = Self([parts.next()??, parts.next()??, parts.next()??]);
         parts.next().is_none().then_some(version)

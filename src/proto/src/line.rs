@@ -114,7 +114,7 @@ pub(super) struct Sizes {
 
 /// Reads the size of a message and the line end.
 #[inline(always)]
-pub(super) fn plain_size(bytes: &[u8], at: usize) -> Option<Sizes> {
+pub(super) fn canonical_size(bytes: &[u8], at: usize) -> Option<Sizes> {
     let size = short_number(bytes, at)?;
     (size.next == CRLF).then_some(Sizes {
         header_len: None,
@@ -125,7 +125,7 @@ pub(super) fn plain_size(bytes: &[u8], at: usize) -> Option<Sizes> {
 
 /// Reads the length of the headers, the size of the message and the line end.
 #[inline(always)]
-pub(super) fn plain_sizes(bytes: &[u8], at: usize) -> Option<Sizes> {
+pub(super) fn canonical_sizes(bytes: &[u8], at: usize) -> Option<Sizes> {
     let header_len = short_number(bytes, at)?;
     if header_len.next.to_le_bytes()[0] != b' ' {
         return None;
@@ -150,7 +150,7 @@ struct ShortNumber {
 
 /// Parses one to nine digits and reads the next two bytes.
 ///
-/// A plain loop is fastest: sizes are short and usually of equal length, so its branches are
+/// A scalar loop is fastest: sizes are short and usually of equal length, so its branches are
 /// predicted and the CPU can speculate into the next line.
 #[inline(always)]
 fn short_number(bytes: &[u8], at: usize) -> Option<ShortNumber> {

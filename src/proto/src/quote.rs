@@ -16,9 +16,9 @@ impl fmt::Display for Quoted<'_> {
 
 /// Formats bytes verbatim, with invalid UTF-8 escaped as `\xff`.
 #[derive(Clone, Copy, Debug)]
-pub struct Plain<'a>(pub &'a [u8]);
+pub struct Unquoted<'a>(pub &'a [u8]);
 
-impl fmt::Display for Plain<'_> {
+impl fmt::Display for Unquoted<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for chunk in self.0.utf8_chunks() {
             f.write_str(chunk.valid())?;
@@ -82,6 +82,6 @@ mod tests {
     fn invalid_utf8_is_escaped() {
         let bytes = b"a\"\xff\0\n\xc3\xa4";
         assert_eq!(Quoted(bytes).to_string(), "\"a\\\"\\xff\\x00\\n\u{e4}\"");
-        assert_eq!(Plain(bytes).to_string(), "a\"\\xff\0\n\u{e4}");
+        assert_eq!(Unquoted(bytes).to_string(), "a\"\\xff\0\n\u{e4}");
     }
 }

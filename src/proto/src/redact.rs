@@ -27,11 +27,13 @@ pub fn connect(json: &[u8]) -> Cow<'_, [u8]> {
     let mut rest = json;
     while let Some(at) = memchr(b'"', rest) {
         let (string, behind) = rest[at..].split_at(string_len(&rest[at..]));
-        let value = value_of_key(behind).filter(|_| is_secret(string));
-        let Some(value) = value else {
-            out.extend_from_slice(&rest[..rest.len() - behind.len()]);
-            rest = behind;
-            continue;
+        let value = match value_of_key(behind) {
+            Some(value) if is_secret(string) => value,
+            _ => {
+                out.extend_from_slice(&rest[..rest.len() - behind.len()]);
+                rest = behind;
+                continue;
+            }
         };
         out.extend_from_slice(&rest[..rest.len() - value.len()]);
         let quote: &[u8] = if value.starts_with(b"\"") { b"\"" } else { b"" };

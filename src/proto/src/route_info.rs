@@ -324,7 +324,7 @@ pub(super) fn line(out: &mut Vec<u8>, verb: &[u8], value: &impl Serialize, end: 
             b'<' => out.extend_from_slice(b"\\u003c"),
             b'>' => out.extend_from_slice(b"\\u003e"),
             b'&' => out.extend_from_slice(b"\\u0026"),
-            plain => out.push(plain),
+            unescaped => out.push(unescaped),
         }
     }
     out.extend_from_slice(end);

@@ -208,10 +208,13 @@ impl AccountStore {
                 let line = |(account, stored): (_, &Stored)| {
                     format!("{account}|{}", stored.text).into_bytes()
                 };
-                let has_all = digest == self.digest();
-                let missing = self.accounts.iter().filter(|_| !has_all).map(line);
+                let mut pack = Vec::new();
+                if digest != self.digest() {
+                    pack.extend(self.accounts.iter().map(line));
+                }
                 // An empty message terminates the pack.
-                ClaimsResponse::Payloads(missing.chain([Vec::new()]).collect())
+                pack.push(Vec::new());
+                ClaimsResponse::Payloads(pack)
             }
             ClaimsRequest::Delete { jwt } => {
                 ClaimsResponse::Deleted(self.delete(operator, system_account, &jwt))
@@ -413,8 +416,10 @@ impl AccountStore {
         // An unreadable file may hold revocations, so only a missing one is substituted.
         let has_file = self.path(system).is_some_and(|path| path.exists());
         let is_missing = !self.resolver.is_on_demand() && !self.contains(system) && !has_file;
-        let operator = options.operator.as_ref().filter(|_| is_missing);
-        let bootstrap = operator.and_then(|operator| operator.bootstrap_account(system));
+        let bootstrap = match &options.operator {
+            Some(operator) if is_missing => operator.bootstrap_account(system),
+            _ => None,
+        };
         let stored = self.accounts.values().map(|stored| &stored.checked);
         let (notices, positions) =
             define(options, stored.chain(self.expired.values()).chain(&bootstrap));
@@ -483,7 +488,8 @@ pub(super) fn define_preloaded_accounts(options: &mut Options) {
     let Some(operator) = &options.operator else { return };
     let jwts = operator.preload.iter().filter_map(|text| Jwt::decode_again(text).ok());
     let checked: Vec<_> = jwts.map(|jwt| operator.check_account(&jwt)).collect();
-    for notice in define(options, checked.iter()).0 {
+    let (notices, _) = define(options, checked.iter());
+    for notice in notices {
         tracing::warn!("{notice}");
     }
 }

@@ -20,20 +20,23 @@ pub(super) fn authenticator(
 ) -> Authenticator {
     use ConnectionTypes as C;
     let websocket = options.websocket.as_ref().map(|websocket| &websocket.auth);
-    let mqtt = options.mqtt.as_ref().filter(|_| matches!(connection, C::MQTT | C::MQTT_WS));
-    let leafnodes =
-        options.leafnodes.as_ref().filter(|_| matches!(connection, C::LEAFNODE | C::LEAFNODE_WS));
-    let (auth, tls) = if let Some(mqtt) = mqtt {
+    let is_tunnelled = matches!(connection, C::MQTT_WS | C::LEAFNODE_WS);
+    let (auth, tls) = if matches!(connection, C::MQTT | C::MQTT_WS)
+        && let Some(mqtt) = &options.mqtt
+    {
         (for_clients(options, accounts, Some(&mqtt.auth)), mqtt.tls.as_ref())
-    } else if let Some(leafnodes) = leafnodes {
-        let tunnel = websocket.filter(|_| connection == C::LEAFNODE_WS);
+    } else if matches!(connection, C::LEAFNODE | C::LEAFNODE_WS)
+        && let Some(leafnodes) = &options.leafnodes
+    {
+        let tunnel = if is_tunnelled { websocket } else { None };
         (for_leafnodes(options, accounts, leafnodes, tunnel), leafnodes.tls.as_ref())
+    } else if connection == C::WEBSOCKET {
+        (for_clients(options, accounts, websocket), None)
     } else {
-        (for_clients(options, accounts, websocket.filter(|_| connection == C::WEBSOCKET)), None)
+        (for_clients(options, accounts, None), None)
     };
     // A tunnel must bypass neither the credentials of the WebSocket listener nor the mutual TLS of
     // the protocol's own listener.
-    let is_tunnelled = matches!(connection, C::MQTT_WS | C::LEAFNODE_WS);
     let auth = if is_tunnelled && !auth.required() {
         for_clients(options, accounts, websocket)
     } else {

@@ -253,12 +253,11 @@ impl Control {
         let options = self.options();
         let derived = self.derived();
         let name = &*admission.account;
-        let found = derived.accounts.find(name.as_bytes()).filter(|_| has_account(&options, name));
-        let Some(account) = found else {
-            return Err(format!(
+        match derived.accounts.find(name.as_bytes()) {
+            Some(account) if has_account(&options, name) => Ok((account, admission)),
+            _ => Err(format!(
                 "No valid account {name:?} for auth callout response on account {service:?}: account missing"
-            ));
-        };
-        Ok((account, admission))
+            )),
+        }
     }
 }

@@ -96,7 +96,7 @@ impl CertificateWatch {
         }
         let renewed = current.renew(options, now);
         if Fingerprint::read(options) != Some(found) {
-            // The files changed while they were read, so wait for them to settle again.
+            // The files changed while they were read, so wait until they stop changing.
             self.changes = Changes::default();
             return None;
         }
@@ -138,7 +138,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_change_is_loaded_once_after_it_has_settled() {
+    fn a_change_is_loaded_once_after_the_files_stop_changing() {
         let mut changes = Changes::default();
         let polls = [0, 0, 1, 2, 2, 2, 0, 0, 2, 2];
         let loads = polls.map(|found| changes.should_load(Fingerprint(found), Fingerprint(0)));

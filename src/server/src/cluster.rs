@@ -243,8 +243,10 @@ pub(super) fn mesh_options(
             })
             .collect(),
         // The shard checks certificates, before it passes CONNECT on.
-        auth: (cluster.authorization.as_ref().filter(|_| !cluster.maps_certificates()))
-            .map(|route| auth(&route.user, &route.password)),
+        auth: match &cluster.authorization {
+            Some(route) if !cluster.maps_certificates() => Some(auth(&route.user, &route.password)),
+            _ => None,
+        },
         connect_retries: cluster.connect_retries,
         connect_backoff: cluster.connect_backoff,
         pool_size: cluster.pool_size,
@@ -295,7 +297,7 @@ fn reports(every: i64) -> u32 {
 pub(super) fn client_urls(options: &Options) -> ClientUrls {
     let websocket = options.websocket.as_ref();
     ClientUrls {
-        plain: advertised_addresses(options.client_advertise.as_ref(), &options.host, options.port),
+        nats: advertised_addresses(options.client_advertise.as_ref(), &options.host, options.port),
         websocket: websocket
             .map(|websocket| {
                 advertised_addresses(websocket.advertise.as_ref(), &websocket.host, websocket.port)

@@ -90,7 +90,7 @@ impl Identity {
             max_payload: options.max_payload,
             jetstream: options.jetstream.is_some(),
             cluster: cluster.name.clone(),
-            connect_urls: without(&cluster.urls.plain, &own.plain),
+            connect_urls: without(&cluster.urls.nats, &own.nats),
             lame_duck,
             ..self.info.clone()
         }
@@ -184,7 +184,10 @@ fn define_account(
 fn exceeded_server_limit(options: &Options, account: &AccountOptions) -> Option<&'static str> {
     let is_checked =
         account.jetstream && account.jwt.is_some() && !options.has_replicated_jetstream();
-    let server = options.jetstream.as_ref().filter(|_| is_checked)?;
+    if !is_checked {
+        return None;
+    }
+    let server = options.jetstream.as_ref()?;
     let total = |bytes: fn(&StorageLimits) -> i64| {
         let limits = account.tiers.values().chain([&account.storage]);
         limits.map(|limits| u64::try_from(bytes(limits)).unwrap_or(0)).fold(0, u64::saturating_add)
@@ -425,7 +428,7 @@ pub(super) fn monitoring(
         port,
         auth_required: authenticator(options, &derived.accounts, ConnectionTypes::STANDARD)
             .required(),
-        connect_urls: derived.cluster.urls.plain.clone(),
+        connect_urls: derived.cluster.urls.nats.clone(),
         ws_connect_urls: derived.cluster.urls.websocket.clone(),
         max_connections: i64::from(options.max_connections),
         max_subscriptions: options.max_subscriptions.map_or(0, u64::from),

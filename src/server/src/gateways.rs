@@ -494,13 +494,13 @@ fn auth_timeout(gateway: &GatewayOptions) -> Duration {
 /// The authenticator for inbound gateways.
 fn authenticator(gateway: &GatewayOptions) -> Authenticator {
     let is_mapped = gateway.tls.as_ref().is_some_and(TlsOptions::maps_servers);
-    let method = match gateway.login.as_ref().filter(|_| !is_mapped) {
-        Some(login) => AuthMethod::User(User {
+    let method = match &gateway.login {
+        Some(login) if !is_mapped => AuthMethod::User(User {
             name: login.user.clone(),
             password: login.password.clone(),
             ..User::default()
         }),
-        None => AuthMethod::None,
+        _ => AuthMethod::None,
     };
     Authenticator::new(AuthConfig {
         method,

@@ -270,12 +270,12 @@ impl Dialler {
                 .ok_or_else(|| format!("there is no account {}", self.remote.account))?,
             connect: HubConnect {
                 // A JWT names its user.
-                nkey: key.as_ref().filter(|_| jwt.is_none()).map(UserKey::public),
+                nkey: if jwt.is_none() { key.as_ref().map(UserKey::public) } else { None },
                 jwt,
                 user: url.user.clone(),
                 pass: url.password.clone(),
                 // A user without a password may be a token.
-                auth_token: url.user.clone().filter(|_| url.password.is_none()),
+                auth_token: if url.password.is_none() { url.user.clone() } else { None },
                 server_id: info.server_id.clone(),
                 domain: options
                     .jetstream

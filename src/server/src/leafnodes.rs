@@ -27,8 +27,10 @@ pub(super) fn rules(
     let tls = derived.tls.leafnodes.clone();
     let auth = Arc::new(authenticator(options, &derived.accounts, ConnectionTypes::LEAFNODE));
     // `authorization.account` applies only when no authentication is required.
-    let account = leafnodes.account.as_ref().filter(|_| !auth.required());
-    let account = account.and_then(|name| derived.accounts.find(name.as_bytes()));
+    let account = match &leafnodes.account {
+        Some(name) if !auth.required() => derived.accounts.find(name.as_bytes()),
+        _ => None,
+    };
     let advertise = leafnodes.advertise.as_ref();
     let (host, port) = advertised(advertise, &leafnodes.host, leafnodes.port);
     let of_cluster = &derived.cluster.urls.leafnodes;

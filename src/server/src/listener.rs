@@ -242,8 +242,8 @@ pub(super) fn announce(options: &Options) {
 /// Logs whether clients must use TLS.
 fn announce_tls(options: &Options) {
     let Some(tls) = &options.tls else { return };
-    let allows_plain = options.allow_non_tls && tls.handshake_first != HandshakeFirst::Yes;
-    let state = if allows_plain { "available" } else { "required" };
+    let allows_plaintext = options.allow_non_tls && tls.handshake_first != HandshakeFirst::Yes;
+    let state = if allows_plaintext { "available" } else { "required" };
     tracing::info!("TLS {state} for client connections");
     if tls.handshake_first == HandshakeFirst::Yes {
         tracing::warn!(
@@ -278,12 +278,12 @@ const MONITOR_BACKLOG: i32 = 128;
 /// # Errors
 /// The address cannot be resolved or bound.
 pub(super) fn monitor(options: &Options) -> Result<Option<TcpListener>, String> {
-    if let (Some(plain), Some(secure)) = (options.http_port, options.https_port) {
+    if let (Some(http), Some(https)) = (options.http_port, options.https_port) {
         let shown = |port: u16| if port == 0 { -1 } else { i32::from(port) };
-        let plain = shown(plain);
-        let secure = shown(secure);
+        let http = shown(http);
+        let https = shown(https);
         return Err(format!(
-            "Can't start monitoring: can't specify both HTTP ({plain}) and HTTPs ({secure}) ports"
+            "Can't start monitoring: can't specify both HTTP ({http}) and HTTPs ({https}) ports"
         ));
     }
     let Some(port) = options.http_port.or(options.https_port) else { return Ok(None) };

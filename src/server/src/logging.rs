@@ -233,7 +233,7 @@ impl<S: Subscriber> Layer<S> for LogLayer {
 /// Filters out events from dependencies.
 fn is_ours(target: &str) -> bool {
     let name = target.split("::").next().unwrap_or_default();
-    name.starts_with("ringmesh") || matches!(name, "ring" | FATAL)
+    name.starts_with("ringmesh") || name == FATAL
 }
 
 #[derive(Clone, Copy, Debug)]

@@ -50,7 +50,7 @@ impl Control {
     /// Subscribes to the questions and answers of other servers' dashboards, if there can be any.
     pub(super) fn subscribe_dashboard(&self) {
         let has_peers = self.options().has_routes() || self.options().has_replicated_jetstream();
-        if let Some(monitor) = self.monitor().filter(|_| has_peers) {
+        if has_peers && let Some(monitor) = self.monitor() {
             self.send_to_first(ShardCommand::Internal(InternalCommand::Subscribe {
                 id: DASHBOARD_MESSAGES,
                 account: AccountId::SYSTEM,

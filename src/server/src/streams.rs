@@ -94,8 +94,8 @@ fn acquire(store_dir: &Path, domain: &str) -> Result<(PathBuf, StoreLock), Strin
             Lock::Busy { domain } => Some(domain),
         },
     };
-    let subdir = subdir.filter(|_| other.as_deref() != Some(domain));
     if let Some(subdir) = subdir
+        && other.as_deref() != Some(domain)
         && let Lock::Acquired(held) = lock(&subdir, domain)?
     {
         return Ok((subdir, held));
@@ -139,8 +139,13 @@ fn has_quarantined_store(path: &Path) -> bool {
 
 /// The highest format level of this server. Tests make a debug build pose as another version.
 fn format_level() -> u32 {
-    let posed = std::env::var("RINGMESH_TEST_FORMAT_LEVEL").ok().filter(|_| cfg!(debug_assertions));
-    posed.and_then(|level| level.parse().ok()).unwrap_or(ringmesh_jetstream::FORMAT_LEVEL)
+    if cfg!(debug_assertions)
+        && let Ok(posed) = std::env::var("RINGMESH_TEST_FORMAT_LEVEL")
+        && let Ok(level) = posed.parse()
+    {
+        return level;
+    }
+    ringmesh_jetstream::FORMAT_LEVEL
 }
 
 /// The locked store directory of a server.

@@ -176,8 +176,12 @@ pub(super) fn server_names<'a>(
     urls: impl Iterator<Item = &'a RouteUrl>,
 ) -> Option<ServerNames> {
     tls.maps_servers().then(|| ServerNames {
-        user: user.filter(|_| tls.verify_and_map).cloned(),
-        hosts: urls.filter(|_| tls.checks_known_urls).map(|url| url.host.clone()).collect(),
+        user: if tls.verify_and_map { user.cloned() } else { None },
+        hosts: if tls.checks_known_urls {
+            urls.map(|url| url.host.clone()).collect()
+        } else {
+            Vec::new()
+        },
     })
 }
 
@@ -188,7 +192,9 @@ fn gateway_remotes(options: &Options) -> Result<BTreeMap<String, OutboundTls>, S
     let mut remotes = BTreeMap::new();
     for remote in &gateway.remotes {
         let Some(mut tls) = remote.tls.clone() else { continue };
-        if let Some(shared) = gateway.tls.as_ref().filter(|_| tls.pinned_certs.is_empty()) {
+        if tls.pinned_certs.is_empty()
+            && let Some(shared) = &gateway.tls
+        {
             tls.pinned_certs.clone_from(&shared.pinned_certs);
         }
         remotes.insert(remote.name.clone(), outbound_gateway(&tls)?);

@@ -2,7 +2,7 @@
 //! [`protocols`].
 //!
 //! The functions follow the life of a connection. Matches have no wildcard arm, so the compiler
-//! lists the decisions that a new kind needs. Differences that are plain data are in
+//! lists the decisions that a new kind needs. Differences that are only data are in
 //! [`ConnectionKind::profile`].
 
 use std::net::SocketAddr;
@@ -387,8 +387,11 @@ impl Engine {
 
     /// Closes a connection that a newer one of the same leaf node or MQTT client has replaced.
     pub(super) fn on_evicted(&mut self, token: Token) {
+        if !self.links.is_live(token) {
+            return;
+        }
         let slot = ConnSlot::of(token);
-        match self.protocol(slot).filter(|_| self.links.is_live(token)) {
+        match self.protocol(slot) {
             Some(Protocol::Leaf) => protocols::leaf::close_duplicate(self, slot),
             Some(Protocol::Mqtt) => protocols::mqtt::replace_session(self, slot),
             Some(Protocol::Client | Protocol::Gateway) | None => {}

@@ -311,7 +311,7 @@ impl Engine {
         self.router.load.clear();
         protocols::mqtt::process_responses(self);
         protocols::mqtt::finish_disconnects(self);
-        self.settle_overflowed();
+        self.close_overflowed();
         self.enforce_memory_limit();
         self.resume_paused();
         self.rearm_starved();

@@ -249,7 +249,7 @@ impl Engine {
             self.budget.note_bulk_sockets(self.links.dirty_count() - dirty_before);
         }
         self.report_load(last);
-        self.settle_overflowed();
+        self.close_overflowed();
     }
 
     /// Delivers one message of a batch. Returns the length of its body.
@@ -267,7 +267,7 @@ impl Engine {
         if is_unanswered {
             crate::protocols::mqtt::on_undelivered(self, &message);
         }
-        if let Some(id) = batched.source.request_id.filter(|_| is_unanswered) {
+        if is_unanswered && let Some(id) = batched.source.request_id {
             self.report_no_responders(batched, id);
         }
         message.body.len()
@@ -352,7 +352,7 @@ impl Engine {
 
     fn on_no_responders(&mut self, request: &UnansweredRequest) {
         let UnansweredRequest { publisher, account, subject, reply, id } = request;
-        if self.requests.is_settled(*id) && self.links.is_live(*publisher) {
+        if self.requests.count_report(*id) && self.links.is_live(*publisher) {
             self.counters.unrouted_msgs += 1;
             let slot = ConnSlot::of(*publisher);
             match self.cancel_request(reply) {

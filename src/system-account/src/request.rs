@@ -202,5 +202,5 @@ pub(super) struct Identity<'a> {
 
 /// JSON in bytes.
 pub(super) fn json(value: &impl Serialize) -> Vec<u8> {
-    serde_json::to_vec(value).expect("a plain struct with string keys always has a JSON form")
+    serde_json::to_vec(value).expect("a struct with string keys always has a JSON form")
 }

@@ -7,7 +7,7 @@ use ringmesh_auth::permissions::Principal;
 use ringmesh_base::ids::AccountId;
 use ringmesh_base::report::AccountReport;
 use ringmesh_base::system::ClientCommand;
-use ringmesh_monitor::{Body, NOT_LEADER};
+use ringmesh_monitor::{Body, Refused};
 use ringmesh_proto::headers;
 use ringmesh_ring::{Time, WallTime};
 use ringmesh_routing::router::Delivered;
@@ -91,8 +91,8 @@ impl Events {
     fn on_inbox(&mut self, now: Time, message: &Delivered, out: &mut Vec<Action>) {
         let Some(name) = topic::token(&message.subject, INBOX_TOKEN) else { return };
         let payload = headers::strip(&message.body, message.header_len);
-        if let Some(resolver_sync) =
-            self.resolver_sync.as_mut().filter(|_| name == resolver_sync::INBOX)
+        if let Some(resolver_sync) = &mut self.resolver_sync
+            && name == resolver_sync::INBOX
         {
             return resolver_sync.on_response(now, payload);
         }
@@ -405,8 +405,10 @@ impl Events {
                 | Purpose::Health { reply, .. }
                 | Purpose::AccountStats(reply)
                 | Purpose::AccountDetail(reply),
-                QueryResult::Body(Err((code, text))),
-            ) if text != NOT_LEADER => self.respond_error(now, &reply.subject, code, text, out),
+                QueryResult::Body(Err(refused)),
+            ) if refused != Refused::NotLeader => {
+                self.respond_error(now, &reply.subject, refused.status(), refused.to_string(), out);
+            }
             (Purpose::Done(Some(reply)), QueryResult::Done(done)) => {
                 self.respond_done(now, &reply, done, out);
             }

@@ -8,7 +8,7 @@ use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::AccountId;
 use ringmesh_base::report::{AccountReport, ConnectionKind, ConnectionReport, End};
 use ringmesh_base::system::{ClientChange, ClientCommand, ClientEvent, Scope};
-use ringmesh_monitor::Body;
+use ringmesh_monitor::{Body, Refused};
 use ringmesh_ring::{Clocks, Time, WallTime};
 use ringmesh_routing::router::{Delivered, Requester};
 use serde_json::{Value, json};
@@ -338,7 +338,8 @@ fn serves_monitoring_endpoints() {
     };
     let found = world.request("$SYS.REQ.SERVER.PING.CONNZ", r#"{"sort":"idle","limit":2}"#, body);
     assert_eq!(found[0]["data"], json!({"num_connections": 5}));
-    let refused = |_| QueryResult::Body(Err((500, "invalid sorting option: nope".into())));
+    let refused =
+        |_| QueryResult::Body(Err(Refused::InvalidValue("invalid sorting option: nope".into())));
     let found = world.request("$SYS.REQ.SERVER.PING.CONNZ", r#"{"sort":"nope"}"#, refused);
     assert_eq!(found[0]["error"]["code"], 500);
     assert_eq!(found[0].get("data"), Some(&Value::Null));
@@ -380,7 +381,7 @@ fn account_requests_are_scoped_to_their_account() {
         Query::Body { body: Body::Accountz, options } if options["account"] == "A" => {
             QueryResult::Body(Ok(json!({"account_detail": {"client_connections": 2}})))
         }
-        _ => QueryResult::Body(Err((500, "Account NONE does not exist".into()))),
+        _ => QueryResult::Body(Err(Refused::InvalidValue("Account NONE does not exist".into()))),
     };
     let found = world.request("$SYS.REQ.ACCOUNT.NONE.INFO", "", detail);
     assert_eq!(found[0]["error"]["description"], "Account NONE does not exist");

@@ -54,7 +54,7 @@ pub(crate) struct AdaptiveLevel {
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Window {
-    plain: u64,
+    uncompressed: u64,
     wire: u64,
     nanos: u64,
 }
@@ -87,13 +87,13 @@ impl AdaptiveLevel {
         target.min(self.cap)
     }
 
-    /// Records that `plain` bytes were compressed to `wire` bytes in `elapsed`, at the current
+    /// Records that `uncompressed` bytes were compressed to `wire` bytes in `elapsed`, at the current
     /// [`level`](Self::level).
     pub(crate) fn record(
         &mut self,
         now: Time,
         target: Level,
-        plain: u64,
+        uncompressed: u64,
         wire: u64,
         elapsed: Duration,
     ) {
@@ -107,10 +107,10 @@ impl AdaptiveLevel {
         if level == Level::Uncompressed {
             return;
         }
-        self.window.plain += plain;
+        self.window.uncompressed += uncompressed;
         self.window.wire += wire;
         self.window.nanos += u64::try_from(elapsed.as_nanos()).unwrap_or(u64::MAX);
-        if self.window.plain >= WINDOW_BYTES {
+        if self.window.uncompressed >= WINDOW_BYTES {
             let rating = std::mem::take(&mut self.window).rating();
             self.evaluate(now, level, rating);
         }
@@ -149,9 +149,10 @@ impl AdaptiveLevel {
 
 impl Window {
     fn rating(self) -> Rating {
-        let saved = self.plain.saturating_sub(self.wire);
+        let saved = self.uncompressed.saturating_sub(self.wire);
         let within = |percent, nanos| {
-            self.wire * 100 <= self.plain * percent && self.nanos <= saved.saturating_mul(nanos)
+            self.wire * 100 <= self.uncompressed * percent
+                && self.nanos <= saved.saturating_mul(nanos)
         };
         if within(GOOD_PERCENT, GOOD_NANOS) {
             Rating::Good

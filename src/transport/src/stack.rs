@@ -60,9 +60,9 @@ pub struct TransportCounts {
     /// Wire bytes received.
     pub wire_in: u64,
     /// Plaintext bytes received.
-    pub plain_in: u64,
+    pub protocol_in: u64,
     /// Plaintext bytes sent.
-    pub plain_out: u64,
+    pub protocol_out: u64,
     /// Wire bytes sent, including the handshake.
     pub wire_out: u64,
 }
@@ -81,7 +81,7 @@ pub enum TransportError {
 impl Transport {
     /// A transport without layers.
     #[must_use]
-    pub fn plain() -> Self {
+    pub fn plaintext() -> Self {
         Self::default()
     }
 
@@ -137,7 +137,7 @@ impl Transport {
 
     /// Whether there are no layers, so that data need not be copied.
     #[must_use]
-    pub const fn is_plain(&self) -> bool {
+    pub const fn is_passthrough(&self) -> bool {
         self.tls.is_none() && self.s2.is_none() && self.websocket.is_none()
     }
 
@@ -180,7 +180,7 @@ impl Transport {
     /// The outbound compression ratio so far, clamped to `1..=16`.
     #[must_use]
     pub fn compression_ratio(&self) -> usize {
-        let ratio = self.counts.plain_out.checked_div(self.counts.wire_out).unwrap_or(1);
+        let ratio = self.counts.protocol_out.checked_div(self.counts.wire_out).unwrap_or(1);
         usize::try_from(ratio).unwrap_or(1).clamp(1, RATIO_MAX)
     }
 
@@ -190,7 +190,7 @@ impl Transport {
         self.counts
     }
 
-    /// Decodes `wire` and appends the plaintext to `plain`.
+    /// Decodes `wire` and appends the protocol bytes to `decoded`.
     ///
     /// Decompression is incremental. On [`Progress::Paused`], consume the output and call again
     /// with empty input.
@@ -201,10 +201,10 @@ impl Transport {
         &mut self,
         scratch: &mut Scratch,
         wire: &[u8],
-        plain: &mut Vec<u8>,
+        decoded: &mut Vec<u8>,
     ) -> Result<Progress, TransportError> {
         self.counts.wire_in += wire.len() as u64;
-        let before = plain.len();
+        let before = decoded.len();
         if let Some(websocket) = &mut self.websocket {
             let Scratch { staging, decrypt_buffer, deflate, .. } = scratch;
             let frames = match &mut self.tls {
@@ -215,27 +215,27 @@ impl Transport {
                     staging
                 }
             };
-            let progress = websocket.open(deflate, frames, plain)?;
-            self.counts.plain_in += (plain.len() - before) as u64;
+            let progress = websocket.open(deflate, frames, decoded)?;
+            self.counts.protocol_in += (decoded.len() - before) as u64;
             return Ok(progress);
         }
         let progress = match (&mut self.tls, &mut self.s2) {
             (None, None) => {
-                plain.extend_from_slice(wire);
+                decoded.extend_from_slice(wire);
                 Progress::Done
             }
             (Some(tls), None) => {
-                tls.open(&mut scratch.decrypt_buffer, wire, plain)?;
+                tls.open(&mut scratch.decrypt_buffer, wire, decoded)?;
                 Progress::Done
             }
-            (None, Some(s2)) => s2.decoder.open(wire, plain)?,
+            (None, Some(s2)) => s2.decoder.open(wire, decoded)?,
             (Some(tls), Some(s2)) => {
                 scratch.staging.clear();
                 tls.open(&mut scratch.decrypt_buffer, wire, &mut scratch.staging)?;
-                s2.decoder.open(&scratch.staging, plain)?
+                s2.decoder.open(&scratch.staging, decoded)?
             }
         };
-        self.counts.plain_in += (plain.len() - before) as u64;
+        self.counts.protocol_in += (decoded.len() - before) as u64;
         Ok(progress)
     }
 
@@ -266,41 +266,41 @@ impl Transport {
         self.s2.as_ref().map_or(websocket_bytes, |s2| s2.decoder.buffered_bytes())
     }
 
-    /// Encodes `plain` and appends it to `wire`. Output must be sent in the order it was sealed.
+    /// Encodes `unsealed` and appends it to `wire`. Output must be sent in the order it was sealed.
     ///
     /// # Errors
     /// If too much data is buffered during the TLS handshake.
     pub fn seal<'a>(
         &mut self,
         scratch: &mut Scratch,
-        plain: impl IntoIterator<Item = &'a [u8]>,
+        unsealed: impl IntoIterator<Item = &'a [u8]>,
         wire: &mut Vec<u8>,
     ) -> Result<(), TransportError> {
         let before = wire.len();
-        let mut plain_out = 0;
-        let plain = plain.into_iter().inspect(|slice| plain_out += slice.len() as u64);
+        let mut protocol_out = 0;
+        let unsealed = unsealed.into_iter().inspect(|slice| protocol_out += slice.len() as u64);
         if let Some(websocket) = &mut self.websocket {
             if let Some(tls) = &mut self.tls {
                 scratch.staging.clear();
-                websocket.seal(&mut scratch.deflate, plain, &mut scratch.staging);
+                websocket.seal(&mut scratch.deflate, unsealed, &mut scratch.staging);
                 return Ok(tls.seal(&scratch.staging, wire)?);
             }
-            websocket.seal(&mut scratch.deflate, plain, wire);
+            websocket.seal(&mut scratch.deflate, unsealed, wire);
             return Ok(());
         }
         match (&mut self.tls, &self.s2) {
-            (None, None) => plain.for_each(|slice| wire.extend_from_slice(slice)),
-            (None, Some(s2)) => scratch.encoder.seal(s2.level(), plain, wire),
-            (Some(tls), None) => seal_slices(tls, &mut scratch.staging, plain, wire)?,
+            (None, None) => unsealed.for_each(|slice| wire.extend_from_slice(slice)),
+            (None, Some(s2)) => scratch.encoder.seal(s2.level(), unsealed, wire),
+            (Some(tls), None) => seal_slices(tls, &mut scratch.staging, unsealed, wire)?,
             (Some(tls), Some(s2)) => {
                 scratch.staging.clear();
-                scratch.encoder.seal(s2.level(), plain, &mut scratch.staging);
+                scratch.encoder.seal(s2.level(), unsealed, &mut scratch.staging);
                 tls.seal(&scratch.staging, wire)?;
                 scratch.staging.clear();
                 scratch.staging.shrink_to(STAGING_CAPACITY_MAX);
             }
         }
-        self.counts.plain_out += plain_out;
+        self.counts.protocol_out += protocol_out;
         self.counts.wire_out += (wire.len() - before) as u64;
         Ok(())
     }
@@ -308,7 +308,7 @@ impl Transport {
     /// Enables S2 in both directions.
     ///
     /// `leftover` is input that was already read past the last uncompressed line. It is
-    /// decompressed into `plain`. Output is limited to `byte_budget` until
+    /// decompressed into `decoded`. Output is limited to `byte_budget` until
     /// [`set_budget`](Self::set_budget) is called.
     ///
     /// # Errors
@@ -318,14 +318,14 @@ impl Transport {
         level: Level,
         byte_budget: usize,
         leftover: &[u8],
-        plain: &mut Vec<u8>,
+        decoded: &mut Vec<u8>,
     ) -> Result<Progress, TransportError> {
         let mut s2 = S2 { decoder: Decoder::new(byte_budget), level, adaptive: None };
-        let before = plain.len();
-        let progress = s2.decoder.open(leftover, plain)?;
-        self.counts.plain_in += (plain.len() - before) as u64;
+        let before = decoded.len();
+        let progress = s2.decoder.open(leftover, decoded)?;
+        self.counts.protocol_in += (decoded.len() - before) as u64;
         // `open` has already counted these bytes as plaintext.
-        self.counts.plain_in -= (leftover.len() as u64).min(self.counts.plain_in);
+        self.counts.protocol_in -= (leftover.len() as u64).min(self.counts.protocol_in);
         self.s2 = Some(Box::new(s2));
         Ok(progress)
     }
@@ -348,12 +348,12 @@ impl Transport {
 
     /// Records that sealing the bytes counted since `before` took `elapsed`.
     pub fn record_compression(&mut self, now: Time, before: TransportCounts, elapsed: Duration) {
-        let plain = self.counts.plain_out - before.plain_out;
+        let protocol = self.counts.protocol_out - before.protocol_out;
         let wire = self.counts.wire_out - before.wire_out;
         if let Some(s2) = &mut self.s2
             && let Some(adaptive) = &mut s2.adaptive
         {
-            adaptive.record(now, s2.level, plain, wire, elapsed);
+            adaptive.record(now, s2.level, protocol, wire, elapsed);
         }
     }
 
@@ -395,11 +395,11 @@ impl Transport {
 fn seal_slices<'a>(
     tls: &mut Tls,
     run: &mut Vec<u8>,
-    plain: impl Iterator<Item = &'a [u8]>,
+    unsealed: impl Iterator<Item = &'a [u8]>,
     wire: &mut Vec<u8>,
 ) -> Result<(), TlsError> {
     run.clear();
-    for slice in plain {
+    for slice in unsealed {
         if slice.len() < RECORD_BYTES {
             run.extend_from_slice(slice);
             continue;
@@ -468,9 +468,9 @@ mod tests {
     }
 
     impl Route {
-        fn plain() -> Self {
-            let near = Transport::plain();
-            let far = Transport::plain();
+        fn plaintext() -> Self {
+            let near = Transport::plaintext();
+            let far = Transport::plaintext();
             Self { scratch: Scratch::default(), near, far }
         }
 
@@ -485,34 +485,34 @@ mod tests {
             while route.near.wants_write() || route.far.wants_write() {
                 let mut there = Vec::new();
                 let mut back = Vec::new();
-                let mut plain = Vec::new();
+                let mut decoded = Vec::new();
                 route.near.take_output(&mut there);
-                let opened = route.far.open(&mut route.scratch, &there, &mut plain);
+                let opened = route.far.open(&mut route.scratch, &there, &mut decoded);
                 assert_eq!(opened, Ok(Progress::Done));
                 route.far.take_output(&mut back);
-                let opened = route.near.open(&mut route.scratch, &back, &mut plain);
+                let opened = route.near.open(&mut route.scratch, &back, &mut decoded);
                 assert_eq!(opened, Ok(Progress::Done));
-                assert!(plain.is_empty());
+                assert!(decoded.is_empty());
             }
             assert!(!route.near.is_handshaking() && !route.far.is_handshaking());
             route
         }
 
-        /// Seals `plain` at the near end and returns the wire bytes.
-        fn seal(&mut self, plain: &[u8]) -> Vec<u8> {
+        /// Seals `unsealed` at the near end and returns the wire bytes.
+        fn seal(&mut self, unsealed: &[u8]) -> Vec<u8> {
             let mut wire = Vec::new();
             // Three-byte slices imitate a queue of small messages.
-            self.near.seal(&mut self.scratch, plain.chunks(3), &mut wire).unwrap();
+            self.near.seal(&mut self.scratch, unsealed.chunks(3), &mut wire).unwrap();
             wire
         }
 
         fn open(&mut self, wire: &[u8]) -> Result<Vec<u8>, TransportError> {
-            let mut plain = Vec::new();
-            let mut progress = self.far.open(&mut self.scratch, wire, &mut plain)?;
+            let mut decoded = Vec::new();
+            let mut progress = self.far.open(&mut self.scratch, wire, &mut decoded)?;
             while progress == Progress::Paused {
-                progress = self.far.open(&mut self.scratch, &[], &mut plain)?;
+                progress = self.far.open(&mut self.scratch, &[], &mut decoded)?;
             }
-            Ok(plain)
+            Ok(decoded)
         }
     }
 
@@ -534,14 +534,14 @@ mod tests {
 
     /// Enables S2 on one end and returns the decompressed `leftover`.
     fn switch(end: &mut Transport, level: Level, budget: usize, leftover: &[u8]) -> Vec<u8> {
-        let mut plain = Vec::new();
-        assert_eq!(end.compress(level, budget, leftover, &mut plain), Ok(Progress::Done));
-        plain
+        let mut decoded = Vec::new();
+        assert_eq!(end.compress(level, budget, leftover, &mut decoded), Ok(Progress::Done));
+        decoded
     }
 
     #[test]
-    fn reader_switches_to_s2_after_the_last_plain_line() {
-        for mut route in [Route::plain(), Route::tls()] {
+    fn reader_switches_to_s2_after_the_last_uncompressed_line() {
+        for mut route in [Route::plaintext(), Route::tls()] {
             let info = b"INFO {\"compression\":\"s2_fast\"}\r\n";
             let mut wire = route.seal(info);
             switch(&mut route.near, Level::Fast, usize::MAX, b"");
@@ -553,29 +553,29 @@ mod tests {
             let opened = route.open(&wire).unwrap();
             let (line, leftover) = opened.split_at(info.len());
             assert_eq!(line, info);
-            let plain = switch(&mut route.far, Level::Fast, usize::MAX, leftover);
-            assert_eq!(plain, b"PING\r\n");
-            assert_eq!(route.far.counts().plain_in, info.len() as u64 + 6);
+            let decoded = switch(&mut route.far, Level::Fast, usize::MAX, leftover);
+            assert_eq!(decoded, b"PING\r\n");
+            assert_eq!(route.far.counts().protocol_in, info.len() as u64 + 6);
 
             // A flush that is split inside a chunk.
             let wire = route.seal(b"PONG\r\n");
             let (first, second) = wire.split_at(wire.len() / 2);
-            let mut plain = route.open(first).unwrap();
-            plain.extend(route.open(second).unwrap());
-            assert_eq!(plain, b"PONG\r\n");
+            let mut decoded = route.open(first).unwrap();
+            decoded.extend(route.open(second).unwrap());
+            assert_eq!(decoded, b"PONG\r\n");
         }
     }
 
     #[test]
-    fn plain_text_after_the_switch_is_refused() {
-        let mut route = Route::plain();
+    fn uncompressed_text_after_the_switch_is_refused() {
+        let mut route = Route::plaintext();
         let switched = route.far.compress(Level::Fast, usize::MAX, b"PING\r\n", &mut Vec::new());
         assert_eq!(switched, Err(TransportError::S2(S2Error::NoIdentifier)));
     }
 
     #[test]
     fn a_level_changes_from_one_flush_to_the_next() {
-        for mut route in [Route::plain(), Route::tls()] {
+        for mut route in [Route::plaintext(), Route::tls()] {
             switch(&mut route.near, Level::Uncompressed, usize::MAX, b"");
             switch(&mut route.far, Level::Best, usize::MAX, b"");
             let text = b"RMSG $G orders.eu 5\r\nhello\r\n".repeat(2000);
@@ -589,8 +589,8 @@ mod tests {
             assert!(lengths[0] > text.len() && lengths[1] * 50 < text.len(), "{lengths:?}");
             let near = route.near.counts();
             let far = route.far.counts();
-            assert_eq!(near.plain_out, 3 * text.len() as u64);
-            assert_eq!((near.plain_out, near.wire_out), (far.plain_in, far.wire_in));
+            assert_eq!(near.protocol_out, 3 * text.len() as u64);
+            assert_eq!((near.protocol_out, near.wire_out), (far.protocol_in, far.wire_in));
         }
     }
 
@@ -600,7 +600,7 @@ mod tests {
         switch(&mut route.near, Level::Fast, usize::MAX, b"");
         switch(&mut route.far, Level::Fast, 1000, b"");
         let wire = route.seal(&[b'x'; 900]);
-        assert_eq!(route.open(&wire).map(|plain| plain.len()), Ok(900));
+        assert_eq!(route.open(&wire).map(|decoded| decoded.len()), Ok(900));
         let wire = route.seal(&[b'x'; 900]);
         let over = TransportError::S2(S2Error::OverBudget { left: 100 });
         assert_eq!(route.open(&wire), Err(over));

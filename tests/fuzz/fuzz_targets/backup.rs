@@ -63,9 +63,9 @@ fn restore(harness: &mut Harness, archive: &[u8]) -> bool {
     let subject =
         response.split('"').find(|part| part.starts_with("$JS.")).expect(&response).as_bytes();
     let mut encoder = Encoder::new();
-    for plain in archive.chunks(archive.len() / 3 + 1) {
+    for uncompressed in archive.chunks(archive.len() / 3 + 1) {
         let mut payload = Vec::new();
-        encoder.seal(Level::Fast, [plain], &mut payload);
+        encoder.seal(Level::Fast, [uncompressed], &mut payload);
         let chunk = Publish { subject, reply: Some(b"in.chunk"), headers: &[], payload: &payload };
         harness.publish(account, chunk);
     }

@@ -23,19 +23,19 @@ fuzz_target!(|input: &[u8]| {
 });
 
 fn open(pieces: &[&[u8]]) -> (Vec<u8>, Option<TransportError>) {
-    let (mut transport, mut scratch, mut plain) =
-        (Transport::plain(), Scratch::default(), Vec::new());
-    let begun = transport.compress(Level::Fast, BUDGET, b"", &mut plain);
+    let (mut transport, mut scratch, mut uncompressed) =
+        (Transport::plaintext(), Scratch::default(), Vec::new());
+    let begun = transport.compress(Level::Fast, BUDGET, b"", &mut uncompressed);
     assert_eq!(begun, Ok(Progress::Done));
     for piece in pieces {
         let mut part = *piece;
         loop {
-            match transport.open(&mut scratch, part, &mut plain) {
+            match transport.open(&mut scratch, part, &mut uncompressed) {
                 Ok(Progress::Done) => break,
                 Ok(Progress::Paused) => part = &[],
-                Err(error) => return (plain, Some(error)),
+                Err(error) => return (uncompressed, Some(error)),
             }
         }
     }
-    (plain, None)
+    (uncompressed, None)
 }

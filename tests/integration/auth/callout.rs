@@ -31,7 +31,7 @@ struct Keys {
 }
 
 impl Keys {
-    const PLAIN: Self = Self { issuer: [1; 32], sealing: None };
+    const PLAINTEXT: Self = Self { issuer: [1; 32], sealing: None };
     const SEALED: Self = Self { issuer: [1; 32], sealing: Some([2; 32]) };
 
     fn issuer(&self) -> KeyPair {
@@ -361,7 +361,7 @@ const STRICTER: [&str; 2] = ["by websocket: ", "elsewhere: "];
 #[test]
 fn callout_responses_are_handled_like_nats_server() {
     for (keys, more) in
-        [(Keys::PLAIN, ""), (Keys::SEALED, ""), (Keys::PLAIN, "allowed_accounts: [AUTH]")]
+        [(Keys::PLAINTEXT, ""), (Keys::SEALED, ""), (Keys::PLAINTEXT, "allowed_accounts: [AUTH]")]
     {
         let (reference, reference_requests) = run_scenarios(Kind::NatsServer, &keys, more);
         let (ours, our_requests) = run_scenarios(Kind::Ringmesh { shards: 2 }, &keys, more);
@@ -395,8 +395,8 @@ on_each_kind! {
 }
 
 fn unresponsive_callout_service_does_not_delay_other_clients(kind: Kind) {
-    let server = Broker::with_config(kind, &Keys::PLAIN.config(60, ""));
-    let _service = Service::start(&server, &Keys::PLAIN);
+    let server = Broker::with_config(kind, &Keys::PLAINTEXT.config(60, ""));
+    let _service = Service::start(&server, &Keys::PLAINTEXT);
     let connect = |user| format!("CONNECT {{\"verbose\":false{}}}\nPING", login(user, "x"));
     let mut waiting = Vec::new();
     for _ in 0..50 {
@@ -420,8 +420,8 @@ fn unresponsive_callout_service_does_not_delay_other_clients(kind: Kind) {
 
 fn callout_authenticates_leaf_nodes(kind: Kind) {
     let leafnodes = "leafnodes { listen: \"127.0.0.1:-1\" }\n";
-    let server = Broker::with_config(kind, &(Keys::PLAIN.config(60, "") + leafnodes));
-    let service = Service::start(&server, &Keys::PLAIN);
+    let server = Broker::with_config(kind, &(Keys::PLAINTEXT.config(60, "") + leafnodes));
+    let service = Service::start(&server, &Keys::PLAINTEXT);
     server.await_log("Listening for leafnode connections on ");
     let response = |name: &str| {
         let fields = format!(r#""name":"L","server_id":"L"{}"#, login(name, "x"));
@@ -443,7 +443,7 @@ fn client_is_disconnected_when_its_jwt_expires(kind: Kind) {
 
 #[test]
 fn reload_keeps_clients_while_their_account_exists() {
-    let keys = Keys::PLAIN;
+    let keys = Keys::PLAINTEXT;
     let config = keys.config(60, "");
     let server = Broker::with_config(Kind::Ringmesh { shards: 2 }, &config);
     let _service = Service::start(&server, &keys);
@@ -464,11 +464,11 @@ fn reload_keeps_clients_while_their_account_exists() {
 fn client_credentials_are_not_logged() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("x.conf");
-    std::fs::write(&path, Keys::PLAIN.config(60, "")).unwrap();
+    std::fs::write(&path, Keys::PLAINTEXT.config(60, "")).unwrap();
     for shards in [1, 2] {
         let args = ["-VV".as_ref(), "-D".as_ref(), "-c".as_ref(), path.as_os_str()];
         let broker = Broker::start(Kind::Ringmesh { shards }, &args);
-        let service = Service::start(&broker, &Keys::PLAIN);
+        let service = Service::start(&broker, &Keys::PLAINTEXT);
         let _client = broker.bare_client(&login("ok", "hunter2")[1..]);
         broker.await_log("$SYS.REQ.USER.AUTH $SYS._INBOX.");
         broker.await_log("[PUB $SYS._INBOX.");
@@ -482,8 +482,8 @@ fn client_credentials_are_not_logged() {
 #[test]
 fn pending_callouts_do_not_lock_out_other_clients() {
     const PENDING: usize = 1100;
-    let server = Broker::with_config(Kind::Ringmesh { shards: 1 }, &Keys::PLAIN.config(60, ""));
-    let service = Service::start(&server, &Keys::PLAIN);
+    let server = Broker::with_config(Kind::Ringmesh { shards: 1 }, &Keys::PLAINTEXT.config(60, ""));
+    let service = Service::start(&server, &Keys::PLAINTEXT);
     let connect = format!("CONNECT {{\"verbose\":false{}}}", login("silent", "x"));
     let mut waiting = Vec::new();
     for _ in 0..PENDING {
@@ -523,8 +523,8 @@ fn callout_requests_cross_routes() {
 
 #[test]
 fn a_refusal_is_published_in_the_account_of_the_service() {
-    let broker = Broker::with_config(Kind::DEFAULT, &Keys::PLAIN.config(60, ""));
-    let _service = Service::start(&broker, &Keys::PLAIN);
+    let broker = Broker::with_config(Kind::DEFAULT, &Keys::PLAINTEXT.config(60, ""));
+    let _service = Service::start(&broker, &Keys::PLAINTEXT);
     let mut observer = broker.login("auth", "auth");
     observer.subscribe("$SYS.ACCOUNT.CLIENT.AUTH.ERR");
     observer.flush();
@@ -546,10 +546,10 @@ fn the_verified_chain_has_only_the_certification_path(kind: Kind) {
     std::fs::write(ca.path("ann.pem"), own.pem() + &admins.pem() + &team.pem()).unwrap();
     std::fs::write(ca.path("ann.key"), key.serialize_pem()).unwrap();
     let websocket = format!("websocket {{ port: -1, {} }}", ca.block("verify: true, timeout: 60"));
-    let config = Keys::PLAIN.config(60, "");
+    let config = Keys::PLAINTEXT.config(60, "");
     let config = config.replace("websocket { port: -1, no_tls: true }", &websocket);
     let server = Broker::with_config(kind, &config);
-    let service = Service::start(&server, &Keys::PLAIN);
+    let service = Service::start(&server, &Keys::PLAINTEXT);
     let client = server.connect_tls(Listener::WebSocket, &ca.client(Some("ann")));
     client.handshake(&login("ok", "x")[1..]).unwrap();
     let request = decode(&service.requests.lock().unwrap()[0]);
@@ -561,9 +561,9 @@ fn the_verified_chain_has_only_the_certification_path(kind: Kind) {
 }
 
 fn a_user_of_a_full_account_causes_no_callout(kind: Kind) {
-    let config = Keys::PLAIN.config(60, "").replace("APP {", "APP { limits { max_conn: 1 },");
+    let config = Keys::PLAINTEXT.config(60, "").replace("APP {", "APP { limits { max_conn: 1 },");
     let server = Broker::with_config(kind, &config);
-    let service = Service::start(&server, &Keys::PLAIN);
+    let service = Service::start(&server, &Keys::PLAINTEXT);
     let _first = server.login("app", "app");
     let second = server.connect(Listener::Client).handshake(&login("app", "app")[1..]);
     assert!(second.err().unwrap().contains("maximum account active connections exceeded"));
@@ -572,9 +572,9 @@ fn a_user_of_a_full_account_causes_no_callout(kind: Kind) {
 
 fn the_jwt_of_an_mqtt_client_is_passed_on(kind: Kind) {
     let more = "server_name: A\njetstream { store_dir: {dir} }\nmqtt { port: -1 }\n";
-    let config = Keys::PLAIN.config(60, "").replace("APP {", "APP { jetstream: true,") + more;
+    let config = Keys::PLAINTEXT.config(60, "").replace("APP {", "APP { jetstream: true,") + more;
     let server = Broker::with_config(kind, &config);
-    let service = Service::start(&server, &Keys::PLAIN);
+    let service = Service::start(&server, &Keys::PLAINTEXT);
     let tree = Operator::new();
     let jwt = tree.user_jwt(&tree.account, &json!({}), &json!({}));
     for (password, expected) in [(&*jwt, json!(jwt)), ("secret", Value::Null)] {
@@ -589,14 +589,14 @@ fn the_jwt_of_an_mqtt_client_is_passed_on(kind: Kind) {
 
 #[test]
 fn the_service_decides_on_a_client_that_omits_connect() {
-    let server = Broker::new(&(Keys::PLAIN.config(60, "") + "no_auth_user: app\n"));
+    let server = Broker::new(&(Keys::PLAINTEXT.config(60, "") + "no_auth_user: app\n"));
     let is_allowed = Arc::new(AtomicBool::new(false));
     let allows = Arc::clone(&is_allowed);
     let respond = move |request: &Value| {
         let name = if allows.load(Ordering::Relaxed) { "rights" } else { "empty" };
         let mut request = request.clone();
         request["nats"]["connect_opts"]["user"] = name.into();
-        response(&Keys::PLAIN, &request)
+        response(&Keys::PLAINTEXT, &request)
     };
     let _service = Service::run(&server, |_| login("auth", "auth"), None, respond);
     let refused = server.connect(Listener::Client).ping();

@@ -98,7 +98,9 @@ fn bad_names(kind: Kind) -> Vec<String> {
             .collect();
     // A lone CR does not end a line, but separates arguments on a route.
     let lines = ["PUB a\rb 2\nhi", "PUB a r\rs 2\nhi", "SUB a\rb 1", "SUB a q\rr 1", "UNSUB 1\r2"];
-    all.extend(lines.iter().filter(|_| kind != Kind::NatsServer).map(|line| (*line).to_owned()));
+    if kind != Kind::NatsServer {
+        all.extend(lines.map(str::to_owned));
+    }
     let mut add_request = |subject: &str, json: String| {
         all.push(format!("SUB _INBOX.x 5\nPUB {subject} _INBOX.x {}\n{json}", json.len()));
     };

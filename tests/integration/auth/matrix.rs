@@ -67,7 +67,7 @@ fn only_system() -> String {
 /// Configurations that apply to every transport.
 fn cases() -> Vec<Case> {
     let [own, socket] = [1, 2].map(|number| key(number).public_key());
-    let plain = [
+    let over_tcp = [
         ("nothing", String::new()),
         ("a token", "authorization { token: t }\n".to_owned()),
         ("a hashed token", format!("authorization {{ token: \"{P_HASH}\" }}\n")),
@@ -92,9 +92,9 @@ fn cases() -> Vec<Case> {
         ),
         ("only the system account", only_system()),
     ];
-    let plain =
-        plain.into_iter().map(|(name, config)| Case { name, config, tls: "", websocket: None });
-    plain.chain(transport_cases()).collect()
+    let over_tcp =
+        over_tcp.into_iter().map(|(name, config)| Case { name, config, tls: "", websocket: None });
+    over_tcp.chain(transport_cases()).collect()
 }
 
 /// Transport-specific configurations.
@@ -153,7 +153,7 @@ fn messages(nonce: &str) -> Vec<(String, String)> {
         ("an unknown user", "\"user\":\"x\",\"pass\":\"p\"".to_owned()),
         ("a user without a password", "\"user\":\"e\"".to_owned()),
         ("a user of WebSocket", "\"user\":\"w\",\"pass\":\"p\"".to_owned()),
-        ("a user of plain connections", "\"user\":\"s\",\"pass\":\"p\"".to_owned()),
+        ("a user of standard connections", "\"user\":\"s\",\"pass\":\"p\"".to_owned()),
         ("a token", "\"auth_token\":\"t\"".to_owned()),
         ("a token that is hashed", "\"auth_token\":\"p\"".to_owned()),
         ("a user and a token", "\"user\":\"u\",\"pass\":\"p\",\"auth_token\":\"t\"".to_owned()),

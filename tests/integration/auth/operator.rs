@@ -53,8 +53,8 @@ fn users(tree: &Operator) -> Vec<(&'static str, String, bool)> {
     let Operator { account, signer, scope, user, .. } = tree;
     let (none, now) = (json!({}), now());
     let untrusted = key(KeyPairType::Account, 9);
-    let plain = |rights: Value| tree.user_jwt(account, &none, &rights);
-    let good = plain(json!({}));
+    let user_with = |rights: Value| tree.user_jwt(account, &none, &rights);
+    let good = user_with(json!({}));
     let (head, signature) = good.rsplit_once('.').unwrap();
     let changed =
         format!("{head}.{}{}", if signature.starts_with('A') { 'B' } else { 'A' }, &signature[1..]);
@@ -80,20 +80,24 @@ fn users(tree: &Operator) -> Vec<(&'static str, String, bool)> {
             tree.user_jwt(account, &json!({"exp": now + 99, "nbf": now - 9}), &none),
             true,
         ),
-        ("bearer", plain(json!({"bearer_token": true})), false),
-        ("from here", plain(json!({"src": ["127.0.0.0/8"]})), true),
-        ("from here, as a text", plain(json!({"src": "10.0.0.0/8,127.0.0.0/8"})), true),
-        ("from elsewhere", plain(json!({"src": ["10.0.0.0/8"]})), true),
-        ("by MQTT", plain(json!({"allowed_connection_types": ["MQTT"]})), true),
-        ("by known ways", plain(json!({"allowed_connection_types": ["FOO", "standard"]})), true),
-        ("by unknown ways", plain(json!({"allowed_connection_types": ["FOO"]})), true),
-        ("may publish", plain(json!({"pub": {"allow": ["ann.>"]}})), true),
-        ("may answer", plain(responses), true),
-        ("may not subscribe", plain(json!({"sub": {"deny": ["Acme.>"]}})), true),
-        ("a wrong subject", plain(json!({"pub": {"allow": ["a b"]}})), true),
-        ("small messages", plain(json!({"payload": 4})), true),
-        ("few subscriptions", plain(json!({"subs": 1})), true),
-        ("no messages", plain(json!({"payload": 0})), true),
+        ("bearer", user_with(json!({"bearer_token": true})), false),
+        ("from here", user_with(json!({"src": ["127.0.0.0/8"]})), true),
+        ("from here, as a text", user_with(json!({"src": "10.0.0.0/8,127.0.0.0/8"})), true),
+        ("from elsewhere", user_with(json!({"src": ["10.0.0.0/8"]})), true),
+        ("by MQTT", user_with(json!({"allowed_connection_types": ["MQTT"]})), true),
+        (
+            "by known ways",
+            user_with(json!({"allowed_connection_types": ["FOO", "standard"]})),
+            true,
+        ),
+        ("by unknown ways", user_with(json!({"allowed_connection_types": ["FOO"]})), true),
+        ("may publish", user_with(json!({"pub": {"allow": ["ann.>"]}})), true),
+        ("may answer", user_with(responses), true),
+        ("may not subscribe", user_with(json!({"sub": {"deny": ["Acme.>"]}})), true),
+        ("a wrong subject", user_with(json!({"pub": {"allow": ["a b"]}})), true),
+        ("small messages", user_with(json!({"payload": 4})), true),
+        ("few subscriptions", user_with(json!({"subs": 1})), true),
+        ("no messages", user_with(json!({"payload": 0})), true),
         ("changed", changed, true),
         ("cut", good[..good.len() / 2].to_owned(), true),
         ("noise", "eyJ".to_owned(), true),
@@ -104,7 +108,7 @@ fn users(tree: &Operator) -> Vec<(&'static str, String, bool)> {
             jwt(&tree.operator, user, "x", &none, &json!({"type": "user", "version": 2})),
             true,
         ),
-        ("null", plain(json!({"tags": null, "src": null, "resp": null})), true),
+        ("null", user_with(json!({"tags": null, "src": null, "resp": null})), true),
     ]
 }
 

@@ -1,6 +1,6 @@
 //! Official clients, unmodified: async-nats, nats-py and the `nats` CLI.
 
-mod plain;
+mod plaintext;
 mod rust;
 mod rust_jetstream;
 mod tls;

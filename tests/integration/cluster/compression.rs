@@ -15,10 +15,13 @@ impl fmt::Display for Modes {
     }
 }
 
-/// The mode that a node with mode `own` uses towards one with mode `remote`; `None` when plain.
+/// The mode that a node with mode `own` uses towards one with mode `remote`; `None` when uncompressed.
 fn negotiated<'a>(own: &'a str, remote: &'a str) -> Option<&'a str> {
-    let plain = ["off", "\"not supported\""];
-    if plain.contains(&own) || plain.contains(&remote) || (own == "accept" && remote == "accept") {
+    let uncompressed = ["off", "\"not supported\""];
+    if uncompressed.contains(&own)
+        || uncompressed.contains(&remote)
+        || (own == "accept" && remote == "accept")
+    {
         return None;
     }
     Some(match (own, remote) {

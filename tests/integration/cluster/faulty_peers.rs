@@ -487,13 +487,13 @@ fn chunk(kind: u8, checksum: u32, body: &[u8]) -> Vec<u8> {
 }
 
 /// Encodes an uncompressed chunk.
-fn plain(bytes: &[u8]) -> Vec<u8> {
+fn uncompressed(bytes: &[u8]) -> Vec<u8> {
     chunk(1, checksum(bytes), bytes)
 }
 
 #[test]
 fn corrupt_compressed_stream_is_closed_silently() {
-    let ping = plain(b"PING\r\n");
+    let ping = uncompressed(b"PING\r\n");
     // A six-byte literal, wrong lengths, and a copy offset before the start.
     let good_block = b"\x06\x14PING\r\n";
     let long_block = b"\x07\x14PING\r\n";
@@ -508,7 +508,7 @@ fn corrupt_compressed_stream_is_closed_silently() {
         ("a snappy stream", [SNAPPY_IDENTIFIER, &ping].concat(), true),
         ("padding", [IDENTIFIER, b"\xfe\x03\x00\x00abc", &ping].concat(), true),
         ("what may be skipped", [IDENTIFIER, b"\x80\x03\x00\x00abc", &ping].concat(), true),
-        ("plain text", b"PING\r\n".to_vec(), false),
+        ("uncompressed text", b"PING\r\n".to_vec(), false),
         ("no identifier", ping.clone(), false),
         ("another identifier", [b"\xff\x06\x00\x00sTrAnG", &ping[..]].concat(), false),
         ("a wrong checksum", [IDENTIFIER, &chunk(1, 1, b"PING\r\n")].concat(), false),
@@ -520,7 +520,7 @@ fn corrupt_compressed_stream_is_closed_silently() {
         ("a chunk without a checksum", [IDENTIFIER, b"\x01\x02\x00\x00ab"].concat(), false),
         (
             "a chunk that snappy does not have",
-            [SNAPPY_IDENTIFIER, &plain(&b"PING\r\n".repeat(12_000))].concat(),
+            [SNAPPY_IDENTIFIER, &uncompressed(&b"PING\r\n".repeat(12_000))].concat(),
             false,
         ),
     ];
@@ -549,7 +549,7 @@ const TIMES: usize = 2;
 fn highly_compressed_burst_disconnects_no_subscriber() {
     let message = format!("RMSG $G a 4096\r\n{}\r\n", "x".repeat(4096));
     let count = TIMES * PENDING_MAX / 4096;
-    let (mut transport, mut scratch) = (Transport::plain(), Scratch::default());
+    let (mut transport, mut scratch) = (Transport::plaintext(), Scratch::default());
     let _ = transport.compress(Level::Fast, usize::MAX, b"", &mut Vec::new()).unwrap();
     let (mut wire, at_once) = (Vec::new(), message.repeat(256));
     for _ in 0..count / 256 {
@@ -573,7 +573,7 @@ fn highly_compressed_burst_disconnects_no_subscriber() {
         peer.send(&compresses);
         assert!(peer.read_until(IDENTIFIER).unwrap(), "the server does not compress");
         let registers = compresses.replace("_size\":3", "_size\":3,\"route_pool_idx\":2");
-        peer.send_bytes(&[IDENTIFIER, &plain(peer.fill(&registers).as_bytes())].concat());
+        peer.send_bytes(&[IDENTIFIER, &uncompressed(peer.fill(&registers).as_bytes())].concat());
         let is_in = || (cluster.routez(0)["num_routes"] == 1).then_some(());
         assert!(poll(is_in).is_some(), "the server does not let the peer in");
         peer.send_bytes(&wire);

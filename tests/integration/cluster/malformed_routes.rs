@@ -244,7 +244,7 @@ fn line(body: &mut Vec<u8>, random: &mut fastrand::Rng) {
 
 /// Compresses the body, and corrupts the result half of the time.
 fn compressed(body: &[u8], random: &mut fastrand::Rng) -> Vec<u8> {
-    let (mut transport, mut scratch) = (Transport::plain(), Scratch::default());
+    let (mut transport, mut scratch) = (Transport::plaintext(), Scratch::default());
     let level = *random.choice(&[Level::Uncompressed, Level::Fast, Level::Best]).unwrap();
     let _ = transport.compress(level, usize::MAX, b"", &mut Vec::new()).unwrap();
     let mut wire = Vec::new();
@@ -286,10 +286,10 @@ const IDENTIFIER: &[u8] = b"\xff\x06\x00\x00S2sTwO";
 /// Checks that every line is a valid operation and every error is documented.
 fn check_response(received: &[u8], tally: &Tally) {
     let switch = memchr::memmem::find(received, IDENTIFIER);
-    let (plain, wire) = received.split_at(switch.unwrap_or(received.len()));
-    let mut text = plain.to_vec();
+    let (uncompressed, wire) = received.split_at(switch.unwrap_or(received.len()));
+    let mut text = uncompressed.to_vec();
     if !wire.is_empty() {
-        let (mut transport, mut scratch) = (Transport::plain(), Scratch::default());
+        let (mut transport, mut scratch) = (Transport::plaintext(), Scratch::default());
         let _ = transport.compress(Level::Fast, usize::MAX, b"", &mut Vec::new()).unwrap();
         let mut part = wire;
         // A connection that was cut may end inside a chunk.

@@ -89,8 +89,8 @@ fn headers_are_delivered_intact_only_to_clients_that_support_them() {
         let mut publisher = cluster.client(0);
         for node in 0..3 {
             let mut modern = cluster.client(node);
-            let mut plain = cluster.client_with(node, "\"headers\":false,\"no_responders\":false");
-            for client in [&mut modern, &mut plain] {
+            let mut legacy = cluster.client_with(node, "\"headers\":false,\"no_responders\":false");
+            for client in [&mut modern, &mut legacy] {
                 client.subscribe("headed");
                 await_interest(&mut publisher, client);
             }
@@ -102,7 +102,7 @@ fn headers_are_delivered_intact_only_to_clients_that_support_them() {
             assert_eq!(blocks[0].as_deref(), Some("NATS/1.0\r\nOne: 1\r\nTwo: two  words\r\n\r\n"));
             assert_eq!(blocks[1].as_deref(), Some("NATS/1.0\r\nEmpty:\r\n\r\n"));
             assert_eq!(texts(&received), ["body", ""]);
-            let received = plain.messages(2);
+            let received = legacy.messages(2);
             assert!(received.iter().all(|message| message.headers.is_none()), "{received:?}");
             assert_eq!(texts(&received), ["body", ""]);
         }

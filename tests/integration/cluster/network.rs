@@ -239,7 +239,11 @@ fn producers_wait_for_a_stalled_route() {
     let publishers = [0, 1].map(|_| cluster.client(0)).map(|mut publisher| {
         std::thread::spawn(move || {
             let message = encode_pub("sink", "", &vec![b'x'; BODY]);
-            (0..REQUESTS / 2).take_while(|_| publisher.try_send(&message).is_ok()).count()
+            let mut sent = 0;
+            while sent < REQUESTS / 2 && publisher.try_send(&message).is_ok() {
+                sent += 1;
+            }
+            sent
         })
     });
     let progress = || cluster.varz(0)["out_bytes"].as_u64();

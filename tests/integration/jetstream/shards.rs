@@ -146,8 +146,8 @@ fn compression_shrinks_the_segments() {
             .filter(|file| file.parent().is_some_and(|directory| directory.ends_with("segments")));
         segments.filter_map(|file| Some(file.metadata().ok()?.len())).sum::<u64>()
     };
-    let (plain, compressed) = (segment_bytes("none"), segment_bytes("s2"));
-    assert!(plain >= 1_500_000 && compressed < 500_000, "{plain} {compressed}");
+    let (uncompressed, compressed) = (segment_bytes("none"), segment_bytes("s2"));
+    assert!(uncompressed >= 1_500_000 && compressed < 500_000, "{uncompressed} {compressed}");
 }
 
 /// A turn describes about 25 streams with a consumer, so each shard needs several pages.

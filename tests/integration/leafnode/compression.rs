@@ -62,7 +62,7 @@ fn compressed_data_may_directly_follow_the_handshake(kind: Kind) {
     let mut client = hub.client();
     client.subscribe("x");
     client.flush();
-    let (mut near, mut scratch) = (Transport::plain(), Scratch::default());
+    let (mut near, mut scratch) = (Transport::plaintext(), Scratch::default());
     let _ = near.compress(Level::Fast, usize::MAX, b"", &mut Vec::new()).unwrap();
     let mut input = b"INFO {\"compression\":\"s2_fast\"}\r\n".to_vec();
     let lines = b"CONNECT {\"name\":\"N\",\"cluster\":\"N\"}\r\nLMSG x 2\r\nhi\r\n";
@@ -79,11 +79,11 @@ fn compressed_data_may_directly_follow_the_handshake(kind: Kind) {
 fn peer_that_cannot_compress_is_disconnected(kind: Kind) {
     let hub = Hub::start(kind, "compression: s2_auto", "");
     let agreed = "INFO {\"compression\":\"s2_fast\"}\r\n";
-    let mut plain = hub.greeted();
-    plain.send(agreed);
-    plain.await_text("S2sTwO");
-    plain.send("CONNECT {\"name\":\"N\",\"cluster\":\"N\"}\r\n");
-    plain.read_to_end();
+    let mut uncompressed = hub.greeted();
+    uncompressed.send(agreed);
+    uncompressed.await_text("S2sTwO");
+    uncompressed.send("CONNECT {\"name\":\"N\",\"cluster\":\"N\"}\r\n");
+    uncompressed.read_to_end();
     let mut unknown = hub.greeted();
     unknown.send(agreed.replace("s2_fast", "zstd"));
     unknown.read_to_end();

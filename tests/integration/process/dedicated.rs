@@ -26,9 +26,10 @@ fn threads(broker: &Broker) -> Vec<(String, Vec<usize>)> {
 #[test]
 fn a_shard_has_its_cpu_to_itself() {
     let mut others = allowed_cpus(Path::new("/proc/thread-self")).unwrap();
-    let Some(cpu) = others.pop().filter(|_| !others.is_empty()) else {
+    if others.len() < 2 {
         return ringmesh_test_support::skipped("shard_cpus: there is only one CPU");
-    };
+    }
+    let cpu = others.pop().unwrap();
     for io in ["auto", "epoll"] {
         let config = format!("shard_cpus: {cpu}\nio: {io}\njetstream {{ store_dir: {{dir}} }}");
         let broker = Broker::with_config(Kind::Ringmesh { shards: 1 }, &config);

@@ -312,7 +312,7 @@ const CONFIGURATIONS: &[&str] = &[
 ];
 
 /// Keeps only the position of each error whose text begins with `start`. nats-server describes a
-/// value of the wrong type in Go's terms, and Ringmesh in plain words.
+/// value of the wrong type in Go's terms, and Ringmesh in everyday words.
 fn mask_type_errors(output: RunOutput, start: &str) -> RunOutput {
     let mask = |line: &str| match line.split_once(start) {
         Some((position, _)) => format!("{position}: wrong type"),

@@ -192,8 +192,8 @@ fn upgrade(mut stream: impl Read + Write) {
     let sent = stream.write_all(request("GET", lines).as_bytes());
     let sent = sent.and_then(|()| stream.flush());
     if sent.and_then(|()| stream.read_exact(&mut [0; 12])).is_ok() {
-        let (plain, small) = (frame(0x82, CONNECT), frame(0xc2, &deflated(CONNECT)));
-        play(stream, &[&plain, &small, &plain, &small]);
+        let (uncompressed, small) = (frame(0x82, CONNECT), frame(0xc2, &deflated(CONNECT)));
+        play(stream, &[&uncompressed, &small, &uncompressed, &small]);
     }
 }
 

@@ -122,12 +122,12 @@ fn send_requests(client: &mut Client, value: &str) {
 fn send_headers(client: &mut Client, value: &str) {
     let schedule = ["Nats-Schedule: @at 2020-01-01T00:00:00Z", "Nats-Schedule-Target: s.t"];
     let batch = ["Nats-Batch-Id: b", "Nats-Batch-Sequence: 1", "Nats-Batch-Commit: 1"];
-    let plain = "Msg-Id TTL Rollup Incr Counter-Sources Stream-Source Scheduler Schedule-Next \
+    let names = "Msg-Id TTL Rollup Incr Counter-Sources Stream-Source Scheduler Schedule-Next \
                  Expected-Stream Expected-Last-Msg-Id Expected-Last-Subject-Sequence-Subject \
                  Request-Info Required-Api-Level Marker-Reason";
     let scheduled = "Schedule Schedule-Target Schedule-Source Schedule-TTL Schedule-Time-Zone";
     for (names, others) in [
-        (plain, &[][..]),
+        (names, &[][..]),
         (scheduled, &schedule),
         ("Batch-Id Batch-Sequence Batch-Commit", &batch),
         ("Trace-Dest Trace-Hop Trace-Only", &["Nats-Trace-Dest: trace"]),
@@ -201,7 +201,7 @@ fn archive(backup: &Value) -> Vec<u8> {
     let text = |field: &str| backup[field].as_str().unwrap();
     let state = json!({"messages": 1, "first_seq": 1, "last_seq": 1, "consumer_count": 1});
     let consumer = json!({"config": backup["consumer"], "state": {}});
-    let mut plain = b"NATSARC1".to_vec();
+    let mut archive = b"NATSARC1".to_vec();
     for (name, seq, headers, body) in [
         ("state.json", 0, "", &*state.to_string()),
         (&format!("consumers/{}", text("name")), 0, "", &consumer.to_string()),
@@ -210,15 +210,15 @@ fn archive(backup: &Value) -> Vec<u8> {
     ] {
         for mut number in [name.len(), 0, seq, headers.len(), body.len()] {
             while number >= 0x80 {
-                plain.push(number.to_le_bytes()[0] | 0x80);
+                archive.push(number.to_le_bytes()[0] | 0x80);
                 number >>= 7;
             }
-            plain.push(number.to_le_bytes()[0]);
+            archive.push(number.to_le_bytes()[0]);
         }
-        plain.extend([name, headers, body].concat().bytes());
+        archive.extend([name, headers, body].concat().bytes());
     }
     let mut framed = b"\xff\x06\0\0S2sTwO".to_vec();
-    for chunk in plain.chunks(1 << 16) {
+    for chunk in archive.chunks(1 << 16) {
         let checksum = crc32c::crc32c(chunk).rotate_right(15).wrapping_add(0xa282_ead8);
         framed.extend((u32::try_from(chunk.len() + 4).unwrap() << 8 | 1).to_le_bytes());
         framed.extend(checksum.to_le_bytes());

@@ -123,8 +123,10 @@ impl Client {
     fn on_pong(&mut self, history: &mut History) {
         let (begun, ended) = self.pings.pop_front().expect("a PONG without a PING");
         let now = history.tick();
-        for sub in begun.into_iter().filter(|_| self.has_barrier) {
-            history.subs[sub].live_since.get_or_insert(now);
+        if self.has_barrier {
+            for sub in begun {
+                history.subs[sub].live_since.get_or_insert(now);
+            }
         }
         for sub in ended {
             history.subs[sub].is_over = true;

@@ -329,7 +329,7 @@ impl Cluster {
             accounts: self.dedicated().into_iter().collect(),
             accounts_known: ["$G".to_owned(), "$SYS".to_owned()].into(),
             client_urls: ClientUrls {
-                plain: vec![format!("{ip}:{CLIENT_PORT}")],
+                nats: vec![format!("{ip}:{CLIENT_PORT}")],
                 ..ClientUrls::default()
             },
             headers: true,

@@ -39,7 +39,7 @@ pub struct History {
     pub messages: BTreeMap<(usize, usize), Message>,
     pub deliveries: u64,
     /// When all earlier subscription changes had propagated.
-    settled_at: Timestamp,
+    propagated_at: Timestamp,
     /// Queue members may be disconnected without having noticed.
     pub has_faults: bool,
 }
@@ -106,8 +106,8 @@ impl History {
         let Some(queue) = &self.subs[at].queue else { return false };
         let mut group = self.subs.iter().filter(|sub| sub.queue.as_ref() == Some(queue));
         self.has_faults
-            || sent_at < self.settled_at
-            || group.any(|sub| sub.ended_at.is_some_and(|ended| ended > self.settled_at))
+            || sent_at < self.propagated_at
+            || group.any(|sub| sub.ended_at.is_some_and(|ended| ended > self.propagated_at))
     }
 
     /// A message that should have arrived and has not, if there is one.
@@ -169,7 +169,7 @@ impl History {
     /// Marks all subscription changes so far as propagated.
     pub fn all_live(&mut self) {
         let now = self.tick();
-        self.settled_at = now;
+        self.propagated_at = now;
         for sub in self.subs.iter_mut().filter(|sub| sub.ended_at.is_none()) {
             sub.live_since.get_or_insert(now);
         }

@@ -83,7 +83,7 @@ impl ControlLoop {
     }
 
     pub fn turn(&mut self) -> io::Result<()> {
-        let due = self.mesh.deadline().filter(|_| !self.has_ended.load(Relaxed));
+        let due = if self.has_ended.load(Relaxed) { None } else { self.mesh.deadline() };
         let wait = due.map_or(Duration::MAX, |at| at - self.ring.now());
         let mut done = Vec::new();
         self.ring.turn(wait, &mut done)?;
@@ -131,7 +131,7 @@ impl ControlLoop {
                     let accepted = job.is_right();
                     self.drive_mesh(Some(Event::Verdict { conn, accepted }));
                 }
-                Some(Task::ClientUrls(urls)) => self.client_urls = urls.plain,
+                Some(Task::ClientUrls(urls)) => self.client_urls = urls.nats,
                 Some(Task::JetStreamPeers(peers)) => {
                     self.handles.broadcast(|| ShardCommand::JetStreamPeers(peers.clone()));
                 }

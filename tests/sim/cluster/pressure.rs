@@ -169,11 +169,13 @@ fn run_beside_slow_recipients(seed: u64) -> Counters {
     // A slow route sends its whole backlog whenever it is healed, so only a lasting cut fills it.
     let cut_from = if seed.is_multiple_of(4) { steps } else { 40 };
     for step in 0..steps {
-        for node in (0..near).filter(|_| has_slow_routes) {
-            if step % 10 == 0 && step < cut_from {
-                world.cluster.heal(node, near);
-            } else {
-                world.cluster.partition(node, near);
+        if has_slow_routes {
+            for node in 0..near {
+                if step % 10 == 0 && step < cut_from {
+                    world.cluster.heal(node, near);
+                } else {
+                    world.cluster.partition(node, near);
+                }
             }
         }
         for (number, source) in sources.iter_mut().enumerate() {

@@ -19,7 +19,7 @@ const DELIVERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The deadline for mesh recovery: twice the maximum backoff, plus half-open connection detection.
 const MESH_TIMEOUT: Duration = Duration::from_secs(120);
 /// A mesh that is complete for this long is stable: simultaneous dials have been resolved.
-const SETTLED: Duration = Duration::from_secs(1);
+const STABLE_AFTER: Duration = Duration::from_secs(1);
 /// The deadline for detecting a stale client.
 const STALE_TIMEOUT: Duration = Duration::from_secs(40);
 
@@ -60,7 +60,7 @@ pub fn play(plan: &Plan) -> Stats {
     for at in 0..plan.clients * plan.shape.nodes {
         scenario.add_client(at % plan.shape.nodes);
     }
-    scenario.settle();
+    scenario.await_propagation();
     for _ in 0..plan.rounds {
         scenario.round();
     }
@@ -136,7 +136,7 @@ impl Scenario {
                 None => {
                     let now = self.cluster.now();
                     let since = *complete_since.get_or_insert(now);
-                    if self.since(since) >= SETTLED {
+                    if self.since(since) >= STABLE_AFTER {
                         return since - start;
                     }
                 }
@@ -192,7 +192,7 @@ impl Scenario {
     }
 
     /// Waits until all subscription changes have propagated.
-    fn settle(&mut self) {
+    fn await_propagation(&mut self) {
         self.clients.iter_mut().filter(|client| !client.is_closed).for_each(Client::ping);
         self.wait("answers", |scenario| {
             let client = scenario.clients.iter().find(|client| !client.is_flushed());
@@ -231,7 +231,7 @@ impl Scenario {
     fn complete(&mut self) {
         let gone = self.gone();
         self.wait("messages", |scenario| scenario.history.missing());
-        self.settle();
+        self.await_propagation();
         assert_eq!(self.gone(), gone, "a client lost its connection");
         assert_eq!(self.cluster.defect(), None);
     }

@@ -179,7 +179,7 @@ impl Client {
         } else {
             subject.to_owned()
         };
-        let headers = headers.filter(|_| self.connect_options.headers);
+        let headers = if self.connect_options.headers { headers } else { None };
         let sent_at = history.tick();
         let mut line = Vec::new();
         let mut part = |text: &str| line.extend_from_slice(text.as_bytes());
@@ -264,7 +264,10 @@ impl Client {
             return self.on_no_responders(delivered);
         }
         history.on_delivery(sub, delivered);
-        if let Some(reply) = delivered.reply.filter(|_| self.serves && self.is_up()) {
+        if let Some(reply) = delivered.reply
+            && self.serves
+            && self.is_up()
+        {
             self.publish(history, reply, None, None, 16);
         }
     }

@@ -346,7 +346,7 @@ fn check_content(
 ) {
     assert_eq!(delivered.subject, message.subject, "{what}: subject");
     assert_eq!(delivered.reply, message.reply.as_deref(), "{what}: reply");
-    let headers = message.headers.as_deref().filter(|_| profile.headers);
+    let headers = if profile.headers { message.headers.as_deref() } else { None };
     assert_eq!(delivered.headers, headers, "{what}: headers");
     let expected = payload(publisher, number, message.len);
     assert!(delivered.payload == expected, "{what}: payload");

@@ -81,7 +81,7 @@ pub fn play(kind: Kind, seed: u64) -> Stats {
         lengths,
     };
     run.act();
-    run.settle();
+    run.flush_clients();
     run.finish()
 }
 
@@ -178,7 +178,7 @@ impl Run {
             _ => Some(PASSWORD),
         };
         if behaviour != Behaviour::NeverAuthenticates {
-            client.connect(password.filter(|_| self.config.auth != AuthMethod::None));
+            client.connect(if self.config.auth == AuthMethod::None { None } else { password });
             if behaviour != Behaviour::WrongPassword {
                 let inbox = format!("_INBOX.{}.*", client.id);
                 client.subscribe(&mut self.history, &inbox, None, 0, None);
@@ -329,7 +329,7 @@ impl Run {
 
     /// Resumes all but the frozen clients and does two PING rounds: the first confirms all
     /// publishes, the second their delivery.
-    fn settle(&mut self) {
+    fn flush_clients(&mut self) {
         for _ in 0..2 {
             for client in self.clients.iter_mut().filter(|client| client.is_responsive()) {
                 client.peer.resume();

@@ -372,7 +372,7 @@ fn a_mirror_stops_at_sequences_that_its_origin_has_reused() {
 }
 
 /// Runs until all devices are idle.
-fn settle(world: &mut World, devices: &mut [&mut Device]) {
+fn run_until_idle(world: &mut World, devices: &mut [&mut Device]) {
     for round in 0.. {
         assert!(round < 2_000, "an MQTT client keeps waiting");
         world.run_for(10 * MILLISECOND);
@@ -388,7 +388,10 @@ fn start_mqtt() -> World {
     let (mut world, _) = start();
     // A server's first client waits for the metadata leader and for all routes.
     for server in 0..3 {
-        settle(&mut world, &mut [&mut Device::new(["a", "b", "c"][server], Some(server), None)]);
+        run_until_idle(
+            &mut world,
+            &mut [&mut Device::new(["a", "b", "c"][server], Some(server), None)],
+        );
     }
     for stream in ["sess", "msgs", "rmsgs", "qos2in", "out"] {
         lead(&mut world, &format!("$MQTT_{stream}"), 0);
@@ -417,7 +420,7 @@ fn an_mqtt_subscription_survives_a_failover_during_subscribe() {
     let mut mqtt = Exchange::new();
     mqtt.subscriber.home = Some(1);
     let filter = mqtt.subscriber.wanted.take();
-    settle(&mut world, &mut [&mut mqtt.subscriber]);
+    run_until_idle(&mut world, &mut [&mut mqtt.subscriber]);
     // The record is saved, and the request for the consumer is lost with both servers.
     world.pause(0);
     mqtt.subscriber.wanted = filter;
@@ -425,7 +428,7 @@ fn an_mqtt_subscription_survives_a_failover_during_subscribe() {
     world.run_for(200 * MILLISECOND);
     (0..2).for_each(|server| world.kill(server, false));
     audit::await_health(&mut world);
-    settle(&mut world, &mut [&mut mqtt.subscriber]);
+    run_until_idle(&mut world, &mut [&mut mqtt.subscriber]);
     mqtt.publish(1);
     world.actors.mqtt = Some(mqtt);
     await_actors(&mut world, 5 * SECOND);
@@ -526,9 +529,9 @@ fn start_exchange(publisher: usize) -> (World, Exchange) {
     let mut mqtt = Exchange::new();
     mqtt.subscriber.home = Some(0);
     mqtt.publisher.home = Some(publisher);
-    settle(&mut world, &mut [&mut mqtt.subscriber, &mut mqtt.publisher]);
+    run_until_idle(&mut world, &mut [&mut mqtt.subscriber, &mut mqtt.publisher]);
     (0..2).for_each(|_| mqtt.publish(2));
-    settle(&mut world, &mut [&mut mqtt.subscriber, &mut mqtt.publisher]);
+    run_until_idle(&mut world, &mut [&mut mqtt.subscriber, &mut mqtt.publisher]);
     (world, mqtt)
 }
 
@@ -545,7 +548,7 @@ fn finish_exchange(mut world: World, mqtt: Exchange) {
 fn a_qos_2_redelivery_that_its_pubrel_has_overtaken_is_dropped() {
     let (mut world, mut mqtt) = start_exchange(2);
     mqtt.publish(2);
-    settle(&mut world, &mut [&mut mqtt.publisher]);
+    run_until_idle(&mut world, &mut [&mut mqtt.publisher]);
     // The subscriber takes longer than `ack_wait`, and the route holds the redelivery.
     world.run_for(1600 * MILLISECOND);
     delay(&world, true);
@@ -553,7 +556,7 @@ fn a_qos_2_redelivery_that_its_pubrel_has_overtaken_is_dropped() {
     let body = json!({ "placement": { "preferred": "n2" } });
     world.send_to(2, 0, Request::Api("STREAM.LEADER.STEPDOWN.$MQTT_msgs".into(), body));
     world.run_for(100 * MILLISECOND);
-    settle(&mut world, &mut [&mut mqtt.subscriber]);
+    run_until_idle(&mut world, &mut [&mut mqtt.subscriber]);
     delay(&world, false);
     finish_exchange(world, mqtt);
 }
@@ -562,7 +565,7 @@ fn a_qos_2_redelivery_that_its_pubrel_has_overtaken_is_dropped() {
 fn a_qos_2_message_keeps_its_packet_id_on_another_server() {
     let (mut world, mut mqtt) = start_exchange(2);
     mqtt.publish(2);
-    settle(&mut world, &mut [&mut mqtt.publisher]);
+    run_until_idle(&mut world, &mut [&mut mqtt.publisher]);
     // The server never reads the PUBREC.
     world.pause(0);
     mqtt.poll(&mut world);
@@ -576,7 +579,7 @@ fn a_pubrel_that_is_repeated_after_the_duplicate_window_stores_nothing() {
     let (mut world, mut mqtt) = start_exchange(0);
     mqtt.subscriber.home = Some(2);
     mqtt.subscriber.drop_connection();
-    settle(&mut world, &mut [&mut mqtt.subscriber]);
+    run_until_idle(&mut world, &mut [&mut mqtt.subscriber]);
     // The message is stored, but its publisher's server does not learn that, and leaves it staged.
     delay(&world, true);
     mqtt.publish(2);
@@ -597,7 +600,7 @@ fn a_repeated_retained_write_does_not_revive_a_cleared_topic() {
     let mut world = start_mqtt();
     let mut early = Device::new("early", Some(1), None);
     let mut late = Device::new("late", Some(2), None);
-    settle(&mut world, &mut [&mut early, &mut late]);
+    run_until_idle(&mut world, &mut [&mut early, &mut late]);
     // The write is lost with the leader, and its server is too busy to repeat it in time.
     world.pause(0);
     early.publish("r", "old", 0, true);
@@ -606,14 +609,14 @@ fn a_repeated_retained_write_does_not_revive_a_cleared_topic() {
     world.kill(0, false);
     world.machines[0].start(&mut world.sim);
     late.publish("r", "", 1, true);
-    settle(&mut world, &mut [&mut late]);
+    run_until_idle(&mut world, &mut [&mut late]);
     world.run_for(3 * SECOND);
     world.resume(1);
     audit::await_health(&mut world);
     world.run_for(4 * SECOND);
     let mut reader = Device::new("reader", Some(2), Some("r"));
-    settle(&mut world, &mut [&mut reader]);
-    settle(&mut world, &mut [&mut reader]);
+    run_until_idle(&mut world, &mut [&mut reader]);
+    run_until_idle(&mut world, &mut [&mut reader]);
     assert_eq!(reader.received, [""; 0]);
 }
 

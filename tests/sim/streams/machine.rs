@@ -139,8 +139,10 @@ impl Machine {
 
     /// See [`Process::streams_on_failed_stores`].
     pub fn streams_on_failed_stores(&mut self, sim: &mut Sim) -> Vec<String> {
-        let process = self.process.as_mut().filter(|_| self.faults.has_failed);
-        process.map_or_else(Vec::new, |process| process.streams_on_failed_stores(sim))
+        match &mut self.process {
+            Some(process) if self.faults.has_failed => process.streams_on_failed_stores(sim),
+            _ => Vec::new(),
+        }
     }
 
     /// Ends the process if its time has come. Returns whether it has.
@@ -189,7 +191,7 @@ impl Machine {
         if !is_mounted && self.is_mounted() {
             self.unmounted = Some(self.copy_store());
             self.wipe();
-        } else if let Some(copy) = self.unmounted.take_if(|_| is_mounted) {
+        } else if is_mounted && let Some(copy) = self.unmounted.take() {
             self.restore_store(copy);
         }
     }

@@ -205,7 +205,8 @@ fn stream_request(world: &mut World, index: usize) -> Request {
         (43..46, _) => Request::Info,
         (46..49, _) => Request::Remove(messages.new_removal(Removal::Message(seq))),
         (49..51, _) => {
-            let below = (!rng.happens(2_000)).then(|| 2 + rng.below_u64(last)).filter(|_| last > 0);
+            let drawn = (!rng.happens(2_000)).then(|| 2 + rng.below_u64(last));
+            let below = if last > 0 { drawn } else { None };
             Request::Remove(messages.new_removal(Removal::Purge { below, subject }))
         }
         (58..61, _) => Request::DirectGet(rng.below(SUBJECTS)),

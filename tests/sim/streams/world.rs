@@ -231,7 +231,9 @@ impl World {
 
     /// A fault may change any leader of a cluster, at any time until it is healthy again.
     pub fn on_fault(&mut self) {
-        self.calm_since = self.calm_since.filter(|_| self.machines.len() == 1);
+        if self.machines.len() != 1 {
+            self.calm_since = None;
+        }
         self.steady_since = None;
     }
 

@@ -163,7 +163,7 @@ impl Client {
         self
     }
 
-    /// Upgrades a plain TCP connection to TLS.
+    /// Upgrades a plaintext connection to TLS.
     pub fn start_tls(mut self, config: &Arc<ClientConfig>) -> Self {
         self.stream = Box::new(secure(self.socket().try_clone().unwrap(), config));
         self
@@ -324,7 +324,7 @@ impl Client {
         self.message_where(&|message| message.sid == sid)
     }
 
-    /// Like [`Self::message_of`] on plain TCP; `None` if none arrives in time. Use it to decide
+    /// Like [`Self::message_of`] on plaintext TCP; `None` if none arrives in time. Use it to decide
     /// when to retry, never to assert that nothing arrives.
     #[track_caller]
     pub fn message_within(&mut self, sid: u32, timeout: Duration) -> Option<Message> {

@@ -40,11 +40,11 @@ pub struct Relay {
 }
 
 struct Control {
-    state: Mutex<State>,
+    state: Mutex<RelayState>,
     changed: Condvar,
 }
 
-struct State {
+struct RelayState {
     target: Option<SocketAddr>,
     /// The namespace to dial the target from, if not the current one.
     dial_from: Option<Arc<Namespace>>,
@@ -78,7 +78,7 @@ impl Relay {
     }
 
     fn listen(listener: TcpListener, dial_from: Option<Arc<Namespace>>) -> Self {
-        let state = State {
+        let state = RelayState {
             target: None,
             dial_from,
             flows: [Flow::Pass; 2],
@@ -151,7 +151,7 @@ impl Drop for Relay {
 }
 
 impl Control {
-    fn change(&self, change: impl FnOnce(&mut State)) {
+    fn change(&self, change: impl FnOnce(&mut RelayState)) {
         change(&mut self.state.lock().unwrap());
         self.changed.notify_all();
     }
@@ -172,7 +172,7 @@ impl Control {
     fn join(self: Arc<Self>, dialler: TcpStream) {
         dialler.set_nonblocking(false).unwrap();
         let state = self.state.lock().unwrap();
-        let unknown = |state: &mut State| state.target.is_none() && !state.ended;
+        let unknown = |state: &mut RelayState| state.target.is_none() && !state.ended;
         let state = self.changed.wait_while(state, unknown).unwrap();
         let (target, dial_from) = (state.target, state.dial_from.clone());
         drop(state);
@@ -209,10 +209,13 @@ impl Control {
             let read = from.read(&mut chunk).unwrap_or(0);
             chunk.truncate(read);
             let state = self.state.lock().unwrap();
-            let stalled =
-                |state: &mut State| state.flows[direction as usize] == Flow::Stall && !state.ended;
+            let stalled = |state: &mut RelayState| {
+                state.flows[direction as usize] == Flow::Stall && !state.ended
+            };
             let mut state = self.changed.wait_while(state, stalled).unwrap();
-            if let Some(recording) = state.recording.as_mut().filter(|_| read > 0) {
+            if read > 0
+                && let Some(recording) = &mut state.recording
+            {
                 recording
                     .entry((number, direction as usize))
                     .or_default()

@@ -113,14 +113,16 @@ impl<S: Read + Write> WebSocket<S> {
         if head[0] & 0x40 != 0 {
             self.was_compressed = true;
             payload.extend([0, 0, 0xff, 0xff]);
-            let mut plain = Vec::new();
+            let mut uncompressed = Vec::new();
             let mut inflate = flate2::Decompress::new(false);
-            while plain.len() == plain.capacity() {
-                plain.reserve(1 << 20);
+            while uncompressed.len() == uncompressed.capacity() {
+                uncompressed.reserve(1 << 20);
                 let rest = &payload[usize::try_from(inflate.total_in()).unwrap()..];
-                inflate.decompress_vec(rest, &mut plain, flate2::FlushDecompress::Sync).unwrap();
+                inflate
+                    .decompress_vec(rest, &mut uncompressed, flate2::FlushDecompress::Sync)
+                    .unwrap();
             }
-            payload = plain;
+            payload = uncompressed;
         }
         self.payloads.extend(payload);
         Ok(true)

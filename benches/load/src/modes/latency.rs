@@ -1,7 +1,7 @@
 //! Latency at one or several rates, each on fresh connections.
 
 use super::paced::{self, Pace, Subscriber};
-use super::{Bench, Meter, body, describe, publisher, settle, subscriber};
+use super::{Bench, Meter, body, describe, pause_after_set_up, publisher, subscriber};
 use crate::args::LatencyArgs;
 use crate::error::Fault;
 use crate::report::{Report, Run, show};
@@ -37,7 +37,7 @@ fn one_rate(bench: &Bench, args: &LatencyArgs, rate: f64) -> Result<(Run, Option
         |index| subscriber(&from, &variety.subscription(subject, index)).map(Subscriber::new);
     let mut subscribers = (0..args.subs).map(dial).collect::<Result<Vec<_>, _>>()?;
     let mut publisher = publisher(&bench.server, &args.payload)?;
-    settle();
+    pause_after_set_up();
     let mut run = Run::new(format!("{}/s", show(rate)));
     let pace = Pace {
         subject,

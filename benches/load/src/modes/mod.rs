@@ -20,8 +20,8 @@ use crate::sys::{self, SECOND_NS};
 use crate::tls::Tls;
 use crate::usage::ServerProcesses;
 
-/// The pause between the last subscription and the first message, for the server to settle.
-const SETTLE_NS: u64 = 300_000_000;
+/// The pause between the last subscription and the first message, for the server to catch up.
+const SET_UP_PAUSE_NS: u64 = 300_000_000;
 
 /// The target of a run, its arguments checked and its CPU chosen.
 pub(crate) struct Bench {
@@ -81,8 +81,8 @@ pub(crate) fn publisher(server: &Server, payload: &PayloadArgs) -> Result<Client
 }
 
 /// Lets the server finish what the set-up made it do.
-pub(crate) fn settle() {
-    sys::sleep_ns(SETTLE_NS);
+pub(crate) fn pause_after_set_up() {
+    sys::sleep_ns(SET_UP_PAUSE_NS);
 }
 
 /// The bytes of every message: text that compresses like most messages do, or noise that does not.

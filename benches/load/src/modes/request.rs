@@ -1,7 +1,7 @@
 //! Request and reply, a closed loop with one request in flight: a responder and a requester, both
 //! here.
 
-use super::{Bench, Meter, body, publisher, settle, subscriber};
+use super::{Bench, Meter, body, pause_after_set_up, publisher, subscriber};
 use crate::args::{PayloadArgs, RequestArgs, Wait};
 use crate::client::{Client, watch};
 use crate::error::Fault;
@@ -25,7 +25,7 @@ pub(crate) fn run(args: &RequestArgs) -> Result<Report, Fault> {
     let mut report = bench.report("request", &probe, load);
     drop(probe);
 
-    settle();
+    pause_after_set_up();
     let ends = [responder, requester];
     let poller = watch(&ends)?;
     let [responder, requester] = ends;

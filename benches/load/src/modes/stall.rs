@@ -1,7 +1,7 @@
 //! Measures the effect of a stalled subscriber on a healthy one.
 
 use super::paced::{self, Outcome, Pace, Subscriber};
-use super::{Bench, body, describe, publisher, settle, subscriber};
+use super::{Bench, body, describe, pause_after_set_up, publisher, subscriber};
 use crate::args::StallArgs;
 use crate::client::Client;
 use crate::error::Fault;
@@ -21,7 +21,7 @@ pub(crate) fn run(args: &StallArgs) -> Result<Report, Fault> {
     let load = format!("{} at {}/s", describe(&args.payload, 1), show(args.rate));
     let mut report = bench.report("stall", &publisher, load);
 
-    settle();
+    pause_after_set_up();
     let alone = phase(&bench, args, "alone", &mut publisher, &mut healthy)?;
     let alone_p99_us = alone.latencies.percentile_us(99.0);
     push(&mut report, "alone", alone);
@@ -29,7 +29,7 @@ pub(crate) fn run(args: &StallArgs) -> Result<Report, Fault> {
         return Ok(report);
     }
     let mut stalled = subscriber(&from, subject)?;
-    settle();
+    pause_after_set_up();
     let beside = phase(&bench, args, "beside", &mut publisher, &mut healthy)?;
     let ratio = beside.latencies.percentile_us(99.0) / alone_p99_us;
     push(&mut report, "beside", beside);

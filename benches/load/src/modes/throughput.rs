@@ -1,7 +1,7 @@
 //! Maximum throughput: publishers write whenever their sockets allow, and every delivery is
 //! awaited.
 
-use super::{Bench, Meter, body, describe, publisher, settle, subscriber};
+use super::{Bench, Meter, body, describe, pause_after_set_up, publisher, subscriber};
 use crate::args::ThroughputArgs;
 use crate::client::{Client, PONG};
 use crate::error::Fault;
@@ -39,7 +39,7 @@ pub(crate) fn run(mode: &'static str, args: &ThroughputArgs) -> Result<Report, F
         format!("{} from {}{}", describe(&args.payload, args.subs), args.pubs, variety.describe());
     let mut report = bench.report(mode, &publishers[0].client, load);
 
-    settle();
+    pause_after_set_up();
     let wanted = args.count * u64::from(args.subs);
     let progress = bench.display.start(mode, wanted);
     let mut flow = Flow { subscribers, publishers, batch: &batch, delivered: 0 };

@@ -1,7 +1,7 @@
 //! Open-loop requests to a queue group whose members take time: first all healthy, then with one
 //! frozen, then with one slow. Timeouts are a result here, not an error.
 
-use super::{Bench, settle, subscriber};
+use super::{Bench, pause_after_set_up, subscriber};
 use crate::args::WorkersArgs;
 use crate::client::{Client, watch};
 use crate::error::Fault;
@@ -79,7 +79,7 @@ fn measure(
     }
     clients.push(subscriber(&bench.server, &format!("{inbox}.*"))?);
     let mut poller = watch(&clients)?;
-    settle();
+    pause_after_set_up();
 
     let due = schedule(args, sys::now_ns());
     let end = due.last().map_or(0, |last| last + args.timeout);
@@ -98,10 +98,11 @@ fn measure(
         requester.take_messages(|response| {
             let token = response.subject().rsplit(|byte| *byte == b'.').next();
             let number = token.and_then(|token| str::from_utf8(token).ok()?.parse::<usize>().ok());
-            let is_awaited = |number: &usize| *number < sent && results[*number].is_none();
-            let number = number.filter(is_awaited).filter(|_| response.payload() == b"done");
-            let wrong = || Fault::Unexpected("a response is wrong or repeated".into());
-            let number = number.ok_or_else(wrong)?;
+            let is_awaited = |number: usize| number < sent && results[number].is_none();
+            let number = match number {
+                Some(number) if is_awaited(number) && response.payload() == b"done" => number,
+                _ => return Err(Fault::Unexpected("a response is wrong or repeated".into())),
+            };
             results[number] = Some(sys::now_ns() - due[number]);
             answered += 1;
             Ok(())

@@ -236,7 +236,7 @@ impl Run {
     }
 }
 
-/// Yields until the runtime has submitted the queued I/O and reaped its completions. A plain yield
+/// Yields until the runtime has submitted the queued I/O and reaped its completions. A bare yield
 /// would not do, because tokio-uring submits only when the thread is about to park.
 async fn poll_ring() -> Result<(), Fault> {
     tokio_uring::no_op().await.map_err(|why| Fault::os("io_uring")(why))

@@ -211,7 +211,7 @@ fn a_server_that_demands_a_certificate_says_so() {
 }
 
 #[test]
-fn required_tls_fails_against_a_plain_server() {
+fn required_tls_fails_against_a_plaintext_server() {
     let (authority, Some(server)) = (Authority::new(), Server::start(&[])) else { return };
     let why = "TLS was requested, but the server does not offer it";
     check_fails(&["latency", "--server", &secure(&server)], 2, why);

@@ -80,7 +80,9 @@ impl Content {
     }
 
     pub(super) fn lose_power(&mut self, rng: &mut Rng) {
-        if let Some(size) = self.shrunk_to.take().filter(|_| rng.happens(HALF)) {
+        if let Some(size) = self.shrunk_to.take()
+            && rng.happens(HALF)
+        {
             self.durable.truncate(size);
         }
         // With one fixed rate, a long write would never survive whole or vanish whole.

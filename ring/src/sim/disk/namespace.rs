@@ -110,8 +110,11 @@ impl Namespace {
 
     /// The files that have a name, or may have one after a power failure.
     pub(super) fn reachable(&self) -> impl Iterator<Item = u64> {
-        let pending =
-            self.pending.values().flatten().filter_map(|change| Some(&change.link.as_ref()?.1));
+        let pending = self
+            .pending
+            .values()
+            .flatten()
+            .filter_map(|change| change.link.as_ref().map(|(_, node)| node));
         self.durable.values().chain(pending).filter_map(|node| node.file())
     }
 

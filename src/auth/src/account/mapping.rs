@@ -66,9 +66,11 @@ impl Mapping {
         // The remaining weight keeps the original subject. If the source is itself a destination,
         // the remainder is dropped instead, which simulates message loss.
         let has_source = all.iter().any(|one| one.subject == source);
-        for list in lists.values_mut().filter(|_| !has_source) {
-            let weight = 100 - u8::try_from(sum(list)).unwrap_or(100);
-            list.push(Destination { subject: source.into(), weight, rule: None });
+        if !has_source {
+            for list in lists.values_mut() {
+                let weight = 100 - u8::try_from(sum(list)).unwrap_or(100);
+                list.push(Destination { subject: source.into(), weight, rule: None });
+            }
         }
         let destinations = lists.remove("");
         let unchanged = || vec![Destination { subject: source.into(), weight: 100, rule: None }];

@@ -99,7 +99,7 @@ pub struct JetStreamLimits {
 #[serde(untagged)]
 pub enum SigningKey {
     /// Permissions and limits come from the user JWT.
-    Plain(Box<str>),
+    Unscoped(Box<str>),
     /// Permissions and limits come from the key's template.
     Scoped {
         /// The public signing key.
@@ -115,7 +115,7 @@ impl SigningKey {
     #[must_use]
     pub fn key(&self) -> &str {
         match self {
-            Self::Plain(key) | Self::Scoped { key, .. } => key,
+            Self::Unscoped(key) | Self::Scoped { key, .. } => key,
         }
     }
 }

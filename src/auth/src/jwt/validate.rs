@@ -21,21 +21,22 @@ pub enum Invalid {
     Expired,
     /// `nbf` is in the future.
     NotYetValid,
+    /// The user has `proxy_required`.
+    ProxyRequired,
     /// The claims are inconsistent, or contain a restriction that this server cannot enforce.
     Claims(&'static str),
 }
 
 impl Invalid {
-    /// The user has `proxy_required`.
-    pub const PROXY_REQUIRED: Self =
-        Self::Claims("proxy connection required, and trusted proxies are not supported yet");
-
     /// The reason, for logs and API responses.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Expired => "claim is expired",
             Self::NotYetValid => "claim is not yet valid",
+            Self::ProxyRequired => {
+                "proxy connection required, and trusted proxies are not supported yet"
+            }
             Self::Claims(reason) => reason,
         }
     }
@@ -108,7 +109,7 @@ impl Revocations {
 /// The key with which an account has signed a token.
 #[derive(Clone, Copy, Debug)]
 pub enum Signer<'a> {
-    /// The account's identity key or a plain signing key.
+    /// The account's identity key or an unscoped signing key.
     Unscoped,
     /// A scoped signing key, with its template.
     Scoped(&'a Rights),
@@ -147,7 +148,7 @@ impl Jwt<Account> {
             return (!is_strict).then_some(Signer::Unscoped);
         }
         match self.claims.signing_keys.iter().find(|key| *key.key() == *token.issuer)? {
-            SigningKey::Plain(_) => Some(Signer::Unscoped),
+            SigningKey::Unscoped(_) => Some(Signer::Unscoped),
             SigningKey::Scoped { template, .. } => Some(Signer::Scoped(template)),
         }
     }
@@ -196,7 +197,7 @@ impl Rights {
     /// The first such restriction.
     pub fn validate(&self) -> Result<(), Invalid> {
         if self.proxy_required {
-            return Err(Invalid::PROXY_REQUIRED);
+            return Err(Invalid::ProxyRequired);
         }
         Ok(())
     }

@@ -16,13 +16,20 @@ pub(super) struct Filters {
 #[derive(Clone, Debug, Default)]
 struct Node {
     /// Sorted by token. Most nodes have one child, for which a map would allocate a kilobyte.
-    literals: Vec<(Box<[u8]>, Self)>,
+    literals: Vec<Literal>,
     /// The `*` child.
     any: Option<Box<Self>>,
     /// Entries that end here.
     ends: Ends,
     /// Entries that end with `>` here.
     rest: Ends,
+}
+
+/// The child for a literal token.
+#[derive(Clone, Debug)]
+struct Literal {
+    token: Box<[u8]>,
+    child: Node,
 }
 
 /// Entries with the same subject.
@@ -118,7 +125,7 @@ fn parse(entry: &str) -> Option<(&Subject, Option<&[u8]>)> {
 
 impl Node {
     fn position(&self, token: &[u8]) -> Result<usize, usize> {
-        self.literals.binary_search_by(|(literal, _)| (**literal).cmp(token))
+        self.literals.binary_search_by(|literal| (*literal.token).cmp(token))
     }
 
     fn child(&mut self, token: &[u8]) -> &mut Self {
@@ -126,10 +133,10 @@ impl Node {
             if self.literals.is_empty() {
                 self.literals.reserve_exact(1);
             }
-            self.literals.insert(index, (token.into(), Self::default()));
+            self.literals.insert(index, Literal { token: token.into(), child: Self::default() });
             index
         });
-        &mut self.literals[index].1
+        &mut self.literals[index].child
     }
 
     fn add(&mut self, subject: &Subject, queue: Option<&[u8]>) {
@@ -154,14 +161,14 @@ impl Node {
         let (token, tail) = split(subject);
         // A `*` entry does not cover a final `>`, which also matches more than one token.
         let is_rest = search.mode == Mode::Covering && token == b">" && tail.is_none();
-        if let Some(any) = self.any.as_ref().filter(|_| !is_rest) {
+        if !is_rest && let Some(any) = &self.any {
             any.find(tail, search, found);
             if search.mode == Mode::Widened {
                 any.ends.note(search.queue, found);
             }
         }
         if let Ok(index) = self.position(token) {
-            self.literals[index].1.find(tail, search, found);
+            self.literals[index].child.find(tail, search, found);
         }
     }
 }

@@ -184,7 +184,8 @@ impl Permissions {
             return false;
         }
         let Lists { allow, deny } = &self.rules.subscribe;
-        match namespace::mqtt_topic(subject::delivered_as(subject, reply).0) {
+        let (delivered, _) = subject::delivered_as(subject, reply);
+        match namespace::mqtt_topic(delivered) {
             Some(topic) => !self.may_subscribe(topic, None),
             None => !deny.is_empty() && !allow.iter().any(|entry| entry.starts_with("$MQTT.")),
         }

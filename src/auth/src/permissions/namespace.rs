@@ -92,7 +92,10 @@ pub fn strip_gateway_prefix(mut subject: &[u8]) -> &[u8] {
 #[must_use]
 pub fn split_domain(subject: &[u8]) -> Option<(&[u8], Cow<'_, [u8]>)> {
     let (domain, rest) = split_token(subject.strip_prefix(b"$JS.")?)?;
-    let call = rest.strip_prefix(b"API.").filter(|_| !matches!(domain, b"ACK" | b"FC"))?;
+    let call = rest.strip_prefix(b"API.")?;
+    if matches!(domain, b"ACK" | b"FC") {
+        return None;
+    }
     Some((domain, if is_bucket(call) { call.into() } else { [b"$JS.API.", call].concat().into() }))
 }
 

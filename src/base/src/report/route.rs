@@ -59,10 +59,10 @@ pub struct RouteReport {
 pub struct WireCounts {
     /// Wire bytes received.
     pub wire_in: u64,
-    /// Plaintext bytes received.
-    pub plain_in: u64,
-    /// Plaintext bytes sent.
-    pub plain_out: u64,
+    /// Protocol bytes received.
+    pub protocol_in: u64,
+    /// Protocol bytes sent.
+    pub protocol_out: u64,
     /// Wire bytes sent.
     pub wire_out: u64,
 }
@@ -72,7 +72,7 @@ pub struct WireCounts {
 pub struct TransportCost {
     /// Time spent.
     pub nanos: u64,
-    /// Plaintext bytes processed.
+    /// Protocol bytes processed.
     pub bytes: u64,
     /// Batches processed.
     pub batches: u64,

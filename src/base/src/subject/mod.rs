@@ -2,7 +2,7 @@
 //!
 //! A subject is bytes, split into tokens by `.`; no charset is required. `*` as a whole token
 //! matches one token, `>` as the last one matches all that follow, at least one; anywhere else both
-//! are ordinary bytes (`foo*` and `a>` are literal tokens). The matcher here is the plain one that
+//! are ordinary bytes (`foo*` and `a>` are literal tokens). The matcher here is the naive one that
 //! needs no preparation; the subscription table is tested against it.
 
 pub mod transform;

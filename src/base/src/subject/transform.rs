@@ -263,7 +263,7 @@ enum Call {
 }
 
 impl Call {
-    /// Reads `$2` or `{{name(2, ...)}}`; `None` for a token that is plain text.
+    /// Reads `$2` or `{{name(2, ...)}}`; `None` for a token that is literal text.
     fn parse(token: &str) -> Result<Option<Self>, String> {
         if let Some(number) = token.strip_prefix('$') {
             return Ok(number.parse().ok().map(|number| Self::Token(number, Part::Whole)));

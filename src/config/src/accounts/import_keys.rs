@@ -213,7 +213,7 @@ fn import(node: &Node) -> Result<Option<Import>, ConfigError> {
         }
     }
     let Some((kind, account, subject)) = shared else { return Ok(None) };
-    let prefix = prefix.filter(|_| kind == Kind::Stream);
+    let prefix = if kind == Kind::Stream { prefix } else { None };
     let has_wildcard_prefix =
         prefix.as_ref().is_some_and(|prefix| subject::has_wildcard(prefix.as_bytes()));
     let local = match (to, prefix) {

@@ -120,7 +120,7 @@ impl Default for ClusterOptions {
 pub struct RouteAuthorization {
     /// The user, never empty.
     pub user: String,
-    /// The password, plain or bcrypt; may be empty.
+    /// The password, plaintext or bcrypt; may be empty.
     pub password: String,
 }
 

@@ -125,7 +125,7 @@ pub(crate) fn rules(reader: &mut ConfigReader, node: &Node, side: Side) -> Optio
 }
 
 /// Parses a subject or a list of subjects, none of which may name a queue group.
-pub(crate) fn plain_subjects(node: &Node) -> Result<Vec<String>, ConfigError> {
+pub(crate) fn subjects_without_queues(node: &Node) -> Result<Vec<String>, ConfigError> {
     subjects(node, Side::Import, |text| node.error(text))
 }
 

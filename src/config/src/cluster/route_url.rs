@@ -223,7 +223,7 @@ impl Url {
     pub(crate) fn host_and_port(&self) -> Result<(&str, &str), String> {
         split_host_port(&self.host).map_err(|why| {
             let address = &self.host;
-            if address.is_empty() { why.to_owned() } else { format!("address {address}: {why}") }
+            if address.is_empty() { why.to_string() } else { format!("address {address}: {why}") }
         })
     }
 }

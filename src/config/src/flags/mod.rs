@@ -147,7 +147,10 @@ fn cluster_listen(text: &str, cluster: &mut ClusterSettings) -> Result<(), Strin
 /// Parses the comma-separated URLs of `--routes`.
 fn routes(text: &str) -> Result<Vec<RouteUrl>, String> {
     let mut routes: Vec<RouteUrl> = Vec::new();
-    for url in text.split(',').filter(|_| !text.is_empty()) {
+    if text.is_empty() {
+        return Ok(routes);
+    }
+    for url in text.split(',') {
         let route = RouteUrl::parse(url).map_err(|error| error.describe(url))?;
         if !routes.contains(&route) {
             routes.push(route);

@@ -68,7 +68,7 @@ pub struct LeafWriteOptions {
 pub struct LeafnodeUser {
     /// The name, or the public key.
     pub name: String,
-    /// The password, plain or bcrypt.
+    /// The password, plaintext or bcrypt.
     pub password: String,
     /// `name` is a public nkey, and there is no password.
     pub has_nkey: bool,

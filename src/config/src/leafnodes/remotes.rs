@@ -9,7 +9,7 @@ use ringmesh_base::duration::quote;
 use ringmesh_transport::{Compression, Mode};
 
 use crate::accounts::GLOBAL_ACCOUNT;
-use crate::cluster::permissions::plain_subjects;
+use crate::cluster::permissions::subjects_without_queues;
 use crate::cluster::route_url::{RouteUrl, RouteUrlError};
 use crate::compression::CompressionSettings;
 use crate::keys::{ConfigReader, decode};
@@ -197,7 +197,7 @@ impl ConfigReader {
     }
 
     fn hub_denials(&mut self, node: &Node) -> Vec<String> {
-        self.take(plain_subjects(node)).unwrap_or_default()
+        self.take(subjects_without_queues(node)).unwrap_or_default()
     }
 
     fn hub_urls(&mut self, node: &Node) -> Vec<RouteUrl> {

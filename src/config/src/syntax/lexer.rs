@@ -47,7 +47,7 @@ type Step = Result<Option<Spanned>, LexError>;
 ///
 /// `Block` is inside a brace in key position, such as the outermost brace of JSON.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum State {
+enum LexState {
     Top,
     TopValueEnd,
     Block,
@@ -76,9 +76,9 @@ pub(crate) struct Lexer<'a> {
     /// Where the token being read begins, and the start of that line.
     mark: usize,
     mark_line_start: usize,
-    state: State,
+    state: LexState,
     /// States to return to when a value or a nested block ends.
-    outer: Vec<State>,
+    outer: Vec<LexState>,
 }
 
 impl<'a> Lexer<'a> {
@@ -91,7 +91,7 @@ impl<'a> Lexer<'a> {
             line_start: 0,
             mark: 0,
             mark_line_start: 0,
-            state: State::Top,
+            state: LexState::Top,
             outer: Vec::new(),
         }
     }
@@ -107,21 +107,21 @@ impl<'a> Lexer<'a> {
 
     fn step(&mut self) -> Step {
         match self.state {
-            State::Top => self.top(),
-            State::TopValueEnd => self.top_value_end(),
-            State::Block => self.block(),
-            State::BlockValueEnd => self.block_value_end(),
-            State::BlockEnd => self.block_end(),
-            State::Key => self.key(),
-            State::KeyEnd => self.key_end(),
-            State::Value => self.value(),
-            State::Array => self.array(),
-            State::ArrayValueEnd => self.array_value_end(),
-            State::MapKey => self.map_key(),
-            State::MapKeyEnd => self.map_key_end(),
-            State::MapValue => self.map_value(),
-            State::MapValueEnd => self.map_value_end(),
-            State::Done => Ok(Some(self.spanned(Token::End))),
+            LexState::Top => self.top(),
+            LexState::TopValueEnd => self.top_value_end(),
+            LexState::Block => self.block(),
+            LexState::BlockValueEnd => self.block_value_end(),
+            LexState::BlockEnd => self.block_end(),
+            LexState::Key => self.key(),
+            LexState::KeyEnd => self.key_end(),
+            LexState::Value => self.value(),
+            LexState::Array => self.array(),
+            LexState::ArrayValueEnd => self.array_value_end(),
+            LexState::MapKey => self.map_key(),
+            LexState::MapKeyEnd => self.map_key_end(),
+            LexState::MapValue => self.map_value(),
+            LexState::MapValueEnd => self.map_value_end(),
+            LexState::Done => Ok(Some(self.spanned(Token::End))),
         }
     }
 }
@@ -130,21 +130,21 @@ impl<'a> Lexer<'a> {
 impl Lexer<'_> {
     fn top(&mut self) -> Step {
         match self.bump() {
-            c if c.is_whitespace() => self.goto(State::Top),
-            '{' => self.enter(State::Top, State::Block),
-            '#' => self.comment(State::Top),
-            '/' if self.second_slash() => self.comment(State::Top),
+            c if c.is_whitespace() => self.goto(LexState::Top),
+            '{' => self.enter(LexState::Top, LexState::Block),
+            '#' => self.comment(LexState::Top),
+            '/' if self.second_slash() => self.comment(LexState::Top),
             '/' | END => self.unexpected_end(),
-            _ => self.start_key(State::TopValueEnd),
+            _ => self.start_key(LexState::TopValueEnd),
         }
     }
 
     fn top_value_end(&mut self) -> Step {
         match self.bump() {
-            '#' => self.comment(State::Top),
-            '/' if self.second_slash() => self.comment(State::Top),
+            '#' => self.comment(LexState::Top),
+            '/' if self.second_slash() => self.comment(LexState::Top),
             '/' | ' ' | '\t' => Ok(None),
-            '\n' | '\r' | ';' | ',' | '}' | END => self.goto(State::Top),
+            '\n' | '\r' | ';' | ',' | '}' | END => self.goto(LexState::Top),
             c => self.fail(format!(
                 "Expected a top-level value to end with a new line, comment or EOF, but got '{}' \
                  instead.",
@@ -155,23 +155,23 @@ impl Lexer<'_> {
 
     fn block(&mut self) -> Step {
         match self.bump() {
-            c if c.is_whitespace() => self.goto(State::Block),
-            '{' => self.enter(State::BlockEnd, State::Block),
+            c if c.is_whitespace() => self.goto(LexState::Block),
+            '{' => self.enter(LexState::BlockEnd, LexState::Block),
             '}' => self.leave(),
-            '#' => self.comment(State::Block),
-            '/' if self.second_slash() => self.comment(State::Block),
+            '#' => self.comment(LexState::Block),
+            '/' if self.second_slash() => self.comment(LexState::Block),
             '/' | END => self.unexpected_end(),
-            _ => self.start_key(State::BlockValueEnd),
+            _ => self.start_key(LexState::BlockValueEnd),
         }
     }
 
     fn block_value_end(&mut self) -> Step {
         match self.bump() {
-            '#' => self.comment(State::BlockValueEnd),
-            '/' if self.second_slash() => self.comment(State::BlockValueEnd),
+            '#' => self.comment(LexState::BlockValueEnd),
+            '/' if self.second_slash() => self.comment(LexState::BlockValueEnd),
             '/' | ' ' | '\t' => Ok(None),
-            '\n' | '\r' | ';' | ',' => self.goto(State::Block),
-            '}' => self.again(State::BlockEnd),
+            '\n' | '\r' | ';' | ',' => self.goto(LexState::Block),
+            '}' => self.again(LexState::BlockEnd),
             c => self.fail(format!(
                 "Expected a block-level value to end with a new line, comment or EOF, but got \
                  '{}' instead.",
@@ -182,10 +182,10 @@ impl Lexer<'_> {
 
     fn block_end(&mut self) -> Step {
         match self.bump() {
-            '#' => self.comment(State::Block),
-            '/' if self.second_slash() => self.comment(State::Block),
+            '#' => self.comment(LexState::Block),
+            '/' if self.second_slash() => self.comment(LexState::Block),
             '/' | ' ' | '\t' | '\n' | '\r' => Ok(None),
-            ';' | ',' => self.goto(State::Block),
+            ';' | ',' => self.goto(LexState::Block),
             '}' => self.leave(),
             c => self.fail(format!(
                 "Expected a block-level to end with a '}}', but got '{}' instead.",
@@ -197,16 +197,16 @@ impl Lexer<'_> {
 
 /// Keys and the include directive.
 impl Lexer<'_> {
-    fn start_key(&mut self, after_value: State) -> Step {
+    fn start_key(&mut self, after_value: LexState) -> Step {
         self.outer.push(after_value);
-        self.again(State::Key)
+        self.again(LexState::Key)
     }
 
     fn key(&mut self) -> Step {
         match self.peek() {
             c @ ('=' | ':') => self.fail(format!("Unexpected key separator '{c}'")),
-            quote @ ('"' | '\'') => self.quoted_key(quote, State::KeyEnd),
-            _ => self.bare_key(State::KeyEnd),
+            quote @ ('"' | '\'') => self.quoted_key(quote, LexState::KeyEnd),
+            _ => self.bare_key(LexState::KeyEnd),
         }
     }
 
@@ -215,31 +215,31 @@ impl Lexer<'_> {
             c @ ('=' | ':') => return self.fail(format!("Unexpected key separator '{c}'.")),
             ']' => return self.fail("Unexpected array end ']' processing map.".into()),
             END => return self.fail("Unexpected EOF processing map.".into()),
-            quote @ ('"' | '\'') => return self.quoted_key(quote, State::MapKeyEnd),
+            quote @ ('"' | '\'') => return self.quoted_key(quote, LexState::MapKeyEnd),
             _ => {}
         }
         match self.bump() {
-            c if c.is_whitespace() => self.goto(State::MapKey),
+            c if c.is_whitespace() => self.goto(LexState::MapKey),
             '}' => self.close(Token::MapEnd),
-            '#' => self.comment(State::MapKey),
-            '/' if self.second_slash() => self.comment(State::MapKey),
+            '#' => self.comment(LexState::MapKey),
+            '/' if self.second_slash() => self.comment(LexState::MapKey),
             // nats-server ignores a lone slash before a key.
-            '/' => self.bare_key(State::MapKeyEnd),
+            '/' => self.bare_key(LexState::MapKeyEnd),
             _ => {
                 self.back();
-                self.bare_key(State::MapKeyEnd)
+                self.bare_key(LexState::MapKeyEnd)
             }
         }
     }
 
-    fn bare_key(&mut self, then: State) -> Step {
+    fn bare_key(&mut self, then: LexState) -> Step {
         self.mark_here();
         self.bump();
         loop {
             match self.peek() {
                 c if c.is_whitespace() => return self.key_or_include(then),
                 '=' | ':' => return self.emit_key(then),
-                END if then == State::MapKeyEnd => {
+                END if then == LexState::MapKeyEnd => {
                     return self.fail("Unexpected EOF processing map key.".into());
                 }
                 END => return self.emit_key(then),
@@ -248,14 +248,14 @@ impl Lexer<'_> {
         }
     }
 
-    fn quoted_key(&mut self, quote: char, then: State) -> Step {
+    fn quoted_key(&mut self, quote: char, then: LexState) -> Step {
         self.bump();
         self.mark_here();
         loop {
             match self.peek() {
                 c if c == quote => break,
-                END if then == State::KeyEnd && self.at == self.mark => return self.finish(),
-                END if then == State::KeyEnd => return self.fail("Unexpected EOF.".into()),
+                END if then == LexState::KeyEnd && self.at == self.mark => return self.finish(),
+                END if then == LexState::KeyEnd => return self.fail("Unexpected EOF.".into()),
                 END if quote == '\'' => {
                     return self.fail("Unexpected EOF processing quoted map key.".into());
                 }
@@ -272,30 +272,30 @@ impl Lexer<'_> {
     }
 
     /// A bare `include` followed by whitespace is a directive, not a key.
-    fn key_or_include(&mut self, then: State) -> Step {
+    fn key_or_include(&mut self, then: LexState) -> Step {
         if !self.marked().eq_ignore_ascii_case(b"include") {
             return self.emit_key(then);
         }
-        if then == State::MapKeyEnd {
-            self.outer.push(State::MapValueEnd);
+        if then == LexState::MapKeyEnd {
+            self.outer.push(LexState::MapValueEnd);
         }
         self.include()
     }
 
     fn key_end(&mut self) -> Step {
         match self.bump() {
-            c if c.is_whitespace() => self.goto(State::KeyEnd),
-            '=' | ':' => self.goto(State::Value),
+            c if c.is_whitespace() => self.goto(LexState::KeyEnd),
+            '=' | ':' => self.goto(LexState::Value),
             END => self.finish(),
-            _ => self.again(State::Value),
+            _ => self.again(LexState::Value),
         }
     }
 
     fn map_key_end(&mut self) -> Step {
         match self.bump() {
-            c if c.is_whitespace() => self.goto(State::MapKeyEnd),
-            '=' | ':' => self.goto(State::MapValue),
-            _ => self.again(State::MapValue),
+            c if c.is_whitespace() => self.goto(LexState::MapKeyEnd),
+            '=' | ':' => self.goto(LexState::MapValue),
+            _ => self.again(LexState::MapValue),
         }
     }
 
@@ -351,9 +351,9 @@ impl Lexer<'_> {
 impl Lexer<'_> {
     fn value(&mut self) -> Step {
         match self.bump() {
-            ' ' | '\t' => self.goto(State::Value),
-            '[' => self.open(Token::ArrayStart, State::Array),
-            '{' => self.open(Token::MapStart, State::MapKey),
+            ' ' | '\t' => self.goto(LexState::Value),
+            '[' => self.open(Token::ArrayStart, LexState::Array),
+            '{' => self.open(Token::MapStart, LexState::MapKey),
             '\'' => self.single_quoted(),
             '"' => self.double_quoted(),
             '-' => self.negative_number(),
@@ -370,24 +370,24 @@ impl Lexer<'_> {
 
     fn array(&mut self) -> Step {
         match self.bump() {
-            c if c.is_whitespace() => self.goto(State::Array),
-            '#' => self.comment(State::Array),
-            '/' if self.second_slash() => self.comment(State::Array),
+            c if c.is_whitespace() => self.goto(LexState::Array),
+            '#' => self.comment(LexState::Array),
+            '/' if self.second_slash() => self.comment(LexState::Array),
             '/' | ',' => self.fail("Unexpected array value terminator ','.".into()),
             ']' => self.close(Token::ArrayEnd),
             _ => {
-                self.outer.push(State::ArrayValueEnd);
-                self.again(State::Value)
+                self.outer.push(LexState::ArrayValueEnd);
+                self.again(LexState::Value)
             }
         }
     }
 
     fn array_value_end(&mut self) -> Step {
         match self.bump() {
-            ' ' | '\t' => self.goto(State::ArrayValueEnd),
-            '#' => self.comment(State::ArrayValueEnd),
-            '/' if self.second_slash() => self.comment(State::ArrayValueEnd),
-            '/' | ',' | '\n' | '\r' => self.goto(State::Array),
+            ' ' | '\t' => self.goto(LexState::ArrayValueEnd),
+            '#' => self.comment(LexState::ArrayValueEnd),
+            '/' if self.second_slash() => self.comment(LexState::ArrayValueEnd),
+            '/' | ',' | '\n' | '\r' => self.goto(LexState::Array),
             ']' => self.close(Token::ArrayEnd),
             c => self.fail(format!(
                 "Expected an array value terminator \",\" or an array terminator \"]\", but got \
@@ -399,22 +399,22 @@ impl Lexer<'_> {
 
     fn map_value(&mut self) -> Step {
         match self.bump() {
-            c if c.is_whitespace() => self.goto(State::MapValue),
+            c if c.is_whitespace() => self.goto(LexState::MapValue),
             ',' => self.fail("Unexpected map value terminator \",\".".into()),
             '}' => self.close(Token::MapEnd),
             _ => {
-                self.outer.push(State::MapValueEnd);
-                self.again(State::Value)
+                self.outer.push(LexState::MapValueEnd);
+                self.again(LexState::Value)
             }
         }
     }
 
     fn map_value_end(&mut self) -> Step {
         match self.bump() {
-            ' ' | '\t' => self.goto(State::MapValueEnd),
-            '#' => self.comment(State::MapValueEnd),
-            '/' if self.second_slash() => self.comment(State::MapValueEnd),
-            '/' | ';' | ',' | '\n' | '\r' => self.goto(State::MapKey),
+            ' ' | '\t' => self.goto(LexState::MapValueEnd),
+            '#' => self.comment(LexState::MapValueEnd),
+            '/' if self.second_slash() => self.comment(LexState::MapValueEnd),
+            '/' | ';' | ',' | '\n' | '\r' => self.goto(LexState::MapKey),
             '}' => self.close(Token::MapEnd),
             c => self.fail(format!(
                 "Expected a map value terminator \",\" or a map terminator \"}}\", but got '{}' \
@@ -424,7 +424,7 @@ impl Lexer<'_> {
         }
     }
 
-    fn open(&mut self, token: Token, state: State) -> Step {
+    fn open(&mut self, token: Token, state: LexState) -> Step {
         self.mark_here();
         self.state = state;
         Ok(Some(self.spanned(token)))
@@ -590,7 +590,7 @@ impl Lexer<'_> {
 
     /// Whether the `]` that was just consumed closes an array, and is not inside a bare string.
     fn is_last_bracket(&self) -> bool {
-        self.outer.last() == Some(&State::ArrayValueEnd)
+        self.outer.last() == Some(&LexState::ArrayValueEnd)
             && matches!(self.peek(), '\n' | '\r' | END | '}' | ';' | ',' | ' ' | '\t')
     }
 
@@ -692,7 +692,8 @@ impl<'a> Lexer<'a> {
     }
 
     fn peek(&self) -> char {
-        decode(&self.input[self.at..]).0
+        let (next, _) = decode(&self.input[self.at..]);
+        next
     }
 
     fn copy(&mut self, text: &mut Vec<u8>) {
@@ -724,20 +725,20 @@ impl<'a> Lexer<'a> {
         &self.input[self.mark..self.at]
     }
 
-    fn goto(&mut self, state: State) -> Step {
+    fn goto(&mut self, state: LexState) -> Step {
         self.mark_here();
         self.state = state;
         Ok(None)
     }
 
     /// Pushes back the last character and switches state.
-    fn again(&mut self, state: State) -> Step {
+    fn again(&mut self, state: LexState) -> Step {
         self.back();
         self.state = state;
         Ok(None)
     }
 
-    fn enter(&mut self, after: State, state: State) -> Step {
+    fn enter(&mut self, after: LexState, state: LexState) -> Step {
         self.outer.push(after);
         self.goto(state)
     }
@@ -750,14 +751,14 @@ impl<'a> Lexer<'a> {
     }
 
     /// Skips a comment, up to its newline.
-    fn comment(&mut self, then: State) -> Step {
+    fn comment(&mut self, then: LexState) -> Step {
         while !matches!(self.peek(), '\n' | '\r' | END) {
             self.bump();
         }
         self.goto(then)
     }
 
-    fn emit_key(&mut self, then: State) -> Step {
+    fn emit_key(&mut self, then: LexState) -> Step {
         let spanned = self.spanned(Token::Key(utf8(self.marked())));
         self.goto(then)?;
         Ok(Some(spanned))
@@ -802,7 +803,7 @@ impl<'a> Lexer<'a> {
     }
 
     fn finish(&mut self) -> Step {
-        self.state = State::Done;
+        self.state = LexState::Done;
         Ok(Some(self.spanned(Token::End)))
     }
 

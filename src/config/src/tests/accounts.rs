@@ -120,7 +120,7 @@ fn authorization_block_disables_anonymous_access() {
 #[test]
 fn a_password_that_is_not_hashed_is_plaintext() {
     let hash = "\"$2a$04$abcdefghijklmnopqrstuu369LYjJlegQeGD0CWsjs58fASePKjWq\"";
-    for (text, plain) in [
+    for (text, plaintext) in [
         ("x: 1".to_owned(), false),
         ("authorization { token: t }".to_owned(), false),
         ("authorization { user: a, password: p }".to_owned(), true),
@@ -132,7 +132,7 @@ fn a_password_that_is_not_hashed_is_plaintext() {
         ("accounts { A { users: [{user: a}] } }".to_owned(), true),
     ] {
         let text = text.replace("x: 1", "max_payload: 5");
-        assert_eq!(options(&text).unwrap().has_plaintext_password(), plain, "{text}");
+        assert_eq!(options(&text).unwrap().has_plaintext_password(), plaintext, "{text}");
     }
 }
 

@@ -97,16 +97,19 @@ fn accepts_memory_resolver_block_with_a_password() {
 fn options_conflicting_with_operator_mode_are_rejected() {
     let signer = key(KeyPairType::Operator);
     let defaults = || preload(&signer, &json!({}));
-    let plain = || operator(&json!({}));
+    let minimal = || operator(&json!({}));
     let mut wrong = Vec::new();
     for (text, expected) in [
-        (plain(), "operators require an account resolver to be configured"),
-        (plain() + &defaults() + "accounts { A {} }", "operators do not allow Accounts to be conf"),
+        (minimal(), "operators require an account resolver to be configured"),
         (
-            plain() + &defaults() + "authorization { users: [ {user: a, password: b} ] }",
+            minimal() + &defaults() + "accounts { A {} }",
+            "operators do not allow Accounts to be conf",
+        ),
+        (
+            minimal() + &defaults() + "authorization { users: [ {user: a, password: b} ] }",
             "operators do not allow users to be configured directly",
         ),
-        (plain() + &defaults() + "no_auth_user: a", "no_auth_user not compatible with Trusted"),
+        (minimal() + &defaults() + "no_auth_user: a", "no_auth_user not compatible with Trusted"),
         (
             operator(&json!({"system_account": "AB"})) + &defaults() + "system_account: AC",
             "system_account in config and operator JWT must be identical",
@@ -129,12 +132,15 @@ fn options_conflicting_with_operator_mode_are_rejected() {
             "text:1:0: error parsing operators: expected a string or a list, got a number",
         ),
         (defaults(), "text:3:2: resolver_preload has no effect without an operator"),
-        (plain() + "default_sentinel: x", "text:2:1: default sentinel JWT not valid"),
-        (plain() + "resolver_pinned_accounts: x", "text:2:1: pinned account key \"x\" is not a"),
-        (plain() + "resolver_preload { A: b }", "text:2:20: invalid account JWT: "),
-        (plain() + "resolver { type: full }", "text:2:1: dir has no value and needs to point to a"),
+        (minimal() + "default_sentinel: x", "text:2:1: default sentinel JWT not valid"),
+        (minimal() + "resolver_pinned_accounts: x", "text:2:1: pinned account key \"x\" is not a"),
+        (minimal() + "resolver_preload { A: b }", "text:2:20: invalid account JWT: "),
         (
-            plain() + "resolver { type: full, dir: d, hard_delete: true }",
+            minimal() + "resolver { type: full }",
+            "text:2:1: dir has no value and needs to point to a",
+        ),
+        (
+            minimal() + "resolver { type: full, dir: d, hard_delete: true }",
             "text:2:1: hard_delete has no effect without delete",
         ),
     ] {

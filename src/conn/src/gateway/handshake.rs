@@ -278,7 +278,9 @@ impl Handshake {
             },
             Action::Log(format!("Outbound gateway connection to {name:?} ({id}) registered")),
         ];
-        if let Some(reason) = boundary.filter(|_| local.has_jetstream) {
+        if local.has_jetstream
+            && let Some(reason) = boundary
+        {
             actions.push(Action::Log(format!(
                 "JetStream is not shared with gateway {name:?}: {reason}"
             )));

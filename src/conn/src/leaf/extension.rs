@@ -96,8 +96,10 @@ impl Extension {
             return Err(CloseReason::ClientClosed.into());
         }
         // A hub reveals its proof only to a leaf node that has proven itself.
-        let own = self.proof(self.end, view).filter(|_| is_valid || self.end == End::Leaf);
-        if let Some(proof) = own.filter(|own| self.sent.as_ref() != Some(own)) {
+        if (is_valid || self.end == End::Leaf)
+            && let Some(proof) = self.proof(self.end, view)
+            && self.sent.as_ref() != Some(&proof)
+        {
             out.push(Action::send(|bytes| MemberInfo { ringmesh_member: &proof }.encode(bytes)));
             self.sent = Some(proof);
         }

@@ -47,7 +47,7 @@ enum Phase {
     Greeted,
     /// Compression starts after the line that was just parsed.
     Switching(Compression),
-    /// Compression is settled, so only CONNECT may follow.
+    /// Compression is agreed, so only CONNECT may follow.
     Negotiated,
     /// The shard is checking the credentials.
     Authenticating,

@@ -38,6 +38,32 @@ use super::registry::lock;
 use super::view::View;
 use crate::{Disconnect, HandshakeProgress, Session};
 
+/// What a hub's `-ERR` means. The protocol has no codes, so the text decides.
+#[derive(Clone, Copy, Debug)]
+enum HubError {
+    Loop,
+    PermissionsViolation,
+    SameClusterName,
+    VersionTooOld,
+    Other,
+}
+
+impl HubError {
+    fn parse(text: &str) -> Self {
+        if text.contains("Loop detected") {
+            Self::Loop
+        } else if text.contains("Permissions Violation") {
+            Self::PermissionsViolation
+        } else if text.contains("remote leafnode has same cluster name") {
+            Self::SameClusterName
+        } else if text.contains("connection rejected since minimum version required") {
+            Self::VersionTooOld
+        } else {
+            Self::Other
+        }
+    }
+}
+
 /// An event of an outbound leaf node connection, for the control plane.
 #[derive(Debug)]
 pub enum HubEvent {
@@ -181,14 +207,18 @@ impl Outbound {
     /// Derives the reconnect delay from a hub's `-ERR`. A loop error also closes the connection.
     fn on_error(&mut self, text: &str, out: &mut Vec<Action>) -> Result<(), Disconnect> {
         out.push(Action::log_peer_error(text));
-        let is_loop = text.contains("Loop detected");
-        let violates = text.contains("Permissions Violation");
-        if is_loop || violates || text.contains("remote leafnode has same cluster name") {
-            self.reconnect_delay = Some(LOOP_RECONNECT_DELAY);
-        } else if text.contains("connection rejected since minimum version required") {
-            self.reconnect_delay = Some(VERSION_RECONNECT_DELAY);
+        match HubError::parse(text) {
+            HubError::Loop => {
+                self.reconnect_delay = Some(LOOP_RECONNECT_DELAY);
+                return Err(PROTOCOL_VIOLATION);
+            }
+            HubError::PermissionsViolation | HubError::SameClusterName => {
+                self.reconnect_delay = Some(LOOP_RECONNECT_DELAY);
+            }
+            HubError::VersionTooOld => self.reconnect_delay = Some(VERSION_RECONNECT_DELAY),
+            HubError::Other => {}
         }
-        if is_loop { Err(PROTOCOL_VIOLATION) } else { Ok(()) }
+        Ok(())
     }
 
     fn on_info(

@@ -45,24 +45,39 @@ pub(super) fn link_rules(leaf: &Leaf, view: &View<'_>) -> LeafLink {
 
 /// The filters of the messages that are never sent over a connection.
 pub(super) fn denied_subjects(leaf: &Leaf, view: &View<'_>) -> Vec<String> {
-    let sessions = SESSIONS.iter().filter(|_| leaf.has_local_mqtt_sessions);
-    let streams = jetstream_subjects(view.account.id).filter(|_| !leaf.shares_jetstream_api);
-    let denied = streams.chain(sessions.copied()).map(str::to_owned);
+    let mut denied = Vec::new();
+    if !leaf.shares_jetstream_api {
+        denied.extend(jetstream_subjects(view.account.id).map(str::to_owned));
+    }
+    if leaf.has_local_mqtt_sessions {
+        denied.extend(SESSIONS.iter().copied().map(str::to_owned));
+    }
     // A peer with the same domain would serve these requests a second time.
-    let served = view.account.serves_domain.then(|| format!("$JS.{}.API.>", view.domain));
-    denied.chain(served).chain(leaf.connect.deny_pub.iter().cloned()).collect()
+    if view.account.serves_domain {
+        denied.push(format!("$JS.{}.API.>", view.domain));
+    }
+    denied.extend_from_slice(&leaf.connect.deny_pub);
+    denied
 }
 
 /// Whether an entry with a queue group matches a subject.
 pub(super) fn has_queue_rule(lists: &Lists, subject: &[u8]) -> bool {
-    let mut entries = lists.allow.iter().chain(&lists.deny).map(|entry| split_queue(entry));
-    entries.any(|(filter, has_queue)| has_queue && subject::matches(filter.as_bytes(), subject))
+    let mut entries = lists.allow.iter().chain(&lists.deny).map(|entry| Entry::parse(entry));
+    entries.any(|entry| entry.has_queue && subject::matches(entry.filter.as_bytes(), subject))
 }
 
-/// The filter of a permission entry, and whether a queue group follows it.
-fn split_queue(entry: &str) -> (&str, bool) {
-    let mut words = entry.split_ascii_whitespace();
-    (words.next().unwrap_or_default(), words.next().is_some())
+/// An entry of a permission list.
+struct Entry<'a> {
+    filter: &'a str,
+    /// Whether a queue group follows the filter.
+    has_queue: bool,
+}
+
+impl<'a> Entry<'a> {
+    fn parse(entry: &'a str) -> Self {
+        let mut words = entry.split_ascii_whitespace();
+        Self { filter: words.next().unwrap_or_default(), has_queue: words.next().is_some() }
+    }
 }
 
 /// Whether the leaf node may publish to any subject that the interest matches.
@@ -104,8 +119,8 @@ pub(super) fn hub_permissions(info: &HubInfo, hub: &Hub) -> Option<Arc<Permissio
 /// The subjects that a subscription in at least one queue group may receive.
 fn without_queues(lists: &Lists) -> Lists {
     Lists {
-        allow: lists.allow.iter().map(|entry| split_queue(entry).0.to_owned()).collect(),
-        deny: lists.deny.iter().filter(|entry| !split_queue(entry).1).cloned().collect(),
+        allow: lists.allow.iter().map(|entry| Entry::parse(entry).filter.to_owned()).collect(),
+        deny: lists.deny.iter().filter(|entry| !Entry::parse(entry).has_queue).cloned().collect(),
     }
 }
 
@@ -113,7 +128,7 @@ fn without_queues(lists: &Lists) -> Lists {
 pub(super) fn granted_subscriptions(info: &HubInfo) -> Option<Box<Permissions>> {
     let subscribe = Lists { allow: info.import.allow.clone(), deny: info.import.deny.clone() };
     let has_queues =
-        subscribe.allow.iter().chain(&subscribe.deny).any(|entry| split_queue(entry).1);
+        subscribe.allow.iter().chain(&subscribe.deny).any(|entry| Entry::parse(entry).has_queue);
     has_queues.then(|| Box::new(Permissions::new(Rules { subscribe, ..Rules::default() })))
 }
 

@@ -165,9 +165,10 @@ impl RouteInterest {
         account: Option<AccountId>,
         export: &SubjectRule,
     ) -> Received<'a> {
-        let Some(account) = account.filter(|_| !matches!(self.phase, Phase::Closed)) else {
+        if matches!(self.phase, Phase::Closed) {
             return Received::Ignored;
-        };
+        }
+        let Some(account) = account else { return Received::Ignored };
         let key = match InterestKey::new(account, interest.subject, interest.queue) {
             Ok(key) => key,
             Err(SubjectError::Token) => return Received::Invalid,

@@ -31,7 +31,7 @@ pub(super) fn options(node: usize, id: String, rng: &mut Rng) -> MeshOptions {
         accounts_known: ["$SYS".to_owned(), "$G".to_owned()].into(),
         compression: Some(modes[rng.usize(..modes.len())]),
         client_urls: ClientUrls {
-            plain: vec![format!("10.0.0.1:{}", 4000 + node)],
+            nats: vec![format!("10.0.0.1:{}", 4000 + node)],
             ..ClientUrls::default()
         },
         headers: true,
@@ -77,7 +77,7 @@ fn assert_stable(world: &mut World, seed: u64) {
     assert!(extra <= 2 * world.nodes.len(), "seed {seed}: {extra} dials in a calm cluster");
     let all = world.nodes.iter().filter(|node| node.mesh.is_some()).count();
     for node in world.nodes.iter().filter(|node| node.mesh.is_some()) {
-        assert_eq!(node.client_urls.plain.len(), all, "seed {seed}: {:?}", node.client_urls);
+        assert_eq!(node.client_urls.nats.len(), all, "seed {seed}: {:?}", node.client_urls);
     }
 }
 
@@ -293,7 +293,7 @@ fn a_lame_duck_keeps_its_routes_and_loses_its_clients() {
     world.handle(2, Event::LameDuck);
     world.run(SECOND);
     assert_eq!(world.defects(), None);
-    assert_eq!(world.nodes[0].client_urls.plain.len(), 2);
+    assert_eq!(world.nodes[0].client_urls.nats.len(), 2);
     world.kill(2, false);
     world.run(10 * SECOND);
     assert_eq!(world.defects(), None);

@@ -98,7 +98,9 @@ pub(super) fn summary(action: &Action) -> String {
             }
             let info = RouteInfo::parse(rest.trim().as_bytes()).unwrap();
             let mut line = format!("INFO {}", info.server_id);
-            if let Some(mode) = info.compression.filter(|_| info.server_id == US) {
+            if info.server_id == US
+                && let Some(mode) = info.compression
+            {
                 line += &format!(" {mode}");
             }
             if info.route_pool_idx != 0 {
@@ -125,7 +127,7 @@ pub(super) fn summary(action: &Action) -> String {
         Action::SetSolicited { configured, .. } => format!("solicited, configured: {configured}"),
         Action::PeerPermissions { .. } => "rules".to_owned(),
         Action::ClientUrls(urls) => {
-            format!("urls {}", [&urls.plain[..], &urls.websocket].concat().join(" "))
+            format!("urls {}", [&urls.nats[..], &urls.websocket].concat().join(" "))
         }
         Action::ClusterName(name) => format!("name {name}"),
         Action::RemoteJoined { id, .. } => format!("joined {id}"),

@@ -8,7 +8,7 @@ use super::convergence;
 use super::world::World;
 use crate::MeshOptions;
 
-const SETTLE: Duration = Duration::from_secs(20);
+const CONVERGENCE: Duration = Duration::from_secs(20);
 
 /// Every server but the last has JetStream.
 fn options(node: usize, id: String, rng: &mut Rng) -> MeshOptions {
@@ -22,13 +22,13 @@ fn peers_are_reported_by_kind_until_their_routes_close() {
         let mut world = World::new(4, seed, options);
         world.is_nats_server = |node| node == 2;
         (0..4).for_each(|node| world.start(node));
-        world.run(SETTLE);
+        world.run(CONVERGENCE);
         let peers = &world.nodes[0].peers;
         assert!(peers.members.iter().eq(["s1"]), "seed {seed}: {peers:?}");
         assert!(peers.nats_servers.iter().eq(["s2"]), "seed {seed}: {peers:?}");
         assert_eq!(peers.absent, 0, "seed {seed}");
         world.kill(1, false);
-        world.run(SETTLE);
+        world.run(CONVERGENCE);
         assert!(world.nodes[0].peers.members.is_empty(), "seed {seed}");
     }
 }

@@ -729,7 +729,7 @@ fn adopting_a_cluster_name_closes_other_routes() {
 #[test]
 fn urls_of_all_servers_are_advertised() {
     let own = ClientUrls {
-        plain: vec!["10.0.0.9:4222".to_owned()],
+        nats: vec!["10.0.0.9:4222".to_owned()],
         websocket: vec!["10.0.0.9:80".to_owned()],
         ..ClientUrls::default()
     };

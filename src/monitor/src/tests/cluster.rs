@@ -123,7 +123,7 @@ fn clustered() -> FakeServer {
     };
     let mut compressed = route(8, "b", Some(0), None);
     compressed.compression = "s2_fast";
-    compressed.wire = WireCounts { plain_out: 3000, wire_out: 900, ..WireCounts::default() };
+    compressed.wire = WireCounts { protocol_out: 3000, wire_out: 900, ..WireCounts::default() };
     compressed.sealing = TransportCost { nanos: 6000, bytes: 3000, batches: 4 };
     let mut server = server(vec![
         ShardReport {

@@ -58,7 +58,8 @@ fn every_endpoint_is_available() {
 fn malformed_and_invalid_options_have_distinct_statuses() {
     let check = |body, options: Value, code: u16, text: &str| {
         let refused = request(two_shards(), body, &options);
-        let (found, why) = refused.unwrap_err();
+        let refused = refused.unwrap_err();
+        let (found, why) = (refused.status(), refused.to_string());
         assert!(found == code && why.contains(text), "{options}: {found} {why}");
     };
     check(Body::Connz, json!({"limit": "x"}), 400, "invalid type");

@@ -36,7 +36,7 @@ impl Monitor {
     pub(super) async fn answer(&self, question: &Question) -> Answer {
         let source = &*self.source;
         let body = |body, options: Value| async move {
-            self.body(body, &options).await.map_err(|(_, text)| text)
+            self.body(body, &options).await.map_err(|refused| refused.to_string())
         };
         let value = match question.topic {
             Topic::Varz => with_disk(body(Body::Varz, Value::Null).await?),

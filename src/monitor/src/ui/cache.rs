@@ -32,8 +32,13 @@ const BYTES_MAX: usize = 32 << 20;
 /// Maximum questions in flight to one server, so that a silent one does not block the others.
 const IN_FLIGHT_MAX: usize = 32;
 
-/// A server's name and id, and a question.
-pub(super) type Key = (String, String, Question);
+/// A question to one server.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Key {
+    pub(super) server_name: String,
+    pub(super) server_id: String,
+    pub(super) question: Question,
+}
 
 /// What is known about a question.
 #[derive(Clone, Debug, Default)]
@@ -66,7 +71,8 @@ impl Cache {
         }
         if !self.make_room(&key) {
             let answer = Some(Err("too many questions are in flight".into()));
-            return watch::channel(Entry { answer, answered_at: now, ..Entry::default() }).1;
+            return watch::Sender::new(Entry { answer, answered_at: now, ..Entry::default() })
+                .subscribe();
         }
         let sender = self.0.borrow_mut().entry(key.clone()).or_default().clone();
         sender.send_modify(|entry| entry.asked_at = Some(now));
@@ -76,7 +82,7 @@ impl Cache {
             // The future is boxed, so that the sleeping task does not keep its memory.
             let answer = Some(Box::pin(fetch).await);
             let answered_at = Clocks::read().now;
-            let fresh_until = answered_at + freshness(key.2.topic, answered_at.since(now));
+            let fresh_until = answered_at + freshness(key.question.topic, answered_at.since(now));
             sender.send_replace(Entry { answer, asked_at: None, answered_at, fresh_until });
             drop(sender);
             sleep(RETENTION).await;
@@ -96,8 +102,10 @@ impl Cache {
     /// many are in flight.
     fn make_room(&self, key: &Key) -> bool {
         let mut entries = self.0.borrow_mut();
-        let in_flight = entries.iter().filter(|((name, id, _), sender)| {
-            *name == key.0 && *id == key.1 && sender.borrow().asked_at.is_some()
+        let in_flight = entries.iter().filter(|(other, sender)| {
+            other.server_name == key.server_name
+                && other.server_id == key.server_id
+                && sender.borrow().asked_at.is_some()
         });
         if in_flight.count() >= IN_FLIGHT_MAX {
             return false;
@@ -134,7 +142,8 @@ mod tests {
 
     fn key(server: &str, cid: usize) -> Key {
         let query = Query::parse(&format!("topic=connz&cid={cid}"));
-        (server.into(), String::new(), Question::from_query(&query).unwrap())
+        let question = Question::from_query(&query).unwrap();
+        Key { server_name: server.into(), server_id: String::new(), question }
     }
 
     fn run(test: impl Future<Output = ()>) {

@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::answer;
-use super::cache::Entry;
+use super::cache::{Entry, Key};
 use super::question::Question;
 use crate::query::Query;
 use crate::{ContentType, HttpReply, Monitor};
@@ -49,7 +49,7 @@ impl Monitor {
         let mut room = RESPONSE_BYTES_MAX;
         for (server, receiver) in servers.iter().zip(watched) {
             let entry = match receiver {
-                Some(receiver) => settled(receiver).await,
+                Some(receiver) => wait_for_answer(receiver).await,
                 None => Entry::default(),
             };
             rows.push(row(server, entry, &mut room));
@@ -65,7 +65,11 @@ impl Monitor {
         server: Server,
         question: Question,
     ) -> watch::Receiver<Entry> {
-        let key = (server.name.clone(), server.id.clone(), question.clone());
+        let key = Key {
+            server_name: server.name.clone(),
+            server_id: server.id.clone(),
+            question: question.clone(),
+        };
         let monitor = Rc::clone(self);
         self.dashboard.cache.watch(key, async move {
             if server.id != monitor.source.details().server_id {
@@ -118,7 +122,7 @@ impl Monitor {
 }
 
 /// The entry once its answer has arrived, or once it has been in flight for too long.
-async fn settled(mut receiver: watch::Receiver<Entry>) -> Entry {
+async fn wait_for_answer(mut receiver: watch::Receiver<Entry>) -> Entry {
     let asked_at = receiver.borrow().asked_at;
     if let Some(asked_at) = asked_at {
         let left = PATIENCE.saturating_sub(Clocks::read().now.since(asked_at));

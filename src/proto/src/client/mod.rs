@@ -16,8 +16,8 @@ use ringmesh_base::subject::{Subject, SubjectError};
 
 use super::info;
 use super::line::{
-    Opening, Sizes, TooLong, VerbName, Words, find_line_end, find_verb, is_blank, is_blank_or_cr,
-    parse_size, plain_size, plain_sizes, space_after_word,
+    Opening, Sizes, TooLong, VerbName, Words, canonical_size, canonical_sizes, find_line_end,
+    find_verb, is_blank, is_blank_or_cr, parse_size, space_after_word,
 };
 
 /// One operation of a client. All slices borrow the receive buffer.
@@ -186,7 +186,7 @@ impl std::error::Error for ParseError {}
 /// [`control_line_bytes_max`](ringmesh_base::limits::control_line_bytes_max).
 #[inline(always)]
 pub fn next(bytes: &[u8], max_control_line: usize) -> Step<'_> {
-    match plain_publish(bytes, max_control_line) {
+    match canonical_publish(bytes, max_control_line) {
         Some((publish, line_len)) => Step::Op { op: ClientOp::Publish(publish), line_len },
         None => any_line(bytes, max_control_line),
     }
@@ -225,28 +225,28 @@ pub const fn may_be_connect(bytes: &[u8]) -> bool {
     matches!(bytes, [] | [b'C' | b'c', ..])
 }
 
-/// The fast path: a complete PUB or HPUB line with single spaces and CRLF.
+/// The fast path: a complete PUB or HPUB line in *canonical* form, with single spaces and CRLF.
 ///
 /// Returns `None` for anything else, including errors, which [`any_line`] handles. It is inlined
 /// with its helpers, because returning the next offset through memory cost a quarter of the parse
 /// time.
 #[inline(always)]
-fn plain_publish(bytes: &[u8], max_control_line: usize) -> Option<(Publish<'_>, usize)> {
+fn canonical_publish(bytes: &[u8], max_control_line: usize) -> Option<(Publish<'_>, usize)> {
     const PUB: u32 = u32::from_le_bytes(*b"pub ");
     const HPUB: u32 = u32::from_le_bytes(*b"hpub");
     let verb = u32::from_le_bytes(*bytes.first_chunk()?);
     // Setting bit 5 lowers the case of letters. It also turns NUL into a space, which is why the
     // guard tests the separator again.
     let (publish, start, line_len) = match verb | 0x2020_2020 {
-        PUB if bytes[3] == b' ' => plain_arguments(bytes, 4, plain_size)?,
-        HPUB if bytes.get(4) == Some(&b' ') => plain_arguments(bytes, 5, plain_sizes)?,
+        PUB if bytes[3] == b' ' => canonical_arguments(bytes, 4, canonical_size)?,
+        HPUB if bytes.get(4) == Some(&b' ') => canonical_arguments(bytes, 5, canonical_sizes)?,
         _other => return None,
     };
     (line_len - 2 - start <= max_control_line).then_some((publish, line_len))
 }
 
 #[inline(always)]
-fn plain_arguments(
+fn canonical_arguments(
     bytes: &[u8],
     start: usize,
     sizes_at: impl Fn(&[u8], usize) -> Option<Sizes>,

@@ -300,18 +300,18 @@ fn a_payload_ends_in_crlf_and_nothing_else() {
 
 #[test]
 fn a_message_is_checked_before_its_payload_is_read() {
-    let plain = Publish { subject: valid::subject(b"a"), reply: None, header_len: None, size: 10 };
-    let with_headers = Publish { header_len: Some(2), ..plain };
+    let bare = Publish { subject: valid::subject(b"a"), reply: None, header_len: None, size: 10 };
+    let with_headers = Publish { header_len: Some(2), ..bare };
     let limits = PublishLimits { max_payload: 10, headers: true };
     let too_large = Err(ParseError::PayloadTooLarge { size: 11, max: 10 });
-    assert_eq!(plain.check(&limits), Ok(()));
+    assert_eq!(bare.check(&limits), Ok(()));
     assert_eq!(with_headers.check(&limits), Ok(()));
-    assert_eq!(Publish { size: 11, ..plain }.check(&limits), too_large);
+    assert_eq!(Publish { size: 11, ..bare }.check(&limits), too_large);
     assert_eq!(Publish { size: 11, ..with_headers }.check(&limits), too_large);
     // Without headers an HPUB ends silently, whatever its size.
     let limits = PublishLimits { headers: false, ..limits };
     let unsupported = Err(ParseError::HeadersNotSupported);
-    assert_eq!(plain.check(&limits), Ok(()));
+    assert_eq!(bare.check(&limits), Ok(()));
     assert_eq!(with_headers.check(&limits), unsupported);
     assert_eq!(Publish { size: 11, ..with_headers }.check(&limits), unsupported);
 }
@@ -447,7 +447,7 @@ proptest! {
         };
         // The payload's line end and the next verb are there in all but the last line of a turn.
         let bytes = [line.as_bytes(), b"\r\nPING\r\n", &more].concat();
-        prop_assert_eq!(plain_publish(&bytes, MAX), Some((expected, line.len())));
+        prop_assert_eq!(canonical_publish(&bytes, MAX), Some((expected, line.len())));
     }
 
     #[test]

@@ -16,8 +16,8 @@ use ringmesh_base::subject::Subject;
 
 use super::client;
 use super::line::{
-    Opening, Sizes, TooLong, VerbName, Words, find_line_end, find_verb, is_blank_or_cr, parse_size,
-    plain_size, plain_sizes, space_after_word,
+    Opening, Sizes, TooLong, VerbName, Words, canonical_size, canonical_sizes, find_line_end,
+    find_verb, is_blank_or_cr, parse_size, space_after_word,
 };
 
 mod backlog;
@@ -180,7 +180,7 @@ impl std::error::Error for RouteError {}
 /// are bound by [`ROUTE_CONTROL_LINE_MAX`].
 #[inline(always)]
 pub fn next(bytes: &[u8], accounts_in_lines: bool) -> Step<'_> {
-    match plain_message(bytes, accounts_in_lines) {
+    match canonical_message(bytes, accounts_in_lines) {
         Some((routed, line_len)) => Step::Op { op: RouteOp::Message(routed), line_len },
         None => any_line(bytes, accounts_in_lines),
     }
@@ -204,7 +204,7 @@ pub const fn payload_end(bytes: &[u8]) -> Result<bool, RouteError> {
 ///
 /// Returns `None` for anything else, including errors, which [`any_line`] handles.
 #[inline(always)]
-fn plain_message(bytes: &[u8], accounts_in_lines: bool) -> Option<(Routed<'_>, usize)> {
+fn canonical_message(bytes: &[u8], accounts_in_lines: bool) -> Option<(Routed<'_>, usize)> {
     const RMSG: u32 = u32::from_le_bytes(*b"rmsg");
     const HMSG: u32 = u32::from_le_bytes(*b"hmsg");
     const START: usize = "RMSG ".len();
@@ -213,15 +213,15 @@ fn plain_message(bytes: &[u8], accounts_in_lines: bool) -> Option<(Routed<'_>, u
         return None;
     }
     let (routed, line_len) = match verb | 0x2020_2020 {
-        RMSG => plain_arguments(bytes, START, accounts_in_lines, plain_size)?,
-        HMSG => plain_arguments(bytes, START, accounts_in_lines, plain_sizes)?,
+        RMSG => canonical_arguments(bytes, START, accounts_in_lines, canonical_size)?,
+        HMSG => canonical_arguments(bytes, START, accounts_in_lines, canonical_sizes)?,
         _other => return None,
     };
     (line_len - 2 - START <= ROUTE_CONTROL_LINE_MAX).then_some((routed, line_len))
 }
 
 #[inline(always)]
-fn plain_arguments(
+fn canonical_arguments(
     bytes: &[u8],
     start: usize,
     accounts_in_lines: bool,
@@ -242,7 +242,7 @@ fn plain_arguments(
             let end = space_after_word(bytes, at)?;
             match sizes_at(bytes, end + 1) {
                 Some(sizes) => (Target::reply(&bytes[at..end]), sizes),
-                None => plain_queues(bytes, at, end, sizes_at)?,
+                None => canonical_queues(bytes, at, end, sizes_at)?,
             }
         }
     };
@@ -252,7 +252,7 @@ fn plain_arguments(
 
 /// Parses a queue list whose indicator is at offset `at`.
 #[inline]
-fn plain_queues(
+fn canonical_queues(
     bytes: &[u8],
     at: usize,
     end: usize,

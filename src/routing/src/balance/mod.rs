@@ -46,7 +46,7 @@ use slab::Slab;
 
 use load::Load;
 use policy::{Entry, Vote};
-use requests::{Record, Requests, State};
+use requests::{Record, RequestStatus, Requests};
 pub(crate) use services::ServiceKey;
 use services::Services;
 
@@ -216,8 +216,8 @@ impl Balancer {
         for record in requests.find_mut(request.reply) {
             let load = &mut self.loads[record.load as usize];
             if load.service == service {
-                if record.state != State::Shared {
-                    record.state = State::Shared;
+                if record.state != RequestStatus::Shared {
+                    record.state = RequestStatus::Shared;
                     load.skip(record.number, request.now);
                 }
                 return false;
@@ -275,7 +275,7 @@ impl Balancer {
             sent_at: request.now,
             number: load.send(request.now),
             load: narrow(choice.load),
-            state: State::Waiting,
+            state: RequestStatus::Waiting,
             is_watched,
         };
         if self.requests[request.account.index()].insert(request.reply, record) {
@@ -349,15 +349,16 @@ impl Balancer {
         let is_active = requests.sweep(|record| {
             let load = &loads[record.load as usize];
             let age = now - record.sent_at;
-            if record.state == State::Waiting
+            if record.state == RequestStatus::Waiting
                 && age >= services.norm(load.service).overdue_after(load).min(RECORD_LIFETIME)
             {
-                record.state = State::Overdue;
+                record.state = RequestStatus::Overdue;
                 if load.is_measured && !load.is_unseen {
                     services.count_unanswered(load.service);
                 }
             }
-            let is_kept = record.state == State::Waiting || (age < RECORD_LIFETIME && !is_crowded);
+            let is_kept =
+                record.state == RequestStatus::Waiting || (age < RECORD_LIFETIME && !is_crowded);
             if !is_kept {
                 release(loads, services, record);
             }

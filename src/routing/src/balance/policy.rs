@@ -352,9 +352,10 @@ impl Norm {
             // Members that begin to fail without saying so become fast. If they are the majority,
             // the working members must not count as slow.
             let is_split = votes.iter().any(|(latency, _)| is_slow(*latency, median));
-            let former = self.history.established().filter(|former| median < former / 2);
+            let former =
+                self.history.established().filter(|former| is_split && median < former / 2);
             let unlike = Some(unlike).filter(|latency| is_slow(*latency, median));
-            self.typical = former.filter(|_| is_split).max(unlike).or(Some(median));
+            self.typical = former.max(unlike).or(Some(median));
             self.likeness.renew(slow_above(median));
             if self.typical == Some(median) {
                 self.history.follow(median, choices, now);
@@ -375,8 +376,10 @@ impl Norm {
     fn check_overload(&mut self, now: Time) {
         let Some(typical) = self.typical else { return };
         let is_recent = |at: Time| now.nanos().saturating_sub(at.nanos()) < AVOIDANCE_MEMORY;
-        let before = self.baseline.filter(|_| self.avoided_at.is_some_and(is_recent));
-        let baseline = before.map_or(typical, |baseline| baseline.min(typical));
+        let baseline = match self.baseline {
+            Some(before) if self.avoided_at.is_some_and(is_recent) => before.min(typical),
+            _ => typical,
+        };
         self.baseline = Some(baseline);
         self.is_overloaded = typical > OVERLOAD_ABOVE.max(OVERLOAD_FACTOR * baseline);
     }

@@ -18,13 +18,13 @@ pub(super) struct Record {
     pub(super) number: u64,
     /// The slot of the candidate's [`Load`](super::Load).
     pub(super) load: u32,
-    pub(super) state: State,
+    pub(super) state: RequestStatus,
     /// The shard has subscribed to the reply subject, to see a response that would bypass it.
     pub(super) is_watched: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum State {
+pub(super) enum RequestStatus {
     Waiting,
     /// The request has been counted as unanswered.
     Overdue,
@@ -94,7 +94,7 @@ impl Requests {
             return None;
         }
         let is_match =
-            |record: &Record| record.hash == subject.hash && record.state != State::Shared;
+            |record: &Record| record.hash == subject.hash && record.state != RequestStatus::Shared;
         let (record, _) = self.records.find_entry(subject.hash, is_match).ok()?.remove();
         if self.records.is_empty() {
             self.shapes = 0;

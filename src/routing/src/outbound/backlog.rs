@@ -87,7 +87,9 @@ impl<'a> Sampler<'a> {
         }
         if end == before.len() {
             self.sample_messages(bytes, samples);
-        } else if let Some(destination) = last.filter(|_| end > before.len()) {
+        } else if end > before.len()
+            && let Some(destination) = last
+        {
             *self.bytes.entry(destination).or_default() += samples * self.interval;
         }
     }
@@ -163,8 +165,10 @@ fn parse_packet(bytes: &[u8]) -> Option<Frame<'_>> {
     let digits = rest.iter().take(4).position(|byte| byte & 0x80 == 0)? + 1;
     let (digits, body) = rest.split_at(digits);
     let size = digits.iter().rev().fold(0, |size, digit| size << 7 | usize::from(digit & 0x7f));
-    let topic = body.split_first_chunk().filter(|_| first >> 4 == PUBLISH);
-    let topic = topic.and_then(|(len, rest)| rest.get(..u16::from_be_bytes(*len).into()));
+    let topic = match body.split_first_chunk() {
+        Some((len, rest)) if first >> 4 == PUBLISH => rest.get(..u16::from_be_bytes(*len).into()),
+        _ => None,
+    };
     let destination = topic.map(|subject| Destination { account: None, subject });
     Some(Frame { destination, len: 1 + digits.len() + size })
 }

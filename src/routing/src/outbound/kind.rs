@@ -127,7 +127,7 @@ pub struct RouteLink {
 }
 
 impl Default for RouteLink {
-    /// A route before its handshake, which assumes the plain protocol.
+    /// A route before its handshake, which assumes the protocol without extensions.
     fn default() -> Self {
         Self {
             names_accounts: true,

@@ -134,9 +134,9 @@ pub enum SendState {
 /// How protocol bytes are encoded on the socket.
 #[derive(Default)]
 pub enum Wire {
-    /// Plain TCP.
+    /// Neither encrypted, compressed nor framed.
     #[default]
-    Plain,
+    Plaintext,
     /// A transport handshake is expected or in progress, and consumes all input.
     Handshaking,
     /// Bytes pass through this transport.
@@ -149,7 +149,7 @@ impl Wire {
     pub fn transport(&self) -> Option<&Transport> {
         match self {
             Self::Sealed(transport) => Some(transport),
-            Self::Plain | Self::Handshaking => None,
+            Self::Plaintext | Self::Handshaking => None,
         }
     }
 
@@ -157,7 +157,7 @@ impl Wire {
     pub fn transport_mut(&mut self) -> Option<&mut Transport> {
         match self {
             Self::Sealed(transport) => Some(transport),
-            Self::Plain | Self::Handshaking => None,
+            Self::Plaintext | Self::Handshaking => None,
         }
     }
 
@@ -318,7 +318,7 @@ impl Link {
             estimator: None,
             lag: Lag::default(),
             shedding: None,
-            wire: Wire::Plain,
+            wire: Wire::Plaintext,
             guard: None,
             unacked: None,
             unconfirmed_fences: Unconfirmed::default(),
@@ -496,16 +496,16 @@ impl Link {
         let ratio = self.wire.transport().map_or(1, |transport| transport.compression_ratio());
         let max = bandwidth.map_or(usual, |bandwidth| usual.min(bandwidth.batch_bytes() * ratio));
         account_queues.take(pool, max, &mut segments);
-        if self.wire.transport().is_none_or(|transport| transport.is_plain()) {
+        if self.wire.transport().is_none_or(|transport| transport.is_passthrough()) {
             return self.append_sealed(pool, segments);
         }
-        let plain = segments.iter().map(Segment::len).sum();
+        let unsealed = segments.iter().map(Segment::len).sum();
         let before = self.wire.transport().map(|transport| transport.counts());
         let started = clock();
         self.append_sealed(pool, segments);
         let ended = clock();
         if let Some(account_queues) = &mut self.account_queues {
-            account_queues.sealing.note(plain, ended - started);
+            account_queues.sealing.note(unsealed, ended - started);
         }
         if let (Some(transport), Some(before)) = (self.wire.transport_mut(), before) {
             transport.record_compression(ended, before, ended - started);
@@ -542,16 +542,16 @@ impl Link {
             return;
         }
         let mut sealed = pool.list();
-        let mut plain = pool.list();
+        let mut unsealed = pool.list();
         let mut taken = 0;
         while taken < SEALED_BATCH_BYTES && self.queue.has_work() {
-            let chunk = self.queue.drain_to(pool, SEALED_CHUNK_BYTES, &mut plain);
+            let chunk = self.queue.drain_to(pool, SEALED_CHUNK_BYTES, &mut unsealed);
             let mut block = pool.block(chunk + SEALED_EXTRA_BYTES);
-            let slices = plain.iter().map(Segment::as_slice);
+            let slices = unsealed.iter().map(Segment::as_slice);
             // Fails only if the TLS keys are exhausted; then nothing more is sent.
             let _ = transport.seal(&mut pool.scratch, slices, &mut block);
             let next = pool.list();
-            pool.recycle(Batch::new(std::mem::replace(&mut plain, next)));
+            pool.recycle(Batch::new(std::mem::replace(&mut unsealed, next)));
             sealed.push(Segment::Own(block));
             taken += chunk;
         }
@@ -565,7 +565,7 @@ impl Link {
             }
             sealed.push(Segment::Own(block));
         }
-        pool.recycle(Batch::new(plain));
+        pool.recycle(Batch::new(unsealed));
         self.queue.prepend(pool, sealed);
     }
 
@@ -592,9 +592,9 @@ impl Link {
     /// Seals `segments` and queues the result.
     fn append_sealed(&mut self, pool: &mut Pool, mut segments: Vec<Segment>) {
         match self.wire.transport_mut() {
-            Some(transport) if !transport.is_plain() => {
-                let plain = segments.iter().map(Segment::len).sum::<usize>();
-                let mut block = pool.block(plain);
+            Some(transport) if !transport.is_passthrough() => {
+                let unsealed = segments.iter().map(Segment::len).sum::<usize>();
+                let mut block = pool.block(unsealed);
                 let slices = segments.iter().map(Segment::as_slice);
                 // If the handshake buffer overflows, the handshake timeout closes the connection.
                 let sealed = transport.seal(&mut pool.scratch, slices, &mut block);

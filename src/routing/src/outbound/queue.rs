@@ -157,7 +157,7 @@ impl Queue {
         }
     }
 
-    /// Takes the next batch, if any. The previous batch must have been [settled](Self::settle).
+    /// Takes the next batch, if any. The previous batch must have been [completed](Self::complete).
     pub fn take(&mut self, pool: &mut Pool) -> Option<Batch> {
         if let Some(rest) = self.rest.take() {
             return Some(*rest);
@@ -252,7 +252,7 @@ impl Queue {
     }
 
     /// Records that `bytes` of `batch` were sent, and keeps any remainder.
-    pub fn settle(&mut self, pool: &mut Pool, mut batch: Batch, bytes: usize) {
+    pub fn complete(&mut self, pool: &mut Pool, mut batch: Batch, bytes: usize) {
         self.pending_bytes -= bytes;
         batch.advance(bytes);
         if batch.remaining() == 0 {
@@ -292,7 +292,7 @@ mod tests {
         while let Some(batch) = queue.take(pool) {
             let bytes: Vec<u8> = batch.slices().flatten().copied().take(step).collect();
             sent.extend_from_slice(&bytes);
-            queue.settle(pool, batch, bytes.len());
+            queue.complete(pool, batch, bytes.len());
         }
         sent
     }
@@ -335,7 +335,7 @@ mod tests {
         let batch = queue.take(&mut pool).expect("a batch");
         assert!(batch.remaining() < BATCH_BYTES_MAX + chunk.len());
         let all = batch.remaining();
-        queue.settle(&mut pool, batch, all);
+        queue.complete(&mut pool, batch, all);
         assert_eq!(queue.pending_bytes(), 3_000_000 - all);
         assert_eq!(drain(&mut queue, &mut pool, usize::MAX).len(), 3_000_000 - all);
     }
@@ -398,7 +398,7 @@ mod tests {
         queue.copy(&mut pool, b"x");
         let batch = queue.take(&mut pool).expect("a batch");
         let address = batch.slices().next().expect("a slice").as_ptr();
-        queue.settle(&mut pool, batch, 1);
+        queue.complete(&mut pool, batch, 1);
         queue.copy(&mut pool, b"y");
         let batch = queue.take(&mut pool).expect("a batch");
         assert_eq!(batch.slices().next().expect("a slice").as_ptr(), address);

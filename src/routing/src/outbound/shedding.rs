@@ -19,11 +19,18 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Traffic {
     /// A message from a connection, or a system event. It is shed first.
-    Ordinary,
+    BestEffort,
     /// The server's own responses, deliveries and requests. JetStream waits instead of losing them.
     Served,
     /// Replication has its own flow control, and is never shed.
     Replication,
+}
+
+/// The bytes that one account has recently queued on a connection.
+#[derive(Debug)]
+struct Share {
+    account: AccountId,
+    bytes: usize,
 }
 
 /// Messages of one account that are offered to a route or gateway.
@@ -49,7 +56,7 @@ pub(crate) enum Admission {
 pub struct Shedding {
     /// The bytes that each account has queued lately. A gateway has one queue for all accounts, so
     /// the queue cannot tell who fills it.
-    shares: Vec<(AccountId, usize)>,
+    shares: Vec<Share>,
     /// A limit below the configured one, because the server is short of memory.
     cap: Option<usize>,
     /// The account that was shed last, and the messages of all accounts since the last report.
@@ -64,7 +71,7 @@ impl Shedding {
         self.cap.map_or(configured, |cap| cap.min(configured))
     }
 
-    /// The pending bytes above which JetStream waits. Ordinary messages do not get that far, so
+    /// The pending bytes above which JetStream waits. Best-effort messages do not get that far, so
     /// they cannot stop the JetStream of their account.
     #[must_use]
     pub fn wait_mark(&self, configured: usize) -> usize {
@@ -101,8 +108,10 @@ impl Shedding {
                 Admission::QueueAndWait
             }
             Traffic::Served if !is_exhausted => Admission::Queue,
-            Traffic::Ordinary if !is_exhausted && (!fills || pending <= limit) => Admission::Queue,
-            Traffic::Served | Traffic::Ordinary => {
+            Traffic::BestEffort if !is_exhausted && (!fills || pending <= limit) => {
+                Admission::Queue
+            }
+            Traffic::Served | Traffic::BestEffort => {
                 let earlier = self.unreported.map_or(0, |(_, messages)| messages);
                 self.unreported = Some((cargo.account, earlier + cargo.messages));
                 return Admission::Shed;
@@ -115,33 +124,38 @@ impl Shedding {
     }
 
     fn total(&self) -> usize {
-        self.shares.iter().map(|(_, bytes)| bytes).sum()
+        self.shares.iter().map(|share| share.bytes).sum()
     }
 
     /// Whether an account has queued at least the average.
     fn has_large_share(&self, account: AccountId) -> bool {
-        let own = self.shares.iter().find(|(of, _)| *of == account).map_or(0, |(_, bytes)| *bytes);
+        let own = self.shares.iter().find(|share| share.account == account);
+        let own = own.map_or(0, |share| share.bytes);
         own.saturating_mul(self.shares.len()) >= self.total()
     }
 
     fn count(&mut self, Cargo { account, bytes, .. }: Cargo, limit: usize) {
-        let at = self.shares.iter().position(|(of, _)| *of == account).unwrap_or_else(|| {
-            self.shares.push((account, 0));
-            self.shares.len() - 1
-        });
-        self.shares[at].1 += bytes;
+        let at =
+            self.shares.iter().position(|share| share.account == account).unwrap_or_else(|| {
+                self.shares.push(Share { account, bytes: 0 });
+                self.shares.len() - 1
+            });
+        self.shares[at].bytes += bytes;
         // Halving forgets the accounts that have stopped.
         if self.total() > limit {
-            self.shares.retain_mut(|(_, bytes)| {
-                *bytes /= 2;
-                *bytes > 0
+            self.shares.retain_mut(|share| {
+                share.bytes /= 2;
+                share.bytes > 0
             });
         }
     }
 
     /// The account that was shed last and the number of messages shed, if a report is due.
     pub fn take_report(&mut self, now: Time) -> Option<(AccountId, u64)> {
-        let report = self.unreported.take_if(|_| now >= self.next_report_at)?;
+        if now < self.next_report_at {
+            return None;
+        }
+        let report = self.unreported.take()?;
         self.next_report_at = now + REPORT_INTERVAL;
         Some(report)
     }
@@ -150,26 +164,26 @@ impl Shedding {
 #[cfg(test)]
 mod tests {
     use super::Admission::{Queue, QueueAndWait, Shed};
-    use super::Traffic::{Ordinary, Replication, Served};
+    use super::Traffic::{BestEffort, Replication, Served};
     use super::*;
 
     #[test]
-    fn only_ordinary_messages_of_the_heavy_account_are_shed_at_the_limit() {
+    fn only_best_effort_messages_of_the_heavy_account_are_shed_at_the_limit() {
         const LIMIT: usize = 1_000_000;
         const EXHAUSTED: usize = 2 * LIMIT + RESERVE_BYTES + 1;
         let heavy = (AccountId(2), 10_000);
         let light = (AccountId(3), 100);
         let mut shedding = Shedding::default();
         for ((account, bytes), traffic, pending, expected) in [
-            (heavy, Ordinary, LIMIT, Queue),
-            (heavy, Ordinary, LIMIT + 1, Shed),
-            (light, Ordinary, 2 * LIMIT, Queue),
+            (heavy, BestEffort, LIMIT, Queue),
+            (heavy, BestEffort, LIMIT + 1, Shed),
+            (light, BestEffort, 2 * LIMIT, Queue),
             (heavy, Served, LIMIT + 1, Queue),
             (heavy, Served, 2 * LIMIT, QueueAndWait),
             (light, Served, 2 * LIMIT, Queue),
             (heavy, Replication, EXHAUSTED, Queue),
             (heavy, Served, EXHAUSTED, Shed),
-            (light, Ordinary, EXHAUSTED, Shed),
+            (light, BestEffort, EXHAUSTED, Shed),
         ] {
             let cargo = Cargo { account, traffic, messages: 1, bytes };
             assert_eq!(shedding.admit(cargo, true, pending, LIMIT), expected, "{cargo:?}");

@@ -35,10 +35,11 @@ impl BalancedRequest {
         if !matches.queues.iter().any(|queue| is_balanced(&queue.name)) {
             return None;
         }
-        let plain = subject::without_gateway_prefix(reply);
+        let unprefixed = subject::without_gateway_prefix(reply);
         // A response leaves a cluster through the outbound gateway, which may be on any shard.
-        let crossed_gateway = plain.is_some() || message.origin.provenance() == Provenance::Gateway;
-        let reply = plain.unwrap_or(reply);
+        let crossed_gateway =
+            unprefixed.is_some() || message.origin.provenance() == Provenance::Gateway;
+        let reply = unprefixed.unwrap_or(reply);
         // An acknowledgement is no response: JetStream paces its own deliveries.
         if reply.starts_with(b"$JS.") || message.traced.is_some_and(|traced| traced.is_trace_only) {
             return None;

@@ -20,8 +20,8 @@ pub struct CachedPublish {
     pub account: AccountId,
     /// The sublist generation for which the fields below are valid; `None` until computed.
     pub generation: Option<u64>,
-    /// Whether the fast path applies.
-    pub simple: bool,
+    /// Whether the line and its recipients are ordinary, so that the fast path applies.
+    pub is_ordinary: bool,
     /// The cost of one message with this line, in the unit of [`work`](ringmesh_base::work).
     pub work: u64,
     /// The encoded outbound control lines, one per group.

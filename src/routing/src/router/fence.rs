@@ -1,7 +1,7 @@
 //! Fencing of publishes to the streams of a cluster.
 //!
 //! A message goes to every server with interest in its subject: also to a deposed leader whose
-//! unsubscription is still in transit, and to a follower with an ordinary subscriber. If such a
+//! unsubscription is still in transit, and to a follower with a subscribed client. If such a
 //! copy were delayed until that server leads the stream, the stream would store the message twice.
 //! Likewise, a delayed message for a deleted stream would be stored in a new one with its subject.
 //!

@@ -147,7 +147,8 @@ impl Router {
     /// interest is capped at 1.
     pub fn set_interest(&mut self, owner: Owner, key: InterestKey<'_>, weight: u32) -> u32 {
         let weight = if key.queue.is_some() { weight } else { weight.min(1) };
-        self.update_interest(owner, key, |_| weight).0
+        let (before, _) = self.update_interest(owner, key, |_| weight);
+        before
     }
 
     /// Updates the weight of remote interest, given the current one; 0 means none. Returns the

@@ -12,8 +12,8 @@ use ringmesh_proto::route::RoutedHead;
 
 use super::balanced::{BalancedRequest, draws_responses};
 use super::local_subjects::{crosses_gateway, is_stored_here};
+use super::ordinary::{OrdinaryFanOut, is_ordinary};
 use super::origin::{Excluded, Provenance};
-use super::plain::{PlainFanOut, is_plain};
 use super::queue_group::is_avoided;
 use super::shadows::Shadows;
 use super::{
@@ -140,13 +140,14 @@ impl Router {
         }
         let plain = if message.origin.is_for_plain() { &matches.plain[..] } else { &[] };
         let matching = work::MESSAGE + matches.work + plain.len() as u64 * work::MEMBER;
-        let is_plain = is_plain(message) && !self.trace && !self.drop_for_slow;
+        let is_ordinary = is_ordinary(message) && !self.trace && !self.drop_for_slow;
         let subscriptions = &mut self.subscriptions;
-        let first = PlainFanOut { subscriptions, links, marks: &self.marks, load: &mut self.load };
-        let served = if is_plain { first.publish(matches, message) } else { 0 };
+        let first =
+            OrdinaryFanOut { subscriptions, links, marks: &self.marks, load: &mut self.load };
+        let served = if is_ordinary { first.publish(matches, message) } else { 0 };
         let mut local = u32::try_from(served).unwrap_or(u32::MAX);
         let bytes = u64::from(local) * u64::from(size_of_body(message.body));
-        if is_plain && served == plain.len() && matches.queues.is_empty() {
+        if is_ordinary && served == plain.len() && matches.queues.is_empty() {
             let here = Delivery { local, local_bytes: bytes, ..Delivery::default() };
             self.charge(matching, local, message.body.len() as u64 + bytes);
             return here;
@@ -184,9 +185,11 @@ impl Router {
             is_trace_only: message.traced.is_some_and(|traced| traced.is_trace_only),
         };
         local += fan_out.publish_to_plain(plain, permitted, is_stored_here, message);
-        for queue in matches.queues.iter().filter(|_| !is_for_servers(message)) {
-            let random = self.random.u64(..);
-            local += u32::from(fan_out.publish_to_one(groups, queue, message, random));
+        if !matches.queues.is_empty() && !is_for_servers(message) {
+            for queue in &matches.queues {
+                let random = self.random.u64(..);
+                local += u32::from(fan_out.publish_to_one(groups, queue, message, random));
+            }
         }
         let local_bytes = fan_out.bytes;
         if fan_out.is_checked && !is_renamed {
@@ -297,7 +300,7 @@ impl Router {
                 message
             };
             // The origin cluster is not sent across gateways.
-            let leafs = leafs.filter(|_| !is_gateway);
+            let leafs = if is_gateway { None } else { leafs };
             let has_plain = index < with_plain;
             let names = Names { accounts: &self.accounts, leafs, groups: names, only, has_plain };
             let count = u32::from(if is_leaf {
@@ -671,7 +674,7 @@ impl FanOut<'_> {
             body: body.into(),
             requester: None,
             principal: message.principal,
-            traced: message.traced.filter(|_| is_for_stream),
+            traced: if is_for_stream { message.traced } else { None },
         });
         true
     }
@@ -711,7 +714,7 @@ struct Names<'a, I> {
 fn cargo(message: &Message<'_>) -> Cargo {
     let traffic = match message.principal {
         _ if is_replication(message) => Traffic::Replication,
-        Principal::User | Principal::Leaf | Principal::Server => Traffic::Ordinary,
+        Principal::User | Principal::Leaf | Principal::Server => Traffic::BestEffort,
         Principal::Mqtt | Principal::Source | Principal::Response | Principal::Delivery => {
             Traffic::Served
         }
@@ -753,8 +756,10 @@ fn write_to_route<'a, I: Iterator<Item = &'a Name> + Clone>(
         // Queue groups that do not fit one control line get another copy of the message. That is
         // safe only if the copy cannot reach plain subscribers a second time.
         let may_repeat = link.kind.supports_queues_only() || !names.has_plain;
-        let Some(queues) = head.overflow().filter(|_| may_repeat) else { return true };
-        head.queues = queues;
+        match head.overflow() {
+            Some(queues) if may_repeat => head.queues = queues,
+            _ => return true,
+        }
         head.queues_only = link.kind.supports_queues_only();
     }
 }
@@ -845,8 +850,10 @@ fn write_to_leaf<'a>(
     loop {
         let write_head = |out: &mut Vec<u8>| head.encode_for_leaf(out);
         write(&mut link.queue, pool, head.len_max(), write_head, from, message);
-        let Some(queues) = head.overflow().filter(|_| !names.has_plain) else { return true };
-        head.queues = queues;
+        match head.overflow() {
+            Some(queues) if !names.has_plain => head.queues = queues,
+            _ => return true,
+        }
     }
 }
 
@@ -872,7 +879,7 @@ pub(super) fn write(
     message: &Message<'_>,
 ) {
     let body = &message.body[from as usize..];
-    let shared = message.block.filter(|_| body.len() >= SHARE_BYTES_MIN);
+    let shared = if body.len() >= SHARE_BYTES_MIN { message.block } else { None };
     let copied = if shared.is_some() { 0 } else { body.len() };
     queue.write(pool, head_len + copied, |out| {
         encode(out);

@@ -165,8 +165,10 @@ impl FanOut<'_> {
         allowed: Allowed,
         random: u64,
     ) -> Option<Selected> {
-        let directory =
-            self.gateways.filter(|_| allowed.here && message.origin.may_leave_cluster())?;
+        let directory = self.gateways?;
+        if !allowed.here || !message.origin.may_leave_cluster() {
+            return None;
+        }
         directory.gateways().find_map(|gateway| {
             let allowed = Allowed { rank: Rank::Gateway(gateway), ..allowed };
             self.draw(groups, queue, message, allowed, random)

@@ -105,7 +105,7 @@ impl Router {
         let each =
             work::REPEATED_MESSAGE + work::bytes(last.bytes.len() as u64 + u64::from(last.size));
         last.work = each;
-        last.simple = self.collect(links, last, template) && self.group(links, last, template);
+        last.is_ordinary = self.collect(links, last, template) && self.group(links, last, template);
         last.work += each * u64::from(last.shards.len());
     }
 
@@ -366,7 +366,7 @@ impl Router {
         };
         if to.is_route {
             // Only the messages of connections take the fast path, and never replication.
-            let cargo = || Cargo { account, traffic: Traffic::Ordinary, messages: count, bytes };
+            let cargo = || Cargo { account, traffic: Traffic::BestEffort, messages: count, bytes };
             if !self.load.admit_to_route(to.slot, link, account, &self.route_marks, cargo) {
                 // The flush reports the loss.
                 links.touch(to.slot);

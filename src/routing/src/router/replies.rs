@@ -2,7 +2,7 @@
 //!
 //! A response can overtake the interest in its reply subject. A recently subscribed reply subject
 //! therefore crosses a gateway with the prefix `_GR_.<cluster>.<server>.`, which routes the
-//! response. The responder sees the plain subject; its server restores the prefix.
+//! response. The responder sees the unprefixed subject; its server restores the prefix.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -28,7 +28,7 @@ pub struct Replies {
     recent: VecDeque<(Time, AccountId, Box<[u8]>)>,
     /// `recent` has overflowed, so all subjects count as recent until this time.
     all_until: Time,
-    /// Subjects with their prefix, by account and plain subject.
+    /// Subjects with their prefix, by account and unprefixed subject.
     expected: HashMap<Box<[u8]>, Expected, FixedState>,
     /// The keys of `expected`, in order of expiry.
     order: VecDeque<(Time, AccountId, Box<[u8]>)>,
@@ -95,20 +95,21 @@ impl Replies {
 
     /// Records the mapping of a prefixed reply subject that is being delivered.
     pub(super) fn expect(&mut self, account: AccountId, reply: &[u8], now: Time) {
-        let Some(plain) = subject::without_gateway_prefix(reply) else { return };
+        let Some(unprefixed) = subject::without_gateway_prefix(reply) else { return };
         // Clients see an ack subject without its `@subject` suffix.
-        let (_, plain) = subject::delivered_as(b"", Some(plain));
-        let Some(plain) = plain else { return };
+        let (_, unprefixed) = subject::delivered_as(b"", Some(unprefixed));
+        let Some(unprefixed) = unprefixed else { return };
         self.expire_mappings(now);
         let count = self.counts.entry(account).or_default();
         if *count == EXPECTED_MAX {
             return;
         }
-        let Ok(reply) = Subject::new(&reply[..subject::GATEWAY_PREFIX_LEN + plain.len()]) else {
+        let Ok(reply) = Subject::new(&reply[..subject::GATEWAY_PREFIX_LEN + unprefixed.len()])
+        else {
             return;
         };
         *count += 1;
-        let key = key(account, plain);
+        let key = key(account, unprefixed);
         let until = now + KNOWN_AFTER;
         self.order.push_back((until, account, key.clone()));
         self.expected.insert(key, (reply.into(), until));

@@ -198,7 +198,8 @@ impl Sublist {
     /// All tokens of `subject` are literal, including `*` and `>`. A subject with an empty token
     /// matches nothing. Does not allocate once the buffers have grown.
     pub fn matches(&mut self, subject: &[u8]) -> &Matches {
-        self.search(subject).0
+        let (matches, _) = self.search(subject);
+        matches
     }
 
     /// Like [`matches`](Self::matches), but also returns the groups for queue member selection.

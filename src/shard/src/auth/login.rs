@@ -124,8 +124,8 @@ impl Engine {
     /// The account of the auth service, if that decides on a client that has sent no CONNECT.
     fn implicit_callout_account(&self, slot: ConnSlot) -> Option<AccountId> {
         let (auth, credentials) = self.credentials(slot)?;
-        let account = self.callout_account(slot, &self.check_credentials(slot));
-        account.filter(|_| auth.allows_implicit_login(credentials.connection))
+        let account = self.callout_account(slot, &self.check_credentials(slot))?;
+        auth.allows_implicit_login(credentials.connection).then_some(account)
     }
 
     /// Logs in a client that has sent no CONNECT, if its listener allows that.
@@ -171,7 +171,7 @@ impl Engine {
             }
             Verdict::Untrusted(refusal) => {
                 self.counters.pinned_account_fails += u64::from(refusal == JwtRejection::NotPinned);
-                let reason = if refusal == JwtRejection::User(Invalid::PROXY_REQUIRED) {
+                let reason = if refusal == JwtRejection::User(Invalid::ProxyRequired) {
                     CloseReason::ProxyRequired
                 } else {
                     CloseReason::AuthenticationFailure

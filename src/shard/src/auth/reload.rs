@@ -137,9 +137,10 @@ impl Engine {
 
     /// Applies the limits of a session's account, if a reload has changed them.
     fn recheck_account_limits(&mut self, slot: ConnSlot, earlier: &EngineOptions) {
-        let Some(client) = self.sessions.get_mut(slot).filter(|_| self.links.is_open(slot)) else {
+        if !self.links.is_open(slot) {
             return;
-        };
+        }
+        let Some(client) = self.sessions.get_mut(slot) else { return };
         let [now, before] =
             [&*self.options, earlier].map(|options| options.accounts.get(client.account));
         let limits = client.limits;

@@ -111,7 +111,8 @@ impl Engine {
         if !self.defers_info(kind) {
             self.send_info(slot);
         }
-        if let Some(link) = self.links.at_mut(slot).filter(|_| self.options.tls_of(kind).is_some())
+        if self.options.tls_of(kind).is_some()
+            && let Some(link) = self.links.at_mut(slot)
         {
             link.receive_mode = ReceiveMode::HANDSHAKE;
         }

@@ -92,7 +92,7 @@ pub struct HandshakeStepDone {
     token: Token,
     tls: Box<Tls>,
     /// Application data that followed the handshake.
-    plain: Vec<u8>,
+    plaintext: Vec<u8>,
     error: Option<TlsError>,
 }
 
@@ -112,11 +112,14 @@ impl HandshakeStep {
     /// Runs the step, unless it has `waited` past the deadline; a timer then closes the connection.
     #[must_use]
     pub fn run(mut self, waited: Duration) -> HandshakeStepDone {
-        let mut plain = Vec::new();
+        let mut plaintext = Vec::new();
         let is_late = self.is_late(waited);
-        let opened =
-            if is_late { Ok(()) } else { self.tls.open(&mut Vec::new(), &self.wire, &mut plain) };
-        HandshakeStepDone { token: self.token, tls: self.tls, plain, error: opened.err() }
+        let opened = if is_late {
+            Ok(())
+        } else {
+            self.tls.open(&mut Vec::new(), &self.wire, &mut plaintext)
+        };
+        HandshakeStepDone { token: self.token, tls: self.tls, plaintext, error: opened.err() }
     }
 }
 
@@ -258,7 +261,7 @@ impl Engine {
         let slot = ConnSlot::of(token);
         let entry = self.handshakes.entries.remove(&slot);
         if let Some(link) = self.links.at_mut(slot) {
-            link.wire = Wire::Plain;
+            link.wire = Wire::Plaintext;
         }
         if entry.is_some_and(|entry| !entry.has_sent_info) {
             self.send_info(slot);
@@ -303,12 +306,12 @@ impl Engine {
             return self.received(token, bytes);
         };
         let Some(entry) = self.handshakes.entries.get(&slot) else { return };
-        let is_plain = bytes.first() != Some(&HANDSHAKE_RECORD);
-        if is_plain && options.is_optional && entry.has_sent_info {
+        let is_plaintext = bytes.first() != Some(&HANDSHAKE_RECORD);
+        if is_plaintext && options.is_optional && entry.has_sent_info {
             self.continue_plaintext(token);
             return self.received(token, bytes);
         }
-        if is_plain
+        if is_plaintext
             && self
                 .sessions
                 .get(slot)
@@ -365,7 +368,7 @@ impl Engine {
 
     /// Applies the result of a handshake step.
     fn on_handshake_step(&mut self, done: HandshakeStepDone) {
-        let HandshakeStepDone { token, mut tls, plain, error } = done;
+        let HandshakeStepDone { token, mut tls, plaintext, error } = done;
         if !self.links.is_live(token) || !self.handshakes.has(ConnSlot::of(token)) {
             return;
         }
@@ -389,7 +392,7 @@ impl Engine {
         let waiting = std::mem::take(waiting);
         if !tls.is_handshaking() {
             let has_sent_info = entry.has_sent_info;
-            return self.finish_tls_handshake(token, tls, has_sent_info, &plain, &waiting);
+            return self.finish_tls_handshake(token, tls, has_sent_info, &plaintext, &waiting);
         }
         if waiting.is_empty() {
             *stored = Some(tls);
@@ -411,7 +414,7 @@ impl Engine {
         token: Token,
         tls: Box<Tls>,
         has_sent_info: bool,
-        plain: &[u8],
+        plaintext: &[u8],
         waiting: &[u8],
     ) {
         let slot = ConnSlot::of(token);
@@ -433,7 +436,7 @@ impl Engine {
         let has_ended = std::mem::take(&mut client.publisher.has_ended);
         self.on_transport_ready(token, !has_sent_info);
         self.links.touch(slot);
-        self.on_decoded(token, plain);
+        self.on_decoded(token, plaintext);
         if !waiting.is_empty() {
             self.received_encoded(token, waiting);
         }
@@ -445,15 +448,15 @@ impl Engine {
     }
 
     /// Passes decoded input to the WebSocket upgrade or to the protocol parser.
-    fn on_decoded(&mut self, token: Token, plain: &[u8]) {
+    fn on_decoded(&mut self, token: Token, decoded: &[u8]) {
         let slot = ConnSlot::of(token);
-        if plain.is_empty() {
+        if decoded.is_empty() {
             return;
         }
         if self.upgrades.has(slot) {
-            self.received_upgrade_request(token, plain);
+            self.received_upgrade_request(token, decoded);
         } else {
-            self.read(slot, plain);
+            self.read(slot, decoded);
         }
     }
 
@@ -532,7 +535,10 @@ impl Engine {
                 self.sessions.get(*slot).filter(|session| session.kind.is_gateway())?;
                 options.gateways.as_ref()?.names.as_ref()
             });
-            let Some(names) = now.filter(|_| now != before) else { return false };
+            if now == before {
+                return false;
+            }
+            let Some(names) = now else { return false };
             let certificate = self.tls_session(*slot).and_then(Tls::client_certificate);
             certificate.is_some_and(|certificate| !names.admit(certificate.der()))
         };
@@ -565,18 +571,18 @@ impl Engine {
         self.set_message_limits(slot);
         let Some((link, pool)) = self.links.with_pool(slot) else { return Progress::Done };
         let Some(transport) = link.wire.transport_mut() else { return Progress::Done };
-        let mut plain = self.memory.take_plain();
-        let opened = transport.open(&mut pool.scratch, bytes, &mut plain);
+        let mut decoded = self.memory.take_decoded();
+        let opened = transport.open(&mut pool.scratch, bytes, &mut decoded);
         let wants_write = transport.wants_write();
         let has_ended = transport.peer_has_closed();
         let is_handshaking = transport.is_handshaking();
         if wants_write {
             self.links.touch(slot);
         }
-        self.on_decoded(token, &plain);
-        plain.clear();
-        plain.shrink_to(DECODE_CAPACITY);
-        self.memory.put_back_plain(plain);
+        self.on_decoded(token, &decoded);
+        decoded.clear();
+        decoded.shrink_to(DECODE_CAPACITY);
+        self.memory.put_back_decoded(decoded);
         if !self.links.is_live(token) || !self.links.is_open(slot) {
             return Progress::Done;
         }
@@ -615,7 +621,7 @@ mod tests {
         let passed = |at: u64| {
             // A realistic clock value, to exercise the packing.
             let now = Time::ZERO + Duration::from_secs(1 << 31) + Duration::from_millis(at);
-            (0..7).filter(|_| !rate.is_exceeded(now, 3)).count()
+            (0..7).map(|_| usize::from(!rate.is_exceeded(now, 3))).sum::<usize>()
         };
         assert_eq!([passed(5000), passed(5999), passed(6000), passed(9000)], [3, 0, 3, 3]);
     }

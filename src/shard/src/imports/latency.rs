@@ -38,8 +38,12 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The longest reply subject whose delivery is noted; those of servers have about 30 bytes.
 const REPLY_BYTES_MAX: usize = 64;
 
-/// The exporter and the name of a request.
-type Key = (AccountId, Name);
+/// Identifies a measured request.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Key {
+    pub(super) exporter: AccountId,
+    pub(super) name: Name,
+}
 
 /// The measurements in progress.
 #[derive(Default)]
@@ -99,8 +103,8 @@ pub(super) struct Answered {
 /// The name of a request that can be measured, given its generated reply subject. Pulls and fast
 /// batches have reply subjects of their own shape, and are not measured.
 pub(super) fn measurable_name(reply: &[u8]) -> Option<Name> {
-    let is_plain = reply.split(|byte| *byte == b'.').map(<[u8]>::len).eq([3, 6, 6]);
-    name_of(reply).filter(|_| is_plain)
+    let has_usual_shape = reply.split(|byte| *byte == b'.').map(<[u8]>::len).eq([3, 6, 6]);
+    if has_usual_shape { name_of(reply) } else { None }
 }
 
 impl ServiceLatency {
@@ -129,7 +133,7 @@ impl ServiceLatency {
         let measurement =
             Measurement { request, sent_at: now, due, responded_at: None, responder: None };
         if self.requests.insert(key, measurement).is_none() {
-            *self.shares.entry((importer, key.0)).or_default() += 1;
+            *self.shares.entry((importer, key.exporter)).or_default() += 1;
         }
         self.next_sweep(now)
     }
@@ -195,11 +199,11 @@ impl ServiceLatency {
     pub(super) fn finish(&mut self, key: Key, status: Status) -> Option<Finished> {
         let measurement = self.requests.remove(&key)?;
         let Sampled { tracking, mut metric, importer, .. } = measurement.request;
-        self.shares.entry((importer, key.0)).and_modify(|share| *share -= 1);
+        self.shares.entry((importer, key.exporter)).and_modify(|share| *share -= 1);
         if let Some(at) = measurement.responded_at {
             metric.add_response(at.since(measurement.sent_at), measurement.responder);
         }
-        Some(Finished { exporter: key.0, tracking, metric, status })
+        Some(Finished { exporter: key.exporter, tracking, metric, status })
     }
 
     /// Ends the measurements that have timed out or lost their requester.
@@ -243,7 +247,7 @@ impl ServiceLatency {
 mod tests {
     use super::*;
 
-    const KEY: Key = (AccountId(5), *b"abcdef");
+    const KEY: Key = Key { exporter: AccountId(5), name: *b"abcdef" };
     const TIMEOUT: Duration = Duration::from_secs(5);
 
     fn measuring() -> ServiceLatency {

@@ -22,8 +22,15 @@ const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
 /// Pulls that one sweep or one unsubscribe examines.
 const CHECKS_MAX: usize = 1024;
 
-/// The requester's account and reply subject, and the request.
-pub(super) type Key = (AccountId, Box<[u8]>, Name);
+/// Identifies a pull. The order of the fields keeps the pulls of one inbox adjacent.
+#[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Key {
+    /// The requester's account.
+    pub(super) account: AccountId,
+    /// The requester's reply subject.
+    pub(super) reply: Box<[u8]>,
+    pub(super) name: Name,
+}
 
 /// The pending pull requests of a shard's connections.
 #[derive(Default)]
@@ -51,9 +58,9 @@ impl ImportedPulls {
     pub(super) fn affected_by(&self, account: AccountId, filter: &[u8]) -> Vec<Key> {
         let wildcard = filter.iter().position(|byte| matches!(byte, b'*' | b'>'));
         let prefix = &filter[..wildcard.unwrap_or(filter.len())];
-        let from = (account, prefix.into(), Name::default());
+        let from = Key { account, reply: prefix.into(), name: Name::default() };
         let keys = self.subscriptions.range(from..).map(|(key, _)| key);
-        let keys = keys.take_while(|key| key.0 == account && key.1.starts_with(prefix));
+        let keys = keys.take_while(|key| key.account == account && key.reply.starts_with(prefix));
         keys.take(CHECKS_MAX).cloned().collect()
     }
 
@@ -88,7 +95,7 @@ impl ImportedPulls {
         /// An inbox rarely serves more consumers.
         const CANDIDATES_MAX: usize = 8;
         let keys = key_of(request, Name::default())..=key_of(request, [u8::MAX; 6]);
-        self.subscriptions.range(keys).map(|((_, _, name), _)| *name).take(CANDIDATES_MAX)
+        self.subscriptions.range(keys).map(|(key, _)| key.name).take(CANDIDATES_MAX)
     }
 
     /// Forgets a request, if it is a pull.
@@ -106,7 +113,7 @@ pub(super) fn is_pull(account: AccountId, subject: &[u8]) -> bool {
 }
 
 fn key_of(request: &ImportedRequest, name: Name) -> Key {
-    (request.account, request.reply.as_bytes().into(), name)
+    Key { account: request.account, reply: request.reply.as_bytes().into(), name }
 }
 
 #[cfg(test)]
@@ -118,7 +125,7 @@ mod tests {
         let mut pulls = ImportedPulls::default();
         let sweeps = (0..=CHECKS_MAX).filter_map(|number| {
             let reply = format!("inbox.{number:04}").into_bytes().into();
-            let key = (AccountId::GLOBAL, reply, Name::default());
+            let key = Key { account: AccountId::GLOBAL, reply, name: Name::default() };
             pulls.insert(key, SubscriptionId::at(number), Time::ZERO)
         });
         assert_eq!(sweeps.count(), 1);

@@ -182,17 +182,18 @@ impl Engine {
             let kind = self.sessions.get(slot).map(|client| client.kind);
             kind.is_some_and(|kind| kind.profile().is_counted && !(spares_leafs && kind.is_leaf()))
         };
-        let open: Vec<ConnSlot> = self
-            .links
-            .iter()
-            .filter(|(slot, link)| link.closing == Closing::No && is_client(*slot))
-            .map(|(slot, _)| slot)
-            .take_while(|_| {
-                let one_less = |left: usize| left.checked_sub(1);
-                left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, one_less).is_ok()
-            })
-            .collect();
-        for slot in open {
+        let one_less = |left: usize| left.checked_sub(1);
+        let mut claimed = Vec::new();
+        for (slot, link) in self.links.iter() {
+            if link.closing != Closing::No || !is_client(slot) {
+                continue;
+            }
+            if left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, one_less).is_err() {
+                break;
+            }
+            claimed.push(slot);
+        }
+        for slot in claimed {
             self.close(slot, reason.into());
         }
     }

@@ -89,7 +89,7 @@ impl Engine {
         self.links.restore_dirty(dirty);
         if !self.router.overflowed.is_empty() {
             self.sends.has_follow_up = true;
-            self.settle_overflowed();
+            self.close_overflowed();
         }
         self.share_pending();
         let is_awaited = self.backpressure.is_awaited() || self.telemetry.latency.should_sample();
@@ -222,7 +222,7 @@ impl Engine {
         if bytes > 0 {
             link.progress_at = now;
         }
-        link.queue.settle(pool, batch, bytes);
+        link.queue.complete(pool, batch, bytes);
         if link.lag.is_behind() {
             update_lag(link, &self.options, now);
         }
@@ -274,7 +274,7 @@ fn update_lag(link: &mut Link, options: &EngineOptions, now: Time) {
     // The lower mark of a low-bandwidth route is exceeded by a single large message.
     let is_behind = link.pending_bytes() > options.marks_of(link).high_water;
     link.lag.update(now, is_behind);
-    if let Some(shedding) = link.shedding.as_mut().filter(|_| !is_behind) {
+    if !is_behind && let Some(shedding) = &mut link.shedding {
         shedding.on_caught_up();
     }
 }

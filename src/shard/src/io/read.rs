@@ -35,19 +35,19 @@ pub(crate) struct ReadMemory {
     /// Spare buffers for unparsed input.
     inputs: Vec<Vec<u8>>,
     /// The buffer for decoded transport input.
-    pub(crate) plain: Vec<u8>,
+    pub(crate) decoded: Vec<u8>,
 }
 
 impl ReadMemory {
-    /// Takes the decode buffer, empty. It must be [returned](Self::put_back_plain).
-    pub(crate) fn take_plain(&mut self) -> Vec<u8> {
-        let mut plain = std::mem::take(&mut self.plain);
-        plain.clear();
-        plain
+    /// Takes the decode buffer, empty. It must be [returned](Self::put_back_decoded).
+    pub(crate) fn take_decoded(&mut self) -> Vec<u8> {
+        let mut decoded = std::mem::take(&mut self.decoded);
+        decoded.clear();
+        decoded
     }
 
-    pub(crate) fn put_back_plain(&mut self, plain: Vec<u8>) {
-        self.plain = plain;
+    pub(crate) fn put_back_decoded(&mut self, decoded: Vec<u8>) {
+        self.decoded = decoded;
     }
 
     /// A bulk-sized buffer for `len` bytes; `None` if the pool is empty and `len` is small.
@@ -84,7 +84,7 @@ impl Engine {
             return;
         }
         link.receive_mode = link.receive_mode.after(bytes.len());
-        let is_wrapped = !matches!(link.wire, Wire::Plain);
+        let is_wrapped = !matches!(link.wire, Wire::Plaintext);
         let is_encrypted = link.wire.transport().is_some_and(Transport::is_tls);
         if link.receive == ReceiveState::Continuous && link.receive_mode != ReceiveMode::Light {
             // Rearm in bulk mode.
@@ -280,7 +280,7 @@ impl Engine {
             Ok(()) if self.sessions.is_behind(slot) => self.limit_buffered_input(slot),
             Ok(()) => {}
         }
-        self.settle_overflowed();
+        self.close_overflowed();
     }
 
     /// Stops receiving from a connection with too much buffered input.

@@ -270,7 +270,10 @@ impl Engine {
 
     /// The publisher of a message, if it is a client of this shard that an advisory may name.
     pub(crate) fn audited_client(&self, message: &Message<'_>) -> Option<Box<Requester>> {
-        let slot = message.origin.client().filter(|_| is_audited(message.subject))?;
+        let slot = message.origin.client()?;
+        if !is_audited(message.subject) {
+            return None;
+        }
         Some(Box::new(Requester { permissions: None, ..self.requester(slot, message.account)? }))
     }
 

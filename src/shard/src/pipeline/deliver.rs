@@ -6,8 +6,9 @@
 //!  the same line again ──▶ publish_repeated ──▶ Router::publish_repeated ───────────────┘
 //! ```
 //!
-//! Under load most messages repeat the previous control line. They skip parsing and matching: the
-//! recipients are cached on the first repetition, until interest changes.
+//! A publisher that sends payloads of one size to one subject repeats its control line byte for
+//! byte. Such messages skip parsing and matching: the recipients are cached on the first
+//! repetition, until interest changes. Any other message is parsed and matched on its own.
 
 use std::sync::Arc;
 
@@ -42,7 +43,8 @@ impl Engine {
         let Some(publisher) = self.sessions.publisher(slot) else { return 0 };
         let Some(last) = publisher.last_publish.as_deref() else { return 0 };
         // Large messages have their own blocks, and dropping is decided per message.
-        if !last.simple || last.size as usize > INLINE_MESSAGE_MAX || self.router.drop_for_slow {
+        if !last.is_ordinary || last.size as usize > INLINE_MESSAGE_MAX || self.router.drop_for_slow
+        {
             return 0;
         }
         if !self.router.replies.is_empty() && self.router.has_reply_mapping(last) {
@@ -137,7 +139,7 @@ impl Engine {
             let template = PublishTemplate { account, subject, reply, origin };
             self.router.prepare_repeated(&self.links, last, &template);
         }
-        if !last.simple {
+        if !last.is_ordinary {
             return 0;
         }
         let count = (run.bodies.len() / stride).min(self.budget.messages(last.work));
@@ -312,7 +314,7 @@ impl Engine {
             return;
         }
         self.counters.unrouted_msgs += 1;
-        if let Some(reply) = message.reply.filter(|_| wants_responders) {
+        if wants_responders && let Some(reply) = message.reply {
             self.send_no_responders(slot, message.account, reply, message.subject);
         }
     }
@@ -352,15 +354,16 @@ impl Engine {
     ) -> bool {
         let is_comparable = line.len() <= LINE_COMPARED_MAX && self.options.trace.is_none();
         let Some(publisher) = self.sessions.publisher_mut(slot) else { return false };
-        let Some(account) = account.filter(|_| is_comparable) else {
+        if is_comparable && let Some(account) = account {
+            let last = publisher.last_publish.get_or_insert_default();
+            if !last.is(line) {
+                last.remember(line, size, account);
+            }
+            last.generation.is_none() || last.is_ordinary
+        } else {
             publisher.invalidate_publish_cache();
-            return false;
-        };
-        let last = publisher.last_publish.get_or_insert_default();
-        if !last.is(line) {
-            last.remember(line, size, account);
+            false
         }
-        last.generation.is_none() || last.simple
     }
 
     /// Counts inbound messages and their header and payload bytes.

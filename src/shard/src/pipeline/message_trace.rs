@@ -157,7 +157,7 @@ impl Engine {
         let TraceRequest { subject, headers, size } = *request;
         let peer = self.peer(slot);
         let hop = headers::value(headers, headers::TRACE_HOP.as_bytes());
-        let hop = hop.filter(|_| peer.kind != Peer::CLIENT).map(text);
+        let hop = if peer.kind == Peer::CLIENT { None } else { hop.map(text) };
         self.router.hops.begin(hop.unwrap_or_default());
         let listener = Listener::Subscriber { dest: dest.into(), headers: headers.into(), size };
         let step = Step::Ingress {
@@ -180,8 +180,10 @@ impl Engine {
     ) -> Traced {
         // Hop ids must differ from those of other shards, on this server and on earlier ones.
         let hop = headers::value(message.headers(), headers::TRACE_HOP.as_bytes());
-        let hop = hop.filter(|_| message.origin.provenance() != Provenance::Local);
-        let prefix = hop.map(|hop| text(hop) + ".").unwrap_or_default();
+        let prefix = match hop {
+            Some(hop) if message.origin.provenance() != Provenance::Local => text(hop) + ".",
+            _ => String::new(),
+        };
         self.router.hops.begin(format!("{prefix}s{}", self.mail.shard.0));
         let listener = Listener::Shard(from, traced.number);
         let number = self.open_trace(message.account, listener, Vec::new());

@@ -36,7 +36,7 @@ impl Requests {
     }
 
     /// Records that a shard has no responder. Returns whether it was the last to report.
-    pub(crate) fn is_settled(&mut self, id: RequestId) -> bool {
+    pub(crate) fn count_report(&mut self, id: RequestId) -> bool {
         let RequestId::Tracked(id) = id else { return true };
         let since = self.last.wrapping_sub(id.get()) as usize;
         let at = self.open.len().checked_sub(since + 1);
@@ -52,17 +52,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn request_is_settled_once_every_shard_has_reported() {
+    fn request_is_unanswered_once_every_shard_has_reported() {
         let mut requests = Requests::default();
         assert_eq!(requests.register(1), RequestId::SingleShard);
-        assert!(requests.is_settled(RequestId::SingleShard));
+        assert!(requests.count_report(RequestId::SingleShard));
         let [two, three] = [2, 3].map(|shards| requests.register(shards));
         let unknown = RequestId::Tracked(NonZeroU32::new(99).unwrap());
-        let settled =
-            [three, two, three, two, two, three, three, unknown].map(|id| requests.is_settled(id));
-        assert_eq!(settled, [false, false, false, true, false, true, false, false]);
+        let was_last = [three, two, three, two, two, three, three, unknown]
+            .map(|id| requests.count_report(id));
+        assert_eq!(was_last, [false, false, false, true, false, true, false, false]);
         (0..REQUESTS_MAX).for_each(|_| assert_ne!(requests.register(2), RequestId::SingleShard));
         assert_eq!(requests.open.len(), REQUESTS_MAX);
-        assert!(!requests.is_settled(two), "it is forgotten");
+        assert!(!requests.count_report(two), "it is forgotten");
     }
 }

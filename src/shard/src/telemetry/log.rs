@@ -11,7 +11,7 @@ use ringmesh_conn::{
     Claim, ClientMetadata, EngineOptions, Label, Session, SessionTable, identity_label,
 };
 use ringmesh_proto::encode::Violation;
-use ringmesh_proto::quote::{Plain, Quoted};
+use ringmesh_proto::quote::{Quoted, Unquoted};
 use ringmesh_proto::redact;
 use ringmesh_ring::Time;
 
@@ -123,7 +123,7 @@ impl<'a> Log<'a> {
 
     /// Logs a permissions violation. `sid` applies to subscriptions.
     pub(crate) fn violation(self, slot: ConnSlot, violation: Violation<'_>, sid: &[u8]) {
-        let sid = Plain(sid);
+        let sid = Unquoted(sid);
         let is_leaf = self.sessions.get(slot).is_some_and(|session| session.kind.is_leaf());
         match violation {
             Violation::Publish(subject) if is_leaf => {

@@ -10,7 +10,7 @@ use ringmesh_base::ids::ConnSlot;
 use ringmesh_base::subject::{self, Name, Subject};
 use ringmesh_conn::{EngineOptions, Label, Session, SessionTable, TraceOptions};
 use ringmesh_proto::encode::{self, Violation};
-use ringmesh_proto::quote::{Plain, Quoted};
+use ringmesh_proto::quote::{Quoted, Unquoted};
 use ringmesh_proto::{client, redact};
 use ringmesh_routing::outbound::{Link, LinkTable};
 use ringmesh_routing::router::{InterestKey, Message, Router};
@@ -52,16 +52,16 @@ impl<'a> Tracer<'a> {
         }
         let Some(client) = self.sessions.get(slot) else { return };
         let Some((verb, args)) = client::verb_and_args(bytes) else { return };
-        let name = Plain(verb);
-        let plain = Plain(args);
+        let name = Unquoted(verb);
+        let unquoted = Unquoted(args);
         match verb {
             b"INFO" | b"+OK" | b"-ERR" => {}
             b"PING" | b"PONG" => self.write(client, format_args!("{} [{name}]", Direction::In)),
             b"CONNECT" => {
                 let shown = redact::connect(args);
-                self.write(client, format_args!("{} [{name} {}]", Direction::In, Plain(&shown)));
+                self.write(client, format_args!("{} [{name} {}]", Direction::In, Unquoted(&shown)));
             }
-            _other => self.write(client, format_args!("{} [{name} {plain}]", Direction::In)),
+            _other => self.write(client, format_args!("{} [{name} {unquoted}]", Direction::In)),
         }
     }
 
@@ -111,14 +111,14 @@ impl<'a> Tracer<'a> {
             return;
         }
         let text = encode::violation_text(violation);
-        self.write_at(slot, format_args!("{} [-ERR {}]", Direction::Out, Plain(&text)));
+        self.write_at(slot, format_args!("{} [-ERR {}]", Direction::Out, Unquoted(&text)));
     }
 
     /// Logs a subscription of the internal client.
     pub(crate) fn own_subscription(self, id: u32, key: InterestKey<'_>) {
         if self.options.trace.is_some_and(|options| options.verbose) {
-            let subject = Plain(key.subject);
-            let queue = Plain(key.queue.map(Name::as_bytes).unwrap_or_default());
+            let subject = Unquoted(key.subject);
+            let queue = Unquoted(key.queue.map(Name::as_bytes).unwrap_or_default());
             tracing::trace!("{SYSTEM} - {} [SUB {subject} {queue} {id}]", Direction::In);
         }
     }
@@ -126,8 +126,8 @@ impl<'a> Tracer<'a> {
     /// Logs a message of the internal client.
     pub(crate) fn own_message(self, message: &Message<'_>) {
         if self.options.trace.is_some_and(|options| options.verbose) {
-            let subject = Plain(message.subject);
-            let reply = Plain(message.reply.map(Subject::as_bytes).unwrap_or_default());
+            let subject = Unquoted(message.subject);
+            let reply = Unquoted(message.reply.map(Subject::as_bytes).unwrap_or_default());
             let size = message.body.len() - encode::CRLF.len();
             tracing::trace!("{SYSTEM} - {} [PUB {subject} {reply} {size}]", Direction::In);
             if !has_secrets(message) {
@@ -139,7 +139,7 @@ impl<'a> Tracer<'a> {
 
     /// Logs that a subscription has ended.
     pub(crate) fn ended(self, client: &Session, sid: &[u8]) {
-        self.write(client, format_args!("<-> [DELSUB {}]", Plain(sid)));
+        self.write(client, format_args!("<-> [DELSUB {}]", Unquoted(sid)));
     }
 
     /// Logs the deliveries of the message that the router has just published.
@@ -168,7 +168,7 @@ impl<'a> Tracer<'a> {
             subject::delivered_as(message.subject, message.reply.map(Subject::as_bytes));
         let words: Vec<&[u8]> = [subject, sid].into_iter().chain(reply).collect();
         let words = words.join(&b' ');
-        let words = Plain(&words);
+        let words = Unquoted(&words);
         let out = Direction::Out;
         if shown_len > 0 {
             self.write(client, format_args!("{out} [HMSG {words} {shown_len} {size}]"));

@@ -48,59 +48,66 @@ impl Best {
     #[expect(clippy::cast_possible_truncation, reason = "a block is at most 1 MiB long")]
     pub(super) fn encode(
         &mut self,
-        plain: &[u8],
+        uncompressed: &[u8],
         mut out: Writer<'_>,
     ) -> Result<usize, Incompressible> {
-        if self.previous.len() < plain.len() {
-            self.previous.resize(plain.len(), 0);
+        if self.previous.len() < uncompressed.len() {
+            self.previous.resize(uncompressed.len(), 0);
         }
-        let heads = self.heads.begin(plain.len() as u32);
+        let heads = self.heads.begin(uncompressed.len() as u32);
         let mut chains = Chains { heads, previous: &mut self.previous };
-        let end = plain.len().saturating_sub(MARGIN);
+        let end = uncompressed.len().saturating_sub(MARGIN);
         let mut emitted = 0;
         let mut at = 0;
         while at <= end {
-            let Some(mut found) = chains.find(plain, at, emitted, out.offset()) else {
+            let Some(mut found) = chains.find(uncompressed, at, emitted, out.offset()) else {
                 at += 1 + ((at - emitted) >> SKIP_SHIFT);
                 continue;
             };
             // Lazy matching: defer while the next position has a better match.
             while found.length < NICE_LENGTH && at < end {
                 at += 1;
-                match chains.find(plain, at, emitted, out.offset()) {
+                match chains.find(uncompressed, at, emitted, out.offset()) {
                     Some(later) if later.gain > found.gain => found = later,
                     Some(_) | None => break,
                 }
             }
-            out.literal(plain, emitted, found.start)?;
+            out.literal(uncompressed, emitted, found.start)?;
             out.copy(found.offset, found.length)?;
             emitted = found.start + found.length;
             let insert_end = emitted.min(end + 1).min(at + 1 + INSERT_MAX);
             for position in at + 1..insert_end {
-                chains.insert(plain, position);
+                chains.insert(uncompressed, position);
             }
             at = at.max(emitted);
         }
-        out.literal(plain, emitted, plain.len())?;
+        out.literal(uncompressed, emitted, uncompressed.len())?;
         out.finish()
     }
 }
 
 impl Chains<'_> {
     /// Finds the best match at `at` and inserts the position.
-    fn find(&mut self, plain: &[u8], at: usize, emitted: usize, repeat: usize) -> Option<Match> {
-        let bytes = Some(low_half(load_u64(plain, at)));
+    fn find(
+        &mut self,
+        uncompressed: &[u8],
+        at: usize,
+        emitted: usize,
+        repeat: usize,
+    ) -> Option<Match> {
+        let bytes = Some(low_half(load_u64(uncompressed, at)));
         let mut best: Option<Match> = None;
         let mut consider = |candidate: usize| -> usize {
             let taken = best.map_or(0, |found| found.start + found.length);
             // A candidate that differs at the end of the best match cannot be longer.
-            if load_u32(plain, candidate) != bytes
-                || (taken > at && plain.get(candidate + taken - at) != plain.get(taken))
+            if load_u32(uncompressed, candidate) != bytes
+                || (taken > at
+                    && uncompressed.get(candidate + taken - at) != uncompressed.get(taken))
             {
                 return 0;
             }
-            let length = common_len(plain, candidate, at);
-            let back = common_before(plain, candidate, at, emitted);
+            let length = common_len(uncompressed, candidate, at);
+            let back = common_before(uncompressed, candidate, at, emitted);
             let found = Match::new(at - back, at - candidate, length + back, repeat);
             if found.gain > best.map_or(0, |best| best.gain) {
                 best = Some(found);
@@ -110,7 +117,7 @@ impl Chains<'_> {
         if repeat != 0 {
             consider(at - repeat);
         }
-        let mut candidate = self.heads.at(slot(load_u64(plain, at)));
+        let mut candidate = self.heads.at(slot(load_u64(uncompressed, at)));
         for _ in 0..CANDIDATES_MAX {
             // Chain positions descend. Stale entries from earlier blocks read as out of range.
             if candidate >= at || consider(candidate) >= NICE_LENGTH {
@@ -122,14 +129,15 @@ impl Chains<'_> {
             }
             candidate = next;
         }
-        self.insert(plain, at);
+        self.insert(uncompressed, at);
         best
     }
 
     #[inline]
     #[expect(clippy::cast_possible_truncation, reason = "a block is at most 1 MiB long")]
-    fn insert(&mut self, plain: &[u8], position: usize) {
-        self.previous[position] = self.heads.swap(slot(load_u64(plain, position)), position) as u32;
+    fn insert(&mut self, uncompressed: &[u8], position: usize) {
+        self.previous[position] =
+            self.heads.swap(slot(load_u64(uncompressed, position)), position) as u32;
     }
 }
 

@@ -41,25 +41,25 @@ impl Better {
     #[expect(clippy::cast_possible_truncation, reason = "a block is at most 1 MiB long")]
     pub(super) fn encode(
         &mut self,
-        plain: &[u8],
+        uncompressed: &[u8],
         mut out: Writer<'_>,
     ) -> Result<usize, Incompressible> {
-        let length = plain.len() as u32;
+        let length = uncompressed.len() as u32;
         let mut tables = Tables { long: self.long.begin(length), short: self.short.begin(length) };
-        let end = plain.len().saturating_sub(MARGIN);
+        let end = uncompressed.len().saturating_sub(MARGIN);
         let mut emitted = 0;
         let mut at = 0;
-        while let Some(found) = tables.search(plain, at, emitted, end, out.offset()) {
-            out.literal(plain, emitted, found.start)?;
+        while let Some(found) = tables.search(uncompressed, at, emitted, end, out.offset()) {
+            out.literal(uncompressed, emitted, found.start)?;
             out.copy(found.offset, found.length)?;
             emitted = found.start + found.length;
             if emitted > end {
                 break;
             }
-            tables.index_match(plain, found.start + 1, emitted);
+            tables.index_match(uncompressed, found.start + 1, emitted);
             at = emitted;
         }
-        out.literal(plain, emitted, plain.len())?;
+        out.literal(uncompressed, emitted, uncompressed.len())?;
         out.finish()
     }
 }
@@ -69,29 +69,29 @@ impl Tables<'_> {
     #[inline(always)]
     fn search(
         &mut self,
-        plain: &[u8],
+        uncompressed: &[u8],
         mut at: usize,
         emitted: usize,
         end: usize,
         repeat: usize,
     ) -> Option<Match> {
         while at <= end {
-            let here = load_u64(plain, at);
+            let here = load_u64(uncompressed, at);
             let long = self.long.swap(long_hash(here), at);
             let short = self.short.swap(short_hash(here), at);
             let mut best = None;
             if repeat != 0 {
-                consider(plain, at + 1 - repeat, at + 1, emitted, repeat, &mut best);
+                consider(uncompressed, at + 1 - repeat, at + 1, emitted, repeat, &mut best);
             }
-            consider(plain, long, at, emitted, repeat, &mut best);
+            consider(uncompressed, long, at, emitted, repeat, &mut best);
             if short != long {
-                consider(plain, short, at, emitted, repeat, &mut best);
+                consider(uncompressed, short, at, emitted, repeat, &mut best);
             }
             if let Some(found) = best {
                 if found.length < NICE_LENGTH {
                     // A long match one byte later may be better than a short one now.
-                    let later = self.long.swap(long_hash(load_u64(plain, at + 1)), at + 1);
-                    consider(plain, later, at + 1, emitted, repeat, &mut best);
+                    let later = self.long.swap(long_hash(load_u64(uncompressed, at + 1)), at + 1);
+                    consider(uncompressed, later, at + 1, emitted, repeat, &mut best);
                 }
                 return best;
             }
@@ -101,9 +101,9 @@ impl Tables<'_> {
     }
 
     /// Indexes both ends of a match, which the search skips.
-    fn index_match(&mut self, plain: &[u8], from: usize, to: usize) {
+    fn index_match(&mut self, uncompressed: &[u8], from: usize, to: usize) {
         for position in [from, from + 1, to - 2, to - 1] {
-            let here = load_u64(plain, position);
+            let here = load_u64(uncompressed, position);
             self.long.set(long_hash(here), position);
             self.short.set(short_hash(here), position);
         }
@@ -113,18 +113,18 @@ impl Tables<'_> {
 /// Updates `best` if `candidate` is a better match for `at`.
 #[inline(always)]
 fn consider(
-    plain: &[u8],
+    uncompressed: &[u8],
     candidate: usize,
     at: usize,
     emitted: usize,
     repeat: usize,
     best: &mut Option<Match>,
 ) {
-    if load_u32(plain, candidate) != load_u32(plain, at) {
+    if load_u32(uncompressed, candidate) != load_u32(uncompressed, at) {
         return;
     }
-    let back = common_before(plain, candidate, at, emitted);
-    let length = common_len(plain, candidate, at) + back;
+    let back = common_before(uncompressed, candidate, at, emitted);
+    let length = common_len(uncompressed, candidate, at) + back;
     let found = Match::new(at - back, at - candidate, length, repeat);
     if found.gain > best.map_or(0, |best| best.gain) {
         *best = Some(found);

@@ -9,7 +9,7 @@ use super::S2Error;
 const WIDE: usize = 16;
 
 /// Parses the uncompressed length. Returns it and the varint's size, or `None` if incomplete.
-pub(super) fn plain_len(block: &[u8]) -> Result<Option<(u64, usize)>, S2Error> {
+pub(super) fn uncompressed_len(block: &[u8]) -> Result<Option<(u64, usize)>, S2Error> {
     let mut value = 0_u64;
     for (index, byte) in block.iter().take(5).enumerate() {
         value |= u64::from(byte & 0x7f) << (7 * index);
@@ -20,8 +20,8 @@ pub(super) fn plain_len(block: &[u8]) -> Result<Option<(u64, usize)>, S2Error> {
     if block.len() < 5 { Ok(None) } else { Err(S2Error::CorruptBlock) }
 }
 
-/// Decodes the tags of a block, which must fill `plain` exactly.
-pub(super) fn decode(tags: &[u8], plain: &mut [u8]) -> Result<(), S2Error> {
+/// Decodes the tags of a block, which must fill `uncompressed` exactly.
+pub(super) fn decode(tags: &[u8], uncompressed: &mut [u8]) -> Result<(), S2Error> {
     let mut read = 0;
     let mut written = 0;
     // Zero is an invalid offset, so a repeat before the first copy fails.
@@ -33,7 +33,7 @@ pub(super) fn decode(tags: &[u8], plain: &mut [u8]) -> Result<(), S2Error> {
             0 => {
                 let (length, extra) = literal_len(tag, tags, read)?;
                 read += extra;
-                copy_literal(tags, read, plain, written, length)?;
+                copy_literal(tags, read, uncompressed, written, length)?;
                 read += length;
                 written += length;
                 continue;
@@ -59,10 +59,10 @@ pub(super) fn decode(tags: &[u8], plain: &mut [u8]) -> Result<(), S2Error> {
             }
         };
         read += extra;
-        copy_back(plain, written, offset, length)?;
+        copy_back(uncompressed, written, offset, length)?;
         written += length;
     }
-    if written == plain.len() { Ok(()) } else { Err(S2Error::CorruptBlock) }
+    if written == uncompressed.len() { Ok(()) } else { Err(S2Error::CorruptBlock) }
 }
 
 /// A literal's length and how many bytes after the tag it takes.
@@ -95,57 +95,57 @@ fn read_le(tags: &[u8], at: usize, bytes: usize) -> Result<usize, S2Error> {
 fn copy_literal(
     tags: &[u8],
     read: usize,
-    plain: &mut [u8],
+    uncompressed: &mut [u8],
     written: usize,
     length: usize,
 ) -> Result<(), S2Error> {
     // Most literals are short, and moving a fixed number of bytes is cheaper than an exact copy.
     if length <= WIDE
         && let Some(from) = tags.get(read..read + WIDE)
-        && let Some(to) = plain.get_mut(written..written + WIDE)
+        && let Some(to) = uncompressed.get_mut(written..written + WIDE)
     {
         to.copy_from_slice(from);
         return Ok(());
     }
     let from = tags.get(read..read + length).ok_or(S2Error::CorruptBlock)?;
-    let to = plain.get_mut(written..written + length).ok_or(S2Error::CorruptBlock)?;
+    let to = uncompressed.get_mut(written..written + length).ok_or(S2Error::CorruptBlock)?;
     to.copy_from_slice(from);
     Ok(())
 }
 
 #[inline]
 fn copy_back(
-    plain: &mut [u8],
+    uncompressed: &mut [u8],
     written: usize,
     offset: usize,
     length: usize,
 ) -> Result<(), S2Error> {
-    if offset == 0 || offset > written || length > plain.len() - written {
+    if offset == 0 || offset > written || length > uncompressed.len() - written {
         return Err(S2Error::CorruptBlock);
     }
     let from = written - offset;
     // Short copies move whole 16-byte pieces. Any excess lands in output that later tags overwrite.
-    if offset >= WIDE && length <= 4 * WIDE && plain.len() - written >= 4 * WIDE {
+    if offset >= WIDE && length <= 4 * WIDE && uncompressed.len() - written >= 4 * WIDE {
         let mut done = 0;
         while done < length {
-            plain.copy_within(from + done..from + done + WIDE, written + done);
+            uncompressed.copy_within(from + done..from + done + WIDE, written + done);
             done += WIDE;
         }
     } else if offset >= length {
-        plain.copy_within(from..from + length, written);
+        uncompressed.copy_within(from..from + length, written);
     } else {
-        repeat_pattern(plain, from, written, length);
+        repeat_pattern(uncompressed, from, written, length);
     }
     Ok(())
 }
 
 /// An overlapping copy of the pattern `from..written`, doubling the length at each step.
-fn repeat_pattern(plain: &mut [u8], from: usize, written: usize, length: usize) {
+fn repeat_pattern(uncompressed: &mut [u8], from: usize, written: usize, length: usize) {
     let end = written + length;
     let mut at = written;
     while at < end {
         let ready = (at - from).min(end - at);
-        plain.copy_within(from..from + ready, at);
+        uncompressed.copy_within(from..from + ready, at);
         at += ready;
     }
 }

@@ -78,21 +78,21 @@ impl Decoder {
         self.buffer.extend_from_slice(wire);
     }
 
-    /// Decodes `wire` and appends the output to `plain`.
+    /// Decodes `wire` and appends the output to `uncompressed`.
     ///
     /// # Errors
     /// If the stream is corrupt or exceeds the budget. The decoder must not be used afterwards.
-    pub fn open(&mut self, wire: &[u8], plain: &mut Vec<u8>) -> Result<Progress, S2Error> {
-        let stop = plain.len().saturating_add(STEP_BYTES);
+    pub fn open(&mut self, wire: &[u8], uncompressed: &mut Vec<u8>) -> Result<Progress, S2Error> {
+        let stop = uncompressed.len().saturating_add(STEP_BYTES);
         let mut wire = wire;
         while !self.buffer.is_empty() {
             let buffer = std::mem::take(&mut self.buffer);
-            let used = self.run(&buffer, plain, stop)?;
+            let used = self.run(&buffer, uncompressed, stop)?;
             self.buffer = buffer;
             self.buffer.drain(..used);
             if self.buffer.is_empty() {
                 self.buffer.shrink_to(BUFFER_CAPACITY_MAX);
-            } else if plain.len() >= stop {
+            } else if uncompressed.len() >= stop {
                 self.buffer.extend_from_slice(wire);
                 return Ok(Progress::Paused);
             } else if wire.is_empty() {
@@ -108,16 +108,21 @@ impl Decoder {
                 wire = later;
             }
         }
-        let used = self.run(wire, plain, stop)?;
+        let used = self.run(wire, uncompressed, stop)?;
         self.buffer.extend_from_slice(&wire[used..]);
-        let paused = plain.len() >= stop && !self.buffer.is_empty();
+        let paused = uncompressed.len() >= stop && !self.buffer.is_empty();
         Ok(if paused { Progress::Paused } else { Progress::Done })
     }
 
-    /// Decodes complete chunks until `plain` reaches length `stop`. Returns the bytes consumed.
-    fn run(&mut self, bytes: &[u8], plain: &mut Vec<u8>, stop: usize) -> Result<usize, S2Error> {
+    /// Decodes complete chunks until `uncompressed` reaches length `stop`. Returns the bytes consumed.
+    fn run(
+        &mut self,
+        bytes: &[u8],
+        uncompressed: &mut Vec<u8>,
+        stop: usize,
+    ) -> Result<usize, S2Error> {
         let mut used = 0;
-        while plain.len() < stop {
+        while uncompressed.len() < stop {
             let skipped = self.skip.min(bytes.len() - used);
             self.skip -= skipped;
             used += skipped;
@@ -126,7 +131,7 @@ impl Decoder {
                 Header::Skip(length) => self.skip = length,
                 Header::Chunk(length) => {
                     let Some(chunk) = bytes.get(used..used + length) else { break };
-                    self.chunk(chunk, plain)?;
+                    self.chunk(chunk, uncompressed)?;
                     used += length;
                 }
             }
@@ -149,15 +154,15 @@ impl Decoder {
             0xff if length != S2.len() => return Err(S2Error::UnknownIdentifier),
             0xff => {}
             COMPRESSED | RAW if length < CHECKSUM_LEN => return Err(S2Error::ChunkTooShort),
-            RAW => self.check_plain(length as u64 - CHECKSUM_LEN as u64)?,
+            RAW => self.check_uncompressed(length as u64 - CHECKSUM_LEN as u64)?,
             COMPRESSED => {
                 let max = encoded_len_max(self.block_max().min(self.budget));
                 if length - CHECKSUM_LEN > max {
                     return Err(S2Error::ChunkTooLong { bytes: length });
                 }
                 let block = body.get(CHECKSUM_LEN..body.len().min(length)).unwrap_or_default();
-                match block::plain_len(block)? {
-                    Some((declared, _)) => self.check_plain(declared)?,
+                match block::uncompressed_len(block)? {
+                    Some((declared, _)) => self.check_uncompressed(declared)?,
                     None if body.len() >= length => return Err(S2Error::ChunkTooShort),
                     None => {}
                 }
@@ -177,7 +182,7 @@ impl Decoder {
         }
     }
 
-    fn check_plain(&self, bytes: u64) -> Result<(), S2Error> {
+    fn check_uncompressed(&self, bytes: u64) -> Result<(), S2Error> {
         if bytes > self.block_max() as u64 {
             Err(S2Error::BlockTooLarge { bytes })
         } else if bytes > self.budget as u64 {
@@ -195,7 +200,7 @@ impl Decoder {
     }
 
     /// Decodes a complete chunk whose header has been validated.
-    fn chunk(&mut self, chunk: &[u8], plain: &mut Vec<u8>) -> Result<(), S2Error> {
+    fn chunk(&mut self, chunk: &[u8], uncompressed: &mut Vec<u8>) -> Result<(), S2Error> {
         let kind = chunk[0];
         let body = &chunk[HEADER_LEN..];
         if kind == IDENTIFIER[0] {
@@ -209,18 +214,18 @@ impl Decoder {
         let Some((sum, body)) = body.split_first_chunk::<CHECKSUM_LEN>() else {
             return Err(S2Error::ChunkTooShort);
         };
-        let before = plain.len();
+        let before = uncompressed.len();
         if kind == RAW {
-            plain.extend_from_slice(body);
+            uncompressed.extend_from_slice(body);
         } else {
-            let Some((length, head)) = block::plain_len(body)? else {
+            let Some((length, head)) = block::uncompressed_len(body)? else {
                 return Err(S2Error::ChunkTooShort);
             };
             let length = usize::try_from(length).map_err(|_| S2Error::CorruptBlock)?;
-            plain.resize(before + length, 0);
-            block::decode(&body[head..], &mut plain[before..])?;
+            uncompressed.resize(before + length, 0);
+            block::decode(&body[head..], &mut uncompressed[before..])?;
         }
-        let new = &plain[before..];
+        let new = &uncompressed[before..];
         if checksum(new) != u32::from_le_bytes(*sum) {
             return Err(S2Error::WrongChecksum);
         }

@@ -11,16 +11,16 @@ use super::{CHECKSUM_LEN, COMPRESSED, HEADER_LEN, IDENTIFIER, RAW, checksum};
 use crate::Level;
 
 /// Maximum uncompressed block size: the same as nats-server's, and a quarter of S2's limit.
-const BLOCK_PLAIN_MAX: usize = 1 << 20;
+const BLOCK_INPUT_MAX: usize = 1 << 20;
 
-const _: () = assert!(BLOCK_PLAIN_MAX <= super::BLOCK_MAX, "blocks stay within the S2 limit");
+const _: () = assert!(BLOCK_INPUT_MAX <= super::BLOCK_MAX, "blocks stay within the S2 limit");
 
 /// Shorter blocks are sent uncompressed.
 const COMPRESSIBLE_MIN: usize = 20;
 
 /// Compresses flushes.
 pub struct Encoder {
-    /// The plain bytes of a block, gathered from slices.
+    /// The uncompressed bytes of a block, gathered from slices.
     gathered: Vec<u8>,
     /// Output buffer for one compressed block. Never shrinks.
     block: Vec<u8>,
@@ -43,19 +43,19 @@ impl Encoder {
         }
     }
 
-    /// Appends `plain` to `out` as one complete stream. Empty input produces no output.
+    /// Appends `uncompressed` to `out` as one complete stream. Empty input produces no output.
     pub fn seal<'a>(
         &mut self,
         level: Level,
-        plain: impl IntoIterator<Item = &'a [u8]>,
+        uncompressed: impl IntoIterator<Item = &'a [u8]>,
         out: &mut Vec<u8>,
     ) {
-        let mut slices = plain.into_iter().filter(|slice| !slice.is_empty());
+        let mut slices = uncompressed.into_iter().filter(|slice| !slice.is_empty());
         let Some(first) = slices.next() else { return };
         out.extend_from_slice(IDENTIFIER);
         let Some(second) = slices.next() else {
             // Contiguous input needs no copy.
-            for block in first.chunks(BLOCK_PLAIN_MAX) {
+            for block in first.chunks(BLOCK_INPUT_MAX) {
                 self.chunk(level, block, out);
             }
             return;
@@ -63,11 +63,11 @@ impl Encoder {
         let mut gathered = std::mem::take(&mut self.gathered);
         for mut slice in [first, second].into_iter().chain(slices) {
             while !slice.is_empty() {
-                let spare = BLOCK_PLAIN_MAX - gathered.len();
+                let spare = BLOCK_INPUT_MAX - gathered.len();
                 let (now, later) = slice.split_at(spare.min(slice.len()));
                 gathered.extend_from_slice(now);
                 slice = later;
-                if gathered.len() == BLOCK_PLAIN_MAX {
+                if gathered.len() == BLOCK_INPUT_MAX {
                     self.chunk(level, &gathered, out);
                     gathered.clear();
                 }
@@ -81,32 +81,32 @@ impl Encoder {
     }
 
     /// Appends one block as a chunk, compressed if that saves at least an eighth.
-    fn chunk(&mut self, level: Level, plain: &[u8], out: &mut Vec<u8>) {
-        let sum = checksum(plain);
-        match self.compress(level, plain) {
+    fn chunk(&mut self, level: Level, uncompressed: &[u8], out: &mut Vec<u8>) {
+        let sum = checksum(uncompressed);
+        match self.compress(level, uncompressed) {
             Ok(length) => push_chunk(COMPRESSED, sum, &self.block[..length], out),
-            Err(Incompressible) => push_chunk(RAW, sum, plain, out),
+            Err(Incompressible) => push_chunk(RAW, sum, uncompressed, out),
         }
     }
 
     /// Compresses a block into `self.block` and returns its length.
-    fn compress(&mut self, level: Level, plain: &[u8]) -> Result<usize, Incompressible> {
-        if level == Level::Uncompressed || plain.len() < COMPRESSIBLE_MIN {
+    fn compress(&mut self, level: Level, uncompressed: &[u8]) -> Result<usize, Incompressible> {
+        if level == Level::Uncompressed || uncompressed.len() < COMPRESSIBLE_MIN {
             return Err(Incompressible);
         }
-        let limit = plain.len() - plain.len() / 8;
+        let limit = uncompressed.len() - uncompressed.len() / 8;
         if self.block.len() < limit + SLACK {
             self.block.resize(limit + SLACK, 0);
         }
-        let out = Writer::new(&mut self.block, plain.len(), limit);
+        let out = Writer::new(&mut self.block, uncompressed.len(), limit);
         match level {
             Level::Uncompressed => Err(Incompressible),
-            Level::Fast => self.fast.encode(plain, out),
+            Level::Fast => self.fast.encode(uncompressed, out),
             Level::Better => {
-                self.better.get_or_insert_with(|| Box::new(Better::new())).encode(plain, out)
+                self.better.get_or_insert_with(|| Box::new(Better::new())).encode(uncompressed, out)
             }
             Level::Best => {
-                self.best.get_or_insert_with(|| Box::new(Best::new())).encode(plain, out)
+                self.best.get_or_insert_with(|| Box::new(Best::new())).encode(uncompressed, out)
             }
         }
     }

@@ -31,19 +31,20 @@ impl Fast {
     #[expect(clippy::cast_possible_truncation, reason = "a block is at most 1 MiB long")]
     pub(super) fn encode(
         &mut self,
-        plain: &[u8],
+        uncompressed: &[u8],
         mut out: Writer<'_>,
     ) -> Result<usize, Incompressible> {
-        let mut table = self.table.begin(plain.len() as u32);
-        let end = plain.len().saturating_sub(MARGIN);
+        let mut table = self.table.begin(uncompressed.len() as u32);
+        let end = uncompressed.len().saturating_sub(MARGIN);
         // The first byte is always a literal.
         let mut emitted = 0;
         let mut at = 1;
-        while let Some((start, offset)) = search(&mut table, plain, at, emitted, end, out.offset())
+        while let Some((start, offset)) =
+            search(&mut table, uncompressed, at, emitted, end, out.offset())
         {
-            let back = common_before(plain, start - offset, start, emitted);
-            out.literal(plain, emitted, start - back)?;
-            let mut length = common_len(plain, start - offset, start);
+            let back = common_before(uncompressed, start - offset, start, emitted);
+            out.literal(uncompressed, emitted, start - back)?;
+            let mut length = common_len(uncompressed, start - offset, start);
             emitted = start + length;
             length += back;
             let mut offset = offset;
@@ -53,19 +54,19 @@ impl Fast {
                     break;
                 }
                 // Another match often follows at once.
-                let next = load_u64(plain, emitted - 2);
+                let next = load_u64(uncompressed, emitted - 2);
                 table.set(slot(next), emitted - 2);
                 let earlier = table.swap(slot(next >> 16), emitted);
-                if load_u32(plain, earlier) != Some(low_half(next >> 16)) {
+                if load_u32(uncompressed, earlier) != Some(low_half(next >> 16)) {
                     break;
                 }
                 offset = emitted - earlier;
-                length = common_len(plain, earlier, emitted);
+                length = common_len(uncompressed, earlier, emitted);
                 emitted += length;
             }
             at = emitted + 1;
         }
-        out.literal(plain, emitted, plain.len())?;
+        out.literal(uncompressed, emitted, uncompressed.len())?;
         out.finish()
     }
 }
@@ -74,7 +75,7 @@ impl Fast {
 #[inline(always)]
 fn search(
     table: &mut BlockTable<'_>,
-    plain: &[u8],
+    uncompressed: &[u8],
     mut at: usize,
     emitted: usize,
     end: usize,
@@ -83,7 +84,7 @@ fn search(
     // Without an offset to repeat, a run of one byte is as good a guess as any.
     let repeat = repeat.max(1);
     while at <= end {
-        let here = load_u64(plain, at);
+        let here = load_u64(uncompressed, at);
         let first = slot(here);
         let second = slot(here >> 8);
         let third = slot(here >> 16);
@@ -92,17 +93,17 @@ fn search(
         let known = |position: usize| if position < at { position } else { 0 };
         let one = known(table.swap(first, at));
         let two = known(table.swap(second, at + 1));
-        if load_u32(plain, at + 1 - repeat) == Some(low_half(here >> 8)) {
+        if load_u32(uncompressed, at + 1 - repeat) == Some(low_half(here >> 8)) {
             return Some((at + 1, repeat));
         }
-        if load_u32(plain, one) == Some(low_half(here)) {
+        if load_u32(uncompressed, one) == Some(low_half(here)) {
             return Some((at, at - one));
         }
-        if load_u32(plain, two) == Some(low_half(here >> 8)) {
+        if load_u32(uncompressed, two) == Some(low_half(here >> 8)) {
             return Some((at + 1, at + 1 - two));
         }
         let three = known(table.swap(third, at + 2));
-        if load_u32(plain, three) == Some(low_half(here >> 16)) {
+        if load_u32(uncompressed, three) == Some(low_half(here >> 16)) {
             return Some((at + 2, at + 2 - three));
         }
         at += 4 + ((at - emitted) >> SKIP_SHIFT);

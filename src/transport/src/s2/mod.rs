@@ -44,7 +44,7 @@ const SNAPPY_BLOCK_MAX: usize = 64 << 10;
 /// A chunk whose body is a checksum and a compressed block.
 const COMPRESSED: u8 = 0x00;
 
-/// A chunk whose body is a checksum and plain bytes.
+/// A chunk whose body is a checksum and uncompressed bytes.
 const RAW: u8 = 0x01;
 
 /// A decoding error. All are fatal to the connection.
@@ -87,10 +87,10 @@ pub enum S2Error {
 /// # Errors
 /// If it is corrupt, or its content is longer than `bytes_max`.
 pub fn decode_block(encoded: &[u8], bytes_max: usize) -> Result<Vec<u8>, S2Error> {
-    let (bytes, start) = block::plain_len(encoded)?.ok_or(S2Error::CorruptBlock)?;
+    let (bytes, start) = block::uncompressed_len(encoded)?.ok_or(S2Error::CorruptBlock)?;
     let len = usize::try_from(bytes).ok().filter(|len| *len <= bytes_max);
-    let mut plain = vec![0; len.ok_or(S2Error::BlockTooLarge { bytes })?];
-    block::decode(&encoded[start..], &mut plain).map(|()| plain)
+    let mut uncompressed = vec![0; len.ok_or(S2Error::BlockTooLarge { bytes })?];
+    block::decode(&encoded[start..], &mut uncompressed).map(|()| uncompressed)
 }
 
 impl fmt::Display for S2Error {
@@ -112,12 +112,12 @@ impl fmt::Display for S2Error {
 impl std::error::Error for S2Error {}
 
 /// The masked CRC-32C of a chunk's uncompressed data.
-fn checksum(plain: &[u8]) -> u32 {
-    crc32c::crc32c(plain).rotate_right(15).wrapping_add(0xa282_ead8)
+fn checksum(uncompressed: &[u8]) -> u32 {
+    crc32c::crc32c(uncompressed).rotate_right(15).wrapping_add(0xa282_ead8)
 }
 
-/// The worst-case encoded size of a block of `plain` bytes.
-const fn encoded_len_max(plain: usize) -> usize {
+/// The worst-case encoded size of a block of `uncompressed` bytes.
+const fn encoded_len_max(uncompressed: usize) -> usize {
     // Literals alone cost a tag for each run; a sixth covers copies that save nothing.
-    32 + plain + plain / 6
+    32 + uncompressed + uncompressed / 6
 }

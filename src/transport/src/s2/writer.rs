@@ -24,11 +24,11 @@ const LITERAL_HEAD_MAX: usize = 4;
 const WIDE: usize = 16;
 
 impl<'a> Writer<'a> {
-    /// A block of `plain_len` plain bytes that may take up to `limit` bytes.
-    pub(super) fn new(bytes: &'a mut [u8], plain_len: usize, limit: usize) -> Self {
+    /// A block of `uncompressed_len` uncompressed bytes that may take up to `limit` bytes.
+    pub(super) fn new(bytes: &'a mut [u8], uncompressed_len: usize, limit: usize) -> Self {
         assert!(limit + SLACK <= bytes.len(), "the buffer holds what the limit allows");
         let mut at = 0;
-        let mut left = plain_len as u64;
+        let mut left = uncompressed_len as u64;
         while left >= 0x80 {
             at = put(bytes, at, left & 0x7f | 0x80, 1);
             left >>= 7;
@@ -144,7 +144,8 @@ fn repeat(out: &mut [u8], at: usize, offset: u64, length: u64) -> usize {
     if length <= 8 {
         put(out, at, 1 | (length - 4) << 2, 2)
     } else if length <= 11 && offset < 1 << 11 {
-        put(out, at, short_copy(offset, length).0, 2)
+        let (word, _) = short_copy(offset, length);
+        put(out, at, word, 2)
     } else if length < 8 + (1 << 8) {
         put(out, at, 1 | 5 << 2 | (length - 8) << 16, 3)
     } else if length < 260 + (1 << 16) {

@@ -192,7 +192,10 @@ impl Tls {
     #[must_use]
     pub fn client_certificate(&self) -> Option<VerifiedCertificate<'_>> {
         let is_verified = matches!(self.end, End::Server(_)) && !self.is_handshaking();
-        self.peer_certificates().first().filter(|_| is_verified).map(|der| VerifiedCertificate(der))
+        if !is_verified {
+            return None;
+        }
+        self.peer_certificates().first().map(|der| VerifiedCertificate(der))
     }
 
     /// Appends pending output to `wire`.
@@ -201,7 +204,7 @@ impl Tls {
         self.outgoing = Vec::new();
     }
 
-    /// Decrypts `wire` and appends the plaintext to `plain`. `scratch` is shared by all
+    /// Decrypts `wire` and appends the result to `plaintext`. `scratch` is shared by all
     /// connections.
     ///
     /// # Errors
@@ -210,7 +213,7 @@ impl Tls {
         &mut self,
         scratch: &mut Vec<u8>,
         wire: &[u8],
-        plain: &mut Vec<u8>,
+        plaintext: &mut Vec<u8>,
     ) -> Result<(), TlsError> {
         if self.peer_has_closed || self.is_broken {
             // Ignore input after `close_notify` or a fatal error.
@@ -221,7 +224,7 @@ impl Tls {
         scratch.extend_from_slice(wire);
         self.incoming = Vec::new();
         let was_handshaking = self.is_handshaking();
-        let opened = self.process(scratch, plain);
+        let opened = self.process(scratch, plaintext);
         let used = match opened {
             Ok(used) => used,
             Err(error) => {
@@ -249,16 +252,16 @@ impl Tls {
         self.is_broken = true;
         while self.state().wants_write() {
             let outgoing = &mut self.outgoing;
-            let plain = &mut Vec::new();
+            let plaintext = &mut Vec::new();
             let taken = match &mut self.end {
                 End::Server(server) => server
                     .process_tls_records(&mut [])
                     .state
-                    .map(|state| step(state, outgoing, plain)),
+                    .map(|state| step(state, outgoing, plaintext)),
                 End::Client(client) => client
                     .process_tls_records(&mut [])
                     .state
-                    .map(|state| step(state, outgoing, plain)),
+                    .map(|state| step(state, outgoing, plaintext)),
             };
             if !matches!(taken, Ok(Step::Again)) {
                 break;
@@ -267,7 +270,11 @@ impl Tls {
     }
 
     /// Processes all complete records. Returns the bytes consumed.
-    fn process(&mut self, wire: &mut [u8], plain: &mut Vec<u8>) -> Result<usize, rustls::Error> {
+    fn process(
+        &mut self,
+        wire: &mut [u8],
+        plaintext: &mut Vec<u8>,
+    ) -> Result<usize, rustls::Error> {
         let mut used = 0;
         let outgoing = &mut self.outgoing;
         loop {
@@ -276,12 +283,12 @@ impl Tls {
                 End::Server(connection) => {
                     let UnbufferedStatus { discard, state, .. } =
                         connection.process_tls_records(rest);
-                    (discard, step(state?, outgoing, plain))
+                    (discard, step(state?, outgoing, plaintext))
                 }
                 End::Client(connection) => {
                     let UnbufferedStatus { discard, state, .. } =
                         connection.process_tls_records(rest);
-                    (discard, step(state?, outgoing, plain))
+                    (discard, step(state?, outgoing, plaintext))
                 }
             };
             used += more;
@@ -293,24 +300,24 @@ impl Tls {
         }
     }
 
-    /// Encrypts `plain` and appends it to `wire`, after any pending output.
+    /// Encrypts `plaintext` and appends it to `wire`, after any pending output.
     ///
     /// # Errors
     /// If too much is buffered during the handshake, or the keys are exhausted.
-    pub fn seal(&mut self, plain: &[u8], wire: &mut Vec<u8>) -> Result<(), TlsError> {
+    pub fn seal(&mut self, plaintext: &[u8], wire: &mut Vec<u8>) -> Result<(), TlsError> {
         if self.is_broken {
             self.take_output(wire);
             return Ok(());
         }
         if self.is_handshaking() {
-            if self.early.len() + plain.len() > EARLY_MAX {
+            if self.early.len() + plaintext.len() > EARLY_MAX {
                 return Err(TlsError::HandshakeBufferFull);
             }
-            self.early.extend_from_slice(plain);
+            self.early.extend_from_slice(plaintext);
             self.take_output(wire);
             return Ok(());
         }
-        self.write(wire, &Content::Plain(plain))
+        self.write(wire, &Content::Plaintext(plaintext))
     }
 
     /// Sends `close_notify`. Nothing may be sealed afterwards.
@@ -347,7 +354,7 @@ impl Tls {
 
 /// The content of an outgoing record.
 enum Content<'a> {
-    Plain(&'a [u8]),
+    Plaintext(&'a [u8]),
     CloseNotify,
 }
 
@@ -355,7 +362,7 @@ impl Content<'_> {
     /// An upper bound on the encrypted size.
     const fn capacity(&self) -> usize {
         let len = match self {
-            Self::Plain(plain) => plain.len(),
+            Self::Plaintext(plaintext) => plaintext.len(),
             Self::CloseNotify => 0,
         };
         len + (len / RECORD_BYTES + 2) * RECORD_EXTRA
@@ -385,7 +392,7 @@ fn write<Data>(
     let before = wire.len();
     wire.resize(before + capacity, 0);
     let written = match content {
-        Content::Plain(plain) => connection.encrypt(plain, &mut wire[before..]),
+        Content::Plaintext(plaintext) => connection.encrypt(plaintext, &mut wire[before..]),
         Content::CloseNotify => connection.queue_close_notify(&mut wire[before..]),
     };
     wire.truncate(before + written.as_ref().map_or(0, |written| *written));
@@ -410,12 +417,12 @@ enum Step {
 fn step<Data>(
     state: ConnectionState<'_, '_, Data>,
     outgoing: &mut Vec<u8>,
-    plain: &mut Vec<u8>,
+    plaintext: &mut Vec<u8>,
 ) -> Step {
     match state {
         ConnectionState::ReadTraffic(mut records) => {
             while let Some(Ok(record)) = records.next_record() {
-                plain.extend_from_slice(record.payload);
+                plaintext.extend_from_slice(record.payload);
             }
             Step::Again
         }

@@ -78,7 +78,7 @@ impl<'a> StandIn<'a> {
 fn split_fields(mut der: &[u8]) -> Option<([&[u8]; 6], &[u8])> {
     let mut fields: [&[u8]; 6] = [&[]; 6];
     for field in &mut fields {
-        let rest = Any::from_der(der).ok()?.0;
+        let (rest, _) = Any::from_der(der).ok()?;
         *field = &der[..der.len() - rest.len()];
         der = rest;
     }

@@ -131,7 +131,7 @@ fn both_ends_of_a_handshake_can_have_version_1_certificates() {
     };
     let accepts = pinning(&server, &client);
     let connects = pinning(&client, &server);
-    let refusal = Pair::new(&accepts, &connects, "a.test").settle(usize::MAX).unwrap_err();
+    let refusal = Pair::new(&accepts, &connects, "a.test").exchange_all(usize::MAX).unwrap_err();
     assert!(
         matches!(
             refusal,
@@ -141,7 +141,7 @@ fn both_ends_of_a_handshake_can_have_version_1_certificates() {
     );
     let connects = TlsOptions { insecure: true, ..connects };
     let mut pair = Pair::new(&accepts, &connects, "a.test");
-    pair.settle(usize::MAX).unwrap();
+    pair.exchange_all(usize::MAX).unwrap();
     assert_eq!(pair.acceptor.client_certificate().unwrap().der(), &*client.der);
 
     let mismatched = TlsOptions { key_file: accepts.key_file, ..connects };
@@ -157,8 +157,8 @@ fn a_leaf_may_be_marked_as_a_ca_or_for_any_usage() {
     };
     let server = Party::new("a.test", Some(&root), as_ca).options(&dir, &root);
     let client = Party::new("ann", Some(&root), for_any).options(&dir, &root);
-    Pair::new(&server, &client, "a.test").settle(usize::MAX).unwrap();
-    assert!(Pair::new(&server, &client, "b.test").settle(usize::MAX).is_err());
+    Pair::new(&server, &client, "a.test").exchange_all(usize::MAX).unwrap();
+    assert!(Pair::new(&server, &client, "b.test").exchange_all(usize::MAX).is_err());
 
     let acceptor = TlsAcceptor::new(&server).unwrap();
     let now = Duration::from_secs(1_800_000_000);
@@ -194,7 +194,7 @@ fn a_p521_key_is_named_in_the_error() {
     assert!(error.to_string().contains("P-521 keys are not supported"), "{error}");
 
     let options = Party::new("a.test", Some(&large), |_| ()).options(&dir, &large);
-    let error = Pair::new(&options, &options, "a.test").settle(usize::MAX).unwrap_err();
+    let error = Pair::new(&options, &options, "a.test").exchange_all(usize::MAX).unwrap_err();
     assert!(error.to_string().starts_with("tls: P-521 keys are not supported"), "{error}");
 }
 
@@ -251,7 +251,7 @@ fn a_root_is_trusted_only_within_its_validity_period() {
     }
     let insecure = TlsOptions { insecure: true, ..options.clone() };
     for connects in [&options, &insecure] {
-        let error = Pair::new(&options, connects, "a.test").settle(usize::MAX).unwrap_err();
+        let error = Pair::new(&options, connects, "a.test").exchange_all(usize::MAX).unwrap_err();
         assert!(error.to_string().contains("CA of the peer's certificate has expired"), "{error}");
     }
 
@@ -261,7 +261,7 @@ fn a_root_is_trusted_only_within_its_validity_period() {
     let renewed = params.self_signed(&root.key).unwrap();
     let ca_file = options.ca_file.as_ref().unwrap();
     std::fs::write(ca_file, std::fs::read_to_string(ca_file).unwrap() + &renewed.pem()).unwrap();
-    Pair::new(&options, &options, "a.test").settle(usize::MAX).unwrap();
+    Pair::new(&options, &options, "a.test").exchange_all(usize::MAX).unwrap();
     let now = Duration::from_secs(1_800_000_000);
     let path = TlsAcceptor::new(&options).unwrap().verified_path(&[leaf.der], now);
     assert_eq!(path[1], **renewed.der());

@@ -71,7 +71,7 @@ impl Pair {
     }
 
     /// Exchanges data in fragments until both sides are idle. Returns the plaintext each received.
-    pub(super) fn settle(&mut self, fragment: usize) -> Result<(Vec<u8>, Vec<u8>), TlsError> {
+    pub(super) fn exchange_all(&mut self, fragment: usize) -> Result<(Vec<u8>, Vec<u8>), TlsError> {
         let mut accepted = Vec::new();
         let mut connected = Vec::new();
         // An end that has failed may still have an alert for the other one.
@@ -110,10 +110,10 @@ fn handshake_completes_with_any_fragmentation() {
             // Data sealed during the handshake is sent after it.
             let mut wire = Vec::new();
             pair.connector.seal(b"CONNECT {}\r\n", &mut wire).unwrap();
-            let mut plain = Vec::new();
-            pair.acceptor.open(&mut Vec::new(), &wire, &mut plain).unwrap();
+            let mut plaintext = Vec::new();
+            pair.acceptor.open(&mut Vec::new(), &wire, &mut plaintext).unwrap();
             assert!(pair.connector.is_handshaking());
-            let (accepted, _) = pair.settle(fragment).unwrap();
+            let (accepted, _) = pair.exchange_all(fragment).unwrap();
             assert_eq!(accepted, b"CONNECT {}\r\n", "in chunks of {fragment}");
             assert!(!pair.connector.is_handshaking() && !pair.acceptor.is_handshaking());
 
@@ -147,7 +147,7 @@ fn a_peer_without_a_certificate_is_refused() {
     let mut connector = Tls::new(End::Client(Box::new(connection)));
     connector.open(&mut Vec::new(), &[], &mut Vec::new()).unwrap();
     let mut pair = Pair { acceptor: Tls::accept(&acceptor).unwrap(), connector };
-    assert_eq!(pair.settle(usize::MAX), Err(TlsError::NoCertificate));
+    assert_eq!(pair.exchange_all(usize::MAX), Err(TlsError::NoCertificate));
 }
 
 #[test]
@@ -159,10 +159,10 @@ fn unknown_ca_is_rejected_by_both_sides() {
     let theirs = other.options(&["a.test"]);
     // The server does not trust the client's CA.
     let trusting = TlsOptions { ca_file: ours.ca_file.clone(), ..theirs.clone() };
-    assert_eq!(Pair::new(&ours, &trusting, "a.test").settle(usize::MAX), unknown);
+    assert_eq!(Pair::new(&ours, &trusting, "a.test").exchange_all(usize::MAX), unknown);
     // The client does not trust the server's CA.
     let trusting = TlsOptions { ca_file: theirs.ca_file.clone(), ..ours.clone() };
-    assert_eq!(Pair::new(&trusting, &theirs, "a.test").settle(usize::MAX), unknown);
+    assert_eq!(Pair::new(&trusting, &theirs, "a.test").exchange_all(usize::MAX), unknown);
 }
 
 #[test]
@@ -170,10 +170,10 @@ fn server_name_is_verified() {
     let ca = TestCa::new();
     let options = ca.options(&["a.test", "127.0.0.1"]);
     for name in ["a.test", "127.0.0.1"] {
-        assert!(Pair::new(&options, &options, name).settle(usize::MAX).is_ok(), "{name}");
+        assert!(Pair::new(&options, &options, name).exchange_all(usize::MAX).is_ok(), "{name}");
     }
     for name in ["b.test", "127.0.0.2", "[::1]"] {
-        let error = Pair::new(&options, &options, name).settle(usize::MAX).unwrap_err();
+        let error = Pair::new(&options, &options, name).exchange_all(usize::MAX).unwrap_err();
         assert!(
             matches!(
                 error,
@@ -183,7 +183,7 @@ fn server_name_is_verified() {
         );
     }
     let insecure = TlsOptions { insecure: true, ..options.clone() };
-    assert!(Pair::new(&options, &insecure, "b.test").settle(usize::MAX).is_ok());
+    assert!(Pair::new(&options, &insecure, "b.test").exchange_all(usize::MAX).is_ok());
     let connector = TlsConnector::new(&options).unwrap();
     assert!(matches!(Tls::connect(&connector, "a b"), Err(TlsError::BadServerName { .. })));
 }
@@ -205,7 +205,7 @@ fn only_pinned_keys_are_accepted() {
     let ours = pin_of(&accepts);
     let theirs = pin_of(&connects);
     let check = |accepts: &TlsOptions, connects: &TlsOptions, expected: Option<TlsError>| {
-        assert_eq!(Pair::new(accepts, connects, "a.test").settle(usize::MAX).err(), expected);
+        assert_eq!(Pair::new(accepts, connects, "a.test").exchange_all(usize::MAX).err(), expected);
     };
     check(&pinned(&accepts, theirs.clone(), false), &connects, None);
     check(&pinned(&accepts, ours.clone(), false), &connects, Some(TlsError::NotPinned));
@@ -218,12 +218,12 @@ fn plaintext_input_is_rejected() {
     let ca = TestCa::new();
     let options = ca.options(&["a.test"]);
     let mut acceptor = Tls::accept(&TlsAcceptor::new(&options).unwrap()).unwrap();
-    let mut plain = Vec::new();
+    let mut plaintext = Vec::new();
     let mut wire = Vec::new();
     let connect = b"CONNECT {\"echo\":true,\"verbose\":false}\r\nPING\r\n";
-    assert_eq!(acceptor.open(&mut Vec::new(), connect, &mut plain), Err(TlsError::NotTls));
+    assert_eq!(acceptor.open(&mut Vec::new(), connect, &mut plaintext), Err(TlsError::NotTls));
     acceptor.take_output(&mut wire);
-    assert!(plain.is_empty());
+    assert!(plaintext.is_empty());
     assert!(wire.len() < 16, "an alert and nothing else: {wire:?}");
 }
 
@@ -284,8 +284,8 @@ fn self_signed_ca_certificate_is_accepted_as_a_leaf() {
     let cert_file = write("own.pem", &params.self_signed(&key).unwrap().pem());
     let key_file = write("own.key", &key.serialize_pem());
     let options = TlsOptions::new(cert_file.clone(), key_file.clone(), Some(cert_file));
-    assert!(Pair::new(&options, &options, "localhost").settle(usize::MAX).is_ok());
-    let wrong = Pair::new(&options, &options, "else.test").settle(usize::MAX);
+    assert!(Pair::new(&options, &options, "localhost").exchange_all(usize::MAX).is_ok());
+    let wrong = Pair::new(&options, &options, "else.test").exchange_all(usize::MAX);
     assert!(matches!(wrong, Err(TlsError::BadCertificate(_))), "{wrong:?}");
 
     // An expired one is refused, and so is another certificate with the same key.
@@ -294,8 +294,8 @@ fn self_signed_ca_certificate_is_accepted_as_a_leaf() {
     let old = write("old.pem", &params.self_signed(&key).unwrap().pem());
     let expired = TlsOptions::new(old.clone(), key_file, Some(old));
     let expected = Err(TlsError::BadCertificate(CertificateError::Expired));
-    assert_eq!(Pair::new(&expired, &expired, "localhost").settle(usize::MAX), expected);
-    let refused = Pair::new(&options, &expired, "localhost").settle(usize::MAX);
+    assert_eq!(Pair::new(&expired, &expired, "localhost").exchange_all(usize::MAX), expected);
+    let refused = Pair::new(&options, &expired, "localhost").exchange_all(usize::MAX);
     assert!(matches!(refused, Err(TlsError::BadCertificate(_))), "{refused:?}");
 }
 
@@ -334,18 +334,18 @@ fn corrupt_handshakes_fail_cleanly() {
         let noise = random.usize(..40);
         wire.extend(std::iter::repeat_with(|| random.u8(..)).take(noise));
         let mut tls = Tls::accept(&acceptor).unwrap();
-        let mut plain = Vec::new();
+        let mut plaintext = Vec::new();
         let fragment = random.usize(1..=wire.len());
         let opened = wire
             .chunks(fragment)
-            .try_for_each(|chunk| tls.open(&mut Vec::new(), chunk, &mut plain));
+            .try_for_each(|chunk| tls.open(&mut Vec::new(), chunk, &mut plaintext));
         refused += usize::from(opened.is_err());
         // Every method must remain safe to call after an error.
         let mut output = Vec::new();
         let _ = tls.seal(b"INFO {}", &mut output);
-        let _ = tls.open(&mut Vec::new(), &wire, &mut plain);
+        let _ = tls.open(&mut Vec::new(), &wire, &mut plaintext);
         tls.close(&mut output);
-        assert!(plain.is_empty());
+        assert!(plaintext.is_empty());
     }
     assert!(refused > 1000, "{refused}");
 }

@@ -19,12 +19,12 @@ pub struct Deflate {
     compress: Option<Compress>,
     decompress: Option<Decompress>,
     /// Bytes to send.
-    pub(super) plain: Vec<u8>,
+    pub(super) uncompressed: Vec<u8>,
     compressed: Vec<u8>,
 }
 
 impl Deflate {
-    /// Compresses `plain`.
+    /// Compresses `uncompressed`.
     pub(super) fn deflate(&mut self) -> &[u8] {
         let compress =
             self.compress.get_or_insert_with(|| Compress::new(Compression::fast(), false));
@@ -32,12 +32,12 @@ impl Deflate {
         self.compressed.clear();
         loop {
             let taken = usize::try_from(compress.total_in()).unwrap_or(usize::MAX);
-            self.compressed.reserve((self.plain.len() - taken) / 2 + 256);
-            let rest = &self.plain[taken..];
+            self.compressed.reserve((self.uncompressed.len() - taken) / 2 + 256);
+            let rest = &self.uncompressed[taken..];
             // Fails only on API misuse.
             let done = compress.compress_vec(rest, &mut self.compressed, FlushCompress::Sync);
             let is_flushed = self.compressed.len() < self.compressed.capacity();
-            let is_consumed = compress.total_in() == self.plain.len() as u64;
+            let is_consumed = compress.total_in() == self.uncompressed.len() as u64;
             if done.is_err() || (is_flushed && is_consumed) {
                 break;
             }
@@ -45,33 +45,36 @@ impl Deflate {
         self.compressed.strip_suffix(&TAIL).unwrap_or(&self.compressed)
     }
 
-    /// Decompresses a message into `plain`. Fails if it exceeds `max` bytes.
+    /// Decompresses a message into `uncompressed`. Fails if it exceeds `max` bytes.
     pub(super) fn inflate(
         &mut self,
         mut compressed: Vec<u8>,
-        plain: &mut Vec<u8>,
+        uncompressed: &mut Vec<u8>,
         max: usize,
     ) -> Result<(), FrameError> {
         compressed.extend_from_slice(&TAIL);
         compressed.extend_from_slice(&END);
         let decompress = self.decompress.get_or_insert_with(|| Decompress::new(false));
         decompress.reset(false);
-        let from = plain.len();
+        let from = uncompressed.len();
         loop {
             let taken = usize::try_from(decompress.total_in()).unwrap_or(usize::MAX);
             let step = (compressed.len() - taken).saturating_mul(4).clamp(1 << 10, 64 << 10);
-            plain.reserve(step);
-            let before = (decompress.total_in(), plain.len());
-            let done =
-                decompress.decompress_vec(&compressed[taken..], plain, FlushDecompress::None);
-            if plain.len() - from > max {
-                plain.truncate(from);
+            uncompressed.reserve(step);
+            let before = (decompress.total_in(), uncompressed.len());
+            let done = decompress.decompress_vec(
+                &compressed[taken..],
+                uncompressed,
+                FlushDecompress::None,
+            );
+            if uncompressed.len() - from > max {
+                uncompressed.truncate(from);
                 return Err(too_large());
             }
             match done {
                 Ok(Status::StreamEnd) => return Ok(()),
                 Ok(Status::Ok | Status::BufError)
-                    if before != (decompress.total_in(), plain.len()) => {}
+                    if before != (decompress.total_in(), uncompressed.len()) => {}
                 Ok(Status::Ok | Status::BufError) | Err(_) => {
                     return Err(FrameError::new("flate: corrupt input"));
                 }
@@ -81,9 +84,9 @@ impl Deflate {
 
     /// Releases excess capacity after a large message.
     pub(super) fn trim(&mut self) {
-        self.plain.clear();
+        self.uncompressed.clear();
         self.compressed.clear();
-        self.plain.shrink_to(KEPT_MAX);
+        self.uncompressed.shrink_to(KEPT_MAX);
         self.compressed.shrink_to(KEPT_MAX);
     }
 }

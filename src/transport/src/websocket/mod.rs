@@ -177,7 +177,7 @@ impl WebSocket {
         self.limits = limits;
     }
 
-    /// Decodes `wire` and appends the payload to `plain`. If decompression reaches the output
+    /// Decodes `wire` and appends the payload to `decoded`. If decompression reaches the output
     /// limit, pauses and buffers the remaining input for the next call.
     ///
     /// # Errors
@@ -186,15 +186,15 @@ impl WebSocket {
         &mut self,
         deflate: &mut Deflate,
         wire: &[u8],
-        plain: &mut Vec<u8>,
+        decoded: &mut Vec<u8>,
     ) -> Result<Progress, FrameError> {
         if self.buffered.is_empty() {
-            let rest = self.open_some(deflate, wire, plain)?;
+            let rest = self.open_some(deflate, wire, decoded)?;
             self.buffered.extend_from_slice(rest);
         } else {
             let mut buffered = std::mem::take(&mut self.buffered);
             buffered.extend_from_slice(wire);
-            let rest = self.open_some(deflate, &buffered, plain)?.len();
+            let rest = self.open_some(deflate, &buffered, decoded)?.len();
             buffered.drain(..buffered.len() - rest);
             if rest > 0 {
                 self.buffered = buffered;
@@ -214,15 +214,15 @@ impl WebSocket {
         &mut self,
         deflate: &mut Deflate,
         mut wire: &'a [u8],
-        plain: &mut Vec<u8>,
+        decoded: &mut Vec<u8>,
     ) -> Result<&'a [u8], FrameError> {
-        let limit = plain.len() + wire.len() + STEP;
-        while !wire.is_empty() && plain.len() < limit {
+        let limit = decoded.len() + wire.len() + STEP;
+        while !wire.is_empty() && decoded.len() < limit {
             let opened = match self.frame.take() {
                 None => self.read_header(&mut wire),
-                Some(frame) => self.read_payload(frame, &mut wire, plain),
+                Some(frame) => self.read_payload(frame, &mut wire, decoded),
             };
-            let ended = opened.and_then(|()| self.end_frame(deflate, plain));
+            let ended = opened.and_then(|()| self.end_frame(deflate, decoded));
             ended.inspect_err(|error| {
                 self.close_frame = CloseFrame::Pending(status(error.status, &error.text));
             })?;
@@ -320,7 +320,7 @@ impl WebSocket {
         &mut self,
         mut frame: Frame,
         wire: &mut &[u8],
-        plain: &mut Vec<u8>,
+        decoded: &mut Vec<u8>,
     ) -> Result<(), FrameError> {
         let len = usize::try_from(frame.missing).unwrap_or(usize::MAX).min(wire.len());
         let (now, rest) = wire.split_at(len);
@@ -332,7 +332,7 @@ impl WebSocket {
                 }
                 &mut self.compressed
             }
-            Kind::Data => plain,
+            Kind::Data => decoded,
             Kind::Ping | Kind::Pong | Kind::Close => &mut self.control,
         };
         let from = out.len();
@@ -344,13 +344,17 @@ impl WebSocket {
     }
 
     /// Handles the current frame if it is complete.
-    fn end_frame(&mut self, deflate: &mut Deflate, plain: &mut Vec<u8>) -> Result<(), FrameError> {
+    fn end_frame(
+        &mut self,
+        deflate: &mut Deflate,
+        decoded: &mut Vec<u8>,
+    ) -> Result<(), FrameError> {
         let Some(frame) = self.frame.take_if(|frame| frame.missing == 0) else { return Ok(()) };
         match frame.kind {
             Kind::Data if frame.is_final => {
                 if self.message.take() == Some(true) {
                     let compressed = std::mem::take(&mut self.compressed);
-                    deflate.inflate(compressed, plain, self.limits.message_max)?;
+                    deflate.inflate(compressed, decoded, self.limits.message_max)?;
                 }
             }
             Kind::Data => {}
@@ -373,22 +377,22 @@ impl WebSocket {
         Ok(())
     }
 
-    /// Appends pending control frames, then `plain` as one binary message.
+    /// Appends pending control frames, then `unsealed` as one binary message.
     pub fn seal<'a>(
         &mut self,
         deflate: &mut Deflate,
-        plain: impl IntoIterator<Item = &'a [u8]>,
+        unsealed: impl IntoIterator<Item = &'a [u8]>,
         wire: &mut Vec<u8>,
     ) {
         self.take_output(wire);
-        let buffer = &mut deflate.plain;
+        let buffer = &mut deflate.uncompressed;
         buffer.clear();
-        plain.into_iter().for_each(|slice| buffer.extend_from_slice(slice));
+        unsealed.into_iter().for_each(|slice| buffer.extend_from_slice(slice));
         if buffer.is_empty() {
             return;
         }
         let is_compressed = self.compresses && buffer.len() > COMPRESSED_MIN;
-        let payload = if is_compressed { deflate.deflate() } else { &deflate.plain };
+        let payload = if is_compressed { deflate.deflate() } else { &deflate.uncompressed };
         let mut first = if is_compressed { BINARY | COMPRESSED } else { BINARY };
         let count = payload.len().div_ceil(self.frame_max);
         for (at, fragment) in payload.chunks(self.frame_max).enumerate() {

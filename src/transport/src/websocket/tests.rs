@@ -22,12 +22,12 @@ fn frame(first: u8, payload: &[u8]) -> Vec<u8> {
 fn check(compresses: bool, wire: &[u8], expected: Result<&[u8], &str>) {
     for size in 1..=wire.len() {
         let mut end = websocket(compresses);
-        let mut plain = Vec::new();
+        let mut decoded = Vec::new();
         let mut deflate = Deflate::default();
         let mut fragments = wire.chunks(size);
         let opened = fragments
-            .try_for_each(|fragment| end.open(&mut deflate, fragment, &mut plain).map(|_| ()));
-        let got = opened.map(|()| &*plain).map_err(|FrameError { text, .. }| text);
+            .try_for_each(|fragment| end.open(&mut deflate, fragment, &mut decoded).map(|_| ()));
+        let got = opened.map(|()| &*decoded).map_err(|FrameError { text, .. }| text);
         assert_eq!(got, expected.map_err(str::to_owned), "in chunks of {size}");
     }
 }
@@ -60,9 +60,9 @@ fn protocol_violations_are_reported_in_the_close_frame() {
         (frame(0x88, &[3, 232, 0xff]), "invalid utf8 body in close frame"),
     ] {
         let mut end = websocket(false);
-        let mut plain = Vec::new();
+        let mut decoded = Vec::new();
         let mut output = Vec::new();
-        let error = end.open(&mut Deflate::default(), &wire, &mut plain).unwrap_err();
+        let error = end.open(&mut Deflate::default(), &wire, &mut decoded).unwrap_err();
         assert_eq!(error.text, text);
         end.close(&mut output);
         assert!(output[0] == 0x88 && output[4..] == *text.as_bytes(), "{output:?}");
@@ -72,11 +72,11 @@ fn protocol_violations_are_reported_in_the_close_frame() {
 #[test]
 fn ping_and_close_are_echoed() {
     let mut end = websocket(false);
-    let mut plain = Vec::new();
+    let mut decoded = Vec::new();
     let mut output = Vec::new();
     let wire = [frame(0x89, b"abc"), frame(0x88, &[3, 232, b'x'])].concat();
-    let _ = end.open(&mut Deflate::default(), &wire, &mut plain).unwrap();
-    assert!(end.peer_has_closed() && plain.is_empty());
+    let _ = end.open(&mut Deflate::default(), &wire, &mut decoded).unwrap();
+    assert!(end.peer_has_closed() && decoded.is_empty());
     end.set_close_frame(1008, "no");
     end.close(&mut output);
     assert_eq!(output, [0x8a, 3, b'a', b'b', b'c', 0x88, 3, 3, 232, b'x']);
@@ -114,15 +114,15 @@ fn decompression_bomb_is_rejected() {
     assert!(bomb.len() < 500 << 10);
     let negotiated = Negotiated { compresses: true, is_masked: false, ..Negotiated::default() };
     let mut other = WebSocket::new(negotiated, Vec::new(), LIMITS);
-    let mut plain = Vec::new();
-    let error = other.open(&mut deflate, &bomb, &mut plain).unwrap_err();
+    let mut decoded = Vec::new();
+    let error = other.open(&mut deflate, &bomb, &mut decoded).unwrap_err();
     assert_eq!(error.text, "maximum payload exceeded");
-    assert!(plain.capacity() < 3 << 20, "{}", plain.capacity());
+    assert!(decoded.capacity() < 3 << 20, "{}", decoded.capacity());
     // The compressed size is limited too.
     let mut other = websocket(true);
     let size = vec![0; 600 << 10];
-    let _ = other.open(&mut deflate, &frame(0x42, &size), &mut plain).unwrap();
-    assert!(other.open(&mut deflate, &frame(0, &size), &mut plain).is_err());
+    let _ = other.open(&mut deflate, &frame(0x42, &size), &mut decoded).unwrap();
+    assert!(other.open(&mut deflate, &frame(0, &size), &mut decoded).is_err());
 }
 
 #[test]
@@ -136,17 +136,21 @@ fn highly_compressed_input_is_decoded_incrementally() {
     assert!(wire.len() < 50_000, "{}", wire.len());
     let negotiated = Negotiated { compresses: true, is_masked: false, ..Negotiated::default() };
     let mut other = WebSocket::new(negotiated, Vec::new(), LIMITS);
-    let mut plain = Vec::new();
-    let mut progress = other.open(&mut deflate, &wire[..20_000], &mut plain).unwrap();
-    let mut all = plain.len();
+    let mut decoded = Vec::new();
+    let mut progress = other.open(&mut deflate, &wire[..20_000], &mut decoded).unwrap();
+    let mut all = decoded.len();
     assert!(other.buffered_bytes() > 0);
     // New input is queued behind the buffered input.
     let mut rest = &wire[20_000..];
     while progress == Progress::Paused || !rest.is_empty() {
-        plain.clear();
-        progress = other.open(&mut deflate, std::mem::take(&mut rest), &mut plain).unwrap();
-        all += plain.len();
-        assert!(plain.len() < 500_000 && plain.iter().all(|byte| *byte == 7), "{}", plain.len());
+        decoded.clear();
+        progress = other.open(&mut deflate, std::mem::take(&mut rest), &mut decoded).unwrap();
+        all += decoded.len();
+        assert!(
+            decoded.len() < 500_000 && decoded.iter().all(|byte| *byte == 7),
+            "{}",
+            decoded.len()
+        );
     }
     assert_eq!((all, other.buffered_bytes()), (10_000_000, 0));
 }
@@ -194,16 +198,16 @@ fn invalid_upgrade_requests_are_rejected_with_a_reason() {
         allowed_origins: vec![Origin::parse("https://Page.test").unwrap()],
         ..Rules::default()
     };
-    let plain = Rules::default();
+    let defaults = Rules::default();
     for (from, to, rules, status, why) in [
-        ("GET", "PUT", &plain, 405, "request method must be GET"),
-        ("Host", "Hast", &plain, 400, "missing required Host header"),
-        ("GET /", "GET /x/mqtt", &plain, 404, "mqtt websocket endpoint not enabled"),
-        ("Upgrade: web", "Upgrade: wob", &plain, 400, "invalid value for header 'Upgrade'"),
-        ("alive, Upgrade", "alive", &plain, 400, "invalid value for header 'Connection'"),
-        ("-Key", "-Kay", &plain, 400, "key missing"),
-        ("dGhl", "", &plain, 400, "invalid websocket key"),
-        ("13", "12", &plain, 400, "invalid version"),
+        ("GET", "PUT", &defaults, 405, "request method must be GET"),
+        ("Host", "Hast", &defaults, 400, "missing required Host header"),
+        ("GET /", "GET /x/mqtt", &defaults, 404, "mqtt websocket endpoint not enabled"),
+        ("Upgrade: web", "Upgrade: wob", &defaults, 400, "invalid value for header 'Upgrade'"),
+        ("alive, Upgrade", "alive", &defaults, 400, "invalid value for header 'Connection'"),
+        ("-Key", "-Kay", &defaults, 400, "key missing"),
+        ("dGhl", "", &defaults, 400, "invalid websocket key"),
+        ("13", "12", &defaults, 400, "invalid version"),
         (
             "Host",
             "Origin: https://a.test\r\nHost",
@@ -269,12 +273,12 @@ fn leaf_node_client_interoperates_with_the_server() {
         assert_eq!(negotiated.mask_seed.is_none(), no_masking);
         let mut leaf = WebSocket::new(negotiated, Vec::new(), LIMITS);
         leaf.keep(output.split_off(len));
-        let mut plain = Vec::new();
+        let mut decoded = Vec::new();
         let mut wire = Vec::new();
-        assert_eq!(leaf.open(&mut deflate, &[], &mut plain), Ok(Progress::Done));
+        assert_eq!(leaf.open(&mut deflate, &[], &mut decoded), Ok(Progress::Done));
         leaf.seal(&mut deflate, [&text[..]], &mut wire);
-        assert_eq!(hub.open(&mut deflate, &wire, &mut plain), Ok(Progress::Done));
-        assert!(plain == [&*text, &*text].concat());
+        assert_eq!(hub.open(&mut deflate, &wire, &mut decoded), Ok(Progress::Done));
+        assert!(decoded == [&*text, &*text].concat());
     }
 }
 

@@ -187,6 +187,8 @@ fn escape<'a>(text: &'a str, bytes: &mut Vec<u8>) -> Result<&'a str, String> {
 fn repetition(text: &str) -> Option<(&str, usize, &str)> {
     let (inside, remaining) = text.split_once('}')?;
     let (repeated, count) = inside.rsplit_once('*')?;
-    let plain = !repeated.contains(['{', '"']) && !repeated.is_empty();
-    Some((repeated, count.parse().ok().filter(|_| plain)?, remaining))
+    if repeated.is_empty() || repeated.contains(['{', '"']) {
+        return None;
+    }
+    Some((repeated, count.parse().ok()?, remaining))
 }

@@ -34,7 +34,9 @@ impl Actors {
         self.watchers.retain(|watcher| watcher.is_checked(world));
         self.watchers.iter_mut().for_each(|watcher| watcher.poll(world));
         // A standalone server has the only copy of the sessions.
-        self.mqtt.take_if(|_| world.machines.len() == 1 && world.unreliable.is_some());
+        if world.machines.len() == 1 && world.unreliable.is_some() {
+            self.mqtt = None;
+        }
         self.mqtt.iter_mut().for_each(|exchange| exchange.poll(world));
         self.workers.take_if(|workers| !workers.needs(|index| world.streams[index].is_strict()));
         self.workers.iter_mut().for_each(|workers| workers.poll(world));

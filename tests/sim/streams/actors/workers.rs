@@ -195,7 +195,10 @@ impl Workers {
     fn pull(&mut self, world: &mut World, index: usize) {
         let (worker, now) = (&mut self.workers[index], world.now());
         let is_idle = worker.held.is_empty() && worker.next_pull.is_none_or(|at| at <= now);
-        let Some(client) = worker.client.as_ref().filter(|_| is_idle) else { return };
+        if !is_idle {
+            return;
+        }
+        let Some(client) = &worker.client else { return };
         let number = usize::try_from(world.next_tick()).unwrap();
         let subject = format!("$JS.API.CONSUMER.MSG.NEXT.{}.W", world.streams[self.queue].name);
         let body = json!({ "batch": 1, "expires": EXPIRES.as_nanos() });

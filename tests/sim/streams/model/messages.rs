@@ -155,7 +155,10 @@ impl Messages {
 
     /// A get has returned `last` as the last message of a subject.
     pub fn on_last(&self, span: Span, subject: usize, last: u64) {
-        for (seq, id) in self.stored.range(last + 1..).filter(|_| self.is_strict) {
+        if !self.is_strict {
+            return;
+        }
+        for (seq, id) in self.stored.range(last + 1..) {
             let write = &self.writes[*id];
             let was_known = write.revealed.is_some_and(|(_, at)| at < span.sent);
             let is_missed = write.subject == subject && was_known && !self.may_be_removed(*seq);

@@ -125,7 +125,10 @@ impl Stream {
     }
 
     pub fn check_keys(&self) {
-        for (subject, key) in self.keys.iter().enumerate().filter(|_| self.is_strict()) {
+        if !self.is_strict() {
+            return;
+        }
+        for (subject, key) in self.keys.iter().enumerate() {
             key.check(subject, &self.messages);
         }
     }

@@ -5,7 +5,7 @@ use super::jetstream::{Stream, describe};
 use super::{Payload, unexpected, unique_token};
 use crate::args::BacklogArgs;
 use crate::error::Fault;
-use crate::modes::{Bench, Meter, body, publisher, settle, subscriber};
+use crate::modes::{Bench, Meter, body, pause_after_set_up, publisher, subscriber};
 use crate::report::{Report, Run, show};
 use crate::wire::encode_pub;
 
@@ -23,7 +23,7 @@ pub(crate) fn run(args: &BacklogArgs) -> Result<Report, Fault> {
     stream.fill(args.count, &mut payload, |_| subject.clone())?;
     let inbox = format!("_INBOX.{}", unique_token());
     let mut reader = subscriber(&bench.subscribe_server(&args.payload)?, &inbox)?;
-    settle();
+    pause_after_set_up();
 
     let total = args.count.saturating_mul(args.passes);
     let progress = bench.display.start("reading", total);

@@ -10,7 +10,7 @@ pub(crate) mod pull;
 pub(crate) mod service;
 
 use super::paced::Plan;
-use super::{Bench, Meter, body, publisher, settle};
+use super::{Bench, Meter, body, pause_after_set_up, publisher};
 use crate::args::WorkloadArgs;
 use crate::client::{Client, Traffic};
 use crate::error::Fault;
@@ -50,7 +50,7 @@ fn sweep<W: Workload + 'static>(
         let (workload, clients) = set_up(&bench)?;
         let kinds = workload.kinds();
         let workload = Rc::new(RefCell::new(workload));
-        settle();
+        pause_after_set_up();
         let (name, plan) = match args.count {
             Some(count) => ("full speed".into(), Plan::at_once(count)),
             None => (

@@ -56,7 +56,7 @@ impl Pull {
             workers.push(worker);
         }
         // A server drops pull requests whose inbox has no interest, which may still be propagating.
-        crate::modes::settle();
+        crate::modes::pause_after_set_up();
         for (worker, client) in
             workers.iter_mut().zip(&mut clients[args.publish.connections as usize..])
         {

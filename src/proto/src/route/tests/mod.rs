@@ -45,7 +45,7 @@ fn check_interest(line: &str, expected: Interest<'_>) {
     check(bare.as_bytes(), false, Ok(RouteOp::Interest(expected)));
 }
 
-const PLAIN: Routed<'_> = Routed {
+const BARE: Routed<'_> = Routed {
     origin: None,
     account: Some(b"$G"),
     subject: b"foo",
@@ -68,17 +68,17 @@ const INTEREST: Interest<'_> = Interest {
 };
 
 const fn listed<'a>(reply: Option<&'a [u8]>, queues: &'a [u8]) -> Routed<'a> {
-    Routed { reply, queues: Queues::new(queues), has_queue_list: true, ..PLAIN }
+    Routed { reply, queues: Queues::new(queues), has_queue_list: true, ..BARE }
 }
 
 #[test]
 fn a_message_names_a_subject_an_optional_reply_and_a_size() {
-    check_message("RMSG $G foo 5\r\n", PLAIN);
-    check_message("RMSG $G foo 000000005\r\n", PLAIN);
-    check_message("RMSG $G foo bar 5\r\n", Routed { reply: Some(b"bar"), ..PLAIN });
-    check_message("RMSG $G foo 7 5\r\n", Routed { reply: Some(b"7"), ..PLAIN });
-    check_message("RMSG $G foo 0\r\n", Routed { size: 0, ..PLAIN });
-    check_message("RMSG $G foo 999999999\r\n", Routed { size: 999_999_999, ..PLAIN });
+    check_message("RMSG $G foo 5\r\n", BARE);
+    check_message("RMSG $G foo 000000005\r\n", BARE);
+    check_message("RMSG $G foo bar 5\r\n", Routed { reply: Some(b"bar"), ..BARE });
+    check_message("RMSG $G foo 7 5\r\n", Routed { reply: Some(b"7"), ..BARE });
+    check_message("RMSG $G foo 0\r\n", Routed { size: 0, ..BARE });
+    check_message("RMSG $G foo 999999999\r\n", Routed { size: 999_999_999, ..BARE });
 }
 
 #[test]
@@ -100,22 +100,22 @@ fn doubled_indicator_means_queues_only() {
     check_message("RMSG $G foo\t||  q1 \t q2  5 \r\n", only(None, b"q1 q2"));
     let with_headers = Routed { header_len: Some(2), ..only(None, b"q") };
     check_message("HMSG $G foo || q 2 5\r\n", with_headers);
-    check_message("RMSG $G foo || 5\r\n", Routed { reply: Some(b"||"), ..PLAIN });
+    check_message("RMSG $G foo || 5\r\n", Routed { reply: Some(b"||"), ..BARE });
 }
 
 #[test]
 fn lone_indicator_is_a_reply_subject() {
-    check_message("RMSG $G foo | 5\r\n", Routed { reply: Some(b"|"), ..PLAIN });
-    check_message("RMSG $G foo + 5\r\n", Routed { reply: Some(b"+"), ..PLAIN });
-    let with_headers = Routed { header_len: Some(2), ..PLAIN };
+    check_message("RMSG $G foo | 5\r\n", Routed { reply: Some(b"|"), ..BARE });
+    check_message("RMSG $G foo + 5\r\n", Routed { reply: Some(b"+"), ..BARE });
+    let with_headers = Routed { header_len: Some(2), ..BARE };
     check_message("HMSG $G foo | 2 5\r\n", Routed { reply: Some(b"|"), ..with_headers });
 }
 
 #[test]
 fn a_message_with_headers_has_two_sizes() {
-    let with_headers = Routed { header_len: Some(2), ..PLAIN };
+    let with_headers = Routed { header_len: Some(2), ..BARE };
     check_message("HMSG $G foo 2 5\r\n", with_headers);
-    check_message("HMSG $G foo 0 5\r\n", Routed { header_len: Some(0), ..PLAIN });
+    check_message("HMSG $G foo 0 5\r\n", Routed { header_len: Some(0), ..BARE });
     check_message("HMSG $G foo bar 2 5\r\n", Routed { reply: Some(b"bar"), ..with_headers });
     check_message("HMSG $G foo 1 2 5\r\n", Routed { reply: Some(b"1"), ..with_headers });
     let listed = |reply, queues| Routed { header_len: Some(2), ..listed(reply, queues) };
@@ -127,7 +127,7 @@ fn a_message_with_headers_has_two_sizes() {
 
 #[test]
 fn a_message_through_a_leaf_node_names_its_cluster_and_always_two_sizes() {
-    let through = Routed { origin: Some(b"L"), header_len: Some(0), ..PLAIN };
+    let through = Routed { origin: Some(b"L"), header_len: Some(0), ..BARE };
     check_message("LMSG L $G foo 0 5\r\n", through);
     check_message("LMSG _ $G foo 0 5\r\n", Routed { origin: None, ..through });
     check_message("LMSG L $G foo bar 0 5\r\n", Routed { reply: Some(b"bar"), ..through });
@@ -142,9 +142,9 @@ fn a_message_through_a_leaf_node_names_its_cluster_and_always_two_sizes() {
 #[test]
 fn verbs_come_in_any_case_with_any_blanks_and_either_line_end() {
     for line in ["rmsg $G foo 5\n", "RMSG\t$G \tfoo  5  \r\n", "rMsG  $G foo 5\r\n"] {
-        check_message(line, PLAIN);
+        check_message(line, BARE);
     }
-    check(b"RMSG $G\rfoo\r5\r\r\n", true, Ok(RouteOp::Message(PLAIN)));
+    check(b"RMSG $G\rfoo\r5\r\r\n", true, Ok(RouteOp::Message(BARE)));
     check_interest("rs+ $G foo\n", INTEREST);
     check(b"RS+\t$G\r \tfoo\r\r\n", true, Ok(RouteOp::Interest(INTEREST)));
 }

@@ -190,8 +190,8 @@ proptest! {
         };
         prop_assert_eq!((routed, line_len), (expected, line.len()));
 
-        let plain = plain_message(&line, account.is_some());
-        prop_assert_eq!(plain, Some((expected, line.len())), "{}", line.escape_ascii());
+        let canonical = canonical_message(&line, account.is_some());
+        prop_assert_eq!(canonical, Some((expected, line.len())), "{}", line.escape_ascii());
     }
 
     #[test]

@@ -155,7 +155,7 @@ impl Scenario {
                 Behaviour::FailsOpenly => Some(0.1),
                 Behaviour::Hung | Behaviour::Absent => None,
             };
-            if let Some(latency) = latency.filter(|_| !is_one_way) {
+            if !is_one_way && let Some(latency) = latency {
                 let has_error_header = is_invalid || matches!(behaviour, Behaviour::FailsOpenly);
                 let is_failure = matches!(behaviour, Behaviour::FailsQuietly(_));
                 let reply = Reply { request, member, is_failure, has_error_header };

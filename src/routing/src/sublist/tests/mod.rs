@@ -377,7 +377,7 @@ fn publish_permissions_are_cached_for_repeated_subjects() {
         let mut publish = |subject: &str, user: PermissionsId| {
             let known = list.publishers(subject.as_bytes());
             let is_known = known.as_ref().is_some_and(|known| known.contains(user));
-            if let Some(known) = known.filter(|_| !is_known) {
+            if !is_known && let Some(known) = known {
                 known.add(user);
             }
             assert_eq!(list.matches(subject.as_bytes()).plain.len(), subscribers);

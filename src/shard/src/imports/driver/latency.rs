@@ -10,7 +10,7 @@ use ringmesh_proto::encode::CRLF;
 use ringmesh_proto::headers;
 use ringmesh_routing::router::{Delivered, InterestKey, Message, Origin};
 
-use crate::imports::latency::{Answered, Finished, REPORTS, Sampled, measurable_name};
+use crate::imports::latency::{Answered, Finished, Key, REPORTS, Sampled, measurable_name};
 use crate::imports::latency_metric::{Metric, ResponderReport, Status};
 use crate::imports::request_info::RequestInfo;
 use crate::imports::responses::name_of;
@@ -48,7 +48,7 @@ impl Engine {
         let timeout = service.responses.threshold;
         let sampled = Sampled { tracking, metric, importer, inbox: inbox.map(Into::into), timeout };
         let latency = &mut self.imports.latency;
-        if let Some(at) = latency.start((exporter, name), sampled, self.now) {
+        if let Some(at) = latency.start(Key { exporter, name }, sampled, self.now) {
             self.timers.schedule(at, NO_CONNECTION, Timer::ServiceLatency);
         }
         if let Some(subject) = latency.first_subscription(&self.options.server_id, self.mail.shard)
@@ -80,7 +80,8 @@ impl Engine {
         let Ok(report) = serde_json::from_slice::<ResponderReport>(payload) else { return };
         let exporter = self.options.accounts.find(report.account.as_bytes());
         let name = name_of(namespace::strip_gateway_prefix(report.req_id.as_bytes()));
-        let Some(key) = exporter.zip(name) else { return };
+        let (Some(exporter), Some(name)) = (exporter, name) else { return };
+        let key = Key { exporter, name };
         if let Some(finished) = self.imports.latency.on_report(key, report.m2) {
             self.publish_metric(finished);
         }

@@ -87,7 +87,9 @@ impl Engine {
             ..*message
         };
         let delivery = self.deliver(self.links.token(slot), false, &imported);
-        if let Some(reply) = reply.filter(|_| delivery.has_no_recipient()) {
+        if let Some(reply) = reply
+            && delivery.has_no_recipient()
+        {
             self.cancel_request(&reply);
         }
         self.backpressure.note_shards(delivery.shards);
@@ -96,12 +98,13 @@ impl Engine {
 
     /// Handles a client's API request that is [`OutOfScope`]. Returns whether the message is one.
     pub(crate) fn reject_out_of_scope(&mut self, message: &Message<'_>) -> bool {
-        let request = OutOfScope::of(message.account, message.subject);
-        let Some(request) = request.filter(|_| self.jetstream_host.serves_api()) else {
+        let Some(request) = OutOfScope::of(message.account, message.subject) else { return false };
+        if !self.jetstream_host.serves_api() {
             return false;
-        };
+        }
         if let OutOfScope::TenantOperation(op) = request
-            && let Some(reply) = message.reply.filter(|_| message.traced.is_none())
+            && let Some(reply) = message.reply
+            && message.traced.is_none()
         {
             ringmesh_jetstream::reject_system_account(op, reply, self);
         }
@@ -186,7 +189,7 @@ impl Engine {
                 let mapped = self.map_in(exporter, crossing.subject());
                 let wanted = mapped.unwrap_or_else(|| crossing.subject().into());
                 all.add(&self.publish_request(&request, &hop, service, &crossing, &wanted));
-                let traced = hop.traced.filter(|_| service.allow_trace);
+                let traced = if service.allow_trace { hop.traced } else { None };
                 chain.follow(Hop { account: exporter, subject: wanted, traced });
             }
         }
@@ -226,7 +229,7 @@ impl Engine {
         self.record_trace_step(hop.traced, |engine| {
             engine.service_event(exporter, &hop.subject, subject)
         });
-        let traced = hop.traced.filter(|_| service.allow_trace);
+        let traced = if service.allow_trace { hop.traced } else { None };
         if traced.is_none() && message.traced.is_some_and(|traced| traced.is_trace_only) {
             return Delivery::default();
         }
@@ -245,7 +248,9 @@ impl Engine {
             let request = ImportedRequest::of(message, reply);
             self.expect_service_response((exporter, subject), service.responses, request)
         });
-        if let Some(slot) = slot.filter(|_| service.latency.is_some()) {
+        if let Some(slot) = slot
+            && service.latency.is_some()
+        {
             reply = self.measure_request((slot, message), (exporter, service), reply);
         }
         // A subscriber in the client's own account also counts as a responder.
@@ -268,7 +273,9 @@ impl Engine {
         let publisher = slot.map_or(NO_PUBLISHER, |slot| self.links.token(slot));
         let delivery = self.deliver(publisher, needs_responder, &forwarded);
         crate::protocols::mqtt::store_imported(self, &forwarded);
-        if let Some(reply) = reply.filter(|_| delivery.has_no_recipient()) {
+        if let Some(reply) = reply
+            && delivery.has_no_recipient()
+        {
             self.cancel_request(&reply);
         }
         delivery

@@ -7,7 +7,7 @@ use ringmesh_base::work;
 use ringmesh_conn::Timer;
 use ringmesh_routing::router::{Delivered, InterestKey, Message, Origin};
 
-use crate::imports::latency::is_tracked;
+use crate::imports::latency::{self, is_tracked};
 use crate::imports::latency_metric::Status;
 use crate::imports::pulls;
 use crate::imports::responses::{self, Destination, ImportedRequest, Name, RESPONSES, name_of};
@@ -56,9 +56,8 @@ impl Engine {
             let key = InterestKey::plain(exporter, &reply).expect("names are alphanumeric");
             self.announce(key, 1);
             let id = self.subscribe_internal(RESPONSES, key);
-            if let Some(at) =
-                self.imports.responses.pulls.insert((account, inbox, name), id, self.now)
-            {
+            let pull = pulls::Key { account, reply: inbox, name };
+            if let Some(at) = self.imports.responses.pulls.insert(pull, id, self.now) {
                 self.timers.schedule(at, NO_CONNECTION, Timer::ImportedPulls);
             }
         }
@@ -80,7 +79,8 @@ impl Engine {
     pub(crate) fn cancel_request(&mut self, reply: &[u8]) -> Option<ImportedRequest> {
         let name = name_of(reply)?;
         let exporter = self.imports.responses.responder_of(name)?;
-        if let Some(finished) = self.imports.latency.finish((exporter, name), Status::NoResponders)
+        if let Some(finished) =
+            self.imports.latency.finish(latency::Key { exporter, name }, Status::NoResponders)
         {
             self.publish_metric(finished);
         }
@@ -148,8 +148,10 @@ impl Engine {
             traced: None,
         });
         if is_tracked(&response.subject)
-            && let Some(finished) =
-                self.imports.latency.on_response((response.account, name), self.now)
+            && let Some(finished) = self
+                .imports
+                .latency
+                .on_response(latency::Key { exporter: response.account, name }, self.now)
         {
             self.publish_metric(finished);
         }
@@ -193,7 +195,7 @@ impl Engine {
     }
 
     fn check_pulls(&mut self, keys: Vec<pulls::Key>) {
-        for (account, reply, name) in keys {
+        for pulls::Key { account, reply, name } in keys {
             if !self.imports.responses.is_pending(name, self.now)
                 || !self.router.has_interest(account, &reply)
             {

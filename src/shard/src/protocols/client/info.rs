@@ -13,7 +13,7 @@ const INFO_LEN: usize = 512;
 pub(crate) fn send_server_info(engine: &mut Engine, slot: ConnSlot) {
     write_info(engine, slot, |client, _| {
         // The nonce is signed once, so later INFO messages omit it.
-        let nonce = client.nonce.as_deref().filter(|_| !client.has_connected());
+        let nonce = if client.has_connected() { None } else { client.nonce.as_deref() };
         InfoExtra { nonce, ..InfoExtra::default() }
     });
 }

@@ -72,12 +72,12 @@ fn publish_message(
 /// Caches the control line if the message qualifies for the repeated-publish fast path.
 fn cache_publish(engine: &mut Engine, slot: ConnSlot, publish: &Publish<'_>, line: &[u8]) {
     let Some(client) = engine.sessions.get(slot) else { return };
-    let is_plain = !client.options.verbose
+    let is_ordinary = !client.options.verbose
         && !client.options.pedantic
         && client.rate_limiter.is_none()
         && publish.header_len.is_none()
         && !namespace::may_have_prefix(publish.subject);
-    let account = is_plain.then_some(client.account);
+    let account = is_ordinary.then_some(client.account);
     engine.cache_line(slot, line, publish.size, account);
 }
 

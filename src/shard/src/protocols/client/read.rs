@@ -5,7 +5,7 @@ use ringmesh_base::ids::ConnSlot;
 use ringmesh_base::work;
 use ringmesh_conn::Disconnect;
 use ringmesh_proto::client::{self, ClientOp};
-use ringmesh_proto::quote::Plain;
+use ringmesh_proto::quote::Unquoted;
 
 use super::connect::{may_connect, on_connect};
 use super::publish::on_publish;
@@ -49,7 +49,7 @@ fn on_client_op(engine: &mut Engine, slot: ConnSlot, op: &ClientOp<'_>) -> Resul
         ClientOp::Ping => engine.on_ping(slot),
         ClientOp::Pong => engine.on_pong(slot),
         ClientOp::Err(text) => {
-            engine.log_error(slot, format_args!("Client Error {}", Plain(text)));
+            engine.log_error(slot, format_args!("Client Error {}", Unquoted(text)));
             return Err(Disconnect { reason: CloseReason::ParseError, error: None });
         }
         ClientOp::Publish(_) | ClientOp::Info | ClientOp::Ok => {}

@@ -89,7 +89,7 @@ fn on_pong(engine: &mut Engine, slot: ConnSlot) {
     let is_solicited =
         engine.sessions.get(slot).is_some_and(|session| session.pings.outstanding > 0);
     engine.on_pong(slot);
-    if let Some(session) = engine.sessions.get(slot).filter(|_| is_solicited) {
+    if is_solicited && let Some(session) = engine.sessions.get(slot) {
         set_rtt(engine, slot, session.pings.rtt);
     }
 }

@@ -120,8 +120,10 @@ pub(crate) fn continue_sync(engine: &mut Engine) {
     let Engine { leafs, sessions, interest, router, links, counters, .. } = engine;
     let Some(token) = leafs.advertiser.next_sync() else { return };
     let slot = ConnSlot::of(token);
-    let session = sessions.get(slot).filter(|_| links.is_live(token));
-    let recipient = session.and_then(|session| Recipient::of(session, interest, &router.origins));
+    let recipient = match sessions.get(slot) {
+        Some(session) if links.is_live(token) => Recipient::of(session, interest, &router.origins),
+        _ => None,
+    };
     leafs.advertiser.continue_sync(&interest.total, recipient, |key, weight| {
         counters.interest_announced += u64::from(write_interest(links, slot, key, weight));
     });

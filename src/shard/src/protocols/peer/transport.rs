@@ -65,10 +65,10 @@ pub(crate) fn compress(
     link.wire.add_layers();
     let Some(transport) = link.wire.transport_mut() else { return };
     let level = compression.level(rtt);
-    let mut plain = Vec::new();
-    let opened = transport.compress(level, UNTRUSTED_BYTES_MAX, waiting.as_slice(), &mut plain);
+    let mut decoded = Vec::new();
+    let opened = transport.compress(level, UNTRUSTED_BYTES_MAX, waiting.as_slice(), &mut decoded);
     transport.choose_level(compression, rtt);
-    publisher.input.append(&plain);
+    publisher.input.append(&decoded);
     engine.links.touch(slot);
     // The remainder of a single read never pauses the decoder.
     if !matches!(opened, Ok(Progress::Done)) {

@@ -34,7 +34,7 @@ pub(crate) fn on_message(engine: &mut Engine, slot: ConnSlot, frame: &Frame<'_>)
     engine.ingest(slot, Policy::ROUTE, &message);
 }
 
-/// Caches the control line of a plain message for the repeated-publish fast path.
+/// Caches the control line of an ordinary message for the repeated-publish fast path.
 pub(super) fn cache_control_line(
     engine: &mut Engine,
     slot: ConnSlot,
@@ -44,9 +44,9 @@ pub(super) fn cache_control_line(
     let has_gateway_prefix = |subject: &[u8]| subject::without_gateway_prefix(subject).is_some();
     let crosses =
         has_gateway_prefix(routed.subject) || routed.reply.is_some_and(has_gateway_prefix);
-    let is_plain = routed.header_len.is_none() && !routed.has_queue_list && !crosses;
+    let is_ordinary = routed.header_len.is_none() && !routed.has_queue_list && !crosses;
     let account = account_of(engine, slot, routed.account).filter(|account| {
-        is_plain && Namespace::of(*account, routed.subject) != Namespace::Replication
+        is_ordinary && Namespace::of(*account, routed.subject) != Namespace::Replication
     });
     engine.cache_line(slot, line, routed.size, account);
 }

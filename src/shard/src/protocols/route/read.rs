@@ -52,21 +52,21 @@ fn decode_chunk(engine: &mut Engine, slot: ConnSlot, wire: &[u8]) {
     let Some(route) = engine.sessions.route_mut(slot) else { return };
     let Some((link, pool)) = engine.links.with_pool(slot) else { return };
     let Some(transport) = link.wire.transport_mut() else { return };
-    let mut plain = std::mem::take(&mut engine.memory.plain);
-    plain.clear();
-    let opened = transport.open(&mut pool.scratch, wire, &mut plain);
+    let mut decoded = std::mem::take(&mut engine.memory.decoded);
+    decoded.clear();
+    let opened = transport.open(&mut pool.scratch, wire, &mut decoded);
     route.undecoded = opened == Ok(Progress::Paused);
     let rtt = route.rtt;
     link.queue_transport_output(pool);
     engine.links.touch(slot);
     match opened {
-        Ok(Progress::Done | Progress::Paused) => engine.read(slot, &plain),
+        Ok(Progress::Done | Progress::Paused) => engine.read(slot, &decoded),
         Err(error) => {
             let end = transport_failure(route, &error);
             engine.finish_read(slot, Err(end));
         }
     }
-    engine.memory.put_back_plain(plain);
+    engine.memory.put_back_decoded(decoded);
     choose_level(engine, slot, rtt);
     engine.receive_next(slot);
 }
@@ -85,7 +85,7 @@ fn choose_level(engine: &mut Engine, slot: ConnSlot, earlier: Duration) {
 pub(crate) fn limit_buffered_input(engine: &mut Engine, slot: ConnSlot) {
     let Some(route) = engine.sessions.route(slot) else { return };
     let waiting = if route.is_paused() { route.publisher.input.buffered() } else { 0 };
-    let link = engine.links.at(slot).filter(|_| route.undecoded);
+    let link = if route.undecoded { engine.links.at(slot) } else { None };
     let transport = link.and_then(|link| link.wire.transport());
     if waiting + transport.map_or(0, Transport::buffered_bytes) > BUFFERED_INPUT_MAX {
         engine.stop_receiving(slot);

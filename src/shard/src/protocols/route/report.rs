@@ -69,8 +69,8 @@ fn route_report(engine: &Engine, slot: ConnSlot) -> Option<RouteReport> {
             let counts = transport.counts();
             WireCounts {
                 wire_in: counts.wire_in,
-                plain_in: counts.plain_in,
-                plain_out: counts.plain_out,
+                protocol_in: counts.protocol_in,
+                protocol_out: counts.protocol_out,
                 wire_out: counts.wire_out,
             }
         }),

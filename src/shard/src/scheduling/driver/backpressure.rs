@@ -246,10 +246,11 @@ impl Engine {
     }
 
     /// Closes the recipients that have exceeded `max_pending`.
-    pub(crate) fn settle_overflowed(&mut self) {
+    pub(crate) fn close_overflowed(&mut self) {
         while let Some(slot) = self.router.overflowed.pop() {
-            let client = self.sessions.get(slot).filter(|_| self.links.is_open(slot));
-            if let Some(client) = client {
+            if let Some(client) = self.sessions.get(slot)
+                && self.links.is_open(slot)
+            {
                 let label = self.label(client);
                 let max = self.options.outbound.max_pending;
                 tracing::info!("{label} - Slow Consumer Detected: MaxPending of {max} Exceeded");

@@ -9,28 +9,28 @@ use crate::Level;
 
 const LEVELS: [Level; 4] = [Level::Uncompressed, Level::Fast, Level::Better, Level::Best];
 
-fn seal(level: Level, plain: &[u8]) -> Vec<u8> {
+fn seal(level: Level, uncompressed: &[u8]) -> Vec<u8> {
     let mut wire = Vec::new();
-    Encoder::new().seal(level, [plain], &mut wire);
+    Encoder::new().seal(level, [uncompressed], &mut wire);
     wire
 }
 
 /// Decodes a stream in fragments, cycling through the given sizes.
 fn open(wire: &[u8], fragments: &[usize]) -> Result<Vec<u8>, S2Error> {
     let mut decoder = Decoder::new(usize::MAX);
-    let mut plain = Vec::new();
+    let mut uncompressed = Vec::new();
     let mut rest = wire;
     let mut sizes = fragments.iter().cycle();
     while !rest.is_empty() {
         let size = sizes.next().map_or(rest.len(), |size| (*size).clamp(1, rest.len()));
         let (now, later) = rest.split_at(size);
-        let mut progress = decoder.open(now, &mut plain)?;
+        let mut progress = decoder.open(now, &mut uncompressed)?;
         while progress == Progress::Paused {
-            progress = decoder.open(&[], &mut plain)?;
+            progress = decoder.open(&[], &mut uncompressed)?;
         }
         rest = later;
     }
-    Ok(plain)
+    Ok(uncompressed)
 }
 
 /// Realistic route traffic: repetitive, with small variations.
@@ -66,10 +66,14 @@ fn every_level_round_trips() {
     inputs.push([&far[..], &vec![0; 90_000], &far[..], &vec![1; 200_000], &far[..]].concat());
     let mut encoder = Encoder::new();
     for level in LEVELS {
-        for plain in &inputs {
+        for uncompressed in &inputs {
             let mut wire = Vec::new();
-            encoder.seal(level, [&plain[..]], &mut wire);
-            assert!(open(&wire, &[]).as_ref() == Ok(plain), "{level:?}, {} bytes", plain.len());
+            encoder.seal(level, [&uncompressed[..]], &mut wire);
+            assert!(
+                open(&wire, &[]).as_ref() == Ok(uncompressed),
+                "{level:?}, {} bytes",
+                uncompressed.len()
+            );
         }
     }
 }

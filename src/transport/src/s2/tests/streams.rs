@@ -45,20 +45,20 @@ fn chunk(kind: u8, body: &[u8]) -> Vec<u8> {
     [&[kind], &length[..3], body].concat()
 }
 
-fn raw(plain: &[u8]) -> Vec<u8> {
-    chunk(1, &[&checksum(plain).to_le_bytes(), plain].concat())
+fn raw(uncompressed: &[u8]) -> Vec<u8> {
+    chunk(1, &[&checksum(uncompressed).to_le_bytes(), uncompressed].concat())
 }
 
-/// A compressed chunk whose `tags` should decode to `plain`.
-fn block(tags: &[u8], plain: &[u8]) -> Vec<u8> {
+/// A compressed chunk whose `tags` should decode to `uncompressed`.
+fn block(tags: &[u8], uncompressed: &[u8]) -> Vec<u8> {
     let mut length = Vec::new();
-    let mut left = plain.len();
+    let mut left = uncompressed.len();
     while left >= 0x80 {
         length.push(left.to_le_bytes()[0] | 0x80);
         left >>= 7;
     }
     length.push(left.to_le_bytes()[0]);
-    chunk(0, &[&checksum(plain).to_le_bytes(), &length[..], tags].concat())
+    chunk(0, &[&checksum(uncompressed).to_le_bytes(), &length[..], tags].concat())
 }
 
 /// A stream of these chunks.
@@ -172,8 +172,8 @@ fn rejects_invalid_streams() {
 
 #[test]
 fn oversized_block_is_rejected_from_its_header() {
-    let large = |kind: u8, plain: usize, body: &[u8]| {
-        let length = u32::try_from(plain).unwrap().to_le_bytes();
+    let large = |kind: u8, uncompressed: usize, body: &[u8]| {
+        let length = u32::try_from(uncompressed).unwrap().to_le_bytes();
         [&[kind, length[0], length[1], length[2]][..], &[0; 4], body].concat()
     };
     let s2 = |chunk: &[u8]| open(&[&IDENTIFIER[..], chunk].concat(), &[1]);
@@ -191,18 +191,18 @@ fn oversized_block_is_rejected_from_its_header() {
 #[test]
 fn output_is_limited_by_the_budget() {
     let mut decoder = Decoder::new(10);
-    let mut plain = Vec::new();
+    let mut uncompressed = Vec::new();
     let wire = stream(&[raw(b"PING\r\n"), raw(b"PONG\r\n")]);
-    assert_eq!(decoder.open(&wire, &mut plain), Err(S2Error::OverBudget { left: 4 }));
-    assert_eq!(plain, b"PING\r\n");
+    assert_eq!(decoder.open(&wire, &mut uncompressed), Err(S2Error::OverBudget { left: 4 }));
+    assert_eq!(uncompressed, b"PING\r\n");
 
     let mut decoder = Decoder::new(10);
     let wire = stream(&[raw(b"PING\r\n")]);
-    let mut plain = Vec::new();
-    assert_eq!(decoder.open(&wire, &mut plain), Ok(Progress::Done));
+    let mut uncompressed = Vec::new();
+    assert_eq!(decoder.open(&wire, &mut uncompressed), Ok(Progress::Done));
     decoder.set_budget(usize::MAX);
-    assert_eq!(decoder.open(&wire, &mut plain), Ok(Progress::Done));
-    assert_eq!(plain.len(), 12);
+    assert_eq!(decoder.open(&wire, &mut uncompressed), Ok(Progress::Done));
+    assert_eq!(uncompressed.len(), 12);
 }
 
 #[test]
@@ -213,15 +213,17 @@ fn highly_compressed_input_is_decoded_incrementally() {
     let mut decoder = Decoder::new(usize::MAX);
     let mut total = 0;
     let mut steps = 0;
-    let mut plain = Vec::new();
+    let mut uncompressed = Vec::new();
     let mut rest = &wire[..];
     loop {
-        let progress = decoder.open(rest, &mut plain).unwrap();
+        let progress = decoder.open(rest, &mut uncompressed).unwrap();
         rest = &[];
-        assert!(plain.len() <= (1 << 20) + BLOCK_MAX && decoder.buffered_bytes() <= wire.len());
-        total += plain.len();
+        assert!(
+            uncompressed.len() <= (1 << 20) + BLOCK_MAX && decoder.buffered_bytes() <= wire.len()
+        );
+        total += uncompressed.len();
         steps += 1;
-        plain.clear();
+        uncompressed.clear();
         if progress == Progress::Done {
             break;
         }
@@ -244,10 +246,10 @@ fn corrupt_streams_stay_within_the_budget() {
             corrupt(&mut wire, &mut random);
         }
         let mut decoder = Decoder::new(BUDGET);
-        let mut plain = Vec::new();
+        let mut uncompressed = Vec::new();
         for chunk in wire.chunks(random.usize(1..=400)) {
-            let result = decoder.open(chunk, &mut plain);
-            assert!(plain.len() <= BUDGET && decoder.buffered_bytes() <= wire.len());
+            let result = decoder.open(chunk, &mut uncompressed);
+            assert!(uncompressed.len() <= BUDGET && decoder.buffered_bytes() <= wire.len());
             if result.is_err() {
                 refused += 1;
                 break;

@@ -1,4 +1,4 @@
-//! Delivery to the most common kind of subscriber: a NATS client of this shard that keeps up, and
+//! Delivery of *ordinary* messages to the most common kind of subscriber: a NATS client of this shard that keeps up, and
 //! whose subscription has neither a limit nor a permission to check.
 //!
 //! The general fan-out gives such a client the same bytes. This loop stops at the first subscriber
@@ -14,7 +14,7 @@ use crate::outbound::{LinkTable, PendingWatermarks};
 use crate::sublist::{Matches, Owner, Subscription};
 
 /// The router state that such a delivery changes.
-pub(super) struct PlainFanOut<'a> {
+pub(super) struct OrdinaryFanOut<'a> {
     pub(super) subscriptions: &'a mut slab::Slab<Subscription>,
     pub(super) links: &'a mut LinkTable,
     pub(super) marks: &'a PendingWatermarks,
@@ -24,15 +24,15 @@ pub(super) struct PlainFanOut<'a> {
 /// Whether a message means nothing to the server: it is not traced, and neither its subject nor its
 /// reply subject is reserved.
 #[inline]
-pub(super) fn is_plain(message: &Message<'_>) -> bool {
+pub(super) fn is_ordinary(message: &Message<'_>) -> bool {
     message.traced.is_none()
         && message.origin.is_for_plain()
         && !may_have_prefix(message.subject)
         && !message.reply.map(Subject::as_bytes).is_some_and(may_have_prefix)
 }
 
-impl PlainFanOut<'_> {
-    /// Delivers a [plain](is_plain) message to the leading subscriptions of `matches.plain`. Returns
+impl OrdinaryFanOut<'_> {
+    /// Delivers an [ordinary](is_ordinary) message to the leading subscriptions of `matches.plain`. Returns
     /// their number.
     #[inline]
     pub(super) fn publish(self, matches: &Matches, message: &Message<'_>) -> usize {
