@@ -9,7 +9,8 @@ use std::time::Duration;
 use crate::generation::Generation;
 use crate::{Direction, Errno, OwnedSocket, Socket};
 
-/// The listen backlog. The kernel lowers it to `net.core.somaxconn`, which is what Go's listeners use.
+/// The listen backlog. The kernel lowers it to `net.core.somaxconn`, which is what Go's listeners
+/// use.
 const BACKLOG: i32 = i32::MAX;
 
 /// The address that stands for the peer of a Unix socket. It is on this host, like a loopback peer,

@@ -1,4 +1,5 @@
-//! The table of server APIs: every request subject, its exact shape and the account that may use it.
+//! The table of server APIs: every request subject, its exact shape and the account that may use
+//! it.
 //!
 //! Permissions are written in terms of subjects, so a handler that tolerated an extra token would
 //! bypass a deny rule. Handlers therefore never parse request subjects; they get a [`Call`] from

@@ -43,7 +43,8 @@ pub const fn bytes(count: u64) -> u64 {
     count / BYTES_PER_UNIT
 }
 
-/// The cost of handling a message of this many bytes for JetStream, which copies and checksums them.
+/// The cost of handling a message of this many bytes for JetStream, which copies and checksums
+/// them.
 #[must_use]
 pub const fn stream_message(len: usize) -> u64 {
     STREAM_MESSAGE + len as u64

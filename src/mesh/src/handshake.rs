@@ -360,8 +360,8 @@ impl Mesh {
         let is_acceptor = conn.is_acceptor();
         let mut response = self.first_info(mode);
         response.route_account = account.unwrap_or_default();
-        // The solicitor's INFO is the last uncompressed line of its direction, the acceptor's the first
-        // compressed one.
+        // The solicitor's INFO is the last uncompressed line of its direction, the acceptor's the
+        // first compressed one.
         if is_acceptor {
             step.out.push(Action::Compress { conn: id, mode });
             step.send_info(id, &response);

@@ -51,7 +51,8 @@ pub(super) async fn subscriptions_and_shadows(
     .await;
 }
 
-/// The wanted subscriptions of routes and gateways, by connection id; at most [`LIST_MAX`] in total.
+/// The wanted subscriptions of routes and gateways, by connection id; at most [`LIST_MAX`] in
+/// total.
 pub(super) async fn remote_subscriptions(
     source: &dyn Source,
     is_wanted: impl Fn(&SubscriptionReport) -> bool,

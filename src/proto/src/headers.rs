@@ -35,7 +35,8 @@ pub fn has_directives(block: &[u8]) -> bool {
     has_line_with(block, |start| is_nats_directive(start) || start.eq_ignore_ascii_case(b"tracepa"))
 }
 
-/// Like [`has_directives`], for an account without `msg_trace`, in which `traceparent` has no effect.
+/// Like [`has_directives`], for an account without `msg_trace`, in which `traceparent` has no
+/// effect.
 #[inline]
 pub fn has_nats_directives(block: &[u8]) -> bool {
     has_line_with(block, is_nats_directive)

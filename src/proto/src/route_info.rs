@@ -260,7 +260,8 @@ impl RouteConnect {
     /// Reads the JSON of a CONNECT.
     ///
     /// # Errors
-    /// When it is not a JSON object, or a known key has the wrong type. `null` is accepted, as with clients.
+    /// When it is not a JSON object, or a known key has the wrong type. `null` is accepted, as with
+    /// clients.
     pub fn parse(json: &[u8]) -> Result<Self, RouteInfoError> {
         if json.trim_ascii() == b"null" { Ok(Self::default()) } else { parse(json) }
     }

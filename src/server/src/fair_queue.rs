@@ -2,9 +2,9 @@
 //!
 //! Such a queue must not refuse anybody when it is long, or filling it would lock everybody out.
 //! Instead each entry belongs to a connection and ends with it or with its timeout. Sources take
-//! turns, so a flood from some addresses does not delay the others. Within a source the newest entry
-//! goes first, because clients behind a proxy share an address: under overload, first-in first-out
-//! would serve only entries that are about to time out.
+//! turns, so a flood from some addresses does not delay the others. Within a source the newest
+//! entry goes first, because clients behind a proxy share an address: under overload, first-in
+//! first-out would serve only entries that are about to time out.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};

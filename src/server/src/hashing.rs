@@ -82,7 +82,8 @@ impl Queue {
     }
 
     /// The position of the request to serve next. Half-closed and recently served clients go last.
-    /// Among equals the newest goes first, for the reason given in [`fair_queue`](super::fair_queue).
+    /// Among equals the newest goes first, for the reason given in
+    /// [`fair_queue`](super::fair_queue).
     fn best(&self) -> Option<usize> {
         let mut by_source = BTreeMap::<_, usize>::new();
         let mut by_user = BTreeMap::<_, usize>::new();

@@ -17,8 +17,8 @@ use tokio::task::{spawn_blocking, spawn_local};
 use super::control::Control;
 use super::fair_queue::FairSlots;
 
-/// Verifies the hashed passwords of the monitoring port, one at a time on a worker thread. Addresses
-/// take turns, and the workers that serve the logins of clients are not involved.
+/// Verifies the hashed passwords of the monitoring port, one at a time on a worker thread.
+/// Addresses take turns, and the workers that serve the logins of clients are not involved.
 pub(super) struct HttpHasher(Rc<FairSlots>);
 
 impl HttpHasher {

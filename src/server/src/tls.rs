@@ -87,8 +87,8 @@ impl Certificates {
     /// Reads the certificates that replace these.
     ///
     /// # Errors
-    /// As [`read`](Self::read), and if peers would reject a chain at `now`. One that is unchanged is
-    /// not checked, so that its expiry does not prevent the renewal of others.
+    /// As [`read`](Self::read), and if peers would reject a chain at `now`. One that is unchanged
+    /// is not checked, so that its expiry does not prevent the renewal of others.
     pub(super) fn renew(&self, options: &Options, now: WallTime) -> Result<Self, Rejection> {
         let renewed = Self::read(options).map_err(|reason| Rejection { reason, retry_at: None })?;
         let now = now.since_epoch().as_secs().cast_signed();

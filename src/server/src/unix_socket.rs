@@ -1,8 +1,8 @@
 //! Unix sockets: the files of listeners, and the dial of a leaf node remote.
 //!
 //! A server that is killed leaves its socket file behind, and the next one must replace it. A file
-//! is stale if connecting to it is refused. That also holds for the socket of a server that is still
-//! starting, so a server locks `PATH.lock` until it listens.
+//! is stale if connecting to it is refused. That also holds for the socket of a server that is
+//! still starting, so a server locks `PATH.lock` until it listens.
 
 use std::fs::{self, File, Metadata, Permissions, TryLockError};
 use std::io::{self, ErrorKind};

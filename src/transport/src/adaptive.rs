@@ -87,8 +87,8 @@ impl AdaptiveLevel {
         target.min(self.cap)
     }
 
-    /// Records that `uncompressed` bytes were compressed to `wire` bytes in `elapsed`, at the current
-    /// [`level`](Self::level).
+    /// Records that `uncompressed` bytes were compressed to `wire` bytes in `elapsed`, at the
+    /// current [`level`](Self::level).
     pub(crate) fn record(
         &mut self,
         now: Time,

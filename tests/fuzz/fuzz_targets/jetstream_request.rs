@@ -1,9 +1,10 @@
-//! One tenant's requests cause no panic, leave a store that recovers, and never reach another tenant.
+//! One tenant's requests cause no panic, leave a store that recovers, and never reach another
+//! tenant.
 //!
 //! The input is a script with one step per line:
 //!
-//! - `subject[ reply]|payload|Header: value|...` publishes. A leading `/` stands for `$JS.API.`, and
-//!   the subject `<` for the last reply subject received, such as that of an acknowledgement.
+//! - `subject[ reply]|payload|Header: value|...` publishes. A leading `/` stands for `$JS.API.`,
+//!   and the subject `<` for the last reply subject received, such as that of an acknowledgement.
 //! - `+250` advances the clock by 250 ms.
 //! - `!` crashes and restarts the server.
 //!

@@ -1,5 +1,5 @@
-//! A compressed route: whatever arrives, cut anywhere, comes out as the same bytes and the same error,
-//! and no more of them than the budget allows.
+//! A compressed route: whatever arrives, cut anywhere, comes out as the same bytes and the same
+//! error, and no more of them than the budget allows.
 
 #![no_main]
 

@@ -15,7 +15,8 @@ impl fmt::Display for Modes {
     }
 }
 
-/// The mode that a node with mode `own` uses towards one with mode `remote`; `None` when uncompressed.
+/// The mode that a node with mode `own` uses towards one with mode `remote`; `None` when
+/// uncompressed.
 fn negotiated<'a>(own: &'a str, remote: &'a str) -> Option<&'a str> {
     let uncompressed = ["off", "\"not supported\""];
     if uncompressed.contains(&own)

@@ -1,7 +1,7 @@
 //! Clusters of real processes: nodes of nats-server, of Ringmesh, and of both.
 //!
-//! Each test runs on the [`ringmesh_test_support::layout::layouts`]. Validate a new test against the reference
-//! first: `CLUSTER_MIXES=nats-server`.
+//! Each test runs on the [`ringmesh_test_support::layout::layouts`]. Validate a new test against
+//! the reference first: `CLUSTER_MIXES=nats-server`.
 
 mod accounts;
 mod authentication;

@@ -17,8 +17,8 @@ no_auth_user: a";
 /// How long a successful request may have no effect before it is repeated.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Servers `a`, `b`, ... with 1, 2 and 4 shards. Each has its name as a tag, and the first two share
-/// a zone.
+/// Servers `a`, `b`, ... with 1, 2 and 4 shards. Each has its name as a tag, and the first two
+/// share a zone.
 pub(super) fn start(nodes: usize, options: &str) -> Cluster {
     let routes: Vec<_> = (0..nodes).map(|node| format!("nats://{{{node}}}")).collect();
     let plan = Plan::new(&Layout((0..nodes).map(ringmesh).collect())).each(|index, node| {

@@ -102,7 +102,8 @@ fn clients_of_every_member_use_the_same_streams() {
             request_until(client, "$JS.API.STREAM.INFO.S", "", &format!("\"messages\":{seq}"));
         }
 
-        // With a subscriber, repeated requests would qualify for the fast path, which skips imports.
+        // With a subscriber, repeated requests would qualify for the fast path, which skips
+        // imports.
         let client = &mut clients[2];
         client.subscribe("$JS.API.STREAM.INFO.S");
         let responses = client.subscribe("info");

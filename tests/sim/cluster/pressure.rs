@@ -1,5 +1,5 @@
-//! Backpressure with random rates and topologies. A recipient that keeps up never waits for one that
-//! does not, and a producer whose recipients are all slower loses nothing.
+//! Backpressure with random rates and topologies. A recipient that keeps up never waits for one
+//! that does not, and a producer whose recipients are all slower loses nothing.
 
 use std::time::Duration;
 
@@ -129,8 +129,8 @@ struct Source {
     peer: Peer,
     len: usize,
     per_step: usize,
-    /// A subscriber that keeps up, and the steps between its ticks; `None` if it gets the bulk data.
-    /// The publisher may have no such subscriber at all.
+    /// A subscriber that keeps up, and the steps between its ticks; `None` if it gets the bulk
+    /// data. The publisher may have no such subscriber at all.
     healthy: Option<(usize, Option<usize>)>,
     /// The messages for that subscriber.
     sent: usize,

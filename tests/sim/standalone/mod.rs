@@ -1,7 +1,7 @@
 //! Single-server simulation: the guarantees of ARCHITECTURE.md hold for many clients under faults.
 //!
-//! A failure prints its seed; `SEED=n cargo test -p ringmesh-sim NAME` replays it. `SEEDS=n` sets the
-//! number of seeds.
+//! A failure prints its seed; `SEED=n cargo test -p ringmesh-sim NAME` replays it. `SEEDS=n` sets
+//! the number of seeds.
 
 #![allow(clippy::print_stderr, reason = "a failure names its seed")]
 

@@ -276,8 +276,8 @@ impl LeafnodeSettings {
         LeafWriteOptions { deadline: positive(self.write_deadline), timeout: self.write_timeout }
     }
 
-    /// Validates and applies defaults; `None` without a port or a Unix socket. Errors start with the
-    /// block's position.
+    /// Validates and applies defaults; `None` without a port or a Unix socket. Errors start with
+    /// the block's position.
     pub(super) fn into_options(self, options: &Options) -> Result<Option<LeafnodeOptions>, String> {
         let at = self.position.clone();
         self.validate(options).map_err(|error| match at {

@@ -201,10 +201,12 @@ impl Handshake {
         Ok(())
     }
 
-    /// Handles INFO on the connection `conn`. The first registers the gateway; later ones are gossip.
+    /// Handles INFO on the connection `conn`. The first registers the gateway; later ones are
+    /// gossip.
     ///
     /// # Errors
-    /// If the INFO is malformed or precedes authentication, or the peer is not an acceptable server.
+    /// If the INFO is malformed or precedes authentication, or the peer is not an acceptable
+    /// server.
     pub fn on_info(
         &mut self,
         json: &[u8],

@@ -2,8 +2,8 @@
 //!
 //! A server subscribes to `$RM.UI.<hash of its name>.*` in the system account. The last token is
 //! `ask` for a question, and otherwise the number of the question that the message answers. Only
-//! servers can publish or receive below `$RM.`, and those subjects reach exactly the cluster and the
-//! servers that share its JetStream. nats-server is asked through its system requests instead.
+//! servers can publish or receive below `$RM.`, and those subjects reach exactly the cluster and
+//! the servers that share its JetStream. nats-server is asked through its system requests instead.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;

@@ -34,7 +34,8 @@ pub(super) enum Topic {
     Streams,
     /// The matching consumers of the streams that the server leads.
     Consumers,
-    /// The server's replica of `stream`, with its configuration, and with `consumer` if that is set.
+    /// The server's replica of `stream`, with its configuration, and with `consumer` if that is
+    /// set.
     Stream,
 }
 

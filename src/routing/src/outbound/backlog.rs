@@ -2,7 +2,8 @@
 //!
 //! Counting by subject would cost every delivery, and parsing a whole queue would stall the shard.
 //! The queue is therefore sampled at regular byte intervals. That is possible because a segment
-//! either starts with a message (copied, or a shared run), or is the shared payload of the message that ends the one before.
+//! either starts with a message (copied, or a shared run), or is the shared payload of the message
+//! that ends the one before.
 
 use std::collections::BTreeMap;
 

@@ -30,7 +30,8 @@ pub struct RecipientLoad {
     /// An account whose JetStream queue the publisher's messages have filled beyond its high-water
     /// mark.
     pub congested: Option<AccountId>,
-    /// The [`work`](ringmesh_base::work) by which matching the last message exceeded its deliveries.
+    /// The [`work`](ringmesh_base::work) by which matching the last message exceeded its
+    /// deliveries.
     pub excess_work: u64,
     /// The messages that routes and gateways have shed since the start. Never cleared.
     pub shed_msgs: u64,

@@ -1,5 +1,5 @@
-//! Delivery of *ordinary* messages to the most common kind of subscriber: a NATS client of this shard that keeps up, and
-//! whose subscription has neither a limit nor a permission to check.
+//! Delivery of *ordinary* messages to the most common kind of subscriber: a NATS client of this
+//! shard that keeps up, and whose subscription has neither a limit nor a permission to check.
 //!
 //! The general fan-out gives such a client the same bytes. This loop stops at the first subscriber
 //! that needs any decision, and leaves the rest to it.
@@ -32,8 +32,8 @@ pub(super) fn is_ordinary(message: &Message<'_>) -> bool {
 }
 
 impl OrdinaryFanOut<'_> {
-    /// Delivers an [ordinary](is_ordinary) message to the leading subscriptions of `matches.plain`. Returns
-    /// their number.
+    /// Delivers an [ordinary](is_ordinary) message to the leading subscriptions of `matches.plain`.
+    /// Returns their number.
     #[inline]
     pub(super) fn publish(self, matches: &Matches, message: &Message<'_>) -> usize {
         let Message { account, subject, reply, body, .. } = *message;

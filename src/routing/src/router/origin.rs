@@ -106,8 +106,8 @@ impl Excluded {
         self.origin == Some(cluster) || (self.hubs && cluster == HUBS)
     }
 
-    /// The exclusions in an account that imports the message. Hubs stay excluded, which ends a cycle
-    /// of imports between a hub and its leaf node.
+    /// The exclusions in an account that imports the message. Hubs stay excluded, which ends a
+    /// cycle of imports between a hub and its leaf node.
     pub(super) const fn after_import(self) -> Self {
         Self { origin: None, ..self }
     }

@@ -178,8 +178,8 @@ impl Groups {
         None
     }
 
-    /// Visits the eligible members, each with the weight that it stands for. Of many clients, only a
-    /// few are visited, which `random` selects.
+    /// Visits the eligible members, each with the weight that it stands for. Of many clients, only
+    /// a few are visited, which `random` selects.
     #[inline]
     pub(crate) fn sample(
         &self,

@@ -4,8 +4,8 @@
 //! subscription [ids](SubscriptionId); the caller maps them to clients, shards and servers. It also
 //! selects queue group members by weight.
 //!
-//! Invariant: an insertion, removal or weight change invalidates every cached result that its filter
-//! matches.
+//! Invariant: an insertion, removal or weight change invalidates every cached result that its
+//! filter matches.
 
 mod cache;
 mod groups;

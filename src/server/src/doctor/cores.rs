@@ -1,5 +1,5 @@
-//! The checks of the CPUs on which the shards run. They read `/proc` and `/sys` below a `root`, which
-//! tests replace.
+//! The checks of the CPUs on which the shards run. They read `/proc` and `/sys` below a `root`,
+//! which tests replace.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -114,7 +114,8 @@ fn interrupts(root: &Path, shard_cpus: &CpuList) -> Finding {
     )
 }
 
-/// The directories of the shards' CPUs in `/sys`. Without `shard_cpus`, the first CPU stands for all.
+/// The directories of the shards' CPUs in `/sys`. Without `shard_cpus`, the first CPU stands for
+/// all.
 fn cpu_directories<'a>(root: &'a Path, options: &'a Options) -> impl Iterator<Item = PathBuf> + 'a {
     let cpus = if options.shard_cpus.0.is_empty() { &[0] } else { &options.shard_cpus.0[..] };
     cpus.iter().map(move |cpu| root.join(format!("sys/devices/system/cpu/cpu{cpu}")))

@@ -147,7 +147,8 @@ impl Engine {
         self.accept_login(slot, identity)
     }
 
-    /// Logs a client in with the issued JWT. The client is then a user like any other, also on reload.
+    /// Logs a client in with the issued JWT. The client is then a user like any other, also on
+    /// reload.
     fn admit_by_jwt(&mut self, slot: ConnSlot, admission: Admission) -> Result<(), Disconnect> {
         let Some(client) = self.sessions.get_mut(slot) else { return Ok(()) };
         let Admission { user, jwt, .. } = admission;

@@ -137,8 +137,8 @@ impl JetStreamHost {
         }
     }
 
-    /// Whether a run would find anything to do. JetStream also polls what other shards publish, such
-    /// as the state of the disk, so a shard that is awake anyway runs it now and then.
+    /// Whether a run would find anything to do. JetStream also polls what other shards publish,
+    /// such as the state of the disk, so a shard that is awake anyway runs it now and then.
     fn is_due(&self, now: Time, full_routes: &FullRoutes) -> bool {
         let Schedule::Idle(deadline) = self.schedule else { return true };
         deadline.is_some_and(|at| at <= now)

@@ -158,8 +158,8 @@ impl Engine {
     }
 
     /// A gateway prefix on a reply subject diverts everything that local clients publish to that
-    /// subject. Returns the unprefixed reply if the sender is not trusted with that; its responses are
-    /// then routed by interest.
+    /// subject. Returns the unprefixed reply if the sender is not trusted with that; its responses
+    /// are then routed by interest.
     #[inline]
     pub(super) fn without_untrusted_prefix<'a>(
         &self,

@@ -1,8 +1,8 @@
 //! A shortcut through the pipeline for a client's *ordinary* messages: those that nothing maps,
 //! imports or traces, and whose subjects and headers are not reserved.
 //!
-//! What the other stages would decide depends only on the client and its account then. It is decided
-//! once for all consecutive messages of a read, whatever their subjects, sizes and headers.
+//! What the other stages would decide depends only on the client and its account then. It is
+//! decided once for all consecutive messages of a read, whatever their subjects, sizes and headers.
 
 use ringmesh_auth::permissions::namespace::may_have_prefix;
 use ringmesh_base::ids::ConnSlot;
@@ -34,8 +34,8 @@ fn ordinary_body<'a>(publish: &Publish<'_>, rest: &'a [u8]) -> Option<&'a [u8]> 
 }
 
 impl Engine {
-    /// Publishes the leading ordinary messages of `bytes`, within the budget. `publish` is the first
-    /// control line, which takes `line_len` bytes. Returns the bytes consumed; 0 if the first
+    /// Publishes the leading ordinary messages of `bytes`, within the budget. `publish` is the
+    /// first control line, which takes `line_len` bytes. Returns the bytes consumed; 0 if the first
     /// message needs [`ingest`](Self::ingest).
     pub(crate) fn ingest_ordinary<'a>(
         &mut self,

@@ -11,14 +11,14 @@
 //! | [`pacing`](super::pacing) | at which fill does the publisher wait? |
 //!
 //! The fill travels towards the publisher: to its shard in a `Backlog` message, and to its server
-//! in a [control line](ringmesh_proto::route::encode_backlog). A route or gateway is thus never paused for a
-//! recipient; the server at its other end pauses the publishers that can afford it. The same goes
-//! for a leaf node connection, unless the peer ignores the line.
+//! in a [control line](ringmesh_proto::route::encode_backlog). A route or gateway is thus never
+//! paused for a recipient; the server at its other end pauses the publishers that can afford it.
+//! The same goes for a leaf node connection, unless the peer ignores the line.
 //!
 //! If the publishers cannot wait, the recipient pays: a client or leaf node is closed at
-//! `max_pending`, and a route or gateway [sheds](ringmesh_routing::outbound::Shedding). So does the largest
-//! backlog at the server's [memory limit](super::memory_limit). `no_fast_producer_stall` makes
-//! every fill empty, and drops messages for clients above three quarters of `max_pending`.
+//! `max_pending`, and a route or gateway [sheds](ringmesh_routing::outbound::Shedding). So does the
+//! largest backlog at the server's [memory limit](super::memory_limit). `no_fast_producer_stall`
+//! makes every fill empty, and drops messages for clients above three quarters of `max_pending`.
 //!
 //! The other [reasons](PauseReason) here wait for this server, not for a peer:
 //! - The publisher has filled another shard's mailbox. It resumes when that is half empty.

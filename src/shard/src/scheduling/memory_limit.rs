@@ -3,8 +3,8 @@
 //! A client or leaf node is closed. A route or gateway sheds until its backlog has shrunk, and is
 //! closed only if the total still reaches one and a half times the limit.
 //!
-//! Each shard that holds much of the memory publishes its largest backlog, and acts only if no other
-//! shard has a larger one.
+//! Each shard that holds much of the memory publishes its largest backlog, and acts only if no
+//! other shard has a larger one.
 
 use std::cmp::Reverse;
 use std::sync::{Mutex, PoisonError};

@@ -1,9 +1,9 @@
 //! Tells consumers about the deliveries that a disconnected client has left unacknowledged.
 //!
-//! The router remembers each marked delivery in the recipient's link. When the client has closed and
-//! its subscriptions are removed, so that no redelivery can go to it, the shard publishes `-GONE` to
-//! the remaining ack subjects. That message takes the way of the client's own acknowledgements, to
-//! any shard, server or account.
+//! The router remembers each marked delivery in the recipient's link. When the client has closed
+//! and its subscriptions are removed, so that no redelivery can go to it, the shard publishes
+//! `-GONE` to the remaining ack subjects. That message takes the way of the client's own
+//! acknowledgements, to any shard, server or account.
 
 use ringmesh_auth::permissions::Publishing;
 use ringmesh_base::ids::{AccountId, ConnSlot};

@@ -1,8 +1,8 @@
 //! Brief subscriptions to reply subjects, which draw a response through this shard.
 //!
 //! A queue member that responds through another connection can bypass the shard that chose it, and
-//! then looks hung. The [balancer](ringmesh_routing::balance) tells the two apart by *watching* a few of its
-//! requests. Such a subscription delivers nothing: the router only notes the response.
+//! then looks hung. The [balancer](ringmesh_routing::balance) tells the two apart by *watching* a
+//! few of its requests. Such a subscription delivers nothing: the router only notes the response.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -36,8 +36,8 @@ impl Watches {
         self.open.front().map(|(end, ..)| *end)
     }
 
-    /// Whether a tenant's reply subject may be watched. Interest in a wildcard or a reserved subject
-    /// would attract other messages.
+    /// Whether a tenant's reply subject may be watched. Interest in a wildcard or a reserved
+    /// subject would attract other messages.
     fn admits(&self, account: AccountId, reply: &[u8]) -> bool {
         subject::is_valid_literal(reply)
             && !may_have_prefix(reply)

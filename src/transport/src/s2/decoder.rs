@@ -114,7 +114,8 @@ impl Decoder {
         Ok(if paused { Progress::Paused } else { Progress::Done })
     }
 
-    /// Decodes complete chunks until `uncompressed` reaches length `stop`. Returns the bytes consumed.
+    /// Decodes complete chunks until `uncompressed` reaches length `stop`. Returns the bytes
+    /// consumed.
     fn run(
         &mut self,
         bytes: &[u8],

@@ -1,9 +1,9 @@
 //! End-entity certificates that Go accepts and webpki does not.
 //!
 //! These are X.509 version 1 certificates, which `openssl x509 -req` issues without an extension
-//! file, and those with an [extension that webpki refuses](is_refused). webpki is given a *stand-in*
-//! of version 3 without such extensions, and applies all its usual rules to it. Only the issuer's
-//! signature is checked against the original bytes.
+//! file, and those with an [extension that webpki refuses](is_refused). webpki is given a
+//! *stand-in* of version 3 without such extensions, and applies all its usual rules to it. Only the
+//! issuer's signature is checked against the original bytes.
 //!
 //! Only an end-entity certificate gets a stand-in, and a stand-in has no basic constraints, so a
 //! peer cannot present it as an intermediate CA. As in Go, a version 1 certificate is valid for no

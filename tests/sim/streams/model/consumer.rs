@@ -1,7 +1,7 @@
 //! The state of a durable consumer.
 //!
-//! A delivery does not wait for its own record, so a crash may repeat it. The record is certain only
-//! once a response has revealed it: the consumer's info, or the confirmation of a NAK or an
+//! A delivery does not wait for its own record, so a crash may repeat it. The record is certain
+//! only once a response has revealed it: the consumer's info, or the confirmation of a NAK or an
 //! in-progress acknowledgement by the same leader.
 
 use std::collections::BTreeMap;

@@ -7,7 +7,8 @@ use super::*;
 enum Outcome {
     /// The route stayed open and responded to a PING.
     Open,
-    /// The route stayed open after `-ERR 'Invalid Subscription'`, which is not the parser's concern.
+    /// The route stayed open after `-ERR 'Invalid Subscription'`, which is not the parser's
+    /// concern.
     OpenWithError,
     /// The route was closed without an error.
     Silent,

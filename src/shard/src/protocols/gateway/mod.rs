@@ -1,8 +1,8 @@
 //! The driver of gateways: connections between clusters.
 //!
-//! The state machines of [`ringmesh_conn::gateway`] decide the handshake and which interest is exchanged.
-//! This module parses input, passes messages to the publish pipeline, routes replies, and carries
-//! out the decisions of the machines.
+//! The state machines of [`ringmesh_conn::gateway`] decide the handshake and which interest is
+//! exchanged. This module parses input, passes messages to the publish pipeline, routes replies,
+//! and carries out the decisions of the machines.
 
 mod close;
 mod handshake;

@@ -16,7 +16,8 @@ use crate::Engine;
 
 /// Registers a connection, and starts sending it interest at the end of the turn.
 pub(super) fn register(engine: &mut Engine, slot: ConnSlot) {
-    // Every reload refreshes the implicit interest, so only that of the first options can be missing.
+    // Every reload refreshes the implicit interest, so only that of the first options can be
+    // missing.
     if engine.leafs.advertiser.implicit().is_none() {
         refresh_imports(engine);
     }

@@ -1,5 +1,5 @@
-//! The driver of leaf node connections: it feeds the state machines of [`ringmesh_conn::leaf`], and applies
-//! their actions.
+//! The driver of leaf node connections: it feeds the state machines of [`ringmesh_conn::leaf`], and
+//! applies their actions.
 
 mod actions;
 mod connection;

@@ -1,7 +1,7 @@
 //! Authentication of routes.
 //!
-//! CONNECT and INFO are checked by the control plane (the crate `mesh`). Nothing that follows them is
-//! parsed until it responds.
+//! CONNECT and INFO are checked by the control plane (`ringmesh-mesh`). Nothing that follows them
+//! is parsed until it responds.
 
 use ringmesh_base::ids::ConnSlot;
 use ringmesh_conn::route::{RouteEvent, RoutePhase};

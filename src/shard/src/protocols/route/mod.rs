@@ -1,8 +1,8 @@
 //! The driver of routes: connections between the servers of a cluster.
 //!
-//! The control plane decides the handshake, and [`ringmesh_conn::route::RouteInterest`] decides which
-//! interest is exchanged. This module parses input, passes messages to the publish pipeline, and
-//! carries out the decisions of both.
+//! The control plane decides the handshake, and [`ringmesh_conn::route::RouteInterest`] decides
+//! which interest is exchanged. This module parses input, passes messages to the publish pipeline,
+//! and carries out the decisions of both.
 
 mod auth;
 mod close;

@@ -21,8 +21,8 @@ impl Engine {
         self.budget.bulk_work(self.now, self.options.work_per_turn)
     }
 
-    /// Whether turns are kept short for a connection while its rate is low. Connects come in storms,
-    /// and the heartbeats and acknowledgements of replication never cease.
+    /// Whether turns are kept short for a connection while its rate is low. Connects come in
+    /// storms, and the heartbeats and acknowledgements of replication never cease.
     fn may_shorten_turns(&self, slot: ConnSlot) -> bool {
         if let Some(session) = self.sessions.get(slot) {
             return session.has_connected();
