@@ -36,7 +36,6 @@ mod send_buffer;
 #[cfg(feature = "sim")]
 pub mod sim;
 pub mod socket;
-pub mod spsc;
 mod sync;
 mod tcp_stats;
 mod time;

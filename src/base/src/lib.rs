@@ -18,7 +18,7 @@
 //! | [`stats`], [`hist`], [`report`] | counters, histograms and the reports that shards send |
 //! | [`jetstream`], [`system`] | what other layers know of JetStream and the system account |
 //! | [`secrets`] | names and keys that peers cannot guess |
-//! | [`fields`] | the binary encoding of persisted stream and consumer state |
+//! | [`varint`], [`backup`] | variable-length integers; the framing of stream backups |
 //! | [`duration`], [`percent`], [`files`] | Go's durations; URL escapes; the pid and ports files |
 //!
 //! # Invariants
@@ -33,10 +33,10 @@
 #![forbid(unsafe_code)]
 
 pub mod api;
+pub mod backup;
 pub mod calendar;
 pub mod close;
 pub mod duration;
-pub mod fields;
 pub mod files;
 pub mod hist;
 pub mod ids;
@@ -50,4 +50,5 @@ pub mod stats;
 pub mod subject;
 pub mod system;
 pub mod timer;
+pub mod varint;
 pub mod work;

@@ -6,20 +6,14 @@
 
 use std::{fmt, io};
 
-use sha2::{Digest as _, Sha256};
+use rand_chacha::ChaCha20Rng;
+use rand_chacha::rand_core::{RngCore as _, SeedableRng as _};
 
 const BASE62: &[u8; 62] = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
-/// The length of the key, and of a SHA-256 digest.
-const BLOCK_LEN: usize = 32;
 
-/// A cryptographic random generator: SHA-256 of a 256-bit key and a counter. Only its creation
-/// makes a system call. It is not `Clone`, since a copy would repeat the secrets.
-pub struct Secrets {
-    key: [u8; BLOCK_LEN],
-    counter: u64,
-    /// The rest of the latest digest.
-    unused: std::array::IntoIter<u8, BLOCK_LEN>,
-}
+/// A cryptographic random generator: ChaCha20 with a 256-bit key. Only its creation makes a system
+/// call. It is not `Clone`, since a copy would repeat the secrets.
+pub struct Secrets(ChaCha20Rng);
 
 impl Secrets {
     /// A generator with a key from the operating system.
@@ -36,11 +30,11 @@ impl Secrets {
     /// A reproducible generator, for simulations and tests only.
     #[must_use]
     pub fn simulated(seed: u64) -> Self {
-        Self::with_key(Sha256::digest(seed.to_le_bytes()).into())
+        Self(ChaCha20Rng::seed_from_u64(seed))
     }
 
-    fn with_key(key: [u8; BLOCK_LEN]) -> Self {
-        Self { key, counter: 0, unused: block(&key, 0) }
+    fn with_key(key: [u8; 32]) -> Self {
+        Self(ChaCha20Rng::from_seed(key))
     }
 
     /// An independent generator, for another owner.
@@ -51,18 +45,20 @@ impl Secrets {
 
     /// Uniformly distributed bytes.
     pub fn bytes<const N: usize>(&mut self) -> [u8; N] {
-        std::array::from_fn(|_| self.byte())
+        let mut bytes = [0; N];
+        self.0.fill_bytes(&mut bytes);
+        bytes
     }
 
     /// A uniformly distributed number. It may seed a weaker generator, which then reveals only it.
     pub fn number(&mut self) -> u64 {
-        u64::from_le_bytes(self.bytes())
+        self.0.next_u64()
     }
 
     /// An ASCII letter or digit.
     pub fn alphanumeric(&mut self) -> u8 {
         loop {
-            if let Some(digit) = BASE62.get(usize::from(self.byte() % 64)) {
+            if let Some(digit) = BASE62.get(self.0.next_u32() as usize % 64) {
                 return *digit;
             }
         }
@@ -72,21 +68,6 @@ impl Secrets {
     pub fn name(&mut self, len: usize) -> String {
         (0..len).map(|_| char::from(self.alphanumeric())).collect()
     }
-
-    fn byte(&mut self) -> u8 {
-        loop {
-            if let Some(byte) = self.unused.next() {
-                return byte;
-            }
-            self.counter += 1;
-            self.unused = block(&self.key, self.counter);
-        }
-    }
-}
-
-fn block(key: &[u8; BLOCK_LEN], counter: u64) -> std::array::IntoIter<u8, BLOCK_LEN> {
-    let digest = Sha256::new().chain_update(key).chain_update(counter.to_le_bytes()).finalize();
-    <[u8; BLOCK_LEN]>::from(digest).into_iter()
 }
 
 impl fmt::Debug for Secrets {

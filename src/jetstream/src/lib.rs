@@ -29,6 +29,7 @@
 //! | `backup`, `jobs` | backup and restore in nats-server's formats, run in steps |
 //! | [`abandoned`] | the abandoned replicas of a stopped server |
 //! | `operation`, `outbox` | the only way to produce output, and the output that waits for a commit |
+//! | `fields` | the binary encoding of persisted stream and consumer state |
 //! | `timers` | one timer per stream, consumer, link and job |
 //! | `backlog` | scheduling of streams that are busy with a long task |
 //! | `limits`, `ledger`, `lease` | configured limits, each account's usage, and a shard's part of it |
@@ -57,6 +58,7 @@ mod consumer;
 pub mod convert;
 mod core;
 mod error;
+mod fields;
 mod jobs;
 mod json;
 mod lease;

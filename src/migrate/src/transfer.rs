@@ -4,6 +4,7 @@
 
 use async_nats::Subscriber;
 use futures_util::StreamExt;
+use ringmesh_base::backup::{MAGIC, Record};
 use ringmesh_transport::Level;
 use ringmesh_transport::s2::{Decoder, Encoder, Progress};
 use serde::Deserialize;
@@ -60,14 +61,14 @@ impl<'a> Snapshot<'a> {
             plain: Vec::new(),
             used: 0,
         };
-        while snapshot.plain.len() < archive::MAGIC.len() {
+        while snapshot.plain.len() < MAGIC.len() {
             snapshot.fill().await?;
         }
-        if !snapshot.plain.starts_with(archive::MAGIC) {
+        if !snapshot.plain.starts_with(MAGIC) {
             let role = system.role;
             return Err(Error::failed(format!("{role}: upgrade all servers to 2.15 first")));
         }
-        snapshot.used = archive::MAGIC.len();
+        snapshot.used = MAGIC.len();
         let Entry::State(state) = snapshot.entry().await? else { return Err(out_of_order()) };
         for _ in 0..state.consumer_count {
             let Entry::Consumer(consumer) = snapshot.entry().await? else {
@@ -180,7 +181,7 @@ impl<'a> Restore<'a> {
 
     /// Ends the archive, and waits until the server has stored it.
     pub(crate) async fn finish(mut self) -> Result<()> {
-        archive::write_end(&mut self.plain);
+        Record::END.encode(&mut self.plain);
         self.flush().await?;
         self.await_responses(0).await?;
         self.send(&[]).await?;

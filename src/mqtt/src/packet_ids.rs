@@ -9,21 +9,19 @@
 //! write, so the next connection asks the consumers which ids are free again.
 //!
 //! ```text
-//! ids      = writer | last allocated id | consumer...
-//! consumer = name | run...
-//! run      = count | stream sequence delta | packet id delta
+//! ids      = FORMAT | writer | last allocated id | consumer...
+//! consumer = name | Some(run)... | None
 //! ```
 //!
-//! The encoding is that of [`Fields`]. A count of 0 ends the runs. Deliveries without a consumer
-//! have an empty name.
+//! The encoding is `postcard`'s. Deliveries without a consumer have an empty name.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use ringmesh_base::fields::{Fields, Reader};
 use ringmesh_proto::mqtt::IDS;
 use ringmesh_ring::Time;
 use ringmesh_routing::outbound::{MqttLink, Reservation, Resumption};
+use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::pending::{Purpose, Step};
@@ -32,6 +30,8 @@ use crate::response::{ConsumerInfo, NO_MESSAGE, WRONG_LAST_SEQUENCE};
 use crate::session::REPEATS_MAX;
 use crate::{Action, Env, Reply, Request, Session, Timer};
 
+/// The first byte of the stored message. A message with another counts as malformed.
+const FORMAT: u8 = 0xff;
 /// Where a session without saved ids continues. nats-server saves none, and counts from 1.
 const UNKNOWN_LAST_ID: u16 = 0xf000;
 /// How long a save may be unanswered before it is sent again. Deliveries wait for it, so a leader
@@ -74,6 +74,15 @@ struct SavedIds {
     deliveries: BTreeMap<Box<[u8]>, Vec<(u64, u16)>>,
 }
 
+/// Deliveries that each differ from the one before by the same steps, so that a backlog takes a few
+/// bytes. The first delivery of a consumer counts from zero.
+#[derive(Serialize, Deserialize)]
+struct Run {
+    count: usize,
+    seq_delta: u64,
+    id_delta: u16,
+}
+
 impl SavedIds {
     fn of(link: &MqttLink, writer: u64) -> Self {
         let mut deliveries = BTreeMap::<Box<[u8]>, Vec<_>>::new();
@@ -88,10 +97,9 @@ impl SavedIds {
 
     fn encode(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
-        let mut fields = Fields(&mut bytes);
-        fields.number(self.writer).number(self.last.into());
+        put(&mut bytes, &(FORMAT, self.writer, self.last));
         for (consumer, deliveries) in &self.deliveries {
-            fields.bytes(consumer);
+            put(&mut bytes, consumer);
             let previous = std::iter::once(&(0, 0)).chain(deliveries);
             let delta = |(this, previous): (&(u64, u16), &(u64, u16))| {
                 (this.0 - previous.0, this.1.wrapping_sub(previous.1))
@@ -99,27 +107,25 @@ impl SavedIds {
             let deltas: Vec<_> = deliveries.iter().zip(previous).map(delta).collect();
             for run in deltas.chunk_by(PartialEq::eq) {
                 let (seq_delta, id_delta) = run[0];
-                fields.number(run.len() as u64).number(seq_delta).number(id_delta.into());
+                put(&mut bytes, &Some(Run { count: run.len(), seq_delta, id_delta }));
             }
-            fields.number(0);
+            put(&mut bytes, &None::<Run>);
         }
         bytes
     }
 
     /// `None` if the message is malformed, which it may be because the tenant controls the stream.
-    fn parse(bytes: &[u8]) -> Option<Self> {
-        let mut fields = Reader(bytes);
-        let packet_id = |fields: &mut Reader<'_>| u16::try_from(fields.number().ok()?).ok();
-        let writer = fields.number().ok()?;
-        let mut ids = Self { writer, last: packet_id(&mut fields)?, ..Self::default() };
-        let mut unused = u64::from(IDS);
-        while !fields.0.is_empty() {
-            let consumer = fields.bytes().ok().filter(|name| name.len() <= 255)?;
+    /// Runs are read one at a time, so that a forged message cannot allocate more than [`IDS`] ids.
+    fn parse(mut bytes: &[u8]) -> Option<Self> {
+        let (FORMAT, writer, last) = take(&mut bytes)? else { return None };
+        let mut ids = Self { writer, last, ..Self::default() };
+        let mut unused = usize::from(IDS);
+        while !bytes.is_empty() {
+            let consumer = take::<&[u8]>(&mut bytes).filter(|name| name.len() <= 255)?;
             let mut deliveries = Vec::new();
             let (mut seq, mut id) = (0_u64, 0_u16);
-            while let count @ 1.. = fields.number().ok()? {
+            while let Some(Run { count, seq_delta, id_delta }) = take(&mut bytes)? {
                 unused = unused.checked_sub(count)?;
-                let (seq_delta, id_delta) = (fields.number().ok()?, packet_id(&mut fields)?);
                 for _ in 0..count {
                     seq = seq.checked_add(seq_delta)?;
                     id = Some(id.wrapping_add(id_delta)).filter(|id| *id > 0)?;
@@ -130,6 +136,16 @@ impl SavedIds {
         }
         Some(ids)
     }
+}
+
+fn put(out: &mut Vec<u8>, value: &impl Serialize) {
+    postcard::to_io(value, out).expect("a vector takes any bytes");
+}
+
+fn take<'a, T: Deserialize<'a>>(input: &mut &'a [u8]) -> Option<T> {
+    let (value, rest) = postcard::take_from_bytes(input).ok()?;
+    *input = rest;
+    Some(value)
 }
 
 impl Session {
@@ -317,6 +333,7 @@ mod tests {
     fn malformed_ids_are_ignored() {
         let bytes = saved(vec![(7, 1), (8, 2)]).encode();
         assert_eq!(SavedIds::parse(&bytes[..bytes.len() - 1]), None);
+        assert_eq!(SavedIds::parse(&[&[1], &bytes[1..]].concat()), None);
         assert_eq!(SavedIds::parse(&saved(vec![(7, 0)]).encode()), None);
         assert_eq!(SavedIds::parse(&saved(vec![(7, 1); IDS.into()]).encode()), None);
     }

@@ -1,6 +1,7 @@
 //! The storage engine: durable and in-memory message logs that can be replicated.
 //!
-//! This crate knows nothing of NATS or Raft. It builds only on `ring`, for files and time.
+//! This crate knows nothing of NATS or Raft. It builds on `ring`, for files and time, and takes its
+//! varints from `base`.
 //! `replication` runs a Raft group for each partition, and `jetstream` keeps a stream in each. The
 //! disk format is described in `docs/storage.md`.
 //!

@@ -1,10 +1,11 @@
-//! The backup format of nats-server 2.15 and later: an S2-compressed sequence of entries.
+//! The contents of a backup of nats-server 2.15 and later: an S2-compressed sequence of entries.
 //!
-//! An entry has a name, timestamp, sequence, headers and payload. The stream state comes first,
-//! then the consumers, the messages, and an empty terminator.
+//! The stream state comes first, then the consumers and the messages. [`ringmesh_base::backup`] has
+//! the framing.
 
 use std::collections::BTreeMap;
 
+use ringmesh_base::backup::{CONSUMERS, MAGIC, Record, RecordHead, STATE};
 use serde::{Deserialize, Serialize};
 
 use crate::consumer::SequencePair;
@@ -156,10 +157,6 @@ struct ConsumerBody {
     state: ConsumerState,
 }
 
-/// The first bytes of an archive.
-pub(crate) const MAGIC: &[u8; 8] = b"NATSARC1";
-const STATE: &[u8] = b"state.json";
-const CONSUMERS: &str = "consumers/";
 /// Bytes of an entry that is not a message: a consumer with about 250,000 pending deliveries.
 const METADATA_MAX: usize = 16 << 20;
 /// Bytes of an entry's name, which for a message is its subject.
@@ -172,7 +169,7 @@ pub(crate) const MESSAGE_TOO_LONG: &str = "a message exceeds the server's max_pa
 pub(crate) fn begin(out: &mut Vec<u8>, now: u64, state: &StoredState) {
     out.extend_from_slice(MAGIC);
     let state = serde_json::to_vec(state).unwrap_or_default();
-    write_entry(out, STATE, now, 0, b"", &state);
+    Record::document(STATE, now, &state).encode(out);
 }
 
 pub(crate) fn write_consumer(
@@ -183,51 +180,7 @@ pub(crate) fn write_consumer(
     state: ConsumerState,
 ) {
     let body = serde_json::to_vec(&ConsumerBody { config, state }).unwrap_or_default();
-    write_entry(out, format!("{CONSUMERS}{name}").as_bytes(), now, 0, b"", &body);
-}
-
-/// Appends one entry.
-pub(crate) fn write_entry(
-    out: &mut Vec<u8>,
-    name: &[u8],
-    time: u64,
-    seq: u64,
-    headers: &[u8],
-    payload: &[u8],
-) {
-    // The timestamp is zigzag-encoded.
-    let numbers = [name.len() as u64, time << 1, seq, headers.len() as u64, payload.len() as u64];
-    numbers.into_iter().for_each(|number| write_varint(out, number));
-    for entry in [name, headers, payload] {
-        out.extend_from_slice(entry);
-    }
-}
-
-/// Writes the terminator.
-pub(crate) fn end(out: &mut Vec<u8>) {
-    write_entry(out, b"", 0, 0, b"", b"");
-}
-
-fn write_varint(out: &mut Vec<u8>, mut number: u64) {
-    while number >= 0x80 {
-        out.push(number.to_le_bytes()[0] | 0x80);
-        number >>= 7;
-    }
-    out.push(number.to_le_bytes()[0]);
-}
-
-/// Reads a varint; `None` if it is incomplete.
-pub(crate) fn read_varint(bytes: &mut &[u8]) -> Result<Option<u64>, String> {
-    let mut number = 0_u64;
-    for (index, byte) in bytes.iter().take(10).enumerate() {
-        number |=
-            u64::from(byte & 0x7f).checked_shl(7 * u32::try_from(index).unwrap_or(0)).unwrap_or(0);
-        if byte & 0x80 == 0 {
-            *bytes = &bytes[index + 1..];
-            return Ok(Some(number));
-        }
-    }
-    if bytes.len() < 10 { Ok(None) } else { Err("a number is too long".into()) }
+    Record::document(&format!("{CONSUMERS}{name}"), now, &body).encode(out);
 }
 
 /// Reads the next entry, and how many bytes it takes; `None` while it is incomplete.
@@ -237,49 +190,33 @@ pub(crate) fn read_entry(
     message_max: usize,
 ) -> Result<Option<(Entry, usize)>, String> {
     let mut rest = bytes;
-    let mut numbers = [0; 5];
-    for number in &mut numbers {
-        let Some(found) = read_varint(&mut rest)? else { return Ok(None) };
-        *number = found;
-    }
-    let [name_len, time, seq, header_len, payload_len] = numbers;
-    let body_len = header_len.saturating_add(payload_len);
+    let head = RecordHead::parse(&mut rest).map_err(|error| error.to_string())?;
+    let Some(head @ RecordHead { name_len, seq, .. }) = head else { return Ok(None) };
+    let body_len = head.header_len.saturating_add(head.payload_len);
     if seq > 0 && body_len > message_max as u64 {
         return Err(MESSAGE_TOO_LONG.into());
     }
     if name_len > NAME_MAX as u64 || (seq == 0 && body_len > METADATA_MAX as u64) {
         return Err("an entry is too long".into());
     }
-    let lens = [name_len, header_len, payload_len].map(|len| usize::try_from(len).unwrap_or(0));
-    let [name_len, header_len, payload_len] = lens;
-    let len = name_len + header_len + payload_len;
-    if rest.len() < len {
-        return Ok(None);
-    }
-    let used = bytes.len() - rest.len() + len;
-    let (name, body) = rest[..len].split_at(name_len);
-    if numbers == [0; 5] {
-        return Ok(Some((Entry::End, used)));
-    }
-    Ok(Some((entry(name, time >> 1, seq, header_len, body)?, used)))
+    let Some(record) = head.parse_record(&mut rest) else { return Ok(None) };
+    Ok(Some((entry(record)?, bytes.len() - rest.len())))
 }
 
-fn entry(
-    name: &[u8],
-    time: u64,
-    seq: u64,
-    header_len: usize,
-    body: &[u8],
-) -> Result<Entry, String> {
+fn entry(record: Record<'_>) -> Result<Entry, String> {
+    if record == Record::END {
+        return Ok(Entry::End);
+    }
+    let Record { name, time, seq, headers, payload } = record;
     let bad = |what: &str, error: serde_json::Error| format!("error in {what}: {error}");
     if seq > 0 {
-        let header_len = u32::try_from(header_len).map_err(|error| error.to_string())?;
+        let header_len = u32::try_from(headers.len()).map_err(|error| error.to_string())?;
         let subject = name.to_vec();
-        let body = [body, b"\r\n"].concat();
+        let body = [headers, payload, b"\r\n"].concat();
         return Ok(Entry::Message(StoredMessage { seq, time, subject, header_len, body }));
     }
-    if name == STATE {
-        return serde_json::from_slice(body)
+    if name == STATE.as_bytes() {
+        return serde_json::from_slice(payload)
             .map(Entry::State)
             .map_err(|error| bad("state.json", error));
     }
@@ -288,7 +225,7 @@ fn entry(
         return Err("expected message sequence".into());
     };
     let found: ConsumerBody =
-        serde_json::from_slice(body).map_err(|error| bad(&format!("consumer {name}"), error))?;
+        serde_json::from_slice(payload).map_err(|error| bad(&format!("consumer {name}"), error))?;
     let ConsumerBody { config, state } = found;
     let name = name.to_owned();
     Ok(Entry::Consumer(Box::new(StoredConsumer { name, created: 0, config, state })))
@@ -308,8 +245,9 @@ mod tests {
         let mut out = Vec::new();
         begin(&mut out, 1, &state);
         write_consumer(&mut out, 1, "C", config.clone(), progress.clone());
-        write_entry(&mut out, b"a.b", 300, 7, b"NATS/1.0\r\nA: b\r\n\r\n", b"hello");
-        end(&mut out);
+        let headers = b"NATS/1.0\r\nA: b\r\n\r\n";
+        Record { name: b"a.b", time: 300, seq: 7, headers, payload: b"hello" }.encode(&mut out);
+        Record::END.encode(&mut out);
         let mut rest = out.strip_prefix(MAGIC).unwrap();
         let mut next = || {
             let cut = read_entry(&rest[..rest.len().min(3)], 100).unwrap();

@@ -3,11 +3,11 @@
 //! The configuration comes first, then the message blocks, then three files per consumer. Their
 //! checksums are not verified, because the S2 framing has its own.
 
+use ringmesh_base::varint;
 use serde::Deserialize;
 
 use super::archive::{
     ConsumerState, Entry, MESSAGE_TOO_LONG, NAME_MAX, PendingState, StoredConsumer, StoredMessage,
-    read_varint,
 };
 use crate::consumer::SequencePair;
 use crate::consumer::config::ConsumerConfig;
@@ -280,7 +280,7 @@ fn path_of(attributes: &[u8]) -> Option<String> {
 pub(crate) fn read_progress(bytes: &[u8]) -> Result<ConsumerState, String> {
     let short = || "a consumer's progress cannot be read".to_owned();
     let mut rest = bytes.strip_prefix(&[0x16, 0x02]).ok_or_else(short)?;
-    let mut number = || read_varint(&mut rest)?.ok_or_else(short);
+    let mut number = || varint::parse(&mut rest).map_err(|_| short());
     let pair = |consumer_seq, stream_seq| SequencePair {
         consumer_seq,
         stream_seq,

@@ -6,6 +6,7 @@
 
 use std::rc::Rc;
 
+use ringmesh_base::backup::Record;
 use ringmesh_base::ids::{AccountId, SubscriptionId};
 use ringmesh_base::subject;
 use ringmesh_routing::router::Delivered;
@@ -333,7 +334,7 @@ impl Snapshot {
             match self.read_message(core, stream) {
                 Ok(Some(size)) => work += size + MESSAGE_OVERHEAD,
                 Ok(None) => {
-                    archive::end(&mut self.plain);
+                    Record::END.encode(&mut self.plain);
                     self.is_encoded = true;
                     break;
                 }
@@ -361,14 +362,8 @@ impl Snapshot {
         if stream.read_body(core, &meta)? {
             let found = LoadedMessage { stored: &meta, body: &core.body };
             let (headers, payload) = (found.headers(), found.payload());
-            archive::write_entry(
-                &mut self.plain,
-                &meta.subject,
-                meta.time,
-                meta.seq,
-                headers,
-                payload,
-            );
+            Record { name: &meta.subject, time: meta.time, seq: meta.seq, headers, payload }
+                .encode(&mut self.plain);
         }
         self.next = meta.seq + 1;
         Ok(Some(meta.body_len as usize))

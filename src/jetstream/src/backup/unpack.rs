@@ -3,9 +3,10 @@
 //! A few compressed bytes can stand for gigabytes, so each step either parses one entry or
 //! decompresses at most 5 MiB, and the buffer holds one entry plus one such step.
 
+use ringmesh_base::backup::MAGIC;
 use ringmesh_transport::s2::{Decoder, Progress};
 
-use super::archive::{Entry, MAGIC, read_entry};
+use super::archive::{Entry, read_entry};
 use super::legacy_archive::LegacyArchive;
 
 /// Turns arbitrarily split chunks into archive entries.
@@ -130,6 +131,8 @@ mod tests {
     use ringmesh_transport::Level;
     use ringmesh_transport::s2::Encoder;
 
+    use ringmesh_base::backup::Record;
+
     use super::super::archive::{self, StoredState};
     use super::*;
 
@@ -150,9 +153,10 @@ mod tests {
         let mut plain = Vec::new();
         archive::begin(&mut plain, 1, &StoredState::default());
         for seq in 1..200 {
-            archive::write_entry(&mut plain, b"a.b", 5, seq, b"", &[b'x'; 1000]);
+            Record { name: b"a.b", time: 5, seq, headers: b"", payload: &[b'x'; 1000] }
+                .encode(&mut plain);
         }
-        archive::end(&mut plain);
+        Record::END.encode(&mut plain);
         let mut sealed = Vec::new();
         Encoder::new().seal(Level::Fast, [&*plain], &mut sealed);
         let mut unpacker = Unpacker::new(1000);

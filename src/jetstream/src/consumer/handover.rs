@@ -10,7 +10,6 @@
 
 use std::collections::BTreeSet;
 
-use ringmesh_base::fields::{Fields, Reader};
 use ringmesh_base::ids::AccountId;
 
 use super::Consumer;
@@ -18,6 +17,7 @@ use super::config::AckPolicy;
 use super::pull::Pull;
 use crate::bus::Destination;
 use crate::core::{Core, MESSAGE_VISITS};
+use crate::fields::{Fields, Reader};
 use crate::operation::GatedBus;
 use crate::stream::table::Key;
 

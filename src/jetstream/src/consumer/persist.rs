@@ -3,7 +3,6 @@
 //! Its configuration is one value. Its delivery state is another: a checkpoint, to which changes
 //! are appended until they outweigh it. Each change therefore costs a constant number of bytes.
 
-use ringmesh_base::fields::{Fields, Reader};
 use ringmesh_base::ids::AccountId;
 use ringmesh_storage::{Health, Partition};
 
@@ -14,6 +13,7 @@ use super::state::{Change, Progress};
 use super::table::Consumers;
 use super::{Consumer, SequencePair};
 use crate::core::Core;
+use crate::fields::{Fields, Reader};
 use crate::json::Stamp;
 use crate::quotas::Resource;
 use crate::stream::log::MessageLog;

@@ -10,6 +10,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use highway::{HighwayHash, HighwayHasher};
+use ringmesh_base::varint;
 use ringmesh_transport::s2::{Decoder, Progress};
 use roaring::RoaringTreemap;
 
@@ -17,7 +18,7 @@ use super::cipher::{DataKey, Keyring, META_KEY};
 use super::index::{Index, hasher};
 use super::layout::list;
 use super::{Error, Result};
-use crate::backup::archive::{StoredMessage, read_varint};
+use crate::backup::archive::StoredMessage;
 use crate::backup::legacy_archive::Record;
 use crate::stream::headers::PublishHeaders;
 
@@ -318,7 +319,7 @@ fn rollup(message: &StoredMessage) -> Option<Event> {
 fn decompress(file: Vec<u8>) -> std::result::Result<Vec<u8>, String> {
     let Some(mut rest) = file.strip_prefix(COMPRESSED) else { return Ok(file) };
     // The length of a record can look like the prefix.
-    if !matches!(read_varint(&mut rest), Ok(Some(_))) || !rest.starts_with(S2_IDENTIFIER) {
+    if varint::parse(&mut rest).is_err() || !rest.starts_with(S2_IDENTIFIER) {
         return Ok(file);
     }
     let (stream, checksum) = rest.split_last_chunk::<8>().ok_or("it is truncated")?;

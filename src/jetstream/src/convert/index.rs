@@ -9,6 +9,7 @@ use std::io::{self, BufReader, Cursor, Read, Seek};
 use std::path::Path;
 
 use highway::{HighwayHash, HighwayHasher, Key};
+use ringmesh_base::varint;
 use roaring::RoaringTreemap;
 use sha2::{Digest, Sha256};
 
@@ -162,11 +163,11 @@ impl Input<'_> {
     }
 
     fn varint(&mut self) -> io::Result<u64> {
-        let mut number = 0;
-        for shift in (0..64).step_by(7) {
-            let [byte] = self.array()?;
-            number |= u64::from(byte & 0x7f) << shift;
-            if byte & 0x80 == 0 {
+        // A byte at a time, so that nothing after the number is consumed.
+        let mut bytes = [0; varint::LEN_MAX];
+        for at in 0..bytes.len() {
+            [bytes[at]] = self.array()?;
+            if let Ok(number) = varint::parse(&mut &bytes[..=at]) {
                 return Ok(number);
             }
         }

@@ -10,10 +10,11 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use ringmesh_base::varint;
+
 use super::blocks::Blocks;
 use super::layout::is_absence;
 use super::{Error, Result};
-use crate::backup::archive::read_varint;
 use crate::mirror::config::{Source, SourceProgress, read_header};
 use crate::stream::headers::PublishHeaders;
 
@@ -113,7 +114,7 @@ impl Saved {
         let mut by_key = BTreeMap::new();
         for _ in 0..u64::from_le_bytes(*count) {
             let key = read_text(&mut rest)?;
-            let seq = read_varint(&mut rest).ok()??;
+            let seq = varint::parse(&mut rest).ok()?;
             let identity = read_text(&mut rest)?.into();
             by_key.insert(key.to_owned(), SourceProgress { seq, identity, latest: 0 });
         }
@@ -122,6 +123,6 @@ impl Saved {
 }
 
 fn read_text<'a>(input: &mut &'a [u8]) -> Option<&'a str> {
-    let len = usize::try_from(read_varint(input).ok()??).ok()?;
+    let len = usize::try_from(varint::parse(input).ok()?).ok()?;
     std::str::from_utf8(input.split_off(..len)?).ok()
 }

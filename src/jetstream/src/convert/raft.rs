@@ -5,6 +5,7 @@
 use std::path::{Path, PathBuf};
 
 use highway::HighwayHash;
+use ringmesh_base::varint;
 use ringmesh_transport::s2;
 
 use super::blocks::Blocks;
@@ -12,7 +13,6 @@ use super::cipher::Keyring;
 use super::index::hasher;
 use super::layout::list;
 use super::{Error, Result};
-use crate::backup::archive::read_varint;
 
 /// One server's member of a group.
 pub(super) struct RaftGroup {
@@ -140,7 +140,7 @@ fn message_time(mut command: &[u8]) -> Option<u64> {
     if let Some(rest) = command.strip_prefix(&[BATCH_COMMIT]) {
         let (id_len, rest) = rest.split_first_chunk()?;
         command = rest.get(usize::from(u16::from_le_bytes(*id_len))..)?;
-        let _batch_seq = read_varint(&mut command).ok()?;
+        let _batch_seq = varint::parse(&mut command).ok()?;
     }
     // The expected sequence precedes the timestamp.
     let time = |message: &[u8]| Some(u64::from_le_bytes(*message.get(8..)?.first_chunk()?));

@@ -6,7 +6,6 @@
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
-use ringmesh_base::fields::Reader;
 use ringmesh_storage::{Message, Meta};
 
 use super::bodies::{COPIED_BYTES_PER_VISIT, Evicted};
@@ -18,6 +17,7 @@ use super::schedules::Schedules;
 use super::table::{Key, PER_MESSAGE};
 use crate::consumer::table::Consumers;
 use crate::core::Core;
+use crate::fields::Reader;
 use crate::limits::Admission;
 
 /// The cost of removing a message from the partition, in subject visits.

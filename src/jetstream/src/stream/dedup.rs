@@ -7,12 +7,12 @@
 use std::collections::VecDeque;
 
 use hashbrown::HashTable;
-use ringmesh_base::fields::{Fields, Reader};
 use ringmesh_storage::Partition;
 use siphasher::sip128::SipHasher13;
 
 use super::released::ReleasedRanges;
 use super::table::Key;
+use crate::fields::{Fields, Reader};
 use crate::quotas::{Permit, Resource};
 
 /// Entries that one call to [`DedupWindow::expire`] removes one by one.

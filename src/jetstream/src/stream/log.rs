@@ -2,7 +2,6 @@
 
 use std::rc::Rc;
 
-use ringmesh_base::fields::Fields;
 use ringmesh_base::ids::AccountId;
 use ringmesh_ring::WallTime;
 use ringmesh_storage::{Health, Partition, Settings};
@@ -16,6 +15,7 @@ use super::table::{Definition, Key};
 use super::{Identity, Role};
 use crate::consumer::StreamRef;
 use crate::core::{Core, Event, Timer};
+use crate::fields::Fields;
 use crate::json::Stamp;
 use crate::mirror::config::{SourceProgress, SourceTracker, hash};
 use crate::operation::GatedBus;

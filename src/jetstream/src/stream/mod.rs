@@ -50,7 +50,6 @@ pub(super) mod validate;
 use std::ops::Deref;
 use std::time::Duration;
 
-use ringmesh_base::fields::Reader;
 use ringmesh_base::ids::{AccountId, SubscriptionId};
 use ringmesh_base::subject::NameBuf;
 use ringmesh_ring::Time;
@@ -77,6 +76,7 @@ use super::mirror::Sources;
 use super::mirror::config::SourceProgress;
 use super::operation::GatedBus;
 use super::quotas::{Permit, Resource, metadata_size};
+use crate::fields::Reader;
 
 /// A stream and its consumers. It dereferences to its log for queries, which cannot change it.
 pub(crate) struct Stream {

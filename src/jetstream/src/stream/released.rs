@@ -7,11 +7,11 @@
 
 use std::collections::BTreeMap;
 
-use ringmesh_base::fields::{Fields, Reader};
 use ringmesh_proto::mqtt::record::StagedId;
 use ringmesh_storage::Partition;
 
 use super::table::Key;
+use crate::fields::{Fields, Reader};
 use crate::quotas::Permit;
 
 /// The stream to which MQTT releases its messages.

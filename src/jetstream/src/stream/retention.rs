@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use ringmesh_base::fields::Fields;
 use ringmesh_storage::{Meta, Pending, blocking};
 
 use super::config::{Discard, Retention, StreamConfig};
@@ -12,6 +11,7 @@ use super::messages::{Incoming, MARKER, NEVER, message_size};
 use super::table::Key;
 use super::tasks::{Runner, Tasks};
 use crate::core::Core;
+use crate::fields::Fields;
 use crate::limits::Demand;
 use crate::time::SECOND;
 

@@ -10,7 +10,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
-use ringmesh_base::fields::{Fields, Reader};
 use ringmesh_base::subject;
 use ringmesh_storage::{Meta, Pending};
 
@@ -26,6 +25,7 @@ use crate::error::{
     ApiError, SCHEDULE_PATTERN, SCHEDULE_ROLLUP, SCHEDULE_SOURCE, SCHEDULE_TARGET, SCHEDULE_TTL,
     SCHEDULE_ZONE, SCHEDULER_INVALID, SCHEDULES_DISABLED, TTL_DISABLED,
 };
+use crate::fields::{Fields, Reader};
 use crate::json::Stamp;
 use crate::operation::GatedBus;
 use crate::time::{SECOND, duration};

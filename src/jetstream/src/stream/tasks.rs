@@ -13,7 +13,6 @@ use std::cmp::Reverse;
 use std::collections::{BTreeSet, BinaryHeap, VecDeque};
 use std::ops::ControlFlow;
 
-use ringmesh_base::fields::{Fields, Reader};
 use ringmesh_base::subject;
 use ringmesh_storage::Pending;
 
@@ -29,6 +28,7 @@ use super::table::Key;
 use crate::consumer::redrive::{Redrive, Redriven};
 use crate::consumer::seek::Seek;
 use crate::core::{Core, MESSAGE_VISITS};
+use crate::fields::{Fields, Reader};
 
 /// The unfinished tasks of a stream.
 #[derive(Default)]

@@ -1,5 +1,7 @@
 //! Encoders for server-to-client packets.
 
+use ringmesh_base::varint;
+
 use super::{AckKind, Qos};
 
 /// A CONNACK return code.
@@ -93,13 +95,6 @@ impl PublishHead<'_> {
     }
 }
 
-fn write_len(out: &mut Vec<u8>, mut len: usize) {
-    loop {
-        let byte = u8::try_from(len & 0x7f).unwrap_or_default();
-        len >>= 7;
-        out.push(if len > 0 { byte | 0x80 } else { byte });
-        if len == 0 {
-            return;
-        }
-    }
+fn write_len(out: &mut Vec<u8>, len: usize) {
+    varint::encode(out, len as u64);
 }

@@ -15,6 +15,8 @@ pub use encode::{Connack, PublishHead, acknowledge, connack, pong, suback};
 
 use std::fmt;
 
+use ringmesh_base::varint::{self, VarintError};
+
 /// The largest packet id, and how many a session has.
 pub const IDS: u16 = u16::MAX;
 /// The maximum size of the Remaining Length field.
@@ -247,16 +249,17 @@ pub fn missing(bytes: &[u8], max: usize) -> usize {
     }
 }
 
-/// The length of the fixed header and the Remaining Length; `None` if incomplete.
-fn frame(bytes: &[u8], max: usize) -> Result<Option<(usize, usize)>, PacketError> {
-    let mut len = 0;
-    for (at, byte) in bytes.iter().skip(1).take(LENGTH_BYTES).enumerate() {
-        len |= usize::from(byte & 0x7f) << (7 * at);
-        if byte & 0x80 == 0 {
-            return if len > max { Err(PacketError::TooLong) } else { Ok(Some((at + 2, len))) };
-        }
+/// The length of the first packet's fixed header, and its Remaining Length; `None` if incomplete.
+///
+/// # Errors
+/// If the Remaining Length is malformed or above `max`.
+pub fn frame(bytes: &[u8], max: usize) -> Result<Option<(usize, usize)>, PacketError> {
+    let mut rest = bytes.get(1..).unwrap_or_default();
+    match varint::parse_within(&mut rest, LENGTH_BYTES).map(usize::try_from) {
+        Ok(Ok(len)) if len <= max => Ok(Some((bytes.len() - rest.len(), len))),
+        Err(VarintError::Truncated) => Ok(None),
+        Ok(_) | Err(VarintError::TooLong) => Err(PacketError::TooLong),
     }
-    if bytes.len() > LENGTH_BYTES { Err(PacketError::TooLong) } else { Ok(None) }
 }
 
 /// Parses the first packet. `max` limits its Remaining Length.

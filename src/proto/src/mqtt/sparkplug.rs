@@ -3,14 +3,14 @@
 //! Topics have the form `spBv1.0/<group>/<type>/<node>[/<device>]`. The functions here take the
 //! NATS subject that a topic maps to.
 
+use ringmesh_base::varint;
+
 /// The subject prefix under which the latest birth of each node and device is retained.
 pub const CERTIFICATES: &str = "$sparkplug.certificates.";
 /// The topic level `spBv1.0`, as a subject prefix.
 const NAMESPACE: &[u8] = b"spBv1//0.";
 /// The protobuf key of a payload's `timestamp`: field 1, a varint.
 const TIMESTAMP_KEY: u8 = 1 << 3;
-/// The maximum size of a varint.
-const VARINT_BYTES_MAX: usize = 10;
 
 /// Whether this is the subject of an NBIRTH or DBIRTH message.
 #[must_use]
@@ -32,7 +32,7 @@ pub fn stamp_death(subject: &[u8], payload: &[u8], unix_millis: u64) -> Option<V
     if payload.is_empty() || !matches!(message_type(subject)?, b"NDEATH" | b"DDEATH") {
         return None;
     }
-    let mut stamped = Vec::with_capacity(payload.len() + 1 + VARINT_BYTES_MAX);
+    let mut stamped = Vec::with_capacity(payload.len() + 1 + varint::LEN_MAX);
     let mut rest = payload;
     let mut is_stamped = false;
     while !rest.is_empty() {
@@ -58,33 +58,20 @@ fn message_type(subject: &[u8]) -> Option<&[u8]> {
 }
 
 /// The key of the first field, and the bytes after that field.
-fn parse_field(bytes: &[u8]) -> Option<(u64, &[u8])> {
-    let (key, value) = parse_varint(bytes).filter(|(key, _)| key >> 3 != 0)?;
+fn parse_field(mut bytes: &[u8]) -> Option<(u64, &[u8])> {
+    let key = varint::parse(&mut bytes).ok().filter(|key| key >> 3 != 0)?;
     // The protobuf wire types: varint, 64-bit, length-delimited and 32-bit.
-    let rest = match key & 7 {
-        0 => parse_varint(value)?.1,
-        1 => value.get(8..)?,
-        2 => {
-            let (len, contents) = parse_varint(value)?;
-            contents.get(usize::try_from(len).ok()?..)?
-        }
-        5 => value.get(4..)?,
+    let len = match key & 7 {
+        0 => varint::parse(&mut bytes).map(|_| 0).ok()?,
+        1 => 8,
+        2 => usize::try_from(varint::parse(&mut bytes).ok()?).ok()?,
+        5 => 4,
         _ => return None,
     };
-    Some((key, rest))
+    Some((key, bytes.get(len..)?))
 }
 
-fn parse_varint(bytes: &[u8]) -> Option<(u64, &[u8])> {
-    let last = bytes.iter().take(VARINT_BYTES_MAX).position(|byte| *byte < 0x80)?;
-    let (varint, rest) = bytes.split_at(last + 1);
-    Some((varint.iter().rfold(0, |value, byte| value << 7 | u64::from(byte & 0x7f)), rest))
-}
-
-fn encode_timestamp(out: &mut Vec<u8>, mut value: u64) {
+fn encode_timestamp(out: &mut Vec<u8>, value: u64) {
     out.push(TIMESTAMP_KEY);
-    while value >= 0x80 {
-        out.push(value.to_le_bytes()[0] | 0x80);
-        value >>= 7;
-    }
-    out.push(value.to_le_bytes()[0]);
+    varint::encode(out, value);
 }

@@ -21,8 +21,8 @@ use ringmesh_base::ids::{AccountId, ConnSlot, ShardId, ShardSet};
 use ringmesh_base::report::{MessageTrace, Step};
 use ringmesh_base::subject::{NameBuf, Subject, SubjectBuf};
 use ringmesh_proto::route::Fill;
-use ringmesh_ring::spsc::{self, Consumer, Producer};
 use ringmesh_ring::{Doorbell, OwnedSocket, Time, Token};
+use rtrb::{Consumer, Producer, PushError, RingBuffer};
 
 use crate::router::{
     Delivered, Message, Origin, Peer, Provenance, RemoteTarget, Requester, Traced, WeightedInterest,
@@ -447,7 +447,7 @@ pub fn connect<C>(shards: u16) -> (Vec<Mailboxes<C>>, Vec<mpsc::Sender<C>>) {
         .collect();
     for from in 0..usize::from(shards) {
         for to in (0..usize::from(shards)).filter(|to| *to != from) {
-            let (queue, other_end) = spsc::channel(MESSAGES_MAX);
+            let (queue, other_end) = RingBuffer::new(MESSAGES_MAX);
             let bytes = Arc::new(AtomicUsize::new(0));
             let taken = Arc::clone(&bytes);
             let waiting = VecDeque::new();
@@ -640,7 +640,7 @@ impl Outgoing {
         // Entries left from earlier turns also need a wake-up, as the receiver may be asleep again.
         let has_new = !self.waiting.is_empty();
         while let Some(message) = self.waiting.pop_front() {
-            if let Err(message) = self.queue.push(message) {
+            if let Err(PushError::Full(message)) = self.queue.push(message) {
                 self.waiting.push_front(message);
                 break;
             }
@@ -655,7 +655,7 @@ impl Outgoing {
 impl Incoming {
     /// The next entry, and whether it took the mailbox below half of its limit.
     fn next(&mut self) -> Option<(ShardMessage, bool)> {
-        let message = self.queue.pop()?;
+        let message = self.queue.pop().ok()?;
         let ShardMessage::Batch(batch) = &message else { return Some((message, false)) };
         let before = self.bytes.fetch_sub(batch.weight, Ordering::Relaxed);
         // Only the batch that crosses the halfway mark reports it, so the sender gets one `Drained`

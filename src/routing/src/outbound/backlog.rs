@@ -162,16 +162,15 @@ fn parse_line(bytes: &[u8], has_origin: bool, has_account: bool) -> Option<Frame
 
 fn parse_packet(bytes: &[u8]) -> Option<Frame<'_>> {
     const PUBLISH: u8 = 3;
-    let (first, rest) = bytes.split_first()?;
-    let digits = rest.iter().take(4).position(|byte| byte & 0x80 == 0)? + 1;
-    let (digits, body) = rest.split_at(digits);
-    let size = digits.iter().rev().fold(0, |size, digit| size << 7 | usize::from(digit & 0x7f));
-    let topic = match body.split_first_chunk() {
-        Some((len, rest)) if first >> 4 == PUBLISH => rest.get(..u16::from_be_bytes(*len).into()),
+    let (head_len, size) = ringmesh_proto::mqtt::frame(bytes, usize::MAX).ok()??;
+    let topic = match bytes[head_len..].split_first_chunk() {
+        Some((len, rest)) if bytes[0] >> 4 == PUBLISH => {
+            rest.get(..u16::from_be_bytes(*len).into())
+        }
         _ => None,
     };
     let destination = topic.map(|subject| Destination { account: None, subject });
-    Some(Frame { destination, len: 1 + digits.len() + size })
+    Some(Frame { destination, len: head_len + size })
 }
 
 #[cfg(test)]

@@ -1,5 +1,7 @@
 //! Variable-length integers and byte strings, for input that may be truncated or hostile.
 
+use ringmesh_base::varint::{self, VarintError};
+
 use super::InvalidEntry;
 
 /// Why a record could not be parsed.
@@ -31,15 +33,10 @@ impl<'a> Reader<'a> {
     }
 
     pub(super) fn varint(&mut self) -> Result<u64, ParseError> {
-        let mut value = 0;
-        for shift in (0..64).step_by(7) {
-            let byte = self.byte()?;
-            value |= u64::from(byte & 0x7f) << shift;
-            if byte < 0x80 {
-                return Ok(value);
-            }
-        }
-        Err(ParseError::Invalid("integer too long"))
+        varint::parse(&mut self.0).map_err(|error| match error {
+            VarintError::Truncated => ParseError::Truncated,
+            VarintError::TooLong => ParseError::Invalid("integer too long"),
+        })
     }
 
     /// A byte string of at most `len_max` bytes.
@@ -52,19 +49,9 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Appends an unsigned LEB128 integer.
-#[inline]
-pub(crate) fn encode_varint(out: &mut Vec<u8>, mut value: u64) {
-    while value >= 0x80 {
-        out.push(value.to_le_bytes()[0] | 0x80);
-        value >>= 7;
-    }
-    out.push(value.to_le_bytes()[0]);
-}
-
 /// Appends a byte string with its length.
 #[inline]
 pub(super) fn encode_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
-    encode_varint(out, bytes.len() as u64);
+    varint::encode(out, bytes.len() as u64);
     out.extend_from_slice(bytes);
 }

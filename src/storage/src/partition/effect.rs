@@ -3,9 +3,10 @@
 //! Effects are results, not commands, so applying them reads no clock and makes no decision.
 
 use bytes::Bytes;
+use ringmesh_base::varint;
 
 use super::Settings;
-use super::codec::{ParseError, Reader, encode_bytes, encode_varint};
+use super::codec::{ParseError, Reader, encode_bytes};
 use crate::types::{Message, SEQ_MAX};
 
 /// The first byte of entries, snapshot requests and snapshots.
@@ -59,17 +60,17 @@ impl<'a> Effect<'a> {
             }
             Self::Erase(seq) => {
                 out.push(ERASE);
-                encode_varint(out, seq);
+                varint::encode(out, seq);
             }
             Self::Clear => out.push(CLEAR),
             Self::Skip(seq) => {
                 out.push(SKIP);
-                encode_varint(out, seq);
+                varint::encode(out, seq);
             }
             Self::Configure(settings) => {
                 out.extend([CONFIGURE, settings.flags()]);
                 let hint = settings.retained_bytes_hint;
-                encode_varint(out, hint.map_or(0, |bytes| bytes.saturating_add(1)));
+                varint::encode(out, hint.map_or(0, |bytes| bytes.saturating_add(1)));
             }
             Self::Put(key, bytes) | Self::Extend(key, bytes) => {
                 out.push(if matches!(self, Self::Put(..)) { PUT } else { EXTEND });
@@ -112,10 +113,10 @@ impl<'a> Effect<'a> {
 fn encode_append(message: &Message<'_>, previous: &mut Previous, out: &mut Vec<u8>) {
     out.reserve(64 + message.subject.len() + message.body.len());
     out.extend([APPEND, message.flags]);
-    encode_varint(out, message.seq.wrapping_sub(previous.seq));
-    encode_varint(out, message.time.wrapping_sub(previous.time));
-    encode_varint(out, message.header_len.into());
-    encode_varint(out, message.expires);
+    varint::encode(out, message.seq.wrapping_sub(previous.seq));
+    varint::encode(out, message.time.wrapping_sub(previous.time));
+    varint::encode(out, message.header_len.into());
+    varint::encode(out, message.expires);
     encode_bytes(out, message.subject);
     encode_bytes(out, message.body);
     *previous = Previous { seq: message.seq, time: message.time };
@@ -148,8 +149,8 @@ pub(super) fn parse_seq(input: &mut Reader<'_>) -> Result<u64, ParseError> {
 }
 
 pub(super) fn encode_range(out: &mut Vec<u8>, first: u64, last: u64) {
-    encode_varint(out, first);
-    encode_varint(out, last - first);
+    varint::encode(out, first);
+    varint::encode(out, last - first);
 }
 
 /// A non-empty, inclusive range of valid sequences.

@@ -44,7 +44,6 @@ pub use self::send_snapshot::{SendProgress, SnapshotSender};
 pub(crate) use self::signals::Signals;
 use self::state::State;
 use crate::types::PartitionId;
-pub(crate) use codec::encode_varint;
 
 /// A handle to a partition. Callbacks must not reenter it.
 #[derive(Clone)]

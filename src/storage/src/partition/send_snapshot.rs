@@ -6,8 +6,8 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
+use ringmesh_base::varint;
 
-use super::codec::encode_varint;
 use super::effect::{Effect, Previous};
 use super::state::State;
 use super::table::{Key, View};
@@ -167,7 +167,7 @@ impl SnapshotSender {
             return SendProgress::Pending;
         };
         let mut chunk = Vec::with_capacity(10 + block.len().min(max_bytes));
-        encode_varint(&mut chunk, self.chunk_number);
+        varint::encode(&mut chunk, self.chunk_number);
         chunk.extend_from_slice(&block.split_to(block.len().min(max_bytes)));
         self.chunk_number += 1;
         if block.is_empty() {

@@ -5,8 +5,9 @@
 //! and an end. A repair has no table.
 
 use bytes::Bytes;
+use ringmesh_base::varint;
 
-use super::codec::{ParseError, Reader, encode_bytes, encode_varint};
+use super::codec::{ParseError, Reader, encode_bytes};
 use super::effect::{Effect, Previous, VERSION, encode_range, parse_range, parse_seq};
 use super::{Annotation, InvalidEntry};
 use crate::types::Lost;
@@ -35,7 +36,9 @@ pub(super) struct Request {
 impl Request {
     pub(super) fn encode(&self) -> Bytes {
         let mut out = vec![VERSION, self.is_snapshot.into()];
-        [self.index, self.last_seq, self.erasures].iter().for_each(|n| encode_varint(&mut out, *n));
+        [self.index, self.last_seq, self.erasures]
+            .iter()
+            .for_each(|n| varint::encode(&mut out, *n));
         self.lost.iter().for_each(|(first, last)| encode_range(&mut out, *first, *last));
         out.into()
     }
@@ -105,7 +108,7 @@ impl<'a> Record<'a> {
                     *index,
                     *term,
                 ] {
-                    encode_varint(out, number);
+                    varint::encode(out, number);
                 }
                 encode_bytes(out, data);
             }
@@ -117,11 +120,11 @@ impl<'a> Record<'a> {
             Self::Lost(lost) => {
                 out.push(LOST);
                 encode_range(out, lost.first, lost.last);
-                encode_varint(out, lost.bytes);
+                varint::encode(out, lost.bytes);
             }
             Self::End(index) => {
                 out.push(END);
-                encode_varint(out, *index);
+                varint::encode(out, *index);
             }
         }
     }

@@ -13,9 +13,10 @@
 use std::cmp::Ordering;
 use std::ops::Range;
 
+use ringmesh_base::varint;
+
 use super::key::Key;
 use super::postings::{parse_len, partition_point};
-use crate::partition::encode_varint;
 
 #[derive(Debug)]
 pub(super) struct Block {
@@ -213,7 +214,7 @@ impl Encoder {
         };
         let suffix = &subject[shared..];
         for len in [shared, suffix.len(), value.len()] {
-            encode_varint(&mut self.entries, len as u64);
+            varint::encode(&mut self.entries, len as u64);
         }
         self.entries.extend_from_slice(suffix);
         self.entries.extend_from_slice(value);
@@ -225,7 +226,7 @@ impl Encoder {
     fn finish(self, high: Option<&[u8]>) -> Block {
         let high = high.unwrap_or_default();
         let mut bytes = Vec::with_capacity(self.size() + high.len() + 5);
-        encode_varint(&mut bytes, high.len() as u64);
+        varint::encode(&mut bytes, high.len() as u64);
         for part in [high, &self.entries, &self.restarts, &encode_u16(self.restarts.len() / 2)] {
             bytes.extend_from_slice(part);
         }

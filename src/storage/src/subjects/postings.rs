@@ -1,6 +1,6 @@
 //! The encoding of one subject's sequences on disk. All of it is searched in place.
 
-use crate::partition::encode_varint;
+use ringmesh_base::varint;
 
 /// Ascending integers in frame-of-reference encoding: their number and the first as varints, then
 /// a width in bytes and the offsets of the others from the first.
@@ -39,8 +39,8 @@ impl<'a> Packed<'a> {
 
     /// Appends the encoding of `values`, which must not be empty.
     pub(super) fn encode(values: &[u64], out: &mut Vec<u8>) {
-        encode_varint(out, values.len() as u64);
-        encode_varint(out, values[0]);
+        varint::encode(out, values.len() as u64);
+        varint::encode(out, values[0]);
         if let [base, .., last] = values {
             let width = width_of(last - base);
             out.push(width.to_le_bytes()[0]);
@@ -152,17 +152,7 @@ const fn width_of(offset: u64) -> usize {
 
 #[inline]
 fn parse_varint(input: &mut &[u8]) -> u64 {
-    let mut value = 0;
-    let mut shift = 0;
-    loop {
-        let byte = input[0];
-        *input = &input[1..];
-        value |= u64::from(byte & 0x7f) << shift;
-        if byte < 0x80 {
-            return value;
-        }
-        shift += 7;
-    }
+    varint::parse(input).expect("the index holds only what it has encoded")
 }
 
 #[inline]

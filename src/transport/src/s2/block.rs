@@ -3,21 +3,23 @@
 //! A block is its uncompressed length followed by literals and copies. Invariant: a copy reads only
 //! earlier output of the same block.
 
+use ringmesh_base::varint::{self, VarintError};
+
 use super::S2Error;
 
 /// The width of fixed-size copies.
 const WIDE: usize = 16;
+/// The uncompressed length is a varint of 32 bits.
+const LENGTH_BYTES_MAX: usize = 5;
 
 /// Parses the uncompressed length. Returns it and the varint's size, or `None` if incomplete.
 pub(super) fn uncompressed_len(block: &[u8]) -> Result<Option<(u64, usize)>, S2Error> {
-    let mut value = 0_u64;
-    for (index, byte) in block.iter().take(5).enumerate() {
-        value |= u64::from(byte & 0x7f) << (7 * index);
-        if byte & 0x80 == 0 {
-            return Ok(Some((value, index + 1)));
-        }
+    let mut rest = block;
+    match varint::parse_within(&mut rest, LENGTH_BYTES_MAX) {
+        Ok(len) => Ok(Some((len, block.len() - rest.len()))),
+        Err(VarintError::Truncated) => Ok(None),
+        Err(VarintError::TooLong) => Err(S2Error::CorruptBlock),
     }
-    if block.len() < 5 { Ok(None) } else { Err(S2Error::CorruptBlock) }
 }
 
 /// Decodes the tags of a block, which must fill `uncompressed` exactly.

@@ -1,4 +1,4 @@
-//! The binary encoding of the stream and consumer state that JetStream persists.
+//! The binary encoding of the stream and consumer state that is persisted.
 //!
 //! Integers up to 250 take one byte. Larger ones are a width tag followed by 2, 4 or 8
 //! little-endian bytes. Byte strings are length-prefixed.
@@ -11,11 +11,11 @@ const EIGHT_BYTES: u8 = 253;
 
 /// Encodes fields into a buffer.
 #[derive(Debug)]
-pub struct Fields<'a>(pub &'a mut Vec<u8>);
+pub(crate) struct Fields<'a>(pub(crate) &'a mut Vec<u8>);
 
 impl Fields<'_> {
     /// Appends an integer.
-    pub fn number(&mut self, number: u64) -> &mut Self {
+    pub(crate) fn number(&mut self, number: u64) -> &mut Self {
         let bytes = number.to_le_bytes();
         let (tag, length) = match number {
             0..=SMALL => (bytes[0], 0),
@@ -29,7 +29,7 @@ impl Fields<'_> {
     }
 
     /// Appends a byte string.
-    pub fn bytes(&mut self, bytes: &[u8]) -> &mut Self {
+    pub(crate) fn bytes(&mut self, bytes: &[u8]) -> &mut Self {
         self.number(bytes.len() as u64);
         self.0.extend_from_slice(bytes);
         self
@@ -38,14 +38,14 @@ impl Fields<'_> {
 
 /// Decodes fields from a buffer.
 #[derive(Clone, Debug)]
-pub struct Reader<'a>(pub &'a [u8]);
+pub(crate) struct Reader<'a>(pub(crate) &'a [u8]);
 
 impl<'a> Reader<'a> {
     /// Reads an integer.
     ///
     /// # Errors
     /// If the input is truncated or the tag is invalid.
-    pub fn number(&mut self) -> Result<u64, String> {
+    pub(crate) fn number(&mut self) -> Result<u64, String> {
         let (tag, rest) = self.0.split_first().ok_or("unexpected end of data")?;
         let length = match *tag {
             TWO_BYTES => 2,
@@ -68,7 +68,7 @@ impl<'a> Reader<'a> {
     ///
     /// # Errors
     /// If the input is malformed or the value is out of range.
-    pub fn small(&mut self) -> Result<u32, String> {
+    pub(crate) fn small(&mut self) -> Result<u32, String> {
         u32::try_from(self.number()?).map_err(|error| error.to_string())
     }
 
@@ -76,7 +76,7 @@ impl<'a> Reader<'a> {
     ///
     /// # Errors
     /// If the input is malformed.
-    pub fn bytes(&mut self) -> Result<&'a [u8], String> {
+    pub(crate) fn bytes(&mut self) -> Result<&'a [u8], String> {
         let len = usize::try_from(self.number()?).map_err(|error| error.to_string())?;
         let (bytes, rest) = self.0.split_at_checked(len).ok_or("unexpected end of data")?;
         self.0 = rest;
@@ -87,7 +87,7 @@ impl<'a> Reader<'a> {
     ///
     /// # Errors
     /// If the input is malformed or not UTF-8.
-    pub fn text(&mut self) -> Result<&'a str, String> {
+    pub(crate) fn text(&mut self) -> Result<&'a str, String> {
         std::str::from_utf8(self.bytes()?).map_err(|error| error.to_string())
     }
 
@@ -95,7 +95,7 @@ impl<'a> Reader<'a> {
     ///
     /// # Errors
     /// If the input is malformed.
-    pub fn numbers(&mut self) -> Result<Vec<u64>, String> {
+    pub(crate) fn numbers(&mut self) -> Result<Vec<u64>, String> {
         let count = self.number()?;
         // Each integer takes at least one byte, so a larger count means corrupt input.
         if count > self.0.len() as u64 {
