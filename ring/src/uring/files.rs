@@ -1,6 +1,7 @@
 //! File operations in flight. Reads, writes and flushes use io_uring; the rest go to the worker.
 
 use io_uring::{opcode, squeue, types};
+use slab::Slab;
 
 use super::fixed::POOL_INDEX;
 use crate::file::{Durable, Pages, Worker};
@@ -20,8 +21,7 @@ const FLUSH: u32 = 1;
 /// Invariant: the bytes of a slot are here from `prepare` until the completion that gives them
 /// back.
 pub(super) struct Files {
-    slots: Vec<Option<Slot>>,
-    free: Vec<u32>,
+    slots: Slab<Slot>,
     worker: Worker,
 }
 
@@ -38,18 +38,17 @@ enum Pending {
 
 impl Files {
     pub(super) const fn new(bell: Doorbell) -> Self {
-        Self { slots: Vec::new(), free: Vec::new(), worker: Worker::new(bell) }
+        Self { slots: Slab::new(), worker: Worker::new(bell) }
     }
 
     /// The number of operations in flight in the kernel.
-    pub(super) const fn in_flight(&self) -> usize {
-        self.slots.len() - self.free.len()
+    pub(super) fn in_flight(&self) -> usize {
+        self.slots.len()
     }
 
     /// Leaks all buffers, because the kernel may still access them.
     pub(super) fn leak(&mut self) {
         std::mem::forget(std::mem::take(&mut self.slots));
-        self.free.clear();
     }
 
     /// Appends the worker's completions.
@@ -130,13 +129,7 @@ impl Files {
     }
 
     fn insert(&mut self, token: Token, pending: Pending) -> u32 {
-        let slot = Some(Slot { token, pending });
-        if let Some(at) = self.free.pop() {
-            self.slots[at as usize] = slot;
-            return at;
-        }
-        self.slots.push(slot);
-        u32::try_from(self.slots.len() - 1).unwrap_or(u32::MAX)
+        u32::try_from(self.slots.insert(Slot { token, pending })).unwrap_or(u32::MAX)
     }
 
     /// Handles a completion entry.
@@ -147,8 +140,7 @@ impl Files {
         result: i32,
         done: &mut Vec<Completion>,
     ) {
-        let Some(Slot { token, pending }) = self.slots[at as usize].take() else { return };
-        self.free.push(at);
+        let Some(Slot { token, pending }) = self.slots.try_remove(at as usize) else { return };
         let count = usize::try_from(result).map_err(|_| Errno(-result));
         let outcome = match pending {
             Pending::Flush => FileOutcome::Done { result: count.map(|_| ()) },

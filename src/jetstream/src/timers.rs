@@ -3,6 +3,9 @@
 //! Invariant: an owner has at most one timer, from the time it is armed until it has been handled or
 //! cancelled. A timer only ever moves to an earlier deadline, so the common case of a later one
 //! costs a lookup. When it fires, its owner checks what is due, and arms it again.
+//!
+//! The [`Wheel`](ringmesh_base::timer::Wheel) cannot cancel. Deadlines here can be years away, so
+//! it would keep an entry for every consumer that a client has created and deleted meanwhile.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};

@@ -3,6 +3,9 @@
 //! A hash takes 100 ms or more, so one client must not monopolize the workers. Disconnected clients
 //! are skipped, and recently served addresses and users get lower priority. No request is refused:
 //! a connection has at most one, which ends with its authentication timeout.
+//!
+//! A [`FairQueue`](super::fair_queue::FairQueue) knows only addresses. With it, somebody who guesses
+//! one user's password from a thousand addresses would delay every other user by a thousand hashes.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, mpsc};
