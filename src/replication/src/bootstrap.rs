@@ -111,7 +111,7 @@ pub(crate) fn may_observe(peers: &Peers, now: Time) -> bool {
     let own = peers.own();
     let is_precedent =
         |peer: &Heartbeat| peer.is_observer && peer.profile.cluster == own.profile.cluster;
-    let is_complete = || !misses_peers(peers) && peers.stable_for(now) >= SETTLE_TIME;
+    let is_complete = || !misses_peers(peers) && peers.stable_for(now) >= STABLE_TIME;
     peers.topology().has_hub
         && own.membership.is_none()
         && !own.is_observer
@@ -130,13 +130,13 @@ pub(crate) fn may_establish(peers: &Peers, catalog: &Catalog, now: Time) -> bool
         |name: &String| catalog.server_named(name).is_some_and(|server| peers.is_online(server.id));
     let mut remote =
         peers.electable().filter(|peer| peer.profile.cluster != peers.own().profile.cluster);
-    let settle_time = if topology.has_gateways { GATEWAY_SETTLE_TIME } else { SETTLE_TIME };
+    let stable_time = if topology.has_gateways { GATEWAY_STABLE_TIME } else { STABLE_TIME };
     !topology.inhibited
         && !is_alone(peers)
         && !misses_peers(peers)
         && topology.peers.iter().all(has_joined)
         && remote.all(|peer| has_joined(&peer.profile.name) && !peer.misses_peers)
-        && peers.stable_for(now) >= settle_time
+        && peers.stable_for(now) >= stable_time
 }
 
 /// Whether a known server, or every server of a known cluster, is absent or silent.
@@ -168,9 +168,8 @@ pub(crate) fn should_dissolve(peers: &Peers, phase: Phase) -> bool {
 /// A server of another cluster with data, if this cluster has data, too.
 fn conflict(peers: &Peers) -> Option<&Heartbeat> {
     let (Phase::Used, own) = rank(peers.own())? else { return None };
-    let conflicts = |peer: &&Heartbeat| {
-        rank(peer).is_some_and(|theirs| theirs.0 == Phase::Used && theirs.1 != own)
-    };
+    let conflicts =
+        |peer: &&Heartbeat| matches!(rank(peer), Some((Phase::Used, theirs)) if theirs != own);
     peers.electable().filter(conflicts).max_by_key(|peer| peer.servers)
 }
 
@@ -214,7 +213,7 @@ pub(crate) fn has_lost_catalog(peers: &Peers, now: Time) -> bool {
         && peers.electable().chain([peers.own()]).all(is_empty)
         && !is_alone(peers)
         && !misses_peers(peers)
-        && peers.stable_for(now) >= RECOVERY_SETTLE_TIME
+        && peers.stable_for(now) >= RECOVERY_STABLE_TIME
 }
 
 /// The online server with the latest metadata, if it has committed changes that this one lacks.
@@ -240,10 +239,10 @@ fn rank(heartbeat: &Heartbeat) -> Option<(Phase, Reverse<u64>)> {
 }
 
 /// How long the topology must be stable, so that servers learnt through gossip count.
-const SETTLE_TIME: Duration = Duration::from_millis(150);
-/// Replaces [`SETTLE_TIME`] with gateways. It spans two heartbeats, because the server at the other
+const STABLE_TIME: Duration = Duration::from_millis(150);
+/// Replaces [`STABLE_TIME`] with gateways. It spans two heartbeats, because the server at the other
 /// end of a gateway may run no node although others of its cluster do.
-const GATEWAY_SETTLE_TIME: Duration = Duration::from_millis(1200);
+const GATEWAY_STABLE_TIME: Duration = Duration::from_millis(1200);
 /// How long the topology must be stable before the catalog counts as lost. Running members that
 /// this server does not know redial every second, and must have time to appear.
-const RECOVERY_SETTLE_TIME: Duration = Duration::from_secs(3);
+const RECOVERY_STABLE_TIME: Duration = Duration::from_secs(3);

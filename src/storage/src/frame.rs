@@ -171,8 +171,10 @@ impl Codec {
         if is_unencrypted(frame) && self.0.is_none() {
             return Ok(Frame { kind, payload: FRAME_HEADER..len, len, is_outdated: false });
         }
-        let algorithm = Algorithm::of(frame[5]).filter(|_| len >= FRAME_HEADER + TRAILER);
-        let algorithm = algorithm.ok_or(FrameError::Invalid)?;
+        if len < FRAME_HEADER + TRAILER {
+            return Err(FrameError::Invalid);
+        }
+        let algorithm = Algorithm::of(frame[5]).ok_or(FrameError::Invalid)?;
         let keys = self.0.as_ref().ok_or(FrameError::WrongKey { has_key: false })?;
         let is_outdated = keys.decrypt(algorithm, place, frame);
         let is_outdated = is_outdated.ok_or(FrameError::WrongKey { has_key: true })?;

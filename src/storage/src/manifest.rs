@@ -118,9 +118,10 @@ impl Manifest {
         let mut copies = [None, None];
         let mut is_clean = sequences[0] == sequences[1];
         for (index, loaded) in loaded.into_iter().enumerate() {
-            let Some(loaded) = loaded.ok().filter(|_| sequences[index] == sequences[newest]) else {
+            if sequences[index] != sequences[newest] {
                 continue;
-            };
+            }
+            let Ok(loaded) = loaded else { continue };
             if loaded.has_invalid_tail {
                 loaded.copy.file.truncate(loaded.copy.len)?;
             }
@@ -290,9 +291,9 @@ impl Contents {
             Update::Remove(id) => drop(self.partitions.remove(&id)),
             Update::Partition(id, state, edits) => {
                 let new = || (LogState::default(), images.get(&id).cloned().unwrap_or_default());
-                let partition = self.partitions.entry(id).or_insert_with(new);
-                partition.0 = state;
-                let mut image = partition.1.lock();
+                let (stored, image) = self.partitions.entry(id).or_insert_with(new);
+                *stored = state;
+                let mut image = image.lock();
                 for edit in edits {
                     edit.apply(&mut image);
                 }

@@ -176,3 +176,10 @@ pub struct ErasureMark {
     pub(crate) log: u64,
     pub(crate) segments: u64,
 }
+
+/// How many erasures have been requested of a log or of segments, and how many are complete.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ErasureCounts {
+    pub(crate) requested: u64,
+    pub(crate) completed: u64,
+}

@@ -361,7 +361,7 @@ pub struct Server {
     pub(crate) is_gone: bool,
     /// Whether the server has been assigned the replicas that were waiting for it when it
     /// registered.
-    pub(crate) is_settled: bool,
+    pub(crate) is_provisioned: bool,
     /// The server's last known boot id.
     pub(crate) boot: u64,
     /// The server's replica of the metadata group.

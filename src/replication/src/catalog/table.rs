@@ -156,7 +156,9 @@ impl Table {
     fn confirm(&mut self) {
         let committed = self.committed_ticket();
         let count = self.uncommitted.partition_point(|(ticket, _)| *ticket <= committed);
-        if let Some(partition) = self.partition.as_ref().filter(|_| count > 0) {
+        if count > 0
+            && let Some(partition) = &self.partition
+        {
             self.index = partition.committed();
             self.committed.extend(self.uncommitted.drain(..count).map(|(_, change)| change));
         }

@@ -25,16 +25,17 @@ impl Controller<'_> {
             // The history that had their entries may end here.
             assignment.change_standing(Standing::Copied, Standing::GivenUp);
         }
-        let kept = assignment.replicas.iter().filter(|replica| keeps(replica));
-        for replica in kept.filter(|_| assignment.spec.durable) {
-            let server = self.catalog().server(replica.member.node);
-            assignment.abandoned.push(Abandoned {
-                member: replica.member,
-                server: server.map(|server| server.profile.name.clone()).unwrap_or_default(),
-                standing: if assignment.is_blank { Standing::Blank } else { standing },
-                epoch: assignment.epoch,
-                data_loss: assignment.data_loss,
-            });
+        if assignment.spec.durable {
+            for replica in assignment.replicas.iter().filter(|replica| keeps(replica)) {
+                let server = self.catalog().server(replica.member.node);
+                assignment.abandoned.push(Abandoned {
+                    member: replica.member,
+                    server: server.map(|server| server.profile.name.clone()).unwrap_or_default(),
+                    standing: if assignment.is_blank { Standing::Blank } else { standing },
+                    epoch: assignment.epoch,
+                    data_loss: assignment.data_loss,
+                });
+            }
         }
         assignment.epoch = self.next_version(assignment.epoch);
         assignment.origin = None;

@@ -51,7 +51,8 @@ impl Controller<'_> {
         }
         let changes = moves || spec.replicas != old.replicas;
         let plan = changes.then(|| self.replan(&assignment, &spec, moves, leader)).transpose()?;
-        let nodes = plan.as_ref().map_or_else(|| target_nodes(&assignment), |plan| plan.1.clone());
+        let nodes =
+            plan.as_ref().map_or_else(|| target_nodes(&assignment), |(_, nodes)| nodes.clone());
         self.check_growth(&assignment, &spec, &nodes)?;
         if let Some((cluster, nodes)) = plan {
             self.reconfigure(&mut assignment, cluster, &nodes);
@@ -219,7 +220,10 @@ impl Controller<'_> {
         leader: Option<NodeId>,
     ) -> Result<(String, Vec<NodeId>), Error> {
         let placement = self.placement(spec, &[]);
-        let cluster = spec.cluster.as_ref().filter(|_| moves).unwrap_or(&assignment.cluster);
+        let cluster = match &spec.cluster {
+            Some(cluster) if moves => cluster,
+            _ => &assignment.cluster,
+        };
         let may_stay = |replica: &&Replica| {
             self.catalog().server(replica.member.node).is_some_and(|server| {
                 let matches = server.profile.cluster == *cluster

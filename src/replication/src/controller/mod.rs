@@ -27,7 +27,7 @@ pub(crate) use registry::VOTERS_MAX;
 
 /// The volatile state of one term as metadata leader.
 #[derive(Debug)]
-pub(crate) struct State {
+pub(crate) struct LeaderTerm {
     is_clustered: bool,
     /// See [`Node::defer_volatile_groups`](crate::Node::defer_volatile_groups).
     pub(crate) defers_volatile: bool,
@@ -49,7 +49,7 @@ pub(crate) struct State {
     probes: BTreeMap<Address, Vec<(GroupId, ReplicaId)>>,
 }
 
-impl State {
+impl LeaderTerm {
     pub(crate) fn new(is_clustered: bool, seed: u64, now: Time) -> Self {
         Self {
             is_clustered,
@@ -84,7 +84,7 @@ impl State {
 
 /// The controller with everything that it acts on, for the duration of one call.
 pub(crate) struct Controller<'a> {
-    pub(crate) state: &'a mut State,
+    pub(crate) state: &'a mut LeaderTerm,
     pub(crate) table: &'a mut Table,
     pub(crate) peers: &'a Peers,
     /// The voters of the metadata group.

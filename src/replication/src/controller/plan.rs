@@ -66,8 +66,10 @@ impl Controller<'_> {
 
     /// The permit for a replica on `node` that has not run.
     pub(super) fn permit_on(&self, node: NodeId) -> StartPermit {
-        let server = self.catalog().server(node).filter(|_| self.peers.is_online(node));
-        server.map_or(StartPermit::Deferred, |server| StartPermit::Boot(server.boot))
+        match self.catalog().server(node) {
+            Some(server) if self.peers.is_online(node) => StartPermit::Boot(server.boot),
+            _ => StartPermit::Deferred,
+        }
     }
 
     fn new_replica(&mut self, node: NodeId, stage: Stage) -> Replica {

@@ -51,11 +51,12 @@ impl Controller<'_> {
         self.state.writable = writable;
     }
 
-    /// Settles the servers and completes evacuations, now that every assignment has been reviewed
-    /// since the last change of the registry.
+    /// Marks the servers as provisioned and completes evacuations, now that every assignment has
+    /// been reviewed since the last change of the registry.
+
     pub(super) fn on_scan_complete(&mut self) {
         for mut server in self.catalog().records().cloned().collect::<Vec<_>>() {
-            server.is_settled = true;
+            server.is_provisioned = true;
             if server.state == ServerState::Evacuating {
                 server.state = ServerState::Evacuated;
             }
@@ -88,16 +89,16 @@ impl Controller<'_> {
             shards: heartbeat.shards,
             state: ServerState::Active,
             is_gone: false,
-            is_settled: false,
+            is_provisioned: false,
             boot: heartbeat.boot,
             metadata: theirs.metadata,
             is_observer: heartbeat.is_observer,
         };
         let server = match self.catalog().server(heartbeat.node).cloned() {
-            Some(Server { state, is_settled, boot, profile, .. }) if state.is_member() => {
+            Some(Server { state, is_provisioned, boot, profile, .. }) if state.is_member() => {
                 let is_back = state == ServerState::Evacuated && boot != heartbeat.boot;
                 let state = if is_back { ServerState::Active } else { state };
-                let mut server = Server { state, is_settled, ..announced };
+                let mut server = Server { state, is_provisioned, ..announced };
                 if profile.name != server.profile.name && self.is_name_taken(&server.profile.name) {
                     server.profile.name = profile.name;
                 }

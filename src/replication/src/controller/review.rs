@@ -72,7 +72,7 @@ impl Controller<'_> {
             Some(Loss::Removed) => self.peers.is_online(node),
             // A replaced server has registered again with its old store, so its volume was only
             // unmounted. If the replica is missing, the server reports it again.
-            Some(Loss::Wiped) => !server.is_settled,
+            Some(Loss::Wiped) => !server.is_provisioned,
             Some(Loss::Damaged) | None => false,
         };
         let is_back = has_returned

@@ -157,7 +157,9 @@ impl Reassembly {
             if let Some(message) = partial {
                 message.extend_from_slice(&data);
             }
-            if let Some(message) = partial.take_if(|_| flags & LAST != 0) {
+            if flags & LAST != 0
+                && let Some(message) = partial.take()
+            {
                 messages.push(message.into());
             }
         }

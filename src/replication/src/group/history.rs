@@ -67,7 +67,7 @@ impl Lineage {
 
     /// Whether the leadership of the entry at `index` has been dropped for later ones.
     pub(super) fn has_forgotten(&self, index: u64) -> bool {
-        self.0.len() == LEADERSHIPS_MAX && index < self.0[0].0
+        self.0.len() == LEADERSHIPS_MAX && self.0.first().is_some_and(|&(first, _)| index < first)
     }
 }
 

@@ -19,8 +19,15 @@ pub(super) struct Feed {
 #[derive(Debug, Default)]
 struct Queue {
     changes: BTreeMap<GroupId, Option<Rc<Assignment>>>,
-    /// The `is_complete`, `is_current` and `is_recovered` flags of the last [`FeedState`] sent.
-    sent: (bool, bool, bool),
+    sent: Flags,
+}
+
+/// The flags of the last [`FeedState`] that a shard was sent.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Flags {
+    is_complete: bool,
+    is_current: bool,
+    is_recovered: bool,
 }
 
 /// What shard 0 knows about the catalog as a whole.
@@ -66,12 +73,13 @@ impl Feed {
                 .collect();
             let is_complete = is_loaded && queue.changes.is_empty();
             let is_recovered = is_recovered && (is_complete || !is_loaded);
-            let flags = (is_complete, is_current && is_complete, is_recovered);
+            let is_current = is_current && is_complete;
+            let flags = Flags { is_complete, is_current, is_recovered };
             if std::mem::replace(&mut queue.sent, flags) == flags && changes.is_empty() {
                 continue;
             }
             let ids = self.header.ids.clone();
-            let state = FeedState { ids, is_complete, is_current: flags.1, is_recovered };
+            let state = FeedState { ids, is_complete, is_current, is_recovered };
             let to = Address { node: shard.view.node, shard: index };
             shard.send(to, Kind::Local, &Local::Update(Update { changes, state }));
         }

@@ -259,7 +259,7 @@ impl Replicas {
             };
         }
         self.inspect_abandoned(shard, &assignment);
-        if let Some(record) = assignment.conflicts().next().filter(|_| !had_conflict) {
+        if !had_conflict && let Some(record) = assignment.conflicts().next() {
             let conflict = Unhealthy::TwoHistories(record.server.clone());
             tracing::error!("JetStream stream {assignment} {conflict}");
         }

@@ -58,10 +58,13 @@ impl Reports {
     }
 
     pub(super) fn poll(&mut self, shard: &mut Shard) {
-        let Some(leader) = shard.view.leader.filter(|_| !self.pending.is_empty()) else {
-            self.unsent.clear();
-            self.retry_at = None;
-            return;
+        let leader = match shard.view.leader {
+            Some(leader) if !self.pending.is_empty() => leader,
+            _ => {
+                self.unsent.clear();
+                self.retry_at = None;
+                return;
+            }
         };
         if self.retry_at.is_some_and(|due| due <= shard.now) {
             self.resend();

@@ -138,9 +138,11 @@ impl Seat {
                 self.start_empty(shard, table, cluster, epoch, false);
             }
             Step::Leave { is_dissolved } => {
-                let dissolved = self.discard(shard).filter(|_| is_dissolved);
+                let discarded = self.discard(shard);
                 let list = &mut self.identity.dissolved;
-                list.extend(dissolved.map(|membership| membership.cluster));
+                if is_dissolved && let Some(membership) = discarded {
+                    list.push(membership.cluster);
+                }
                 list.drain(..list.len().saturating_sub(DISSOLVED_MAX));
                 if !self.identity.is_bound {
                     // The next cluster may have a lower level, and no stream has used this one.

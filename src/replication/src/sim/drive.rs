@@ -44,7 +44,10 @@ impl Drive {
     }
 
     pub(crate) fn next_deadline(&self) -> Option<Time> {
-        self.in_flight.keys().next().filter(|_| !self.is_stalled).map(|(at, _)| *at)
+        if self.is_stalled {
+            return None;
+        }
+        self.in_flight.keys().next().map(|(at, _)| *at)
     }
 
     /// Ends the process, and with `loses_power` also drops what was not synced.

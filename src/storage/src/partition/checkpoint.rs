@@ -14,7 +14,7 @@ use super::delta::{Delta, load_values};
 use super::durable::Durable;
 use super::effect::Changes;
 use super::messages::Messages;
-use super::state::State;
+use super::state::PartitionData;
 use super::{Annotation, Partition, Signals};
 use crate::checkpoint::{Capture, CaptureStatus, Edit, Image, Participant};
 use crate::error::{Error, Result};
@@ -63,7 +63,7 @@ impl Partition {
             is_reopening: false,
             log: log.clone(),
         };
-        let mut state = State::new(id, Messages::Durable(Box::new(durable)));
+        let mut state = PartitionData::new(id, Messages::Durable(Box::new(durable)));
         state.signals = signals.clone();
         let (index, term, data) = parse::<(u64, u64, Vec<u8>)>(image, ANNOTATION)?;
         state.history.annotate(Annotation { index, term, data: data.into() });
@@ -144,7 +144,7 @@ impl Participant for Partition {
     }
 }
 
-impl State {
+impl PartitionData {
     /// Rolls a durable partition back, after the table's undo log has been applied.
     pub(super) fn roll_back_durable(&mut self) {
         let committed = self.history.committed;
@@ -216,7 +216,7 @@ pub(crate) fn segments_state(image: &Image) -> &[u8] {
 }
 
 fn put(key: &[u8], value: &impl Serialize) -> Edit {
-    Edit::Put(key.to_vec(), postcard::to_stdvec(value).expect("plain data serializes"))
+    Edit::Put(key.to_vec(), postcard::to_stdvec(value).expect("writing to a vector cannot fail"))
 }
 
 fn parse<T: DeserializeOwned + Default>(image: &Image, key: &[u8]) -> Result<T> {

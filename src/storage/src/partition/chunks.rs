@@ -46,8 +46,12 @@ fn search(chunk: &Chunk, low: u8) -> Result<usize, usize> {
     chunk.binary_search_by_key(&low, |slot| slot.low)
 }
 
+fn seq_of(number: u64, slot: &Slot) -> u64 {
+    number << 8 | u64::from(slot.low)
+}
+
 fn join(number: u64, slot: &Slot) -> (u64, &Slot) {
-    (number << 8 | u64::from(slot.low), slot)
+    (seq_of(number, slot), slot)
 }
 
 impl Chunks {
@@ -142,8 +146,8 @@ impl Chunks {
             if first >> 8 < number && number < last >> 8 {
                 return chunk.len() as u64;
             }
-            let end = chunk.partition_point(|slot| join(number, slot).0 <= last);
-            (end - chunk.partition_point(|slot| join(number, slot).0 < first)) as u64
+            let end = chunk.partition_point(|slot| seq_of(number, slot) <= last);
+            (end - chunk.partition_point(|slot| seq_of(number, slot) < first)) as u64
         };
         self.range(first >> 8, last >> 8).map(count).sum()
     }
@@ -152,7 +156,7 @@ impl Chunks {
         let mut left = usize::try_from(n).ok().filter(|n| *n > 0)?;
         for (number, chunk) in self.range(0, u64::MAX).rev() {
             match chunk.len().checked_sub(left) {
-                Some(index) => return Some(join(number, &chunk[index]).0),
+                Some(index) => return Some(seq_of(number, &chunk[index])),
                 None => left -= chunk.len(),
             }
         }

@@ -42,19 +42,19 @@ pub use self::pin::Pin;
 pub use self::receive_snapshot::{InstallProgress, SnapshotReceiver};
 pub use self::send_snapshot::{SendProgress, SnapshotSender};
 pub(crate) use self::signals::Signals;
-use self::state::State;
+use self::state::PartitionData;
 use crate::types::PartitionId;
 
 /// A handle to a partition. Callbacks must not reenter it.
 #[derive(Clone)]
-pub struct Partition(Rc<RefCell<State>>);
+pub struct Partition(Rc<RefCell<PartitionData>>);
 
 impl Partition {
     /// An empty, unreplicated partition in memory. Pass it to
     /// [`Store::attach`](crate::Store::attach) to have it named by
     /// [`Store::take_dirty`](crate::Store::take_dirty).
     pub fn volatile(id: PartitionId) -> Self {
-        Self(Rc::new(RefCell::new(State::new(id, Messages::Volatile(Box::default())))))
+        Self(Rc::new(RefCell::new(PartitionData::new(id, Messages::Volatile(Box::default())))))
     }
 
     /// The identity of this replica.
@@ -77,12 +77,12 @@ impl Partition {
     }
 
     #[inline]
-    fn state(&self) -> Ref<'_, State> {
+    fn state(&self) -> Ref<'_, PartitionData> {
         self.0.borrow()
     }
 
     #[inline]
-    fn state_mut(&self) -> RefMut<'_, State> {
+    fn state_mut(&self) -> RefMut<'_, PartitionData> {
         self.0.borrow_mut()
     }
 }

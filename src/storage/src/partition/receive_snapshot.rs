@@ -5,7 +5,7 @@ use bytes::Bytes;
 use super::codec::{ParseError, Reader};
 use super::effect::{Effect, Previous};
 use super::replicate::EFFECT_COST;
-use super::state::State;
+use super::state::PartitionData;
 use super::table::Values;
 use super::transfer::{Header, RANGES_MAX, Record, Request};
 use super::{Applied, InvalidEntry, Partition};
@@ -161,7 +161,7 @@ impl SnapshotReceiver {
 
     fn consume(
         &mut self,
-        state: &mut State,
+        state: &mut PartitionData,
         chunk: &[u8],
         budget: &mut u64,
     ) -> Result<InstallProgress, InvalidEntry> {
@@ -190,7 +190,7 @@ impl SnapshotReceiver {
     /// `restored`, to be written together.
     fn install_all<'a>(
         &mut self,
-        state: &mut State,
+        state: &mut PartitionData,
         buffer: &'a [u8],
         restored: &mut Vec<Message<'a>>,
         budget: &mut u64,
@@ -218,7 +218,7 @@ impl SnapshotReceiver {
     /// Returns [`InstallProgress::Chunk`] to continue with the next record.
     fn install<'a>(
         &mut self,
-        state: &mut State,
+        state: &mut PartitionData,
         record: Record<'a>,
         restored: &mut Vec<Message<'a>>,
         budget: &mut u64,
@@ -265,7 +265,7 @@ impl SnapshotReceiver {
 
     fn begin(
         &mut self,
-        state: &mut State,
+        state: &mut PartitionData,
         header: Header,
     ) -> Result<InstallProgress, InvalidEntry> {
         if header.is_snapshot != self.request.is_snapshot || header.index < self.request.index {
@@ -290,7 +290,7 @@ impl SnapshotReceiver {
 
     fn finish(
         &mut self,
-        state: &mut State,
+        state: &mut PartitionData,
         removals_index: u64,
     ) -> Result<InstallProgress, InvalidEntry> {
         state.consistent_from = state.consistent_from.max(removals_index);
@@ -322,7 +322,7 @@ impl SnapshotReceiver {
     }
 }
 
-impl State {
+impl PartitionData {
     pub(super) fn losses(&self) -> u64 {
         let durable = self.messages.as_durable().inspect(|durable| durable.absorb_losses());
         durable.map_or(0, |durable| durable.losses.get())

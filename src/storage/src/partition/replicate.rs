@@ -6,7 +6,7 @@ use super::codec::Reader;
 use super::direct::DIRECT;
 use super::effect::{Effect, Previous, VERSION};
 use super::messages::Messages;
-use super::state::State;
+use super::state::PartitionData;
 use super::{Annotation, Applied, InvalidEntry, Partition, Ticket};
 use crate::types::Pending;
 
@@ -58,8 +58,12 @@ impl Partition {
         let entry = state.changes.take();
         state.history.propose(state.mark(index), entry.len() as u64);
         state.messages.mark_changed();
-        let durable = state.messages.as_durable().filter(|_| !state.is_replicated);
-        Some(durable.and_then(|durable| durable.write_directly(index, &entry)).unwrap_or(entry))
+        if !state.is_replicated
+            && let Some(durable) = state.messages.as_durable()
+        {
+            return Some(durable.write_directly(index, &entry).unwrap_or(entry));
+        }
+        Some(entry)
     }
 
     /// False, the default, means that this is the only member. A volatile partition then commits
@@ -148,7 +152,7 @@ impl Partition {
     }
 }
 
-impl State {
+impl PartitionData {
     pub(super) fn has_uncommitted(&self) -> bool {
         !self.changes.is_empty() || self.history.has_proposals()
     }

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use ringmesh_base::varint;
 
 use super::effect::{Effect, Previous};
-use super::state::State;
+use super::state::PartitionData;
 use super::table::{Key, View};
 use super::transfer::{Header, Record, Request};
 use super::{Annotation, InvalidEntry, Partition, Ticket};
@@ -163,7 +163,8 @@ impl SnapshotSender {
                 self.blocks.push_back((state.removal_ticket, block));
             }
         }
-        let Some((_, block)) = self.blocks.front_mut().filter(|block| block.0 <= committed) else {
+        let Some((_, block)) = self.blocks.front_mut().filter(|(ticket, _)| *ticket <= committed)
+        else {
             return SendProgress::Pending;
         };
         let mut chunk = Vec::with_capacity(10 + block.len().min(max_bytes));
@@ -180,7 +181,7 @@ impl SnapshotSender {
         SendProgress::Chunk(chunk.into())
     }
 
-    fn fill(&mut self, state: &State, max_bytes: usize) -> Result<(), Pending> {
+    fn fill(&mut self, state: &PartitionData, max_bytes: usize) -> Result<(), Pending> {
         for _ in 0..STEPS_MAX {
             // Stop early, so that most blocks fit one chunk.
             if self.encoded.len() >= max_bytes - max_bytes / 8 {
@@ -202,7 +203,7 @@ impl SnapshotSender {
         Ok(())
     }
 
-    fn encode_key(&mut self, state: &State) {
+    fn encode_key(&mut self, state: &PartitionData) {
         let Some((view, after)) = &mut self.table else { return };
         *after = state.table.visit_next(view, after.as_deref(), |key, value| {
             if let Some(value) = value {
@@ -215,7 +216,7 @@ impl SnapshotSender {
     }
 
     /// Encodes the message or the gap at the start of a span. Returns the sequence after it.
-    fn encode_from(&mut self, state: &State, span: Span) -> Result<u64, Pending> {
+    fn encode_from(&mut self, state: &PartitionData, span: Span) -> Result<u64, Pending> {
         let next = state.messages.next_seq(span.first)?.unwrap_or(u64::MAX);
         if next > span.first {
             return Ok(self.encode_gap(state, Span { last: span.last.min(next - 1), ..span }));
@@ -244,7 +245,7 @@ impl SnapshotSender {
     /// Encodes the start of a gap, and returns the sequence after it. A range that this replica has
     /// lost is not reported as absent: its messages may still exist, so the receiver must not
     /// remove them.
-    fn encode_gap(&mut self, state: &State, gap: Span) -> u64 {
+    fn encode_gap(&mut self, state: &PartitionData, gap: Span) -> u64 {
         let first = gap.first;
         let lost = state.messages.lost().into_iter().find(|lost| lost.last >= first);
         if let Some(lost) = lost.filter(|lost| lost.first <= first) {
@@ -266,7 +267,7 @@ impl SnapshotSender {
     }
 }
 
-impl State {
+impl PartitionData {
     /// The index up to which the messages may reflect removals.
     fn removals_index(&self) -> u64 {
         let index = if self.removal_ticket <= self.committed().ticket {

@@ -11,7 +11,7 @@ use super::{Settings, Ticket};
 use crate::types::{Meta, PartitionId};
 
 #[derive(Debug)]
-pub(super) struct State {
+pub(super) struct PartitionData {
     pub(super) id: PartitionId,
     pub(super) messages: Messages,
     pub(super) table: Table,
@@ -43,7 +43,7 @@ pub(super) struct State {
     pub(super) signals: Signals,
 }
 
-impl State {
+impl PartitionData {
     pub(super) fn new(id: PartitionId, messages: Messages) -> Self {
         Self {
             id,
@@ -179,7 +179,7 @@ impl State {
     }
 }
 
-impl Drop for State {
+impl Drop for PartitionData {
     fn drop(&mut self) {
         self.signals.discard(std::mem::take(&mut self.table).into_values());
         self.messages.discard(&self.signals);

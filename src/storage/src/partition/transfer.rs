@@ -55,7 +55,7 @@ impl Request {
         let mut lost = Vec::<(u64, u64)>::new();
         while !input.0.is_empty() {
             let (first, last) = parse_range(&mut input)?;
-            let ascends = lost.last().is_none_or(|before| before.1 < first);
+            let ascends = lost.last().is_none_or(|&(_, previous_last)| previous_last < first);
             if !ascends || last > last_seq || lost.len() == RANGES_MAX {
                 return Err(InvalidEntry("invalid lost ranges"));
             }

@@ -35,7 +35,7 @@ impl Volatile {
     pub(super) fn append(&mut self, message: &Message<'_>) {
         let Message { seq, time, subject, header_len, expires, flags, body } = *message;
         let subject = self.live.subjects.insert(subject, seq);
-        let low = split(seq).1;
+        let (_, low) = split(seq);
         let has_expiry = expires != 0;
         let slot = Slot { time, subject, body: body.into(), header_len, flags, has_expiry, low };
         self.live.insert(seq, expires, slot);

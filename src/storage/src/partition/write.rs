@@ -41,14 +41,18 @@ impl Partition {
     /// A mark that covers every erasure so far, for [`is_erased`](Self::is_erased).
     pub fn erasure_mark(&self) -> ErasureMark {
         self.state().messages.as_durable().map_or_else(ErasureMark::default, |durable| {
-            ErasureMark { log: durable.log.erasures().0, segments: durable.segments.erasures().0 }
+            ErasureMark {
+                log: durable.log.erasures().requested,
+                segments: durable.segments.erasures().requested,
+            }
         })
     }
 
     /// Whether no file holds a body that was erased before `mark`. Later erasures do not delay it.
     pub fn is_erased(&self, mark: ErasureMark) -> bool {
         self.state().messages.as_durable().is_none_or(|durable| {
-            mark.log <= durable.log.erasures().1 && mark.segments <= durable.segments.erasures().1
+            mark.log <= durable.log.erasures().completed
+                && mark.segments <= durable.segments.erasures().completed
         })
     }
 

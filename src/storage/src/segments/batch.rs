@@ -170,14 +170,14 @@ impl Records {
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(self.list.len() * 2 * RECORD_BYTES + self.subjects.len());
         out = encode(&self.list.len(), out);
-        let mut previous = (0, 0);
+        let (mut previous_seq, mut previous_time) = (0, 0);
         for record in &self.list {
             let Record { subject_len, body_len, header_len, expires, flags, .. } = *record;
-            let seq = record.seq - previous.0;
-            let time = record.time.wrapping_sub(previous.1);
+            let seq = record.seq - previous_seq;
+            let time = record.time.wrapping_sub(previous_time);
             let stored = Stored { seq, time, subject_len, body_len, header_len, expires, flags };
             out = encode(&stored, out);
-            previous = (record.seq, record.time);
+            (previous_seq, previous_time) = (record.seq, record.time);
         }
         out.extend_from_slice(&self.subjects);
         out

@@ -13,7 +13,7 @@ use super::directory::{encode_directory, parse_directory};
 use super::format::Extent;
 use super::live::{encode_bitmap, parse_bitmap};
 use super::segment::{Erasure, Part, Phase, Segment, Summary};
-use super::state::State;
+use super::state::SegmentList;
 use super::writer::{Removal, SyncMark};
 use crate::{Lost, Settings};
 
@@ -89,7 +89,7 @@ impl Checkpoint {
     }
 }
 
-impl State {
+impl SegmentList {
     pub(super) fn checkpoint(&mut self, keep_references: bool) -> Checkpoint {
         let tail = self.take_tail();
         (0..self.segments.len()).for_each(|index| self.write_bitmap(index));
@@ -206,9 +206,10 @@ impl State {
     /// fsync. Otherwise writes the batch.
     fn take_tail(&mut self) -> Batch {
         let mut tail = Batch::default();
-        let Some(index) = self.segments.len().checked_sub(1).filter(|_| self.has_active()) else {
+        if !self.has_active() {
             return tail;
-        };
+        }
+        let index = self.segments.len() - 1;
         let live = self.live_set(index).expect("the live set of the active segment is resident");
         for message in self.open.messages().filter(|message| live.contains(message.seq)) {
             tail.push(&message);
@@ -244,10 +245,10 @@ impl Image {
         if bytes.is_empty() {
             return Some(Self::default());
         }
-        let StoredImage { header, segments, tail } = postcard::from_bytes(bytes).ok()?;
+        let StoredImage { header, segments, tail: (records, bodies) } =
+            postcard::from_bytes(bytes).ok()?;
         let segments: Vec<_> = segments.into_iter().map(load).collect::<Option<_>>()?;
-        let records = Arc::new(Records::parse(&tail.0)?);
-        let bodies = tail.1;
+        let records = Arc::new(Records::parse(&records)?);
         let ranges = segments.iter().map(|segment| (segment.summary.first, segment.summary.last));
         let mut ranges = ranges.chain(records.all().iter().map(|record| (record.seq, record.seq)));
         let end =
@@ -268,7 +269,10 @@ fn store(segment: &mut Segment, tail: &Batch) -> Option<StoredSegment> {
     let mut stored = segment.clone();
     if let (Phase::Active, Part::Resident(directory)) = (segment.phase, &segment.directory) {
         stored.summary.usage -= tail.records.usage();
-        let last = directory.last().filter(|_| stored.summary.usage.messages > 0)?;
+        if stored.summary.usage.messages == 0 {
+            return None;
+        }
+        let last = directory.last()?;
         stored.summary.last = last.last;
         stored.summary.last_time = last.last_time;
         if let Some(Part::Resident(bitmap)) = stored.bitmap.take() {

@@ -16,7 +16,7 @@ use super::format::{Appender, Extent};
 use super::load::Miss;
 use super::reader::Reader;
 use super::segment::{Erasure, Part, Phase, Segment, Summary};
-use super::state::State;
+use super::state::SegmentList;
 use super::writer::Removal;
 use crate::error::Result;
 use crate::io::{File, Queue, Task};
@@ -73,7 +73,7 @@ impl Compaction {
     }
 }
 
-impl State {
+impl SegmentList {
     /// Starts a job if one is worthwhile. It holds `permit` until it ends.
     pub(super) fn start_compaction(&mut self, permit: &Rc<()>) {
         if self.compaction.is_running()

@@ -10,7 +10,7 @@ use super::directory::position;
 use super::files::to_usize;
 use super::reader::{Loaded, Reader};
 use super::salvage::find_batch;
-use super::state::State;
+use super::state::SegmentList;
 use super::writer::SyncMark;
 use crate::error::{Error, Result};
 
@@ -34,7 +34,7 @@ pub(crate) struct Referenced {
     pub(crate) errors: Vec<Error>,
 }
 
-impl State {
+impl SegmentList {
     pub(super) fn reference(&mut self, first: u64) -> Option<(Reference, SyncMark)> {
         if first <= self.retired_seq {
             return None;

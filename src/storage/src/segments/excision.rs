@@ -15,7 +15,7 @@ use super::directory::{Entry, position};
 use super::format::Extent;
 use super::load::Miss;
 use super::segment::{Part, Phase, Segment};
-use super::state::State;
+use super::state::SegmentList;
 use crate::frame::FILE_HEADER;
 use crate::io::{Queue, Task};
 
@@ -46,7 +46,7 @@ impl Excision {
     }
 }
 
-impl State {
+impl SegmentList {
     /// Advances or starts an excision. Returns whether work remains that no checkpoint will
     /// schedule.
     pub(super) fn poll_excision(&mut self) -> bool {
@@ -63,9 +63,11 @@ impl State {
             self.excision.is_loading = false;
             self.shared.request_compaction(self.id);
         }
-        let is_needed = self.is_erasing() && !self.compaction.is_running();
-        let candidates = || self.segments.iter().position(|segment| self.needs_excision(segment));
-        let Some(index) = is_needed.then(candidates).flatten() else { return false };
+        if !self.is_erasing() || self.compaction.is_running() {
+            return false;
+        }
+        let candidate = self.segments.iter().position(|segment| self.needs_excision(segment));
+        let Some(index) = candidate else { return false };
         if self.shared.is_due(&mut self.excision.retry_at)
             && let Err(miss) = self.replace_batches(index)
         {

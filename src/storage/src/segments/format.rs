@@ -93,9 +93,10 @@ impl Appender<'_> {
             self.out.extend_from_slice(&header);
             self.summary.len = header.len() as u64;
         }
-        let (kind, payload) = match compress.then(|| compressed(payload)).flatten() {
-            Some(compressed) => (kind as u8 | COMPRESSED, Cow::Owned(compressed)),
-            None => (kind as u8, Cow::Borrowed(payload)),
+        let (kind, payload) = if compress && let Some(compressed) = compressed(payload) {
+            (kind as u8 | COMPRESSED, Cow::Owned(compressed))
+        } else {
+            (kind as u8, Cow::Borrowed(payload))
         };
         let start = self.out.len();
         let offset = self.summary.len;

@@ -13,7 +13,7 @@ use super::format::Extent;
 use super::live::LiveSet;
 use super::reader::{Loaded, Reader};
 use super::segment::{Part, Phase};
-use super::state::State;
+use super::state::SegmentList;
 use crate::error::Result;
 use crate::io::{Queue, Task};
 use crate::types::Pending;
@@ -70,7 +70,7 @@ struct Load {
     _lease: Lease,
 }
 
-impl State {
+impl SegmentList {
     pub(super) fn live_set(&self, index: usize) -> Result<LiveSet, Miss> {
         let segment = &self.segments[index];
         if segment.is_damaged {
@@ -119,7 +119,9 @@ impl State {
             return Ok((self.open.records.clone(), None));
         }
         let recent = self.shared.caches.borrow().recent(key, seq, wants_bodies);
-        if let Some(batch) = recent.filter(|_| !self.segments[index].is_damaged) {
+        if let Some(batch) = recent
+            && !self.segments[index].is_damaged
+        {
             return Ok(batch);
         }
         let directory = self.directory(index)?;
@@ -131,8 +133,10 @@ impl State {
         }
         let mut caches = self.shared.caches.borrow_mut();
         let records = caches.records.get((key, entry.offset));
-        let bodies = wants_bodies.then(|| caches.bodies.get((key, entry.offset))).flatten();
-        if let Some(records) = records.filter(|_| bodies.is_some() == wants_bodies) {
+        let bodies = if wants_bodies { caches.bodies.get((key, entry.offset)) } else { None };
+        if let Some(records) = records
+            && bodies.is_some() == wants_bodies
+        {
             caches.recent = Some((key, (records.clone(), bodies.clone())));
             return Ok((records, bodies));
         }

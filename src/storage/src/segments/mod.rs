@@ -37,11 +37,11 @@ pub(crate) use self::direct::{Reference, Referenced};
 pub(crate) use self::files::{NAME as DIRECTORY, list};
 use self::load::Miss;
 pub(crate) use self::scrub::{Verified, Verifier};
-use self::state::State;
+use self::state::SegmentList;
 pub(crate) use self::store::SegmentStore;
 pub(crate) use self::writer::SyncMark;
 use crate::error::{Error, Result};
-use crate::types::is_blocking;
+use crate::types::{ErasureCounts, is_blocking};
 use crate::{Lost, Message, Meta, Pending, Scan, Settings, Totals};
 
 /// The messages of one partition. The methods that [`Partition`](crate::Partition) also has behave
@@ -49,7 +49,7 @@ use crate::{Lost, Message, Meta, Pending, Scan, Settings, Totals};
 ///
 /// Any read or removal may find corruption and drop messages; see [`Self::take_losses`].
 #[derive(Clone)]
-pub(crate) struct Segments(Rc<RefCell<State>>);
+pub(crate) struct Segments(Rc<RefCell<SegmentList>>);
 
 impl Segments {
     pub(crate) fn totals(&self) -> Totals {
@@ -161,10 +161,9 @@ impl Segments {
         self.0.borrow().is_erasing()
     }
 
-    /// The number of erasures that have begun, and of those that are complete.
-    pub(crate) fn erasures(&self) -> (u64, u64) {
+    pub(crate) fn erasures(&self) -> ErasureCounts {
         let state = self.0.borrow();
-        (state.erasures, state.erased)
+        ErasureCounts { requested: state.erasures, completed: state.erased }
     }
 
     /// Inserts ascending messages at or below the last sequence, and skips those that exist.
@@ -252,7 +251,7 @@ impl Segments {
 
     fn read<T: Default>(
         &self,
-        mut read: impl FnMut(&mut State) -> Result<T, Miss>,
+        mut read: impl FnMut(&mut SegmentList) -> Result<T, Miss>,
     ) -> Result<T, Pending> {
         if is_blocking() {
             return Ok(self.run_blocking(read));
@@ -269,7 +268,10 @@ impl Segments {
 
     /// Runs `run`, resolving its misses with blocking reads. If the disk fails, this returns the
     /// default and fails the store, so that nothing based on the result commits.
-    fn run_blocking<T: Default>(&self, mut run: impl FnMut(&mut State) -> Result<T, Miss>) -> T {
+    fn run_blocking<T: Default>(
+        &self,
+        mut run: impl FnMut(&mut SegmentList) -> Result<T, Miss>,
+    ) -> T {
         let mut state = self.0.borrow_mut();
         let mut is_first_miss = true;
         loop {

@@ -3,10 +3,10 @@
 use super::live::LiveSet;
 use super::load::Miss;
 use super::segment::Segment;
-use super::state::State;
+use super::state::SegmentList;
 use crate::{Meta, Scan};
 
-impl State {
+impl SegmentList {
     /// The segment that holds `seq`, if it is live.
     pub(super) fn locate(&self, seq: u64) -> Result<Option<(usize, LiveSet)>, Miss> {
         let index = self.position(seq);

@@ -165,9 +165,11 @@ impl Reader {
         if frame.kind == kind as u8 {
             return Ok(Cow::Borrowed(payload));
         }
-        let is_compressed = frame.kind == kind as u8 | COMPRESSED;
-        let plain = is_compressed.then(|| snap::raw::Decoder::new().decompress_vec(payload).ok());
-        plain.flatten().map(Cow::Owned).ok_or_else(|| self.malformed(offset))
+        if frame.kind != kind as u8 | COMPRESSED {
+            return Err(self.malformed(offset));
+        }
+        let decompressed = snap::raw::Decoder::new().decompress_vec(payload).ok();
+        decompressed.map(Cow::Owned).ok_or_else(|| self.malformed(offset))
     }
 
     pub(super) fn malformed(&self, offset: u64) -> Error {

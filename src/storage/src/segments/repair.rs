@@ -11,10 +11,10 @@ use super::batch::{Batch, Usage};
 use super::directory::position;
 use super::load::Miss;
 use super::segment::{Part, Phase};
-use super::state::State;
+use super::state::SegmentList;
 use crate::{Lost, Message};
 
-impl State {
+impl SegmentList {
     /// Records a loss, merging it with the ranges that it touches.
     pub(super) fn mark_lost(&mut self, mut lost: Lost) {
         let start = self.lost.partition_point(|other| other.last + 1 < lost.first);

@@ -11,7 +11,7 @@ use ringmesh_ring::{FileOp, FileOutcome};
 use super::directory::Entry;
 use super::files::to_usize;
 use super::reader::{Loaded, Reader};
-use super::state::State;
+use super::state::SegmentList;
 use crate::error::Error;
 use crate::io::{Pages, Task};
 
@@ -29,7 +29,7 @@ pub(super) struct RingReads {
     pub(super) is_suspended: Cell<bool>,
 }
 
-impl State {
+impl SegmentList {
     /// Starts to read a batch of the segment at `index`, unless that needs a job. The task's result
     /// is what `finish` makes of the batch.
     pub(super) fn read_on_ring<T: 'static>(

@@ -16,7 +16,7 @@ use super::format::{COMPRESSED, Kind};
 use super::live::{self, LiveSet};
 use super::reader::{Loaded, Reader};
 use super::segment::{Part, Segment};
-use super::state::State;
+use super::state::SegmentList;
 use crate::Lost;
 use crate::error::{Error, Result};
 use crate::frame::frame_len;
@@ -52,7 +52,7 @@ struct Inspection<'a> {
     found: Salvaged,
 }
 
-impl State {
+impl SegmentList {
     pub(super) fn mark_damaged(&mut self, index: usize) {
         self.seal(index);
         self.segments[index].is_damaged = true;
@@ -294,9 +294,12 @@ pub(super) fn find_batch(
 
 fn plausible_batch(offset: u64, bytes: &[u8]) -> Option<Entry> {
     let records_len = frame_len(bytes).filter(|len| *len <= RECORDS_BYTES_MAX)?;
-    let bodies = bytes.get(records_len..).filter(|_| bytes[4] & !COMPRESSED == Kind::Records as u8);
+    let bodies = bytes.get(records_len..)?;
+    if bytes[4] & !COMPRESSED != Kind::Records as u8 {
+        return None;
+    }
     let records_len = to_u32(records_len);
-    let bodies_len = to_u32(frame_len(bodies?)?);
+    let bodies_len = to_u32(frame_len(bodies)?);
     Some(Entry { first: 0, last: 0, last_time: 0, offset, records_len, bodies_len })
 }
 

@@ -60,7 +60,7 @@ type Partitions = BTreeMap<PartitionId, Segments>;
 
 impl Scrubber {
     pub(super) fn deadline(&self) -> Option<Time> {
-        self.due.filter(|_| self.running.is_none())
+        if self.running.is_none() { self.due } else { None }
     }
 
     pub(super) fn poll(&mut self, shared: &Shared, partitions: &Partitions) {
@@ -101,7 +101,8 @@ impl Scrubber {
         let needed = bytes / options.scrub_interval.as_secs().max(1);
         let bytes_per_second = needed.max(options.scrub_bytes_per_second).max(1);
         let is_first = !std::mem::replace(&mut self.has_started, true);
-        let start = fastrand::Rng::with_seed(options.seed).choice(starts).filter(|_| is_first);
+        let start =
+            if is_first { fastrand::Rng::with_seed(options.seed).choice(starts) } else { None };
         let next_pass = if start.is_some() { now } else { now + options.scrub_interval };
         let (partition, seq) = start.unwrap_or((PartitionId(0), 0));
         Pass { next_pass, bytes_per_second, partition, seq }

@@ -19,7 +19,8 @@ use super::writer::{Removal, Writer};
 use crate::io::Io;
 use crate::{Lost, Message, Meta, PartitionId, Settings, Totals};
 
-pub(super) struct State {
+/// A partition's segments, with the open batch and the work in progress on their files.
+pub(super) struct SegmentList {
     pub(super) shared: Rc<Shared>,
     pub(super) io: Io,
     pub(super) id: PartitionId,
@@ -60,7 +61,7 @@ pub(super) struct State {
     pub(super) salvage: Salvage,
 }
 
-impl State {
+impl SegmentList {
     pub(super) fn new(shared: Rc<Shared>, id: PartitionId) -> Self {
         Self {
             io: shared.io.for_partition(id),

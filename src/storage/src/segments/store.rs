@@ -13,7 +13,7 @@ use super::checkpoint::Image;
 use super::files::{Files, Spare};
 use super::ring_reads::RingReads;
 use super::scrub::Scrubber;
-use super::state::State;
+use super::state::SegmentList;
 use crate::error::Result;
 use crate::frame::Codec;
 use crate::io::Io;
@@ -95,7 +95,7 @@ impl SegmentStore {
     /// Opens a partition from the state of a checkpoint, or a new one from no bytes. Does no I/O.
     pub(crate) fn open(&mut self, id: PartitionId, state: &[u8]) -> Result<Segments> {
         let image = Image::parse(state).ok_or_else(|| super::invalid_state(&self.shared.files))?;
-        let mut state = State::new(self.shared.clone(), id);
+        let mut state = SegmentList::new(self.shared.clone(), id);
         state.restore(image, &self.unclaimed.remove(&id).unwrap_or_default());
         let segments = Segments(Rc::new(RefCell::new(state)));
         if let Some(destroyed) = self.partitions.insert(id, segments.clone()) {
@@ -158,7 +158,7 @@ impl SegmentStore {
     /// When [`end_turn`](Self::end_turn) must be called even if nothing completes.
     pub(crate) fn next_deadline(&self) -> Option<Time> {
         let now = self.shared.has_work.get().then(|| self.shared.io.now());
-        let scrub = self.scrubber.deadline().filter(|_| !self.partitions.is_empty());
+        let scrub = if self.partitions.is_empty() { None } else { self.scrubber.deadline() };
         [now, self.shared.deadline.get(), scrub].into_iter().flatten().min()
     }
 

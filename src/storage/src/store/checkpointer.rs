@@ -300,7 +300,7 @@ impl Checkpointer {
             publication.removed.iter().filter(|member| member.log.has_unpublished_erasure())
         {
             // The WAL still holds the body. A new partition with the same id takes precedence.
-            publication.report.erased.insert(0, (log.clone(), log.erasures().0));
+            publication.report.erased.insert(0, (log.clone(), log.erasures().requested));
         }
         publication.report.has_removals = !publication.removed.is_empty();
         publication.is_rewrite = std::mem::take(&mut self.needs_rewrite);
@@ -396,7 +396,7 @@ impl Assembly {
         let has_capture = capture.is_some();
         let report = &mut self.publication.report;
         report.is_partial |= !has_capture && member.log.holds_capture();
-        if let Some(number) = member.log.captured_erasure().filter(|_| has_capture) {
+        if has_capture && let Some(number) = member.log.captured_erasure() {
             report.erased.push((member.log.clone(), number));
         }
         let log = member.log.begin_publication(capture.as_ref().map(|capture| capture.index));

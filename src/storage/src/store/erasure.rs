@@ -79,7 +79,7 @@ impl Durable {
     /// Ends a scrub that is complete, and starts one that is due.
     pub(super) fn advance_erasures(&mut self) {
         let is_done = self.wal.is_renewed() && !self.checkpointer.is_rewriting();
-        if let Some(scrubbed) = self.erasures.scrubbing.take_if(|_| is_done) {
+        if is_done && let Some(scrubbed) = self.erasures.scrubbing.take() {
             self.erasures.ended_at = Some(self.io.now());
             for (id, (log, number)) in scrubbed {
                 log.on_scrubbed(number);

@@ -203,11 +203,11 @@ impl Store {
     #[must_use]
     pub fn is_idle(&self) -> bool {
         self.durable.as_ref().is_none_or(|durable| {
-            let is_settled = !durable.checkpointer.is_running()
+            let is_up_to_date = !durable.checkpointer.is_running()
                 && durable.wal.is_durable()
                 && !durable.is_checkpoint_due();
             durable.io.is_idle()
-                && (is_settled
+                && (is_up_to_date
                     || durable.failure.is_some()
                     || (durable.is_full() && !durable.is_checkpoint_due()))
         })

@@ -22,8 +22,9 @@ pub(super) struct Space {
     io: Io,
     reserve: Reserve,
     shards: u64,
-    /// The lower and the upper bound of [`Self::checkpoint_bytes`].
-    checkpoint_bytes: (u64, u64),
+    /// The bounds of [`Self::checkpoint_bytes`].
+    checkpoint_bytes_min: u64,
+    checkpoint_bytes_max: u64,
     /// The free bytes at the last probe, and the store's appended bytes then.
     pub(super) free: u64,
     appended: u64,
@@ -55,10 +56,8 @@ impl Space {
             has_reserve: opened.is_ok_and(|(_, size)| size == reserve.bytes),
             reserve,
             shards: shards as u64,
-            checkpoint_bytes: (
-                (2 * options.wal_file_bytes_min).min(options.checkpoint_bytes),
-                options.checkpoint_bytes,
-            ),
+            checkpoint_bytes_min: (2 * options.wal_file_bytes_min).min(options.checkpoint_bytes),
+            checkpoint_bytes_max: options.checkpoint_bytes,
             free: io.fs().free_space(directory)?,
             appended: 0,
             probed_at: Time::ZERO,
@@ -72,7 +71,7 @@ impl Space {
 
     /// The WAL growth that starts a checkpoint. A small disk lowers it.
     pub(super) fn checkpoint_bytes(&self) -> u64 {
-        (self.free / (12 * self.shards)).clamp(self.checkpoint_bytes.0, self.checkpoint_bytes.1)
+        (self.free / (12 * self.shards)).clamp(self.checkpoint_bytes_min, self.checkpoint_bytes_max)
     }
 
     /// An estimate of the bytes that may still be appended. Each is written twice.

@@ -36,11 +36,11 @@ pub(super) struct PageFile {
 #[derive(Clone, Debug)]
 pub(super) struct Backend {
     pub(super) file: Arc<PageFile>,
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<FileView>>,
 }
 
 #[derive(Debug)]
-struct State {
+struct FileView {
     header: Vec<u8>,
     /// The length as redb sees it. The file ends with the last page written.
     len: u64,
@@ -194,7 +194,8 @@ impl Backend {
         len: u64,
         sealer: Option<Sealer>,
     ) -> Self {
-        let state = State { header: header.to_vec(), len, sealer, is_closed: false, error: None };
+        let state =
+            FileView { header: header.to_vec(), len, sealer, is_closed: false, error: None };
         Self { file, state: Arc::new(Mutex::new(state)) }
     }
 

@@ -258,8 +258,9 @@ pub(super) fn read_block(
 ) -> RedbResult<Block> {
     let first = block_key(generation, &[]);
     let key = block_key(generation, subject);
-    let row = rows.range(&first[..]..=&key[..])?.next_back().ok_or_else(missing_row)??;
-    let block = Block::new(&row.0.value()[first.len()..], row.1.value().into());
+    let (found, value) =
+        rows.range(&first[..]..=&key[..])?.next_back().ok_or_else(missing_row)??;
+    let block = Block::new(&found.value()[first.len()..], value.value().into());
     if block.reaches(subject) { Ok(block) } else { Err(missing_row()) }
 }
 
@@ -282,7 +283,7 @@ pub(super) fn page_key(generation: u64, first: u64) -> Vec<u8> {
 }
 
 pub(super) fn encode(value: &impl Serialize) -> Vec<u8> {
-    postcard::to_stdvec(value).expect("plain data can be serialized")
+    postcard::to_stdvec(value).expect("writing to a vector cannot fail")
 }
 
 pub(super) fn file_path(directory: &Path, number: u64) -> PathBuf {

@@ -15,17 +15,23 @@ use super::overlay::Delta;
 /// An ordered map with a hash index, since a KV put looks its subject up three times.
 #[derive(Debug)]
 pub(super) struct Deltas {
-    entries: Slab<(Key, Delta)>,
+    entries: Slab<Entry>,
     /// Each slot has its hash, so that growing the table touches no entry.
     by_hash: HashTable<(u32, u32)>,
     in_order: BTreeMap<Key, u32>,
     hasher: FixedState,
 }
 
+#[derive(Debug)]
+struct Entry {
+    subject: Key,
+    delta: Delta,
+}
+
 /// An iterator in byte order.
 pub(super) struct Iter<'a> {
     slots: btree_map::Range<'a, Key, u32>,
-    entries: &'a Slab<(Key, Delta)>,
+    entries: &'a Slab<Entry>,
 }
 
 impl Deltas {
@@ -40,7 +46,7 @@ impl Deltas {
 
     /// The estimated memory of an entry, in tables that are two thirds full.
     pub(super) fn entry_bytes(subject: &Key) -> usize {
-        (size_of::<(Key, Delta)>() + size_of::<Key>() + 16) * 3 / 2 + 2 * subject.heap_bytes()
+        (size_of::<Entry>() + size_of::<Key>() + 16) * 3 / 2 + 2 * subject.heap_bytes()
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -48,17 +54,17 @@ impl Deltas {
     }
 
     pub(super) fn get(&self, subject: &[u8]) -> Option<&Delta> {
-        self.slot(subject).map(|slot| &self.entries[slot].1)
+        self.slot(subject).map(|slot| &self.entries[slot].delta)
     }
 
     pub(super) fn get_mut(&mut self, subject: &[u8]) -> Option<&mut Delta> {
-        self.slot(subject).map(|slot| &mut self.entries[slot].1)
+        self.slot(subject).map(|slot| &mut self.entries[slot].delta)
     }
 
     /// Adds a subject that is not present.
     pub(super) fn insert(&mut self, subject: Key, delta: Delta) {
         let hash = self.hash(&subject);
-        let slot = self.entries.insert((subject.clone(), delta));
+        let slot = self.entries.insert(Entry { subject: subject.clone(), delta });
         let slot = u32::try_from(slot).expect("a layer has fewer than four billion subjects");
         self.by_hash.insert_unique(widen(hash), (hash, slot), |(hash, _)| widen(*hash));
         self.in_order.insert(subject, slot);
@@ -69,7 +75,7 @@ impl Deltas {
         let hashed =
             self.by_hash.find_entry(widen(self.hash(subject)), |&(_, other)| other == slot);
         hashed.expect("every entry is hashed").remove();
-        Some(self.entries.remove(slot as usize).0)
+        Some(self.entries.remove(slot as usize).subject)
     }
 
     /// The subjects at or after `from`.
@@ -81,7 +87,7 @@ impl Deltas {
     fn slot(&self, subject: &[u8]) -> Option<usize> {
         let hash = self.hash(subject);
         let matches = |&(found, slot): &(u32, u32)| {
-            found == hash && *self.entries[slot as usize].0 == *subject
+            found == hash && *self.entries[slot as usize].subject == *subject
         };
         self.by_hash.find(widen(hash), matches).map(|(_, slot)| *slot as usize)
     }
@@ -95,7 +101,7 @@ impl<'a> Iterator for Iter<'a> {
     type Item = (&'a [u8], &'a Delta);
 
     fn next(&mut self) -> Option<Self::Item> {
-        self.slots.next().map(|(subject, slot)| (&**subject, &self.entries[*slot as usize].1))
+        self.slots.next().map(|(subject, slot)| (&**subject, &self.entries[*slot as usize].delta))
     }
 }
 

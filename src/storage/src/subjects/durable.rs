@@ -6,7 +6,7 @@ use std::rc::Rc;
 
 use super::database::Coverage;
 use super::overlay::Change;
-use super::state::State;
+use super::state::Layers;
 use super::store::SubjectStore;
 use super::sweep::Sweep;
 use super::view::View;
@@ -18,13 +18,13 @@ use crate::types::{Pending, SubjectState, Visit, is_blocking};
 /// `blocking`, and any read may start one by finding corruption.
 pub(crate) struct DurableIndex {
     pub(super) store: SubjectStore,
-    pub(super) state: Rc<RefCell<State>>,
+    pub(super) state: Rc<RefCell<Layers>>,
 }
 
 /// An index as of one moment, for [`SubjectStore::begin_checkpoint`]. Dropping it abandons the
 /// checkpoint, and so does the next freeze.
 pub(crate) struct Frozen {
-    pub(super) state: Rc<RefCell<State>>,
+    pub(super) state: Rc<RefCell<Layers>>,
     pub(super) freezes: u64,
     pub(super) stamp: u64,
 }
@@ -173,7 +173,7 @@ impl DurableIndex {
         self.readable()?.stack().view(subject, read)
     }
 
-    fn readable(&self) -> Result<Ref<'_, State>, Pending> {
+    fn readable(&self) -> Result<Ref<'_, Layers>, Pending> {
         while is_blocking() && !self.step_sweep()? {}
         let state = self.state();
         if state.coverage == Coverage::Complete && state.sweep.is_none() {
@@ -202,14 +202,14 @@ impl DurableIndex {
         state.loader.wake(state.source.partition);
     }
 
-    fn state(&self) -> Ref<'_, State> {
+    fn state(&self) -> Ref<'_, Layers> {
         if !self.state.borrow().is_current() {
             self.state.borrow_mut().refresh();
         }
         self.state.borrow()
     }
 
-    fn state_mut(&self) -> RefMut<'_, State> {
+    fn state_mut(&self) -> RefMut<'_, Layers> {
         let mut state = self.state.borrow_mut();
         state.refresh();
         state

@@ -259,7 +259,10 @@ impl Response {
             self.rows.push((version, row.clone()));
             loaded.insert(version, row.clone());
             let Row::Block(block) = row else { break };
-            let Some(high) = block.high().filter(|_| self.bytes <= bytes_max) else { break };
+            if self.bytes > bytes_max {
+                break;
+            }
+            let Some(high) = block.high() else { break };
             address = Address::Block(high.into());
         }
         Ok(())

@@ -42,8 +42,10 @@ impl Rows<'_, '_> {
         let mut list = List::default();
         loop {
             self.merge_block(&block, &mut changes, &mut out, &mut list)?;
-            let absorbed = block.high().filter(|_| out.is_underfull());
-            let wanted = absorbed.or_else(|| changes.peek().map(|(subject, _)| *subject));
+            let wanted = match block.high() {
+                Some(high) if out.is_underfull() => Some(high),
+                _ => changes.peek().map(|(subject, _)| *subject),
+            };
             let Some(next) = wanted.map(|subject| self.block(subject)).transpose()? else {
                 return self.put_blocks(out.finish(block.high()));
             };

@@ -114,7 +114,7 @@ impl<'a> Postings<'a> {
 
     /// The first sequence of a page. The tail counts as the last page.
     pub(super) fn first_of(&self, page: usize) -> Option<u64> {
-        self.firsts.get(page).or_else(|| self.tail.get(0).filter(|_| page == self.firsts.len()))
+        if page == self.firsts.len() { self.tail.get(0) } else { self.firsts.get(page) }
     }
 
     /// The number of sequences before a page.

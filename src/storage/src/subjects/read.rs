@@ -11,7 +11,7 @@ use super::key::Key;
 use super::loader::{Loader, Source};
 use super::overlay::FrozenLayer;
 use super::postings::Postings;
-use super::state::State;
+use super::state::Layers;
 use super::view::{Changes, View};
 use crate::types::{Pending, SubjectState, Visit, blocking, is_blocking};
 
@@ -103,7 +103,9 @@ impl<'a> Stack<'a> {
                 break;
             }
         }
-        if let Some(source) = self.source.filter(|_| below.is_none()) {
+        if below.is_none()
+            && let Some(source) = self.source
+        {
             let block = self.loader.cache.borrow().block(source.version, subject)?;
             below = block.find(subject).map(|value| Postings::parse(value).len());
         }
@@ -126,7 +128,7 @@ impl<'a> Stack<'a> {
     }
 }
 
-impl State {
+impl Layers {
     /// Visits the subjects from `from`, inclusive.
     pub(super) fn scan(
         &self,
@@ -232,7 +234,7 @@ impl State {
 impl<'a> Scan<'a> {
     fn run(
         &mut self,
-        state: &State,
+        state: &Layers,
         visit: &mut dyn FnMut(&[u8], SubjectState) -> Visit,
     ) -> Result<(), Pending> {
         let empty = Block::empty();
@@ -250,7 +252,7 @@ impl<'a> Scan<'a> {
     }
 
     /// Positions the layers, beyond any range that is known to be empty. Returns the read-ahead.
-    fn seek(&mut self, state: &State) -> usize {
+    fn seek(&mut self, state: &Layers) -> usize {
         let ranges = state.empty_ranges.borrow();
         let position = &self.position[..];
         let known =
@@ -267,7 +269,7 @@ impl<'a> Scan<'a> {
 
     fn run_block(
         &mut self,
-        state: &State,
+        state: &Layers,
         block: &Block,
         visit: &mut dyn FnMut(&[u8], SubjectState) -> Visit,
     ) -> Result<Exit, Pending> {
@@ -295,7 +297,7 @@ impl<'a> Scan<'a> {
                 }
             } else {
                 skipped = 0;
-                let base = stored.filter(|_| !is_complete);
+                let base = if is_complete { None } else { stored };
                 match self.stack.with_view(base, &changes, |view| view.state())? {
                     Some(found) => match self.pass(subject, visit(subject, found)) {
                         Some(exit) => return Ok(exit),
@@ -338,7 +340,7 @@ impl<'a> Scan<'a> {
     }
 
     /// Returns whether the scan has entered a range that is known to be empty.
-    fn pass_emptied(&mut self, state: &State, subject: &[u8]) -> Result<bool, Pending> {
+    fn pass_emptied(&mut self, state: &Layers, subject: &[u8]) -> Result<bool, Pending> {
         let (_, count) = self.emptied.get_or_insert_with(|| (self.position[..].into(), 0));
         *count += 1;
         let count = *count;

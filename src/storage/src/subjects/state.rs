@@ -16,7 +16,8 @@ use super::sweep::Sweep;
 use super::writer::Update;
 use crate::types::PartitionId;
 
-pub(super) struct State {
+/// A partition's index: the last checkpoint, and the layers of changes on top of it.
+pub(super) struct Layers {
     pub(super) loader: Rc<Loader>,
     /// The size of all overlays of the shard.
     pub(super) overlay_bytes: Rc<Cell<usize>>,
@@ -54,7 +55,7 @@ const FOLD_BYTES_MAX: usize = 256 << 10;
 /// The size up to which a layer is freed on the shard.
 const FREE_BYTES_MAX: usize = 16 << 10;
 
-impl State {
+impl Layers {
     /// Creates the state from a checkpoint's record. Without a record, the index is rebuilt.
     pub(super) fn new(
         loader: &Rc<Loader>,
@@ -112,7 +113,7 @@ impl State {
 
     /// The base and the first frozen layers.
     pub(super) fn stack_below(&self, layer: usize) -> Stack<'_> {
-        let source = Some(self.source).filter(|_| self.base.subjects > 0);
+        let source = (self.base.subjects > 0).then_some(self.source);
         Stack::below(&self.loader, source, &self.frozen[..layer])
     }
 
@@ -132,7 +133,7 @@ impl State {
                 .get_mut()
                 .retain(|range| subject < &*range.start || subject >= &*range.end);
         }
-        let source = Some(self.source).filter(|_| self.base.subjects > 0);
+        let source = (self.base.subjects > 0).then_some(self.source);
         let clears = self.top.clears;
         self.top.apply(change, subject, seq, || {
             if clears {
@@ -254,7 +255,7 @@ impl State {
     }
 }
 
-impl Drop for State {
+impl Drop for Layers {
     fn drop(&mut self) {
         self.drop_frozen();
         self.replace_top(false);

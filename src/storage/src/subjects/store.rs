@@ -11,7 +11,7 @@ use ringmesh_ring::Time;
 use super::database::{Record, Snapshot, parse_file_name};
 use super::durable::{DurableIndex, Frozen};
 use super::loader::Loader;
-use super::state::{STAMP_EMPTY, State};
+use super::state::{Layers, STAMP_EMPTY};
 use super::writer::{Writer, Written};
 use crate::error::{Error, Result};
 use crate::frame::Codec;
@@ -97,7 +97,7 @@ impl SubjectStore {
             self.0.unclaimed.borrow_mut().remove(&partition.0);
         }
         let state =
-            State::new(&self.0.loader, &self.0.overlay_bytes, partition, self.random(), record);
+            Layers::new(&self.0.loader, &self.0.overlay_bytes, partition, self.random(), record);
         DurableIndex { store: self.clone(), state: Rc::new(RefCell::new(state)) }
     }
 
@@ -170,7 +170,8 @@ impl SubjectStore {
             directory: self.0.directory.clone(),
             codec: self.0.codec.clone(),
             snapshot: self.0.loader.snapshot.borrow().clone(),
-            new_file: (self.0.next_file.get(), self.random()),
+            new_file_number: self.0.next_file.get(),
+            new_file_id: self.random(),
             dropped: unclaimed.clone(),
             updates: Vec::new(),
             drops_erased: is_copy_requested,
@@ -193,7 +194,9 @@ impl SubjectStore {
         if self.is_congested() {
             loader.wake_all();
         }
-        if let Some(error) = written.corruption.as_ref().filter(|_| epoch == loader.epoch.get()) {
+        if let Some(error) = &written.corruption
+            && epoch == loader.epoch.get()
+        {
             loader.discard(error);
         }
         let new = written.snapshot.as_ref().map(|snapshot| snapshot.root.file_number);
@@ -211,7 +214,7 @@ impl SubjectStore {
             state.refresh();
             let record = self.record(state.source.partition, stamp);
             let is_intact = state.freezes == freezes;
-            state.set_base(record.filter(|_| is_intact));
+            state.set_base(if is_intact { record } else { None });
         }
     }
 

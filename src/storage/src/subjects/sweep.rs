@@ -10,7 +10,7 @@ use std::rc::Rc;
 
 use super::key::Key;
 use super::overlay::{Change, Charge};
-use super::state::State;
+use super::state::Layers;
 use crate::types::{Pending, Visit};
 
 pub(super) struct Sweep {
@@ -42,7 +42,7 @@ impl Sweep {
     }
 
     /// Does a bounded amount of work. Returns whether the sweep is complete.
-    pub(super) fn step(&mut self, state: &mut State) -> Result<bool, Pending> {
+    pub(super) fn step(&mut self, state: &mut Layers) -> Result<bool, Pending> {
         let mut budget = WORK_MAX;
         while budget > 0 {
             match self.steps.front_mut() {
@@ -67,7 +67,7 @@ impl Sweep {
 /// Advances to the next subject that overlaps the range, and removes its sequences. Returns whether
 /// all subjects are done.
 fn remove_some(
-    state: &mut State,
+    state: &mut Layers,
     range: &RangeInclusive<u64>,
     from: &mut Vec<u8>,
     budget: &mut usize,

@@ -24,8 +24,9 @@ pub(crate) struct Writer {
     pub(super) directory: PathBuf,
     pub(super) codec: Codec,
     pub(super) snapshot: Option<Arc<Snapshot>>,
-    /// The number and id of a new file.
-    pub(super) new_file: (u64, u64),
+    /// The number and id that a new file gets.
+    pub(super) new_file_number: u64,
+    pub(super) new_file_id: u64,
     /// The partitions whose rows are to be dropped, before the updates.
     pub(super) dropped: BTreeSet<u64>,
     pub(super) updates: Vec<Update>,
@@ -74,7 +75,7 @@ impl Writer {
                 Ok(Written { root: Vec::new(), snapshot: None, corruption: Some(error) })
             }
             Err(error) => {
-                let _ = fs.remove(&file_path(&self.directory, self.new_file.0));
+                let _ = fs.remove(&file_path(&self.directory, self.new_file_number));
                 Err(error)
             }
         }
@@ -108,7 +109,8 @@ impl Writer {
     }
 
     fn create(&self, fs: &Fs) -> Result<Transaction> {
-        Transaction::create(fs, &self.directory, &self.codec, self.new_file)
+        let new_file = (self.new_file_number, self.new_file_id);
+        Transaction::create(fs, &self.directory, &self.codec, new_file)
     }
 
     fn apply(&self, transaction: &mut Transaction) -> Result<()> {
@@ -138,7 +140,7 @@ impl Writer {
         match self.create(fs).and_then(|new| new.commit(|transaction| copy(&snapshot, transaction)))
         {
             Err(error) if error.is_disk_full() => {
-                fs.remove(&file_path(&self.directory, self.new_file.0))?;
+                fs.remove(&file_path(&self.directory, self.new_file_number))?;
                 Ok(snapshot)
             }
             result => result,
@@ -151,11 +153,14 @@ impl Update {
     /// the index.
     fn apply(&self, transaction: &mut Transaction) -> Result<bool> {
         let old = transaction.records.get(&self.partition).copied();
-        let mut record = old.filter(|_| !self.clears).unwrap_or_else(|| {
-            transaction.root.garbage_bytes += old.map_or(0, |old| old.bytes);
-            transaction.root.generation += 1;
-            Record { generation: transaction.root.generation, ..Record::default() }
-        });
+        let mut record = match old {
+            Some(old) if !self.clears => old,
+            _ => {
+                transaction.root.garbage_bytes += old.map_or(0, |old| old.bytes);
+                transaction.root.generation += 1;
+                Record { generation: transaction.root.generation, ..Record::default() }
+            }
+        };
         record.stamp = self.stamp;
         record.coverage = self.coverage;
         let has_erased = transaction.with_rows(|table| {

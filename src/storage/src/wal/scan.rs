@@ -13,7 +13,7 @@ use super::block::{
     Assembler, BLOCK_BYTES_MAX, BlockHeader, COPY_OFFSET, Record, claimed_len, frame_of,
 };
 use super::files::{FIRST_BLOCK, Location, WalFile};
-use super::sectors::{self, SECTOR, State};
+use super::sectors::{self, SECTOR, SectorContent};
 use super::writer::{BlockLocation, Cursor};
 use crate::PartitionId;
 use crate::error::{Error, Result};
@@ -131,10 +131,10 @@ impl<'a> Scanner<'a> {
             let states =
                 sectors.iter().map(|sector| sectors::state(sector, place, file.number - 1));
             let states: Vec<_> = states.collect();
-            if states.contains(&State::Unwritten) {
+            if states.contains(&SectorContent::Unwritten) {
                 break;
             }
-            is_corrupt |= states.contains(&State::Corrupt);
+            is_corrupt |= states.contains(&SectorContent::Corrupt);
             len += PAGE as u64;
         }
         if is_corrupt {
@@ -201,11 +201,9 @@ impl<'a> Scanner<'a> {
     /// Continues with the chain that ends in the last orphan.
     fn skip_gap(&mut self) -> Result<()> {
         let orphans = std::mem::take(&mut self.orphans);
-        let is_broken = |pair: &[(Block, Vec<u8>)]| {
-            !pair[1].0.follows(pair[0].0.header.number, pair[0].0.checksum)
-        };
+        let is_broken = |pair: &[(Block, Vec<u8>)]| matches!(pair, [(before, _), (after, _)] if !after.follows(before.header.number, before.checksum));
         let chain = &orphans[orphans.windows(2).rposition(is_broken).map_or(0, |at| at + 1)..];
-        let first = &chain[0].0;
+        let (first, _) = &chain[0];
         let end = self.cursor;
         let count = first.header.number.saturating_sub(end.block);
         let is_in_file = first.file == end.file;
@@ -220,7 +218,7 @@ impl<'a> Scanner<'a> {
             } else {
                 count * BLOCK_BYTES_MAX as u64
             },
-            partitions: first.header.previous_partitions.clone().filter(|_| count == 1),
+            partitions: if count == 1 { first.header.previous_partitions.clone() } else { None },
         }));
         chain.iter().try_for_each(|(block, parts)| self.accept(block, parts))
     }

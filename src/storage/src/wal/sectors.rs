@@ -1,7 +1,7 @@
 //! Sector checks, by which recovery tells a corrupt last block from a torn one.
 //!
 //! A disk writes each sector completely or not at all. Every sector of a block ends in a checksum
-//! that also names its file, so recovery can see whether a sector is [`State::Written`], still has
+//! that also names its file, so recovery can see whether a sector is [`SectorContent::Written`], still has
 //! what was there before, or is corrupt.
 //!
 //! ```text
@@ -25,7 +25,7 @@ static PADDING_CRC: LazyLock<u32> = LazyLock::new(|| crc32c::crc32c(&[0; DATA]))
 
 /// What a sector of a WAL file holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum State {
+pub(super) enum SectorContent {
     /// A part of a block of this file.
     Written,
     /// Zeros, or a part of a block from before the file was recycled.
@@ -73,14 +73,14 @@ pub(super) fn decode(sectors: &[u8]) -> Vec<u8> {
 
 /// The state of a sector in the file of `place`. `earlier_files` is the number of files before
 /// that one. A check that names one of them is from before the file was recycled.
-pub(super) fn state(sector: &[u8; SECTOR], place: Place, earlier_files: u64) -> State {
+pub(super) fn state(sector: &[u8; SECTOR], place: Place, earlier_files: u64) -> SectorContent {
     let (data, check) = sector.split_last_chunk().expect("a sector ends in its check");
     let written_in = u32::from_le_bytes(*check).wrapping_sub(crc32c::crc32c(data));
     match u64::from(file_id(place).wrapping_sub(written_in)) {
-        _ if *sector == [0; SECTOR] => State::Unwritten,
-        0 => State::Written,
-        age if age <= earlier_files => State::Unwritten,
-        _ => State::Corrupt,
+        _ if *sector == [0; SECTOR] => SectorContent::Unwritten,
+        0 => SectorContent::Written,
+        age if age <= earlier_files => SectorContent::Unwritten,
+        _ => SectorContent::Corrupt,
     }
 }
 
@@ -93,7 +93,7 @@ const fn file_id(place: Place) -> u32 {
 mod tests {
     use super::*;
 
-    fn states(block: &[u8], file: u64) -> Vec<State> {
+    fn states(block: &[u8], file: u64) -> Vec<SectorContent> {
         let (sectors, _) = block.as_chunks();
         sectors.iter().map(|sector| state(sector, Place { file, offset: 0 }, 2)).collect()
     }
@@ -113,16 +113,19 @@ mod tests {
             let decoded = decode(&block);
             assert_eq!(decoded[..len], frame);
             assert!(decoded[len..].iter().all(|byte| *byte == 0), "the padding has no old data");
-            for (age, expected) in [(0, State::Written), (2, State::Unwritten), (3, State::Corrupt)]
-            {
+            for (age, expected) in [
+                (0, SectorContent::Written),
+                (2, SectorContent::Unwritten),
+                (3, SectorContent::Corrupt),
+            ] {
                 assert_eq!(states(&block, file + age), vec![expected; block.len() / SECTOR]);
             }
             for at in 0..DATA {
                 block[at] ^= 1 << (at % 8);
-                assert_eq!(states(&block[..SECTOR], file), [State::Corrupt], "byte {at}");
+                assert_eq!(states(&block[..SECTOR], file), [SectorContent::Corrupt], "byte {at}");
                 block[at] ^= 1 << (at % 8);
             }
         }
-        assert_eq!(states(&[0; SECTOR], file), [State::Unwritten]);
+        assert_eq!(states(&[0; SECTOR], file), [SectorContent::Unwritten]);
     }
 }

@@ -96,13 +96,18 @@ impl Syncer {
 
     /// When the next sync can and must start. `is_awaited` means that something waits for it.
     pub(super) fn due_at(&self, is_awaited: bool) -> Option<Time> {
-        let blocks = self.waiting.as_ref().filter(|_| self.running.is_none())?;
+        if self.running.is_some() {
+            return None;
+        }
+        let blocks = self.waiting.as_ref()?;
         Some(if is_awaited { Time::ZERO } else { blocks.due_at })
     }
 
     pub(super) fn start_if_due(&mut self, io: &Io, is_awaited: bool) {
-        let is_due = self.due_at(is_awaited).is_some_and(|at| at <= io.now());
-        let Some(blocks) = self.waiting.take_if(|_| is_due) else { return };
+        if self.due_at(is_awaited).is_none_or(|at| at > io.now()) {
+            return;
+        }
+        let Some(blocks) = self.waiting.take() else { return };
         let sync = |file: &File| {
             let file = file.clone();
             io.submit(FileOp::Flush { file: file.id() }, move |outcome| {

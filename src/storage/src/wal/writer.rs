@@ -235,7 +235,9 @@ impl Writer {
             self.urgent_record = self.next_record - 1;
         }
         while self.has_block_due() && self.write_block() {}
-        self.delayed_until = self.delayed_until.filter(|_| self.is_delaying());
+        if !self.is_delaying() {
+            self.delayed_until = None;
+        }
         if let Some(syncer) = &mut self.syncer {
             syncer.start_if_due(&self.io, self.awaited_record > self.durable_record);
         }
@@ -320,10 +322,13 @@ impl Writer {
 
     /// When [`flush`](Self::flush) has a delayed write or a sync to start.
     pub(super) fn next_deadline(&self) -> Option<Time> {
+        if self.has_failed {
+            return None;
+        }
         let write = self.is_delaying().then(|| self.delayed_until.unwrap_or(Time::ZERO));
         let is_awaited = self.awaited_record > self.durable_record;
         let sync = self.syncer.as_ref().and_then(|syncer| syncer.due_at(is_awaited));
-        write.into_iter().chain(sync).min().filter(|_| !self.has_failed)
+        write.into_iter().chain(sync).min()
     }
 
     /// When to try again, if the disk is full.

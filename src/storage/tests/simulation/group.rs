@@ -21,7 +21,7 @@ pub(crate) struct Group {
     /// Server 0 is its only member, so entries may refer to segments. Server 1 gets only snapshots.
     pub(crate) is_alone: bool,
     /// The entries and the states after them, by index. Index 0 is the empty state.
-    pub(crate) log: Vec<(Entry, Model)>,
+    pub(crate) log: Vec<Step>,
     pub(crate) commit: usize,
     pub(crate) leader: Option<Leader>,
     pub(crate) replicas: [Replica; 2],
@@ -31,6 +31,18 @@ pub(crate) struct Group {
     subjects: u32,
     term: u64,
     pub(crate) random: Rng,
+}
+
+pub(crate) struct Step {
+    entry: Entry,
+    pub(crate) model: Model,
+}
+
+/// What a replica promises to keep: the entries up to an index, and a hard state.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Promise {
+    pub(crate) index: usize,
+    pub(crate) hard_state: u64,
 }
 
 pub(crate) struct Leader {
@@ -47,9 +59,9 @@ pub(crate) struct Replica {
     pub(crate) partition: Option<Partition>,
     /// The replica's log equals the true one up to here.
     pub(crate) matched: usize,
-    /// What it has promised to keep: entries up to an index, and a hard state.
-    pub(crate) durable: (usize, u64),
-    pub(crate) writes: VecDeque<(LogMark, usize, u64)>,
+    pub(crate) durable: Promise,
+    /// The promises that it makes once their marks are durable.
+    pub(crate) writes: VecDeque<(LogMark, Promise)>,
     pub(crate) hard_state: u64,
     /// The replica must not append entries until the snapshot of this mark is durable.
     pub(crate) snapshot_mark: LogMark,
@@ -67,10 +79,10 @@ impl Group {
             id,
             is_durable,
             is_alone: is_durable && random.u8(..3) == 0,
-            log: vec![(
-                Entry { index: 0, term: 0, kind: 0, hash: 0, data: Bytes::new() },
-                Model::default(),
-            )],
+            log: vec![Step {
+                entry: Entry { index: 0, term: 0, kind: 0, hash: 0, data: Bytes::new() },
+                model: Model::default(),
+            }],
             commit: 0,
             copied_seq: 0,
             leader: None,
@@ -102,7 +114,7 @@ impl Group {
         let store = server.store(self.id);
         let partition = if self.is_durable {
             if store.partition(self.id).is_none() && replica.may_lose && is_damaged {
-                replica.durable = (0, 0);
+                replica.durable = Promise::default();
             }
             store.partition(self.id).unwrap_or_else(|| store.create(self.id))
         } else {
@@ -131,13 +143,13 @@ impl Group {
         if partition.is_damaged() {
             assert!(replica.may_lose, "the log is damaged");
             count_if(true, "damaged log");
-            replica.durable = (0, 0);
+            replica.durable = Promise::default();
             partition.clear_damage();
         }
         assert!(partition.first_index() <= partition.applied() + 1, "the log has a gap");
         replica.recovered_index = partition.last_index();
         let mut matched = index(partition.applied());
-        while let Some((expected, _)) = self.log.get(matched + 1) {
+        while let Some(Step { entry: expected, .. }) = self.log.get(matched + 1) {
             if partition.term(expected.index) != Some(expected.term) {
                 break;
             }
@@ -147,11 +159,15 @@ impl Group {
             matched += 1;
         }
         let hard_state = (*partition.hard_state()).try_into().map_or(0, u64::from_le_bytes);
-        assert!(matched >= replica.durable.0, "{matched} of {} entries remain", replica.durable.0);
-        assert!(hard_state >= replica.durable.1, "the hard state was lost");
+        assert!(
+            matched >= replica.durable.index,
+            "{matched} of {} entries remain",
+            replica.durable.index
+        );
+        assert!(hard_state >= replica.durable.hard_state, "the hard state was lost");
         // Raft acts on whatever it recovers, so that has to be durable.
         replica.matched = matched;
-        replica.durable = (matched, hard_state);
+        replica.durable = Promise { index: matched, hard_state };
         replica.writes = Default::default();
         replica.snapshot_mark = Default::default();
         Ok(())
@@ -177,7 +193,7 @@ impl Group {
     pub(crate) fn elect(&mut self, at: usize) {
         let replica = &self.replicas[at];
         let partition = self.partition(at);
-        let has_committed = !self.is_durable || replica.durable.0 >= self.commit;
+        let has_committed = !self.is_durable || replica.durable.index >= self.commit;
         let may_lead = at == 0 || !(replica.may_lose || self.is_alone);
         if self.leader.is_some() || !has_committed || partition.has_partial_snapshot() || !may_lead
         {
@@ -187,12 +203,14 @@ impl Group {
         self.log.truncate(last + 1);
         for replica in &mut self.replicas {
             replica.matched = replica.matched.min(last);
-            replica.durable.0 = replica.durable.0.min(last);
-            replica.writes.iter_mut().for_each(|write| write.1 = write.1.min(last));
+            replica.durable.index = replica.durable.index.min(last);
+            for (_, promise) in &mut replica.writes {
+                promise.index = promise.index.min(last);
+            }
         }
         self.term += 1;
         self.transfer = None;
-        let model = self.log[last].1.clone();
+        let model = self.log[last].model.clone();
         self.push(Bytes::new(), model.clone());
         self.leader =
             Some(Leader { server: at, first_index: last + 1, model, tickets: VecDeque::new() });
@@ -201,7 +219,7 @@ impl Group {
     fn push(&mut self, data: Bytes, model: Model) {
         let index = self.log.len() as u64;
         let kind = self.random.u8(..);
-        self.log.push((Entry { index, term: self.term, kind, hash: 0, data }, model));
+        self.log.push(Step { entry: Entry { index, term: self.term, kind, hash: 0, data }, model });
     }
 
     pub(crate) fn mutate(&mut self, at: usize) {
@@ -240,7 +258,7 @@ impl Group {
         let partition = self.partition(at);
         let replica = &mut self.replicas[at];
         let entries: Vec<_> =
-            self.log[replica.matched + 1..].iter().map(|(entry, _)| entry.clone()).collect();
+            self.log[replica.matched + 1..].iter().map(|step| step.entry.clone()).collect();
         replica.matched += entries.len();
         if self.is_durable && !entries.is_empty() {
             partition.append_entries(&entries);
@@ -249,7 +267,9 @@ impl Group {
                 partition.set_hard_state(replica.hard_state.to_le_bytes().to_vec().into());
             }
             let hard_state = (*partition.hard_state()).try_into().map_or(0, u64::from_le_bytes);
-            replica.writes.push_back((partition.log_mark(), replica.matched, hard_state));
+            replica
+                .writes
+                .push_back((partition.log_mark(), Promise { index: replica.matched, hard_state }));
         }
     }
 
@@ -257,10 +277,13 @@ impl Group {
         let partition = self.partition(at);
         let replica = &mut self.replicas[at];
         if !self.is_durable {
-            replica.durable.0 = replica.matched;
+            replica.durable.index = replica.matched;
         }
-        while replica.writes.front().is_some_and(|write| write.0 <= partition.durable_mark()) {
-            replica.durable = replica.writes.pop_front().map_or((0, 0), |write| (write.1, write.2));
+        while let Some(&(mark, promise)) = replica.writes.front()
+            && mark <= partition.durable_mark()
+        {
+            replica.durable = promise;
+            replica.writes.pop_front();
         }
     }
 
@@ -268,7 +291,7 @@ impl Group {
     pub(crate) fn advance_commit(&mut self) {
         let Some(leader) = &self.leader else { return };
         let first = leader.first_index.max(self.commit);
-        let last = self.replicas[leader.server].durable.0;
+        let last = self.replicas[leader.server].durable.index;
         if first <= last {
             self.commit = self.random.usize(first..=last).max(self.random.usize(first..=last));
         }
@@ -288,7 +311,7 @@ impl Group {
             if next > self.commit.min(self.replicas[at].matched) {
                 break;
             }
-            let entry = &self.log[next].0;
+            let entry = &self.log[next].entry;
             // A replica keeps its entry across retries. Reading it again takes turns, in which the
             // data that the apply has waited for may be evicted.
             if self.is_durable && last_read.replace(next) != Some(next) {
@@ -328,18 +351,19 @@ impl Group {
         if partition.has_partial_snapshot() || partition.is_applying() {
             return Ok(());
         }
-        let (entry, committed) = &self.log[index(partition.committed())];
+        let Step { entry, model: committed } = &self.log[index(partition.committed())];
         let annotation = partition.annotation();
         assert_eq!((annotation.index, annotation.term), (entry.index, entry.term));
         assert_eq!(partition.committed_seq(), committed.last_seq);
-        let leader = self.leader.as_ref().filter(|_| self.is_serving(at));
+        let leader = if self.is_serving(at) { self.leader.as_ref() } else { None };
         // The partition learns how far ahead it is only at the end of a repair.
         let is_repairing = index(partition.committed()) < self.replicas[at].repaired_at
             && self
                 .transfer
                 .as_ref()
                 .is_some_and(|transfer| transfer.to == at && !transfer.is_snapshot);
-        let ahead = (!partition.is_consistent() || is_repairing).then(|| &self.log[self.commit].1);
+        let ahead =
+            (!partition.is_consistent() || is_repairing).then(|| &self.log[self.commit].model);
         let tolerance = Tolerance { ahead, may_lose: self.replicas[at].may_lose };
         let mut check = Check { server, partition: &partition, random: &mut self.random };
         check.run(leader.map_or(committed, |leader| &leader.model), tolerance)
@@ -363,7 +387,7 @@ impl Group {
         if self.is_durable && partition.applied() < referring.min(partition.last_index()) {
             return Ok(());
         }
-        let mut model = self.log[index(partition.committed())].1.clone();
+        let mut model = self.log[index(partition.committed())].model.clone();
         model.erased.retain(|stored| stored.meta.seq > self.copied_seq);
         Check { server, partition: &partition, random: &mut self.random }.erasures(&model)
     }

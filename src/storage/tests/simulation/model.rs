@@ -1,4 +1,4 @@
-//! The reference model: plain maps that share no code with the engine.
+//! The reference model: standard maps that share no code with the engine.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;

@@ -175,7 +175,7 @@ impl Server {
     }
 
     /// Runs until nothing is left to do for now.
-    pub(crate) fn settle(&mut self) -> Result<(), PowerCut> {
+    pub(crate) fn run_until_idle(&mut self) -> Result<(), PowerCut> {
         for _ in 0..STEPS_MAX {
             if !self.step()? {
                 return Ok(());
@@ -187,10 +187,10 @@ impl Server {
     /// Lets the idle timers expire.
     pub(crate) fn rest(&mut self, timeout: Duration) -> Result<(), PowerCut> {
         for _ in 0..3 {
-            self.settle()?;
+            self.run_until_idle()?;
             self.advance(timeout);
         }
-        self.settle()
+        self.run_until_idle()
     }
 
     /// At rest, memory and files must follow the budgets and the live data.

@@ -7,7 +7,7 @@ use ringmesh_storage::{
 
 use crate::check::{Check, Tolerance};
 use crate::coverage::count_if;
-use crate::group::{Group, index};
+use crate::group::{Group, Promise, index};
 use crate::server::{PowerCut, Server};
 
 pub(crate) struct Transfer {
@@ -113,11 +113,11 @@ impl Group {
             })?;
         }
         count_if(!copy.lost().is_empty(), "snapshot with losses");
-        let ahead = (!copy.is_consistent()).then(|| &self.log[self.commit].1);
+        let ahead = (!copy.is_consistent()).then(|| &self.log[self.commit].model);
         let tolerance = Tolerance { ahead, may_lose: self.replicas[from].may_lose };
         let server = &mut servers[1 - from];
         let mut check = Check { server, partition: &copy, random: &mut self.random };
-        check.run(&self.log[index(sending.index())].1, tolerance)?;
+        check.run(&self.log[index(sending.index())].model, tolerance)?;
         server.store(id).remove(id);
         Ok(())
     }
@@ -129,10 +129,11 @@ impl Group {
         assert_eq!(partition.applied(), transfer.sending.index());
         assert_eq!(partition.annotation(), transfer.sending.annotation());
         replica.matched = index(partition.applied());
-        replica.durable.0 = replica.durable.0.min(replica.matched);
+        replica.durable.index = replica.durable.index.min(replica.matched);
         if self.is_durable {
             replica.snapshot_mark = partition.log_mark();
-            replica.writes = [(replica.snapshot_mark, replica.matched, replica.durable.1)].into();
+            let promise = Promise { index: replica.matched, ..replica.durable };
+            replica.writes = [(replica.snapshot_mark, promise)].into();
         }
     }
 }

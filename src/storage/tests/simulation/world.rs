@@ -270,7 +270,7 @@ impl World {
         }
         (0..50).try_for_each(|_| group.continue_transfer(&self.servers))?;
         self.servers[at].advance(Duration::from_millis(20));
-        self.servers[at].settle()?;
+        self.servers[at].run_until_idle()?;
         self.replicate(chosen, at)
     }
 

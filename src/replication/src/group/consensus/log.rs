@@ -244,7 +244,7 @@ impl raft::Storage for Log {
     /// Returns only the snapshot's position. A follower that lacks it requests the data; see
     /// `replica::receive_snapshot`.
     fn snapshot(&self, _: u64, _: u64) -> raft::Result<Snapshot> {
-        let term = self.term_at(self.applied).filter(|_| self.applied > 0);
+        let term = if self.applied > 0 { self.term_at(self.applied) } else { None };
         let term = term.ok_or(StorageError::SnapshotTemporarilyUnavailable)?;
         let mut snapshot = Snapshot::default();
         snapshot.mut_metadata().index = self.applied;

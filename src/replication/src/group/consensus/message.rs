@@ -72,6 +72,7 @@ impl Message {
         let log_term = if kind == Kind::Snapshot { snapshot.term } else { message.log_term };
         let index = if kind == Kind::Snapshot { snapshot.index } else { message.index };
         let compared = match kind {
+            _ if reject => None,
             Kind::Append | Kind::AppendResponse | Kind::Snapshot => Some(index),
             Kind::Heartbeat => Some(commit),
             Kind::VoteResponse | Kind::PreVoteResponse => Some(sender.committed()),
@@ -93,7 +94,7 @@ impl Message {
             reject,
             reject_hint,
             context,
-            position: compared.filter(|_| !reject).and_then(|index| sender.position(index)),
+            position: compared.and_then(|index| sender.position(index)),
             entries: message.entries.into_iter().map(log::from_raft).collect(),
         })
     }
@@ -105,8 +106,9 @@ impl Message {
             _ => Bytes::copy_from_slice(&self.context.to_le_bytes()),
         };
         let known = KINDS.into_iter().find(|(kind, _)| *kind == self.kind);
+        let (_, msg_type) = known.expect("every kind is listed");
         eraftpb::Message {
-            msg_type: known.expect("every kind is listed").1,
+            msg_type,
             from: self.from,
             to: self.to,
             term: self.term,

@@ -44,7 +44,7 @@ pub(super) struct Consensus {
 
 /// The role of a replica in its term.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum State {
+pub(super) enum RaftRole {
     Follower,
     PreCandidate,
     Candidate,
@@ -143,17 +143,17 @@ impl Consensus {
         self.node.raft.leader_id
     }
 
-    pub(super) fn state(&self) -> State {
+    pub(super) fn role(&self) -> RaftRole {
         match self.node.raft.state {
-            StateRole::Follower => State::Follower,
-            StateRole::PreCandidate => State::PreCandidate,
-            StateRole::Candidate => State::Candidate,
-            StateRole::Leader => State::Leader,
+            StateRole::Follower => RaftRole::Follower,
+            StateRole::PreCandidate => RaftRole::PreCandidate,
+            StateRole::Candidate => RaftRole::Candidate,
+            StateRole::Leader => RaftRole::Leader,
         }
     }
 
     pub(super) fn is_leader(&self) -> bool {
-        self.state() == State::Leader
+        self.role() == RaftRole::Leader
     }
 
     pub(super) fn log(&self) -> &Log {

@@ -49,11 +49,11 @@ pub(super) fn check_base(receiver: &Consensus, message: &Message) -> Result<(), 
 /// Computes the hashes of an append's entries, and checks them against those in the log.
 pub(super) fn chain_entries(receiver: &Consensus, append: &mut Message) -> Result<(), Failure> {
     check_base(receiver, append)?;
-    let base = receiver.hash(append.index);
     // Without a matching base the library appends nothing.
-    let Some(mut hash) = base.filter(|_| receiver.has_entry(append.index, append.log_term)) else {
+    let Some(mut hash) = receiver.hash(append.index) else { return Ok(()) };
+    if !receiver.has_entry(append.index, append.log_term) {
         return Ok(());
-    };
+    }
     for entry in &mut append.entries {
         hash = history::extend(hash, entry);
         entry.hash = hash;

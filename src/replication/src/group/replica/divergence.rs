@@ -6,7 +6,7 @@
 
 use super::Replica;
 use crate::group::Member;
-use crate::group::consensus::{Kind, Message, State};
+use crate::group::consensus::{Kind, Message, RaftRole};
 use crate::group::history::{Lineage, Position};
 use crate::group::shard::Shard;
 use crate::group::wire::Body;
@@ -42,13 +42,13 @@ impl Replica {
         message: &Message,
         shard: &mut Shard,
     ) -> bool {
-        let is_awaited = match self.consensus.state() {
-            State::Leader => {
+        let is_awaited = match self.consensus.role() {
+            RaftRole::Leader => {
                 message.kind == Kind::AppendResponse && message.term == self.consensus.term()
             }
-            State::PreCandidate => message.kind == Kind::PreVoteResponse,
-            State::Candidate => message.kind == Kind::VoteResponse,
-            State::Follower => false,
+            RaftRole::PreCandidate => message.kind == Kind::PreVoteResponse,
+            RaftRole::Candidate => message.kind == Kind::VoteResponse,
+            RaftRole::Follower => false,
         };
         if !is_awaited || !message.position.is_some_and(|position| self.lacks(position)) {
             return false;

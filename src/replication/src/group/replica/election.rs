@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use super::Replica;
 use super::leader::Leadership;
-use crate::group::consensus::{Message, NO_LEADER, State};
+use crate::group::consensus::{Message, NO_LEADER, RaftRole};
 use crate::group::shard::Shard;
 use crate::group::wire::Body;
 use crate::group::{DiskHealth, Event, Member, NodeId};
@@ -16,7 +16,8 @@ use crate::group::{DiskHealth, Event, Member, NodeId};
 #[derive(Default)]
 pub(super) struct Election {
     /// The term and leader that `observe_role` has last seen.
-    observed: (u64, u64),
+    observed_term: u64,
+    observed_leader: u64,
     leader_boot_id: u64,
     /// The leader of this term, if it was given up only because its link went down.
     suspect: Option<u64>,
@@ -55,8 +56,8 @@ impl Election {
 
     /// Campaigns again at once in a new group. The first founder usually campaigns before the
     /// others exist, and need not wait for its timer once one of them has started.
-    pub(super) fn on_peer_started(&mut self, role: State, term: u64) {
-        if role == State::PreCandidate && term == 1 {
+    pub(super) fn on_peer_started(&mut self, role: RaftRole, term: u64) {
+        if role == RaftRole::PreCandidate && term == 1 {
             self.countdown = 0;
         }
     }
@@ -90,21 +91,26 @@ impl Replica {
             Some(_) => PREFERENCE_TICKS + rank * STAGGER_TICKS,
             None => (1 + rank) * STAGGER_TICKS,
         };
-        let observed = (self.consensus.term(), NO_LEADER);
-        self.election = Election { observed, countdown, ..Election::default() };
+        self.election = Election {
+            observed_term: self.consensus.term(),
+            observed_leader: NO_LEADER,
+            countdown,
+            ..Election::default()
+        };
         self.is_hibernating = false;
         self.broadcast(|| Body::Wake, shard);
     }
 
     /// Reacts to a change of term or leader. It runs after everything that may cause one.
     pub(super) fn observe_role(&mut self, shard: &mut Shard) {
-        let current = (self.consensus.term(), self.consensus.leader());
-        let (_, previous_leader) = self.election.observed;
-        if self.election.observed == current {
+        let (term, leader) = (self.consensus.term(), self.consensus.leader());
+        let previous_leader = self.election.observed_leader;
+        if term == self.election.observed_term && leader == previous_leader {
             return;
         }
         let election = &mut self.election;
-        election.observed = current;
+        election.observed_term = term;
+        election.observed_leader = leader;
         election.suspect = None;
         election.has_timeout_now = false;
         election.recent_commit = None;
@@ -112,7 +118,7 @@ impl Replica {
         // A vote takes two disk writes in sequence. Repeated failures suggest that they are slow.
         let backoff = (election.leaderless_ticks / 4).min(2 * VOTE_TICKS);
         election.countdown = VOTE_TICKS + shard.rng.u32(0..=VOTE_TICKS + backoff);
-        if current.1 != NO_LEADER {
+        if leader != NO_LEADER {
             election.leaderless_ticks = 0;
             election.has_reported_quorum_loss = false;
             election.has_reported_foreign_vote = false;
@@ -124,7 +130,7 @@ impl Replica {
             self.stop_serving(shard);
             self.broadcast(|| Body::NotLeader, shard);
         }
-        if previous_leader != current.1 {
+        if previous_leader != leader {
             shard.events.push_back(Event::LeaderChanged(self.group(), self.leader()));
         }
     }
@@ -133,9 +139,14 @@ impl Replica {
         self.locate(self.consensus.leader())
     }
 
+    /// The leader, unless it is this replica.
+    fn remote_leader(&self) -> Option<Member> {
+        if self.is_leader() { None } else { self.leader() }
+    }
+
     /// Wakes the replica if a change of the links to `nodes` concerns it.
     pub(in crate::group) fn on_links_changed(&mut self, nodes: &BTreeSet<NodeId>) {
-        match self.leader().filter(|_| !self.is_leader()) {
+        match self.remote_leader() {
             Some(leader) if nodes.contains(&leader.node) => self.wake(),
             None if self.others().any(|member| nodes.contains(&member.node)) => self.wake(),
             _ => {}
@@ -194,7 +205,7 @@ impl Replica {
     }
 
     fn is_leader_gone(&self, shard: &Shard) -> bool {
-        self.leader().filter(|_| !self.is_leader()).is_some_and(|leader| {
+        self.remote_leader().is_some_and(|leader| {
             let peer = shard.links.peer(&leader);
             peer.is_down
                 || (peer.last_contact.is_some() && peer.boot_id != self.election.leader_boot_id)
@@ -256,7 +267,7 @@ impl Replica {
             return;
         }
         // Of two pre-candidates that support each other, one yields, or they would split the vote.
-        if self.consensus.state() == State::PreCandidate {
+        if self.consensus.role() == RaftRole::PreCandidate {
             if self.rank(self.id(), NO_LEADER) < self.rank(from, NO_LEADER) {
                 return;
             }

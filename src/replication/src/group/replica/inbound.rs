@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::Replica;
-use crate::group::consensus::{Kind, Message, State};
+use crate::group::consensus::{Kind, Message, RaftRole};
 use crate::group::frame::Header;
 use crate::group::shard::Shard;
 use crate::group::wire::{Body, Envelope, Transfer};
@@ -81,7 +81,7 @@ impl Replica {
     fn handle_wake(&mut self, from: &Member, shard: &mut Shard) {
         if !self.is_leader() {
             self.send(from, Body::NotLeader, shard);
-            self.election.on_peer_started(self.consensus.state(), self.consensus.term());
+            self.election.on_peer_started(self.consensus.role(), self.consensus.term());
         } else if self.membership.member(from.replica.0).is_some() {
             self.wake();
             self.consensus.ping();
@@ -117,8 +117,8 @@ impl Replica {
         shard: &mut Shard,
     ) -> Result<(), Failure> {
         let consensus = &mut self.consensus;
-        if (consensus.term(), consensus.leader(), consensus.state())
-            != (message.term, message.from, State::Follower)
+        if (consensus.term(), consensus.leader(), consensus.role())
+            != (message.term, message.from, RaftRole::Follower)
         {
             consensus.follow(message.term, message.from);
             self.observe_role(shard);

@@ -110,11 +110,11 @@ impl Replica {
         let applied = self.consensus.log().applied();
         let last_index = self.last_index();
         for member in self.membership.members() {
-            let Some(progress) = self.progress(member).filter(|_| member.replica.0 != self.id())
-            else {
-                continue;
-            };
             let id = member.replica.0;
+            if id == self.id() {
+                continue;
+            }
+            let Some(progress) = self.progress(member) else { continue };
             let next = progress.next;
             let was_paused = progress.is_paused;
             let window = if !self.is_throttled(member, shard) {
@@ -243,9 +243,10 @@ impl Replica {
     fn remind_followers(&mut self, shard: &Shard) {
         // Under load the next append carries the commit index.
         let is_uninformed = |member: &Member| {
-            let progress = self.progress(member).filter(|_| !self.is_absent(member, shard));
-            progress
-                .is_some_and(|progress| progress.committed < progress.matched.min(self.committed()))
+            self.progress(member).is_some_and(|progress| {
+                !self.is_absent(member, shard)
+                    && progress.committed < progress.matched.min(self.committed())
+            })
         };
         if self.leadership.idle_ticks == 2 && self.others().any(is_uninformed) {
             self.consensus.ping();
@@ -264,7 +265,7 @@ impl Replica {
 
     fn is_quiescent(&self, shard: &Shard) -> bool {
         let last = self.last_index();
-        let is_settled = |member: &Member| {
+        let needs_nothing = |member: &Member| {
             let progress = self.progress(member);
             progress.is_some_and(|progress| progress.matched == last && progress.committed == last)
                 || self.is_absent(member, shard)
@@ -274,7 +275,7 @@ impl Replica {
             && !(self.is_unfit(shard) && self.successor(None, shard).is_some())
             && !self.reads.is_pending()
             && self.outgoing.is_empty()
-            && self.others().all(is_settled)
+            && self.others().all(needs_nothing)
     }
 
     /// Whether another replica should lead if it can.
@@ -290,7 +291,10 @@ impl Replica {
         to: Option<ReplicaId>,
         shard: &Shard,
     ) -> bool {
-        let Some(to) = self.successor(to, shard).filter(|_| self.is_leader()) else { return false };
+        if !self.is_leader() {
+            return false;
+        }
+        let Some(to) = self.successor(to, shard) else { return false };
         self.wake();
         self.leadership.handover.get_or_insert(Handover { to, ticks: 0 }).to = to;
         true
@@ -322,7 +326,7 @@ impl Replica {
                 !self.is_current(member, shard),
                 self.peer(member, shard).health == DiskHealth::Full,
                 position.is_none(),
-                position.filter(|_| is_replaced),
+                if is_replaced { position } else { None },
                 self.committed().saturating_sub(matched),
                 fastrand::Rng::with_seed(seed).u64(..),
             )

@@ -21,7 +21,7 @@ use std::mem;
 use bytes::Bytes;
 use ringmesh_storage::{Entry, LogMark, Partition, PartitionId};
 
-use super::consensus::{Consensus, Log, State};
+use super::consensus::{Consensus, Log, RaftRole};
 use super::frame::Priority;
 use super::hard_state::HardState;
 use super::history;
@@ -57,9 +57,10 @@ pub(super) struct Replica {
     replay: VecDeque<Entry>,
     /// Readies that are not durable yet.
     writes: VecDeque<Write>,
-    /// The log marks of the last write of the term or vote, and of the last write of any part of
-    /// the hard state.
-    marks: (LogMark, LogMark),
+    /// The log mark of the last write of the term or vote.
+    vote_mark: LogMark,
+    /// The log mark of the last write of any part of the hard state.
+    hard_state_mark: LogMark,
     /// No membership entry has a higher index.
     membership_index_max: u64,
     last_index_at_tick: u64,
@@ -104,7 +105,8 @@ impl Replica {
             speculative: None,
             replay: VecDeque::new(),
             writes: VecDeque::new(),
-            marks: Default::default(),
+            vote_mark: LogMark::default(),
+            hard_state_mark: LogMark::default(),
             service: Service::Stopped,
             reads: Reads::default(),
             follower_reads: FollowerReads::default(),
@@ -128,7 +130,8 @@ impl Replica {
         }
         replica.partition.set_replicated(!replica.is_alone());
         if replica.failure.is_none() {
-            replica.schedule_first_election(config.founders.first().filter(|_| is_new), shard);
+            let preferred = if is_new { config.founders.first() } else { None };
+            replica.schedule_first_election(preferred, shard);
         }
         Ok(replica)
     }
@@ -257,7 +260,7 @@ impl Replica {
 
     /// Stops serving and leading.
     pub(super) fn resign(&mut self, shard: &mut Shard) {
-        if self.consensus.state() != State::Follower {
+        if self.consensus.role() != RaftRole::Follower {
             self.consensus.step_down();
         }
         self.observe_role(shard);

@@ -34,9 +34,9 @@ impl Replica {
             let mut held = Vec::new();
             // A leader replicates in parallel with its own write. Only a sole voter can lead before
             // its term is durable, and it must not, after a crash, reuse a term that others saw.
-            let may_send = self.is_durable(self.marks.0);
+            let may_send = self.is_durable(self.vote_mark);
             // A heartbeat response says nothing about entries, so it need not wait for them.
-            let may_respond = self.is_durable(self.marks.1);
+            let may_respond = self.is_durable(self.hard_state_mark);
             for message in mem::take(&mut ready.messages) {
                 if may_send { self.send_raft(message, shard) } else { held.push(message) }
             }
@@ -84,7 +84,7 @@ impl Replica {
         // Writes behind a snapshot wait for a whole checkpoint.
         let is_installing = self.is_installing();
         let is_committed = self.committed() > self.consensus.persisted();
-        if let Some(write) = self.writes.front_mut().filter(|_| !is_installing) {
+        if !is_installing && let Some(write) = self.writes.front_mut() {
             write.outpaced_ticks = write.outpaced_ticks.saturating_add(is_committed.into());
         }
     }
@@ -173,13 +173,13 @@ impl Replica {
     pub(super) fn save(&mut self) {
         if self.partition.is_durable() {
             self.partition.set_hard_state(self.hard.encode());
-            self.marks.1 = self.partition.log_mark();
+            self.hard_state_mark = self.partition.log_mark();
         }
     }
 
     pub(super) fn save_vote(&mut self) {
         self.save();
-        self.marks.0 = self.marks.1;
+        self.vote_mark = self.hard_state_mark;
     }
 
     pub(super) fn log_mark(&self) -> LogMark {
@@ -207,7 +207,7 @@ impl Replica {
 
     /// Applies committed entries within the shard's budget.
     pub(super) fn apply(&mut self, shard: &mut Shard) {
-        if !self.settle_speculation(shard) || self.needs_snapshot() {
+        if !self.roll_back_lost_changes(shard) || self.needs_snapshot() {
             return;
         }
         if self.is_serving() && self.is_read_only(shard) && self.speculative.is_none() {

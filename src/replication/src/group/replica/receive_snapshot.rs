@@ -159,7 +159,10 @@ impl Replica {
     }
 
     fn request_snapshot(&mut self, shard: &mut Shard) {
-        let Some(leader) = self.leader().filter(|_| self.service.is_stopped()) else { return };
+        if !self.service.is_stopped() {
+            return;
+        }
+        let Some(leader) = self.leader() else { return };
         if self.speculative.is_some() {
             self.roll_back();
         }

@@ -39,7 +39,7 @@ impl Replica {
                     self.propose_membership(&next, shard);
                 }
             }
-            Some(None) if self.is_membership_settled() => {
+            Some(None) if self.is_membership_commit_durable() => {
                 self.leadership.has_reached_target = true;
                 shard.events.push_back(Event::TargetReached(self.group()));
             }
@@ -82,11 +82,11 @@ impl Replica {
 
     /// Whether a quorum has persisted that the membership is committed. Until then an election may
     /// still need the votes of removed replicas, so they must not be deleted.
-    fn is_membership_settled(&self) -> bool {
+    fn is_membership_commit_durable(&self) -> bool {
         let index = self.membership.index;
         self.membership.has_quorum(|member| {
             if member.replica.0 == self.id() {
-                return self.is_durable(self.marks.1);
+                return self.is_durable(self.hard_state_mark);
             }
             self.progress(member).is_some_and(|progress| progress.committed >= index)
         })

@@ -155,11 +155,11 @@ impl Replica {
     }
 }
 
-/// Whether one of `ranges` includes all of `range`.
-fn contains(ranges: &[(u64, u64)], range: (u64, u64)) -> bool {
+/// Whether one of `ranges` includes all of `from..=to`.
+fn contains(ranges: &[(u64, u64)], (from, to): (u64, u64)) -> bool {
     ranges
-        .get(ranges.partition_point(|&(_, last)| last < range.1))
-        .is_some_and(|&(first, _)| first <= range.0)
+        .get(ranges.partition_point(|&(_, last)| last < to))
+        .is_some_and(|&(first, _)| first <= from)
 }
 
 /// The cursor of a peer that has been searched to the end.

@@ -164,7 +164,7 @@ impl Replica {
     }
 
     /// Rolls back changes that can no longer commit. Returns whether the partition may be touched.
-    pub(super) fn settle_speculation(&mut self, shard: &Shard) -> bool {
+    pub(super) fn roll_back_lost_changes(&mut self, shard: &Shard) -> bool {
         let is_orphaned = match self.service {
             Service::Serving | Service::Draining => return true,
             Service::Stopping => return false,

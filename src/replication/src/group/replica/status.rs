@@ -1,7 +1,7 @@
 //! The status reports of a replica, for monitoring.
 
 use super::Replica;
-use crate::group::consensus::State;
+use crate::group::consensus::RaftRole;
 use crate::group::shard::Shard;
 use crate::group::{Member, MemberStatus, Role, Status};
 
@@ -38,13 +38,13 @@ impl Replica {
     }
 
     fn role(&self) -> Role {
-        match (self.failure, self.consensus.state()) {
+        match (self.failure, self.consensus.role()) {
             (Some(failure), _) => Role::Failed(failure),
             _ if self.needs_snapshot() => Role::Joining,
             _ if !self.membership.is_voter(self.id()) => Role::Learner,
-            (_, State::Follower) => Role::Follower,
-            (_, State::PreCandidate | State::Candidate) => Role::Candidate,
-            (_, State::Leader) => Role::Leader,
+            (_, RaftRole::Follower) => Role::Follower,
+            (_, RaftRole::PreCandidate | RaftRole::Candidate) => Role::Candidate,
+            (_, RaftRole::Leader) => Role::Leader,
         }
     }
 
@@ -52,7 +52,7 @@ impl Replica {
         let (matched, current, last_contact) = if member.replica.0 == self.id() {
             (self.last_index(), is_current, Some(shard.now))
         } else {
-            let progress = self.progress(member).filter(|_| self.is_leader());
+            let progress = if self.is_leader() { self.progress(member) } else { None };
             let current = self.is_leader() && self.is_current(member, shard);
             (
                 progress.map_or(0, |progress| progress.matched),

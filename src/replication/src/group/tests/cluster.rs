@@ -257,8 +257,9 @@ impl Cluster {
     fn confirm_follower_reads(&mut self, server: usize, group: GroupId, confirmed: u64) {
         let process = self.servers[server].process.as_mut().unwrap();
         let model = &self.groups[index(group)].model;
-        let reads =
-            process.follower_reads.extract_if(.., |read| read.0 == group && read.1 <= confirmed);
+        let reads = process
+            .follower_reads
+            .extract_if(.., |(of, number, _)| *of == group && *number <= confirmed);
         for (.., acknowledged) in reads {
             // A forced reconfiguration makes the model forget what was acknowledged.
             let expected = acknowledged.min(model.acknowledged);
@@ -343,7 +344,7 @@ impl Cluster {
                 Some(Event::Committed(group)) => self.acknowledge(server, group),
                 Some(Event::ReadConfirmed(group, number)) => {
                     let Some(service) = process.services.get_mut(&group) else { continue };
-                    let count = service.reads.partition_point(|read| read.0 <= number);
+                    let count = service.reads.partition_point(|(barrier, ..)| *barrier <= number);
                     for (_, is_fresh) in service.reads.drain(..count) {
                         assert!(is_fresh, "a stale read was confirmed");
                         self.confirmed_reads += 1;
@@ -361,7 +362,7 @@ impl Cluster {
         let process = self.servers[server].process.as_mut().unwrap();
         let Some(service) = process.services.get_mut(&group) else { return };
         let committed = process.partitions[&group].committed_ticket();
-        let count = service.writes.partition_point(|write| write.0 <= committed);
+        let count = service.writes.partition_point(|(ticket, ..)| *ticket <= committed);
         for (_, version) in service.writes.drain(..count) {
             self.groups[index(group)].model.acknowledge(version);
         }
@@ -408,9 +409,10 @@ impl Cluster {
     /// Compares every replica that is at rest with the model.
     pub(super) fn check(&mut self, group: usize) {
         for server in 0..self.servers.len() {
-            let status =
-                self.status(server, group).filter(|_| !self.servers[server].has_disk_errors);
-            let Some(status) = status else { continue };
+            if self.servers[server].has_disk_errors {
+                continue;
+            }
+            let Some(status) = self.status(server, group) else { continue };
             let partition = self.partition(server, group).clone();
             let is_at_rest = status.applied == status.commit && !partition.has_uncommitted();
             if is_at_rest && status.current {
@@ -425,13 +427,13 @@ impl Cluster {
 
     /// Waits until the target is reached and every replica has all acknowledged writes.
     #[track_caller]
-    pub(super) fn settle(&mut self, group: usize) -> usize {
-        self.run_until(|cluster| cluster.is_settled(group));
+    pub(super) fn converge(&mut self, group: usize) -> usize {
+        self.run_until(|cluster| cluster.has_converged(group));
         self.check(group);
         self.serving(group)[0]
     }
 
-    fn is_settled(&self, group: usize) -> bool {
+    fn has_converged(&self, group: usize) -> bool {
         let state = &self.groups[group];
         let serving = self.serving(group);
         let &[leader] = &serving[..] else { return false };
@@ -454,7 +456,7 @@ impl Cluster {
 fn restart_replica(process: &mut Process, group: GroupId, state: &Group, member: Option<&Member>) {
     let id = member.map(|member| PartitionId(member.partition));
     process.services.remove(&group);
-    process.follower_reads.retain(|read| read.0 != group);
+    process.follower_reads.retain(|(of, ..)| *of != group);
     let old = process.partitions.remove(&group);
     if let Some(old) = old.as_ref().filter(|old| Some(old.id()) != id) {
         process.groups.remove(group);

@@ -40,7 +40,7 @@ impl Fork {
 fn common_history(seed: u64) -> Cluster {
     let mut cluster = cluster(seed, 1, true, true);
     (0..COMMON_WRITES).for_each(|_| _ = commit(&mut cluster, 0, 10));
-    cluster.settle(0);
+    cluster.converge(0);
     (0..3).for_each(|server| cluster.crash(server, false));
     cluster
 }
@@ -51,7 +51,7 @@ fn extend(cluster: &mut Cluster, servers: [usize; 2], elections: usize, writes: 
             cluster.crash(server, false);
             cluster.boot(server);
         }
-        cluster.settle(0);
+        cluster.converge(0);
     }
     let bytes = if writes > 10 { 4000 } else { 10 };
     (0..writes).for_each(|_| _ = commit(cluster, 0, bytes));
@@ -74,7 +74,7 @@ fn expect_rebuild(cluster: &mut Cluster, fork: Fork) {
         assert_eq!(last_seq, (COMMON_WRITES + fork.writes[0]) as u64, "{fork:?}");
     }
     cluster.replace(0, 1, false);
-    cluster.settle(0);
+    cluster.converge(0);
     assert_eq!(cluster.groups[0].model.acknowledged, COMMON_WRITES + fork.writes[1], "{fork:?}");
 }
 
@@ -109,10 +109,10 @@ fn a_compacted_history_is_compared_after_a_restart_and_a_snapshot() {
     cluster.servers.push(super::server::Server::new(3));
     cluster.boot(3);
     cluster.assign(0, &[3], &[1]);
-    cluster.settle(0);
+    cluster.converge(0);
     cluster.crash(3, true);
     cluster.boot(3);
-    cluster.settle(0);
+    cluster.converge(0);
     assert!(cluster.status(3, 0).unwrap().first_index > diverged_at + 1);
     cluster.boot(1);
     expect_rebuild(&mut cluster, fork);
@@ -159,7 +159,7 @@ fn a_rollback_that_loses_nothing_is_no_divergence() {
         cluster.boot(server);
         cluster.run(2000);
     });
-    cluster.settle(0);
+    cluster.converge(0);
     assert_eq!(cluster.partition(0, 0).totals().last_seq, COMMON_WRITES as u64 + 60);
 }
 

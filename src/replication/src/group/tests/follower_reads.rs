@@ -15,7 +15,7 @@ fn a_follower_reads_the_last_write_without_waiting_for_a_heartbeat() {
     for size in [2, 3, 5] {
         let mut cluster = Cluster::new(0, size, false);
         cluster.create(&Vec::from_iter(0..size), true);
-        cluster.settle(0);
+        cluster.converge(0);
         for server in (1..size).cycle().take(20) {
             commit(&mut cluster, 0, 10);
             assert!(read(&mut cluster, server) < 20);
@@ -45,7 +45,7 @@ fn a_read_survives_an_election() {
 fn a_deposed_leader_confirms_no_read_of_its_last_follower() {
     let mut cluster = Cluster::new(0, 5, false);
     cluster.create(&[0, 1, 2, 3, 4], true);
-    cluster.settle(0);
+    cluster.converge(0);
     for (minority, majority) in (0..2).flat_map(|one| (2..5).map(move |other| (one, other))) {
         cluster.network.cut(node(minority), node(majority));
         cluster.network.cut(node(majority), node(minority));

@@ -114,7 +114,7 @@ fn random_frame(rng: &mut fastrand::Rng, cluster: &Cluster, server: usize) -> Ve
     message.reject_hint = near(rng, status.last_index);
     // A position stops most replicas, after which no further message would reach the library.
     let position = Position::new(near(rng, status.last_index), rng.u64(..));
-    message.position = position.filter(|_| rng.u32(..30) == 0);
+    message.position = if position.is_some() && rng.u32(..30) == 0 { position } else { None };
     for _ in 0..rng.u32(..3) {
         let term = near(rng, status.term);
         let kind = u8::from(rng.u32(..30) == 0);
@@ -125,7 +125,7 @@ fn random_frame(rng: &mut fastrand::Rng, cluster: &Cluster, server: usize) -> Ve
         0 => Body::Hibernate { commit: index },
         1 => Body::NotLeader,
         2 => {
-            let position = position.filter(|_| rng.bool());
+            let position = if position.is_some() && rng.bool() { position } else { None };
             Body::Transfer(
                 0,
                 Transfer::Request { index_min: index, is_repair: rng.bool(), position },

@@ -128,7 +128,7 @@ fn the_failure_timeout_delays_only_the_failover_after_a_silent_failure() {
         cluster.limits.failure_timeout = Duration::from_millis(timeout);
         ALL.into_iter().for_each(|server| cluster.boot(server));
         cluster.create(&ALL, false);
-        assert_eq!(cluster.settle(0), 0);
+        assert_eq!(cluster.converge(0), 0);
         commit(&mut cluster, 0, 10);
         cluster.run(10);
         cluster.crash(0, false);

@@ -53,12 +53,12 @@ fn run(seed: u64, is_durable: bool) -> Cluster {
 
 /// Damages a segment of one replica of the first group, and has a read find it.
 fn corrupt(cluster: &mut Cluster) {
-    cluster.settle(0);
+    cluster.converge(0);
     for _ in 0..40 {
         cluster.write(0, 1000);
         cluster.run(100);
     }
-    cluster.settle(0);
+    cluster.converge(0);
     let server = *cluster.groups[0].members.keys().nth(cluster.rng.usize(..3)).unwrap();
     cluster.crash(server, false);
     super::repair::damage_segments(cluster, server, 0);
@@ -84,8 +84,10 @@ fn use_groups(cluster: &mut Cluster) {
 fn inject_fault(cluster: &mut Cluster) {
     let group = cluster.rng.usize(..GROUPS);
     let other = cluster.rng.usize(..SERVERS);
-    let leader = cluster.serving(group).pop().filter(|_| cluster.rng.bool());
-    let server = leader.unwrap_or_else(|| cluster.rng.usize(..SERVERS));
+    let server = match cluster.serving(group).pop() {
+        Some(leader) if cluster.rng.bool() => leader,
+        _ => cluster.rng.usize(..SERVERS),
+    };
     let is_up = cluster.servers[server].process.is_some();
     match cluster.rng.u32(..19) {
         0..=2 => heal(cluster),
@@ -174,9 +176,9 @@ fn heal(cluster: &mut Cluster) {
 
 fn expect_progress(cluster: &mut Cluster, group: usize) {
     // A leader that was just healed may still be deposed.
-    cluster.settle(group);
+    cluster.converge(group);
     cluster.run(5000);
-    cluster.settle(group);
+    cluster.converge(group);
     let writes = cluster.groups[group].model.acknowledged;
     let reads = cluster.confirmed_reads;
     cluster.write(group, 10);
@@ -186,7 +188,7 @@ fn expect_progress(cluster: &mut Cluster, group: usize) {
         cluster.groups[group].model.acknowledged > writes
             && (is_sole_voter || cluster.confirmed_reads > reads)
     });
-    cluster.settle(group);
+    cluster.converge(group);
     let sleeps = |cluster: &Cluster, server| {
         cluster.status(server, group).is_none_or(|status| status.hibernating)
     };

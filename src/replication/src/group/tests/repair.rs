@@ -23,7 +23,7 @@ pub(super) fn damage_segments(cluster: &Cluster, server: usize, group: usize) {
 /// Reads everything until no replica finds new damage.
 pub(super) fn repair(cluster: &mut Cluster, group: usize) {
     for _ in 0..30 {
-        cluster.settle(group);
+        cluster.converge(group);
         cluster.run(10);
     }
 }
@@ -113,11 +113,11 @@ fn a_scale_down_waits_for_the_repair_of_the_leader() {
 fn a_repair_does_not_wait_for_the_snapshots_of_other_groups() {
     let mut cluster = Cluster::new(0, 3, true);
     cluster.create(&[0, 1], true);
-    cluster.settle(0);
+    cluster.converge(0);
     (0..20).for_each(|_| _ = commit(&mut cluster, 0, 4000));
     for _ in 0..2 {
         let group = cluster.create(&[1], true);
-        cluster.settle(group);
+        cluster.converge(group);
         (0..20).for_each(|_| _ = commit(&mut cluster, group, 100_000));
     }
     cluster.run(5000);
@@ -210,7 +210,7 @@ fn a_repair_from_the_only_intact_replica_keeps_the_removals_that_it_has_missed()
         cluster.crash(server, false);
         let disk = &cluster.servers[server].drive.disk;
         let files = disk.files().into_iter();
-        for (path, _) in files.filter(|file| file.0.extension() == Some("seg".as_ref())) {
+        for (path, _) in files.filter(|(path, _)| path.extension() == Some("seg".as_ref())) {
             let content = disk.content(&path);
             let found = content.windows(200).enumerate().filter(|(_, at)| bodies.contains(*at));
             found.for_each(|(at, _)| disk.damage(&path, at));
@@ -238,7 +238,7 @@ fn a_repair_from_the_only_intact_replica_keeps_the_removals_that_it_has_missed()
 fn cluster_with_many_lost_ranges(last: [usize; 2]) -> Cluster {
     let mut cluster = Cluster::new(0, 2, true);
     cluster.create(&[0, 1], true);
-    cluster.settle(0);
+    cluster.converge(0);
     cluster.messages_max = usize::MAX;
     (0..2200).for_each(|_| _ = commit(&mut cluster, 0, 1000));
     cluster.run(5000);
@@ -246,7 +246,7 @@ fn cluster_with_many_lost_ranges(last: [usize; 2]) -> Cluster {
         let disk = &cluster.servers[server].drive.disk;
         let mut bodies: BTreeSet<_> = (0..last).step_by(2).map(|id| body(id, 8)).collect();
         let files = disk.files().into_iter();
-        for (path, _) in files.filter(|file| file.0.extension() == Some("seg".as_ref())) {
+        for (path, _) in files.filter(|(path, _)| path.extension() == Some("seg".as_ref())) {
             let content = disk.content(&path);
             let found = content.windows(8).enumerate().filter(|(_, word)| bodies.remove(*word));
             found.for_each(|(at, _)| disk.damage(&path, at));
@@ -259,7 +259,7 @@ fn cluster_with_many_lost_ranges(last: [usize; 2]) -> Cluster {
         cluster.process(server);
     }
     cluster.run(10);
-    cluster.settle(0);
+    cluster.converge(0);
     cluster
 }
 

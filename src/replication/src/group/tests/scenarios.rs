@@ -16,7 +16,7 @@ pub(super) fn cluster(seed: u64, groups: usize, is_durable: bool, is_tiny: bool)
         cluster.create(&ALL, is_durable);
     }
     for group in 0..groups {
-        assert_eq!(cluster.settle(group), 0, "the first founder leads");
+        assert_eq!(cluster.converge(group), 0, "the first founder leads");
     }
     cluster
 }
@@ -49,12 +49,12 @@ fn a_sole_volatile_voter_commits_in_the_same_turn_and_sets_no_timer() {
 fn a_sole_durable_voter_serves_at_once_after_a_restart() {
     let mut cluster = Cluster::new(0, 1, false);
     cluster.create(&[0], true);
-    cluster.settle(0);
+    cluster.converge(0);
     commit(&mut cluster, 0, 10);
     cluster.crash(0, true);
     cluster.boot(0);
     assert!(cluster.run_until(|cluster| cluster.serving(0) == [0]) < 45);
-    cluster.settle(0);
+    cluster.converge(0);
 }
 
 #[test]
@@ -194,7 +194,7 @@ fn full_disks_still_elect_a_leader_and_commit() {
     let mut cluster = cluster(0, 1, true, false);
     ALL.iter().for_each(|server| cluster.servers[*server].health = Some(DiskHealth::Full));
     cluster.crash(0, false);
-    let leader = cluster.settle(0);
+    let leader = cluster.converge(0);
     assert!(cluster.process(leader).groups.is_full(id(0)));
     commit(&mut cluster, 0, 10);
 }
@@ -216,7 +216,7 @@ fn a_leader_reports_when_its_quorum_needs_a_full_disk() {
 fn an_entry_may_be_larger_than_every_limit() {
     let mut cluster = cluster(0, 1, false, true);
     commit(&mut cluster, 0, 1 << 20);
-    cluster.settle(0);
+    cluster.converge(0);
     assert!(cluster.network.sent_bytes < 9 << 18);
 }
 
@@ -240,7 +240,7 @@ fn a_replica_catches_up_over_a_slow_link_under_load() {
             cluster.run(50);
         }
         assert!(cluster.network.sent_bytes - bytes < 1_400_000);
-        assert_eq!(cluster.settle(0), 0);
+        assert_eq!(cluster.converge(0), 0);
     }
 }
 
@@ -268,7 +268,7 @@ fn the_entries_that_follow_a_snapshot_stay_cached_up_to_four_times_the_limit() {
             has_partial_snapshot(cluster) || applied(cluster, 2) == applied(cluster, 0)
         });
         assert_eq!(has_partial_snapshot(&cluster), needs_another, "{writes} writes");
-        cluster.settle(0);
+        cluster.converge(0);
     }
 }
 
@@ -283,7 +283,7 @@ fn a_snapshot_reaches_a_replica_that_the_quorum_needs() {
         // Its removal cannot commit before the snapshot, and must not be part of it.
         cluster.write(0, 10);
         cluster.network.heal();
-        cluster.settle(0);
+        cluster.converge(0);
         commit(&mut cluster, 0, 10);
     }
 }
@@ -299,7 +299,7 @@ fn a_group_grows_moves_and_shrinks_under_load() {
                 cluster.write(0, 100);
                 cluster.run(10);
             }
-            assert_eq!(cluster.settle(0), voters[0]);
+            assert_eq!(cluster.converge(0), voters[0]);
         }
         assert!(cluster.groups[0].model.acknowledged > 200);
     }
@@ -309,7 +309,7 @@ fn a_group_grows_moves_and_shrinks_under_load() {
 fn a_replica_that_lost_its_log_keeps_its_messages_and_does_not_vote() {
     let mut cluster = cluster(0, 1, true, false);
     (0..20).for_each(|_| _ = commit(&mut cluster, 0, 10_000));
-    cluster.settle(0);
+    cluster.converge(0);
     cluster.isolate(0);
     cluster.replace(0, 2, true);
     cluster.run(5000);
@@ -317,7 +317,7 @@ fn a_replica_that_lost_its_log_keeps_its_messages_and_does_not_vote() {
     assert_eq!(cluster.status(2, 0).unwrap().role, Role::Joining);
     let bytes = cluster.network.sent_bytes;
     cluster.network.heal();
-    cluster.settle(0);
+    cluster.converge(0);
     assert!(cluster.network.sent_bytes - bytes < 20_000);
 }
 
@@ -325,7 +325,7 @@ fn a_replica_that_lost_its_log_keeps_its_messages_and_does_not_vote() {
 fn a_forced_survivor_keeps_its_log_and_ignores_old_members() {
     let mut cluster = cluster(0, 1, true, false);
     commit(&mut cluster, 0, 10);
-    cluster.settle(0);
+    cluster.converge(0);
     let replica = cluster.groups[0].members[&1].replica;
     cluster.process(1).groups.force(id(0), replica, 1);
     cluster.run(3000);
@@ -342,7 +342,7 @@ fn a_damaged_wal_costs_a_replica_its_id_and_reuses_no_sequence() {
     for_each_seed(2, |seed| {
         let mut cluster = cluster(seed, 1, true, false);
         cluster.create(&[0], true);
-        cluster.settle(1);
+        cluster.converge(1);
         (0..40).for_each(|write| _ = commit(&mut cluster, write % 2, 1000));
         cluster.crash(0, true);
         let disk = &cluster.servers[0].drive.disk;
@@ -358,7 +358,7 @@ fn a_damaged_wal_costs_a_replica_its_id_and_reuses_no_sequence() {
         cluster.boot(0);
         cluster
             .run_until(|cluster| count(cluster, |event| matches!(event, Event::Failed(..))) == 2);
-        cluster.settle(0);
+        cluster.converge(0);
         assert_eq!(cluster.partition(0, 0).totals().messages, 20);
         assert!(!cluster.partition(0, 0).is_damaged());
         cluster.run_until(|cluster| cluster.events.contains(&(0, Event::DataLost(id(1)))));
@@ -370,7 +370,7 @@ fn a_damaged_wal_costs_a_replica_its_id_and_reuses_no_sequence() {
 fn a_sole_member_serves_committed_messages_after_its_disk_fails() {
     let mut cluster = Cluster::new(0, 1, false);
     cluster.create(&[0], true);
-    cluster.settle(0);
+    cluster.converge(0);
     commit(&mut cluster, 0, 10);
     cluster.servers[0].drive.disk.set_error_rate(10_000);
     cluster.write(0, 10);
@@ -396,7 +396,7 @@ fn nothing_commits_before_a_follower_has_persisted_it() {
 fn a_returning_member_gets_what_was_written_without_entries() {
     let mut cluster = Cluster::new(0, 2, false);
     cluster.create(&[0, 1], false);
-    cluster.settle(0);
+    cluster.converge(0);
     // Bypasses the controller, so that the removed replica keeps its state.
     let voters = vec![cluster.groups[0].members[&0]];
     cluster.process(0).groups.set_target(id(0), Target { version: 1, voters, learners: vec![] });
@@ -404,7 +404,7 @@ fn a_returning_member_gets_what_was_written_without_entries() {
     cluster.write(0, 10);
     cluster.run(100);
     cluster.assign(0, &[0, 1], &[]);
-    cluster.settle(0);
+    cluster.converge(0);
     assert_eq!(cluster.partition(1, 0).totals().messages, 1);
 }
 
@@ -430,6 +430,6 @@ fn followers_give_up_a_leader_that_has_committed_its_own_removal() {
         cluster.run_until(|cluster| knows_removal(cluster, 0) && knows_removal(cluster, 1));
         cluster.crash(2, false);
         cluster.network.heal();
-        cluster.settle(0);
+        cluster.converge(0);
     });
 }

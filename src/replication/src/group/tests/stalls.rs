@@ -7,7 +7,7 @@ use crate::group::DiskHealth;
 fn a_write_of_an_unreplicated_group_reveals_a_stall_to_hibernating_leaders() {
     let mut cluster = cluster(0, 4, true, false);
     let alone = cluster.create(&[0], true);
-    cluster.settle(alone);
+    cluster.converge(alone);
     cluster.run(3000);
     cluster.servers[0].drive.is_stalled = true;
     cluster.write(alone, 10);
@@ -19,7 +19,7 @@ fn a_write_of_an_unreplicated_group_reveals_a_stall_to_hibernating_leaders() {
     assert!(!cluster.process(leader).groups.transfer_leadership(group, Some(stalled)));
     cluster.servers[0].drive.is_stalled = false;
     commit(&mut cluster, 0, 10);
-    cluster.settle(0);
+    cluster.converge(0);
 }
 
 #[test]

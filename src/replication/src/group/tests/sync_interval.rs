@@ -14,7 +14,7 @@ fn cluster(seed: u64, members: &[usize]) -> Cluster {
         cluster.boot(server);
     }
     cluster.create(members, true);
-    cluster.settle(0);
+    cluster.converge(0);
     cluster
 }
 
@@ -34,7 +34,7 @@ fn only_an_unwatched_group_with_one_member_commits_before_the_fsync() {
     assert!(commits_unsynced(&mut cluster));
     cluster.crash(0, false);
     cluster.boot(0);
-    cluster.settle(0);
+    cluster.converge(0);
     cluster.process(0).groups.watch(id(0));
     assert!(!commits_unsynced(&mut cluster));
 }
@@ -54,6 +54,6 @@ fn a_new_member_never_has_an_entry_that_the_leader_can_lose() {
             let is_shared = status.members.len() > 1;
             assert!(!is_shared || partition.persisted_mark() == partition.durable_mark());
         }
-        cluster.settle(0);
+        cluster.converge(0);
     });
 }

@@ -38,10 +38,11 @@ pub(super) struct Metadata {
 
 /// One term as the serving leader of the metadata group.
 struct Leadership {
-    controller: controller::State,
+    controller: controller::LeaderTerm,
     voters: Vec<ReplicaId>,
     /// The voters and learners that were last requested.
-    target: (Vec<Member>, Vec<Member>),
+    target_voters: Vec<Member>,
+    target_learners: Vec<Member>,
     /// Whether the host has been notified.
     is_announced: bool,
     is_draining: bool,
@@ -111,9 +112,14 @@ impl Metadata {
             group::Event::Serving(_) => {
                 let seed = self.seat.seed();
                 self.leadership = Some(Leadership {
-                    controller: controller::State::new(shard.options.clustered, seed, shard.now),
+                    controller: controller::LeaderTerm::new(
+                        shard.options.clustered,
+                        seed,
+                        shard.now,
+                    ),
                     voters: Vec::new(),
-                    target: Default::default(),
+                    target_voters: Vec::new(),
+                    target_learners: Vec::new(),
                     is_announced: false,
                     is_draining: false,
                     committed: self.table.committed_ticket(),
@@ -193,7 +199,9 @@ impl Metadata {
             .as_mut()
             .filter(|leadership| leadership.is_announced && !leadership.is_draining);
         let is_open = self.table.catalog().header().phase.is_open(shard.options.clustered);
-        let leadership = leadership.filter(|_| is_open && shard.groups.is_serving(METADATA));
+        if !is_open || !shard.groups.is_serving(METADATA) {
+            return Err(Error::NotLeader);
+        }
         let leadership = leadership.ok_or(Error::NotLeader)?;
         if shard.disk_health() == DiskHealth::Failed {
             // The change would never commit, and every later response would wait for it.
@@ -260,9 +268,11 @@ impl Metadata {
         let target = controller.poll().then(|| controller.metadata_target());
         let is_ready = controller.is_ready();
         if let Some(target) = target.filter(|target| !target.voters.is_empty())
-            && (&target.voters, &target.learners) != (&leadership.target.0, &leadership.target.1)
+            && (target.voters != leadership.target_voters
+                || target.learners != leadership.target_learners)
         {
-            leadership.target = (target.voters.clone(), target.learners.clone());
+            leadership.target_voters.clone_from(&target.voters);
+            leadership.target_learners.clone_from(&target.learners);
             shard.groups.set_target(METADATA, target);
         }
         for (to, probes) in leadership.controller.take_probes() {
@@ -286,7 +296,8 @@ impl Metadata {
             self.feed.servers.values().map(|server| (server.id, server.profile.name.clone()));
         // Two processes with the same replica ids could vote twice. Without a cluster id, neither
         // exchanges Raft messages.
-        let membership = self.seat.identity().membership.filter(|_| self.peers.twin().is_none());
+        let membership =
+            if self.peers.twin().is_none() { self.seat.identity().membership } else { None };
         let members = self.feed.servers.values().filter(|server| server.state.is_member());
         let offline = members.filter(|server| !self.peers.is_online(server.id));
         let view = View {
@@ -312,7 +323,7 @@ impl Metadata {
         let own = self.feed.servers.get(&shard.view.node);
         own.zip(self.seat.identity().membership).is_some_and(|(own, membership)| {
             (own.boot, own.metadata) == (shard.options.boot_id, membership.metadata)
-                && own.is_settled
+                && own.is_provisioned
                 && self.feed.header.epoch == membership.epoch
         })
     }

@@ -29,7 +29,7 @@ impl Metadata {
             shard.groups.set_node(node, shards);
             shard.send_to_other_shards(&Local::Connected(node, shards));
         }
-        if let Some(name) = self.peers.twin().filter(|_| !had_twin) {
+        if !had_twin && let Some(name) = self.peers.twin() {
             tracing::error!("JetStream replication is suspended: {}", Unhealthy::Twin(name.into()));
         }
         self.is_dirty |= self.peers.version() != version;
@@ -172,13 +172,13 @@ impl Metadata {
             return;
         }
         // A new route drops frames until its subscriptions have arrived.
-        let is_settling = self.peers.stable_for(shard.now) < SETTLING_PERIOD;
+        let is_topology_new = self.peers.stable_for(shard.now) < FAST_HEARTBEAT_PERIOD;
         self.next_heartbeat =
-            shard.now + if is_settling { SETTLING_INTERVAL } else { HEARTBEAT_INTERVAL };
+            shard.now + if is_topology_new { FAST_HEARTBEAT_INTERVAL } else { HEARTBEAT_INTERVAL };
         let report = (shard.now >= self.next_report).then(|| &self.usage.report[..]);
         if report.is_some() {
             self.next_report =
-                shard.now + if is_settling { HEARTBEAT_INTERVAL } else { REPORT_INTERVAL };
+                shard.now + if is_topology_new { HEARTBEAT_INTERVAL } else { REPORT_INTERVAL };
         }
         let body = self.peers.own().encode(report);
         shard.push_frame(Destination::Broadcast, Kind::Heartbeat, body);
@@ -298,8 +298,8 @@ fn is_full_member(shard: &Shard, status: &Status) -> bool {
 }
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
-const SETTLING_INTERVAL: Duration = Duration::from_millis(50);
+const FAST_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(50);
 const DURABILITY_INTERVAL: Duration = Duration::from_millis(5);
-const SETTLING_PERIOD: Duration = Duration::from_secs(1);
+const FAST_HEARTBEAT_PERIOD: Duration = Duration::from_secs(1);
 const UNFORMED_WARNING_AFTER: Duration = Duration::from_secs(5);
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);

@@ -38,7 +38,7 @@ fn servers_with_one_seed_converge_in_any_start_order() {
             let pause = cluster.rng.u64(..300).saturating_sub(100);
             cluster.run_for(Duration::from_millis(pause));
         }
-        cluster.settle();
+        cluster.converge();
         let group = cluster.create("S", &durable(5));
         cluster.kill(4);
         cluster.fill(group);
@@ -49,7 +49,7 @@ fn servers_with_one_seed_converge_in_any_start_order() {
 fn wiped_majority_starts_no_history_and_waits_for_the_operator() {
     let mut cluster = Cluster::started(0, 3);
     let group = cluster.create("S", &durable(3));
-    cluster.settle();
+    cluster.converge();
     cluster.kill_all();
     (0..2).for_each(|server| cluster.wipe(server));
     (0..2).for_each(|server| cluster.start(server));
@@ -60,7 +60,7 @@ fn wiped_majority_starts_no_history_and_waits_for_the_operator() {
     assert_eq!(cluster.node(2).health(), Err(Unhealthy::MajorityLost));
     cluster.rescue(2);
     cluster.accept_loss(group);
-    cluster.settle();
+    cluster.converge();
     assert_eq!(cluster.holders(group), [0, 1, 2]);
     assert_eq!(cluster.assignment(group).data_loss, Some(DataLoss::Forced));
 }
@@ -84,7 +84,7 @@ fn wiped_majority_continues_from_the_best_survivor_once_the_operator_agrees() {
         assert_eq!(cluster.node_mut(3).rescue(), Err(Error::Behind("n4".into())));
         cluster.rescue(4);
         [first, second].into_iter().for_each(|group| cluster.accept_loss(group));
-        cluster.settle();
+        cluster.converge();
         [first, second].into_iter().for_each(|group| cluster.fill(group));
     });
 }
@@ -107,7 +107,7 @@ fn stale_survivor_waits_for_members_that_it_does_not_know() {
     cluster.run_for(seconds(15));
     assert_eq!(cluster.node(2).health(), Err(Unhealthy::MajorityLost));
     cluster.start_all();
-    cluster.settle();
+    cluster.converge();
 }
 
 #[test]
@@ -124,7 +124,7 @@ fn wiped_server_alone_starts_no_history() {
             assert_eq!(cluster.node(0).health(), Err(Unhealthy::NoMetadataLeader));
         }
         cluster.start_all();
-        cluster.settle();
+        cluster.converge();
         assert_eq!(cluster.holders(group), [0, 1, 2]);
     }
 }
@@ -142,7 +142,7 @@ fn wiped_and_stale_server_wait_for_the_one_with_everything() {
         cluster.run_for(seconds(15));
         assert_eq!((cluster.metadata_leader(), cluster.leader(group)), (None, None));
         cluster.start(1);
-        cluster.settle();
+        cluster.converge();
     });
 }
 
@@ -160,9 +160,9 @@ fn standalone_server_grows_into_a_cluster_in_any_order() {
         cluster.kill(0);
         cluster.servers[0].routes = Some(vec![0, 1, 2]);
         cluster.start_all();
-        cluster.settle();
+        cluster.converge();
         cluster.update(group, &durable(3)).unwrap();
-        cluster.settle();
+        cluster.converge();
         assert_eq!(cluster.holders(group), [0, 1, 2]);
     });
 }
@@ -179,7 +179,7 @@ fn unused_standalone_stores_form_one_cluster() {
         cluster.run_for(seconds(5));
         assert_eq!(cluster.metadata_leader(), None);
         cluster.start_all();
-        cluster.settle();
+        cluster.converge();
         cluster.create("S", &durable(3));
     });
 }
@@ -216,7 +216,7 @@ fn member_started_standalone_does_not_fork() {
     cluster.kill(1);
     cluster.servers[1].routes = routes;
     cluster.start_all();
-    cluster.settle();
+    cluster.converge();
 }
 
 #[test]
@@ -237,7 +237,7 @@ fn malformed_frames_are_dropped() {
         cluster.servers[1].shards[0].inbox.push(Bytes::from(frame));
     }
     cluster.fill(group);
-    cluster.settle();
+    cluster.converge();
 }
 
 #[test]
@@ -251,7 +251,7 @@ fn empty_cluster_waits_for_the_heartbeats_of_a_connected_one() {
     cluster.run_for(seconds(10));
     assert!(west.iter().all(|server| !cluster.node(*server).is_metadata_leader()));
     cluster.network.heal();
-    cluster.settle();
+    cluster.converge();
     assert!(cluster.node(west[0]).catalog().get(group).is_some());
 }
 
@@ -266,7 +266,7 @@ fn new_supercluster_waits_for_a_server_that_only_another_cluster_knows() {
         cluster.run_for(seconds(5));
         assert_eq!(cluster.metadata_leader(), None);
         cluster.start(4);
-        cluster.settle();
+        cluster.converge();
     });
 }
 
@@ -280,7 +280,7 @@ fn metadata_survives_the_loss_of_the_first_of_three_clusters() {
             cluster.servers[server].profile.cluster = name.into();
         }
         cluster.start_all();
-        cluster.settle();
+        cluster.converge();
     }
     cluster.run_for(seconds(2));
     (0..3).for_each(|server| cluster.kill(server));
@@ -291,7 +291,7 @@ fn metadata_survives_the_loss_of_the_first_of_three_clusters() {
 fn server_suspends_replication_while_a_copy_of_its_store_runs() {
     let mut cluster = Cluster::started(0, 3);
     let group = cluster.create("S", &durable(3));
-    cluster.settle();
+    cluster.converge();
     let profile = Profile { name: "copy".into(), ..Profile::default() };
     let heartbeat = Heartbeat { node: cluster.id(2), boot: 1, profile, ..Heartbeat::default() };
     let header = Envelope { kind: Kind::Heartbeat, cluster: 0, boot: 1 }.encode();
@@ -304,5 +304,5 @@ fn server_suspends_replication_while_a_copy_of_its_store_runs() {
     let mut replicas = cluster.servers[2].shards.iter().filter_map(|host| host.node.status(group));
     assert!(replicas.next().unwrap().leader.is_none());
     cluster.fill(group);
-    cluster.settle();
+    cluster.converge();
 }

@@ -50,7 +50,7 @@ impl Cluster {
     pub(super) fn started(seed: u64, count: usize) -> Self {
         let mut cluster = Self::new(seed, count, Some(&Vec::from_iter(0..count)));
         cluster.start_all();
-        cluster.settle();
+        cluster.converge();
         cluster
     }
 
@@ -273,7 +273,7 @@ impl Cluster {
 
     /// Waits until the running servers have converged, and checks them against the model.
     #[track_caller]
-    pub(super) fn settle(&mut self) {
+    pub(super) fn converge(&mut self) {
         self.wait(|cluster| cluster.convergence());
         let leader = self.metadata_leader().unwrap();
         let catalog = self.servers[leader].shards[0].node.catalog();

@@ -12,7 +12,7 @@ use crate::{DataLoss, GroupId, Unhealthy, offline};
 fn common_history(seed: u64) -> (Cluster, GroupId) {
     let mut cluster = Cluster::started(seed, 3);
     let group = cluster.create("S", &durable(3));
-    cluster.settle();
+    cluster.converge();
     cluster.kill(2);
     cluster.kill(0);
     (cluster, group)
@@ -58,7 +58,7 @@ fn the_writes_that_a_rolled_back_majority_lacks_are_reported_and_kept() {
                 hosts.any(|host| host.node.group_health(group) == Err(Unhealthy::Diverged));
             is_reported.then_some(()).ok_or_else(|| "no divergence is reported".into())
         });
-        cluster.settle();
+        cluster.converge();
         let divergences = cluster.servers[1].shards.iter().map(|host| host.node.divergences());
         assert_eq!(divergences.sum::<u64>(), 2, "the stream and the metadata");
         let assignment = cluster.assignment(group);
@@ -66,7 +66,7 @@ fn the_writes_that_a_rolled_back_majority_lacks_are_reported_and_kept() {
         let abandoned: Vec<_> = assignment.abandoned.iter().map(|record| record.member).collect();
         assert_eq!(abandoned, [divergent]);
         cluster.restart(1);
-        cluster.settle();
+        cluster.converge();
         cluster.fill(group);
         assert_eq!(cluster.stored(1), 3, "the new replica, the old one and the forgotten stream");
 

@@ -44,7 +44,7 @@ impl Scene {
 
     /// The number of founders that have been replaced, once the cluster has converged.
     fn replaced(&mut self) -> usize {
-        self.cluster.settle();
+        self.cluster.converge();
         let assignment = self.cluster.assignment(self.group);
         assert_eq!(assignment.data_loss, None);
         self.founders.iter().filter(|founder| assignment.replica(founder.replica).is_none()).count()

@@ -16,7 +16,7 @@ fn scaling_keeps_the_data_and_frees_the_disks() {
         for replicas in [3, 5, 2, 1] {
             cluster.update(group, &spec(replicas)).unwrap();
             cluster.fill(group);
-            cluster.settle();
+            cluster.converge();
             assert_eq!(cluster.holders(group).len(), replicas);
         }
         cluster.run_for(seconds(1));
@@ -35,7 +35,7 @@ fn move_resumes_after_a_crash_of_all_servers_at_any_stage() {
         cluster.run_for(Duration::from_millis(seed % 16 * (seed % 16)));
         cluster.kill_all();
         cluster.start_all();
-        cluster.settle();
+        cluster.converge();
         assert_eq!(cluster.holders(group), [2]);
     });
 }
@@ -51,7 +51,7 @@ fn cancelled_move_returns_to_the_origin_at_any_stage() {
         cluster.run_for(Duration::from_millis(seed % 12 * (seed % 12)));
         let cancelled = cluster.mutate(|node| node.cancel_move(group));
         cluster.fill(group);
-        cluster.settle();
+        cluster.converge();
         assert_eq!(cluster.holders(group) == before, cancelled.is_ok());
     });
 }
@@ -70,15 +70,15 @@ fn peer_removal_needs_a_replacement() {
         let server = cluster.add(Some(&[0]));
         cluster.start(server);
     }
-    cluster.settle();
+    cluster.converge();
     cluster.kill(1);
     for node_id in [dead, live] {
         cluster.mutate(|node| node.remove_peer(group, node_id)).unwrap();
-        cluster.settle();
+        cluster.converge();
     }
     assert_eq!(cluster.holders(group), [2, 3, 4]);
     cluster.start(1);
-    cluster.settle();
+    cluster.converge();
     cluster.run_for(seconds(1));
     assert_eq!(cluster.stored(1), 0);
 }
@@ -91,7 +91,7 @@ fn evacuated_server_stays_and_removed_leader_leaves() {
     let evacuated = cluster.id(0);
     cluster.mutate(|node| node.evacuate_server(evacuated)).unwrap();
     cluster.run_for(seconds(1));
-    cluster.settle();
+    cluster.converge();
     assert!(groups.iter().all(|group| !cluster.holders(*group).contains(&0)));
 
     let leader = cluster.metadata_leader().unwrap();
@@ -103,7 +103,7 @@ fn evacuated_server_stays_and_removed_leader_leaves() {
         (Err(Unhealthy::Removed), 0)
     );
     cluster.kill(leader);
-    cluster.settle();
+    cluster.converge();
     for (n, group) in groups.iter().enumerate() {
         assert_eq!(cluster.holders(*group).len(), 1 + n % 3);
     }
@@ -115,21 +115,21 @@ fn cluster_grows_to_seven_and_shrinks_to_three() {
     let group = cluster.create("S", &durable(3));
     (0..4).for_each(|_| _ = cluster.add(Some(&[0, 1, 2])));
     cluster.start_all();
-    cluster.settle();
+    cluster.converge();
     for server in (3..7).rev() {
         let id = cluster.id(server);
         cluster.kill(server);
         cluster.mutate(|node| node.remove_server(id)).unwrap();
         cluster.run_for(seconds(1));
     }
-    cluster.settle();
+    cluster.converge();
     assert!(cluster.node(0).servers().iter().map(|server| server.voter).eq([true; 3]));
     cluster.kill(cluster.metadata_leader().unwrap());
     cluster.fill(group);
     cluster.create("T", &durable(3));
     let dead = (0..3).find(|server| !cluster.servers[*server].is_up());
     cluster.start(dead.unwrap());
-    cluster.settle();
+    cluster.converge();
 }
 
 #[test]
@@ -139,12 +139,12 @@ fn all_servers_are_replaced_one_by_one() {
     for old in 0..3 {
         let new = cluster.add(Some(&cluster.up()));
         cluster.start(new);
-        cluster.settle();
+        cluster.converge();
         let id = cluster.id(old);
         cluster.kill(old);
         cluster.mutate(|node| node.remove_server(id)).unwrap();
         cluster.fill(group);
-        cluster.settle();
+        cluster.converge();
     }
     assert_eq!(cluster.holders(group), [3, 4, 5]);
 }
@@ -157,15 +157,15 @@ fn renamed_servers_keep_their_data() {
     cluster.kill_all();
     cluster.servers.iter_mut().for_each(|server| server.profile.name.insert_str(0, "new-"));
     cluster.start_all();
-    cluster.settle();
+    cluster.converge();
     // The old name is removed first, with nowhere for its replica to go.
     let id = cluster.id(2);
     cluster.kill(2);
     cluster.mutate(|node| node.remove_server(id)).unwrap();
-    cluster.settle();
+    cluster.converge();
     cluster.servers[2].profile.name = "renamed".into();
     cluster.start(2);
-    cluster.settle();
+    cluster.converge();
     assert_eq!(groups.map(|group| cluster.holders(group)), [vec![0, 1, 2], vec![0]]);
 }
 
@@ -174,7 +174,7 @@ fn step_down_honours_the_preferred_server() {
     let mut cluster = Cluster::started(0, 3);
     let group = cluster.create("S", &durable(3));
     for _ in 0..3 {
-        cluster.settle();
+        cluster.converge();
         let from = cluster.leader(group).unwrap();
         let metadata_from = cluster.metadata_leader().unwrap();
         let to = (from + 1) % 3;
@@ -224,11 +224,11 @@ fn leader_with_a_stale_catalog_does_not_undo_a_reconfiguration() {
     let mut cluster = Cluster::new(0, 5, Some(&[0]));
     cluster.servers.iter_mut().for_each(|server| server.shard_count = 2);
     cluster.start_all();
-    cluster.settle();
+    cluster.converge();
     // This takes the first slot of every server, so the next group is on shard 1.
     cluster.create("first", &volatile(5));
     let group = cluster.create("S", &durable(3));
-    cluster.settle();
+    cluster.converge();
     let leader = cluster.leader(group).unwrap();
     let metadata_leader = cluster.metadata_leader().unwrap();
     let stale = cluster
@@ -251,15 +251,15 @@ fn server_that_restarts_with_fewer_shards_gets_new_replicas() {
     let mut cluster = Cluster::new(0, 3, Some(&[0]));
     cluster.servers.iter_mut().for_each(|server| server.shard_count = 2);
     cluster.start_all();
-    cluster.settle();
+    cluster.converge();
     // These take slot 0, so both replicas of the next group would be on shard 1.
     cluster.create("first", &volatile(3));
     let group = cluster.create("S", &tagged(durable(1), &["n0"]));
     cluster.servers[1].shard_count = 1;
     cluster.restart(1);
-    cluster.settle();
+    cluster.converge();
     cluster.update(group, &tagged(durable(1), &["n1"])).unwrap();
-    cluster.settle();
+    cluster.converge();
 }
 
 #[test]
@@ -274,7 +274,7 @@ fn evacuated_server_is_the_last_choice_until_it_restarts() {
     assert_eq!(cluster.holders(group), [1, 2]);
     cluster.create("V", &durable(3));
     cluster.restart(0);
-    cluster.settle();
+    cluster.converge();
     let group = cluster.create("W", &durable(1));
     assert_eq!(cluster.holders(group), [0]);
 }
@@ -327,7 +327,7 @@ fn member_cannot_be_renamed_to_the_name_of_another_unless_they_swap() {
     assert_eq!([named(&cluster, "n0"), named(&cluster, "n1")], ids);
     cluster.servers[1].profile.name = "n0".into();
     cluster.start(1);
-    cluster.settle();
+    cluster.converge();
     assert_eq!([named(&cluster, "n1"), named(&cluster, "n0")], ids);
 }
 
@@ -345,7 +345,7 @@ fn server_of_another_cluster_does_not_replace_its_namesake() {
     assert_eq!(cluster.node(namesake).health(), Err(Unhealthy::NameTaken));
     cluster.kill(namesake);
     cluster.start(0);
-    cluster.settle();
+    cluster.converge();
     assert_eq!(cluster.assignment(group).data_loss, None);
 }
 
@@ -354,7 +354,7 @@ fn metadata_survives_the_loss_of_any_minority() {
     let mut cluster = Cluster::started(0, 3);
     (0..4).for_each(|_| _ = cluster.add(Some(&[0, 1, 2])));
     cluster.start_all();
-    cluster.settle();
+    cluster.converge();
     (0..3).for_each(|server| cluster.kill(server));
     cluster.create("S", &durable(3));
 }
@@ -391,7 +391,7 @@ fn absent_server_does_not_keep_a_growing_group_on_one_replica() {
     cluster.run_for(seconds(3));
     assert_eq!(cluster.model.acknowledged(group), acknowledged);
     cluster.start_all();
-    cluster.settle();
+    cluster.converge();
     assert_eq!(cluster.holders(group), [0, 1, 2]);
 }
 

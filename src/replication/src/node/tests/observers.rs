@@ -44,7 +44,7 @@ fn assert_voters(cluster: &Cluster, expected: Range<usize>) {
 fn start_independent(cluster: &mut Cluster, servers: Range<usize>) {
     servers.clone().for_each(|server| cluster.servers[server].is_leaf = false);
     servers.for_each(|server| cluster.start(server));
-    cluster.settle();
+    cluster.converge();
 }
 
 fn restart_as_leaves(cluster: &mut Cluster, servers: Range<usize>) {
@@ -62,7 +62,7 @@ fn observers_take_replicas_but_neither_found_nor_vote() {
         cluster.run_for(seconds(5));
         assert!((3..7).all(|server| cluster.node(server).cluster_id().is_none()));
         cluster.start_all();
-        cluster.settle();
+        cluster.converge();
         let group = cluster.create("S", &at_edge(3));
         assert_eq!(cluster.holders(group), Vec::from_iter(leaves.clone()));
         assert_voters(&cluster, hubs.clone());
@@ -79,7 +79,7 @@ fn observers_take_replicas_but_neither_found_nor_vote() {
         assert_eq!(cluster.metadata_leader(), None);
         assert!(matches!(cluster.node_mut(3).rescue(), Err(Error::Invalid(_))));
         cluster.start_all();
-        cluster.settle();
+        cluster.converge();
         assert_voters(&cluster, hubs);
     });
 }
@@ -89,7 +89,7 @@ fn wiped_hub_is_neither_adopted_nor_blocked_by_its_observers() {
     for_each_seed(4, |seed| {
         let (mut cluster, hubs, leaves) = extended(seed, 2, 3);
         cluster.start_all();
-        cluster.settle();
+        cluster.converge();
         let group = cluster.create("S", &at_edge(3));
         let old = cluster.node(2).cluster_id();
         hubs.clone().for_each(|server| cluster.wipe(server));
@@ -109,7 +109,7 @@ fn wiped_hub_is_neither_adopted_nor_blocked_by_its_observers() {
         leaves.clone().for_each(|server| cluster.start(server));
         cluster.run_for(seconds(3));
         assert!(leaves.clone().any(|server| cluster.node_mut(server).rescue().is_ok()));
-        cluster.settle();
+        cluster.converge();
         assert_voters(&cluster, leaves);
         cluster.fill(group);
     });
@@ -119,10 +119,10 @@ fn wiped_hub_is_neither_adopted_nor_blocked_by_its_observers() {
 fn observers_of_an_unused_cluster_follow_a_wiped_hub() {
     let (mut cluster, hubs, _) = extended(0, 2, 2);
     cluster.start_all();
-    cluster.settle();
+    cluster.converge();
     hubs.for_each(|server| cluster.wipe(server));
     cluster.start_all();
-    cluster.settle();
+    cluster.converge();
     cluster.create("S", &at_edge(2));
 }
 
@@ -132,9 +132,9 @@ fn hub_recovers_from_a_wiped_majority_whatever_its_observers_have() {
         for count in [2, 3] {
             let (mut cluster, hubs, leaves) = extended(seed, count, 3);
             cluster.start_all();
-            cluster.settle();
+            cluster.converge();
             let group = cluster.create("S", &at_edge(3));
-            cluster.settle();
+            cluster.converge();
             cluster.run_for(seconds(1));
             cluster.kill(leaves.start);
             (1..count).for_each(|server| cluster.wipe(server));
@@ -143,9 +143,9 @@ fn hub_recovers_from_a_wiped_majority_whatever_its_observers_have() {
             if count > 2 {
                 cluster.rescue(0);
             }
-            cluster.settle();
+            cluster.converge();
             cluster.start_all();
-            cluster.settle();
+            cluster.converge();
             assert_voters(&cluster, hubs);
             cluster.fill(group);
         }
@@ -158,7 +158,7 @@ fn observer_does_not_pass_for_an_offline_voter_of_the_same_name() {
     cluster.servers[leaves.start].profile.name = "n1".into();
     hubs.for_each(|server| cluster.start(server));
     cluster.create("S", &durable(2));
-    cluster.settle();
+    cluster.converge();
     cluster.kill(1);
     cluster.start(leaves.start);
     cluster.run_for(seconds(15));
@@ -169,7 +169,7 @@ fn observer_does_not_pass_for_an_offline_voter_of_the_same_name() {
 fn observers_do_not_count_towards_the_quorum_after_a_removal() {
     let (mut cluster, hubs, _) = extended(0, 3, 3);
     cluster.start_all();
-    cluster.settle();
+    cluster.converge();
     let leader = cluster.metadata_leader().unwrap();
     let others: Vec<_> = hubs.filter(|server| *server != leader).collect();
     cluster.kill(others[0]);
@@ -183,9 +183,9 @@ fn leaf_cluster_with_streams_keeps_its_catalog_and_its_wiped_member() {
         let (mut cluster, hubs, leaves) = extended(seed, 2, 3);
         start_independent(&mut cluster, leaves.clone());
         let group = cluster.create("S", &durable(3));
-        cluster.settle();
+        cluster.converge();
         restart_as_leaves(&mut cluster, leaves.clone());
-        cluster.settle();
+        cluster.converge();
         cluster.kill_all();
         cluster.wipe(2);
         (0..3).for_each(|server| cluster.start(server));
@@ -195,7 +195,7 @@ fn leaf_cluster_with_streams_keeps_its_catalog_and_its_wiped_member() {
         assert!(leaves.clone().all(|server| !cluster.node(server).is_observer()));
         assert_eq!(cluster.node(0).catalog().servers().count(), 2);
         hubs.for_each(|server| cluster.kill(server));
-        cluster.settle();
+        cluster.converge();
         assert_voters(&cluster, leaves.clone());
         assert_eq!(cluster.holders(group), Vec::from_iter(leaves));
     });
@@ -212,7 +212,7 @@ fn leaf_cluster_without_streams_yields_to_its_hub() {
             let has_yielded = leaves.clone().all(|server| cluster.node(server).is_observer());
             has_yielded.then_some(()).ok_or_else(|| "not all are observers".into())
         });
-        cluster.settle();
+        cluster.converge();
         assert_voters(&cluster, hubs);
         cluster.create("S", &at_edge(3));
     });
@@ -222,7 +222,7 @@ fn leaf_cluster_without_streams_yields_to_its_hub() {
 fn stream_that_does_not_fit_the_hub_is_not_placed_on_observers() {
     let (mut cluster, ..) = extended(0, 2, 3);
     cluster.start_all();
-    cluster.settle();
+    cluster.converge();
     for spec in [durable(3), tagged(durable(3), &["!slow"])] {
         assert!(matches!(cluster.try_create("S", &spec), Err(Error::Placement(_))));
     }

@@ -12,7 +12,7 @@ fn cluster_with(count: usize, configure: impl Fn(usize, &mut crate::Profile)) ->
         .enumerate()
         .for_each(|(n, server)| configure(n, &mut server.profile));
     cluster.start_all();
-    cluster.settle();
+    cluster.converge();
     cluster
 }
 
@@ -53,7 +53,7 @@ fn replicas_differ_in_the_unique_tag() {
     cluster.create("U", &tagged(volatile(2), &["!az:0"]));
     let group = cluster.create("V", &tagged(volatile(2), &["az:1"]));
     cluster.update(group, &tagged(volatile(2), &["!n0"])).unwrap();
-    cluster.settle();
+    cluster.converge();
     assert!(cluster.holders(group).iter().map(|server| server / 2).eq([0, 1]));
 }
 
@@ -83,7 +83,7 @@ fn offline_server_is_chosen_while_a_majority_is_online() {
     );
     cluster.run_for(seconds(2));
     cluster.start(2);
-    cluster.settle();
+    cluster.converge();
     assert!(groups.iter().all(|group| cluster.holders(*group) == [0, 1, 2]));
 }
 
@@ -97,7 +97,7 @@ fn stream_stays_in_one_cluster_and_moves_as_a_whole() {
     assert_eq!(cluster.holders(group), [0, 1, 2]);
     cluster.update(group, &in_cluster("west")).unwrap();
     cluster.fill(group);
-    cluster.settle();
+    cluster.converge();
     assert_eq!(cluster.holders(group), [3, 4, 5]);
 }
 
@@ -106,7 +106,7 @@ fn leaders_are_spread_among_equally_loaded_servers() {
     let mut cluster = cluster_with(3, |_, _| {});
     let leaders = [("p", 1), ("q", 2), ("r", 2)].map(|(name, replicas)| {
         let group = cluster.try_create(name, &durable(replicas)).unwrap();
-        cluster.settle();
+        cluster.converge();
         cluster.leader(group).unwrap()
     });
     assert_eq!(std::collections::BTreeSet::from(leaders).len(), 3, "{leaders:?}");

@@ -32,9 +32,9 @@ fn heal(cluster: &mut Cluster) {
     cluster.deaf = None;
     cluster.servers.iter_mut().for_each(|server| server.drive.is_stalled = false);
     cluster.start_all();
-    cluster.settle();
+    cluster.converge();
     groups(cluster).into_iter().for_each(|group| cluster.fill(group));
-    cluster.settle();
+    cluster.converge();
     for assignment in groups(cluster).into_iter().map(|group| cluster.assignment(group)) {
         assert_eq!(assignment.replicas.len(), assignment.spec.replicas);
     }
@@ -61,12 +61,13 @@ fn operate(cluster: &mut Cluster) {
     let replicas = cluster.rng.usize(1..=cluster.servers.len().min(5));
     let server = cluster.rng.choice(cluster.up()).unwrap();
     let id = cluster.id(server);
-    let group = cluster.rng.choice(groups(cluster)).filter(|_| cluster.rng.u8(..6) > 0);
-    let Some(assignment) =
-        group.and_then(|group| cluster.node(leader).catalog().get(group).cloned())
-    else {
-        return create(cluster, leader, replicas);
+    let assignment = match cluster.rng.choice(groups(cluster)) {
+        Some(group) if cluster.rng.u8(..6) > 0 => {
+            cluster.node(leader).catalog().get(group).cloned()
+        }
+        _ => None,
     };
+    let Some(assignment) = assignment else { return create(cluster, leader, replicas) };
     let group = assignment.group;
     let spec = Spec { replicas, ..assignment.spec.clone() };
     let _ = match cluster.rng.u8(..12) {

@@ -37,7 +37,7 @@ fn each_server_is_wiped_in_turn() {
             for server in 0..count {
                 cluster.wipe(server);
                 cluster.start(server);
-                cluster.settle();
+                cluster.converge();
                 groups.into_iter().for_each(|group| cluster.fill(group));
             }
             assert_eq!(cluster.node(0).servers().len(), count);
@@ -50,7 +50,7 @@ fn each_server_is_wiped_in_turn() {
 fn replicas_count_again_when_their_volumes_are_back() {
     let mut cluster = Cluster::started(0, 5);
     let group = cluster.create("S", &durable(3));
-    cluster.settle();
+    cluster.converge();
     let holders = cluster.holders(group);
     cluster.kill(holders[2]);
     cluster.fill(group);
@@ -66,7 +66,7 @@ fn replicas_count_again_when_their_volumes_are_back() {
         cluster.run_for(seconds(10));
     }
     cluster.start(holders[2]);
-    cluster.settle();
+    cluster.converge();
     assert_eq!(cluster.assignment(group).data_loss, None);
 }
 
@@ -74,7 +74,7 @@ fn replicas_count_again_when_their_volumes_are_back() {
 fn replicated_stream_restarts_empty_only_if_the_operator_agrees() {
     let mut cluster = Cluster::started(0, 7);
     let group = cluster.create("S", &durable(3));
-    cluster.settle();
+    cluster.converge();
     let holders = cluster.holders(group);
     holders.iter().for_each(|server| cluster.wipe(*server));
     cluster.model.allow_loss(group);
@@ -83,7 +83,7 @@ fn replicated_stream_restarts_empty_only_if_the_operator_agrees() {
         cluster.start(server);
     }
     cluster.accept_loss(group);
-    cluster.settle();
+    cluster.converge();
     assert_eq!(cluster.assignment(group).data_loss, Some(DataLoss::Emptied));
 }
 
@@ -91,7 +91,7 @@ fn replicated_stream_restarts_empty_only_if_the_operator_agrees() {
 fn cluster_that_was_wiped_in_turn_reports_that_no_catalog_is_left() {
     let mut cluster = Cluster::started(0, 3);
     cluster.create("S", &durable(3));
-    cluster.settle();
+    cluster.converge();
     (0..2).for_each(|server| cluster.wipe(server));
     cluster.start(0);
     cluster.run_for(seconds(2));
@@ -111,14 +111,14 @@ fn volatile_stream_survives_on_any_one_replica() {
         let group = cluster.create("M", &volatile(3));
         for restarted in [&[0][..], &[1], &[0, 1], &[1, 2]] {
             cluster.fill(group);
-            cluster.settle();
+            cluster.converge();
             restarted.iter().for_each(|server| cluster.restart(*server));
-            cluster.settle();
+            cluster.converge();
         }
         cluster.model.allow_loss(group);
         cluster.kill_all();
         cluster.start_all();
-        cluster.settle();
+        cluster.converge();
         assert_eq!(cluster.model.acknowledged(group), 0);
         cluster.fill(group);
     });
@@ -129,7 +129,7 @@ fn volatile_stream_waits_for_an_offline_replica_until_it_is_removed() {
     for is_removed in [false, true] {
         let mut cluster = Cluster::started(0, 3);
         let group = cluster.create("M", &volatile(3));
-        cluster.settle();
+        cluster.converge();
         cluster.partition(&[2]);
         (0..2).for_each(|server| cluster.restart(server));
         cluster.run_for(seconds(20));
@@ -142,7 +142,7 @@ fn volatile_stream_waits_for_an_offline_replica_until_it_is_removed() {
         }
         cluster.network.heal();
         cluster.fill(group);
-        cluster.settle();
+        cluster.converge();
     }
 }
 
@@ -150,7 +150,7 @@ fn volatile_stream_waits_for_an_offline_replica_until_it_is_removed() {
 fn restarted_volatile_replicas_do_not_found_their_group_again() {
     let mut cluster = Cluster::started(0, 5);
     let group = cluster.create("M", &volatile(3));
-    cluster.settle();
+    cluster.converge();
     // Two replicas restart while partitioned from the controller, so neither is marked lost.
     let restarted = cluster.holders(group)[..2].to_vec();
     cluster.partition(&restarted);
@@ -158,7 +158,7 @@ fn restarted_volatile_replicas_do_not_found_their_group_again() {
     cluster.run_for(seconds(5));
     assert_eq!(cluster.leader(group), None);
     cluster.network.heal();
-    cluster.settle();
+    cluster.converge();
 }
 
 #[test]
@@ -166,7 +166,7 @@ fn survivor_of_two_may_crash_while_it_takes_over() {
     for_each_seed(16, |seed| {
         let mut cluster = Cluster::started(seed, 2);
         cluster.create("S", &durable(2));
-        cluster.settle();
+        cluster.converge();
         cluster.servers[1].drive.is_stalled = true;
         cluster.wipe(0);
         cluster.start(0);
@@ -174,7 +174,7 @@ fn survivor_of_two_may_crash_while_it_takes_over() {
         cluster.servers[1].drive.is_stalled = false;
         cluster.run_for(Duration::from_micros(seed % 16 * 500));
         cluster.restart(1);
-        cluster.settle();
+        cluster.converge();
     });
 }
 
@@ -187,7 +187,7 @@ fn power_loss_during_creation_leaves_a_usable_stream() {
         cluster.kill_all();
         cluster.start_all();
         cluster.fill(group);
-        cluster.settle();
+        cluster.converge();
         assert_eq!(cluster.assignment(group).data_loss, None);
     });
 }
@@ -213,20 +213,20 @@ fn isolated_leader_acknowledges_no_creation() {
     assert!(cluster.node(leader).catalog().find("A", "S").is_none());
     cluster.create("S", &volatile(1));
     cluster.network.heal();
-    cluster.settle();
+    cluster.converge();
 }
 
 #[test]
 fn durable_stream_with_a_wiped_majority_waits_for_the_operator() {
     let mut cluster = Cluster::started(0, 5);
     let group = cluster.create("S", &durable(3));
-    cluster.settle();
+    cluster.converge();
     for server in cluster.holders(group).into_iter().skip(1) {
         cluster.wipe(server);
     }
     cluster.start_all();
     cluster.accept_loss(group);
-    cluster.settle();
+    cluster.converge();
     assert_eq!(cluster.assignment(group).data_loss, Some(DataLoss::Forced));
 }
 
@@ -258,7 +258,7 @@ fn damaged_majority_waits_for_the_operator_whatever_its_logs_show() {
                 cluster.rescue(2);
             }
             cluster.accept_loss(group);
-            cluster.settle();
+            cluster.converge();
         });
     }
 }
@@ -282,7 +282,7 @@ fn intact_one_of_two_continues_although_the_damaged_one_has_uncommitted_entries(
     cluster.network.heal();
     cluster.damage_wal(leader, MARKER + 1);
     cluster.start_all();
-    cluster.settle();
+    cluster.converge();
     assert_eq!(cluster.assignment(group).data_loss, None);
 }
 
@@ -329,7 +329,7 @@ fn survivor_is_rescued_and_the_old_majority_rejoins_it() {
     for_each_seed(3, |seed| {
         let mut cluster = Cluster::started(seed, 3);
         let group = cluster.create("S", &durable(3));
-        cluster.settle();
+        cluster.converge();
         assert_eq!(cluster.node_mut(0).rescue(), Err(Error::HasLeader));
         // The survivor misses a stream.
         cluster.kill(0);
@@ -346,7 +346,7 @@ fn survivor_is_rescued_and_the_old_majority_rejoins_it() {
         cluster.fill(group);
         cluster.start_all();
         cluster.run_for(seconds(1));
-        cluster.settle();
+        cluster.converge();
         cluster.run_for(seconds(1));
         assert_eq!(cluster.holders(group), [0, 1, 2]);
         assert_eq!(cluster.stored(1), 3, "the abandoned and the unknown partition are kept");
@@ -369,7 +369,7 @@ fn damaged_replica_rejoins_under_a_new_id() {
         cluster.run_for(seconds(10));
         assert_eq!(cluster.leader(group), None);
         cluster.start(1);
-        cluster.settle();
+        cluster.converge();
         assert_ne!(cluster.assignment(group).replica_on(cluster.id(0)).unwrap().member, before);
     });
 }
@@ -387,7 +387,7 @@ fn damaged_standalone_server_serves_what_is_left() {
         cluster.damage_wal(0, MARKER + 2);
         cluster.model.allow_loss(group);
         cluster.start(0);
-        cluster.settle();
+        cluster.converge();
         cluster.fill(group);
         assert_eq!(cluster.assignment(group).data_loss, Some(DataLoss::Forced));
     });
@@ -406,6 +406,6 @@ fn removed_server_that_is_wiped_during_its_handover_blocks_no_stream() {
     cluster.servers[source].drive.is_stalled = false;
     cluster.model.allow_loss(group);
     cluster.start(source);
-    cluster.settle();
+    cluster.converge();
     assert_eq!(cluster.assignment(group).data_loss, Some(DataLoss::Emptied));
 }

@@ -146,8 +146,10 @@ impl Server {
 impl Host {
     /// Appends a message if this shard serves the group.
     pub(super) fn write(&mut self, group: GroupId, model: &mut Model) {
-        let writes = self.serving.get_mut(&group).filter(|_| !self.draining.contains(&group));
-        let Some(writes) = writes else { return };
+        if self.draining.contains(&group) {
+            return;
+        }
+        let Some(writes) = self.serving.get_mut(&group) else { return };
         let partition = self.node.partition(group).unwrap();
         model.next_value += 1;
         let seq = partition.totals().last_seq + 1;

@@ -38,7 +38,7 @@ fn restart_keeps_durable_streams_and_drops_volatile_ones() {
             assert!(files.iter().all(|group| cluster.leader(*group).is_some()));
             assert!(cluster.node(0).catalog().get(memory).is_none());
             cluster.model.streams.remove(&memory);
-            cluster.settle();
+            cluster.converge();
         }
     });
 }
@@ -66,7 +66,7 @@ fn deletion_frees_the_name_the_reservation_and_the_disk() {
     cluster.mutate(|node| node.purge("A")).unwrap();
     cluster.model.streams.clear();
     cluster.create("S", &large);
-    cluster.settle();
+    cluster.converge();
     assert_eq!(cluster.stored(0), 1);
 }
 
@@ -80,7 +80,7 @@ fn crash_during_creation_or_deletion_leaves_all_or_nothing() {
         cluster.node_mut(0).create(request("new", &durable(1))).unwrap();
         cluster.run_for(Duration::from_micros(250 * seed));
         cluster.restart(0);
-        cluster.settle();
+        cluster.converge();
         cluster.run_for(seconds(1));
         let only = cluster.node(0).catalog().assignments().next().unwrap().clone();
         assert_eq!((only.data_loss, cluster.stored(0)), (None, 1));
@@ -96,9 +96,9 @@ fn large_catalog_recovers_in_several_turns() {
         let spec = if n % 30 == 0 { durable(1) } else { volatile(1) };
         cluster.node_mut(0).create(request(&format!("S{n}"), &spec)).unwrap();
     }
-    cluster.settle();
+    cluster.converge();
     cluster.restart(0);
-    cluster.settle();
+    cluster.converge();
     assert_eq!((cluster.node(0).catalog().count("A"), cluster.stored(0)), (50, 50));
 }
 
@@ -107,7 +107,7 @@ fn every_shard_reports_a_disk_that_is_full_at_startup() {
     let mut cluster = standalone(0);
     recover(&mut cluster);
     let groups: Vec<_> = (0..6).map(|n| cluster.create(&format!("F{n}"), &durable(1))).collect();
-    cluster.settle();
+    cluster.converge();
     cluster.kill(0);
     cluster.servers[0].drive.disk.set_free_space(Some(0));
     cluster.start(0);

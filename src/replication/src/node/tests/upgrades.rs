@@ -11,7 +11,7 @@ impl Cluster {
     fn install(&mut self, server: usize, level: u32) {
         self.servers[server].profile.format_level = level;
         self.restart(server);
-        self.settle();
+        self.converge();
     }
 
     /// Checks the level of every shard of every running server.
@@ -28,7 +28,7 @@ impl Cluster {
 fn upgrade_can_be_undone_until_it_is_finalized() {
     for mut cluster in [Cluster::new(0, 1, None), Cluster::new(0, 3, Some(&[0, 1, 2]))] {
         cluster.start_all();
-        cluster.settle();
+        cluster.converge();
         let servers = cluster.servers.len();
         let group = cluster.create("S", &durable(servers));
         for level in [2, 1, 2] {
@@ -69,7 +69,7 @@ fn new_cluster_has_the_highest_level_of_all_its_founders() {
             server.profile.format_level = level;
         }
         cluster.start_all();
-        cluster.settle();
+        cluster.converge();
         cluster.expect_level(expected);
     }
 }

@@ -138,7 +138,7 @@ fn returning_server_loses_nothing_that_it_acknowledges_with_its_stale_catalog() 
             cluster.write(group);
             cluster.run_for(std::time::Duration::from_millis(1));
         }
-        cluster.settle();
+        cluster.converge();
         assert!(!cluster.assignment(group).has_conflict());
     });
 }
@@ -248,7 +248,7 @@ fn damage_to_the_first_blocks_of_the_wal_costs_no_replica_of_another_shard() {
     let mut cluster = Cluster::new(0, 3, Some(&[0, 1, 2]));
     cluster.servers[0].shard_count = 2;
     cluster.start_all();
-    cluster.settle();
+    cluster.converge();
     let spec = tagged(durable(1), &["n0"]);
     let groups = ["A", "B"].map(|name| cluster.create(name, &spec));
     let node = cluster.id(0);
@@ -275,7 +275,7 @@ fn damage_to_the_first_blocks_of_the_wal_costs_no_replica_of_another_shard() {
 fn second_survivor_is_kept_until_the_first_has_been_copied() {
     let mut cluster = Cluster::started(0, 5);
     let group = cluster.create("S", &durable(4));
-    cluster.settle();
+    cluster.converge();
     let holders = cluster.holders(group);
     let intact = [0, 1].map(|at| cluster.id(holders[at]));
     holders[2..].iter().for_each(|server| cluster.wipe(*server));
@@ -288,7 +288,7 @@ fn second_survivor_is_kept_until_the_first_has_been_copied() {
     });
     assert!(forced.abandoned.iter().any(|record| intact.contains(&record.member.node)));
     cluster.resume();
-    cluster.settle();
+    cluster.converge();
     assert!(holders.into_iter().all(|server| cluster.stored(server) == 1));
 }
 
@@ -297,7 +297,7 @@ fn absent_majority_is_awaited_and_loses_nothing() {
     for (servers, replicas) in [(3, 3), (5, 3), (5, 5), (5, 2)] {
         let mut cluster = Cluster::started(0, servers);
         let group = cluster.create("S", &durable(replicas));
-        cluster.settle();
+        cluster.converge();
         let holders = cluster.holders(group);
         let (absent, stale) = holders.split_at(replicas / 2 + 1);
         stale.iter().for_each(|server| cluster.kill(*server));
@@ -313,7 +313,7 @@ fn absent_majority_is_awaited_and_loses_nothing() {
             cluster.swap_volume(*server, volume);
         }
         cluster.resume();
-        cluster.settle();
+        cluster.converge();
         assert_eq!((cluster.assignment(group).data_loss, cluster.standings(group)), (None, vec![]));
     }
 }
@@ -323,14 +323,14 @@ fn absent_minority_is_rebuilt_and_its_old_replica_deleted() {
     for replicas in [2, 3] {
         let mut cluster = Cluster::started(0, 3);
         let group = cluster.create("S", &durable(replicas));
-        cluster.settle();
+        cluster.converge();
         let server = cluster.holders(group)[0];
         let mut other = Drive::new(0);
         for _ in 0..4 {
             other = cluster.swap_volume(server, other);
             cluster.resume();
             cluster.fill(group);
-            cluster.settle();
+            cluster.converge();
             assert_eq!(cluster.stored(server), 1);
             let assignment = cluster.assignment(group);
             assert_eq!((assignment.data_loss, assignment.has_conflict()), (None, false));
@@ -342,7 +342,7 @@ fn absent_minority_is_rebuilt_and_its_old_replica_deleted() {
 fn consent_to_one_loss_does_not_cover_the_next() {
     let mut cluster = Cluster::started(0, 5);
     let group = cluster.create("S", &durable(3));
-    cluster.settle();
+    cluster.converge();
     let holders = cluster.holders(group);
     let removed = cluster.id(holders[0]);
     cluster.kill(holders[0]);
@@ -360,7 +360,7 @@ fn consent_to_one_loss_does_not_cover_the_next() {
 fn stream_that_a_rescued_catalog_lacks_is_reported_and_restored() {
     let mut cluster = Cluster::started(0, 3);
     cluster.create("S", &durable(3));
-    cluster.settle();
+    cluster.converge();
     cluster.kill(0);
     let group = cluster.create("T", &tagged(durable(1), &["n1"]));
     let messages = cluster.extend(group);

@@ -46,7 +46,7 @@ fn replay_reads_each_byte_once_and_rarely_waits() {
             waits += u64::from(shard.segments.next_from(seq).is_err());
             waits += u64::from(shard.segments.read_body(seq, &mut Vec::new()).is_err());
             assert_eq!(shard.body(seq), Some(body(seq, len)));
-            shard.settle();
+            shard.run_until_idle();
         }
         let read = shard.disk.counts().read_bytes - before;
         assert!(read * 10 < count * len as u64 * 11, "{read} bytes for {count} x {len}");
@@ -61,7 +61,7 @@ fn scans_and_removals_do_not_read_large_bodies() {
     let scan = crate::blocking(|| Ok(shard.segments.scan(1, 1000, &mut |_, _| false)));
     assert_eq!(scan, Scan::End);
     assert!((1..=100).all(|seq| shard.segments.remove(seq).is_some()));
-    shard.settle();
+    shard.run_until_idle();
     assert!(shard.disk.counts().read_bytes - before < 64 << 10);
 }
 
@@ -86,7 +86,7 @@ fn segments_that_die_between_checkpoints_are_never_synced() {
         shard.fill(1, 1024);
         shard.segments.remove(seq - seq.min(2000));
     }
-    shard.settle();
+    shard.run_until_idle();
     assert_eq!(shard.disk.counts().syncs, before);
     assert!(shard.disk_use() < 3 << 20);
 }
@@ -109,7 +109,7 @@ fn caches_stay_within_their_budget() {
     shard.fill(5000, 100);
     for seq in 1..=5000 {
         shard.body(seq);
-        shard.settle();
+        shard.run_until_idle();
         assert!(shard.store.cached_bytes() <= 4 * shard.options.cache_bytes);
     }
 }
@@ -121,7 +121,7 @@ fn caches_do_not_grow_with_the_messages_that_were_removed() {
         shard.fill(1, 128);
         shard.segments.remove(seq - seq.min(1000));
     }
-    shard.settle();
+    shard.run_until_idle();
     assert!(shard.store.cached_bytes() < 2 << 20, "{}", shard.store.cached_bytes());
 }
 
@@ -147,10 +147,10 @@ fn compression_shrinks_json() {
 fn new_bodies_are_cached_only_while_the_partition_has_readers() {
     let mut shard = shard();
     shard.fill(800, 10_000);
-    shard.settle();
+    shard.run_until_idle();
     assert!(shard.store.cached_bytes() < 3 << 20);
     assert_eq!(shard.body(700), Some(body(700, 10_000)));
     shard.fill(800, 10_000);
-    shard.settle();
+    shard.run_until_idle();
     assert_eq!(shard.segments.read_body(1500, &mut Vec::new()), Ok(true));
 }

@@ -35,7 +35,7 @@ fn count_lost(shard: &mut Shard, count: u64) -> u64 {
 
 #[test]
 fn flipped_bit_loses_at_most_one_batch() {
-    let len = stored(40).files()[1].1;
+    let (_, len) = stored(40).files()[1];
     for at in (0..usize::try_from(len).unwrap()).step_by(5) {
         let mut shard = stored(40);
         shard.disk.damage(&shard.files()[1].0, at);
@@ -105,10 +105,10 @@ fn failed_sync_is_never_reported_durable() {
     let mut shard = Shard::tiny();
     shard.fill(100, LEN);
     shard.store.poll();
-    shard.settle();
+    shard.run_until_idle();
     let checkpoint = shard.segments.checkpoint(false);
     shard.disk.set_error_rate(10_000);
-    shard.settle();
+    shard.run_until_idle();
     shard.disk.set_error_rate(0);
     shard.sleep(Duration::from_secs(5));
     assert!(!checkpoint.is_durable());
@@ -181,7 +181,7 @@ fn erase_overwrites_the_old_file() {
     let mut shard = stored(400);
     let holds = |content: Vec<u8>| content.windows(LEN).any(|window| window == body(1, LEN));
     let (path, _) =
-        shard.files().into_iter().find(|file| holds(shard.disk.content(&file.0))).unwrap();
+        shard.files().into_iter().find(|(path, _)| holds(shard.disk.content(path))).unwrap();
     let (file, len) = shard.io.fs().open(&path, Access::Cached).unwrap();
     shard.segments.erase(1);
     shard.quiesce();
@@ -216,7 +216,7 @@ fn files_of_destroyed_and_unknown_partitions_are_removed() {
     let mut shard = stored(400);
     shard.fill(100, LEN);
     shard.segments.destroy();
-    shard.settle();
+    shard.run_until_idle();
     assert_eq!(shard.files(), []);
 
     let mut shard = stored(400);
@@ -224,7 +224,7 @@ fn files_of_destroyed_and_unknown_partitions_are_removed() {
         let codec = crate::frame::Codec::default();
         shard.store = super::SegmentStore::new(&shard.io, codec, &shard.options).unwrap();
         shard.store.remove_orphans(|id| id == ID && is_owned);
-        shard.settle();
+        shard.run_until_idle();
         assert_eq!(shard.files().is_empty(), is_removed);
     }
 }

@@ -78,7 +78,7 @@ impl Shard {
         self.io.complete(token, self.disk.run(op));
     }
 
-    fn settle(&mut self) {
+    fn run_until_idle(&mut self) {
         while self.submit() {
             self.complete(0);
         }
@@ -86,21 +86,21 @@ impl Shard {
 
     fn sleep(&mut self, duration: Duration) {
         let end: Time = self.io.now() + duration;
-        self.settle();
+        self.run_until_idle();
         while let Some(deadline) = self.store.next_deadline().filter(|at| *at <= end) {
             self.io.set_now(deadline);
-            self.settle();
+            self.run_until_idle();
         }
         self.io.set_now(end);
     }
 
     fn checkpoint(&mut self) {
         let checkpoint = self.segments.checkpoint(false);
-        self.settle();
+        self.run_until_idle();
         assert!(checkpoint.is_durable());
         self.manifest = checkpoint.state().to_vec();
         self.segments.finish_checkpoint(&checkpoint);
-        self.settle();
+        self.run_until_idle();
     }
 
     /// Takes checkpoints until no work remains.
@@ -146,7 +146,7 @@ impl Shard {
         for seq in first..first + count {
             self.segments.append(message(seq, &body(seq, len)));
             if seq % 64 == 0 {
-                self.settle();
+                self.run_until_idle();
             }
         }
     }
@@ -163,7 +163,8 @@ impl Shard {
 
     fn holds(&self, bytes: &[u8]) -> bool {
         let holds = |content: &[u8]| content.windows(bytes.len()).any(|window| window == bytes);
-        holds(&self.manifest) || self.files().iter().any(|file| holds(&self.disk.content(&file.0)))
+        holds(&self.manifest)
+            || self.files().iter().any(|(path, _)| holds(&self.disk.content(path)))
     }
 
     fn verify(&self) -> Verified {

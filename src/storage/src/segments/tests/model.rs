@@ -121,7 +121,11 @@ impl Run {
             let expected = self.model.messages.remove(&seq);
             let was_lost = self.take_losses() && removed.is_none();
             assert!(was_lost || removed == expected, "{removed:?}, not {expected:?}");
-            self.model.absent.extend(expected.filter(|_| seq % 4 == 0).map(|meta| (seq, meta)));
+            if let Some(meta) = expected
+                && seq % 4 == 0
+            {
+                self.model.absent.insert(seq, meta);
+            }
         }
     }
 
@@ -278,7 +282,9 @@ impl Run {
             }
             _ => {
                 let file = self.rng.choice(self.shard.files()).filter(|(_, len)| *len > 0);
-                if let Some((path, len)) = file.filter(|_| self.may_corrupt) {
+                if let Some((path, len)) = file
+                    && self.may_corrupt
+                {
                     self.shard.disk.damage(&path, self.rng.u64(..len).try_into().unwrap());
                 }
             }

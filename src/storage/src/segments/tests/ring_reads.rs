@@ -14,7 +14,7 @@ fn cold(settings: Settings, count: u64, len: usize) -> Shard {
     let mut shard = shard.lose_power();
     assert_eq!(shard.segments.settings(), settings);
     assert_eq!(shard.body(1), Some(body(1, len)));
-    shard.settle();
+    shard.run_until_idle();
     shard
 }
 
@@ -69,12 +69,12 @@ fn a_completed_read_releases_its_readers_and_a_share_of_those_that_found_no_room
 
 #[test]
 fn large_and_compressed_batches_and_a_slow_disk_need_a_job() {
-    let plain = Settings::default();
-    assert!(miss(&mut cold(plain, 2000, 128), 1000).is_some());
-    assert_eq!(miss(&mut cold(plain, 20, 64 << 10), 10), None);
-    let compressed = Settings { compress: true, has_random_reads: true, ..plain };
+    let defaults = Settings::default();
+    assert!(miss(&mut cold(defaults, 2000, 128), 1000).is_some());
+    assert_eq!(miss(&mut cold(defaults, 20, 64 << 10), 10), None);
+    let compressed = Settings { compress: true, has_random_reads: true, ..defaults };
     assert_eq!(miss(&mut cold(compressed, 2000, 128), 1000), None);
-    let mut shard = cold(plain, 2000, 128);
+    let mut shard = cold(defaults, 2000, 128);
     shard.store.set_disk_slow(true);
     assert_eq!(miss(&mut shard, 1000), None);
     assert_eq!(shard.body(1000), Some(body(1000, 128)));

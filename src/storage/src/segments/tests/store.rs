@@ -181,9 +181,14 @@ fn verify_reports_corruption_in_every_kind_of_file() {
         let has_name = |path: &PathBuf| path.to_str().unwrap().ends_with(name);
         let mut copies = server.copies(7).into_iter().chain(server.copies(51));
         let file = || {
-            server.disk.files().into_iter().find(|file| has_name(&file.0)).map(|file| (file.0, 3))
+            server
+                .disk
+                .files()
+                .into_iter()
+                .find(|(path, _)| has_name(path))
+                .map(|(path, _)| (path, 3))
         };
-        let (path, at) = copies.find(|file| has_name(&file.0)).or_else(file).unwrap();
+        let (path, at) = copies.find(|(path, _)| has_name(path)).or_else(file).unwrap();
         server.disk.damage(&path, at);
         let verified = server.verify();
         assert_eq!(verified.errors.len(), 1, "{name}: {verified:?}");

@@ -133,7 +133,7 @@ impl World {
 
     fn write(&mut self, partition: &Partition, change: impl FnOnce(&mut Version)) {
         let model = self.models.get_mut(&partition.id()).unwrap();
-        let mut version = model.versions.last().unwrap().1.clone();
+        let (_, mut version) = model.versions.last().unwrap().clone();
         change(&mut version);
         model.versions.push((partition.log_mark(), version));
     }
@@ -183,7 +183,8 @@ impl World {
         let model = self.models.get_mut(&partition.id()).unwrap();
         for entry in read {
             let position = usize::try_from(entry.index).unwrap();
-            assert_eq!(entry, model.versions.last().unwrap().1.entries[position - 1]);
+            let (_, latest) = model.versions.last().unwrap();
+            assert_eq!(entry, latest.entries[position - 1]);
             apply(partition, &entry);
             model.committed = model.committed.max(position);
         }

@@ -20,8 +20,14 @@ struct Replica {
     last_seq: u64,
     /// What a repair may bring back.
     lost: Messages,
-    /// The stamp and the messages of the last checkpoint.
-    published: (u64, Messages),
+    published: Published,
+}
+
+/// What the last checkpoint holds.
+#[derive(Default)]
+struct Published {
+    stamp: u64,
+    messages: Messages,
 }
 
 struct Simulation {
@@ -54,7 +60,7 @@ impl Simulation {
             messages: Messages::new(),
             last_seq: 0,
             lost: Messages::new(),
-            published: (0, Messages::new()),
+            published: Published::default(),
         };
         let replicas = (0..2).map(replica).collect();
         let random = fastrand::Rng::with_seed(seed);
@@ -74,7 +80,7 @@ impl Simulation {
                 7 => {
                     let replica = &mut self.replicas[self.random.usize(..2)];
                     replica.index.rollback();
-                    replica.revert(replica.published.1.clone());
+                    replica.revert(replica.published.messages.clone());
                 }
                 8 if self.has_damage => self.damage(),
                 _ => {}
@@ -108,10 +114,14 @@ impl Simulation {
 
     /// Takes a checkpoint, with changes and reads between its stages if `is_busy`.
     fn write(&mut self, is_busy: bool) {
-        let ids: Vec<usize> = (0..2).filter(|_| self.random.u8(..5) > 0).collect();
+        let mut ids = vec![0, 1];
+        ids.retain(|_| self.random.u8(..5) > 0);
         let frozen: Vec<_> = ids.iter().map(|id| self.replicas[*id].index.freeze()).collect();
         let captured = |(id, frozen): (&usize, &crate::subjects::Frozen)| {
-            (*id, (frozen.stamp(), self.replicas[*id].messages.clone()))
+            (
+                *id,
+                Published { stamp: frozen.stamp(), messages: self.replicas[*id].messages.clone() },
+            )
         };
         let states: Vec<_> = ids.iter().zip(&frozen).map(captured).collect();
         let interleave = |this: &mut Self| {
@@ -146,9 +156,9 @@ impl Simulation {
             disk.crash();
         }
         let shard = Shard::open(Arc::new(disk.clone()), options, root);
-        let replica = |(id, (published, last_seq)): (u64, ((u64, Messages), u64))| Replica {
-            index: shard.store.index(PartitionId(id), published.0),
-            messages: published.1.clone(),
+        let replica = |(id, (published, last_seq)): (u64, (Published, u64))| Replica {
+            index: shard.store.index(PartitionId(id), published.stamp),
+            messages: published.messages.clone(),
             last_seq,
             lost: Messages::new(),
             published,

@@ -2,9 +2,10 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Log, State};
+use super::{Base, Log, LogTail};
 use crate::checkpoint::Image;
 use crate::manifest::SharedImage;
+use crate::types::ErasureCounts;
 
 /// What the manifest holds of a log.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -97,8 +98,7 @@ impl Log {
         state.mark += 1;
         state.sync_mark = state.mark;
         state.reset = Some(Reset { index, mark: state.mark, first_needed });
-        state.base = (index, term);
-        state.base_hash = hash;
+        state.base = Base { index, term, hash };
         state.slots.clear();
         state.deferred.clear();
         drop(state);
@@ -126,10 +126,9 @@ impl Log {
         self.0.wal.set_erasure_waiting(true);
     }
 
-    /// The number of erasures that were requested, and of those that are complete.
-    pub(crate) fn erasures(&self) -> (u64, u64) {
+    pub(crate) fn erasures(&self) -> ErasureCounts {
         let Erasure { requested, scrubbed, .. } = self.0.state.borrow().erasure;
-        (requested, scrubbed)
+        ErasureCounts { requested, completed: scrubbed }
     }
 
     /// Whether entries or hard states that were durable may be lost. It survives restarts.
@@ -216,12 +215,12 @@ impl Log {
     pub(crate) fn can_publish(&self, index: u64) -> bool {
         let mut state = self.0.state.borrow_mut();
         let durable = self.0.wal.durable_record();
-        state.settle(durable);
+        state.note_durable(durable);
         if state.reset.is_some() {
             return state.unsynced.is_empty() && state.term(index).is_some();
         }
         state.is_created()
-            && (index == state.base.0
+            && (index == state.base.index
                 || state.slot(index).is_some_and(|slot| slot.record <= durable))
     }
 
@@ -234,9 +233,9 @@ impl Log {
     /// Starts to publish the durable hard state, and the held capture if `index` is its index.
     pub(crate) fn begin_publication(&self, index: Option<u64>) -> Publication {
         let mut state = self.0.state.borrow_mut();
-        state.settle(self.0.wal.durable_record());
+        state.note_durable(self.0.wal.durable_record());
         let mut next = state.durable.clone();
-        let reset = state.reset.as_ref().filter(|_| index.is_some()).map(|reset| reset.mark);
+        let reset = index.and(state.reset.as_ref()).map(|reset| reset.mark);
         if let Some(index) = index {
             next.index = index;
             next.term = state.term(index).expect("`can_publish` holds");
@@ -320,7 +319,7 @@ impl Log {
     }
 }
 
-impl State {
+impl LogTail {
     /// The index up to which a checkpoint or a pending snapshot replaces the entries.
     pub(super) fn covered_index(&self) -> u64 {
         self.reset.as_ref().map_or(self.durable.index, |reset| reset.index)
@@ -337,7 +336,7 @@ impl State {
     /// The first record that recovery needs with a checkpoint at `index`.
     fn first_needed(&self, index: u64) -> u64 {
         let entries = self.slots_after(index).map(|slot| slot.record);
-        let pins = self.pin.map(|(record, _)| record).into_iter();
+        let pins = self.pin.map(|pin| pin.record).into_iter();
         let reset = self.reset.as_ref().map(|reset| reset.first_needed);
         entries.chain(pins).chain(reset).min().unwrap_or(u64::MAX)
     }

@@ -9,7 +9,7 @@ use std::rc::{Rc, Weak};
 
 use bytes::Bytes;
 
-use super::{Log, Shared, State, UNWRITTEN};
+use super::{Base, Log, LogTail, Shared, UNWRITTEN};
 use crate::error::{Error, Result};
 use crate::io::{Queue, Task};
 use crate::types::is_blocking;
@@ -64,10 +64,10 @@ impl Log {
         for index in range {
             let Some(slot) = state.slot_mut(index) else { break };
             bytes += slot.len();
-            let Some(data) = slot.data.clone().filter(|_| entries.is_empty() || bytes <= max_bytes)
-            else {
+            if !entries.is_empty() && bytes > max_bytes {
                 break;
-            };
+            }
+            let Some(data) = slot.data.clone() else { break };
             entries.push(Entry { index, term: slot.term, kind: slot.kind, hash: slot.hash, data });
             if !slot.is_enrolled && slot.record != UNWRITTEN {
                 self.enroll(index, slot);
@@ -80,7 +80,7 @@ impl Log {
     /// starting at index `from`. Returns where to continue, or `None` at the end.
     pub(crate) fn relocate(&self, from: u64, before: u64) -> Result<Option<u64>, Pending> {
         let state = self.0.state.borrow();
-        let from = from.max(state.durable.index + 1).max(state.base.0 + 1);
+        let from = from.max(state.durable.index + 1).max(state.base.index + 1);
         let end = (state.last_index() + 1).min(from + RELOCATION_SLOTS);
         // A deferred write may have replaced entries in memory that the WAL still has.
         if from >= end || state.is_removed || state.reset.is_some() {
@@ -118,7 +118,7 @@ impl Log {
 
     fn start_read(
         &self,
-        state: &mut State,
+        state: &mut LogTail,
         range: Range<u64>,
         max_bytes: u64,
     ) -> Result<(), Pending> {
@@ -151,7 +151,7 @@ impl Log {
         Err(Pending::UNSPECIFIED)
     }
 
-    fn finish_read(&self, state: &mut State) {
+    fn finish_read(&self, state: &mut LogTail) {
         if let Some(result) = state.read.as_ref().and_then(|read| read.task.take())
             && let Some(read) = state.read.take()
         {
@@ -161,7 +161,7 @@ impl Log {
 
     fn install(
         &self,
-        state: &mut State,
+        state: &mut LogTail,
         wanted: &[(u64, u64)],
         mut result: Result<BTreeMap<u64, Bytes>>,
     ) {
@@ -194,13 +194,12 @@ impl Log {
     }
 }
 
-impl State {
+impl LogTail {
     /// Drops the entries up to `index`.
     fn compact(&mut self, index: u64) {
         if let (Some(position), Some(term)) = (self.position(index), self.term(index)) {
-            self.base_hash = self.slots[position].hash;
+            self.base = Base { index, term, hash: self.slots[position].hash };
             self.slots.drain(..=position);
-            self.base = (index, term);
         }
     }
 
@@ -210,7 +209,7 @@ impl State {
         let covered = self.position(self.durable.index + 1).unwrap_or(0).min(self.slots.len());
         let is_gone = |slot: &Slot| slot.record < first_readable && !slot.is_enrolled;
         if let Some(position) = self.slots.range(..covered).rposition(is_gone) {
-            self.compact(self.base.0 + 1 + position as u64);
+            self.compact(self.base.index + 1 + position as u64);
         }
         if self.slots.len() < self.slots.capacity() / 4 {
             self.slots.shrink_to_fit();

@@ -31,16 +31,15 @@ struct Shared {
     id: PartitionId,
     wal: Wal,
     image: SharedImage,
-    state: RefCell<State>,
+    state: RefCell<LogTail>,
 }
 
+/// The entries that a log retains, and the progress of its writes.
 #[derive(Default)]
-struct State {
-    /// The index and term of the entry before the first slot. It is at most the checkpoint's index,
-    /// unless a reset is pending.
-    base: (u64, u64),
-    /// The hash of that entry.
-    base_hash: u64,
+struct LogTail {
+    /// The entry before the first slot. Its index is at most the checkpoint's, unless a reset is
+    /// pending.
+    base: Base,
     slots: VecDeque<Slot>,
     hard_state: Bytes,
     last_record: u64,
@@ -55,11 +54,9 @@ struct State {
     unsynced: VecDeque<Unsynced>,
     /// Writes that wait for a reset or a gate, with their marks.
     deferred: VecDeque<(Kind, Bytes, u64)>,
-    /// Indexes whose entries, and so all later writes, wait for a sync of the segments.
-    gates: VecDeque<(u64, SyncMark)>,
+    gates: VecDeque<Gate>,
     reset: Option<Reset>,
-    /// A record that recovery needs until a later one, which supersedes it, is durable.
-    pin: Option<(u64, u64)>,
+    pin: Option<Pin>,
     read: Option<Read>,
     capture: CaptureState,
     erasure: Erasure,
@@ -72,6 +69,26 @@ struct State {
     is_removed: bool,
 }
 
+#[derive(Default)]
+struct Base {
+    index: u64,
+    term: u64,
+    hash: u64,
+}
+
+/// An index whose entry, and so all later writes, wait for a sync of the segments.
+struct Gate {
+    index: u64,
+    mark: SyncMark,
+}
+
+/// A record that recovery needs until a later one, which supersedes it, is durable.
+#[derive(Clone, Copy)]
+struct Pin {
+    record: u64,
+    until: u64,
+}
+
 struct Unsynced {
     record: u64,
     mark: u64,
@@ -81,7 +98,7 @@ struct Unsynced {
 impl Log {
     /// Creates a partition's log, which exists once its first mark is durable.
     pub(crate) fn create(wal: &Wal, id: PartitionId) -> Self {
-        let log = Self::new(wal, id, SharedImage::default(), State::default());
+        let log = Self::new(wal, id, SharedImage::default(), LogTail::default());
         let mut state = log.0.state.borrow_mut();
         log.write(&mut state, Kind::Create, Bytes::new(), Urgency::Sync);
         state.durable.since = state.last_record;
@@ -91,15 +108,18 @@ impl Log {
 
     /// Continues a log in the WAL that it was recovered from.
     pub(crate) fn resume(wal: &Wal, recovered: RecoveredLog) -> Self {
-        let state = State {
-            base: (recovered.state.index, recovered.state.term),
-            base_hash: recovered.state.hash,
+        let state = LogTail {
+            base: Base {
+                index: recovered.state.index,
+                term: recovered.state.term,
+                hash: recovered.state.hash,
+            },
             slots: recovered.slots.into_values().collect(),
             hard_state: recovered.state.hard_state.clone().into(),
             last_record: recovered.state.last_record,
             durable: recovered.state,
             is_touched: recovered.is_changed,
-            ..State::default()
+            ..LogTail::default()
         };
         let log = Self::new(wal, recovered.id, recovered.image, state);
         if recovered.is_changed {
@@ -119,7 +139,7 @@ impl Log {
         LogState { since: 0, last_record, ..recovered.state.clone() }
     }
 
-    fn new(wal: &Wal, id: PartitionId, image: SharedImage, state: State) -> Self {
+    fn new(wal: &Wal, id: PartitionId, image: SharedImage, state: LogTail) -> Self {
         Self(Rc::new(Shared { id, wal: wal.clone(), image, state: RefCell::new(state) }))
     }
 
@@ -158,7 +178,7 @@ impl Log {
 
     /// The first index that is retained; `last_index() + 1` if there is none.
     pub(crate) fn first_index(&self) -> u64 {
-        self.0.state.borrow().base.0 + 1
+        self.0.state.borrow().base.index + 1
     }
 
     pub(crate) fn last_index(&self) -> u64 {
@@ -183,7 +203,7 @@ impl Log {
     /// Writes up to this mark are durable.
     pub(crate) fn durable_mark(&self) -> LogMark {
         let mut state = self.0.state.borrow_mut();
-        state.settle(self.0.wal.durable_record());
+        state.note_durable(self.0.wal.durable_record());
         LogMark(state.durable_mark)
     }
 
@@ -191,7 +211,7 @@ impl Log {
     pub(crate) fn persisted_mark(&self) -> LogMark {
         let writer = self.0.wal.0.writer.borrow();
         let state = &mut *self.0.state.borrow_mut();
-        state.settle(writer.durable_record);
+        state.note_durable(writer.durable_record);
         if state.durable_mark >= state.sync_mark {
             let written =
                 state.unsynced.partition_point(|write| write.record <= writer.written_record);
@@ -206,13 +226,13 @@ impl Log {
     /// that it refers to are durable.
     pub(crate) fn gate(&self, index: u64, mark: SyncMark, bytes: u64) {
         self.0.wal.0.appended_bytes.update(|appended| appended + bytes);
-        self.0.state.borrow_mut().gates.push_back((index, mark));
+        self.0.state.borrow_mut().gates.push_back(Gate { index, mark });
     }
 
     /// Writes the entries whose data has become durable.
     pub(crate) fn open_gates(&self) {
         let mut state = self.0.state.borrow_mut();
-        while state.gates.front().is_some_and(|(_, mark)| mark.is_durable()) {
+        while state.gates.front().is_some_and(|gate| gate.mark.is_durable()) {
             state.gates.pop_front();
         }
         self.release_deferred(&mut state);
@@ -235,7 +255,7 @@ impl Log {
         self.0.wal.0.active.borrow_mut().remove(&self.0.id);
     }
 
-    fn write(&self, state: &mut State, kind: Kind, data: Bytes, urgency: Urgency) {
+    fn write(&self, state: &mut LogTail, kind: Kind, data: Bytes, urgency: Urgency) {
         if state.is_removed {
             return;
         }
@@ -251,7 +271,7 @@ impl Log {
         }
     }
 
-    fn release_deferred(&self, state: &mut State) {
+    fn release_deferred(&self, state: &mut LogTail) {
         while state.deferred.front().is_some_and(|(kind, ..)| !state.must_defer(*kind))
             && let Some((kind, data, mark)) = state.deferred.pop_front()
         {
@@ -260,16 +280,16 @@ impl Log {
     }
 
     /// Hands a record to the WAL. `mark` is durable with it.
-    fn submit(&self, state: &mut State, kind: Kind, data: Bytes, mark: u64, urgency: Urgency) {
+    fn submit(&self, state: &mut LogTail, kind: Kind, data: Bytes, mark: u64, urgency: Urgency) {
         let wal = &self.0.wal;
         let hard_state = (kind == Kind::HardState).then(|| data.clone());
         let record =
             wal.0.writer.borrow_mut().append(self.0.id, state.last_record, kind, data, urgency);
-        state.settle(wal.durable_record());
+        state.note_durable(wal.durable_record());
         state.unsynced.push_back(Unsynced { record, mark, hard_state });
         state.last_record = record;
         state.is_touched = true;
-        if let Some((_, until @ UNWRITTEN)) = &mut state.pin
+        if let Some(Pin { until: until @ UNWRITTEN, .. }) = &mut state.pin
             && state.deferred.is_empty()
         {
             *until = record;
@@ -283,7 +303,7 @@ impl Log {
         self.activate(state);
     }
 
-    fn activate(&self, state: &mut State) {
+    fn activate(&self, state: &mut LogTail) {
         self.0.wal.0.changes.update(|count| count + 1);
         if !state.is_active && !state.is_removed {
             state.is_active = true;
@@ -292,19 +312,19 @@ impl Log {
     }
 }
 
-impl State {
+impl LogTail {
     fn must_defer(&self, kind: Kind) -> bool {
         let is_gated =
-            |index| self.gates.iter().any(|gate| gate.0 == index && !gate.1.is_durable());
+            |index| self.gates.iter().any(|gate| gate.index == index && !gate.mark.is_durable());
         self.reset.is_some() || matches!(kind, Kind::Entry { index, .. } if is_gated(index))
     }
 
     fn last_index(&self) -> u64 {
-        self.base.0 + self.slots.len() as u64
+        self.base.index + self.slots.len() as u64
     }
 
     fn position(&self, index: u64) -> Option<usize> {
-        usize::try_from(index.checked_sub(self.base.0 + 1)?).ok()
+        usize::try_from(index.checked_sub(self.base.index + 1)?).ok()
     }
 
     fn slot(&self, index: u64) -> Option<&Slot> {
@@ -316,16 +336,16 @@ impl State {
     }
 
     fn term(&self, index: u64) -> Option<u64> {
-        if index == self.base.0 {
-            Some(self.base.1)
+        if index == self.base.index {
+            Some(self.base.term)
         } else {
             self.slot(index).map(|slot| slot.term)
         }
     }
 
     fn hash(&self, index: u64) -> Option<u64> {
-        if index == self.base.0 {
-            Some(self.base_hash)
+        if index == self.base.index {
+            Some(self.base.hash)
         } else {
             self.slot(index).map(|slot| slot.hash)
         }
@@ -346,11 +366,12 @@ impl State {
 
     /// Keeps `record` in the WAL until the next write is durable.
     fn pin(&mut self, record: u64) {
-        self.pin = Some((self.pin.map_or(record, |(pinned, _)| pinned.min(record)), UNWRITTEN));
+        let record = self.pin.map_or(record, |pin| pin.record.min(record));
+        self.pin = Some(Pin { record, until: UNWRITTEN });
     }
 
     /// Accounts for the records that have become durable.
-    fn settle(&mut self, durable_record: u64) {
+    fn note_durable(&mut self, durable_record: u64) {
         while self.unsynced.front().is_some_and(|write| write.record <= durable_record) {
             let Some(write) = self.unsynced.pop_front() else { break };
             self.durable.last_record = write.record;
@@ -360,7 +381,7 @@ impl State {
                 self.durable.hard_state.extend_from_slice(&hard_state);
             }
         }
-        self.pin = self.pin.filter(|(_, until)| *until > durable_record);
+        self.pin = self.pin.filter(|pin| pin.until > durable_record);
     }
 }
 
