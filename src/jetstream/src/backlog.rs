@@ -95,7 +95,8 @@ impl Backlogs {
             self.orphans.push_back((account, Backlog::default()));
             self.orphans.len() - 1
         });
-        &mut self.orphans[index].1
+        let (_, backlog) = &mut self.orphans[index];
+        backlog
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 
+use ringmesh_replication::PlacementError;
 use serde::{Deserialize, Serialize};
 
 /// An error response. Clients match on `err_code`; `code` is an HTTP-style status.
@@ -11,12 +12,43 @@ pub(crate) struct ApiError {
     pub(crate) code: u16,
     pub(crate) err_code: u16,
     pub(crate) description: Cow<'static, str>,
+    /// Absent in an error that was received from a peer.
+    #[serde(skip)]
+    cause: Option<Box<Cause>>,
+}
+
+/// The errors of which this server needs more than the code. Each displays as its description.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum Cause {
+    #[error("invalid JSON: {0}")]
+    InvalidJson(String),
+    /// The last message has this id, not the one that the publisher expected.
+    #[error("wrong last msg ID: {0}")]
+    WrongLastId(String),
+    /// The stream or subject ends at this sequence, not the one that the publisher expected.
+    #[error("wrong last sequence: {0}")]
+    WrongLastSequence(u64),
+    #[error("{0}")]
+    Placement(PlacementError),
+}
+
+impl From<Cause> for ApiError {
+    fn from(cause: Cause) -> Self {
+        let err_code = match cause {
+            Cause::InvalidJson(_) => 10025,
+            Cause::WrongLastId(_) => 10070,
+            Cause::WrongLastSequence(_) => 10071,
+            Cause::Placement(_) => 10005,
+        };
+        let description = cause.to_string().into();
+        Self { code: 400, err_code, description, cause: Some(Box::new(cause)) }
+    }
 }
 
 impl ApiError {
     /// An error with a description built at run time.
     pub(crate) fn new(code: u16, err_code: u16, text: impl Into<String>) -> Self {
-        Self { code, err_code, description: Cow::Owned(text.into()) }
+        Self { code, err_code, description: Cow::Owned(text.into()), cause: None }
     }
 
     /// Invalid stream configuration.
@@ -35,13 +67,17 @@ impl ApiError {
     }
 
     /// The request body is not valid JSON.
-    pub(crate) fn json(text: &str) -> Self {
-        Self::new(400, 10025, format!("invalid JSON: {text}"))
+    pub(crate) fn json(text: impl Into<String>) -> Self {
+        Cause::InvalidJson(text.into()).into()
+    }
+
+    pub(crate) fn cause(&self) -> Option<&Cause> {
+        self.cause.as_deref()
     }
 
     /// Whether a placement failed because servers are offline.
     pub(crate) fn is_peer_offline(&self) -> bool {
-        self.err_code == 10005 && self.description.contains("peer offline")
+        matches!(self.cause(), Some(Cause::Placement(reasons)) if reasons.offline)
     }
 
     /// The store rejected a message.
@@ -51,7 +87,7 @@ impl ApiError {
 }
 
 const fn fixed(code: u16, err_code: u16, text: &'static str) -> ApiError {
-    ApiError { code, err_code, description: Cow::Borrowed(text) }
+    ApiError { code, err_code, description: Cow::Borrowed(text), cause: None }
 }
 
 macro_rules! errors {

@@ -41,7 +41,7 @@ pub(crate) fn parse(body: &[u8]) -> Result<Value, ApiError> {
         }
         let at = error.column().saturating_sub(1);
         let character = char::from(body.get(at).copied().unwrap_or(b'?'));
-        ApiError::json(&format!(
+        ApiError::json(format!(
             "invalid character '{character}' looking for beginning of value at offset {}",
             at + 1
         ))
@@ -81,7 +81,7 @@ fn check_bounds(field: &str, value: &Value) -> Result<(), ApiError> {
 
 /// Deserializes a parsed body.
 pub(crate) fn from_value<T: DeserializeOwned>(value: Value) -> Result<T, ApiError> {
-    serde_json::from_value(value).map_err(|error| ApiError::json(&describe_like_go(&error)))
+    serde_json::from_value(value).map_err(|error| ApiError::json(describe_like_go(&error)))
 }
 
 /// Deserializes a parsed stream or consumer configuration, to which `strict: false` applies.
@@ -92,7 +92,7 @@ pub(crate) fn from_config<T: DeserializeOwned>(
     if !options.ignores_unknown_fields {
         return from_value(value);
     }
-    T::deserialize(Lenient(value)).map_err(|error| ApiError::json(&describe_like_go(&error)))
+    T::deserialize(Lenient(value)).map_err(|error| ApiError::json(describe_like_go(&error)))
 }
 
 /// Like [`read_optional`], for a request with a configuration; see [`from_config`].
@@ -124,8 +124,8 @@ pub(crate) fn write(out: &mut Vec<u8>, value: &impl Serialize) {
         return;
     }
     if out[from..].iter().any(|byte| matches!(byte, b'<' | b'>' | b'&')) {
-        let plain = out.split_off(from);
-        for byte in plain {
+        let unescaped = out.split_off(from);
+        for byte in unescaped {
             match byte {
                 b'<' => out.extend_from_slice(br"\u003c"),
                 b'>' => out.extend_from_slice(br"\u003e"),

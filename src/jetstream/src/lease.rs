@@ -298,7 +298,9 @@ mod tests {
             let now = step * 1_000_000;
             let own = random.usize(..SHARDS);
             let total: u64 = shards.iter().map(|shard| shard.stored).sum();
-            match shards[own].survey.filter(|_| random.bool()) {
+            let continues = shards[own].survey.is_some() && random.bool();
+            let survey = if continues { shards[own].survey } else { None };
+            match survey {
                 Some((survey, SHARDS)) => {
                     shards[own].survey = None;
                     shards[own].leases.renew(POOL, Some(survey), now, random.u64(..));

@@ -83,7 +83,7 @@ impl Streams {
         let GatedBus { bus, mut staged } = gated;
         match slot.and_then(|slot| self.streams.get_mut(slot as usize)) {
             Some(stream) => {
-                stream.log.settle(&mut self.core, bus, &mut stream.consumers, &mut staged)
+                stream.log.end_operation(&mut self.core, bus, &mut stream.consumers, &mut staged)
             }
             None => staged.responses.send_all(bus),
         }

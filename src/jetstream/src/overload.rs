@@ -113,7 +113,10 @@ impl Tally {
     /// When the backlog will be stuck, unless it makes progress.
     pub(crate) fn stuck_at(&self) -> Option<u64> {
         let counts = self.0.borrow();
-        counts.waiting_since.filter(|_| !counts.is_stuck).map(|since| since + STUCK_AFTER)
+        if counts.is_stuck {
+            return None;
+        }
+        counts.waiting_since.map(|since| since + STUCK_AFTER)
     }
 
     pub(crate) fn report(&self, stream: &Stream) -> StreamBacklog {

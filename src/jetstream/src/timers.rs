@@ -18,12 +18,12 @@ use super::core::Timer;
 /// At most one timer per owner.
 #[derive(Debug, Default)]
 pub(crate) struct Timers {
-    states: BTreeMap<Timer, State>,
+    states: BTreeMap<Timer, Phase>,
     by_deadline: BTreeSet<(Time, Timer)>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum State {
+enum Phase {
     Armed(Time),
     /// The timer waits for a turn's budget, or in the backlog of a busy stream.
     Fired,
@@ -36,13 +36,13 @@ impl Timers {
         let tick = u64::try_from(TICK.as_nanos()).expect("a tick is short");
         let at = Time::from_nanos(at.nanos().div_ceil(tick).saturating_mul(tick));
         match self.states.entry(timer) {
-            Entry::Vacant(entry) => _ = entry.insert(State::Armed(at)),
+            Entry::Vacant(entry) => _ = entry.insert(Phase::Armed(at)),
             Entry::Occupied(mut entry) => match *entry.get() {
-                State::Armed(before) if at < before => {
+                Phase::Armed(before) if at < before => {
                     self.by_deadline.remove(&(before, timer));
-                    entry.insert(State::Armed(at));
+                    entry.insert(Phase::Armed(at));
                 }
-                State::Armed(_) | State::Fired => return,
+                Phase::Armed(_) | Phase::Fired => return,
             },
         }
         self.by_deadline.insert((at, timer));
@@ -50,7 +50,7 @@ impl Timers {
 
     /// Removes a timer. Its handler calls this first, and so does whoever removes its owner.
     pub(crate) fn cancel(&mut self, timer: Timer) {
-        if let Some(State::Armed(at)) = self.states.remove(&timer) {
+        if let Some(Phase::Armed(at)) = self.states.remove(&timer) {
             self.by_deadline.remove(&(at, timer));
         }
     }
@@ -61,7 +61,7 @@ impl Timers {
             && at <= now
         {
             self.by_deadline.pop_first();
-            self.states.insert(timer, State::Fired);
+            self.states.insert(timer, Phase::Fired);
             due.push(timer);
         }
     }

@@ -29,8 +29,10 @@ const FEED_BYTES: usize = 32 << 20;
 
 /// The sequence up to which `copy` has been verified, if it is a live copy of `origin`.
 pub(crate) fn watermark(copy: &StreamInfo, origin: &StreamInfo) -> Option<u64> {
-    let is_same = copy.config.metadata(MARK) == Some(&origin.created);
-    copy.config.metadata(VERIFIED).filter(|_| is_same)?.parse().ok()
+    if copy.config.metadata(MARK) != Some(&origin.created) {
+        return None;
+    }
+    copy.config.metadata(VERIFIED)?.parse().ok()
 }
 
 /// The configuration of the mirror. Messages are removed as the origin removes them, not by age or

@@ -106,16 +106,16 @@ mod tests {
 
     #[test]
     fn the_digest_notices_every_part() {
-        let plain = message("");
-        assert_eq!(plain.digest(), message("Nats-Expected-Stream: S\r\n").digest());
+        let original = message("");
+        assert_eq!(original.digest(), message("Nats-Expected-Stream: S\r\n").digest());
         for other in [
             message("A: b\r\n"),
-            Message { seq: 2, ..plain.clone() },
-            Message { time: 3, ..plain.clone() },
-            Message { subject: "b".into(), ..plain.clone() },
-            Message { payload: vec![4], ..plain.clone() },
+            Message { seq: 2, ..original.clone() },
+            Message { time: 3, ..original.clone() },
+            Message { subject: "b".into(), ..original.clone() },
+            Message { payload: vec![4], ..original.clone() },
         ] {
-            assert_ne!(plain.digest(), other.digest(), "{other:?}");
+            assert_ne!(original.digest(), other.digest(), "{other:?}");
         }
     }
 }

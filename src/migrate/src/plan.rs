@@ -93,10 +93,12 @@ impl Migration {
                 self.report.loss(name, text);
             }
         }
-        for consumer in stream.consumers.iter().filter(|_| self.destination.is_nats_server()) {
-            let keys = consumer.config.get("metadata").as_object().into_iter().flatten();
-            for (key, _) in keys.filter(|(key, _)| key.starts_with("ringmesh.")) {
-                self.report.loss(name, format!("the effect of {key} on {}", consumer.name));
+        if self.destination.is_nats_server() {
+            for consumer in &stream.consumers {
+                let keys = consumer.config.get("metadata").as_object().into_iter().flatten();
+                for (key, _) in keys.filter(|(key, _)| key.starts_with("ringmesh.")) {
+                    self.report.loss(name, format!("the effect of {key} on {}", consumer.name));
+                }
             }
         }
         target

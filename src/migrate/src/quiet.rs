@@ -11,7 +11,7 @@ use crate::sources;
 
 /// How long nothing may change before a cutover begins.
 const QUIET: Duration = Duration::from_secs(1);
-/// Sources and their acknowledgements may need a few such periods to settle.
+/// Sources and their acknowledgements may need a few such periods to come to rest.
 const ATTEMPTS: usize = 5;
 
 /// Waits for a quiet period, and returns the streams as they are then.

@@ -144,7 +144,10 @@ async fn receive(
     let mut deliveries = Vec::new();
     while (deliveries.len() as u64) < count {
         let message = timeout(PATIENCE / 12, messages.next()).await.ok().flatten();
-        let message = message.filter(|_| Instant::now() < deadline).ok_or_else(stalled)?;
+        let message = match message {
+            Some(message) if Instant::now() < deadline => message,
+            _ => return Err(stalled()),
+        };
         let Some(reply) = message.reply else { continue };
         if message.status.is_some() {
             // The server asks for flow control.

@@ -57,16 +57,22 @@ pub(crate) fn read(message: &Message) -> Option<(Key, u64)> {
 /// Finds the sources that need a bookmark, from all messages of a stream.
 #[derive(Default)]
 pub(crate) struct Trail {
-    /// For each source, the sequences of its last message: here, and in the source.
-    last: BTreeMap<Key, (u64, u64)>,
+    last: BTreeMap<Key, LastMessage>,
     used: RoaringTreemap,
+}
+
+/// The last message from a source.
+#[derive(Clone, Copy, Default)]
+struct LastMessage {
+    seq: u64,
+    seq_in_source: u64,
 }
 
 impl Trail {
     pub(crate) fn add(&mut self, message: &Message) {
         self.used.insert(message.seq);
         if let Some((key, seq)) = read(message) {
-            self.last.insert(key, (message.seq, seq));
+            self.last.insert(key, LastMessage { seq: message.seq, seq_in_source: seq });
         }
     }
 
@@ -75,13 +81,13 @@ impl Trail {
     pub(crate) fn bookmarks(self, stream: &StreamInfo) -> Vec<Message> {
         let last = |key: &Key| self.last.get(key).copied().unwrap_or_default();
         let mut needed: Vec<_> = positions(stream).into_iter().collect();
-        needed.retain(|(key, position)| last(key).1 != *position);
-        needed.sort_by_key(|(key, _)| std::cmp::Reverse(last(key).0));
+        needed.retain(|(key, position)| last(key).seq_in_source != *position);
+        needed.sort_by_key(|(key, _)| std::cmp::Reverse(last(key).seq));
         let mut end = stream.state.last_seq;
         let mut holes = (1..=end).rev().filter(|seq| !self.used.contains(*seq)).peekable();
         let mut bookmarks = Vec::new();
         for (key, position) in needed {
-            let seq = holes.next_if(|hole| *hole > last(&key).0).unwrap_or_else(|| {
+            let seq = holes.next_if(|hole| *hole > last(&key).seq).unwrap_or_else(|| {
                 end += 1;
                 end
             });

@@ -48,15 +48,22 @@ fn ttl_nanos(text: &str) -> u64 {
 /// The digests of the messages that were read from the origin. It takes 24 bytes per message.
 #[derive(Default)]
 pub(crate) struct Manifest {
-    /// The sequence, digest and earliest expiry of each message.
-    entries: Vec<(u64, u64, u64)>,
+    entries: Vec<Expected>,
     /// Whether a message has an id that is still in the duplicate window.
     pub(crate) has_recent_ids: bool,
 }
 
+struct Expected {
+    seq: u64,
+    digest: u64,
+    /// The earliest time at which the destination may remove the message.
+    expiry: u64,
+}
+
 impl Manifest {
     pub(crate) fn add(&mut self, message: &Message, config: &Config) {
-        self.entries.push((message.seq, message.digest(), expiry(message, config)));
+        let expiry = expiry(message, config);
+        self.entries.push(Expected { seq: message.seq, digest: message.digest(), expiry });
         let window = config.number("duplicate_window");
         self.has_recent_ids |= message.header("Nats-Msg-Id").is_some()
             && message.time.saturating_add(window) > crate::now();
@@ -64,7 +71,7 @@ impl Manifest {
 
     /// Adds a message that the destination may remove at any time.
     pub(crate) fn add_removable(&mut self, message: &Message) {
-        self.entries.push((message.seq, message.digest(), 0));
+        self.entries.push(Expected { seq: message.seq, digest: message.digest(), expiry: 0 });
     }
 
     /// Reads the copy back, and compares it up to `last_seq`.
@@ -81,16 +88,16 @@ impl Manifest {
         let mut missing = Vec::new();
         while let Some(message) = snapshot.next().await? {
             migration.report.advance(message.size());
-            missing.extend(std::iter::from_fn(|| entries.next_if(|entry| entry.0 < message.seq)));
-            let digest = entries.next().map(|(_, digest, _)| digest);
+            missing.extend(std::iter::from_fn(|| entries.next_if(|entry| entry.seq < message.seq)));
+            let digest = entries.next().map(|entry| entry.digest);
             if message.seq <= last_seq && digest != Some(message.digest()) {
                 return Err(Error::diverged(format!("message {} differs", message.seq)));
             }
         }
         let now = crate::now();
         let has_grown = snapshot.state.last_seq > last_seq && may_displace(step);
-        let lost = missing.into_iter().chain(entries).find(|(_, _, expiry)| *expiry > now);
-        if let Some((seq, ..)) = lost.filter(|_| !has_grown) {
+        let lost = missing.into_iter().chain(entries).find(|entry| entry.expiry > now);
+        if !has_grown && let Some(Expected { seq, .. }) = lost {
             return Err(Error::diverged(format!("message {seq} is missing")));
         }
         if snapshot.state.last_seq < last_seq {
@@ -296,13 +303,16 @@ async fn compare_consumers(migration: &Migration, step: &Move, read: &[Consumer]
 /// The sequence up to which the origin of `step` has copied `upstream`, if that is a work queue or
 /// an interest stream, which removes what has been copied.
 fn position_in(step: &Move, upstream: &Move) -> Option<u64> {
+    if upstream.target.has_limits_retention() {
+        return None;
+    }
     let info = &step.origin.info;
     let links = info.links().filter(|link| link.name() == upstream.name() && !link.has("external"));
     let position = |link: &Config| match info.mirror {
         Some(_) => info.state.last_seq,
         None => link.number("seq"),
     };
-    links.map(position).min().filter(|_| !upstream.target.has_limits_retention())
+    links.map(position).min()
 }
 
 /// Whether a copy of `step` may take messages out of the copy of `upstream`. These are lost when it

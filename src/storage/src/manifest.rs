@@ -273,7 +273,8 @@ impl Manifest {
             let copy = written.and_then(|copy| fs.rename(&temporary, &path).map(|()| copy));
             let copy = copy.inspect_err(|_| drop(fs.remove(&temporary)))?;
             fs.sync_directory(&self.directory)?;
-            self.copies[index] = Some(Copy { file: fs.open(&path, Access::Cached)?.0, ..copy });
+            let (file, _) = fs.open(&path, Access::Cached)?;
+            self.copies[index] = Some(Copy { file, ..copy });
         }
         Ok(())
     }

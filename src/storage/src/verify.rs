@@ -85,7 +85,8 @@ impl Verification {
         let verifier = Verifier::new(fs.clone(), manifest.wal_codec(), options);
         for log in recovered.logs.values() {
             for entry in log.entries() {
-                self.add(log.id, partition::resolve_entry(&verifier, log.id, &entry)?.1);
+                let (_, verified) = partition::resolve_entry(&verifier, log.id, &entry)?;
+                self.add(log.id, verified);
             }
         }
         Ok(recovered.logs.into_values().collect())

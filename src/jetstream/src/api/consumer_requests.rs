@@ -60,7 +60,8 @@ fn reset(
     request: &Request<'_>,
     bus: &mut GatedBus<'_>,
 ) -> ApiResult {
-    let slot = handle.get()?.0.slot;
+    let (consumer, ..) = handle.get()?;
+    let slot = consumer.slot;
     let (stream, _) = handle.stream()?;
     let seq = stream.consumers[slot].check_reset(request.message, &stream.messages)?;
     let block = &request.message.body[..request.message.header_len as usize];
@@ -88,8 +89,27 @@ pub(super) fn reset_response(
 
 /// Pull requests that may wait at a consumer, whatever its `max_waiting`.
 const WAITING_MAX: usize = 65_536;
-const EXCEEDED_WAITING: &str = "409 Exceeded MaxWaiting";
-const REQUESTS_PENDING: &str = "408 Requests Pending";
+
+/// Why a pull request is refused. It displays as the status line of the response.
+#[derive(Debug, thiserror::Error)]
+enum PullError {
+    #[error("400 Bad Request - {0}")]
+    BadRequest(String),
+    #[error("404 No Messages")]
+    NoMessages,
+    #[error("408 Requests Pending")]
+    RequestsPending,
+    #[error("409 Exceeded MaxRequestBatch of {0}")]
+    MaxBatch(i64),
+    #[error("409 Exceeded MaxRequestExpires of {}", show_signed(*.0))]
+    MaxExpires(i64),
+    #[error("409 Exceeded MaxRequestMaxBytes of {0}")]
+    MaxBytes(i64),
+    #[error("409 Exceeded MaxWaiting")]
+    MaxWaiting,
+    #[error("423 Nats-Pin-Id mismatch")]
+    PinMismatch,
+}
 
 impl Consumer {
     /// Validates a pull request and charges it to the account, or sends the status that rejects it.
@@ -104,13 +124,11 @@ impl Consumer {
         self.active_at = core.now;
         core.charge(body.len() / 16);
         let rejected = match self.parse_pull(body) {
-            Err(text) => Err(format!("400 Bad Request - {text}")),
+            Err(text) => Err(PullError::BadRequest(text)),
             Ok(request) => {
                 let has_heartbeat = request.idle_heartbeat > 0;
                 let mut checked = self.check_pull(core, &request);
-                let is_crowded =
-                    |text: &String| text == EXCEEDED_WAITING || text == REQUESTS_PENDING;
-                if checked.as_ref().is_err_and(is_crowded) {
+                if matches!(checked, Err(PullError::MaxWaiting | PullError::RequestsPending)) {
                     // Nothing else notices abandoned requests while there is no message for them.
                     core.charge(self.waiting.len());
                     self.waiting.retain(|pull| pull.has_interest(bus, account, core.now));
@@ -118,14 +136,19 @@ impl Consumer {
                 }
                 match checked {
                     // The client would mistake the status for a heartbeat.
-                    Err(text) if text == EXCEEDED_WAITING && has_heartbeat => return None,
+                    Err(PullError::MaxWaiting) if has_heartbeat => return None,
                     checked => checked.map(|()| request),
                 }
             }
         };
         match rejected {
-            Err(status) => {
-                core.send_status(bus, Destination::response(account, reply), &status, "");
+            Err(error) => {
+                core.send_status(
+                    bus,
+                    Destination::response(account, reply),
+                    &error.to_string(),
+                    "",
+                );
                 None
             }
             Ok(request) => {
@@ -138,12 +161,8 @@ impl Consumer {
                 }
                 pull.permit = core.quotas.acquire(account, Resource::PullBytes, pull.memory_size());
                 if pull.permit.is_none() {
-                    core.send_status(
-                        bus,
-                        Destination::response(account, reply),
-                        EXCEEDED_WAITING,
-                        "",
-                    );
+                    let to = Destination::response(account, reply);
+                    core.send_status(bus, to, &PullError::MaxWaiting.to_string(), "");
                     return None;
                 }
                 Some(pull)
@@ -154,27 +173,27 @@ impl Consumer {
     /// Parses a pull request. One that cannot name a priority group joins the first.
     fn parse_pull(&self, body: &[u8]) -> Result<PullRequest, String> {
         let mut request = PullRequest::parse(body)?;
-        if let Some(group) = self.config.priority_groups.first().filter(|_| request.is_plain) {
+        if request.is_bare
+            && let Some(group) = self.config.priority_groups.first()
+        {
             request.group.clone_from(group);
         }
         Ok(request)
     }
 
-    /// Validates a pull request. The error is the status line to respond with.
-    fn check_pull(&mut self, core: &Core, request: &PullRequest) -> Result<(), String> {
+    fn check_pull(&mut self, core: &Core, request: &PullRequest) -> Result<(), PullError> {
         let config = &self.config;
         if config.max_batch > 0 && request.batch > config.max_batch {
-            return Err(format!("409 Exceeded MaxRequestBatch of {}", config.max_batch));
+            return Err(PullError::MaxBatch(config.max_batch));
         }
         if config.max_expires > 0 && request.expires > config.max_expires {
-            let longest = show_signed(config.max_expires);
-            return Err(format!("409 Exceeded MaxRequestExpires of {longest}"));
+            return Err(PullError::MaxExpires(config.max_expires));
         }
         if config.max_bytes > 0 && request.max_bytes > config.max_bytes {
-            return Err(format!("409 Exceeded MaxRequestMaxBytes of {}", config.max_bytes));
+            return Err(PullError::MaxBytes(config.max_bytes));
         }
         if request.idle_heartbeat > 0 && request.idle_heartbeat > request.expires / 2 {
-            return Err("400 Bad Request - heartbeat value too large".into());
+            return Err(PullError::BadRequest("heartbeat value too large".into()));
         }
         self.check_group(core, request)?;
         if request.no_wait {
@@ -182,19 +201,19 @@ impl Consumer {
             let requested = self.waiting.iter().map(|pull| pull.left).fold(0, u64::saturating_add);
             let available = self.available();
             if available == 0 && request.expires == 0 {
-                return Err("404 No Messages".into());
+                return Err(PullError::NoMessages);
             }
             if available > 0 && available < requested {
-                return Err(REQUESTS_PENDING.into());
+                return Err(PullError::RequestsPending);
             }
         }
         let max = usize::try_from(self.config.max_waiting).unwrap_or(0).min(WAITING_MAX);
-        if self.waiting.len() >= max { Err(EXCEEDED_WAITING.into()) } else { Ok(()) }
+        if self.waiting.len() >= max { Err(PullError::MaxWaiting) } else { Ok(()) }
     }
 
-    fn check_group(&mut self, core: &Core, request: &PullRequest) -> Result<(), String> {
+    fn check_group(&mut self, core: &Core, request: &PullRequest) -> Result<(), PullError> {
         let config = &self.config;
-        let bad = |reason: &str| Err(format!("400 Bad Request - {reason}"));
+        let bad = |reason: &str| Err(PullError::BadRequest(reason.into()));
         let policy = config.priority_policy;
         let overflows = request.min_pending > 0 || request.min_ack_pending > 0;
         if overflows && policy != PriorityPolicy::Overflow {
@@ -225,7 +244,7 @@ impl Consumer {
                 pin.until = until;
                 Ok(())
             }
-            Some(_) => Err("423 Nats-Pin-Id mismatch".into()),
+            Some(_) => Err(PullError::PinMismatch),
             None => Ok(()),
         }
     }

@@ -383,7 +383,7 @@ pub(super) fn unpin(
 ) -> ApiResult {
     let params: UnpinRequest = json::read(request.body)?;
     if params.group.is_empty() {
-        return Err(ApiError::new(400, 10025, "invalid JSON: consumer group not specified"));
+        return Err(ApiError::json("consumer group not specified"));
     }
     if !is_group_name(&params.group) {
         return Err(GROUP_INVALID);

@@ -145,7 +145,7 @@ impl ConsumerHandle<'_> {
     /// existing consumer only if it agrees with the subject. Returns that consumer's slot.
     pub(crate) fn name(&mut self, name: &str) -> Result<Option<u32>, ApiError> {
         let named = self.parent.stream()?.consumers.slot_of(name);
-        self.slot = named.filter(|_| self.is_unnamed || named == self.slot);
+        self.slot = if self.is_unnamed || named == self.slot { named } else { None };
         Ok(self.slot)
     }
 

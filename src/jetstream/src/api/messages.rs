@@ -146,7 +146,8 @@ impl Stream {
             }
             (vec![filter.into()], Query::Last)
         } else if params.batch > 0 && !params.next_by_subj.is_empty() {
-            let (from, max) = (self.start_of(params)?, limits(params).0);
+            let from = self.start_of(params)?;
+            let (max, _) = limits(params);
             (vec![params.next_by_subj.as_bytes().into()], Query::Next { from, max })
         } else if subject::has_wildcard(params.next_by_subj.as_bytes()) {
             let (filters, from) =
@@ -368,7 +369,10 @@ impl Stream {
     /// Permits the next response at once, unless it would reveal an uncommitted change or overtake a
     /// held one.
     fn visible_part(&self, get: &BatchedGet) -> Option<Visible> {
-        self.visible(0, get.ticket).filter(|_| !get.has_held || self.commits.outbox.is_empty())
+        if get.has_held && !self.commits.outbox.is_empty() {
+            return None;
+        }
+        self.visible(0, get.ticket)
     }
 
     /// Continues a batched get until it completes or has to wait.
@@ -480,8 +484,8 @@ fn counted_size(stored: &Meta) -> usize {
     stored.subject.len() + stored.body_len as usize - 2
 }
 
-/// Whether a request body can have a wildcard, `multi_last` or `batch`, possibly escaped. This spares plain
-/// gets a second parse.
+/// Whether a request body can have a wildcard, `multi_last` or `batch`, possibly escaped. This
+/// spares the gets of a single message a second parse.
 fn may_need_scan(body: &[u8]) -> bool {
     memchr::memchr3(b'*', b'>', b'\\', body).is_some()
         || body.contains(&b'[')
@@ -505,7 +509,7 @@ impl Streams {
         if !matches!(op, JsOp::MessageGet | JsOp::DirectGet) {
             return None;
         }
-        let key = request.call.tail.filter(|_| op == JsOp::DirectGet);
+        let key = if op == JsOp::DirectGet { request.call.tail } else { None };
         let params = match key {
             Some(key) if !subject::has_wildcard(key.as_bytes()) => return None,
             Some(key) => GetRequest { last_by_subj: key.to_owned(), ..GetRequest::default() },
@@ -610,12 +614,12 @@ impl Streams {
             (None, params) => params.unwrap_or_default(),
             (Some(key), params) => {
                 let params = params.unwrap_or_default();
-                let plain = GetRequest { no_hdr: params.no_hdr, ..GetRequest::default() };
-                if params != plain || !subject::is_valid_filter(key) {
+                let empty = GetRequest { no_hdr: params.no_hdr, ..GetRequest::default() };
+                if params != empty || !subject::is_valid_filter(key) {
                     self.core.send_status(bus, to, "408 Bad Request", "");
                     return;
                 }
-                GetRequest { last_by_subj: String::from_utf8_lossy(key).into_owned(), ..plain }
+                GetRequest { last_by_subj: String::from_utf8_lossy(key).into_owned(), ..empty }
             }
         };
         let slot = stream.slot;

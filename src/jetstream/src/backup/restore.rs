@@ -424,7 +424,10 @@ fn stored_size(log: &MessageLog, message: &StoredMessage) -> u64 {
 
 /// When the TTL in these headers expires: 0 without one, or [`NEVER`].
 fn restored_expiry(log: &MessageLog, headers: &PublishHeaders<'_>, time: u64) -> u64 {
-    match headers.ttl.filter(|_| log.config.allow_msg_ttl).map(ttl) {
+    if !log.config.allow_msg_ttl {
+        return 0;
+    }
+    match headers.ttl.map(ttl) {
         Some(Ok(Ttl::Nanos(nanos))) => time.saturating_add(nanos),
         Some(Ok(Ttl::Never)) => NEVER,
         Some(Err(_)) | None => 0,

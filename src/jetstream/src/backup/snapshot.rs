@@ -268,7 +268,8 @@ impl Snapshot {
     ) -> Result<Step, &'static str> {
         let outbox = &stream.commits.outbox;
         let has_responded = outbox.has_passed(*self.response.get_or_insert_with(|| outbox.end()));
-        let Some(visible) = stream.visible(0, self.ticket).filter(|_| has_responded) else {
+        let visible = if has_responded { stream.visible(0, self.ticket) } else { None };
+        let Some(visible) = visible else {
             stream.log.park(core, Wait::Commit, Reader::Job(Job::Snapshot(self.slot)));
             return Ok(Step::Blocked(u64::MAX));
         };

@@ -52,7 +52,7 @@ fn number(token: &[u8]) -> Option<u64> {
     let append = |number: u64, byte: &u8| {
         number.checked_mul(10)?.checked_add(char::from(*byte).to_digit(10)?.into())
     };
-    token.iter().try_fold(0, append).filter(|_| !token.is_empty())
+    if token.is_empty() { None } else { token.iter().try_fold(0, append) }
 }
 
 /// The last delivery of a message that was removed before its acknowledgement.
@@ -284,7 +284,10 @@ impl Consumer {
     ) {
         let StreamRef { account, name: stream } = stream;
         let percent = self.config.sample_freq.trim_end_matches('%').parse::<u32>().unwrap_or(0);
-        let Some(pending) = self.pending.get(&ack.stream_seq).filter(|_| percent > 0) else {
+        if percent == 0 {
+            return;
+        }
+        let Some(pending) = self.pending.get(&ack.stream_seq) else {
             return;
         };
         if core.random.u32(..100) >= percent {

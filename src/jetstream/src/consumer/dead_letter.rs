@@ -257,16 +257,30 @@ impl ReplySubject {
 struct PubAck {
     stream: String,
     seq: u64,
-    error: Option<ApiError>,
+    error: Option<Refusal>,
 }
 
-/// Whether a stream has refused a copy for the size of its subject, headers or body. Any other
-/// error concerns the stream, and would refuse the next copy too.
-fn is_about_size(error: &ApiError) -> bool {
-    [MESSAGE_TOO_LARGE.err_code, HEADERS_TOO_LARGE.err_code].contains(&error.err_code)
-        // The record size and subject length errors share their codes with unrelated errors.
-        || error.description == "message too large"
-        || error.description.starts_with("message subject ")
+/// Why a stream has refused a copy, with the printable part of its description.
+#[derive(Deserialize)]
+#[serde(from = "ApiError")]
+enum Refusal {
+    /// The copy's subject, headers or body are too large.
+    Size(String),
+    /// The error concerns the stream, which would refuse the next copy too.
+    Stream(String),
+}
+
+impl From<ApiError> for Refusal {
+    fn from(error: ApiError) -> Self {
+        // The record size and subject length errors share their codes with unrelated errors, so
+        // on the wire only their text tells them apart.
+        let is_about_size = [MESSAGE_TOO_LARGE.err_code, HEADERS_TOO_LARGE.err_code]
+            .contains(&error.err_code)
+            || error.description == "message too large"
+            || error.description.starts_with("message subject ");
+        let problem = printable(error.description.as_bytes());
+        if is_about_size { Self::Size(problem) } else { Self::Stream(problem) }
+    }
 }
 
 /// Removes `Ringmesh-Dead-Hops` from a message that a stream receives, unless it is a copy.
@@ -492,7 +506,8 @@ impl Consumer {
         let block = if is_intact { message.headers() } else { b"" };
         let hops = headers::value(block, HOPS.as_bytes()).and_then(number).unwrap_or(0);
         let failure = self.dead_letters_mut().letters[&seq].failure.clone();
-        let Some(prefix) = self.options.dead_letter.as_ref().filter(|_| hops < HOPS_MAX) else {
+        let prefix = if hops < HOPS_MAX { self.options.dead_letter.as_ref() } else { None };
+        let Some(prefix) = prefix else {
             // The option was removed, or the message has too many hops. The failure has the effect
             // that it would have had without the option.
             if failure.term.is_some() {
@@ -559,12 +574,10 @@ impl Consumers {
         let payload = &message.body[message.header_len as usize..];
         core.charge(payload.len() / 16);
         match serde_json::from_slice(payload).unwrap_or_default() {
-            PubAck { error: Some(error), .. } => {
-                let problem = printable(error.description.as_bytes());
-                if is_about_size(&error) {
-                    consumer.set_aside(core, seq, &problem);
-                } else {
-                    dead.fail(seq, &problem, core.now);
+            PubAck { error: Some(refusal), .. } => {
+                match refusal {
+                    Refusal::Size(problem) => consumer.set_aside(core, seq, &problem),
+                    Refusal::Stream(problem) => dead.fail(seq, &problem, core.now),
                 }
                 consumer.wake(core, log.slot);
                 consumer.log_dead_letter_warnings(log);

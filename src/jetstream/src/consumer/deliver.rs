@@ -340,9 +340,11 @@ impl Consumer {
             return self.on_no_interest(core, account, log.slot, pull_index);
         }
         let at = core.date();
-        let change = match self.keys.as_ref().filter(|_| is_new) {
-            Some(keys) => Change::DeliveredWithKey { seq, at, key: keys.key_of(&stored.subject) },
-            None => Change::Delivered { seq, deliveries, at },
+        let change = match &self.keys {
+            Some(keys) if is_new => {
+                Change::DeliveredWithKey { seq, at, key: keys.key_of(&stored.subject) }
+            }
+            _ => Change::Delivered { seq, deliveries, at },
         };
         self.apply(change, core.clocks());
         self.num_pending = left;

@@ -114,10 +114,17 @@ impl Consumers {
     ) {
         self.subscribe_to_acks(bus, log);
         let consumer = &mut self[slot];
-        let serves_requests = !core.options.requires_domain_prefix && !consumer.config.direct;
-        for call in ["MSG.NEXT", "RESET"].into_iter().filter(|_| serves_requests) {
-            let subject = format!("$JS.API.CONSUMER.{call}.{}.{}", log.config.name, consumer.name);
-            consumer.subscriptions.extend(bus.subscribe(log.account, &subject, None, CONSUMER_ID));
+        if !core.options.requires_domain_prefix && !consumer.config.direct {
+            for call in ["MSG.NEXT", "RESET"] {
+                let subject =
+                    format!("$JS.API.CONSUMER.{call}.{}.{}", log.config.name, consumer.name);
+                consumer.subscriptions.extend(bus.subscribe(
+                    log.account,
+                    &subject,
+                    None,
+                    CONSUMER_ID,
+                ));
+            }
         }
         consumer.end_inherited_pulls(core, bus, log.account);
         consumer.bind(core, bus, log.account, log.slot);

@@ -9,6 +9,7 @@ use super::config::PriorityPolicy;
 use super::held::{Needs, Window};
 use crate::bus::Destination;
 use crate::core::Core;
+use crate::error::Cause;
 use crate::json;
 use crate::operation::GatedBus;
 use crate::quotas::Permit;
@@ -36,18 +37,21 @@ pub(crate) struct PullRequest {
     pub(crate) priority: i64,
     /// The body is not JSON, and so cannot name a priority group.
     #[serde(skip)]
-    pub(crate) is_plain: bool,
+    pub(crate) is_bare: bool,
 }
 
 impl PullRequest {
-    /// Parses JSON or a plain batch size. Anything else requests one message.
+    /// Parses JSON or a bare batch size. Anything else requests one message.
     pub(crate) fn parse(body: &[u8]) -> Result<Self, String> {
         let text = body.trim_ascii();
         if text.starts_with(b"{") {
             let request = json::parse(text).and_then(json::from_value::<Self>);
             let request = request.map_err(|error| {
-                let text = error.description;
-                text.strip_prefix("invalid JSON: ").unwrap_or(&text).replace(char::is_control, " ")
+                let text = match error.cause() {
+                    Some(Cause::InvalidJson(text)) => text.as_str(),
+                    _ => &*error.description,
+                };
+                text.replace(char::is_control, " ")
             })?;
             if request.group.len().max(request.id.len()) > NAME_MAX {
                 return Err("group or id is too long".into());
@@ -55,7 +59,7 @@ impl PullRequest {
             return Ok(request);
         }
         let number = std::str::from_utf8(text).ok().and_then(|text| text.parse().ok());
-        Ok(Self { batch: number.unwrap_or(1), is_plain: true, ..Self::default() })
+        Ok(Self { batch: number.unwrap_or(1), is_bare: true, ..Self::default() })
     }
 }
 

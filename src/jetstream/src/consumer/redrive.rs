@@ -52,9 +52,10 @@ impl Redrive {
         messages: &Messages,
     ) -> Result<ControlFlow<Redriven>, Pending> {
         let candidates = self.named.as_ref().unwrap_or(&consumer.exhausted);
-        let next = candidates.range(self.from..).next().copied();
         // Named messages are considered even without room, to count those that remain.
-        let Some(seq) = next.filter(|_| self.named.is_some() || !consumer.is_full()) else {
+        let may_continue = self.named.is_some() || !consumer.is_full();
+        let next = if may_continue { candidates.range(self.from..).next().copied() } else { None };
+        let Some(seq) = next else {
             if self.named.is_none() {
                 self.result.remaining = consumer.exhausted.len();
             }

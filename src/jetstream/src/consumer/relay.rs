@@ -21,7 +21,8 @@ impl Consumer {
         request: &Delivered,
     ) {
         let waiter = Waiter { group: log.group, slot: self.slot, id: self.id };
-        if let Some(reply) = request.reply.as_deref().filter(|_| self.push.is_some())
+        if self.push.is_some()
+            && let Some(reply) = request.reply.as_deref()
             && bus.await_relay(request.account, reply, waiter)
         {
             self.announcement = Announcement::Relayed;

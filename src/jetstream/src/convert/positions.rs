@@ -82,8 +82,8 @@ impl Positions {
             Ok(())
         })?;
         // Whatever precedes the last record of every source has no bearing on a position.
-        if let Some(oldest) =
-            last_records.values().min().filter(|_| last_records.len() == keys.len())
+        if last_records.len() == keys.len()
+            && let Some(oldest) = last_records.values().min()
         {
             unknown = unknown.min(last_seq.saturating_sub(*oldest));
         }

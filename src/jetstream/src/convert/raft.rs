@@ -57,7 +57,9 @@ impl RaftGroup {
         let mut last = self.snapshot_position();
         self.log.visit_tail(&mut |record| {
             let term = record.body.get(8..).and_then(<[u8]>::first_chunk);
-            if let Some(term) = term.filter(|_| record.is_message()) {
+            if let Some(term) = term
+                && record.is_message()
+            {
                 last = last.max((u64::from_le_bytes(*term), record.seq()));
             }
             Ok(())
@@ -69,8 +71,10 @@ impl RaftGroup {
     pub(super) fn last_message_time(&self) -> Result<u64> {
         let mut last = 0;
         self.log.visit_tail(&mut |record| {
-            let commands =
-                commands(record.body).filter(|_| record.is_message()).unwrap_or_default();
+            if !record.is_message() {
+                return Ok(());
+            }
+            let commands = commands(record.body).unwrap_or_default();
             let times = commands
                 .iter()
                 .filter_map(|command| message_time(command.strip_prefix(&[NORMAL])?));
@@ -93,9 +97,11 @@ impl RaftGroup {
         let Some((_, path)) = &self.snapshot else { return Ok(Vec::new()) };
         let bytes = std::fs::read(path).map_err(Error::io(path))?;
         let state = bytes.split_last_chunk().and_then(|(body, checksum)| {
-            let is_valid = hasher(&self.name).hash64(body).to_le_bytes() == *checksum;
+            if hasher(&self.name).hash64(body).to_le_bytes() != *checksum {
+                return None;
+            }
             // The position and the peers precede it.
-            split_prefixed(body.get(16..)?).map(|(_, state)| state).filter(|_| is_valid)
+            split_prefixed(body.get(16..)?).map(|(_, state)| state)
         });
         state.map(<[u8]>::to_vec).ok_or_else(|| Error::corrupt(path, "it fails its checksum"))
     }
@@ -108,7 +114,7 @@ impl RaftGroup {
                 return Ok(());
             }
             applied += 1;
-            let commands = commands(record.body).filter(|_| record.seq() == applied);
+            let commands = if record.seq() == applied { commands(record.body) } else { None };
             let commands = commands.ok_or_else(|| {
                 Error::corrupt(&self.directory, format!("entry {applied} is missing or invalid"))
             })?;

@@ -227,14 +227,17 @@ impl Replica {
 
     /// The replica with the highest rank. A single one is not ranked.
     fn best<K: Ord>(replicas: &[Self], rank: impl Fn(&Self) -> Result<K>) -> Result<&Self> {
-        let mut best = (None, &replicas[0]);
-        for replica in replicas.iter().filter(|_| replicas.len() > 1) {
+        if let [only] = replicas {
+            return Ok(only);
+        }
+        let (mut best, mut best_rank) = (&replicas[0], None);
+        for replica in replicas {
             let rank = Some((replica.standing.is_assigned, rank(replica)?));
-            if rank > best.0 {
-                best = (rank, replica);
+            if rank > best_rank {
+                (best, best_rank) = (replica, rank);
             }
         }
-        Ok(best.1)
+        Ok(best)
     }
 }
 
@@ -270,7 +273,8 @@ impl SourceStream {
         for other in
             replicas.iter().filter(|other| cluster.is_absent() && other.server != best.server)
         {
-            if read_stream_config(&other.directory, name, &keyring)?.1 != created {
+            let (_, other_created, ..) = read_stream_config(&other.directory, name, &keyring)?;
+            if other_created != created {
                 return Err(Error::Refused(other.directory.clone(), UNRELATED));
             }
         }

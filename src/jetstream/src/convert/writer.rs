@@ -137,9 +137,11 @@ impl Writer {
     fn resume(&mut self, account: &str, config: &StreamConfig) -> Result<bool> {
         let found = self.node.catalog().find(account, &config.name);
         let Some(group) = found.map(|assignment| assignment.group) else { return Ok(false) };
-        let partition = self.node.partition(group).filter(|_| is_serving(&self.node, group));
-        let definition = partition.and_then(|partition| Definition::load(partition).ok()?);
-        if definition.is_some_and(|definition| !definition.is_restoring) {
+        if let Some(partition) = self.node.partition(group)
+            && is_serving(&self.node, group)
+            && let Ok(Some(definition)) = Definition::load(partition)
+            && !definition.is_restoring
+        {
             return Ok(true);
         }
         let ticket = self.node.delete(group).map_err(failed)?;
@@ -162,7 +164,8 @@ impl Writer {
             },
             preferred_cluster: None,
         };
-        Ok(self.node.create(create).map_err(failed)?.0)
+        let (group, _) = self.node.create(create).map_err(failed)?;
+        Ok(group)
     }
 
     fn create(&mut self, source: &SourceStream, core: &mut Core) -> Result<Stream> {

@@ -137,14 +137,15 @@ impl Source {
 
     fn check_rules(
         &self,
-        codes: (u16, u16),
+        filter_code: u16,
+        transform_code: u16,
         what: &str,
         overlap: ApiError,
     ) -> Result<(), ApiError> {
         if !self.filter_subject.is_empty()
             && let Err(error) = Filter::parse(self.filter_subject.as_bytes())
         {
-            return Err(ApiError::new(400, codes.0, format!("{what} filter subject {error}")));
+            return Err(ApiError::new(400, filter_code, format!("{what} filter subject {error}")));
         }
         let rules = &self.subject_transforms;
         if rules.len() > TRANSFORMS_MAX {
@@ -154,11 +155,11 @@ impl Source {
         for SubjectTransform { src, dest } in rules {
             if !src.is_empty() && !subject::is_valid_filter(src.as_bytes()) {
                 let text = format!("{what} transform source: invalid subject {src}");
-                return Err(ApiError::new(400, codes.0, text));
+                return Err(ApiError::new(400, filter_code, text));
             }
             if !dest.is_empty() {
                 Transform::new(src, dest).map_err(|error| {
-                    ApiError::new(400, codes.1, format!("{what} transform: {error}"))
+                    ApiError::new(400, transform_code, format!("{what} transform: {error}"))
                 })?;
             }
         }
@@ -237,7 +238,7 @@ impl StreamConfig {
         if self.subject_delete_marker_ttl > 0 {
             return Err(ApiError::config("subject delete markers forbidden on mirrors"));
         }
-        mirror.check_rules((10151, 10154), "mirror", MIRROR_FILTERS_OVERLAP)?;
+        mirror.check_rules(10151, 10154, "mirror", MIRROR_FILTERS_OVERLAP)?;
         if !is_name(&mirror.name) {
             return Err(MIRROR_NAME);
         }
@@ -266,7 +267,7 @@ impl StreamConfig {
         if !source.filter_subject.is_empty() && !source.subject_transforms.is_empty() {
             return Err(SOURCE_FILTERS);
         }
-        source.check_rules((10145, 10146), "source", SOURCE_FILTERS_OVERLAP)?;
+        source.check_rules(10145, 10146, "source", SOURCE_FILTERS_OVERLAP)?;
         if source.consumer.as_ref().is_some_and(|consumer| !consumer.is_valid(source)) {
             return Err(SOURCE_CONSUMER);
         }

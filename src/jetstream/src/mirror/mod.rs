@@ -103,7 +103,7 @@ impl Sources {
             let number =
                 u32::try_from(core.upstream_owners.insert(log.slot)).expect("slots fit in u32");
             let mut upstream = Upstream::new(number, source, is_mirror, requested_name);
-            if let Some(progress) = log.source_tracker.get(&upstream.key).filter(|_| !is_mirror) {
+            if !is_mirror && let Some(progress) = log.source_tracker.get(&upstream.key) {
                 upstream.seq = progress.seq;
                 upstream.latest = progress.latest;
                 upstream.identity.clone_from(&progress.identity);
@@ -393,11 +393,8 @@ impl Sources {
         if !serves {
             return self.origin_gets.drain(..).for_each(|id| bus.unsubscribe(id));
         }
-        let Some(mirror) = log.config.mirror.as_ref().filter(|_| self.origin_gets.is_empty())
-        else {
-            return;
-        };
-        if core.options.requires_domain_prefix {
+        let Some(mirror) = &log.config.mirror else { return };
+        if !self.origin_gets.is_empty() || core.options.requires_domain_prefix {
             return;
         }
         for subject in direct_get_subjects(&mirror.name) {
@@ -560,10 +557,12 @@ fn name_consumer(core: &Core, log: &MessageLog, is_mirror: bool, source: &Source
 /// Whether something else in this cluster serves the origin's direct gets. A mirror that has
 /// lost its link may be far behind, so it only stands in where nothing else does.
 fn has_rival_for_origin_gets(bus: &mut GatedBus<'_>, log: &MessageLog) -> bool {
-    log.config.mirror.as_ref().filter(|_| log.config.mirror_direct).is_some_and(|origin| {
-        let subject = format!("$JS.API.DIRECT.GET.{}", origin.name);
-        bus.has_get_responder(log.account, subject.as_bytes(), MIRROR_GETS + log.slot)
-    })
+    if !log.config.mirror_direct {
+        return false;
+    }
+    let Some(origin) = &log.config.mirror else { return false };
+    let subject = format!("$JS.API.DIRECT.GET.{}", origin.name);
+    bus.has_get_responder(log.account, subject.as_bytes(), MIRROR_GETS + log.slot)
 }
 
 /// Whether the last message was copied from an origin with another identity than the current one.

@@ -270,7 +270,7 @@ impl Upstream {
     /// Takes the buffered deliveries, starting at consumer sequence 1.
     pub(crate) fn take_early(&mut self) -> impl Iterator<Item = Delivered> + use<> {
         let is_first = |message: &Delivered| {
-            let reply = subject::delivered_as(&message.subject, message.reply.as_deref()).1;
+            let (_, reply) = subject::delivered_as(&message.subject, message.reply.as_deref());
             reply.and_then(Delivery::parse).is_some_and(|delivery| delivery.consumer_seq == 1)
         };
         std::mem::take(&mut self.early).0.into_iter().skip_while(move |message| !is_first(message))

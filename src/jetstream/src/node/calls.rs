@@ -230,9 +230,11 @@ impl Calls {
         let Some(active) = self.take(id) else { return };
         let is_served = matches!(outcome, Outcome::Done(_) | Outcome::Proceed(..));
         if let Target::Leader(group) = active.call.target {
-            match active.sent.filter(|_| is_served && network.node.catalog().get(group).is_some()) {
-                Some((leader, _)) => self.leaders.insert(group, leader),
-                None => self.leaders.remove(&group),
+            match active.sent {
+                Some((leader, _)) if is_served && network.node.catalog().get(group).is_some() => {
+                    self.leaders.insert(group, leader)
+                }
+                _ => self.leaders.remove(&group),
             };
         }
         match outcome {

@@ -10,7 +10,7 @@ use super::operations::Parsed;
 use super::view;
 use crate::backup::archive::StoredState;
 use crate::error::{
-    ACCOUNT_MAX, ApiError, BAD_REQUEST, CONSUMERS_MAX, MAX_BYTES_MISSING, MEMORY_MAX,
+    ACCOUNT_MAX, ApiError, BAD_REQUEST, CONSUMERS_MAX, Cause, MAX_BYTES_MISSING, MEMORY_MAX,
     MIRROR_CHANGED, NAME_TAKEN_FOR_RESTORE, NOT_MEMBER, NOT_RECONFIGURING, RECONFIGURING, REPLICAS,
     STORAGE_MAX, STREAM_BYTES_MAX, STREAM_NAME_IN_USE, STREAM_NAME_MISMATCH, STREAM_NOT_FOUND,
     STREAM_OFFLINE, STREAMS_MAX, SUBJECTS_OVERLAP, TOO_MANY_REQUESTS, UNAVAILABLE,
@@ -171,7 +171,8 @@ pub(super) fn find<'a>(
 
 /// As in nats-server, a standalone server ignores placement.
 pub(crate) fn spec_of(config: &StreamConfig, is_clustered: bool) -> Spec {
-    let placement = config.placement.clone().filter(|_| is_clustered).unwrap_or_default();
+    let placement = if is_clustered { config.placement.clone() } else { None };
+    let placement = placement.unwrap_or_default();
     Spec {
         replicas: replicas(config),
         durable: config.storage == Storage::File,
@@ -204,7 +205,8 @@ fn check_config(
 ) -> Result<StreamConfig, ApiError> {
     let window_max = ctx.options().stream_limits.duplicate_window;
     let config = config.check(pedantic, window_max, &|name| {
-        let config = &find(ctx.account_name(account), name, ctx).ok()?.1.config;
+        let (_, definition) = find(ctx.account_name(account), name, ctx).ok()?;
+        let config = &definition.config;
         // Source validation walks these lists.
         ctx.streams.core.charge((1 + config.sources.len()) * (1 + config.subjects.len()));
         Some(config)
@@ -344,7 +346,7 @@ pub(super) fn api_error(error: Error) -> ApiError {
         Error::Reconfiguring => RECONFIGURING,
         Error::NotReconfiguring => NOT_RECONFIGURING,
         Error::Storage => STORAGE_MAX,
-        Error::Placement(reasons) => ApiError::new(400, 10005, reasons.to_string()),
+        Error::Placement(reasons) => Cause::Placement(reasons).into(),
         Error::NoSuccessor | Error::NoQuorum | Error::HasLeader | Error::Behind(_) => {
             ApiError::new(500, 10041, error.to_string())
         }

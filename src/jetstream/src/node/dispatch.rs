@@ -254,7 +254,7 @@ impl Handlers {
             return Ok(());
         }
         let is_here = ctx.transport.is_here(caller);
-        let barrier = barrier_timeout(op, is_here, ctx).filter(|_| stream.is_some());
+        let barrier = if stream.is_some() { barrier_timeout(op, is_here, ctx) } else { None };
         let (group, from_catalog) =
             stream.map_or((None, Value::Null), |(group, data)| (Some(group), data));
         let inbound = Inbound {

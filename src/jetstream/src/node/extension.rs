@@ -41,7 +41,9 @@ impl Access {
         self.is_observer = node.is_observer();
         let mut accounts = Arc::clone(&self.configured);
         for name in &self.unconfirmed {
-            if let Some(id) = accounts.find(name.as_bytes()).filter(|_| self.is_observer) {
+            if self.is_observer
+                && let Some(id) = accounts.find(name.as_bytes())
+            {
                 Arc::make_mut(&mut accounts).set_unconfirmed(id);
             }
         }

@@ -237,7 +237,7 @@ impl Frontend {
                 let is_valid = payload
                     .strip_suffix(b"\r\n")
                     .is_some_and(|content| content.len() >= header_len as usize);
-                if let Some(reply) = routed.message.reply.as_deref().filter(|_| is_valid) {
+                if is_valid && let Some(reply) = routed.message.reply.as_deref() {
                     bus::publish(
                         bus,
                         Destination::response(account, reply),
@@ -323,7 +323,8 @@ impl Tenant {
 impl Routed {
     fn start(&mut self, id: u64, hold_until: Time, ctx: &mut Context) {
         let is_for_stream = matches!(route_of(self.op), Route::Stream | Route::StepDown);
-        let group = find(self.message.account, &self.stream, ctx).filter(|_| is_for_stream);
+        let group =
+            if is_for_stream { find(self.message.account, &self.stream, ctx) } else { None };
         self.is_blocking =
             !self.stream.is_empty() && !group.is_some_and(|group| ctx.calls.knows_leader(group));
         self.call(id, group.map(|group| (group, 0)), hold_until, ctx);

@@ -317,7 +317,7 @@ fn open_reader(group: GroupId, ctx: &mut Context, bus: &mut dyn MessageBus) {
     } else {
         super::replicas::start(group, Role::Reader, ctx, bus).is_ok()
     };
-    if let Some(gate) = ctx.gets.gates.get_mut(&group).filter(|_| is_open) {
+    if is_open && let Some(gate) = ctx.gets.gates.get_mut(&group) {
         gate.currency = Currency::Current;
     }
 }

@@ -287,7 +287,7 @@ impl JetStream {
         }
         let was_seen = self.nats_servers.are_seen();
         self.nats_servers.update(&peers, ctx.node.has_formed());
-        if let Some(name) = peers.nats_servers.first().filter(|_| !was_seen) {
+        if !was_seen && let Some(name) = peers.nats_servers.first() {
             warn_of_nats_server(name, &self.nats_servers, ctx);
         }
         let topology = Topology {

@@ -42,7 +42,9 @@ pub(super) fn report(
     }
     report.missing = missing_asset(request, ctx);
     let system = ctx.account_name(AccountId::SYSTEM);
-    if let Some(status) = ctx.node.metadata_status().filter(|_| ctx.is_clustered()) {
+    if ctx.is_clustered()
+        && let Some(status) = ctx.node.metadata_status()
+    {
         report.ha_assets += 1;
         if request.raft && (request.account.is_empty() || request.account == system) {
             report
@@ -171,7 +173,7 @@ pub(super) fn add_totals(
     report.ha_assets += u64::from(assignment.spec.replicas > 1);
     let leads = replicas.leader_since(assignment.group).is_some();
     report.streams_led += u64::from(leads);
-    let stream = ctx.streams.stream(assignment.group.0).filter(|_| leads);
+    let stream = if leads { ctx.streams.stream(assignment.group.0) } else { None };
     report.consumers += stream
         .map_or_else(|| consumer_count(partition), |stream| stream.consumers.visible())
         as u64;
@@ -191,7 +193,9 @@ fn add_details(
 ) {
     let (group, account, name) = (assignment.group, &assignment.namespace, &assignment.name);
     let leads = replicas.leader_since(group).is_some();
-    if let Some(details) = report.details.get_mut(account).filter(|_| leads || !request.led_only) {
+    if (leads || !request.led_only)
+        && let Some(details) = report.details.get_mut(account)
+    {
         let detail = if leads {
             replicas.refresh_view(group, ctx);
             ctx.streams.stream_detail(group.0, request, bus)
@@ -217,8 +221,9 @@ fn add_status(
     ctx: &Context,
 ) {
     let (group, account, name) = (assignment.group, &assignment.namespace, &assignment.name);
-    if let Some(status) =
-        (request.raft && assignment.replicas.len() > 1).then(|| ctx.node.status(group)).flatten()
+    if request.raft
+        && assignment.replicas.len() > 1
+        && let Some(status) = ctx.node.status(group)
     {
         let groups = report.raft_groups.entry(account.clone()).or_default();
         groups.insert(view::group_name(assignment), view::raft_group(&status, ctx));
@@ -354,7 +359,10 @@ fn missing_asset(request: &JetStreamRequest, ctx: &Context) -> Option<MissingAss
     {
         return Some(MissingAsset::Stream);
     }
-    let mut hosted = ctx.node.hosted_groups().filter(|_| !consumer.is_empty());
+    if consumer.is_empty() {
+        return None;
+    }
+    let mut hosted = ctx.node.hosted_groups();
     let group = hosted
         .find(|assignment| assignment.namespace == *account && assignment.name == *stream)?
         .group;

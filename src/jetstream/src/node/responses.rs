@@ -192,7 +192,10 @@ impl Responses {
     }
 
     pub(super) fn expire(&mut self, now: Time, transport: &mut Transport) {
-        while let Some(oldest) = self.inbound.first_entry().filter(|entry| entry.get().1 <= now) {
+        while let Some(oldest) = self.inbound.first_entry()
+            && let (_, deadline) = oldest.get()
+            && *deadline <= now
+        {
             let (Inbound { caller, waiter, .. }, _) = oldest.remove();
             transport.reply(caller, Outcome::Unavailable, Bytes::new());
             self.relayed.extend(waiter.map(|waiter| (caller.address, waiter)));

@@ -59,7 +59,7 @@ impl Subscriptions {
                 held.drain(..).for_each(|id| bus.unsubscribe(id));
             } else if held.is_empty() {
                 for (subject, tag) in if id == AccountId::SYSTEM { &system } else { &tenant } {
-                    let queue = queue.filter(|_| *tag != RESCUE_ID);
+                    let queue = if *tag == RESCUE_ID { None } else { queue };
                     held.extend(subscribe(bus, id, subject, queue, *tag));
                 }
             }
@@ -72,8 +72,11 @@ impl Subscriptions {
 }
 
 fn tenant_subjects(ctx: &Context) -> Vec<(String, u32)> {
-    let requests = REQUESTS.iter().filter(|_| !ctx.options().requires_domain_prefix);
-    requests
+    if ctx.options().requires_domain_prefix {
+        return domain_subject(ctx).into_iter().collect();
+    }
+    REQUESTS
+        .iter()
         .map(|request| (format!("$JS.API.{request}"), API_ID))
         .chain(domain_subject(ctx))
         .collect()
@@ -81,6 +84,9 @@ fn tenant_subjects(ctx: &Context) -> Vec<(String, u32)> {
 
 /// As in nats-server, a standalone server does not subscribe to requests about clusters.
 fn system_subjects(ctx: &Context) -> Vec<(String, u32)> {
+    if ctx.options().requires_domain_prefix {
+        return domain_subject(ctx).into_iter().collect();
+    }
     let is_served = |op| {
         ctx.is_clustered()
             || matches!(op, JsOp::AccountPurge | JsOp::MetaRescue | JsOp::MetaFinalize)
@@ -88,11 +94,12 @@ fn system_subjects(ctx: &Context) -> Vec<(String, u32)> {
     let rows = ENDPOINTS.iter().filter(|row| {
         matches!(row.operation, Operation::JetStream(op) if row.scope == Scope::System && is_served(op))
     });
-    let copies = JsOp::MetaRescue.patterns().filter(|_| ctx.is_clustered());
-    let all =
-        rows.map(|row| (row.pattern, API_ID)).chain(copies.map(|pattern| (pattern, RESCUE_ID)));
-    let all = all.filter(|_| !ctx.options().requires_domain_prefix);
-    all.map(|(subject, id)| (subject.to_owned(), id)).chain(domain_subject(ctx)).collect()
+    let mut all: Vec<_> = rows.map(|row| (row.pattern.to_owned(), API_ID)).collect();
+    if ctx.is_clustered() {
+        all.extend(JsOp::MetaRescue.patterns().map(|pattern| (pattern.to_owned(), RESCUE_ID)));
+    }
+    all.extend(domain_subject(ctx));
+    all
 }
 
 fn domain_subject(ctx: &Context) -> Option<(String, u32)> {

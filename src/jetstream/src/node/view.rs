@@ -148,10 +148,11 @@ fn desired(assignment: &Assignment, ctx: &Context) -> Value {
 
 /// A stream and its mirrors, those of this cluster first. Null without mirrors or a cluster.
 pub(super) fn alternates(group: GroupId, ctx: &Context) -> Value {
-    let catalog = ctx.node.catalog();
-    let Some(origin) = catalog.get(group).filter(|_| ctx.is_clustered()) else {
+    if !ctx.is_clustered() {
         return Value::Null;
-    };
+    }
+    let catalog = ctx.node.catalog();
+    let Some(origin) = catalog.get(group) else { return Value::Null };
     let mirrors = ctx
         .index
         .account(&origin.namespace)
@@ -178,9 +179,9 @@ pub(super) fn alternates(group: GroupId, ctx: &Context) -> Value {
 /// because it may be the one that is cut off.
 pub(super) fn is_offline(group: GroupId, ctx: &Context) -> bool {
     let is_online = |node| node == ctx.address().node || ctx.node.is_online(node);
-    let assignment = ctx.node.catalog().get(group).filter(|_| ctx.is_clustered());
-    ctx.node.metadata_leader().is_some_and(is_online)
-        && assignment.is_some_and(|assignment| {
+    ctx.is_clustered()
+        && ctx.node.metadata_leader().is_some_and(is_online)
+        && ctx.node.catalog().get(group).is_some_and(|assignment| {
             !assignment.replicas.iter().any(|replica| is_online(replica.member.node))
         })
 }

@@ -158,7 +158,8 @@ mod tests {
             for _ in 0..20_000 {
                 self.millis += 1;
                 let now = Time::ZERO + Duration::from_millis(self.millis);
-                while let Some((_, bytes)) = self.acks.front().filter(|ack| ack.0 <= self.millis) {
+                while let Some((_, bytes)) = self.acks.front().filter(|(at, _)| *at <= self.millis)
+                {
                     self.window.on_ack(now, *bytes);
                     self.acks.pop_front();
                 }

@@ -122,7 +122,8 @@ impl Batches {
         target: &mut Appender<'_>,
         mut message: Delivered,
     ) {
-        let reply = message.reply.take().filter(|_| !target.log().config.no_ack);
+        let reply = message.reply.take();
+        let reply = if target.log().config.no_ack { None } else { reply };
         let outcome = self.stage_one(core, bus, target, message);
         target.contents.arm(core);
         self.arm(core, target.log());
@@ -169,7 +170,9 @@ impl Batches {
             return Ok(None);
         }
         let mut messages = self.open.remove(&id).ok_or(BATCH_INCOMPLETE)?.messages;
-        if let Some(last) = messages.last_mut().filter(|_| part.end == CommitMode::EndOfBatch) {
+        if part.end == CommitMode::EndOfBatch
+            && let Some(last) = messages.last_mut()
+        {
             (last.header_len, last.body) =
                 with_header(&last.body, last.header_len, "Nats-Batch-Commit", "1");
         }

@@ -47,7 +47,8 @@ pub(crate) struct Commits {
     /// The responses to direct gets that were held since the last commit, in bytes.
     pub(crate) held_get_bytes: usize,
     /// The messages that the current operation has stored, and their size in bytes.
-    pub(crate) stored: (u64, u64),
+    pub(crate) stored_messages: u64,
+    pub(crate) stored_bytes: u64,
     /// The current operation has erased a message.
     pub(crate) has_erased: bool,
     /// Commits need the reserve of a replica's full disk, which is for removals.
@@ -73,7 +74,8 @@ impl Commits {
             read_confirmed: 0,
             removed_at: Ticket::default(),
             held_get_bytes: 0,
-            stored: (0, 0),
+            stored_messages: 0,
+            stored_bytes: 0,
             has_erased: false,
             is_full: false,
             timed: VecDeque::new(),
@@ -118,7 +120,13 @@ impl MessageLog {
     }
 
     /// Ends an [operation](crate::operation): holds its staged output, and sends what is safe.
-    pub(crate) fn settle(
+    ///
+    /// A change that has not committed can be lost in a crash or failover, and a leader can be
+    /// deposed without knowing it. A PubAck that was sent at once could therefore confirm a message
+    /// that nobody has. So output waits behind a [`Gate`], which names the commit and the read
+    /// barrier that it needs. Commits and barriers arrive as operations too, so this function also
+    /// sends the output of earlier operations.
+    pub(crate) fn end_operation(
         &mut self,
         core: &mut Core,
         bus: &mut dyn MessageBus,
@@ -126,25 +134,36 @@ impl MessageLog {
         staged: &mut Staged,
     ) {
         let has_erased = std::mem::take(&mut self.commits.has_erased);
+        // Every gate up to this one is open.
         let mut reached =
             Gate { ticket: self.visible_ticket(), read_barrier: self.commits.read_confirmed };
+
+        // Deliveries go first, because one that stays held can delay responses.
         if !staged.deliveries.is_empty() {
             self.hold_deliveries(core, &mut staged.deliveries);
         }
         if !self.commits.deliveries.is_empty() {
             self.release_deliveries(core, bus, consumers, reached);
+            // If the response to an acknowledgement overtook a held redelivery, the client would
+            // get a message again after the server has confirmed that it is done.
             if let Some(ticket) = self.commits.deliveries.first_redelivery() {
                 reached.ticket = reached.ticket.min(ticket);
             }
         }
+
+        // Responses leave in order: first those of earlier operations, then those of this one.
         self.commits.outbox.send(reached, bus);
         if !staged.responses.is_empty() {
+            // A response may reveal any change so far, even if its own operation has only read.
             let gate = Gate { ticket: self.messages.ticket(), read_barrier: self.barrier(core) };
             let commits = &mut self.commits;
             if has_erased {
+                // The response also promises that the body has left the disk. That takes much
+                // longer than a commit, so it waits in a queue where it delays no other response.
                 commits.erasures.append(&mut staged.responses, gate);
                 commits.erasure_marks.push_back((gate.ticket, self.messages.erasure_mark()));
             } else if commits.outbox.is_empty() && gate.is_open(reached) {
+                // Nothing is ahead of it and nothing is outstanding, so it need not be queued.
                 staged.responses.send_all(bus);
             } else {
                 commits.outbox.append(&mut staged.responses, gate);
@@ -153,7 +172,11 @@ impl MessageLog {
         if !self.commits.erasures.is_empty() {
             self.confirm_erasures(reached, bus);
         }
-        let (messages, bytes) = std::mem::take(&mut self.commits.stored);
+
+        // The rest is accounting: the traffic to followers, the quota that held output and
+        // uncommitted changes take, and the latency of commits.
+        let messages = std::mem::take(&mut self.commits.stored_messages);
+        let bytes = std::mem::take(&mut self.commits.stored_bytes);
         let followers = self.config.num_replicas.unsigned_abs().saturating_sub(1);
         if messages > 0 && followers > 0 {
             bus.count_replicated(self.account, messages * followers, bytes * followers);

@@ -75,8 +75,8 @@ impl Contents<'_> {
             body.len() - 2,
         );
         admission.spend(core, self.log, size);
-        self.log.commits.stored.0 += 1;
-        self.log.commits.stored.1 += size;
+        self.log.commits.stored_messages += 1;
+        self.log.commits.stored_bytes += size;
         seq
     }
 

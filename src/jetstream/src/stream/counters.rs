@@ -71,7 +71,7 @@ fn parse_integer(text: &[u8]) -> Option<BigInt> {
     let ([b'+' | b'-', digits @ ..] | digits) = text;
     // `BigInt` would also accept underscores.
     let is_valid = text.len() <= NUMBER_LEN_MAX && digits.iter().all(u8::is_ascii_digit);
-    is_valid.then(|| BigInt::parse_bytes(text, 10)).flatten()
+    if is_valid { BigInt::parse_bytes(text, 10) } else { None }
 }
 
 /// Decodes a total. A missing or non-numeric value counts as 0.
@@ -143,7 +143,9 @@ impl Validator<'_> {
             before.map_or_else(|| self.last_count(subject), |before| Ok(before.clone()))?;
         let mut sources = before.sources;
         let mut block = header_block.to_vec();
-        if let Some(source) = headers.source.filter(|_| matches!(origin, Origin::Source(_))) {
+        if matches!(origin, Origin::Source(_))
+            && let Some(source) = headers.source
+        {
             let sum = read_sum(payload).ok_or(COUNTER_BROKEN)?;
             let mut decoded = serde_json::from_slice(&sources).unwrap_or_default();
             increment = &sum - update_source(&mut decoded, source, subject, &sum);

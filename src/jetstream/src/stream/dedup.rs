@@ -151,7 +151,8 @@ impl DedupWindow {
         }
         self.expired_until = now.checked_sub(window);
         while let Some((page, newest)) = self.pages.front().copied()
-            && let Some(table) = table.filter(|_| self.has_expired(newest))
+            && let Some(table) = table
+            && self.has_expired(newest)
         {
             table.delete(&Key::Ids(page).encode());
             self.pages.pop_front();

@@ -17,11 +17,18 @@ const STEPS: usize = 8;
 #[derive(Debug, Default)]
 pub(crate) struct SubjectPage {
     names: Vec<u8>,
-    /// The end of each subject in `names`, and its state when the page was loaded.
-    entries: Vec<(usize, SubjectState)>,
+    entries: Vec<PageEntry>,
     /// The last subject visited, matching or not; empty at the start.
     after: Vec<u8>,
     is_last: bool,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct PageEntry {
+    /// The end of the subject in `names`.
+    end: usize,
+    /// The subject's state when the page was loaded.
+    state: SubjectState,
 }
 
 impl SubjectPage {
@@ -32,8 +39,8 @@ impl SubjectPage {
 
     /// The subject at `index` of this page.
     pub(crate) fn get(&self, index: usize) -> Option<(&[u8], SubjectState)> {
-        let (end, state) = *self.entries.get(index)?;
-        let start = index.checked_sub(1).map_or(0, |before| self.entries[before].0);
+        let PageEntry { end, state } = *self.entries.get(index)?;
+        let start = index.checked_sub(1).map_or(0, |before| self.entries[before].end);
         Some((&self.names[start..end], state))
     }
 
@@ -81,7 +88,7 @@ impl SubjectPage {
 
     fn push(&mut self, subject: &[u8], state: SubjectState) {
         self.names.extend_from_slice(subject);
-        self.entries.push((self.names.len(), state));
+        self.entries.push(PageEntry { end: self.names.len(), state });
     }
 }
 
@@ -193,7 +200,8 @@ mod tests {
                 let naive: Vec<_> = naive.collect();
                 matched += naive.len();
                 let shown = String::from_utf8_lossy(&filter);
-                assert_eq!(found(&subjects, &filter).0, naive, "{shown}");
+                let (matches, ..) = found(&subjects, &filter);
+                assert_eq!(matches, naive, "{shown}");
             }
         }
         assert!(matched > 10_000, "{matched}");

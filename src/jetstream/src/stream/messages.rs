@@ -73,7 +73,8 @@ pub(crate) struct Messages {
     partition: Partition,
     storage: Storage,
     /// The sequence and timestamp of the first message, when it was last looked up.
-    first: Cell<(u64, u64)>,
+    first_seq: Cell<u64>,
+    first_time: Cell<u64>,
     /// The number of subjects, when it was last known.
     subject_count: Cell<u64>,
     /// The turn's work counter, shared by all streams.
@@ -90,7 +91,14 @@ impl Deref for Messages {
 
 impl Messages {
     pub(crate) fn new(partition: Partition, storage: Storage, visited: Rc<Cell<u64>>) -> Self {
-        Self { partition, storage, first: Cell::default(), subject_count: Cell::new(0), visited }
+        Self {
+            partition,
+            storage,
+            first_seq: Cell::new(0),
+            first_time: Cell::new(0),
+            subject_count: Cell::new(0),
+            visited,
+        }
     }
 
     /// Charges work to the current turn, in subject visits.
@@ -145,10 +153,11 @@ impl Messages {
     /// The timestamp of the first message, or 0.
     pub(crate) fn first_time(&self) -> Result<u64, Pending> {
         let seq = self.totals().first_seq;
-        if self.first.get().0 != seq {
-            self.first.set((seq, self.get(seq)?.map_or(0, |meta| meta.time)));
+        if self.first_seq.get() != seq {
+            self.first_time.set(self.get(seq)?.map_or(0, |meta| meta.time));
+            self.first_seq.set(seq);
         }
-        Ok(self.first.get().1)
+        Ok(self.first_time.get())
     }
 
     /// The number of subjects. While it is being computed, the last known number.

@@ -208,7 +208,8 @@ impl Stream {
     }
 
     pub(crate) const fn appender(&mut self) -> Appender<'_> {
-        self.split().1
+        let (_, appender) = self.split();
+        appender
     }
 
     pub(crate) const fn contents(&mut self) -> Contents<'_> {
@@ -355,16 +356,18 @@ impl Stream {
     fn subscribe(&mut self, bus: &mut GatedBus<'_>, requires_domain_prefix: bool) {
         let before = std::mem::take(&mut self.subscriptions);
         let account = self.log.account;
-        for subject in self.log.config.subjects.iter().filter(|_| !self.log.is_reader) {
-            let fence = self.fence.as_deref();
-            self.subscriptions.extend(bus.subscribe(
-                account,
-                subject,
-                fence,
-                STREAMS + self.log.slot,
-            ));
-            if fence.is_some() {
-                self.subscriptions.extend(bus.subscribe(account, subject, None, INTEREST_ONLY));
+        if !self.log.is_reader {
+            for subject in &self.log.config.subjects {
+                let fence = self.fence.as_deref();
+                self.subscriptions.extend(bus.subscribe(
+                    account,
+                    subject,
+                    fence,
+                    STREAMS + self.log.slot,
+                ));
+                if fence.is_some() {
+                    self.subscriptions.extend(bus.subscribe(account, subject, None, INTEREST_ONLY));
+                }
             }
         }
         if self.log.config.allow_direct && !requires_domain_prefix {
@@ -469,7 +472,9 @@ impl Stream {
 
     /// Arms the stream's timer for the deadlines of all its parts.
     pub(crate) fn arm(&mut self, core: &mut Core) {
-        if let Some(at) = self.restore_deadline.filter(|_| !self.log.is_complete) {
+        if !self.log.is_complete
+            && let Some(at) = self.restore_deadline
+        {
             core.timers.arm(self.log.timer_key(), at);
         }
         self.inputs.batches.arm(core, &self.log);

@@ -20,7 +20,7 @@ use super::validate::{Effects, Rollup, Validator};
 use super::{last_id, released};
 use crate::bus::Destination;
 use crate::core::Core;
-use crate::error::ApiError;
+use crate::error::{ApiError, Cause};
 use crate::json;
 use crate::limits::{Admission, Demand};
 use crate::operation::GatedBus;
@@ -177,7 +177,7 @@ impl Intake {
             return Ok(());
         }
         let last = last_id::display(&self.last_msg_id);
-        Err(ApiError::new(400, 10070, format!("wrong last msg ID: {last}")))
+        Err(Cause::WrongLastId(last.to_string()).into())
     }
 
     pub(crate) fn set_last_msg_id(&mut self, log: &MessageLog, id: Box<[u8]>) {
@@ -353,7 +353,10 @@ impl Appender<'_> {
         headers: &PublishHeaders<'_>,
         origin: Origin,
     ) -> Option<u64> {
-        let id = headers.msg_id.filter(|_| !matches!(origin, Origin::Mirror(..)))?;
+        if matches!(origin, Origin::Mirror(..)) {
+            return None;
+        }
+        let id = headers.msg_id?;
         self.contents.expire_ids(core.date());
         let ids = &self.contents.ids;
         // Within the window, the id itself decides. A range has no sequence to report.
@@ -369,7 +372,9 @@ impl Appender<'_> {
 
     /// Records the message id for deduplication and `Nats-Expected-Last-Msg-Id`.
     fn record_id(&mut self, core: &Core, id: Option<Box<[u8]>>, seq: u64) {
-        if let Some(id) = id.as_ref().filter(|_| self.log().config.duplicate_window > 0) {
+        if let Some(id) = &id
+            && self.log().config.duplicate_window > 0
+        {
             self.contents.ids.insert(self.contents.log.table(), core.date(), id, seq);
         }
         if let Some(staged) = id.as_ref().and_then(|id| self.staged_id(id)) {

@@ -75,7 +75,8 @@ impl ReleasedRanges {
             Fields(&mut value).number(first.time).number(last.seq).number(last.time);
             table.put(&Key::Released(first.seq).encode(), &value);
         }
-        if let Some(oldest) = self.ranges.values().next().filter(|_| self.ranges.len() > RANGES_MAX)
+        if self.ranges.len() > RANGES_MAX
+            && let Some(oldest) = self.ranges.values().next()
         {
             self.remove(table, *oldest);
         }

@@ -92,7 +92,10 @@ impl Expiry {
     /// The date on which a message expires next, at the earliest.
     fn next_date(&self, config: &StreamConfig) -> u64 {
         let age = config.max_age.unsigned_abs();
-        let by_age = self.oldest.filter(|_| age > 0).map(|(time, _)| time.saturating_add(age));
+        let by_age = match self.oldest {
+            Some((time, _)) if age > 0 => Some(time.saturating_add(age)),
+            _ => None,
+        };
         let by_ttl = self.ttls.first().map(|(at, _)| *at);
         by_age.into_iter().chain(by_ttl).min().unwrap_or(u64::MAX)
     }

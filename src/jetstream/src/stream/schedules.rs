@@ -87,7 +87,10 @@ impl Pattern {
 
     fn parse(text: &str, zone: Option<TimeZone>) -> Option<Self> {
         if let Some(time) = text.strip_prefix("@at ") {
-            let time: Timestamp = time.parse().ok().filter(|_| zone.is_none())?;
+            if zone.is_some() {
+                return None;
+            }
+            let time: Timestamp = time.parse().ok()?;
             return Some(Self::At(Stamp::from(time).0));
         }
         if let Some(text) = text.strip_prefix("@every ") {

@@ -255,7 +255,7 @@ impl<'a> Runner<'a> {
         let filters: BTreeSet<_> =
             self.contents.consumers.iter().flat_map(|consumer| &consumer.filters).collect();
         let covers_all = self.contents.consumers.iter().any(|consumer| consumer.filters.is_empty());
-        let filters = filters.into_iter().filter(|_| !covers_all).cloned().collect();
+        let filters = if covers_all { Vec::new() } else { filters.into_iter().cloned().collect() };
         self.release_matching(core, filters);
     }
 
@@ -367,7 +367,9 @@ impl<'a> Runner<'a> {
     fn persist_intent(&mut self, task: &Task) {
         let mut intent = Vec::new();
         task.encode_intent(&mut intent);
-        if let Some(table) = self.contents.log.table().filter(|_| !intent.is_empty()) {
+        if !intent.is_empty()
+            && let Some(table) = self.contents.log.table()
+        {
             table.extend(&Key::Intents.encode(), &intent);
             self.tasks.has_intents = true;
         }
@@ -499,7 +501,7 @@ impl<'a> Runner<'a> {
                 }
             }
             Scanned::Paused => {}
-            Scanned::Done => return Ok(Some(newest.peek().map_or(0, |oldest| oldest.0))),
+            Scanned::Done => return Ok(Some(newest.peek().map_or(0, |&Reverse(oldest)| oldest))),
         }
         Ok(None)
     }

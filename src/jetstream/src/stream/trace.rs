@@ -8,7 +8,7 @@ use super::headers::PublishHeaders;
 use super::publish::{Appender, Arrival, Origin};
 use super::validate::Validator;
 use crate::core::Core;
-use crate::error::{ApiError, MESSAGE_TOO_LARGE, SEALED};
+use crate::error::{ApiError, Cause, MESSAGE_TOO_LARGE, SEALED};
 use crate::operation::GatedBus;
 
 /// Records the outcome of a dry run. Returns the message to store, unless it is trace-only.
@@ -51,7 +51,7 @@ pub(super) fn dry_run(
             headers::with(&incoming.body, incoming.header_len, TRACE_DEST, TRACE_DISABLED);
         return Some(Delivered { header_len, body: body.into(), traced: None, ..incoming });
     }
-    if let Some(reply) = incoming.reply.filter(|_| !would_be_stored) {
+    if !would_be_stored && let Some(reply) = incoming.reply {
         target.intake.send_pub_ack(core, bus, target.log(), &reply, accepted);
     }
     None
@@ -65,14 +65,13 @@ fn rejection(
     subject: &[u8],
 ) -> String {
     let headers = PublishHeaders::of(&incoming.body[..incoming.header_len as usize]);
-    let found = error.description.split_once(": ").map_or("", |(_, found)| found);
     let text =
         |value: Option<&[u8]>| String::from_utf8_lossy(value.unwrap_or_default()).into_owned();
-    match error.err_code {
-        WRONG_LAST_ID => {
+    match error.cause() {
+        Some(Cause::WrongLastId(found)) => {
             format!("last msgid mismatch: {:?} vs {found:?}", text(headers.last_msg_id))
         }
-        WRONG_LAST_SEQUENCE => {
+        Some(Cause::WrongLastSequence(found)) => {
             let of_stream = text(headers.last_seq);
             let rest = PublishHeaders { last_seq: None, source: None, ..headers };
             if validator.check_sequences(&rest, subject, 0, false).is_ok() {
@@ -81,11 +80,10 @@ fn rejection(
             let of_subject = text(rest.last_subject_seq);
             format!("last sequence by subject mismatch: {of_subject} vs {found}")
         }
-        code if code == MESSAGE_TOO_LARGE.err_code => "maximum payload exceeded".to_owned(),
-        code if code == SEALED.err_code => format!("{} ({code})", error.description),
+        _ if error.err_code == MESSAGE_TOO_LARGE.err_code => "maximum payload exceeded".to_owned(),
+        _ if error.err_code == SEALED.err_code => {
+            format!("{} ({})", error.description, error.err_code)
+        }
         _ => error.description.to_string(),
     }
 }
-
-const WRONG_LAST_ID: u16 = 10070;
-const WRONG_LAST_SEQUENCE: u16 = 10071;

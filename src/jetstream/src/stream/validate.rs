@@ -8,8 +8,8 @@ use super::headers::{PublishHeaders, Ttl, number, ttl, with_header};
 use super::messages::{Messages, NEVER, message_size};
 use super::publish::{HEADERS_MAX, Origin};
 use crate::error::{
-    ApiError, BATCH_DISABLED, HEADERS_TOO_LARGE, LAST_SUBJECT_WITHOUT_SEQUENCE, MESSAGE_TOO_LARGE,
-    OTHER_STREAM, SEALED, SOURCE_HEADER, TTL_DISABLED, WRONG_SEQUENCE,
+    ApiError, BATCH_DISABLED, Cause, HEADERS_TOO_LARGE, LAST_SUBJECT_WITHOUT_SEQUENCE,
+    MESSAGE_TOO_LARGE, OTHER_STREAM, SEALED, SOURCE_HEADER, TTL_DISABLED, WRONG_SEQUENCE,
 };
 use crate::mirror::config::{SourceProgress, read_header};
 use crate::time::SECOND;
@@ -88,16 +88,21 @@ impl Validator<'_> {
     /// Derives a message's side effects from its headers.
     pub(crate) fn effects_of(&self, headers: &PublishHeaders<'_>) -> Effects {
         let rollup = headers.rollup.or_else(|| is_schedule(headers).then_some(b"sub"));
-        let cancelled_schedule =
-            headers.scheduler.filter(|_| headers.schedule_next == Some(b"purge"));
+        let cancels_schedule =
+            self.config.allow_msg_schedules && headers.schedule_next == Some(b"purge");
         Effects {
             id: headers.msg_id.map(Into::into),
-            rollup: rollup
-                .filter(|_| self.may_roll_up())
-                .map(|value| if value == b"all" { Rollup::All } else { Rollup::Subject }),
-            cancelled_schedule: cancelled_schedule
-                .filter(|_| self.config.allow_msg_schedules)
-                .map(Into::into),
+            rollup: match rollup {
+                Some(value) if self.may_roll_up() => {
+                    Some(if value == b"all" { Rollup::All } else { Rollup::Subject })
+                }
+                _ => None,
+            },
+            cancelled_schedule: if cancels_schedule {
+                headers.scheduler.map(Into::into)
+            } else {
+                None
+            },
             source: headers.source.and_then(read_header),
         }
     }
@@ -156,8 +161,7 @@ impl Validator<'_> {
         last: u64,
         is_written_by_batch: bool,
     ) -> Result<(), ApiError> {
-        let wrong =
-            |seq: u64| Err(ApiError::new(400, 10071, format!("wrong last sequence: {seq}")));
+        let wrong = |seq: u64| Err(ApiError::from(Cause::WrongLastSequence(seq)));
         if let Some(expected) = headers.last_subject_seq {
             let last = self.last_of(headers.last_subject.unwrap_or(subject));
             if is_written_by_batch {

@@ -57,7 +57,7 @@ fn a_small_step_back_keeps_timestamps_in_order() {
     server.publish(["s.a"]);
     let first = server.last_time();
     server.sim.step_wall_clock(server.process.ring.ip(), -500);
-    server.settle();
+    server.run_until_idle();
     server.publish(["s.a"]);
     assert_eq!(server.last_time(), first);
 }
@@ -117,7 +117,7 @@ fn persisted_waits_are_bounded_by_their_length() {
     server.consumer("C", &json!({"ack_wait": MINUTE}));
     assert_eq!(server.pull("C", 2), [(1, 1), (2, 1)]);
     server.ack("C", 2, "-NAK 2m");
-    server.settle();
+    server.run_until_idle();
     let mut server = server.restart_stepped(-5);
     assert_eq!(server.pull("C", 2), []);
     server.advance(MINUTE);
@@ -137,6 +137,6 @@ fn a_pause_ends_with_a_step_past_its_date() {
     server.advance(2 * HOUR);
     assert!(server.take_sent("in.pull.").is_empty());
     server.step_clock(5);
-    (0..8).for_each(|_| drop(server.settle()));
+    (0..8).for_each(|_| drop(server.run_until_idle()));
     assert_eq!(server.take_sent("in.pull.")[0].delivery(), Some((1, 1)));
 }

@@ -107,7 +107,7 @@ fn a_new_subscription_wakes_only_the_consumers_that_deliver_to_it() {
     server.process.bus.add_interest("other");
     assert_eq!(server.turn(), 0);
     server.process.bus.add_interest("to.7");
-    server.settle();
+    server.run_until_idle();
     assert_eq!(server.take_sent("to.").len(), 1);
     // Deleted consumers and streams must leave no entry behind.
     server.call("CONSUMER.DELETE.S.C8", &Value::Null);
@@ -125,7 +125,7 @@ fn a_new_deliver_subject_receives_the_unacknowledged_messages() {
     server.publish(["s.a"]);
     server.consumer("C", &json!({"deliver_subject": "to.new"}));
     server.process.bus.add_interest("to.new");
-    server.settle();
+    server.run_until_idle();
     let delivered: Vec<_> = server.take_sent("to.new").iter().filter_map(Sent::delivery).collect();
     assert_eq!(delivered, [(1, 2), (2, 2), (3, 1)]);
 }
@@ -139,7 +139,7 @@ fn a_sparse_wildcard_consumer_reads_a_stream_in_linear_time() {
             json!({"filter_subject": "s.7.*", "deliver_subject": "to", "ack_policy": "none"});
         server.consumer("C", &config);
         server.process.bus.add_interest("to");
-        let cost: u64 = server.settle().iter().sum();
+        let cost: u64 = server.run_until_idle().iter().sum();
         assert_eq!(server.take_sent("to").len(), keys / 40);
         cost
     };
@@ -185,7 +185,7 @@ fn messages_longer_than_a_segment_survive_a_restart() {
     let lengths = [1_500_000, 10, 2_500_000];
     for length in lengths {
         server.process.send("s.a", &"x".repeat(length));
-        server.settle();
+        server.run_until_idle();
         server = server.restart();
     }
     server.process.send("s.a", &"x".repeat(1_200_000));
@@ -214,7 +214,7 @@ fn an_acknowledgement_without_a_recorded_delivery_is_not_confirmed() {
     server.publish(["s.a"]);
     for body in ["+ACK", "+TERM"] {
         server.ack("C", 1, body);
-        server.settle();
+        server.run_until_idle();
         assert_eq!(server.response(server.process.last_request()), None, "{body}");
     }
     assert_eq!(server.pull("C", 1), [(1, 1)]);

@@ -41,7 +41,7 @@ impl Server {
 
     fn reply(&mut self, copy: &Sent, body: &str) {
         self.process.send(&copy.reply, body);
-        self.settle();
+        self.run_until_idle();
     }
 
     /// Stores a message as if it were the copy that another consumer has made.

@@ -96,13 +96,13 @@ fn counted_deliveries_wait_for_their_record() {
     assert_eq!(server.take_sent("in.pull."), []);
     server.request("CONSUMER.MSG.NEXT.S.C", &json!(1));
     assert_eq!(server.take_deliveries("in.pull."), [(1, 1)], "other consumers do not wait");
-    server.settle();
+    server.run_until_idle();
     assert_eq!(server.take_deliveries("in.pull."), [(1, 1)]);
 
     server.ack("C", 1, "-NAK");
     server.request("CONSUMER.MSG.NEXT.S.C", &json!(1));
     assert_eq!(server.take_sent("in.pull."), []);
-    server.settle();
+    server.run_until_idle();
     assert_eq!(server.take_deliveries("in.pull."), [(1, 2)]);
 }
 
@@ -119,7 +119,7 @@ fn an_acknowledgement_is_confirmed_after_a_held_redelivery() {
     server.run();
     server.process.bus.sent.clear();
     server.process.is_cut_off = false;
-    server.settle();
+    server.run_until_idle();
     let sent: Vec<_> = server.process.bus.sent.iter().map(Sent::delivery).collect();
     assert_eq!(sent, [Some((1, 2)), None]);
 }
@@ -130,7 +130,7 @@ fn a_status_follows_the_deliveries_of_its_request() {
     server.consumer("C", &json!({}));
     server.publish(["s.a"; 2]);
     server.request("CONSUMER.MSG.NEXT.S.C", &json!({"batch": 5, "no_wait": true}));
-    server.settle();
+    server.run_until_idle();
     let sent: Vec<_> = server.take_sent("in.pull.").iter().map(Sent::delivery).collect();
     assert_eq!(sent, [Some((1, 1)), Some((2, 1)), None]);
 }
@@ -168,7 +168,7 @@ fn held_deliveries_are_bounded_and_shared() {
     for _ in 0..100 {
         server.process.send("s.a", &"x".repeat(50_000));
     }
-    server.settle();
+    server.run_until_idle();
     server.process.is_cut_off = true;
     let mut held = vec![0];
     for name in ["A", "B", "C"] {
@@ -180,7 +180,7 @@ fn held_deliveries_are_bounded_and_shared() {
     let is_share = |pair: &[usize]| (1_000_000..2_200_000).contains(&(pair[1] - pair[0]));
     assert!(held.windows(2).all(is_share), "{held:?}");
     server.process.is_cut_off = false;
-    server.settle();
+    server.run_until_idle();
     assert_eq!(server.take_deliveries("in.pull.").len(), 300);
 }
 

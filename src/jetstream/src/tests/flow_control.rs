@@ -44,7 +44,7 @@ fn a_sourcing_consumer_is_taken_over_only_from_a_silent_subscriber() {
         });
         let body = json!({"stream_name": "S", "config": config});
         server.process.send("$JS.API.CONSUMER.CREATE.S", &body.to_string());
-        server.settle();
+        server.run_until_idle();
         let response = server.take_sent("in.answer.").pop().unwrap().body;
         !response.contains("error")
     };
@@ -76,7 +76,7 @@ fn a_pull_request_ends_with_its_last_byte() {
     server.consumer("C", &json!({"ack_policy": "none"}));
     server.publish(["s.a"; 2]);
     server.request("CONSUMER.MSG.NEXT.S.C", &json!(1));
-    server.settle();
+    server.run_until_idle();
     let size = server.take_sent("in.pull.")[0].reply.len() - "@".len() + "x".len();
     server.request("CONSUMER.MSG.NEXT.S.C", &json!({"batch": 9, "max_bytes": size}));
     server.publish(["s.a"]);

@@ -23,7 +23,7 @@ fn fail_over(server: Server) -> Server {
     let Server { sim, process } = server;
     process.ring.kill();
     let mut server = Server { process: Process::start_clustered(&sim), sim };
-    server.settle();
+    server.run_until_idle();
     server.advance(SECOND / 50);
     server
 }
@@ -62,7 +62,7 @@ fn the_successor_delivers_a_message_whose_commit_the_leader_has_not_seen() {
         let mut server = Server::replicated();
         server.consumer("C", &config);
         server.request("CONSUMER.MSG.NEXT.S.C", &json!(1));
-        server.settle();
+        server.run_until_idle();
         server.process.is_cut_off = true;
         server.process.send("s.a", "");
         server.run();
@@ -82,7 +82,7 @@ fn the_successor_ends_long_pull_requests() {
         server.publish(["s.a"]);
     }
     let waiting = server.request("CONSUMER.MSG.NEXT.S.C", &request);
-    server.settle();
+    server.run_until_idle();
     let mut server = fail_over(server);
     let sent = server.take_sent("in.pull.");
     assert!(sent.len() <= 10, "the subjects of ended requests accumulate: {}", sent.len());

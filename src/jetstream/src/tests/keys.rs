@@ -42,7 +42,7 @@ impl Model {
     fn deliver(&mut self) -> Option<(u64, u32)> {
         let is_free = |key: &usize| self.unacked.keys().all(|seq| self.open[seq] != *key);
         let new = self.open.iter().find(|(_, key)| is_free(key)).map(|(seq, _)| *seq);
-        let new = new.filter(|_| self.unacked.len() < MAX_ACK_PENDING);
+        let new = if self.unacked.len() < MAX_ACK_PENDING { new } else { None };
         let seq = self.naked.pop_first().or(new)?;
         let count = self.unacked.entry(seq).or_default();
         *count += 1;
@@ -111,7 +111,7 @@ fn run(seed: u64) {
             }
             _ => server = server.restart(),
         }
-        server.settle();
+        server.run_until_idle();
         let info = server.info();
         assert_eq!(info["num_ack_pending"], model.unacked.len(), "step {step}");
         assert_eq!(info["num_pending"], model.open.len() - model.unacked.len(), "step {step}");
@@ -165,12 +165,12 @@ fn a_hot_key_costs_bounded_turns_and_constant_state() {
     server.consumer("C", &ordered_by("subject"));
     let before = server.process.logged_bytes;
     server.request("CONSUMER.MSG.NEXT.S.C", &json!({"batch": 2}));
-    let turns = server.settle();
+    let turns = server.run_until_idle();
     assert_eq!(server.take_deliveries("in.pull."), [(1, 1), (50_001, 1)]);
     assert!(turns.iter().all(|visits| *visits < 25_000), "{turns:?}");
     assert!(server.process.logged_bytes - before < 500);
     server.ack("C", 1, "+ACK");
-    server.settle();
+    server.run_until_idle();
     let mut server = server.restart();
     assert_eq!(server.pull_seqs(), [2]);
     assert_eq!(server.info()["num_pending"], 49_998);
@@ -183,7 +183,7 @@ fn pulls_do_not_wait_for_keys_once_they_hold_a_message() {
     server.consumer("C", &ordered_by("subject"));
     let mut statuses = |request: Value| {
         server.request("CONSUMER.MSG.NEXT.S.C", &request);
-        server.settle();
+        server.run_until_idle();
         let sent = server.take_sent("in.pull.").into_iter();
         sent.filter(|sent| sent.delivery().is_none()).map(|sent| sent.body).collect::<String>()
     };
@@ -201,7 +201,7 @@ fn an_ack_of_a_skipped_message_is_ignored() {
     assert_eq!(server.pull_seqs(), [1, 3]);
     for (seq, is_confirmed) in [(2, false), (3, true), (3, true)] {
         server.ack("C", seq, "+ACK");
-        server.settle();
+        server.run_until_idle();
         assert_eq!(server.response(server.process.last_request()).is_some(), is_confirmed);
     }
     assert_eq!(server.seqs(), [1, 2]);
@@ -278,6 +278,6 @@ impl Server {
         consumer.log_state(core);
         consumer.wake(core, 0);
         stream.runner().reconcile(core, 0);
-        self.settle();
+        self.run_until_idle();
     }
 }

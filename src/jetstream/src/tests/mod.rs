@@ -88,7 +88,7 @@ impl Server {
         server.process.send("s.a", payload);
         (0..3).for_each(|_| server.advance(10 * SECOND));
         let mut server = server.restart();
-        server.settle();
+        server.run_until_idle();
         server
     }
 
@@ -138,7 +138,7 @@ impl Server {
 
     fn try_call(&mut self, api: &str, body: &Value) -> Value {
         let number = self.request(api, body);
-        self.settle();
+        self.run_until_idle();
         self.response(number).expect("a response")
     }
 
@@ -150,16 +150,16 @@ impl Server {
 
     fn publish(&mut self, subjects: impl IntoIterator<Item = impl AsRef<str>>) {
         subjects.into_iter().for_each(|subject| self.process.send(subject.as_ref(), "x"));
-        self.settle();
+        self.run_until_idle();
         self.process.bus.sent.retain(|message| !message.subject.starts_with("in.answer."));
     }
 
     /// Runs until nothing is left to do. Returns the work of each turn, in subject visits.
-    fn settle(&mut self) -> Vec<u64> {
+    fn run_until_idle(&mut self) -> Vec<u64> {
         let mut turns = Vec::new();
         loop {
             turns.push(self.turn());
-            if self.process.is_settled() {
+            if self.process.is_idle() {
                 return turns;
             }
             assert!(turns.len() < 100_000, "the server never becomes idle");
@@ -179,7 +179,7 @@ impl Server {
     fn advance(&mut self, nanos: u64) {
         self.sim.advance(Duration::from_nanos(nanos));
         self.turn();
-        self.settle();
+        self.run_until_idle();
     }
 
     /// Cuts the power and starts again. Nothing runs until the next turn.
@@ -204,7 +204,7 @@ impl Server {
         let request = json!({"batch": batch, "expires": SECOND / 50});
         self.request(&format!("CONSUMER.MSG.NEXT.S.{consumer}"), &request);
         // Reads complete within a few turns, well before the request expires.
-        (0..8).for_each(|_| drop(self.settle()));
+        (0..8).for_each(|_| drop(self.run_until_idle()));
         self.advance(SECOND / 40);
         self.take_sent("in.pull.").iter().filter_map(Sent::delivery).collect()
     }

@@ -285,7 +285,7 @@ impl Process {
     }
 
     /// Whether everything has committed, and nothing can run or waits for the disk.
-    pub(crate) fn is_settled(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         let has_committed = self
             .partitions
             .values()
@@ -298,11 +298,11 @@ impl Process {
         has_committed && !is_waiting && self.store.is_durable() && self.jetstream.is_idle()
     }
 
-    /// Runs until it [is settled](Self::is_settled).
+    /// Runs until it [is idle](Self::is_idle).
     pub(crate) fn write_all(&mut self, sim: &SimWorld) {
         for _ in 0..100_000 {
             self.end_turn();
-            if self.is_settled() {
+            if self.is_idle() {
                 return;
             }
             sim.advance(Duration::from_micros(100));

@@ -87,7 +87,7 @@ fn a_get_is_not_retried_while_its_read_is_in_flight() {
     // As if another read of the stream had completed.
     jetstream.on_ready(jetstream.streams[0].group, bus);
     assert!(jetstream.core.ready_readers.is_empty());
-    server.settle();
+    server.run_until_idle();
     assert!(server.response(get).unwrap().as_str().unwrap().contains("Nats-Sequence: 1"));
 }
 
@@ -133,7 +133,7 @@ fn held_responses_to_direct_gets_are_bounded() {
     server.process.send("s.a", &"x".repeat(500_000));
     (0..40).for_each(|_| _ = server.request("DIRECT.GET.S.s.a", &Value::Null));
     assert!(server.process.jetstream.streams[0].commits.outbox.memory_size() < 5 << 20);
-    server.settle();
+    server.run_until_idle();
     assert_eq!(
         server
             .take_sent("in.answer.")
@@ -153,7 +153,7 @@ fn gets_that_waited_for_the_disk_respect_the_quota_of_held_responses() {
     server.process.send("s.b", "");
     server.complete_reads();
     assert!(server.process.jetstream.streams[0].commits.outbox.memory_size() < 400_000);
-    server.settle();
+    server.run_until_idle();
     assert_eq!(server.take_sent("in.answer.").len(), 21);
 }
 

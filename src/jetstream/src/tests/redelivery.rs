@@ -52,7 +52,8 @@ impl Model {
 
     fn expire(&mut self) {
         for seq in self.due() {
-            if self.pending[&seq].0 == MAX_DELIVER {
+            let (count, _) = self.pending[&seq];
+            if count == MAX_DELIVER {
                 self.pending.remove(&seq);
                 self.exhausted.insert(seq);
             }
@@ -81,7 +82,8 @@ fn acknowledge(server: &mut Server, model: &mut Model, rng: &mut Rng) {
     let Some(seq) = model.pending.keys().copied().nth(rng.below(model.pending.len() + 1)) else {
         return;
     };
-    let (count, ticks) = (model.pending[&seq].0, 1 + rng.below_u64(6));
+    let (count, _) = model.pending[&seq];
+    let ticks = 1 + rng.below_u64(6);
     let (body, next) = match rng.below(8) {
         0 => ("+ACK".to_owned(), None),
         1 => ("+TERM".to_owned(), None),

@@ -25,7 +25,7 @@ fn a_consumer_that_its_client_resumes_passes_a_message_only_once_its_removal_has
             server.process.is_cut_off = false;
             server.process.confirm_barriers();
             assert_eq!(server.take_deliveries("to"), [], "{config}");
-            server.settle();
+            server.run_until_idle();
             assert_eq!(server.take_deliveries("to"), [(2, 1)], "{config}");
         }
     }
@@ -71,7 +71,7 @@ impl Origin {
             let reply = format!("$JS.ACK.O.C.1.{seq}.{}.{time}.0@o", self.consumer_seq);
             server.process.send_with_reply(self.deliver.as_bytes(), &reply, "", &time.to_string());
         }
-        server.settle();
+        server.run_until_idle();
     }
 }
 
@@ -84,7 +84,8 @@ fn payloads(server: &Server) -> Vec<u64> {
 /// restarted.
 fn resuming_source() -> Server {
     let mut server = Server::new(&json!({"sources": [{"name": "O"}]}));
-    Origin::accept(&mut server, 0).0.deliver(&mut server, &[(1, 10), (2, 30), (3, 20)]);
+    let (mut origin, _) = Origin::accept(&mut server, 0);
+    origin.deliver(&mut server, &[(1, 10), (2, 30), (3, 20)]);
     server.restart()
 }
 
@@ -101,7 +102,8 @@ fn a_source_copies_the_sequences_that_its_origin_has_reused() {
 #[test]
 fn a_source_that_resumes_by_time_repeats_nothing() {
     let mut server = resuming_source();
-    Origin::accept(&mut server, 1).0.deliver(&mut server, &[(2, 30), (3, 20), (4, 25)]);
+    let (mut origin, _) = Origin::accept(&mut server, 1);
+    origin.deliver(&mut server, &[(2, 30), (3, 20), (4, 25)]);
     assert_eq!(payloads(&server), [10, 30, 20, 25]);
 }
 
@@ -120,9 +122,11 @@ fn a_mirror_stops_at_a_reused_sequence_of_the_same_identity() {
     let sim = SimWorld::with(SimOptions::default());
     let mut server = Server { process: Process::start(&sim), sim };
     server.call("STREAM.CREATE.M", &json!({"name": "M", "mirror": {"name": "O"}}));
-    Origin::accept(&mut server, 0).0.deliver(&mut server, &[(1, 10), (2, 20)]);
+    let (mut origin, _) = Origin::accept(&mut server, 0);
+    origin.deliver(&mut server, &[(1, 10), (2, 20)]);
     let mut server = server.restart();
-    Origin::accept(&mut server, 0).0.deliver(&mut server, &[(1, 30), (2, 40), (3, 50)]);
+    let (mut origin, _) = Origin::accept(&mut server, 0);
+    origin.deliver(&mut server, &[(1, 30), (2, 40), (3, 50)]);
     assert_eq!(payloads(&server), [10, 20]);
     assert_eq!(server.call("STREAM.INFO.M", &Value::Null)["mirror"]["error"]["err_code"], 10029);
 }

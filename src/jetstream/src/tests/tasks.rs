@@ -74,7 +74,7 @@ fn a_long_removal_takes_several_turns_and_appears_atomic() {
             server.turn();
         }
         assert_eq!(server.seqs(), expected, "{api} {body}");
-        server.settle();
+        server.run_until_idle();
         assert_eq!(server.response(info).unwrap()["state"]["messages"], expected.len());
         if api.contains("PURGE") {
             assert_eq!(
@@ -95,7 +95,7 @@ fn crash_after_first_step(mut server: Server) -> Server {
     assert!(is_busy(&server));
     server.process.sync(&server.sim);
     let mut server = server.restart();
-    server.settle();
+    server.run_until_idle();
     server
 }
 
@@ -129,7 +129,7 @@ fn requests_to_a_busy_stream_get_a_response_if_it_is_deleted() {
     server.request("STREAM.DELETE.S", &Value::Null);
     server.request("STREAM.CREATE.T", &json!({"name": "T", "subjects": ["s.>"]}));
     assert!(server.process.jetstream.is_blocked(AccountId::GLOBAL), "nothing may overtake them");
-    server.settle();
+    server.run_until_idle();
     for request in [purge, info] {
         assert_eq!(server.response(request).unwrap()["error"]["err_code"], 10059);
     }
@@ -146,7 +146,7 @@ fn consumers_deliver_between_two_tasks() {
     // The shard resets the budget after each message.
     server.take_visits();
     server.process.bus.add_interest("to");
-    server.settle();
+    server.run_until_idle();
     assert_eq!(server.take_sent("to")[0].delivery(), Some((2000, 1)));
 }
 
@@ -176,7 +176,7 @@ fn roll_up_in_batch(subjects: u64) -> Server {
 #[test]
 fn the_limits_wait_for_all_rollups_of_a_batch() {
     let mut server = roll_up_in_batch(20);
-    server.settle();
+    server.run_until_idle();
     assert!(server.seqs().into_iter().eq([1].into_iter().chain(MESSAGES + 2..MESSAGES + 22)));
 }
 
@@ -186,7 +186,7 @@ fn the_rollups_of_a_batch_are_completed_after_a_crash() {
     assert!((20..1000).contains(&intent_bytes(&server)), "{} bytes", intent_bytes(&server));
     server.process.sync(&server.sim);
     let mut server = server.restart();
-    server.settle();
+    server.run_until_idle();
     assert_eq!((server.seqs().len(), intent_bytes(&server)), (21, 0));
 }
 
@@ -217,7 +217,7 @@ fn a_long_backlog_blocks_its_account_until_it_has_drained() {
     assert!(!server.process.jetstream.is_blocked(account), "publishers are throttled by stream");
     server.request("STREAM.INFO.S", &Value::Null);
     assert!(server.process.jetstream.is_blocked(account));
-    server.settle();
+    server.run_until_idle();
     assert!(!server.process.jetstream.is_blocked(account));
 }
 
@@ -232,14 +232,14 @@ fn key_listings_take_several_turns_and_see_one_state() {
         let create = server.request(&api, &Server::consumer_request(policy, &config));
         assert!(is_busy(&server) && server.take_visits() < 25_000, "{policy}");
         server.process.send("s.5", "");
-        server.settle();
+        server.run_until_idle();
         assert_eq!(server.response(create).unwrap()["num_pending"], pending, "{policy}");
     }
     assert_eq!(server.pull("last_per_subject", 6).last(), Some(&(7, 1)));
     let listing =
         server.request("STREAM.INFO.S", &json!({"subjects_filter": "s.*", "offset": KEYS - 1}));
     assert!(is_busy(&server));
-    server.settle();
+    server.run_until_idle();
     let listing = server.response(listing).unwrap();
     assert_eq!(
         (&listing["total"], &listing["state"]["subjects"]),
@@ -267,7 +267,7 @@ fn gets_with_wildcards_take_several_turns() {
     ] {
         server.request(api, &body);
         assert!(is_busy(&server), "{api} {body}");
-        server.settle();
+        server.run_until_idle();
         let sent = server.take_sent("in.answer.");
         assert_eq!(sent.len(), expected.len(), "{api} {body}");
         assert!(
@@ -308,7 +308,7 @@ fn a_new_consumer_delivers_nothing_before_its_delayed_response() {
     let Process { jetstream, bus, .. } = &mut server.process;
     bus.is_backlogged = false;
     jetstream.apply(0, bus, |stream, core, bus| stream.serve(0, core, bus));
-    server.settle();
+    server.run_until_idle();
     let response = server.response(number).unwrap();
     assert_eq!([&response["delivered"]["stream_seq"], &response["num_pending"]], [59_990, 10]);
     assert_eq!(server.process.bus.delivered, 60_000);

@@ -10,7 +10,7 @@ fn lower_limits_remove_messages_only_with_discard_old() {
             server.publish(["s.a"; 3]);
             server.configure("UPDATE", &json!({"discard": discard, limit: 1}));
             let mut server = server.restart();
-            server.settle();
+            server.run_until_idle();
             assert_eq!(server.seqs().len(), kept, "{limit} {discard}");
         }
     }

@@ -21,7 +21,7 @@ fn responses_and_republished_messages_wait_for_the_changes_that_they_reveal() {
         server.request(api, &Value::Null);
     }
     assert_eq!(server.process.bus.sent, []);
-    server.settle();
+    server.run_until_idle();
     assert_eq!(server.take_sent("copy.b").len(), 1);
     assert_eq!(server.take_sent("in.answer.").len(), 9);
 }
@@ -65,7 +65,7 @@ fn a_cold_stream_waits_for_the_disk_without_blocking_the_shard() {
     (0..3).for_each(|_| server.advance(10 * SECOND));
     server.process.ring.kill();
     server.process = Process::start_tiny(&server.sim);
-    server.settle();
+    server.run_until_idle();
     let before = server.process.store.stats().blocking_reads;
     server.publish(["s.500", "s.new"]);
     server.process.send_with(b"s.600", "NATS/1.0\r\nNats-Rollup: sub\r\n\r\n", "");
@@ -84,7 +84,7 @@ fn message_ids_and_ttls_survive_a_restart() {
     let mut server = Server::new(&json!({"allow_msg_ttl": true, "max_msgs": 2}));
     let send = |server: &mut Server, header: &str| {
         server.process.send_with(b"s.a", &format!("NATS/1.0\r\n{header}\r\n\r\n"), "");
-        server.settle();
+        server.run_until_idle();
         server.response(server.process.last_request()).unwrap()
     };
     for header in ["Nats-Msg-Id: evicted", "Nats-TTL: 5s", "Nats-Msg-Id: last"] {
@@ -121,7 +121,7 @@ fn a_key_that_changes_faster_than_it_commits_can_be_watched() {
             server.process.send("s.a", "");
         }
         assert!(server.process.bus.delivered > 50, "{limit}");
-        server.settle();
+        server.run_until_idle();
         let deliveries = server.take_sent("in.watch");
         let seqs: Vec<_> = deliveries.iter().filter_map(Sent::delivery).collect();
         assert!(seqs.is_sorted_by(|a, b| a.0 < b.0) && seqs.ends_with(&[(101, 1)]), "{seqs:?}");
@@ -142,7 +142,7 @@ fn a_publish_waits_for_the_rebuild_of_the_subject_index() {
     server.configure("CREATE", &json!({"max_msgs_per_subject": 10_000}));
     for _ in 0..40 {
         (0..100).for_each(|_| server.process.send("s.a", &"x".repeat(200)));
-        server.settle();
+        server.run_until_idle();
     }
     (0..3).for_each(|_| server.advance(10 * SECOND));
     let disk = server.process.ring.disk();
@@ -153,7 +153,7 @@ fn a_publish_waits_for_the_rebuild_of_the_subject_index() {
     server.process = Process::start_tiny(&server.sim);
     let before = server.process.store.stats().blocking_reads;
     server.process.send("s.a", "");
-    server.settle();
+    server.run_until_idle();
     assert_eq!(server.response(server.process.last_request()).unwrap()["seq"], 4001);
     let stats = server.process.store.stats();
     assert_eq!((stats.index_failures, stats.blocking_reads), (1, before));
@@ -195,7 +195,7 @@ fn a_get_that_waited_for_the_disk_does_not_reveal_an_uncommitted_removal() {
         server.request("STREAM.MSG.DELETE.S", &json!({"seq": 1, "no_erase": true}));
         server.complete_reads();
         assert_eq!(server.response(get), None, "{body}");
-        server.settle();
+        server.run_until_idle();
         assert!(server.response(get).is_some(), "{body}");
     }
 }
@@ -207,7 +207,7 @@ fn a_get_among_several_keys_does_not_reveal_an_uncommitted_removal() {
     server.request("STREAM.MSG.DELETE.S", &json!({"seq": 2, "no_erase": true}));
     let get = server.request("DIRECT.GET.S.s.*", &Value::Null);
     assert_eq!(server.response(get), None);
-    server.settle();
+    server.run_until_idle();
     assert!(server.response(get).is_some());
 }
 
@@ -248,7 +248,7 @@ fn the_deletion_of_a_consumer_is_revealed_only_after_its_commit() {
     server.request("CONSUMER.DELETE.S.C", &Value::Null);
     server.ack("C", 1, "+ACK");
     assert_eq!(server.process.bus.sent, []);
-    server.settle();
+    server.run_until_idle();
     assert!(server.take_sent("in.pull.")[0].body.contains("409 Consumer Deleted"));
     assert_eq!(server.take_sent("in.answer.").len(), 2);
 }
@@ -261,7 +261,7 @@ fn a_backup_and_its_response_wait_for_the_commit() {
     server.request("STREAM.SNAPSHOT.S", &json!({"deliver_subject": "in.chunks"}));
     server.process.jetstream.end_turn(&mut server.process.bus);
     assert_eq!(server.process.bus.sent, []);
-    server.settle();
+    server.run_until_idle();
     let sent = &server.process.bus.sent;
     assert!(sent[1].body.contains("stream_snapshot_response") && sent[2].subject == "in.chunks");
 }

@@ -184,7 +184,8 @@ impl Replicas {
     }
 
     pub(super) fn partition(&self, group: GroupId) -> Option<&Partition> {
-        match &self.entries.get(&group)?.replica.as_ref()?.1 {
+        let (_, run) = self.entries.get(&group)?.replica.as_ref()?;
+        match run {
             Run::Running(partition) => Some(partition),
             Run::Waiting | Run::Lost(_) => None,
         }

@@ -54,10 +54,9 @@ impl Network {
 
     /// The next frame that has arrived, with its sender.
     pub(crate) fn receive(&mut self, now: Time) -> Option<(NodeId, Address, Bytes)> {
-        self.in_flight
-            .first_entry()
-            .filter(|entry| entry.key().0 <= now)
-            .map(|entry| entry.remove())
+        let first = self.in_flight.first_entry()?;
+        let (arrival, _) = *first.key();
+        (arrival <= now).then(|| first.remove())
     }
 
     pub(crate) fn next_deadline(&self) -> Option<Time> {

@@ -63,7 +63,9 @@ impl Fs {
     /// Creates or empties a file, and creates its directories. None of that is durable.
     pub(crate) fn create(&self, path: &Path, access: Access) -> Result<File> {
         let op = || FileOp::CreateEmpty { path: path.into(), access };
-        Ok(self.with_descriptor(|| self.opened(path, "create", self.shared.disk.run(op())))?.0)
+        let (file, _) =
+            self.with_descriptor(|| self.opened(path, "create", self.shared.disk.run(op())))?;
+        Ok(file)
     }
 
     /// Durably creates a file of zeros, which must not exist yet.
@@ -75,7 +77,9 @@ impl Fs {
         access: Access,
     ) -> Result<File> {
         let op = || FileOp::Create { path: path.into(), size, preallocation, access };
-        Ok(self.with_descriptor(|| self.opened(path, "create", self.shared.disk.run(op())))?.0)
+        let (file, _) =
+            self.with_descriptor(|| self.opened(path, "create", self.shared.disk.run(op())))?;
+        Ok(file)
     }
 
     /// Reads a whole file.

@@ -101,7 +101,8 @@ impl SegmentList {
     }
 
     pub(super) fn records(&mut self, index: usize, seq: u64) -> Result<Arc<Records>, Miss> {
-        Ok(self.batch(index, seq, false)?.0)
+        let (records, _) = self.batch(index, seq, false)?;
+        Ok(records)
     }
 
     /// The batch of a segment that holds `seq`.

@@ -204,7 +204,7 @@ impl Replay {
 impl RecoveredLog {
     /// The data of the entries after the checkpoint.
     pub(crate) fn entries(&self) -> impl Iterator<Item = Bytes> {
-        self.slots.iter().filter_map(|(index, slot)| Some(slot.relocated(*index)?.1))
+        self.slots.iter().filter_map(|(index, slot)| slot.relocated(*index)).map(|(_, data)| data)
     }
 
     /// Replaces the data of the entries for which `replace` returns some.

@@ -22,7 +22,8 @@ fn common_history(seed: u64) -> (Cluster, GroupId) {
 fn the_writes_that_a_rolled_back_majority_lacks_are_reported_and_kept() {
     for_each_seed(3, |seed| {
         // A seed replays exactly, so a second run provides the copy of the volume.
-        let copy = common_history(seed).0.servers.remove(0).drive;
+        let (mut original, ..) = common_history(seed);
+        let copy = original.servers.remove(0).drive;
         let (mut cluster, group) = common_history(seed);
         cluster.start(0);
         cluster.fill(group);

@@ -31,7 +31,8 @@ fn cold_get_reads_a_footer_and_one_batch() {
 #[test]
 fn small_store_is_scrubbed_within_seconds_of_its_start() {
     let mut shard = cold(8000, 128);
-    shard.disk.damage(&shard.files()[0].0, 200);
+    let (path, _) = &shard.files()[0];
+    shard.disk.damage(path, 200);
     shard.sleep(std::time::Duration::from_secs(3));
     assert_eq!(shard.segments.take_losses().len(), 1);
 }

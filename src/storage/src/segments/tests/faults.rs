@@ -38,7 +38,8 @@ fn flipped_bit_loses_at_most_one_batch() {
     let (_, len) = stored(40).files()[1];
     for at in (0..usize::try_from(len).unwrap()).step_by(5) {
         let mut shard = stored(40);
-        shard.disk.damage(&shard.files()[1].0, at);
+        let (path, _) = &shard.files()[1];
+        shard.disk.damage(path, at);
         assert_eq!(shard.verify().errors.len(), 1, "byte {at}");
         assert!(count_lost(&mut shard, 40) <= 4, "byte {at}");
         assert_eq!(shard.segments.take_losses(), shard.segments.lost());
@@ -63,7 +64,8 @@ fn truncated_and_missing_files_are_reported_as_lost() {
         if is_missing {
             shard.io.fs().remove(&path).unwrap();
         } else {
-            shard.io.fs().open(&path, Access::Cached).unwrap().0.truncate(len / 2).unwrap();
+            let (file, _) = shard.io.fs().open(&path, Access::Cached).unwrap();
+            file.truncate(len / 2).unwrap();
         }
         let expected = shard.verify().lost;
         let lost = count_lost(&mut shard, 400);
@@ -78,7 +80,8 @@ fn scrubber_finds_corruption_at_its_rate() {
     let mut shard = stored(2000);
     shard.options.scrub_bytes_per_second = 10_000;
     let mut shard = shard.lose_power();
-    shard.disk.damage(&shard.files()[0].0, 200);
+    let (path, _) = &shard.files()[0];
+    shard.disk.damage(path, 200);
     shard.sleep(Duration::from_secs(3));
     assert!(shard.store.scrubbed_bytes() < 40_000);
     shard.sleep(Duration::from_secs(100));

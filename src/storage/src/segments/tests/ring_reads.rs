@@ -91,7 +91,7 @@ fn a_failed_read_loses_nothing_and_a_corrupt_batch_is_never_returned() {
     assert_eq!(shard.segments.take_losses(), []);
 
     let mut shard = cold(Settings::default(), 2000, 128);
-    let path = shard.files().remove(0).0;
+    let (path, _) = shard.files().remove(0);
     let at = memchr::memmem::find(&shard.disk.content(&path), &body(1500, 128)).unwrap();
     shard.disk.damage(&path, at);
     assert!(miss(&mut shard, 1500).is_some());

@@ -77,7 +77,7 @@ fn only_sectors_that_were_not_written_make_a_last_block_torn() {
     for sectors in [0..1, 3..4, 0..8, 8..16] {
         for (byte, is_damaged) in [(0, false), (0xa5, true)] {
             let (mut server, path, block) = crashed_server();
-            let file = fs(&server).open(&path, Access::Cached).unwrap().0;
+            let (file, _) = fs(&server).open(&path, Access::Cached).unwrap();
             let at = (block + 512 * sectors.start) as u64;
             file.write(at, &vec![byte; 512 * sectors.len()]).unwrap();
             file.sync().unwrap();
@@ -134,7 +134,8 @@ fn a_missing_or_truncated_file_damages_all_partitions() {
         match size {
             None => fs(&server).remove(&path).unwrap(),
             Some(size) => {
-                fs(&server).open(&path, Access::Cached).unwrap().0.truncate(size).unwrap()
+                let (file, _) = fs(&server).open(&path, Access::Cached).unwrap();
+                file.truncate(size).unwrap();
             }
         }
         server.open(1).unwrap();
@@ -176,7 +177,8 @@ fn one_copy_of_the_manifest_is_enough_and_none_is_an_error() {
 #[test]
 fn a_missing_layout_does_not_start_an_empty_store() {
     let mut server = stopped_server();
-    fs(&server).remove(&server.files("layout")[0].0).unwrap();
+    let (path, _) = &server.files("layout")[0];
+    fs(&server).remove(path).unwrap();
     assert!(matches!(server.open(1), Err(Error::Corruption { .. })));
 }
 
@@ -200,7 +202,7 @@ fn a_missing_layout_file_is_named_and_a_wrong_one_removes_nothing() {
     let mut server = stopped_server();
     server.open(3).unwrap();
     server.lose_power();
-    let layout = server.files("layout").remove(0).0;
+    let (layout, _) = server.files("layout").remove(0);
     fs(&server).remove(&layout).unwrap();
     let error = server.open(3).unwrap_err().to_string();
     assert!(error.contains("layout-2-3"), "{error}");
@@ -238,7 +240,7 @@ fn a_layout_file_that_hides_a_lost_shard_removes_nothing() {
         server.shut_down();
         server.lose_power();
         let segments = server.files(".seg");
-        let layout = server.files("layout").remove(0).0;
+        let (layout, _) = server.files("layout").remove(0);
         fs(&server).remove(&layout).unwrap();
         fs(&server).remove_directory("/store/shards/1-2".as_ref()).unwrap();
         remove_labels(&server);
@@ -263,7 +265,7 @@ fn a_renamed_layout_file_does_not_hide_a_lost_shard() {
         (0..messages).for_each(|_| server.publish(&partition, &[7; 4000]));
         server.lose_power();
         let segments = server.files(".seg");
-        let layout = server.files("layout").remove(0).0;
+        let (layout, _) = server.files("layout").remove(0);
         let contents = fs(&server).read(&layout).unwrap();
         fs(&server).remove_directory("/store/shards/1-2".as_ref()).unwrap();
         fs(&server).remove(&layout).unwrap();
@@ -321,7 +323,8 @@ fn a_snapshot_is_aborted_if_its_sender_finds_corruption_meanwhile() {
     let sender = server.partition(A);
     let receiving = Partition::volatile(B).begin_snapshot();
     let mut sending = sender.send_snapshot(&receiving.request()).unwrap();
-    server.disk.damage(&server.files(".seg")[0].0, 600);
+    let (path, _) = &server.files(".seg")[0];
+    server.disk.damage(path, 600);
     assert!(!blocking(|| sender.read_body(1, &mut Vec::new())));
     assert_eq!(sending.poll(1 << 20), SendProgress::Aborted);
     let mut sending = sender.send_snapshot(&receiving.request()).unwrap();

@@ -118,7 +118,8 @@ fn an_unencrypted_manifest_cannot_name_encrypted_files() {
         .unwrap();
     assert!(matches!(server.open(1), Err(Error::WrongKey { .. })), "the WAL is encrypted");
     for (path, _) in server.files(".wal") {
-        fs.open(&path, Access::Cached).unwrap().0.truncate(0).unwrap();
+        let (file, _) = fs.open(&path, Access::Cached).unwrap();
+        file.truncate(0).unwrap();
     }
     assert!(server.open(1).unwrap_err().to_string().contains("names encrypted files"));
 }
