@@ -1,5 +1,6 @@
 //! A smoke test of the fuzz targets on stable Rust, with their seeds, mutations and random bytes.
-//! `scripts/fuzz` runs coverage-guided fuzzing, which needs nightly.
+//! `scripts/fuzz` runs coverage-guided fuzzing, which needs nightly. `FUZZ_RUNS=1000000` sets the
+//! number of inputs per target.
 
 #![allow(clippy::print_stderr, reason = "a failure names its input")]
 
@@ -13,6 +14,8 @@ use ringmesh_test_support::OnPanic;
 
 /// Iterations per target.
 const RUNS: u64 = 20_000;
+/// Iterations for targets that verify a signature or decompress.
+const TRANSPORT_RUNS: u64 = 5_000;
 /// Iterations for targets that start a server for every input.
 const JETSTREAM_RUNS: u64 = 500;
 /// Iterations for the target that starts one three times.
@@ -50,6 +53,7 @@ macro_rules! targets {
 
 targets! {
     backup: "../fuzz/fuzz_targets/backup.rs";
+    certificate: "../fuzz/fuzz_targets/certificate.rs";
     client_parser: "../fuzz/fuzz_targets/client_parser.rs";
     config: "../fuzz/fuzz_targets/config.rs";
     headers: "../fuzz/fuzz_targets/headers.rs";
@@ -61,6 +65,7 @@ targets! {
     s2_stream: "../fuzz/fuzz_targets/s2_stream.rs";
     stored_records: "../fuzz/fuzz_targets/stored_records.rs";
     sublist_vs_naive: "../fuzz/fuzz_targets/sublist_vs_naive.rs";
+    websocket_frames: "../fuzz/fuzz_targets/websocket_frames.rs";
 }
 
 // Below the targets, so that they need their own import.
@@ -95,9 +100,11 @@ fn smoke(name: &'static str, target: fn(&[u8])) {
     let runs = match name {
         "replication_message" => CLUSTER_RUNS,
         "backup" | "jetstream_request" => JETSTREAM_RUNS,
+        "certificate" | "websocket_frames" => TRANSPORT_RUNS,
         "stored_records" => RESTART_RUNS,
         _ => RUNS,
     };
+    let runs = std::env::var("FUZZ_RUNS").map_or(runs, |runs| runs.parse().unwrap());
     for run in 0..runs {
         let mut random = fastrand::Rng::with_seed(run);
         let mut input = match random.choice(&seeds) {
