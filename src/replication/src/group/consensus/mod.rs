@@ -247,6 +247,7 @@ impl Consensus {
         let is_current = message.term >= self.term();
         match message.kind {
             Kind::Snapshot | Kind::TimeoutNow => return Ok(()),
+            Kind::AppendResponse if self.is_stale_rejection(&message) => return Ok(()),
             Kind::Append if is_current => validate::chain_entries(self, &mut message)?,
             Kind::Heartbeat if is_current => validate::check_heartbeat(self, &message)?,
             Kind::Append
@@ -513,6 +514,26 @@ impl Consensus {
     pub(super) fn send_entries(&mut self, id: u64) {
         assert!(self.is_leader() && id != self.node.raft.id, "a leader sends to its followers");
         self.node.raft.send_append(id);
+    }
+
+    /// Whether a follower rejects an append for lack of an entry that it has acknowledged. Either
+    /// the rejection has been overtaken, or the follower has lost its log, which the next heartbeat
+    /// reveals.
+    ///
+    /// Departure: while it probes, the library would go back to entries before `matched`, and send
+    /// them again or, if they are compacted, a snapshot (tikv/raft-rs#557). Such a rejection is
+    /// dropped instead. Safety argument: any message may be lost.
+    fn is_stale_rejection(&self, response: &Message) -> bool {
+        if !response.reject || !self.is_leader() || response.term != self.term() {
+            return false;
+        }
+        let Some(Progress { matched, .. }) = self.progress(response.from) else { return false };
+        // The last entry that the logs may have in common, as the library would compute it.
+        let common = match response.log_term {
+            0 => response.reject_hint,
+            term => self.node.raft.raft_log.find_conflict_by_term(response.reject_hint, term).0,
+        };
+        response.index <= matched || common < matched
     }
 
     /// Ends the probing of members that have acknowledged the whole log. The library ends a probe

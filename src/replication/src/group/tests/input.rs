@@ -4,7 +4,7 @@ use bytes::Bytes;
 use ringmesh_storage::Entry;
 
 use super::cluster::{Cluster, id, node};
-use super::scenarios::cluster;
+use super::scenarios::{cluster, commit};
 use crate::group::consensus::{Kind, Message};
 use crate::group::frame::{Header, Priority, Queue, Reassembly};
 use crate::group::history::Position;
@@ -48,6 +48,52 @@ fn an_invalid_entry_stops_the_replica() {
     let frame = frame(1, 2, term, Body::Raft(RaftBody::new(&message)), data);
     let events = exchange(&mut cluster, 1, frame.into());
     assert!(events.contains(&Event::Failed(id(0), Failure::InvalidEntry)));
+}
+
+#[test]
+fn a_stale_rejection_does_not_send_a_follower_what_it_has_acknowledged() {
+    let mut cluster = cluster(0, 1, true, false);
+    for _ in 0..3 {
+        commit(&mut cluster, 0, 10);
+    }
+    cluster.run(50);
+    let status = cluster.status(1, 0).unwrap();
+    let (matched, term) = (status.last_index, status.term);
+    cluster.isolate(1);
+    commit(&mut cluster, 0, 10);
+    commit(&mut cluster, 0, 10);
+
+    // Returns the indexes that the leader's next appends to the follower continue from.
+    let mut reject = |index: u64, reject_hint: u64| {
+        let message = Message {
+            kind: Kind::AppendResponse,
+            reject: true,
+            index,
+            reject_hint,
+            log_term: term,
+            ..Message::default()
+        };
+        let frame = frame(2, 1, term, Body::Raft(RaftBody::new(&message)), Bytes::new());
+        let now = cluster.now;
+        let groups = &mut cluster.process(0).groups;
+        groups.handle_frame(now, frame.into());
+        groups.end_turn(now);
+        let (mut frames, mut messages) = (Vec::new(), Vec::new());
+        groups.take_frames(&mut frames);
+        for (_, mut frame) in frames.into_iter().filter(|(to, _)| to.node == node(1)) {
+            Header::parse(&mut frame).unwrap();
+            Reassembly::default().parse(frame, &mut messages);
+        }
+        let appends = messages.into_iter().filter_map(|mut bytes| {
+            let Body::Raft(body) = Envelope::parse(&mut bytes)?.body else { return None };
+            body.into_message(bytes).filter(|message| message.kind == Kind::Append)
+        });
+        appends.map(|append| append.index).collect::<Vec<_>>()
+    };
+    // The follower has missed one append, and rejects the next. The leader begins to probe.
+    assert_eq!(reject(matched + 1, matched), [matched]);
+    // This rejection dates from before the follower had the entries up to `matched`.
+    assert_eq!(reject(matched, matched - 2), [0; 0], "acknowledged entries are sent again");
 }
 
 #[test]
