@@ -85,11 +85,7 @@ impl Directory {
             directory.reshard(&fs, shards)?;
             directory.remove_other_generations(&fs)?;
         }
-        match directory.add_labels(&fs) {
-            Err(error) if !error.is_disk_full() => Err(error),
-            // The next start adds what a full disk has refused.
-            Ok(()) | Err(_) => Ok(directory),
-        }
+        Ok(directory)
     }
 
     fn new(disk: Arc<dyn Disk>, options: Options, layout: Option<Layout>) -> Self {
@@ -341,24 +337,14 @@ impl Directory {
         }))
     }
 
+    /// Labels the shard directories, and then makes them the current ones.
     fn write_layout(&self, fs: &Fs) -> Result<()> {
-        self.add_labels(fs)?;
-        let header = FileKind::Layout.header(self.layout.generation);
-        fs.replace(&self.options.directory.join(self.layout.file_name()), header.to_vec())
-    }
-
-    /// Gives each shard directory its [`Label`], unless it has it or is lost.
-    fn add_labels(&self, fs: &Fs) -> Result<()> {
         let header = FileKind::Layout.header(self.layout.generation);
         for shard in 0..self.layout.shards {
             let label = Label { shard, shards: self.layout.shards }.file_name();
-            let path = self.shard_directory(shard);
-            let files = fs.list(&path)?;
-            if !files.is_empty() && !files.contains(&label) {
-                fs.replace(&path.join(label), header.to_vec())?;
-            }
+            fs.replace(&self.shard_directory(shard).join(label), header.to_vec())?;
         }
-        Ok(())
+        fs.replace(&self.options.directory.join(self.layout.file_name()), header.to_vec())
     }
 }
 
@@ -404,8 +390,8 @@ impl Layout {
     }
 }
 
-/// Describes the first shard directory whose [`Label`] contradicts its place in `layout`. A missing
-/// label proves nothing, because older versions wrote none.
+/// Describes the first shard directory whose [`Label`] contradicts its place in `layout`. A label
+/// that is lost contradicts nothing.
 fn find_wrong_label(fs: &Fs, root: &Path, layout: Layout) -> Result<Option<String>> {
     for shard in 0..layout.shards {
         let name = layout.name_of(shard);

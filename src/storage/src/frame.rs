@@ -273,16 +273,10 @@ impl FrameError {
 impl FileKind {
     /// The header of a new file. Use `id` in the [`Place`] of its frames, which authenticates it.
     pub(crate) fn header(self, id: u64) -> [u8; FILE_HEADER] {
-        self.header_with(id, 0)
-    }
-
-    /// Like [`header`](Self::header), for a file that requires `features`.
-    pub(crate) fn header_with(self, id: u64, features: u64) -> [u8; FILE_HEADER] {
         let mut header = [0; FILE_HEADER];
         header[..8].copy_from_slice(MAGIC);
         header[8..10].copy_from_slice(&(self as u16).to_le_bytes());
         header[10..12].copy_from_slice(&VERSION.to_le_bytes());
-        header[12..20].copy_from_slice(&features.to_le_bytes());
         header[20..28].copy_from_slice(&id.to_le_bytes());
         let checksum = crc32c::crc32c(&header[..28]);
         header[28..].copy_from_slice(&checksum.to_le_bytes());
@@ -298,7 +292,8 @@ impl FileKind {
         {
             return Err(Error::corruption(path, 0, "invalid file header"));
         }
-        if bytes[10..12] != VERSION.to_le_bytes() || features(bytes) & !FEATURES != 0 {
+        // This release knows no required features.
+        if bytes[10..12] != VERSION.to_le_bytes() || u64_at(bytes, 12) != 0 {
             return Err(Error::UnsupportedVersion { path: path.to_owned() });
         }
         Ok(u64_at(bytes, 20))
@@ -333,11 +328,6 @@ impl fmt::Debug for Encryption {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Encryption({})", self.algorithm)
     }
-}
-
-/// The required features in a file's header.
-pub(crate) fn features(header: &[u8]) -> u64 {
-    u64_at(header, 12)
 }
 
 /// The unverified length of the frame that starts `bytes`, if they hold a plausible header.
@@ -411,11 +401,7 @@ const TRAILER: usize = TAG + SALT + 8;
 const CHECKSUM: usize = 8;
 const CACHED_KEYS_MAX: usize = 64;
 const MAGIC: &[u8; 8] = b"RINGMESH";
-const VERSION: u16 = 1;
-/// The required features that this release knows.
-const FEATURES: u64 = SECTOR_CHECKS;
-/// The feature of a WAL file in which every sector ends in a check.
-pub(crate) const SECTOR_CHECKS: u64 = 1;
+const VERSION: u16 = 2;
 
 #[cfg(test)]
 mod tests {

@@ -155,10 +155,10 @@ impl MessageLog {
     pub(crate) fn set_source_progress(&mut self, key: &str, progress: SourceProgress) {
         if let Some(table) = self.table() {
             let mut value = Vec::new();
-            Fields(&mut value).number(progress.seq).bytes(progress.identity.as_bytes());
-            if progress.latest > 0 {
-                Fields(&mut value).number(progress.latest);
-            }
+            Fields(&mut value)
+                .number(progress.seq)
+                .bytes(progress.identity.as_bytes())
+                .number(progress.latest);
             table.put(&Key::Source(key).encode(), &value);
         }
         self.source_tracker.update(key, progress);

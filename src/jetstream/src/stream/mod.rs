@@ -241,7 +241,7 @@ impl Stream {
                 Some(Key::Consumer(name)) => self.consumers.load(core, &self.log, name, fields)?,
                 Some(Key::Source(key)) => {
                     let (seq, identity) = (fields.number()?, fields.text()?.into());
-                    let latest = if fields.0.is_empty() { 0 } else { fields.number()? };
+                    let latest = fields.number()?;
                     self.log.source_tracker.update(key, SourceProgress { seq, identity, latest });
                 }
                 Some(Key::LastMessageId) => self.intake.load_last_msg_id(&value),

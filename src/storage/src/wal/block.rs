@@ -14,8 +14,6 @@ use crate::frame::frame_len;
 
 /// The frame kind of a block.
 pub(super) const BLOCK: u8 = 0xb2;
-/// The frame kind of a block in a file without sector checks, where the frame is contiguous.
-pub(super) const UNCHECKED_BLOCK: u8 = 0xb1;
 /// The longest block of this format.
 pub(super) const BLOCK_BYTES_MAX: usize = 1 << 20;
 /// Where a block without parts has a second copy of its frame. Such a block is the last one of an
@@ -94,16 +92,7 @@ pub(super) struct Record {
 /// The unverified length of the block that starts `bytes`, if they look like one.
 pub(super) fn claimed_len(bytes: &[u8]) -> Option<usize> {
     let len = frame_len(bytes).filter(|len| *len <= BLOCK_BYTES_MAX)?;
-    match bytes[4] {
-        BLOCK => Some(sectors::block_len(len)),
-        UNCHECKED_BLOCK => Some(len.next_multiple_of(PAGE)),
-        _ => None,
-    }
-}
-
-/// A copy of a block's unverified frame, and its padding.
-pub(super) fn frame_of(block: &[u8]) -> Vec<u8> {
-    if block.get(4) == Some(&UNCHECKED_BLOCK) { block.to_vec() } else { sectors::decode(block) }
+    (bytes[4] == BLOCK).then(|| sectors::block_len(len))
 }
 
 /// Joins the parts of consecutive blocks into records.

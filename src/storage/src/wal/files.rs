@@ -13,7 +13,7 @@ use ringmesh_ring::{Errno, Time};
 
 use crate::Options;
 use crate::error::{Error, Result};
-use crate::frame::{FILE_HEADER, FileKind, Place, SECTOR_CHECKS, features, u64_at};
+use crate::frame::{FILE_HEADER, FileKind, Place, u64_at};
 use crate::io::{Access, File, Fs, Io, Pages, Queue, Task};
 
 /// The offset of a file's first block.
@@ -44,9 +44,6 @@ pub(crate) struct Location {
 pub(super) struct WalFile {
     pub(super) number: u64,
     pub(super) size: u64,
-    /// Whether its blocks have [`sectors`](super::sectors). A file from an earlier build keeps its
-    /// format until it is removed, because its stale blocks would look corrupt.
-    pub(super) has_sector_checks: bool,
     pub(super) file: File,
     /// A second descriptor for the other write in flight. The kernel reports a writeback error once
     /// per descriptor, so of two concurrent fsyncs on the same one, the wrong one might fail.
@@ -110,8 +107,8 @@ impl Location {
                 fs.remove(&path)?;
                 continue;
             };
-            let mut file = WalFile::open(fs, &path, number, access)?;
-            let recorded = file.read_header()?.unwrap_or(file.size);
+            let file = WalFile::open(fs, &path, number, access)?;
+            let recorded = file.recorded_size()?.unwrap_or(file.size);
             files.push((file, recorded));
         }
         Ok(files)
@@ -128,7 +125,7 @@ impl Location {
     ) -> Result<WalFile> {
         let path = self.directory.join(TEMPORARY);
         let created = allocate(fs, &path, size, preallocation)
-            .and_then(|file| self.install(fs, &file, number, size, true, access));
+            .and_then(|file| self.install(fs, &file, number, size, access));
         if created.is_err() {
             let _ = fs.remove(&path);
         }
@@ -141,11 +138,9 @@ impl Location {
         file: &File,
         number: u64,
         size: u64,
-        has_sector_checks: bool,
         access: Access,
     ) -> Result<WalFile> {
-        let features = if has_sector_checks { SECTOR_CHECKS } else { 0 };
-        let header = FileKind::Wal.header_with(self.place(number, 0).file, features);
+        let header = FileKind::Wal.header(self.place(number, 0).file);
         let mut header = Pages::from(&header[..]);
         header.extend_from_slice(&size.to_le_bytes());
         // The complement validates the size, which the header's checksum does not cover.
@@ -156,7 +151,7 @@ impl Location {
         let path = self.path(number);
         fs.rename(file.path(), &path)?;
         fs.sync_directory(&self.directory)?;
-        Ok(WalFile { has_sector_checks, ..WalFile::open(fs, &path, number, access)? })
+        WalFile::open(fs, &path, number, access)
     }
 }
 
@@ -168,18 +163,17 @@ impl WalFile {
             None => (Access::Cached, fs.open(path, Access::Cached)?),
         };
         let (twin, _) = fs.open(path, access)?;
-        Ok(Self { number, size: size - size % PAGE as u64, has_sector_checks: false, file, twin })
+        Ok(Self { number, size: size - size % PAGE as u64, file, twin })
     }
 
-    /// Takes the format from the header, and returns the size in it, or `None` if that is corrupt.
-    /// A corrupt header loses nothing else, so it is not an error.
-    fn read_header(&mut self) -> Result<Option<u64>> {
+    /// The size in the header, or `None` if that is corrupt. A corrupt header loses nothing else,
+    /// so it is not an error.
+    fn recorded_size(&self) -> Result<Option<u64>> {
         let mut header = Pages::zeroed(PAGE);
         self.file.read_into(0, &mut header)?;
         match FileKind::Wal.parse_header(self.file.path(), &header) {
-            Ok(_) => self.has_sector_checks = features(&header) & SECTOR_CHECKS != 0,
             Err(error @ Error::UnsupportedVersion { .. }) => return Err(error),
-            Err(_) => {}
+            Ok(_) | Err(_) => {}
         }
         let size = u64_at(&header, FILE_HEADER);
         Ok((size == !u64_at(&header, FILE_HEADER + 8)).then_some(size))
@@ -362,9 +356,7 @@ impl Files {
         let size = self.next_size();
         let preallocation = self.preallocation;
         self.preparing = Some(self.io.spawn(Queue::Allocation, move |fs| match recycled {
-            Some(old) => {
-                location.install(fs, &old.file, number, old.size, old.has_sector_checks, access)
-            }
+            Some(old) => location.install(fs, &old.file, number, old.size, access),
             None => location.create(fs, number, size, preallocation, access),
         }));
     }

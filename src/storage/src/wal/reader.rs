@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::block::{Assembler, BlockHeader, frame_of};
+use super::block::{Assembler, BlockHeader};
+use super::sectors;
 use super::writer::Writer;
 use crate::error::{Error, Result};
 use crate::frame::{Codec, Place};
@@ -54,7 +55,7 @@ impl ReadPlan {
         for (file, place, len) in self.blocks.values() {
             pages.grow(*len);
             let count = file.read_into(place.offset, &mut pages)?;
-            let mut bytes = frame_of(&pages[..count]);
+            let mut bytes = sectors::decode(&pages[..count]);
             let frame = codec.open(*place, &mut bytes);
             let frame = frame.map_err(|error| error.at(file.path(), place.offset))?;
             let is_wanted = |number| self.records.binary_search(&number).is_ok();

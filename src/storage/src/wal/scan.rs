@@ -9,9 +9,7 @@ use std::ops::Range;
 
 use ringmesh_ring::file::PAGE;
 
-use super::block::{
-    Assembler, BLOCK_BYTES_MAX, BlockHeader, COPY_OFFSET, Record, claimed_len, frame_of,
-};
+use super::block::{Assembler, BLOCK_BYTES_MAX, BlockHeader, COPY_OFFSET, Record, claimed_len};
 use super::files::{FIRST_BLOCK, Location, WalFile};
 use super::sectors::{self, SECTOR, SectorContent};
 use super::writer::{BlockLocation, Cursor};
@@ -117,7 +115,7 @@ impl<'a> Scanner<'a> {
     /// Reports a gap if the chain would continue with a corrupt block in this file. Call it for
     /// each file after scanning all, because a renewal can leave any of them before it is full.
     pub(super) fn check_tail(&mut self, file: &WalFile) -> Result<()> {
-        if !file.has_sector_checks || file.number < self.cursor.file {
+        if file.number < self.cursor.file {
             return Ok(());
         }
         let offset = self.end_in(file);
@@ -166,7 +164,7 @@ impl<'a> Scanner<'a> {
             let page = window.read(file, offset, PAGE)?;
             let Some(len) = claimed_len(&page[start..]) else { continue };
             let len = if start == 0 { len } else { PAGE };
-            let mut bytes = frame_of(&window.read(file, offset, len)?[start..]);
+            let mut bytes = sectors::decode(&window.read(file, offset, len)?[start..]);
             let frame = match self.codec.open(self.location.place(file.number, offset), &mut bytes)
             {
                 Ok(frame) => frame,

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::block::{
     BLOCK, BLOCK_BYTES_MAX, BLOCK_HEADER_MAX, BlockHeader, COPY_OFFSET, Kind, LISTED_MAX,
-    PART_HEADER_MAX, PartHeader, Record, RecordHeader, UNCHECKED_BLOCK,
+    PART_HEADER_MAX, PartHeader, Record, RecordHeader,
 };
 use super::files::{FIRST_BLOCK, Files, RETRY_INTERVAL};
 use super::sectors;
@@ -414,13 +414,8 @@ impl Writer {
         let partitions = self.fill(&mut pages, sectors::capacity(capacity) - trailer);
         pages.grow(pages.len() + trailer);
         let place = self.files.location.place(at.file, at.offset);
-        if self.files.active().has_sector_checks {
-            self.cursor.checksum = self.sealer.seal(&mut pages, BLOCK, place);
-            sectors::encode(&mut pages, place);
-        } else {
-            self.cursor.checksum = self.sealer.seal(&mut pages, UNCHECKED_BLOCK, place);
-            pages.pad();
-        }
+        self.cursor.checksum = self.sealer.seal(&mut pages, BLOCK, place);
+        sectors::encode(&mut pages, place);
         if partitions.is_empty() {
             pages.copy_within(..COPY_OFFSET, COPY_OFFSET);
         }

@@ -296,7 +296,7 @@ fn a_shard_directory_with_another_shards_label_removes_nothing() {
 }
 
 #[test]
-fn a_store_without_labels_opens_despite_what_a_crash_has_left() {
+fn a_store_that_has_lost_its_labels_opens_despite_what_a_crash_has_left() {
     let mut server = stopped_server();
     server.open(3).unwrap();
     server.lose_power();
@@ -306,7 +306,34 @@ fn a_store_without_labels_opens_despite_what_a_crash_has_left() {
     server.open(3).unwrap();
     server.apply_all();
     assert_eq!([A, B].map(|id| server.partition(id).totals().messages), [5, 5]);
-    assert_eq!(server.files("-of-").len(), 3);
+}
+
+#[test]
+fn a_store_of_another_version_is_refused_and_left_untouched() {
+    // Without its layout file, the store is recognised by its manifests.
+    for has_layout in [true, false] {
+        let mut server = stopped_server();
+        if !has_layout {
+            fs(&server).remove(&server.files("layout")[0].0).unwrap();
+        }
+        let contents = |server: &Server| -> Vec<_> {
+            let paths = server.files("").into_iter().map(|(path, _)| path);
+            paths.map(|path| (server.disk.content(&path).to_vec(), path)).collect()
+        };
+        for (mut bytes, path) in contents(&server) {
+            if bytes.starts_with(b"RINGMESH") {
+                bytes[10] = 1;
+                let checksum = crc32c::crc32c(&bytes[..28]);
+                bytes[28..32].copy_from_slice(&checksum.to_le_bytes());
+                fs(&server).replace(&path, bytes).unwrap();
+            }
+        }
+        let before = contents(&server);
+        for shards in [1, 2] {
+            assert!(matches!(server.open(shards), Err(Error::UnsupportedVersion { .. })));
+        }
+        assert!(contents(&server) == before, "has_layout: {has_layout}");
+    }
 }
 
 fn remove_labels(server: &Server) {
