@@ -6,7 +6,7 @@ use std::time::Duration;
 use ringmesh_base::duration::quote;
 
 use super::authorization::{AuthScope, check_password};
-use super::cluster::route_url::{RouteUrl, RouteUrlError};
+use super::cluster::route_url::RouteUrl;
 use super::keys::{ConfigReader, decode};
 use super::listen_address::ListenAddress;
 use super::options::{Advertise, Options};
@@ -217,14 +217,8 @@ impl ConfigReader {
             self.errors.push(node.not_a(ValueKind::String));
             return None;
         };
-        let url = RouteUrl::parse_with_port(text, GATEWAY_PORT_DEFAULT).map_err(|error| {
-            let base = format!("error parsing gateway url [{}]", quote(text.trim()));
-            node.error(match error {
-                RouteUrlError::Malformed(_) => base,
-                RouteUrlError::NoHost => format!("{base}: no host, write it as nats://host:7222"),
-                RouteUrlError::Port => format!("{base}: the port must be 1 to 65535"),
-            })
-        });
+        let url = RouteUrl::parse_with_port(text, GATEWAY_PORT_DEFAULT)
+            .map_err(|error| node.error(error.describe(text, "gateway", "nats://host:7222")));
         self.take(url)
     }
 }

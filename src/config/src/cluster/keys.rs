@@ -156,12 +156,12 @@ impl ConfigReader {
             seen.push(text);
             match RouteUrl::parse(text) {
                 Ok(route) => routes.push(route),
-                Err(error @ RouteUrlError::Malformed(_)) => {
-                    self.errors.push(entry.error(error.describe(text)));
+                Err(error @ RouteUrlError::Malformed) => {
+                    self.errors.push(entry.error(error.describe_route(text)));
                 }
                 // nats-server starts with such a route, and never connects it.
                 Err(error) => {
-                    let text = format!("route is ignored: {}", error.describe(text));
+                    let text = format!("route is ignored: {}", error.describe_route(text));
                     self.ignored.push(entry.warning(&text));
                 }
             }

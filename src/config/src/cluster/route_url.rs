@@ -1,7 +1,7 @@
 //! URLs of routes, gateways and leaf node remotes: `nats://user:password@host:6222`.
 //!
-//! Validation and error messages follow Go's `net/url`, because the command line exposes them. The
-//! host is required and the port optional.
+//! The syntax is that of Go's `net/url`, which no library follows; see `docs/decisions.md`. The host
+//! is required and the port optional.
 
 use std::fmt;
 
@@ -38,7 +38,7 @@ impl RouteUrl {
 
     /// Parses a URL, defaulting to `port`.
     pub(crate) fn parse_with_port(text: &str, port: u16) -> Result<Self, RouteUrlError> {
-        let url = Url::parse(text.trim()).map_err(RouteUrlError::Malformed)?;
+        let url = Url::parse(text.trim()).map_err(|_| RouteUrlError::Malformed)?;
         let (host, port) = match url.host_and_port() {
             Ok((host, "")) => (host, port),
             Ok((host, named)) => {
@@ -149,8 +149,8 @@ impl fmt::Debug for RouteUrl {
 /// An invalid route URL.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum RouteUrlError {
-    /// A syntax error, with Go's message.
-    Malformed(String),
+    /// A syntax error.
+    Malformed,
     /// The host is missing, as in `host:6222`, which parses as a scheme.
     NoHost,
     /// The port is out of range.
@@ -158,14 +158,20 @@ pub(crate) enum RouteUrlError {
 }
 
 impl RouteUrlError {
-    /// nats-server's message, followed by a remedy where there is one.
-    pub(crate) fn describe(&self, text: &str) -> String {
-        let base = format!("error parsing route url [{}]", quote(text.trim()));
+    /// nats-server's message about the URL `text` of a `kind` of connection. Where there is a
+    /// remedy it follows, with `example` as a valid URL.
+    pub(crate) fn describe(&self, text: &str, kind: &str, example: &str) -> String {
+        let base = format!("error parsing {kind} url [{}]", quote(text.trim()));
         match self {
-            Self::Malformed(_) => base,
-            Self::NoHost => format!("{base}: no host, write it as nats://host:6222"),
+            Self::Malformed => base,
+            Self::NoHost => format!("{base}: no host, write it as {example}"),
             Self::Port => format!("{base}: the port must be 1 to 65535"),
         }
+    }
+
+    /// [Describes](Self::describe) the URL of a route.
+    pub(crate) fn describe_route(&self, text: &str) -> String {
+        self.describe(text, "route", "nats://host:6222")
     }
 }
 

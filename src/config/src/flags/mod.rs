@@ -151,7 +151,7 @@ fn routes(text: &str) -> Result<Vec<RouteUrl>, String> {
         return Ok(routes);
     }
     for url in text.split(',') {
-        let route = RouteUrl::parse(url).map_err(|error| error.describe(url))?;
+        let route = RouteUrl::parse(url).map_err(|error| error.describe_route(url))?;
         if !routes.contains(&route) {
             routes.push(route);
         }

@@ -10,7 +10,7 @@ use ringmesh_transport::{Compression, Mode};
 
 use crate::accounts::GLOBAL_ACCOUNT;
 use crate::cluster::permissions::subjects_without_queues;
-use crate::cluster::route_url::{RouteUrl, RouteUrlError};
+use crate::cluster::route_url::RouteUrl;
 use crate::compression::CompressionSettings;
 use crate::keys::{ConfigReader, decode};
 use crate::options::Options;
@@ -222,16 +222,8 @@ impl ConfigReader {
         if let Some(read) = RouteUrl::parse_unix(text) {
             return self.take(read.map_err(|text| node.error(text)));
         }
-        let read = RouteUrl::parse_with_port(text, HUB_PORT_DEFAULT).map_err(|error| {
-            let base = format!("error parsing leafnode url [{}]", quote(text.trim()));
-            match error {
-                RouteUrlError::Malformed(_) => base,
-                RouteUrlError::NoHost => {
-                    format!("{base}: no host, write it as nats-leaf://host:7422")
-                }
-                RouteUrlError::Port => format!("{base}: the port must be 1 to 65535"),
-            }
-        });
+        let read = RouteUrl::parse_with_port(text, HUB_PORT_DEFAULT)
+            .map_err(|error| error.describe(text, "leafnode", "nats-leaf://host:7422"));
         self.take(read.map_err(|text| node.error(text)))
     }
 }

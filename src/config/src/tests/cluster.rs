@@ -104,6 +104,9 @@ fn route_urls_default_the_port() {
     check("nats://u:p:q@h:5", "nats", "h", 5, Some("u"), Some("p:q"));
     check("nats://[::1]:5?x#y", "nats", "::1", 5, None, None);
     check("nats://[::1]", "nats", "::1", 6222, None, None);
+    check("nats://u:p@q@h:5", "nats", "h", 5, Some("u"), Some("p@q"));
+    check("nats://[fe80::1%25eth0]:5", "nats", "fe80::1%eth0", 5, None, None);
+    check("ws://h:80", "ws", "h", 80, None, None);
     check("//h:5", "", "h", 5, None, None);
     let routes = "routes: [\"nats://a:1\", \"nats://a:1\", \"nats://b:1\"]";
     assert_eq!(cluster(&listening(routes)).routes.len(), 2, "a duplicate counts once");
