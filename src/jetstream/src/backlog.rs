@@ -1,6 +1,6 @@
 //! Scheduling of busy streams: their [tasks](super::stream::tasks), the request that waits for the
-//! result, and whatever else arrives for them meanwhile. A stream is also busy while its next message
-//! waits for a [prefetch](super::stream::prefetch), or for earlier changes to commit.
+//! result, and whatever else arrives for them meanwhile. A stream is also busy while its next
+//! message waits for a [prefetch](super::stream::prefetch), or for earlier changes to commit.
 //!
 //! Messages and timers are deferred in one FIFO queue per stream, so an acknowledgement still
 //! precedes the ack timeout that followed it. [`overload`](super::overload) bounds the queues.

@@ -216,8 +216,8 @@ impl Core {
         self.secrets.name(len)
     }
 
-    /// Makes a timer fire no later than the monotonic time `at`. A deadline that has saturated never
-    /// comes.
+    /// Makes a timer fire no later than the monotonic time `at`. A deadline that has saturated
+    /// never comes.
     pub(crate) fn arm(&mut self, timer: Timer, at: u64) {
         if at != u64::MAX {
             self.timers.arm(timer, Time::from_nanos(at));
@@ -238,8 +238,8 @@ impl Core {
         len
     }
 
-    /// Publishes an advisory under `$JS.EVENT.` after the commit, if there is interest. `kind` is the
-    /// schema name after `io.nats.jetstream.`.
+    /// Publishes an advisory under `$JS.EVENT.` after the commit, if there is interest. `kind` is
+    /// the schema name after `io.nats.jetstream.`.
     pub(crate) fn send_advisory(
         &mut self,
         bus: &mut GatedBus<'_>,

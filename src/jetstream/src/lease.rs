@@ -201,8 +201,8 @@ impl Leases {
         due
     }
 
-    /// Applies a survey. A failed one grants nothing, because a tenant can slow down the shards that
-    /// hold its data. Either way, the account's waiting streams must then ask again.
+    /// Applies a survey. A failed one grants nothing, because a tenant can slow down the shards
+    /// that hold its data. Either way, the account's waiting streams must then ask again.
     pub(crate) fn renew(&mut self, pool: Pool, survey: Option<Survey>, now: u64, random: u64) {
         let Some(lease) = self.leases.get_mut(&pool) else { return };
         let Phase::Surveying { wanted, since } = lease.phase else { return };

@@ -423,7 +423,8 @@ impl Ledger {
         if config.max_ack_pending > max { Err(too_many_acks(max)) } else { Ok(()) }
     }
 
-    /// Checks that `more` bytes fit the account's storage limit. Without tiers every replica counts.
+    /// Checks that `more` bytes fit the account's storage limit. Without tiers every replica
+    /// counts.
     pub(super) fn check(
         &self,
         account: AccountId,

@@ -3,8 +3,8 @@
 //! This crate gives NATS semantics to the partitions of `storage` and the Raft groups of
 //! `replication`. A stream is one partition, and only its leader runs the stream's code; followers
 //! apply log entries. The `shard` crate is the host, which drives JetStream once per turn.
-//! JetStream's options and its `Peers` are in [`ringmesh_base::jetstream`], so that connections, the mesh
-//! and the configuration do not depend on this crate.
+//! JetStream's options and its `Peers` are in [`ringmesh_base::jetstream`], so that connections,
+//! the mesh and the configuration do not depend on this crate.
 //!
 //! # Main types
 //!
@@ -23,16 +23,16 @@
 //! | `node` | [`JetStream`]: routes requests to leaders, and starts and stops streams |
 //! | `streams`, `core` | the streams that a shard serves, and the state that they share |
 //! | `api` | request handlers and response encoding |
-//! | `stream` | a stream on its leader, composed of its log, retention, tasks, batches and schedules |
+//! | `stream` | a stream on its leader: its log, retention, tasks, batches and schedules |
 //! | `consumer` | a stream's `Consumers`: delivery, acknowledgements and pull requests |
 //! | `mirror` | a stream's `Sources`: the links of a mirror or of sources |
 //! | `backup`, `jobs` | backup and restore in nats-server's formats, run in steps |
 //! | [`abandoned`] | the abandoned replicas of a stopped server |
-//! | `operation`, `outbox` | the only way to produce output, and the output that waits for a commit |
+//! | `operation`, `outbox` | the only way to produce output, and what waits for a commit |
 //! | `fields` | the binary encoding of persisted stream and consumer state |
 //! | `timers` | one timer per stream, consumer, link and job |
 //! | `backlog` | scheduling of streams that are busy with a long task |
-//! | `limits`, `ledger`, `lease` | configured limits, each account's usage, and a shard's part of it |
+//! | `limits`, `ledger`, `lease` | the limits, each account's usage, and a shard's part of it |
 //! | `quotas`, `overload`, `margin` | per-account bounds on memory, backlog and a full disk |
 //! | `bus` | [`MessageBus`] and the ids of internal subscriptions |
 //!

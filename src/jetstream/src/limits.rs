@@ -1,7 +1,8 @@
 //! Admission of messages and consumers within the configured limits.
 //!
-//! [`Contents::put`](super::stream::contents::Contents::put) requires an [`Admission`], which only this module can issue, so every way into a
-//! stream is checked. Lowering a limit deletes nothing; it applies to later allocations.
+//! [`Contents::put`](super::stream::contents::Contents::put) requires an [`Admission`], which only
+//! this module can issue, so every way into a stream is checked. Lowering a limit deletes nothing;
+//! it applies to later allocations.
 
 use ringmesh_auth::account::StorageLimits;
 use ringmesh_auth::permissions::Principal;

@@ -1,8 +1,8 @@
 //! The commit rule as a type: operations on streams, and their output.
 //!
 //! The code of streams and consumers never sees the shard's [`MessageBus`]. It gets a [`GatedBus`],
-//! which exists only during [`Streams::apply`] or [`Streams::operate`]. When the operation ends, its
-//! output is queued behind the stream's changes so far, and is sent once
+//! which exists only during [`Streams::apply`] or [`Streams::operate`]. When the operation ends,
+//! its output is queued behind the stream's changes so far, and is sent once
 //!
 //! - those changes have committed, and
 //! - a quorum has confirmed the leader, by that commit or else by a read barrier.
@@ -13,9 +13,11 @@
 //!
 //! | method | sends |
 //! |---|---|
-//! | [`send_visible`](GatedBus::send_visible) | data for which the stream has issued a [`Visible`] |
+//! | [`send_visible`](GatedBus::send_visible) | data for which the stream issued a [`Visible`] |
 //! | [`deliver`](GatedBus::deliver) | a consumer's message, as its [`Tag`] prescribes |
-//! | [`Core::send_status`], [`refuse`](GatedBus::refuse), [`signal`](GatedBus::signal) | a status, an error, or an empty message |
+//! | [`Core::send_status`] | a status |
+//! | [`refuse`](GatedBus::refuse) | an error |
+//! | [`signal`](GatedBus::signal) | an empty message |
 //! | [`call_origin`](GatedBus::call_origin) | the API request of a mirror or source |
 
 use std::ops::Deref;

@@ -166,7 +166,8 @@ impl Streams {
         }
     }
 
-    /// See [`Consumers::encode`](super::consumer::table::Consumers::encode). `None` unless this shard leads the stream in a cluster.
+    /// See [`Consumers::encode`](super::consumer::table::Consumers::encode). `None` unless this
+    /// shard leads the stream in a cluster.
     pub(crate) fn encode_consumers(&mut self, group: u64, bytes_max: usize) -> Option<String> {
         let stream = &mut self.streams[*self.groups.get(&group)? as usize];
         stream
@@ -277,8 +278,8 @@ impl Streams {
         });
     }
 
-    /// Stops serving a stream. Unless it was deleted, its uncommitted output is dropped, and clients
-    /// retry with the next leader.
+    /// Stops serving a stream. Unless it was deleted, its uncommitted output is dropped, and
+    /// clients retry with the next leader.
     pub(crate) fn stop(&mut self, group: u64, reason: Stop, bus: &mut dyn MessageBus) {
         self.dormant.remove(&group);
         let Some(slot) = self.groups.remove(&group) else { return };

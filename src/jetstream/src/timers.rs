@@ -1,7 +1,7 @@
 //! The monotonic deadlines of streams, consumers, links and jobs.
 //!
-//! Invariant: an owner has at most one timer, from the time it is armed until it has been handled or
-//! cancelled. A timer only ever moves to an earlier deadline, so the common case of a later one
+//! Invariant: an owner has at most one timer, from the time it is armed until it has been handled
+//! or cancelled. A timer only ever moves to an earlier deadline, so the common case of a later one
 //! costs a lookup. When it fires, its owner checks what is due, and arms it again.
 //!
 //! The [`Wheel`](ringmesh_base::timer::Wheel) cannot cancel. Deadlines here can be years away, so

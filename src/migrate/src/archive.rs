@@ -5,21 +5,21 @@ use serde::Serialize;
 
 use crate::consumers::Consumer;
 use crate::error::{Error, Result};
-use crate::info::State;
+use crate::info::StreamState;
 use crate::message::Message;
 
 #[derive(Debug, PartialEq)]
 pub(crate) enum Entry {
-    State(State),
+    State(StreamState),
     Consumer(Box<Consumer>),
     Message(Message),
     End,
 }
 
 /// Writes everything that precedes the messages.
-pub(crate) fn write_head(out: &mut Vec<u8>, state: &State, consumers: &[Consumer]) {
+pub(crate) fn write_head(out: &mut Vec<u8>, state: &StreamState, consumers: &[Consumer]) {
     out.extend_from_slice(MAGIC);
-    write_json(out, STATE, &State { consumer_count: consumers.len(), ..state.clone() });
+    write_json(out, STATE, &StreamState { consumer_count: consumers.len(), ..state.clone() });
     for consumer in consumers {
         write_json(out, &format!("{CONSUMERS}{}", consumer.config.name()), consumer);
     }
@@ -68,7 +68,8 @@ mod tests {
 
     #[test]
     fn an_archive_is_read_back_wherever_it_is_cut() {
-        let state = State { messages: 1, last_seq: 300, consumer_count: 1, ..State::default() };
+        let state =
+            StreamState { messages: 1, last_seq: 300, consumer_count: 1, ..StreamState::default() };
         let mut consumer = Consumer::default();
         consumer.config.set("name", "C");
         let message = Message {

@@ -162,7 +162,7 @@ pub(crate) fn nanos(date: &str) -> Option<u64> {
 pub(crate) struct StreamInfo {
     pub(crate) config: Config,
     pub(crate) created: String,
-    pub(crate) state: State,
+    pub(crate) state: StreamState,
     pub(crate) cluster: Option<Cluster>,
     /// The state of the link to the mirrored stream.
     pub(crate) mirror: Option<Config>,
@@ -193,7 +193,7 @@ impl StreamInfo {
 /// The state of a stream.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct State {
+pub(crate) struct StreamState {
     pub(crate) messages: u64,
     pub(crate) bytes: u64,
     pub(crate) first_seq: u64,
@@ -204,7 +204,7 @@ pub(crate) struct State {
     pub(crate) deleted: Vec<u64>,
 }
 
-impl State {
+impl StreamState {
     /// The number of deleted sequences between the first message and the last sequence.
     pub(crate) fn holes(&self) -> u64 {
         if self.messages == 0 {

@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep};
 use crate::api::{PATIENCE, PIPELINE, POLL_INTERVAL, System};
 use crate::consumers::{self, Consumer, Progress};
 use crate::error::{Error, Result};
-use crate::info::{Config, State, StreamInfo};
+use crate::info::{Config, StreamInfo, StreamState};
 use crate::message::Message;
 use crate::phases::persist;
 use crate::plan::Move;
@@ -102,7 +102,7 @@ async fn feed(migration: &Migration, step: &Move, messages: &[Message]) -> Resul
     let seq = |message: Option<&Message>| message.map_or(0, |message| message.seq);
     let (first_seq, last_seq) = (seq(messages.first()), seq(messages.last()));
     let mut restore = staging::replace(destination, &config).await?;
-    restore.begin(&State { first_seq, last_seq, ..State::default() }, &[]).await?;
+    restore.begin(&StreamState { first_seq, last_seq, ..StreamState::default() }, &[]).await?;
     for message in messages {
         restore.push(message).await?;
     }
@@ -146,7 +146,7 @@ async fn await_sequence(
 /// last sequence that they cover.
 async fn read(
     origin: &System,
-    state: &State,
+    state: &StreamState,
     name: &str,
     next: u64,
 ) -> Result<(Vec<Message>, u64)> {
@@ -180,7 +180,11 @@ async fn read(
 }
 
 /// Brings a live copy up to `state`, and verifies what it adds. Returns the number of messages.
-pub(crate) async fn catch_up(migration: &Migration, step: &Move, state: &State) -> Result<usize> {
+pub(crate) async fn catch_up(
+    migration: &Migration,
+    step: &Move,
+    state: &StreamState,
+) -> Result<usize> {
     let (origin, destination, name) = (&migration.origin, &migration.destination, step.name());
     let copy = destination.find_stream(name).await?.unwrap_or_default();
     let verified = watermark(&copy, &step.origin.info).filter(|seq| *seq <= state.last_seq);
@@ -242,7 +246,7 @@ pub(crate) async fn reconcile(migration: &Migration, step: &Move) -> Result<()> 
     let is_superset = !config.has("allow_msg_ttl")
         && !config.has("mirror")
         && (config.has("deny_delete") || config.number("max_msgs_per_subject") <= 1);
-    let summary = |state: &State| (state.start(), state.last_seq, state.messages);
+    let summary = |state: &StreamState| (state.start(), state.last_seq, state.messages);
     if is_superset && summary(&ours) == summary(&theirs) {
         return Ok(());
     }

@@ -10,7 +10,7 @@ use indicatif::{HumanBytes, ProgressBar, ProgressFinish, ProgressStyle};
 use tokio::time::Instant;
 
 use crate::error::{Error, Kind, Result};
-use crate::info::State;
+use crate::info::StreamState;
 
 /// How often progress is printed as a line when there is no terminal.
 const LINE_INTERVAL: Duration = Duration::from_secs(5);
@@ -99,6 +99,6 @@ impl Report {
 }
 
 /// Describes the content of a stream.
-pub(crate) fn size(state: &State) -> String {
+pub(crate) fn size(state: &StreamState) -> String {
     format!("{} messages, {}", state.messages, HumanBytes(state.bytes))
 }

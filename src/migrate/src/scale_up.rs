@@ -43,8 +43,8 @@ impl<'a> ScaleUp<'a> {
     }
 
     /// Whether a consumer is created after the replicas instead of being restored. Each new replica
-    /// of a work queue takes ten seconds if the queue has a consumer, and that of a mirror or source
-    /// needs no state, because its stream skips what it has copied already.
+    /// of a work queue takes ten seconds if the queue has a consumer, and that of a mirror or
+    /// source needs no state, because its stream skips what it has copied already.
     fn is_deferred(&self, consumer: &Config) -> bool {
         self.config.text("retention") == "workqueue" && consumer.has("sourcing")
     }

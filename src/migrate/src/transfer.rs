@@ -15,7 +15,7 @@ use crate::api::{PATIENCE, System};
 use crate::archive::{self, Entry};
 use crate::consumers::Consumer;
 use crate::error::{Error, Kind, Result};
-use crate::info::{Config, State};
+use crate::info::{Config, StreamState};
 use crate::message::Message;
 
 /// Bytes per chunk of a restore, unless `max_payload` is lower.
@@ -29,14 +29,14 @@ const RESTORE_FAILED: u16 = 10062;
 pub(crate) struct Snapshot<'a> {
     system: &'a System,
     /// The state when the snapshot began. Messages that are removed later may be missing.
-    pub(crate) state: State,
+    pub(crate) state: StreamState,
     pub(crate) consumers: Vec<Consumer>,
     chunks: Subscriber,
     decoder: Decoder,
     /// The decoder has more output without further input.
     is_paused: bool,
-    plain: Vec<u8>,
-    /// The bytes of `plain` that have been parsed.
+    uncompressed: Vec<u8>,
+    /// The bytes of `uncompressed` that have been parsed.
     used: usize,
 }
 
@@ -53,18 +53,18 @@ impl<'a> Snapshot<'a> {
         system.call_once::<Value>(&call, &request, PATIENCE / 6).await?;
         let mut snapshot = Self {
             system,
-            state: State::default(),
+            state: StreamState::default(),
             consumers: Vec::new(),
             chunks,
             decoder: Decoder::new(usize::MAX),
             is_paused: false,
-            plain: Vec::new(),
+            uncompressed: Vec::new(),
             used: 0,
         };
-        while snapshot.plain.len() < MAGIC.len() {
+        while snapshot.uncompressed.len() < MAGIC.len() {
             snapshot.fill().await?;
         }
-        if !snapshot.plain.starts_with(MAGIC) {
+        if !snapshot.uncompressed.starts_with(MAGIC) {
             let role = system.role;
             return Err(Error::failed(format!("{role}: upgrade all servers to 2.15 first")));
         }
@@ -91,11 +91,11 @@ impl<'a> Snapshot<'a> {
 
     async fn entry(&mut self) -> Result<Entry> {
         loop {
-            if let Some((entry, len)) = archive::read(&self.plain[self.used..])? {
+            if let Some((entry, len)) = archive::read(&self.uncompressed[self.used..])? {
                 self.used += len;
                 return Ok(entry);
             }
-            self.plain.drain(..self.used);
+            self.uncompressed.drain(..self.used);
             self.used = 0;
             self.fill().await?;
         }
@@ -121,7 +121,7 @@ impl<'a> Snapshot<'a> {
             self.decoder.keep(&chunk.payload);
             tokio::task::yield_now().await;
         }
-        let progress = self.decoder.open(&[], &mut self.plain);
+        let progress = self.decoder.open(&[], &mut self.uncompressed);
         self.is_paused = progress.map_err(|error| broken(&error.to_string()))? == Progress::Paused;
         Ok(())
     }
@@ -139,7 +139,7 @@ pub(crate) struct Restore<'a> {
     responses: Subscriber,
     unacknowledged: usize,
     encoder: Encoder,
-    plain: Vec<u8>,
+    uncompressed: Vec<u8>,
 }
 
 impl<'a> Restore<'a> {
@@ -151,7 +151,7 @@ impl<'a> Restore<'a> {
         }
         let (inbox, responses) = system.inbox().await?;
         let call = format!("STREAM.RESTORE.{}", config.name());
-        let request = json!({"config": config, "state": State::default()});
+        let request = json!({"config": config, "state": StreamState::default()});
         let response: Response = match system.call_once(&call, &request, PATIENCE / 4).await {
             Err(error) if error.kind == Kind::Api(NAME_IN_USE) => return Ok(None),
             response => response?,
@@ -163,25 +163,29 @@ impl<'a> Restore<'a> {
             responses,
             unacknowledged: 0,
             encoder: Encoder::new(),
-            plain: Vec::new(),
+            uncompressed: Vec::new(),
         }))
     }
 
     /// Sends what precedes the messages.
-    pub(crate) async fn begin(&mut self, state: &State, consumers: &[Consumer]) -> Result<()> {
-        archive::write_head(&mut self.plain, state, consumers);
+    pub(crate) async fn begin(
+        &mut self,
+        state: &StreamState,
+        consumers: &[Consumer],
+    ) -> Result<()> {
+        archive::write_head(&mut self.uncompressed, state, consumers);
         // The mark is visible from here on, so a later run can remove what a kill leaves behind.
         self.flush().await
     }
 
     pub(crate) async fn push(&mut self, message: &Message) -> Result<()> {
-        archive::write_message(&mut self.plain, message);
-        if self.plain.len() >= 2 * CHUNK { self.flush().await } else { Ok(()) }
+        archive::write_message(&mut self.uncompressed, message);
+        if self.uncompressed.len() >= 2 * CHUNK { self.flush().await } else { Ok(()) }
     }
 
     /// Ends the archive, and waits until the server has stored it.
     pub(crate) async fn finish(mut self) -> Result<()> {
-        Record::END.encode(&mut self.plain);
+        Record::END.encode(&mut self.uncompressed);
         self.flush().await?;
         self.await_responses(0).await?;
         self.send(&[]).await?;
@@ -190,8 +194,8 @@ impl<'a> Restore<'a> {
 
     async fn flush(&mut self) -> Result<()> {
         let mut compressed = Vec::new();
-        self.encoder.seal(Level::Fast, [&*self.plain], &mut compressed);
-        self.plain.clear();
+        self.encoder.seal(Level::Fast, [&*self.uncompressed], &mut compressed);
+        self.uncompressed.clear();
         for chunk in compressed.chunks(CHUNK.min(self.system.client.max_payload())) {
             self.await_responses(WINDOW - 1).await?;
             self.send(chunk).await?;

@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep};
 use crate::api::{PATIENCE, PIPELINE, POLL_INTERVAL, System};
 use crate::consumers::Consumer;
 use crate::error::{Error, Kind, Result};
-use crate::info::{Config, ConsumerInfo, State, StreamInfo};
+use crate::info::{Config, ConsumerInfo, StreamInfo, StreamState};
 use crate::message::Message;
 use crate::plan::{Move, Stream};
 use crate::transfer::Snapshot;
@@ -183,7 +183,7 @@ async fn compare_sequences(migration: &Migration, step: &Move, copied: &Copied) 
     if ours.last_seq < copied.last_seq {
         return Err(Error::diverged("the copy ends too early"));
     }
-    let summary = |state: &State| (state.start(), state.last_seq, state.messages);
+    let summary = |state: &StreamState| (state.start(), state.last_seq, state.messages);
     let keeps_all = step.target.has_limits_retention();
     let has_grown = ours.last_seq > copied.last_seq && may_displace(step);
     // Listing very many sequences would prolong the pause, and they were compared when the copy was

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use crate::api::{PATIENCE, System};
 use crate::consumers::{self, Consumer};
 use crate::error::Result;
-use crate::info::{Config, State};
+use crate::info::{Config, StreamState};
 use crate::message::Message;
 use crate::plan::Move;
 use crate::scale_up::ScaleUp;
@@ -94,7 +94,7 @@ pub(crate) async fn transfer(
     // Starting a restore can take longer than a snapshot waits.
     let mut restore = staging::replace(destination, &initial).await?;
     let mut snapshot = Snapshot::open(&migration.origin, name, false).await?;
-    let mut state: State = snapshot.state.clone();
+    let mut state: StreamState = snapshot.state.clone();
     if let (Some(first), Some(last)) = (bookmarks.first(), bookmarks.last()) {
         state.first_seq = state.start().min(first.seq);
         state.last_seq = state.last_seq.max(last.seq);

@@ -1,9 +1,9 @@
 //! Decides which cluster a server belongs to.
 //!
-//! Founding a cluster is cheap and needs no agreement, because a new cluster accepts no assignments.
-//! The guarded step is the next one: [`may_establish`]. A cluster that has never had an assignment
-//! [yields](should_dissolve) to any that ranks higher, so concurrent founders converge, and empty
-//! servers end up with the one that has data. Clusters with data never merge.
+//! Founding a cluster is cheap and needs no agreement, because a new cluster accepts no
+//! assignments. The guarded step is the next one: [`may_establish`]. A cluster that has never had
+//! an assignment [yields](should_dissolve) to any that ranks higher, so concurrent founders
+//! converge, and empty servers end up with the one that has data. Clusters with data never merge.
 //!
 //! An observer follows the cluster of the electable servers. They ignore it in all these decisions.
 

@@ -45,8 +45,8 @@ struct Layout {
 }
 
 /// The name of a file in a shard's directory that says which shard it is, and of how many. Without
-/// it, a store that has lost its last directory would look like one of fewer shards, and a directory
-/// under another's name would have that shard's segments removed as orphans.
+/// it, a store that has lost its last directory would look like one of fewer shards, and a
+/// directory under another's name would have that shard's segments removed as orphans.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Label {
     shard: usize,

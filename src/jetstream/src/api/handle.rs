@@ -1,9 +1,9 @@
 //! What an API handler can reach: the one object that the subject of its request names.
 //!
 //! Permissions and imports are written in terms of subjects, so a request must change nothing that
-//! its subject does not name. [`JsOp::changes`](ringmesh_base::api::JsOp::changes) states the kind of object
-//! for each operation, and selects the handle that its handler gets in place of the shard's
-//! [`Streams`]. The fields of a handle are private to this module.
+//! its subject does not name. [`JsOp::changes`](ringmesh_base::api::JsOp::changes) states the kind
+//! of object for each operation, and selects the handle that its handler gets in place of the
+//! shard's [`Streams`]. The fields of a handle are private to this module.
 //!
 //! A handler gets its handle even if the stream or consumer is missing, and fails only when it uses
 //! the handle. That is because nats-server reports an invalid request body before a missing stream.

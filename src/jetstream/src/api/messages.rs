@@ -366,8 +366,8 @@ impl Stream {
         Ok(get.flow.on_sent(response.body.len(), is_slow))
     }
 
-    /// Permits the next response at once, unless it would reveal an uncommitted change or overtake a
-    /// held one.
+    /// Permits the next response at once, unless it would reveal an uncommitted change or overtake
+    /// a held one.
     fn visible_part(&self, get: &BatchedGet) -> Option<Visible> {
         if get.has_held && !self.commits.outbox.is_empty() {
             return None;

@@ -69,7 +69,7 @@ pub(crate) struct Snapshot {
     /// It is blocked on a disk read or a commit.
     is_blocked: bool,
     encoder: Encoder,
-    plain: Vec<u8>,
+    uncompressed: Vec<u8>,
     /// Compressed bytes that were not sent yet.
     compressed: Vec<u8>,
     started: u64,
@@ -221,8 +221,8 @@ impl Snapshot {
             last_seq: messages.last_seq(),
             consumer_count: consumers.len() as u64,
         };
-        let mut plain = Vec::new();
-        archive::begin(&mut plain, core.date(), &state);
+        let mut uncompressed = Vec::new();
+        archive::begin(&mut uncompressed, core.date(), &state);
         let copied = consumers.iter().map(|(name, _, state)| {
             let consumer = stream.consumers.slot_of(name).map(|slot| &stream.consumers[slot]);
             state.memory_size() + consumer.map_or(0, |consumer| consumer.permit.amount())
@@ -252,7 +252,7 @@ impl Snapshot {
             lost_before: params.jsck.then(|| messages.lost().len()),
             is_blocked: false,
             encoder: Encoder::new(),
-            plain,
+            uncompressed,
             compressed: Vec::new(),
             started: core.now,
             last_activity: core.now,
@@ -326,8 +326,8 @@ impl Snapshot {
         self.is_blocked = false;
         while work < STEP_BYTES {
             if let Some((name, config, state)) = self.consumers.pop() {
-                archive::write_consumer(&mut self.plain, core.date(), &name, config, state);
-                work = self.plain.len().max(work + MESSAGE_OVERHEAD * 4);
+                archive::write_consumer(&mut self.uncompressed, core.date(), &name, config, state);
+                work = self.uncompressed.len().max(work + MESSAGE_OVERHEAD * 4);
                 continue;
             }
             self.consumers.shrink_to_fit();
@@ -335,7 +335,7 @@ impl Snapshot {
             match self.read_message(core, stream) {
                 Ok(Some(size)) => work += size + MESSAGE_OVERHEAD,
                 Ok(None) => {
-                    Record::END.encode(&mut self.plain);
+                    Record::END.encode(&mut self.uncompressed);
                     self.is_encoded = true;
                     break;
                 }
@@ -349,9 +349,9 @@ impl Snapshot {
         if self.lost_before.is_some_and(|before| stream.messages.lost().len() > before) {
             return Err("500 corrupt message");
         }
-        if !self.plain.is_empty() {
-            self.encoder.seal(Level::Fast, [&*self.plain], &mut self.compressed);
-            self.plain.clear();
+        if !self.uncompressed.is_empty() {
+            self.encoder.seal(Level::Fast, [&*self.uncompressed], &mut self.compressed);
+            self.uncompressed.clear();
         }
         Ok(())
     }
@@ -364,7 +364,7 @@ impl Snapshot {
             let found = LoadedMessage { stored: &meta, body: &core.body };
             let (headers, payload) = (found.headers(), found.payload());
             Record { name: &meta.subject, time: meta.time, seq: meta.seq, headers, payload }
-                .encode(&mut self.plain);
+                .encode(&mut self.uncompressed);
         }
         self.next = meta.seq + 1;
         Ok(Some(meta.body_len as usize))

@@ -14,8 +14,8 @@ pub(crate) struct Unpacker {
     decoder: Decoder,
     /// The decoder can produce more output without new input.
     is_paused: bool,
-    plain: Vec<u8>,
-    /// Bytes of `plain` already consumed.
+    uncompressed: Vec<u8>,
+    /// Bytes of `uncompressed` already consumed.
     used: usize,
     format: Format,
     /// Compressed bytes received.
@@ -49,7 +49,7 @@ impl Unpacker {
         Self {
             decoder,
             is_paused: false,
-            plain: Vec::new(),
+            uncompressed: Vec::new(),
             used: 0,
             format: Format::Unknown,
             received: 0,
@@ -82,14 +82,14 @@ impl Unpacker {
             }
             return Ok(None);
         }
-        if self.used >= COMPACT_AFTER || self.used == self.plain.len() {
-            self.plain.drain(..self.used);
+        if self.used >= COMPACT_AFTER || self.used == self.uncompressed.len() {
+            self.uncompressed.drain(..self.used);
             self.used = 0;
         }
-        let before = self.plain.len();
-        let progress = self.decoder.open(&[], &mut self.plain);
+        let before = self.uncompressed.len();
+        let progress = self.decoder.open(&[], &mut self.uncompressed);
         self.is_paused = progress.map_err(|error| error.to_string())? == Progress::Paused;
-        Ok(Some(Unpacked { entry: None, bytes: self.plain.len() - before }))
+        Ok(Some(Unpacked { entry: None, bytes: self.uncompressed.len() - before }))
     }
 
     /// Whether the archive is a copy of storage blocks, which may still contain deleted messages.
@@ -98,7 +98,7 @@ impl Unpacker {
     }
 
     fn read(&mut self) -> Result<Option<Entry>, String> {
-        let bytes = &self.plain[self.used..];
+        let bytes = &self.uncompressed[self.used..];
         match &mut self.format {
             Format::Unknown if bytes.len() < MAGIC.len() => Ok(None),
             Format::Unknown => {
@@ -150,15 +150,15 @@ mod tests {
 
     #[test]
     fn chunk_boundaries_do_not_matter() {
-        let mut plain = Vec::new();
-        archive::begin(&mut plain, 1, &StoredState::default());
+        let mut uncompressed = Vec::new();
+        archive::begin(&mut uncompressed, 1, &StoredState::default());
         for seq in 1..200 {
             Record { name: b"a.b", time: 5, seq, headers: b"", payload: &[b'x'; 1000] }
-                .encode(&mut plain);
+                .encode(&mut uncompressed);
         }
-        Record::END.encode(&mut plain);
+        Record::END.encode(&mut uncompressed);
         let mut sealed = Vec::new();
-        Encoder::new().seal(Level::Fast, [&*plain], &mut sealed);
+        Encoder::new().seal(Level::Fast, [&*uncompressed], &mut sealed);
         let mut unpacker = Unpacker::new(1000);
         let (mut messages, mut is_over) = (0, false);
         for chunk in sealed.chunks(7) {

@@ -5,13 +5,14 @@
 //! of the copy acknowledges the original. Until then the original is pending, without a deadline.
 //!
 //! A copy that is too large for its target can never be stored, and its publisher chose its size.
-//! Its original is *set aside* instead: it stays in its stream as an exhausted message, which blocks
-//! no other and can be redriven.
+//! Its original is *set aside* instead: it stays in its stream as an exhausted message, which
+//! blocks no other and can be redriven.
 //!
 //! # Invariants
 //!
-//! - Every attempt, by any leader, gives the copy the same `Nats-Msg-Id`, because the id consists of
-//!   committed state only. The target stream therefore stores it once within its duplicate window.
+//! - Every attempt, by any leader, gives the copy the same `Nats-Msg-Id`, because the id consists
+//!   of committed state only. The target stream therefore stores it once within its duplicate
+//!   window.
 //! - No client of Ringmesh can publish to the reply subject of a copy, or use it as its own
 //!   ([`Namespace::DeadLetterAck`]). That authenticates both the PubAck and the copy.
 

@@ -409,8 +409,8 @@ fn headers_size(stored: &Meta) -> usize {
 impl Consumer {
     /// Whether the next delivery must not be forgotten in a crash or failover.
     fn is_counted(&self) -> bool {
-        // Some clients give an ordered pull consumer a `max_deliver`. They notice a repeated delivery
-        // at once, but a lost one only with the next message.
+        // Some clients give an ordered pull consumer a `max_deliver`. They notice a repeated
+        // delivery at once, but a lost one only with the next message.
         let is_ordered_pull = self.push.is_none()
             && self.config.is_ordered()
             && self.config.ack_policy == AckPolicy::None;
@@ -419,8 +419,9 @@ impl Consumer {
             || self.keys.is_some()
     }
 
-    /// Whether the client continues after the last sequence that it has received, as mirrors, sources
-    /// and ordered consumers do. After a crash, any other consumer returns to an earlier message.
+    /// Whether the client continues after the last sequence that it has received, as mirrors,
+    /// sources and ordered consumers do. After a crash, any other consumer returns to an earlier
+    /// message.
     fn is_resumed_by_client(&self) -> bool {
         self.persistence.is_none()
             || self.config.is_ordered()
@@ -428,9 +429,9 @@ impl Consumer {
     }
 
     /// Whether a new message must commit before its delivery is recorded. If both were in one log
-    /// entry, a successor would take the message for delivered although the leader has crashed before
-    /// sending it. Without acknowledgements it would be lost, and a push subscriber such as an MQTT
-    /// session would get it late and out of order.
+    /// entry, a successor would take the message for delivered although the leader has crashed
+    /// before sending it. Without acknowledgements it would be lost, and a push subscriber such as
+    /// an MQTT session would get it late and out of order.
     fn sends_before_recording(&self) -> bool {
         self.persistence.is_some()
             && !self.is_counted()

@@ -1,7 +1,7 @@
 //! Redelivery on disconnect: the option `ringmesh.redeliver_on_disconnect`.
 //!
-//! The leader does not know which connection holds a message, and loss of interest does not tell it:
-//! clients unsubscribe their inbox while the application still works on a batch. Deliveries
+//! The leader does not know which connection holds a message, and loss of interest does not tell
+//! it: clients unsubscribe their inbox while the application still works on a batch. Deliveries
 //! therefore carry [`HOLDER_HEADER`]. The server of the recipient remembers them, and acknowledges
 //! those that are left with `-GONE` when the connection closes.
 

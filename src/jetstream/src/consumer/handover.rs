@@ -3,10 +3,10 @@
 //! A leader that has crashed sends nothing, so its successor speaks for it:
 //!
 //! - Pull requests were lost with it. Their clients get `409 Leadership Change` and pull again,
-//!   instead of waiting for two missed heartbeats. For this the leader records the reply subjects of
-//!   requests with heartbeats. Clients that pull continuously reuse theirs, so that is rare.
-//! - A delivery may have been recorded but not sent. Without acknowledgements nothing repeats it, so
-//!   a push consumer sends a heartbeat at once, in which an ordered client sees the gap.
+//!   instead of waiting for two missed heartbeats. For this the leader records the reply subjects
+//!   of requests with heartbeats. Clients that pull continuously reuse theirs, so that is rare.
+//! - A delivery may have been recorded but not sent. Without acknowledgements nothing repeats it,
+//!   so a push consumer sends a heartbeat at once, in which an ordered client sees the gap.
 
 use std::collections::BTreeSet;
 

@@ -15,8 +15,8 @@
 //! message's log entry, whose commit also confirms the leader, and costs no further round trip.
 //! Other deliveries of an unreplicated stream are never held.
 //!
-//! A push consumer, or one without acknowledgements, rather repeats a first delivery than misses it.
-//! It decides in the turn in which the message commits, and that commit is its confirmation.
+//! A push consumer, or one without acknowledgements, rather repeats a first delivery than misses
+//! it. It decides in the turn in which the message commits, and that commit is its confirmation.
 //!
 //! Invariant: a consumer's deliveries, and the statuses that refer to them, are sent in order.
 
@@ -164,8 +164,8 @@ impl HeldDeliveries {
         self.permit.resize(self.queue.memory_size());
     }
 
-    /// The ticket of the first held redelivery. Responses to later changes wait for it, or a message
-    /// could be delivered after its acknowledgement was confirmed.
+    /// The ticket of the first held redelivery. Responses to later changes wait for it, or a
+    /// message could be delivered after its acknowledgement was confirmed.
     pub(crate) fn first_redelivery(&self) -> Option<Ticket> {
         self.redeliveries.front().copied()
     }

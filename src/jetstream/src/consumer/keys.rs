@@ -1,13 +1,13 @@
 //! Ordering by key: the option `ringmesh.order_by`.
 //!
-//! A key is *busy* while one of its messages is unacknowledged. The cursor *skips* the messages of a
-//! busy key, so that they block no other. They are not queued: the key's *backlog* is only the
+//! A key is *busy* while one of its messages is unacknowledged. The cursor *skips* the messages of
+//! a busy key, so that they block no other. They are not queued: the key's *backlog* is only the
 //! sequence of the first one, and the stream's index yields the next when that has been delivered.
 //!
 //! Invariants:
 //!
-//! - A matching message below the cursor is undelivered exactly if its key has a backlog that begins
-//!   at or before it.
+//! - A matching message below the cursor is undelivered exactly if its key has a backlog that
+//!   begins at or before it.
 //! - The cursor moves only while every key with a backlog is busy. `max_ack_pending` therefore
 //!   bounds the number of keys, however many messages they have.
 //! - Every delivery waits for the commit of the changes before it (see [`held`](super::held)). A
@@ -280,8 +280,8 @@ impl Consumer {
         self.keys.as_ref()?.first_skipped()
     }
 
-    /// Whether a message waits for its key, and so has not been delivered. If that takes a disk read
-    /// to find out, the answer is yes until the read completes.
+    /// Whether a message waits for its key, and so has not been delivered. If that takes a disk
+    /// read to find out, the answer is yes until the read completes.
     pub(super) fn may_be_skipped(&self, messages: &Messages, seq: u64) -> bool {
         let is_delivered = self.first_skipped().is_none_or(|first| seq < first)
             || self.pending.contains_key(&seq)
@@ -413,8 +413,9 @@ impl Consumer {
         self.raise_floor(open.unwrap_or(self.delivered.consumer_seq), stream_seq);
     }
 
-    /// Finds the first message of each backlog, within the turn's budget. Doing so without a waiting
-    /// worker keeps the ack floor exact, and takes disk reads off the path of the next delivery.
+    /// Finds the first message of each backlog, within the turn's budget. Doing so without a
+    /// waiting worker keeps the ack floor exact, and takes disk reads off the path of the next
+    /// delivery.
     pub(crate) fn search_backlogs(&mut self, core: &mut Core, log: &mut MessageLog) {
         let pending = loop {
             match self.search_backlog(core, &log.messages) {

@@ -423,7 +423,8 @@ impl Consumer {
         self.num_pending + self.redeliveries.len() as u64
     }
 
-    /// Appends the acknowledgement subject of the next delivery, after which `left` messages remain.
+    /// Appends the acknowledgement subject of the next delivery, after which `left` messages
+    /// remain.
     pub(crate) fn write_ack_subject(
         &self,
         out: &mut Vec<u8>,

@@ -179,8 +179,8 @@ impl Consumers {
         lines
     }
 
-    /// Inserts the consumer of one line from [`encode`](Self::encode), unless it exists. Returns its
-    /// slot. It has no position yet.
+    /// Inserts the consumer of one line from [`encode`](Self::encode), unless it exists. Returns
+    /// its slot. It has no position yet.
     pub(crate) fn recreate(
         &mut self,
         core: &mut Core,

@@ -198,8 +198,9 @@ impl Consumer {
         self.window.send_status(core, bus, (to, Some(&reply)), status, Needs::Order);
     }
 
-    /// Probes the subscriber with a flow control request. Returns whether it has left one unanswered
-    /// for two seconds: the interest of a server that has vanished lasts until its routes time out.
+    /// Probes the subscriber with a flow control request. Returns whether it has left one
+    /// unanswered for two seconds: the interest of a server that has vanished lasts until its
+    /// routes time out.
     pub(crate) fn is_subscriber_silent(
         &mut self,
         core: &mut Core,

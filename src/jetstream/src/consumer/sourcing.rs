@@ -14,8 +14,8 @@ use crate::core::Core;
 use crate::stream::headers::number;
 
 impl Consumer {
-    /// Handles a flow control response. Returns the messages that it acknowledges, or `None` if it is
-    /// not the response that the consumer awaits.
+    /// Handles a flow control response. Returns the messages that it acknowledges, or `None` if it
+    /// is not the response that the consumer awaits.
     pub(crate) fn on_flow_message(
         &mut self,
         core: &mut Core,

@@ -1,8 +1,8 @@
 //! The persistent state of a consumer, and the changes to it.
 //!
-//! The leader applies a [`Change`] and persists it; whoever loads the consumer applies the same change
-//! with the same code. Applying reads no stream, so both reach the same state.
-//! [`Progress`] is a checkpoint, which makes the changes before it obsolete.
+//! The leader applies a [`Change`] and persists it; whoever loads the consumer applies the same
+//! change with the same code. Applying reads no stream, so both reach the same state. [`Progress`]
+//! is a checkpoint, which makes the changes before it obsolete.
 //!
 //! A wait is persisted as the date of its start, and runs on the monotonic clock. Whatever the
 //! clocks of two leaders show, the second one waits for the full length at most.
@@ -457,8 +457,8 @@ impl Consumer {
     /// A checkpoint for a backup, whose format has no NAK delays. As in nats-server, such a message
     /// gets the timestamp from which its ack wait ends at the same time.
     ///
-    /// The format has no failures or backlogs either. A failed message is due at once, and a consumer
-    /// with backlogs is recorded as of its ack floor, so that nothing is lost.
+    /// The format has no failures or backlogs either. A failed message is due at once, and a
+    /// consumer with backlogs is recorded as of its ack floor, so that nothing is lost.
     pub(crate) fn backup_progress(&self, clocks: Clocks) -> Progress {
         let Progress { next, listed, delivered, ack_floor, pending, deliveries, exhausted, .. } =
             self.progress(clocks);

@@ -1,9 +1,9 @@
 //! The message blocks of one replica of a stream: `msgs/<number>.blk`.
 //!
-//! A block keeps the records of removed messages. A deletion appends a tombstone, but a removal by a
-//! limit or a TTL shows only in the index. For the time after the index, the reader therefore yields
-//! messages and tombstones in their original order, and the writer applies the limits again. A key
-//! whose last revision was purged thus does not fall back to one that `history` had dropped.
+//! A block keeps the records of removed messages. A deletion appends a tombstone, but a removal by
+//! a limit or a TTL shows only in the index. For the time after the index, the reader therefore
+//! yields messages and tombstones in their original order, and the writer applies the limits again.
+//! A key whose last revision was purged thus does not fall back to one that `history` had dropped.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;

@@ -1,7 +1,7 @@
 //! `msgs/index.db`: which messages a stream had when nats-server last persisted its state.
 //!
-//! It is current after a clean stop, and up to minutes old after a kill. Even then, what it lists as
-//! removed stays removed. Unless it is encrypted, the file is streamed, because it also lists
+//! It is current after a clean stop, and up to minutes old after a kill. Even then, what it lists
+//! as removed stays removed. Unless it is encrypted, the file is streamed, because it also lists
 //! every subject.
 
 use std::fs::File;

@@ -5,8 +5,8 @@
 //! decrypts. `writer` stores the result, and `target` makes it appear atomically. The originals are
 //! only read. All of it blocks, and runs before there is a shard.
 //!
-//! Whatever nats-server would still serve but the new store lacks is a [`Progress::Loss`], and needs
-//! the operator's consent. What nats-server would lose in a restart, too, is only a warning.
+//! Whatever nats-server would still serve but the new store lacks is a [`Progress::Loss`], and
+//! needs the operator's consent. What nats-server would lose in a restart, too, is only a warning.
 
 mod blocks;
 mod cipher;

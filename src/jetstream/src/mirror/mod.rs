@@ -8,8 +8,8 @@
 //! recreated or restarts empty. A source then starts over. A mirror cannot store a sequence twice,
 //! so it stops rather than acknowledge or skip such a message.
 //!
-//! An origin on nats-server keeps its identity when it restarts empty. A source therefore resumes at
-//! the timestamp of its latest message, and copies any later message, whatever its sequence.
+//! An origin on nats-server keeps its identity when it restarts empty. A source therefore resumes
+//! at the timestamp of its latest message, and copies any later message, whatever its sequence.
 //!
 //! Flow control bounds the data in flight, and failed requests are retried with exponential
 //! backoff.
@@ -361,8 +361,8 @@ impl Sources {
         }
         // A consumer that has delivered already does not reveal where it started.
         let SequencePair { consumer_seq, stream_seq, .. } = response.delivered;
-        // Timestamps need not ascend, so a start by time counts only if it has passed no new sequence.
-        // A durable consumer resumes from its acknowledgements.
+        // Timestamps need not ascend, so a start by time counts only if it has passed no new
+        // sequence. A durable consumer resumes from its acknowledgements.
         let may_have_skipped = consumer_seq > 0 || stream_seq > upstream.seq;
         if upstream.starts_by_time && may_have_skipped && config.ack_policy == AckPolicy::None {
             upstream.starts_by_time = false;

@@ -1,4 +1,5 @@
-//! One shard's part of `/metrics` and the dashboard. A page takes bounded work and reads no messages.
+//! One shard's part of `/metrics` and the dashboard. A page takes bounded work and reads no
+//! messages.
 
 use std::ops::Range;
 use std::time::Duration;

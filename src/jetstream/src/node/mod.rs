@@ -341,8 +341,8 @@ impl JetStream {
         self.ctx.streams.begin_turn(clocks);
     }
 
-    /// Limits the [work](ringmesh_base::work) of each part of the following turns: deliveries, timers, tasks
-    /// and applying replicated entries.
+    /// Limits the [work](ringmesh_base::work) of each part of the following turns: deliveries,
+    /// timers, tasks and applying replicated entries.
     pub fn set_work_limit(&mut self, work: u64) {
         self.ctx.streams.core.visits_max = work / ringmesh_base::work::SUBJECT;
         self.ctx.node.set_apply_bytes((work * APPLIED_BYTES_PER_WORK).max(APPLIED_BYTES_MIN));

@@ -26,7 +26,8 @@ use crate::streams::Stop;
 pub(super) const BARRIER_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a shard waits for the removal of a deleted stream.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long the end of a restore waits for a metadata leader. A new leader of the stream repeats it.
+/// How long the end of a restore waits for a metadata leader. A new leader of the stream repeats
+/// it.
 const END_RESTORE_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
 struct Led {

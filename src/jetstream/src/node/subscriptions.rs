@@ -13,8 +13,8 @@ use ringmesh_base::subject::API_QUEUE;
 use super::context::Context;
 use crate::bus::{API_ID, DOMAIN_ID, MessageBus, RESCUE_ID, subscribe};
 
-/// Each account's interest under `$JS.API.`. It is coarser than [`ENDPOINTS`], which decides what is
-/// served, to keep the number of subscriptions low. It leaves out what streams subscribe to.
+/// Each account's interest under `$JS.API.`. It is coarser than [`ENDPOINTS`], which decides what
+/// is served, to keep the number of subscriptions low. It leaves out what streams subscribe to.
 const REQUESTS: &[&str] = &[
     "*",
     "STREAM.>",

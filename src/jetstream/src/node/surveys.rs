@@ -203,7 +203,8 @@ pub(super) fn renew(pool: Pool, reply: &[u8], ctx: &mut Context) {
     ctx.streams.on_lease_renewed(pool.account);
 }
 
-/// The pool towards which a stream's messages would count more after an update, if that has a limit.
+/// The pool towards which a stream's messages would count more after an update, if that has a
+/// limit.
 pub(super) fn growing_pool(
     account: AccountId,
     group: GroupId,

@@ -203,7 +203,8 @@ impl Transport {
         node.set_credit(from, window.credit());
     }
 
-    /// Sends the node's frames, then the envelopes. A reply thus follows the commit that it implies.
+    /// Sends the node's frames, then the envelopes. A reply thus follows the commit that it
+    /// implies.
     pub(super) fn flush(&mut self, now: Time, node: &mut Node, bus: &mut dyn MessageBus) {
         let mut frames = std::mem::take(&mut self.frames);
         node.take_frames(&mut frames);

@@ -201,7 +201,8 @@ fn followed_bytes(ctx: &Context) -> ([u64; 2], u64) {
     (bytes, indexes)
 }
 
-/// Reports what this server's leaders store for accounts with limits, and reads the others' reports.
+/// Reports what this server's leaders store for accounts with limits, and reads the others'
+/// reports.
 fn exchange(ctx: &mut Context) {
     let mut remote: BTreeMap<u64, Table> = BTreeMap::new();
     for server in

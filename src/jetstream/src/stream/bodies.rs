@@ -90,8 +90,8 @@ impl Readers {
         self.awaited.remove(&seq)
     }
 
-    /// Schedules the readers that wait for [`Wait::Commit`], also if the commit has failed. They may
-    /// have to wait again.
+    /// Schedules the readers that wait for [`Wait::Commit`], also if the commit has failed. They
+    /// may have to wait again.
     pub(crate) fn on_commit(&mut self, core: &mut Core) {
         core.ready_readers.extend(std::mem::take(&mut self.for_commit));
     }

@@ -256,8 +256,8 @@ impl MessageLog {
         self.commits.erasures.send(reached, bus);
     }
 
-    /// Records one commit latency for each turn that has changed the stream, and notes when a commit
-    /// confirms the leader.
+    /// Records one commit latency for each turn that has changed the stream, and notes when a
+    /// commit confirms the leader.
     fn time_commits(&mut self, core: &mut Core) {
         let (latest, committed) = (self.messages.ticket(), self.messages.committed_ticket());
         let timed = &mut self.commits.timed;

@@ -1,7 +1,7 @@
 //! Counter streams, which keep one arbitrary-precision counter per subject.
 //!
-//! A publisher sends an increment and the stream stores the total. The current value is read from the
-//! subject's last message.
+//! A publisher sends an increment and the stream stores the total. The current value is read from
+//! the subject's last message.
 //!
 //! A counter with sources tracks the last total of each source and adds the difference.
 

@@ -1,7 +1,8 @@
 //! A stream's view of its partition: sizes as nats-server counts them, and searches by filter.
 //!
 //! Reads return [`Pending`] on a cache miss. Callers suspend and retry when the partition is ready,
-//! or use [`ringmesh_storage::blocking`] where [`prefetch`](super::prefetch) has already loaded the data.
+//! or use [`ringmesh_storage::blocking`] where [`prefetch`](super::prefetch) has already loaded the
+//! data.
 
 use std::cell::Cell;
 use std::ops::{ControlFlow, Deref};

@@ -10,7 +10,7 @@
 //! | [`Expiry`], [`Schedules`], [`DedupWindow`] | an index of the messages each | the log |
 //! | [`Tasks`] | removals and scans that outlast a turn | [`Contents`] |
 //! | [`Intake`] | subject transforms, the PubAck and the last message id | the log |
-//! | [`Batches`], [`FastBatches`], [`Sources`] | open batches, and links to origins | [`Appender`] |
+//! | [`Batches`], [`FastBatches`], [`Sources`] | open batches and links to origins | [`Appender`] |
 //!
 //! A change that spans several parts borrows them together, in layers. [`Contents`] adds or removes
 //! one message, and keeps the consumers, the indexes and the ledger consistent. On top of it,

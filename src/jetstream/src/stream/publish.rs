@@ -42,7 +42,8 @@ pub(crate) struct Arrival<'a> {
 pub(crate) enum Origin {
     /// Published by a client.
     Publisher,
-    /// Copied from a source, with its [`latest`](crate::mirror::config::SourceProgress::latest) timestamp.
+    /// Copied from a source, with its [`latest`](crate::mirror::config::SourceProgress::latest)
+    /// timestamp.
     Source(u64),
     /// Produced by a schedule.
     Schedule,

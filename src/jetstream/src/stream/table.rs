@@ -23,8 +23,8 @@ pub(crate) struct Definition {
     pub(crate) version: u64,
     /// It is hidden until a backup has been uploaded.
     pub(crate) is_restoring: bool,
-    /// What [`Consumers::encode`](crate::consumer::table::Consumers::encode) has returned, in case the stream restarts
-    /// empty. Only the catalog has it, and treats it as opaque.
+    /// What [`Consumers::encode`](crate::consumer::table::Consumers::encode) has returned, in case
+    /// the stream restarts empty. Only the catalog has it, and treats it as opaque.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub(crate) consumers: String,
     /// The epoch of the stream's group, if that continues from a replica that had been abandoned.

@@ -1,8 +1,10 @@
-//! Random requests and crashes, checked against an independent model of messages and consumer state.
+//! Random requests and crashes, checked against an independent model of messages and consumer
+//! state.
 //!
-//! After a crash, the messages must be those of the model after some request, no older than the last
-//! one that got a response. A consumer must never get a message whose acknowledgement it confirmed,
-//! never lower a delivery count that preceded a response, and in the end get every other message.
+//! After a crash, the messages must be those of the model after some request, no older than the
+//! last one that got a response. A consumer must never get a message whose acknowledgement it
+//! confirmed, never lower a delivery count that preceded a response, and in the end get every other
+//! message.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -95,8 +95,8 @@ impl Assignment {
         }
     }
 
-    /// Gives [`StartPermit::AnyBoot`] to the replicas that the leader of a forming group has not heard
-    /// from, and takes it from all that a leader has heard from.
+    /// Gives [`StartPermit::AnyBoot`] to the replicas that the leader of a forming group has not
+    /// heard from, and takes it from all that a leader has heard from.
     pub(crate) fn update_permits(&mut self, unheard: &[ReplicaId]) {
         for at in 0..self.replicas.len() {
             self.replicas[at].permit = self.next_permit(&self.replicas[at], unheard);

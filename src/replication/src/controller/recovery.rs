@@ -191,8 +191,9 @@ impl Controller<'_> {
     }
 
     /// Begins an epoch without the assignment's replicas. Those that could not be consulted keep
-    /// their data, and so do damaged ones that an operator or a survivor has passed over. Without an
-    /// operator, intact ones do too, because the survivor may fail or prove corrupt in the rebuild.
+    /// their data, and so do damaged ones that an operator or a survivor has passed over. Without
+    /// an operator, intact ones do too, because the survivor may fail or prove corrupt in the
+    /// rebuild.
     fn abandon_replicas(&self, assignment: &mut Assignment, is_lossless: bool) {
         let standing = match (is_lossless, assignment.may_force) {
             (true, _) => Standing::Copied,

@@ -53,7 +53,6 @@ impl Controller<'_> {
 
     /// Marks the servers as provisioned and completes evacuations, now that every assignment has
     /// been reviewed since the last change of the registry.
-
     pub(super) fn on_scan_complete(&mut self) {
         for mut server in self.catalog().records().cloned().collect::<Vec<_>>() {
             server.is_provisioned = true;

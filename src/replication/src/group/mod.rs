@@ -142,8 +142,8 @@ impl Groups {
     }
 
     /// Requests confirmation that this replica still leads. Returns the number that
-    /// [`Event::ReadConfirmed`] will reach, or `None` if it is not serving. All calls of a turn share
-    /// one round trip. A sole voter returns 0, which is confirmed already.
+    /// [`Event::ReadConfirmed`] will reach, or `None` if it is not serving. All calls of a turn
+    /// share one round trip. A sole voter returns 0, which is confirmed already.
     pub fn read_index(&mut self, group: GroupId) -> Option<u64> {
         let replica = self.replicas.get_mut(&group)?;
         let number = replica.read_index()?;
@@ -160,8 +160,9 @@ impl Groups {
         self.update(group, |replica, _| replica.follower_read())
     }
 
-    /// Marks a group whose followers are read, like the metadata group. It emits [`Event::Applied`],
-    /// announces and persists its commit index at once, and may use the reserve of a full disk.
+    /// Marks a group whose followers are read, like the metadata group. It emits
+    /// [`Event::Applied`], announces and persists its commit index at once, and may use the reserve
+    /// of a full disk.
     pub fn watch(&mut self, group: GroupId) {
         self.update(group, |replica, _| replica.watch());
     }
@@ -321,8 +322,8 @@ impl Groups {
         self.replicas.get(&group).is_some_and(|replica| replica.is_congested(&self.shard))
     }
 
-    /// Whether the leader's disk, or one that its quorum needs, is full. The host should then refuse
-    /// everything but removals, which commit by using the reserve.
+    /// Whether the leader's disk, or one that its quorum needs, is full. The host should then
+    /// refuse everything but removals, which commit by using the reserve.
     pub fn is_full(&self, group: GroupId) -> bool {
         self.replicas.get(&group).is_some_and(|replica| replica.is_full(&self.shard))
     }

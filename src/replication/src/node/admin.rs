@@ -110,8 +110,8 @@ impl Node {
         self.mutate(|controller| controller.evacuate_peer(group, node))
     }
 
-    /// Like `evacuate_peer`, but gives the replica up if its server is offline. If the group thereby
-    /// loses its majority it is forced, as by [`force`](Self::force).
+    /// Like `evacuate_peer`, but gives the replica up if its server is offline. If the group
+    /// thereby loses its majority it is forced, as by [`force`](Self::force).
     pub fn remove_peer(&mut self, group: GroupId, node: NodeId) -> Result<Ticket, Error> {
         self.mutate(|controller| controller.remove_peer(group, node))
     }

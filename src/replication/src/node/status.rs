@@ -66,8 +66,8 @@ impl Node {
         self.shard.groups.is_congested(group)
     }
 
-    /// Whether the leader's disk, or one that its quorum needs, is full. The host should then refuse
-    /// everything but removals.
+    /// Whether the leader's disk, or one that its quorum needs, is full. The host should then
+    /// refuse everything but removals.
     pub fn is_full(&self, group: GroupId) -> bool {
         self.shard.groups.is_full(group)
     }

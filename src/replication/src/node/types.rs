@@ -132,8 +132,8 @@ pub enum Event {
     CatalogCommitted(Ticket),
     /// Shard 0: catalog read barriers up to this number are confirmed.
     CatalogReadConfirmed(u64),
-    /// Shard 0: [`Catalog::get`](crate::Catalog::get) has a different result for this group, through
-    /// recovery, replication, the leader's own uncommitted mutation or its rollback.
+    /// Shard 0: [`Catalog::get`](crate::Catalog::get) has a different result for this group,
+    /// through recovery, replication, the leader's own uncommitted mutation or its rollback.
     AssignmentChanged(GroupId),
 }
 

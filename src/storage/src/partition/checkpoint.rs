@@ -148,7 +148,8 @@ impl PartitionData {
     /// Rolls a durable partition back, after the table's undo log has been applied.
     pub(super) fn roll_back_durable(&mut self) {
         let committed = self.history.committed;
-        // Changes to the table alone are undone in place, so that its watchers never see it regress.
+        // Changes to the table alone are undone in place, so that its watchers never see it
+        // regress.
         let is_undone = self.messages_ticket <= committed.ticket;
         let durable = self.messages.durable();
         let captured = durable.captured.as_ref().map(|captured| captured.index);

@@ -157,8 +157,8 @@ impl SegmentList {
         self.loads.misses += 1;
         let (number, in_flight) = (self.loads.misses, &self.loads.in_flight);
         let same = in_flight.iter().find(|load| load.key == key && load.request.covers(&request));
-        // A miss beyond the limit waits for any load to end. Such misses take the loads in rotation,
-        // so that the end of one wakes only a share of them.
+        // A miss beyond the limit waits for any load to end. Such misses take the loads in
+        // rotation, so that the end of one wakes only a share of them.
         let other = || in_flight[to_usize(number % LOADS_MAX as u64)].number;
         let awaited = same.map(|load| load.number);
         if let load @ Some(_) = awaited.or_else(|| (in_flight.len() >= LOADS_MAX).then(other)) {

@@ -1,9 +1,9 @@
 //! The write-ahead log of a shard, which all its durable partitions share.
 //!
 //! Each partition writes through its [`Log`]. The records of one turn form one block, written and
-//! fsynced as soon as fewer than two writes are in flight. A lone publisher never waits for a timer,
-//! and concurrent publishers share an fsync. A record of a lower [`Urgency`] lets its write or its
-//! fsync wait.
+//! fsynced as soon as fewer than two writes are in flight. A lone publisher never waits for a
+//! timer, and concurrent publishers share an fsync. A record of a lower [`Urgency`] lets its write
+//! or its fsync wait.
 
 mod block;
 mod files;

@@ -127,7 +127,7 @@ impl<'a> Scanner<'a> {
             let place = self.location.place(file.number, offset + len);
             let (sectors, _) = page.as_chunks::<SECTOR>();
             let states =
-                sectors.iter().map(|sector| sectors::state(sector, place, file.number - 1));
+                sectors.iter().map(|sector| sectors::classify(sector, place, file.number - 1));
             let states: Vec<_> = states.collect();
             if states.contains(&SectorContent::Unwritten) {
                 break;

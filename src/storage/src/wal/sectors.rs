@@ -1,8 +1,8 @@
 //! Sector checks, by which recovery tells a corrupt last block from a torn one.
 //!
 //! A disk writes each sector completely or not at all. Every sector of a block ends in a checksum
-//! that also names its file, so recovery can see whether a sector is [`SectorContent::Written`], still has
-//! what was there before, or is corrupt.
+//! that also names its file, so recovery can see whether a sector is [`SectorContent::Written`],
+//! still has what was there before, or is corrupt.
 //!
 //! ```text
 //! sector = 508 bytes of the block's frame or its padding | (crc32c + file id) u32
@@ -71,9 +71,9 @@ pub(super) fn decode(sectors: &[u8]) -> Vec<u8> {
     frame
 }
 
-/// The state of a sector in the file of `place`. `earlier_files` is the number of files before
+/// What a sector in the file of `place` holds. `earlier_files` is the number of files before
 /// that one. A check that names one of them is from before the file was recycled.
-pub(super) fn state(sector: &[u8; SECTOR], place: Place, earlier_files: u64) -> SectorContent {
+pub(super) fn classify(sector: &[u8; SECTOR], place: Place, earlier_files: u64) -> SectorContent {
     let (data, check) = sector.split_last_chunk().expect("a sector ends in its check");
     let written_in = u32::from_le_bytes(*check).wrapping_sub(crc32c::crc32c(data));
     match u64::from(file_id(place).wrapping_sub(written_in)) {
@@ -95,7 +95,7 @@ mod tests {
 
     fn states(block: &[u8], file: u64) -> Vec<SectorContent> {
         let (sectors, _) = block.as_chunks();
-        sectors.iter().map(|sector| state(sector, Place { file, offset: 0 }, 2)).collect()
+        sectors.iter().map(|sector| classify(sector, Place { file, offset: 0 }, 2)).collect()
     }
 
     #[test]

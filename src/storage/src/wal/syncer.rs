@@ -77,7 +77,8 @@ impl Syncer {
         if blocks.files.last().is_none_or(|last| last.path() != written.file.path()) {
             blocks.files.push(written.file.clone());
         }
-        // An empty block confirms the earlier ones or probes the disk, and does so only on the disk.
+        // An empty block confirms the earlier ones or probes the disk, and does so only on the
+        // disk.
         if written.partitions.is_empty() || blocks.bytes >= self.bytes_max / 4 {
             blocks.due_at = Time::ZERO;
         }

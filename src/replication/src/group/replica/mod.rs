@@ -1,6 +1,7 @@
 //! One replica: its [`Consensus`], its partition, and the state around them.
 //!
-//! Input only changes the state. [`Replica::advance`] then does everything that has become possible.
+//! Input only changes the state. [`Replica::advance`] then does everything that has become
+//! possible.
 
 mod divergence;
 mod election;

@@ -127,8 +127,8 @@ impl Replica {
     /// Whether entries may commit before their fsync, if the store has a sync interval.
     ///
     /// No other replica may ever hold an entry that this one can lose, so that ends with the
-    /// proposal of a membership, whose fsync covers all earlier entries. The catalog is watched, and
-    /// always synced.
+    /// proposal of a membership, whose fsync covers all earlier entries. The catalog is watched,
+    /// and always synced.
     fn is_unreplicated(&self, entries: &[Entry]) -> bool {
         self.is_alone()
             && !self.is_watched
@@ -141,7 +141,8 @@ impl Replica {
     ///
     /// Raft does not need that knowledge, because a leader announces it again. But a leader that a
     /// rolled-back majority has elected may lack those entries. It would overwrite them, and they
-    /// may be the only copy of acknowledged writes. A replica that knows stops as divergent instead.
+    /// may be the only copy of acknowledged writes. A replica that knows stops as divergent
+    /// instead.
     fn has_unsaved_commit(&self) -> bool {
         self.committed() > self.hard.commit
             && self.partition.is_durable()

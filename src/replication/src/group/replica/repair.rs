@@ -1,7 +1,7 @@
 //! Repair of corrupt messages from other replicas.
 //!
-//! Peers are tried in turn, each with a transfer of the lost ranges. The loss is accepted once every
-//! other member has responded that it has none of them.
+//! Peers are tried in turn, each with a transfer of the lost ranges. The loss is accepted once
+//! every other member has responded that it has none of them.
 
 use std::collections::{BTreeMap, BTreeSet};
 

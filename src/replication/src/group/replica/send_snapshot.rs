@@ -181,7 +181,8 @@ impl Replica {
             let index_min =
                 outgoing.index_min.max(self.consensus.log().applied()).max(self.membership.index);
             if self.applied < index_min && outgoing.is_repair && outgoing.ticks >= BEHIND_TICKS {
-                // This replica may get no entries for a long time. The requester turns to another one.
+                // This replica may get no entries for a long time. The requester turns to another
+                // one.
                 return None;
             }
             if self.applied < index_min || self.is_absent(&outgoing.to, shard) {

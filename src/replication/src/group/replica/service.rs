@@ -78,7 +78,8 @@ impl Replica {
             (Service::Idle, None) if self.can_serve(shard) => {
                 self.service = Service::Serving;
                 if self.partition.is_damaged() {
-                    // The replica was forced. Clients may have seen sequences that it has forgotten.
+                    // The replica was forced. Clients may have seen sequences that it has
+                    // forgotten.
                     self.partition.accept_damage();
                     self.append_changes(shard);
                 }

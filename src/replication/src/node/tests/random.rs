@@ -141,8 +141,8 @@ fn disturb(cluster: &mut Cluster) {
     }
 }
 
-/// Wipes or removes one server of a healthy cluster. Only its unreplicated streams may lose anything, whatever
-/// else happens before it has been replaced.
+/// Wipes or removes one server of a healthy cluster. Only its unreplicated streams may lose
+/// anything, whatever else happens before it has been replaced.
 fn replace_one(cluster: &mut Cluster) {
     let server = cluster.rng.usize(..cluster.servers.len());
     for group in groups(cluster) {
