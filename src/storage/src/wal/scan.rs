@@ -199,7 +199,10 @@ impl<'a> Scanner<'a> {
     /// Continues with the chain that ends in the last orphan.
     fn skip_gap(&mut self) -> Result<()> {
         let orphans = std::mem::take(&mut self.orphans);
-        let is_broken = |pair: &[(Block, Vec<u8>)]| matches!(pair, [(before, _), (after, _)] if !after.follows(before.header.number, before.checksum));
+        let is_broken = |pair: &[(Block, Vec<u8>)]| {
+            let [(before, _), (after, _)] = pair else { unreachable!("a window has two blocks") };
+            !after.follows(before.header.number, before.checksum)
+        };
         let chain = &orphans[orphans.windows(2).rposition(is_broken).map_or(0, |at| at + 1)..];
         let (first, _) = &chain[0];
         let end = self.cursor;

@@ -235,7 +235,10 @@ impl Log {
         let mut state = self.0.state.borrow_mut();
         state.note_durable(self.0.wal.durable_record());
         let mut next = state.durable.clone();
-        let reset = index.and(state.reset.as_ref()).map(|reset| reset.mark);
+        let reset = match &state.reset {
+            Some(reset) if index.is_some() => Some(reset.mark),
+            _ => None,
+        };
         if let Some(index) = index {
             next.index = index;
             next.term = state.term(index).expect("`can_publish` holds");
