@@ -4,8 +4,9 @@
 //! are skipped, and recently served addresses and users get lower priority. No request is refused:
 //! a connection has at most one, which ends with its authentication timeout.
 //!
-//! A [`FairQueue`](super::fair_queue::FairQueue) knows only addresses. With it, somebody who guesses
-//! one user's password from a thousand addresses would delay every other user by a thousand hashes.
+//! A [`FairQueue`](super::fair_queue::FairQueue) knows only addresses. With it, somebody who
+//! guesses one user's password from a thousand addresses would delay every other user by a thousand
+//! hashes.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, mpsc};

@@ -1,7 +1,7 @@
 //! URLs of routes, gateways and leaf node remotes: `nats://user:password@host:6222`.
 //!
-//! The syntax is that of Go's `net/url`, which no library follows; see `docs/decisions.md`. The host
-//! is required and the port optional.
+//! The syntax is that of Go's `net/url`, which no library follows; see `docs/decisions.md`. The
+//! host is required and the port optional.
 
 use std::fmt;
 
