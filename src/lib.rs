@@ -22,6 +22,19 @@
 //! # }
 //! ```
 //!
+//! # Cargo features
+//!
+//! All are on by default. Without them, the server has clients, routes, leaf nodes and gateways,
+//! and needs neither Raft nor a database.
+//!
+//! | feature | adds |
+//! |---|---|
+//! | `jetstream` | streams, and with them key-value and object stores |
+//! | `mqtt` | the MQTT listener. Enables `jetstream`, because sessions live in streams |
+//! | `migrate` | the import of nats-server's stores, and `ringmesh migrate`. Enables `jetstream` |
+//!
+//! [`Options`] that need an absent feature are an error that names it.
+//!
 //! # Differences from the executable
 //!
 //! The server runs on threads of its own and needs no async runtime. It leaves the process to you:

@@ -6,18 +6,40 @@ use std::io::Write;
 use std::process::ExitCode;
 
 use ringmesh_config::Invocation;
-use ringmesh_server::{doctor, signals, store_commands};
+use ringmesh_server::{doctor, run_store_command, signals};
 
 /// Chosen by measurement: see docs/decisions.md.
 #[global_allocator]
 static ALLOCATOR: ringmesh_ring::Heap<mimalloc::MiMalloc> = ringmesh_ring::Heap(mimalloc::MiMalloc);
+
+#[cfg(feature = "migrate")]
+mod migrate {
+    pub(crate) use ringmesh_migrate::run;
+
+    pub(crate) fn render(manual: &ringmesh_config::Manual) -> String {
+        manual.render(&[ringmesh_migrate::command()])
+    }
+}
+
+#[cfg(not(feature = "migrate"))]
+mod migrate {
+    use ringmesh_config::{Feature, Manual};
+
+    pub(crate) fn run(program: &str, _: impl Iterator) -> u8 {
+        super::exit_code(program, Err(Feature::Migrate.missing("`migrate`")))
+    }
+
+    pub(crate) fn render(manual: &Manual) -> String {
+        manual.render(&[])
+    }
+}
 
 fn main() -> ExitCode {
     ALLOCATOR.enable_trim();
     let program = program();
     // The tool is a client, and shares neither options nor threads with the server.
     if std::env::args_os().nth(1).is_some_and(|word| word == "migrate") {
-        return ExitCode::from(ringmesh_migrate::run(&program, std::env::args_os().skip(2)));
+        return ExitCode::from(migrate::run(&program, std::env::args_os().skip(2)));
     }
     ExitCode::from(match ringmesh_config::command_line(std::env::args_os()) {
         Invocation::Run(loaded) => {
@@ -42,7 +64,7 @@ fn main() -> ExitCode {
             0
         }
         Invocation::Manual(manual) => {
-            print(&mut std::io::stdout(), &manual.render(&[ringmesh_migrate::command()]));
+            print(&mut std::io::stdout(), &migrate::render(&manual));
             0
         }
         Invocation::Doctor(options) => {
@@ -52,7 +74,7 @@ fn main() -> ExitCode {
         }
         Invocation::Signal(request) => exit_code(&program, signals::send(&request, &program)),
         Invocation::Store(command, encryption) => {
-            exit_code(&program, store_commands::run(&command, encryption))
+            exit_code(&program, run_store_command(&command, encryption))
         }
     })
 }

@@ -374,6 +374,16 @@ pub fn resolve(account: AccountId, subject: &[u8]) -> Option<Call<'_>> {
         .find_map(|endpoint| endpoint.capture(subject))
 }
 
+/// The suffix of a fast batch's reply subject.
+pub const FAST_BATCH_SUFFIX: &[u8] = b".$FI";
+
+/// The end of a reply subject that describes a fast batch, from the dot before its id.
+#[must_use]
+pub fn fast_batch_tokens(reply: &[u8]) -> Option<&[u8]> {
+    let inbox = reply.strip_suffix(FAST_BATCH_SUFFIX)?.rsplitn(6, |byte| *byte == b'.').nth(5)?;
+    Some(&reply[inbox.len()..])
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

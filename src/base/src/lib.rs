@@ -16,7 +16,8 @@
 //! | [`timer`], [`calendar`] | timers for intervals, and for dates |
 //! | [`slot_index`] | a hash index that never rehashes much at once |
 //! | [`stats`], [`hist`], [`report`] | counters, histograms and the reports that shards send |
-//! | [`jetstream`], [`system`] | what other layers know of JetStream and the system account |
+//! | [`jetstream`], [`mqtt`], [`system`] | what other layers know of these parts of the server |
+//! | [`store_dir`], [`encryption`] | where a server's store is, and its keys |
 //! | [`secrets`] | names and keys that peers cannot guess |
 //! | [`varint`], [`backup`] | variable-length integers; the framing of stream backups |
 //! | [`duration`], [`percent`], [`files`] | Go's durations; URL escapes; the pid and ports files |
@@ -37,16 +38,19 @@ pub mod backup;
 pub mod calendar;
 pub mod close;
 pub mod duration;
+pub mod encryption;
 pub mod files;
 pub mod hist;
 pub mod ids;
 pub mod jetstream;
 pub mod limits;
+pub mod mqtt;
 pub mod percent;
 pub mod report;
 pub mod secrets;
 pub mod slot_index;
 pub mod stats;
+pub mod store_dir;
 pub mod subject;
 pub mod system;
 pub mod timer;

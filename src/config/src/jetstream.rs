@@ -4,14 +4,14 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use ringmesh_base::duration::{self, quote};
+use ringmesh_base::encryption::{Algorithm, Encryption};
 use ringmesh_base::jetstream::{InboxLimits, StreamLimits};
-use ringmesh_storage::{Algorithm, Encryption};
 
 use super::keys::{ConfigReader, decode};
 use super::settings::positive;
 use super::syntax::tree::{ConfigError, Node, Value};
 use super::unsupported;
-use super::{LeafRemote, Options, RouteUrl};
+use super::{Feature, LeafRemote, Options, RouteUrl};
 
 /// Unvalidated JetStream settings.
 #[derive(Clone, Debug, Default)]
@@ -206,6 +206,14 @@ impl Options {
 impl ConfigReader {
     /// Parses the top-level `jetstream`: a boolean, `enabled` or `disabled`, or a block.
     pub(super) fn server_jetstream(&mut self, node: &Node) {
+        self.jetstream_value(node);
+        if self.settings.jetstream.enabled == Some(true) && !Feature::JetStream.is_built() {
+            let missing = Feature::JetStream.missing("JetStream");
+            self.errors.push(node.error(format!("{missing}, or remove `jetstream`")));
+        }
+    }
+
+    fn jetstream_value(&mut self, node: &Node) {
         let enabled = match &node.value {
             Value::Bool(boolean) => Ok(*boolean),
             Value::Text(text) => match text.to_lowercase().as_str() {

@@ -4,8 +4,7 @@
 //! The executable calls [`command_line`], and a program that embeds the server calls [`from_file`]
 //! or [`from_text`]. `server` runs the resulting [`Loaded`] and calls [`reload()`] to learn what
 //! has changed, and `monitor` reports the accounts. The options use value types of `base`, `proto`,
-//! `auth`, `transport` and `storage`. Shards never see them: `server` derives the shards' own
-//! options.
+//! `auth` and `transport`. Shards never see them: `server` derives the shards' own options.
 //!
 //! # Modules
 //!
@@ -20,6 +19,7 @@
 //! - `reload` compares two configurations and lists each [`Change`].
 //! - `unsupported` lists the keys of nats-server that are rejected or ignored, each with a remedy.
 //! - `differences` finds the settings that behave differently than in nats-server, for `-t`.
+//! - `feature` tells which optional parts the build has ([`Feature`]).
 //! - `signal` parses `--signal`.
 //!
 //! # Invariants
@@ -38,6 +38,7 @@ mod compression;
 mod dedicated;
 mod default_js_domain;
 mod differences;
+mod feature;
 mod flags;
 mod foreign;
 mod gateway;
@@ -77,6 +78,7 @@ pub use cluster::route_url::RouteUrl;
 pub use cluster::{ClusterOptions, PING_INTERVAL_MAX, RouteAuthorization};
 pub use dedicated::CpuList;
 pub use default_js_domain::domain_mappings;
+pub use feature::Feature;
 pub use flags::{Flags, Manual, StoreCommand};
 pub use gateway::{GatewayLogin, GatewayOptions, GatewayRemote};
 pub use io::Io;
@@ -98,7 +100,8 @@ pub use tls::{CertificateFiles, HandshakeFirst, TlsOptions, TlsVersion};
 pub use unix_socket::UnixSocket;
 pub use websocket::WebSocketOptions;
 
-use clap::Parser as _;
+use clap::FromArgMatches as _;
+use ringmesh_base::encryption::{Algorithm, Encryption};
 
 use flags::{CommandLine, StoreCli};
 pub use foreign::store_dir_of;
@@ -128,7 +131,7 @@ pub enum Invocation {
     /// Send a signal to a running server.
     Signal(SignalRequest),
     /// Run a `store` subcommand, with the key of the Ringmesh store.
-    Store(StoreCommand, Option<ringmesh_storage::Encryption>),
+    Store(StoreCommand, Option<Encryption>),
 }
 
 /// A configuration that passed all checks.
@@ -208,8 +211,13 @@ pub fn command_line(args: impl Iterator<Item = OsString>) -> Invocation {
 
 /// Parses the arguments that follow `store`, and finds the encryption key.
 fn store(program: &str, args: &[String]) -> Invocation {
+    if !Feature::JetStream.is_built() {
+        return failed(program, &Feature::JetStream.missing("`store`"));
+    }
     let args = std::iter::once(format!("{program} store")).chain(args.iter().cloned());
-    let StoreCli { command, config } = match StoreCli::try_parse_from(args) {
+    let matches = StoreCli::documented().try_get_matches_from(args);
+    let StoreCli { command, config } = match matches.and_then(|it| StoreCli::from_arg_matches(&it))
+    {
         Ok(cli) => cli,
         Err(error) if error.use_stderr() => {
             return Invocation::Exit { stdout: String::new(), stderr: error.to_string(), code: 2 };
@@ -220,8 +228,8 @@ fn store(program: &str, args: &[String]) -> Invocation {
     };
     if config.is_none() {
         let key = std::env::var("JETSTREAM_KEY").ok().filter(|key| !key.is_empty());
-        let encryption = key.map(|key| ringmesh_storage::Encryption {
-            algorithm: ringmesh_storage::Algorithm::default(),
+        let encryption = key.map(|key| Encryption {
+            algorithm: Algorithm::default(),
             key: key.into(),
             previous: None,
         });
@@ -257,7 +265,8 @@ fn run(program: &str, flags: Flags, config: Option<String>, check: bool) -> Invo
 /// `-t`: checks the file without cross-option validation. As in nats-server, its warnings count as
 /// errors. Those that only Ringmesh has do not, so that a script that checks the file goes on.
 fn check_file(program: &str, path: &str, flags: &Flags) -> Invocation {
-    let found = read_file(path, flags.credentials()).and_then(|file| match file.diagnostics() {
+    let file = flags.check_features().and_then(|()| read_file(path, flags.credentials()));
+    let found = file.and_then(|file| match file.diagnostics() {
         diagnostics if diagnostics.is_empty() => Ok((file.differences(), file.digest)),
         diagnostics => Err(diagnostics),
     });

@@ -29,6 +29,11 @@ impl ConfigReader {
 }
 
 impl ListenAddress {
+    /// Whether the block asks for a listener.
+    pub(super) fn has_port(&self) -> bool {
+        optional_port(self.port) != Ok(None)
+    }
+
     /// The host and port, or `None` if the listener is disabled. The host defaults to that of the
     /// client listener.
     pub(super) fn validate(&self, options: &Options) -> Result<Option<(String, u16)>, String> {

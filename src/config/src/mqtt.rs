@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::authorization::listener::{ListenerAuth, ListenerAuthSettings};
 use super::default_js_domain::is_domain;
+use super::feature::Feature;
 use super::keys::{ConfigReader, decode, field_warning};
 use super::listen_address::ListenAddress;
 use super::options::Options;
@@ -77,6 +78,10 @@ impl ConfigReader {
         let mut settings = MqttSettings { position, ..MqttSettings::default() };
         for (key, value) in node.entries() {
             self.mqtt_key(&mut settings, key, value);
+        }
+        if settings.address.has_port() && !Feature::Mqtt.is_built() {
+            let missing = Feature::Mqtt.missing("MQTT");
+            self.errors.push(node.error(format!("{missing}, or remove the `mqtt` block")));
         }
         self.settings.mqtt = Some(settings);
     }

@@ -190,7 +190,7 @@ pub struct Options {
 impl Options {
     /// The keys of the JetStream store, if it is encrypted at rest.
     #[must_use]
-    pub fn encryption(&self) -> Option<&ringmesh_storage::Encryption> {
+    pub fn encryption(&self) -> Option<&ringmesh_base::encryption::Encryption> {
         self.jetstream.as_ref()?.encryption.as_ref()
     }
 

@@ -1,5 +1,6 @@
 //! Connection kinds, and the state that is specific to each.
 
+use super::MqttSession;
 use super::gateway::Gateway;
 use super::leaf::Leaf;
 
@@ -165,7 +166,7 @@ pub enum ProtocolState {
     /// A gateway connection, in either direction.
     Gateway(Box<Gateway>),
     /// An MQTT client that has sent CONNECT.
-    Mqtt(Box<ringmesh_mqtt::Session>),
+    Mqtt(Box<MqttSession>),
 }
 
 impl ProtocolState {
@@ -211,17 +212,17 @@ impl ProtocolState {
 
     /// The MQTT state, if any.
     #[must_use]
-    pub fn mqtt(&self) -> Option<&ringmesh_mqtt::Session> {
+    pub fn mqtt(&self) -> Option<&MqttSession> {
         if let Self::Mqtt(state) = self { Some(state) } else { None }
     }
 
     /// The MQTT state, if any.
-    pub fn mqtt_mut(&mut self) -> Option<&mut ringmesh_mqtt::Session> {
+    pub fn mqtt_mut(&mut self) -> Option<&mut MqttSession> {
         if let Self::Mqtt(state) = self { Some(state) } else { None }
     }
 
     /// Removes the MQTT state from a closing connection.
-    pub fn take_mqtt(&mut self) -> Option<Box<ringmesh_mqtt::Session>> {
+    pub fn take_mqtt(&mut self) -> Option<Box<MqttSession>> {
         match std::mem::take(self) {
             Self::Mqtt(state) => Some(state),
             other => {

@@ -22,6 +22,7 @@ mod input;
 mod kind;
 mod label;
 pub mod leaf;
+mod mqtt;
 mod options;
 pub mod peer;
 mod policy;
@@ -38,6 +39,7 @@ use std::time::Duration;
 
 pub use input::{DetachedInput, INLINE_MESSAGE_MAX, Input, PartialPayload};
 pub use kind::{ConnectionKind, ProtocolState};
+pub use mqtt::MqttSession;
 pub use options::{
     ClientLimits, ClientTls, EngineOptions, MqttRules, TraceOptions, WebSocketRules, WriteLimit,
 };

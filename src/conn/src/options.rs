@@ -247,7 +247,7 @@ pub struct MqttRules {
     /// The JetStream domain of accounts without a default one; empty for the local domain.
     pub js_domain: String,
     /// The options of the listener's sessions.
-    pub sessions: ringmesh_mqtt::Options,
+    pub sessions: ringmesh_base::mqtt::Options,
 }
 
 /// The TLS options of a listener.

@@ -37,16 +37,8 @@ pub enum Timer {
     Throttled,
     /// Connect timeout.
     Dial,
-    /// MQTT keep-alive.
-    MqttKeepAlive,
-    /// Delayed rejection of an MQTT client whose client id is flapping.
-    MqttFlapping,
-    /// Timeout of an MQTT session's JetStream requests.
-    MqttRequest,
-    /// Resumes the delivery of retained messages to a slow MQTT client.
-    MqttRetained,
-    /// Repeats an MQTT session's save of its packet ids.
-    MqttIds,
+    /// A timer of an MQTT session.
+    Mqtt(ringmesh_base::mqtt::Timer),
     /// Credential expiry check.
     Expiry,
 }

@@ -13,8 +13,8 @@
 //! - [`SharedState`] is the little that the shards of a server share.
 //! - The host implements [`MessageBus`]. JetStream is sans-io, and reaches the rest of the server
 //!   through that trait, with ordinary subscriptions and messages.
-//! - [`convert`] turns the store of a stopped nats-server into a Ringmesh store. It blocks, and
-//!   runs before the shards start.
+//! - `convert`, with the `migrate` feature, turns the store of a stopped nats-server into a
+//!   Ringmesh store. It blocks, and runs before the shards start.
 //!
 //! # Modules
 //!
@@ -55,6 +55,7 @@ mod backlog;
 mod backup;
 mod bus;
 mod consumer;
+#[cfg(feature = "migrate")]
 pub mod convert;
 mod core;
 mod error;
@@ -83,4 +84,3 @@ pub use api::reject_system_account;
 pub use bus::{DISCARDED_ID, FIRST_ID, MessageBus, PublishOutcome, Waiter, is_stream_id};
 pub use node::{FORMAT_LEVEL, JetStream, SharedState};
 pub use overload::StreamBacklog;
-pub use stream::fast_batch::fast_batch_tokens;

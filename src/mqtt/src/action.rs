@@ -1,12 +1,13 @@
 //! What a session sees of its shard, and what it asks the shard to do.
 
 use ringmesh_base::ids::{AccountId, ConnId, ShardSet};
+use ringmesh_base::mqtt::{Options, Timer};
 use ringmesh_base::secrets::Secrets;
 use ringmesh_proto::mqtt::Qos;
 use ringmesh_ring::{Time, WallTime};
-use ringmesh_routing::outbound::{MqttLink, Resumption};
 
-use crate::{Node, Options, Released, Request, Retained};
+use crate::link::{MqttLink, Resumption};
+use crate::{Node, Released, Request, Retained};
 
 /// The surroundings of a session during one call.
 pub struct Env<'a> {
@@ -81,7 +82,12 @@ pub enum Action {
     /// has processed everything that was posted to it.
     Barrier(ShardSet),
     /// Start a timer.
-    SetTimer(Time, Timer),
+    SetTimer {
+        /// When it is due.
+        at: Time,
+        /// What to do then.
+        timer: Timer,
+    },
     /// The handshake has succeeded: let the link take deliveries.
     Open {
         /// Whether the link continues with the packet ids of the previous connection.
@@ -91,7 +97,12 @@ pub enum Action {
     },
     /// Authorize a filter of a resumed session. If it is still allowed, call
     /// [`Session::restore`](crate::Session::restore).
-    Reauthorize(String, Qos),
+    Reauthorize {
+        /// The subject filter.
+        filter: String,
+        /// The QoS that was granted.
+        qos: Qos,
+    },
     /// Publish a QoS 2 message that the client has released.
     Publish(Released),
     /// Send a retained message to the client, if permissions allow it.
@@ -121,19 +132,4 @@ pub enum Close {
     OversizedWill,
     /// A later connection with the same client id has persisted the session.
     Replaced,
-}
-
-/// The purpose of a timer. Timers are never cancelled.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Timer {
-    /// Call [`Session::check_keep_alive`](crate::Session::check_keep_alive).
-    KeepAlive,
-    /// Close the connection as a duplicate, because its client id is flapping.
-    Flapping,
-    /// Call [`Session::on_request_timer`](crate::Session::on_request_timer).
-    Request,
-    /// Call [`Session::on_ids_timer`](crate::Session::on_ids_timer).
-    Ids,
-    /// Call [`Session::read_retained`](crate::Session::read_retained).
-    Retained,
 }

@@ -2,9 +2,9 @@
 
 use ringmesh_base::ids::{AccountId, ConnId};
 use ringmesh_proto::mqtt::{Publish, Qos, topic};
-use ringmesh_routing::outbound::MqttLink;
 
 use crate::jobs::Target;
+use crate::link::MqttLink;
 use crate::request::{RELEASES_CONSUMER, consumers_of};
 use crate::session::Phase;
 use crate::{Job, Registry, Request, Session};

@@ -181,7 +181,10 @@ impl Session {
                 // Two devices with the same client id would otherwise evict each other in a tight
                 // loop.
                 self.phase = Phase::Connecting(Handshake::Flapping);
-                env.push(Action::SetTimer(env.now + TAKEOVER_COOLDOWN, Timer::Flapping));
+                env.push(Action::SetTimer {
+                    at: env.now + TAKEOVER_COOLDOWN,
+                    timer: Timer::Flapping,
+                });
             }
         }
     }
@@ -292,7 +295,7 @@ impl Session {
                     env.node.ready.push(env.account);
                 }
                 // `stream_replicas` does not change the streams that exist.
-                if let Some(configured) = env.options.replicas.filter(|_| differs) {
+                if differs && let Some(configured) = env.options.replicas {
                     let request = Request::api("STREAM.INFO.$MQTT_sess", "");
                     self.requests.send(env, Purpose::Inspect(configured), request);
                 }
@@ -333,7 +336,7 @@ impl Session {
         env.push(Action::Open { session_present, resumption });
         // The connection was not read during the handshake, so its idle time starts now.
         if let KeepAlive::Until(due) = self.check_keep_alive(env.now, env.now) {
-            env.push(Action::SetTimer(due, Timer::KeepAlive));
+            env.push(Action::SetTimer { at: due, timer: Timer::KeepAlive });
         }
         env.send(|out| {
             connack(out, Connack::Accepted { session_present });

@@ -13,9 +13,9 @@ use ringmesh_base::ids::AccountId;
 use ringmesh_proto::headers;
 use ringmesh_proto::mqtt::Publish;
 use ringmesh_ring::{Time, WallTime};
-use ringmesh_routing::router::mqtt::RETAINED;
 use serde_json::json;
 
+use crate::delivery::RETAINED;
 use crate::request::EXPECTED_SEQUENCE;
 use crate::response::{JobTag, NO_MESSAGE, Stored, WRONG_LAST_SEQUENCE};
 use crate::{Reply, Request};
@@ -106,7 +106,12 @@ pub enum Attempt {
         reply: Option<String>,
     },
     /// Warn that JetStream has not responded to any attempt of this request.
-    GiveUp(AccountId, Rc<Request<'static>>),
+    GiveUp {
+        /// The account of the job.
+        account: AccountId,
+        /// The request that was never answered.
+        request: Rc<Request<'static>>,
+    },
 }
 
 #[derive(Debug)]
@@ -178,7 +183,7 @@ impl Jobs {
         let original = Rc::clone(&job.request);
         if expires_at <= now {
             self.remove(id);
-            return Some(Attempt::GiveUp(account, original));
+            return Some(Attempt::GiveUp { account, request: original });
         }
         if bytes.is_none() {
             self.remove(id);

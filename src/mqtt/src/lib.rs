@@ -3,8 +3,8 @@
 //! A [`Session`] is the state of one connection from CONNECT on. Its methods take a parsed packet,
 //! a JetStream response or a timer, and push [`Action`]s into an [`Env`]. The shard applies them in
 //! order once the method has returned, because an action can close any connection. The shard also
-//! owns sockets, permissions and the publish pipeline, `proto` has the codec, and the router
-//! encodes deliveries.
+//! owns sockets, permissions and the publish pipeline, and `proto` has the codec. The router passes
+//! deliveries to a connection's [`Encoder`], without going through its session.
 //!
 //! Sessions, retained messages and QoS 1 and 2 messages are stored in streams with the names and
 //! formats of nats-server. The streams are reached by [`Request`] and [`Reply`], so they can live
@@ -26,6 +26,7 @@
 //! | `session` | phases, responses, barriers and timeouts |
 //! | `pending`, `jobs` | the unanswered requests of a session, and those that outlive one |
 //! | `publish`, `outbound` | the QoS 1 and 2 exchanges with publishers, and with subscribers |
+//! | `delivery`, `link` | the encoding of deliveries, and the packets that await acknowledgement |
 //! | `packet_ids` | the packet ids of QoS 2 deliveries, which outlive a connection |
 //! | `releases` | QoS 2 messages that outlive their publisher's connection |
 //! | `subscribe` | subscriptions and their consumers |
@@ -45,11 +46,12 @@
 #![forbid(unsafe_code)]
 
 mod action;
+mod delivery;
 mod disconnect;
 mod handshake;
 mod jobs;
+mod link;
 mod node;
-mod options;
 mod outbound;
 mod packet_ids;
 mod pending;
@@ -66,16 +68,18 @@ mod subscribe;
 #[cfg(test)]
 mod tests;
 
-pub use action::{Action, Close, Env, Timer};
+pub use action::{Action, Close, Env};
+pub use delivery::{Encoder, FollowUp, FollowUps, published_qos};
 pub use disconnect::{Disconnected, Will};
 pub use handshake::{Rejection, check_packet, credentials};
 pub use jobs::{Attempt, Job};
+pub use link::{MqttLink, Resumption};
 pub use node::Node;
-pub use options::Options;
 pub use publish::{Released, Replies, Stage};
 pub use registry::{Registry, SessionKey};
 pub use request::{Header, Request, qos_header, write_message};
 pub use response::{JobTag, Recipient, Reply, Tag, is_response};
 pub use retained::Retained;
+pub use ringmesh_base::mqtt::{Options, Timer};
 pub use session::{KeepAlive, Session};
 pub use subscribe::{Change, subject_filter, subjects};

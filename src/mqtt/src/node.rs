@@ -82,7 +82,7 @@ impl Node {
 
     /// Notes that a connection on any server has begun a session. The removal of the previous
     /// session must not reach this one's consumer.
-    pub fn on_session_started(&mut self, (account, hash): &SessionKey) {
+    pub fn on_session_started(&mut self, SessionKey { account, hash }: &SessionKey) {
         self.jobs.cancel(*account, || Target::Releases(hash.clone()));
     }
 

@@ -7,13 +7,13 @@
 //! 2. The message is acknowledged. A redelivery after PUBREL would be a new message to the client.
 //!
 //! The stored PUBREL names the message's ack subject, so that a later connection can repeat the
-//! second step. [`MqttLink`](ringmesh_routing::outbound::MqttLink) tracks the step of each packet id.
+//! second step. [`MqttLink`](crate::MqttLink) tracks the step of each packet id.
 
 use ringmesh_proto::mqtt::{AckKind, acknowledge};
-use ringmesh_routing::outbound::{OnPubrec, consumer_of_ack, sequence_of_ack};
-use ringmesh_routing::router::mqtt::{ACK_HEADER, RELEASE_HEADER};
 use serde_json::json;
 
+use crate::delivery::{ACK_HEADER, RELEASE_HEADER};
+use crate::link::{OnPubrec, consumer_of_ack, sequence_of_ack};
 use crate::pending::Purpose;
 use crate::request::MESSAGES;
 use crate::response::{NO_MESSAGE, STREAM_NOT_FOUND};
@@ -61,43 +61,45 @@ impl Session {
     }
 
     pub(crate) fn on_pubrel_stored(&mut self, env: &mut Env<'_>, packet: u16, ack: &[u8]) {
-        if env.link.as_mut().is_some_and(|link| link.settle(packet, ack)) {
-            self.settle(env, packet, 0);
+        if env.link.as_mut().is_some_and(|link| link.on_pubrel_stored(packet, ack)) {
+            self.ack_message(env, packet, 0);
         }
     }
 
-    /// Continues after the link has answered a stored PUBREL with
-    /// [`OnRelease::Settle`](ringmesh_routing::outbound::OnRelease::Settle).
+    /// Carries out a [`FollowUp::Release`](crate::FollowUp::Release).
     pub fn on_pubrel_delivered(&mut self, env: &mut Env<'_>, packet: u16) {
-        self.settle(env, packet, 0);
+        self.ack_message(env, packet, 0);
     }
 
     /// Acknowledges a message whose PUBREL is stored.
-    pub(crate) fn settle(&mut self, env: &mut Env<'_>, packet: u16, repeats: u8) {
-        let Some(ack) = env.link.as_ref().and_then(|link| link.settling(packet)) else { return };
+    pub(crate) fn ack_message(&mut self, env: &mut Env<'_>, packet: u16, repeats: u8) {
+        let Some(ack) = env.link.as_ref().and_then(|link| link.acking(packet)) else { return };
         // A deleted consumer neither responds nor redelivers. The tenant can also forge a PUBREL.
         let name = consumer_of_ack(ack);
         let is_own = self.record.consumers.values().any(|own| own.durable_name.as_bytes() == name);
-        match Request::ack(env.account, ack.into()).filter(|_| is_own) {
-            Some(request) => self.requests.repeat(env, Purpose::Settle(packet), request, repeats),
+        let request = if is_own { Request::ack(env.account, ack.into()) } else { None };
+        match request {
+            Some(request) => {
+                self.requests.repeat(env, Purpose::AckMessage(packet), request, repeats)
+            }
             None => release(env, packet),
         }
     }
 
     /// Asks why an acknowledgement stays unconfirmed. A stream that has lost the message never
     /// confirms it, whereas one that is only unavailable would redeliver it after an early PUBREL.
-    pub(crate) fn find_unsettled(&mut self, env: &mut Env<'_>, packet: u16) {
-        let Some(ack) = env.link.as_ref().and_then(|link| link.settling(packet)) else { return };
+    pub(crate) fn find_unconfirmed(&mut self, env: &mut Env<'_>, packet: u16) {
+        let Some(ack) = env.link.as_ref().and_then(|link| link.acking(packet)) else { return };
         let Some(seq) = sequence_of_ack(ack) else { return release(env, packet) };
         let request =
             Request::api(format!("STREAM.MSG.GET.{MESSAGES}"), json!({ "seq": seq }).to_string());
-        self.requests.send(env, Purpose::FindUnsettled(packet), request);
+        self.requests.send(env, Purpose::FindUnconfirmed(packet), request);
     }
 
-    pub(crate) fn on_unsettled_reply(&mut self, env: &mut Env<'_>, packet: u16, reply: &Reply) {
+    pub(crate) fn on_unconfirmed_reply(&mut self, env: &mut Env<'_>, packet: u16, reply: &Reply) {
         match reply.error.as_ref().map(|error| error.err_code) {
             Some(NO_MESSAGE | STREAM_NOT_FOUND) => release(env, packet),
-            Some(_) | None => self.settle(env, packet, 0),
+            Some(_) | None => self.ack_message(env, packet, 0),
         }
     }
 }

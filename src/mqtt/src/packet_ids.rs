@@ -20,10 +20,10 @@ use std::time::Duration;
 
 use ringmesh_proto::mqtt::IDS;
 use ringmesh_ring::Time;
-use ringmesh_routing::outbound::{MqttLink, Reservation, Resumption};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
+use crate::link::{MqttLink, Reservation, Resumption};
 use crate::pending::{Purpose, Step};
 use crate::request::{EXPECTED_SEQUENCE, MESSAGES};
 use crate::response::{ConsumerInfo, NO_MESSAGE, WRONG_LAST_SEQUENCE};
@@ -101,8 +101,8 @@ impl SavedIds {
         for (consumer, deliveries) in &self.deliveries {
             put(&mut bytes, consumer);
             let previous = std::iter::once(&(0, 0)).chain(deliveries);
-            let delta = |(this, previous): (&(u64, u16), &(u64, u16))| {
-                (this.0 - previous.0, this.1.wrapping_sub(previous.1))
+            let delta = |(&(seq, id), &(previous_seq, previous_id)): (&(u64, u16), &(u64, u16))| {
+                (seq - previous_seq, id.wrapping_sub(previous_id))
             };
             let deltas: Vec<_> = deliveries.iter().zip(previous).map(delta).collect();
             for run in deltas.chunk_by(PartialEq::eq) {
@@ -240,7 +240,7 @@ impl Session {
             env.push(Action::Request { request, reply: reply.clone() });
         }
         if !std::mem::replace(&mut self.ids.has_timer, true) {
-            env.push(Action::SetTimer(*resend_at, Timer::Ids));
+            env.push(Action::SetTimer { at: *resend_at, timer: Timer::Ids });
         }
     }
 

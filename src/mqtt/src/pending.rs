@@ -44,9 +44,9 @@ pub(crate) enum Purpose {
     /// Storing the PUBREL for the outbound message with this ack subject.
     StorePubrel { packet: u16, ack: Box<[u8]> },
     /// Acknowledging the outbound QoS 2 message with this packet id.
-    Settle(u16),
+    AckMessage(u16),
     /// Looking for that message in the stream, because no acknowledgement has been confirmed.
-    FindUnsettled(u16),
+    FindUnconfirmed(u16),
     /// Reading the replica count of an existing stream, to compare it with this one.
     Inspect(u8),
 }
@@ -77,7 +77,7 @@ impl Purpose {
                 | Self::SaveIds(_)
                 | Self::ReloadIds
                 | Self::StorePubrel { .. }
-                | Self::Settle(_)
+                | Self::AckMessage(_)
         )
     }
 }
@@ -188,7 +188,10 @@ impl Requests {
             && let Some((_, oldest)) = self.pending.first_key_value()
         {
             self.has_timer = true;
-            env.push(Action::SetTimer(oldest.sent_at + env.options.api_timeout, Timer::Request));
+            env.push(Action::SetTimer {
+                at: oldest.sent_at + env.options.api_timeout,
+                timer: Timer::Request,
+            });
         }
     }
 }

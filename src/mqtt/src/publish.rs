@@ -23,9 +23,9 @@ use std::time::Duration;
 use ringmesh_proto::headers;
 use ringmesh_proto::mqtt::record::StagedId;
 use ringmesh_proto::mqtt::{AckKind, Publish, Qos, acknowledge};
-use ringmesh_routing::router::mqtt::QOS_HEADER;
 use serde_json::json;
 
+use crate::delivery::QOS_HEADER;
 use crate::jobs::{LIFETIME, Target};
 use crate::pending::{Purpose, Step};
 use crate::response::NO_MESSAGE;

@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use ringmesh_base::ids::{AccountId, ConnId};
 use ringmesh_ring::Time;
-use ringmesh_routing::outbound::MqttLink;
+
+use crate::link::MqttLink;
 
 /// After a takeover, further takeovers of the session are rejected for this long.
 pub(crate) const TAKEOVER_COOLDOWN: Duration = Duration::from_secs(1);
@@ -17,8 +18,13 @@ const OFFLINE_MAX: usize = 4096;
 /// Released sessions whose last holder is remembered.
 const RELEASED_MAX: usize = 4096;
 
-/// An account and the hash of a client id.
-pub type SessionKey = (AccountId, Box<str>);
+/// What identifies a session.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct SessionKey {
+    pub(crate) account: AccountId,
+    /// The hash of the client id.
+    pub(crate) hash: Box<str>,
+}
 
 /// The holders of sessions, and the state that outlives a connection without being persisted.
 #[derive(Debug, Default)]
@@ -94,15 +100,15 @@ impl Registry {
         if link.is_idle() {
             return;
         }
-        let offline = self.offline.entry(key.0).or_default();
+        let offline = self.offline.entry(key.account).or_default();
         if offline.len() >= OFFLINE_MAX {
             offline.pop_first();
         }
-        offline.insert(key.1.clone(), link);
+        offline.insert(key.hash.clone(), link);
     }
 
     /// Takes the packet ids that the session's previous connection has left.
     pub fn take_ids(&mut self, key: &SessionKey) -> Option<Box<MqttLink>> {
-        self.offline.get_mut(&key.0)?.remove(&key.1)
+        self.offline.get_mut(&key.account)?.remove(&key.hash)
     }
 }

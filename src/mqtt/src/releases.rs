@@ -18,7 +18,9 @@ const WRITES_MAX: usize = 8192;
 
 /// The unanswered writes of closed connections, by connection and request id.
 #[derive(Debug, Default)]
-pub(crate) struct Releases(BTreeMap<(Token, u64), Release>);
+pub(crate) struct Releases {
+    by_write: BTreeMap<(Token, u64), Release>,
+}
 
 #[derive(Debug)]
 struct Release {
@@ -32,7 +34,7 @@ impl Session {
     /// Leaves the messages that are being released to the shard. Call it before
     /// [`close`](Self::close).
     pub fn hand_over_releases(&self, node: &mut Node, account: AccountId, conn: Token) {
-        let releases = &mut node.releases.0;
+        let releases = &mut node.releases.by_write;
         for (id, purpose) in self.requests.purposes() {
             let Purpose::StoreReleased { packet, staged_seq, writes } = purpose else { continue };
             let unstage = self.unstage_request(*packet, *staged_seq);
@@ -55,7 +57,7 @@ impl Node {
         (conn, Tag(id)): (Token, Tag),
         reply: &Reply,
     ) {
-        let releases = &mut self.releases.0;
+        let releases = &mut self.releases.by_write;
         // Another account can publish to the same subject.
         if releases.get(&(conn, id)).is_none_or(|release| release.account != account) {
             return;

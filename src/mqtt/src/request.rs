@@ -7,7 +7,8 @@ use ringmesh_base::ids::AccountId;
 use ringmesh_proto::encode::single_line;
 use ringmesh_proto::mqtt::record::{Consumer, Record};
 use ringmesh_proto::mqtt::{Publish, Qos};
-use ringmesh_routing::router::mqtt::{QOS_HEADER, STORED};
+
+use crate::delivery::{QOS_HEADER, STORED};
 
 /// The stream of QoS 1 and 2 messages.
 pub(crate) const MESSAGES: &str = "$MQTT_msgs";

@@ -7,10 +7,10 @@ use data_encoding::BASE64;
 use ringmesh_proto::headers;
 use ringmesh_ring::Token;
 use ringmesh_ring::WallTime;
-use ringmesh_routing::outbound::ConsumerPosition;
 use ringmesh_routing::router::{Delivered, WITH_CRLF};
 use serde::Deserialize;
 
+use crate::link::ConsumerPosition;
 use crate::{Node, SessionKey};
 
 /// The internal subscription id for this shard's responses.
@@ -81,7 +81,12 @@ impl JobTag {
 pub enum Recipient {
     /// The connection of this shard that sent the request. Another account can publish to the same
     /// subject, so the caller must compare the accounts.
-    Requester(Token, Tag),
+    Requester {
+        /// The connection.
+        conn: Token,
+        /// The request.
+        tag: Tag,
+    },
     /// Whichever connection holds this session, whose record another shard or server has persisted.
     Holder(SessionKey),
     /// A job of this shard.
@@ -97,10 +102,10 @@ impl Recipient {
         let from = tokens.next().unwrap_or_default();
         if response.subscription == TAKEOVERS && from != node.name() {
             let hash = tokens.nth(1).unwrap_or_default();
-            return Some(Self::Holder((response.account, hash.into())));
+            return Some(Self::Holder(SessionKey { account: response.account, hash: hash.into() }));
         }
         let last = tokens.last()?;
-        let requester = Tag::parse(last).map(|(tag, token)| Self::Requester(token, tag));
+        let requester = Tag::parse(last).map(|(tag, conn)| Self::Requester { conn, tag });
         requester.or_else(|| JobTag::parse(last).map(Self::Job))
     }
 }

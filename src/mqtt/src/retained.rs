@@ -6,9 +6,9 @@ use ringmesh_auth::Authenticator;
 use ringmesh_base::ids::AccountId;
 use ringmesh_proto::headers;
 use ringmesh_proto::mqtt::{Publish, Qos, sparkplug, topic};
-use ringmesh_routing::router::mqtt::{FLAGS_HEADER, RETAINED, is_wide};
 use serde_json::json;
 
+use crate::delivery::{FLAGS_HEADER, RETAINED, is_wide};
 use crate::pending::Purpose;
 use crate::request::EXPECTED_SEQUENCE;
 use crate::response::Stored;
@@ -52,7 +52,8 @@ impl Retained {
             return None;
         }
         // A message that was sourced from another stream names a user of that stream's account.
-        let user = header(SOURCE_HEADER).filter(|_| header("Nats-Stream-Source").is_none());
+        let is_sourced = header("Nats-Stream-Source").is_some();
+        let user = if is_sourced { None } else { header(SOURCE_HEADER) };
         Some(Self {
             subject: subject.into(),
             qos: qos.unwrap_or_default().min(max_qos),
@@ -147,7 +148,7 @@ impl Session {
             return;
         }
         if is_slow && !self.scans.is_empty() {
-            return env.push(Action::SetTimer(env.now + BACKOFF, Timer::Retained));
+            return env.push(Action::SetTimer { at: env.now + BACKOFF, timer: Timer::Retained });
         }
         self.request_retained(env, 0);
     }

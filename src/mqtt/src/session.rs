@@ -92,7 +92,7 @@ impl Session {
     /// The session's key in the registry.
     #[must_use]
     pub fn key(&self, account: AccountId) -> SessionKey {
-        (account, self.hash.clone())
+        SessionKey { account, hash: self.hash.clone() }
     }
 
     /// Whether input must pause until JetStream or another shard responds.
@@ -114,7 +114,7 @@ impl Session {
     pub fn on_reply(&mut self, env: &mut Env<'_>, tag: Tag, reply: &Reply) {
         let Some(purpose) = self.requests.purpose(tag) else { return };
         // The confirmation of an ack may be empty, and a status means that its consumer is gone.
-        let is_ack = matches!(purpose, Purpose::Settle(_));
+        let is_ack = matches!(purpose, Purpose::AckMessage(_));
         let error = reply.error.as_ref().filter(|error| !is_ack || error.code != 0);
         if purpose.is_repeated() && error.is_some_and(Failure::is_transient) {
             // The request stays pending, and is repeated at its deadline.
@@ -130,13 +130,13 @@ impl Session {
             Purpose::ReadRetained => self.on_retained(env, reply),
             Purpose::SaveIds(version) => self.on_ids_saved(env, version, repeats, reply),
             Purpose::ReloadIds => self.on_ids_reloaded(env, repeats, reply),
-            Purpose::Settle(packet) => {
+            Purpose::AckMessage(packet) => {
                 if let Some(link) = &mut env.link {
                     link.on_confirmed(packet, reply.consumer_seq());
                 }
                 release(env, packet);
             }
-            Purpose::FindUnsettled(packet) => self.on_unsettled_reply(env, packet, reply),
+            Purpose::FindUnconfirmed(packet) => self.on_unconfirmed_reply(env, packet, reply),
             Purpose::Inspect(configured) => {
                 let current = reply.config.as_ref().map(|config| config.num_replicas);
                 if let Some(current) = current.filter(|current| *current != i64::from(configured)) {
@@ -266,9 +266,11 @@ impl Session {
                 Purpose::StorePubrel { packet, ack } if may_repeat => {
                     self.store_pubrel(env, packet, ack, repeats + 1);
                 }
-                Purpose::Settle(packet) if may_repeat => self.settle(env, packet, repeats + 1),
-                Purpose::Settle(packet) => self.find_unsettled(env, packet),
-                Purpose::FindUnsettled(packet) => self.settle(env, packet, 0),
+                Purpose::AckMessage(packet) if may_repeat => {
+                    self.ack_message(env, packet, repeats + 1)
+                }
+                Purpose::AckMessage(packet) => self.find_unconfirmed(env, packet),
+                Purpose::FindUnconfirmed(packet) => self.ack_message(env, packet, 0),
                 Purpose::Inspect(_) => {}
                 _ => return self.fail(env, "timeout: JetStream does not answer"),
             }

@@ -15,8 +15,8 @@ use std::time::Duration;
 
 use ringmesh_proto::mqtt::record::Consumer;
 use ringmesh_proto::mqtt::{Qos, suback, topic};
-use ringmesh_routing::router::mqtt::{STORED, Source, is_wide};
 
+use crate::delivery::{STORED, Source, is_wide};
 use crate::pending::{Purpose, Step};
 use crate::request::RELEASES_CONSUMER;
 use crate::response::STREAM_NOT_FOUND;
@@ -119,7 +119,7 @@ impl Session {
         let keys: BTreeSet<_> =
             change.filters.iter().flat_map(|(filter, _)| keys(filter)).collect();
         let has_qos2 = change.filters.iter().any(|(_, qos)| *qos == Qos::ExactlyOnce);
-        let releases = self.record.releases.as_ref().filter(|_| has_qos2);
+        let releases = if has_qos2 { self.record.releases.as_ref() } else { None };
         let consumers = keys.iter().filter_map(|key| self.record.consumers.get(key));
         let creations = consumers.chain(releases).map(Request::create_consumer).collect();
         self.reconcile(env, creations);
@@ -264,7 +264,7 @@ impl Session {
     pub(crate) fn restore_subscriptions(&self, env: &mut Env<'_>) {
         for (filter, qos) in &self.record.filters {
             if let Some(qos) = Qos::from_bits(*qos) {
-                env.push(Action::Reauthorize(filter.clone(), qos));
+                env.push(Action::Reauthorize { filter: filter.clone(), qos });
             }
         }
         self.subscribe_releases(env);

@@ -10,10 +10,10 @@ use ringmesh_base::ids::{AccountId, ConnId, ShardId, ShardSet};
 use ringmesh_base::secrets::Secrets;
 use ringmesh_proto::mqtt::{AckKind, Connack, Packet, Publish, Qos, Step, next};
 use ringmesh_ring::{Time, Token, WallTime};
-use ringmesh_routing::outbound::{MqttLink, Resumption};
 use ringmesh_routing::router::Delivered;
 use serde_json::{Value, json};
 
+use crate::link::{MqttLink, Resumption};
 use crate::response::RESPONSES;
 use crate::session::REPEATS_MAX;
 use crate::*;
@@ -160,7 +160,8 @@ impl Rig {
 
     fn respond_to(&mut self, reply: &str, body: &Value) {
         let response = self.response(reply, body);
-        let Some(Recipient::Requester(token, tag)) = Recipient::of(&response, &self.node) else {
+        let Some(Recipient::Requester { conn: token, tag }) = Recipient::of(&response, &self.node)
+        else {
             panic!("{reply} names no requester");
         };
         assert_eq!(token, conn(0, 7).token);
@@ -208,7 +209,8 @@ fn connect_creates_the_streams_and_saves_the_session_before_connack() {
     rig.respond(SAVE, &json!({ "seq": 1 }));
     assert_eq!(rig.sent, b"\x20\x02\0\0");
     assert!(!rig.session.is_blocked() && rig.requests.is_empty());
-    let keep_alive = Action::SetTimer(rig.now + Duration::from_secs(90), Timer::KeepAlive);
+    let keep_alive =
+        Action::SetTimer { at: rig.now + Duration::from_secs(90), timer: Timer::KeepAlive };
     let open = Action::Open { session_present: false, resumption: Some(Resumption::default()) };
     assert!(rig.actions.ends_with(&[open, keep_alive]));
 }
@@ -229,8 +231,9 @@ fn stored_record_decides_the_connack() {
             rig.respond("", &json!({ "seq": 5 }));
         }
         assert_eq!(rig.sent, connack, "{record}");
-        rig.actions.retain(|action| matches!(action, Action::Reauthorize(..)));
-        let restored = (connack[2] == 1).then(|| Action::Reauthorize("a".into(), Qos::AtMostOnce));
+        rig.actions.retain(|action| matches!(action, Action::Reauthorize { .. }));
+        let restored = (connack[2] == 1)
+            .then(|| Action::Reauthorize { filter: "a".into(), qos: Qos::AtMostOnce });
         assert_eq!(rig.actions, Vec::from_iter(restored), "{record}");
     }
 }
@@ -284,7 +287,7 @@ fn takeover_waits_for_the_previous_shard_and_a_second_one_is_refused() {
 
     let third = Rig::loading(CONNECT, &mut registry);
     let due = third.now + Duration::from_secs(1);
-    assert_eq!(third.actions, [Action::SetTimer(due, Timer::Flapping)]);
+    assert_eq!(third.actions, [Action::SetTimer { at: due, timer: Timer::Flapping }]);
     assert!(third.session.is_blocked());
 }
 
@@ -334,7 +337,7 @@ fn unanswered_request_times_out() {
     rig.now = due;
     rig.call(Session::on_request_timer);
     let timeout = failed("unable to connect: timeout: JetStream does not answer");
-    assert_eq!(rig.actions, [Action::SetTimer(due, Timer::Request), timeout]);
+    assert_eq!(rig.actions, [Action::SetTimer { at: due, timer: Timer::Request }, timeout]);
 }
 
 #[test]
@@ -456,7 +459,9 @@ fn qos_2_message_is_unstaged_if_it_is_stored_after_its_publisher_has_left() {
         for (reply, body) in [(replies.retain, &retained), (replies.store, &stored)] {
             assert_eq!(rig.node.next_deadline(), None);
             let response = rig.response(&reply.unwrap(), body);
-            let Some(Recipient::Requester(token, tag)) = Recipient::of(&response, &rig.node) else {
+            let Some(Recipient::Requester { conn: token, tag }) =
+                Recipient::of(&response, &rig.node)
+            else {
                 panic!("no requester");
             };
             rig.node.on_late_reply(rig.now, rig.account, (token, tag), &Reply::of(&response));
@@ -529,7 +534,7 @@ fn retained_scan_skips_reserved_topics_and_waits_for_a_slow_client() {
     rig.subscribe("#", Qos::AtMostOnce);
     assert_eq!(rig.actions.pop(), Some(Action::ReadRetained));
     rig.call(|session, env| session.read_retained(env, true));
-    assert!(matches!(rig.actions.pop(), Some(Action::SetTimer(_, Timer::Retained))));
+    assert!(matches!(rig.actions.pop(), Some(Action::SetTimer { timer: Timer::Retained, .. })));
     for (subject, is_delivered) in [("$a", false), ("b", true)] {
         rig.actions.clear();
         rig.call(|session, env| session.read_retained(env, false));

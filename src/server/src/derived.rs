@@ -11,6 +11,7 @@ use ringmesh_auth::jwt;
 use ringmesh_base::ids::AccountId;
 use ringmesh_base::jetstream::{ConsumerLimits, JetStreamOptions};
 use ringmesh_base::report::{ClusterSettings, HubSettings, ServerDetails};
+use ringmesh_base::store_dir::{disk_usage, home};
 use ringmesh_config::{
     AccountOptions, Advertise, ClusterOptions, HandshakeFirst, LeafRemote, Loaded, Options,
     Resolver, RoutePermissions, RouteUrl, SubBarrier, SubjectRules, TlsOptions, WriteTimeout,
@@ -18,7 +19,6 @@ use ringmesh_config::{
 };
 use ringmesh_conn::route::{RouteOptions, RouteTls, SubjectRule};
 use ringmesh_conn::{ClientLimits, EngineOptions, TraceOptions};
-use ringmesh_jetstream::convert;
 use ringmesh_mesh::ClientUrls;
 use ringmesh_proto::info::{
     COMPATIBLE_VERSION, GIT_COMMIT, InfoTemplate, LANGUAGE, OWN_VERSION, ServerInfo,
@@ -368,7 +368,7 @@ fn default_max_storage(store_dir: &str) -> u64 {
     let path = Path::new(".").join(store_dir);
     let path = path.ancestors().find(|path| path.exists());
     let free = path.and_then(|path| statvfs(path).ok()).map(|disk| disk.f_bavail * disk.f_frsize);
-    let used = convert::disk_usage(&convert::home(Path::new(store_dir)));
+    let used = disk_usage(&home(Path::new(store_dir)));
     free.map_or(u64::MAX, |free| (free + used) / 4 * 3)
 }
 

@@ -10,8 +10,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use data_encoding::HEXLOWER;
+use ringmesh_base::store_dir::home;
 use ringmesh_config::{LeafRemote, Options, RemoteCredentials};
-use ringmesh_jetstream::convert;
 use sha2::{Digest, Sha256};
 
 const DIRECTORY: &str = "confirmed-remotes";
@@ -31,7 +31,7 @@ impl Bindings {
     /// Reads the persisted confirmations. One that cannot be read is repeated by the hub.
     pub(super) fn load(options: &Options) -> Self {
         let Some(config) = &options.jetstream else { return Self::default() };
-        Self::load_from(convert::home(Path::new(&config.store_dir)).join(DIRECTORY))
+        Self::load_from(home(Path::new(&config.store_dir)).join(DIRECTORY))
     }
 
     fn load_from(directory: PathBuf) -> Self {

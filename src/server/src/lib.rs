@@ -21,8 +21,11 @@
 //!   `callout` queries the auth service. `logins` ties their tasks to connections.
 //! - `hashing` and `handshakers` are the worker threads for bcrypt and TLS handshakes.
 //!   `fair_queue` orders the work that unauthenticated peers cause.
-//! - `logging` writes the log. [`signals`], [`doctor`] and [`store_commands`] implement the
-//!   commands of the executable that start no server, the last with `abandoned_replicas`.
+//! - `logging` writes the log. [`signals`], [`doctor`] and [`run_store_command`] implement the
+//!   commands of the executable that start no server.
+//!
+//! Without the Cargo feature `jetstream`, a small `absent.rs` takes the place of `streams`, and
+//! without `migrate` that of `streams::import`. Nothing else in the crate depends on the features.
 //!
 //! # Invariants
 //!
@@ -34,7 +37,6 @@
 
 #![forbid(unsafe_code)]
 
-mod abandoned_replicas;
 mod account_lookup;
 mod account_server;
 mod account_store;
@@ -63,8 +65,7 @@ mod monitoring;
 mod mqtt;
 mod shards;
 pub mod signals;
-pub mod store_commands;
-mod store_users;
+#[cfg_attr(not(feature = "jetstream"), path = "streams/absent.rs")]
 mod streams;
 mod system;
 mod tls;
@@ -97,6 +98,7 @@ use streams::StoreDir;
 use tls::Certificates;
 
 pub use embedded::Embedded;
+pub use streams::run_store_command;
 
 /// Runs a server until shutdown. Returns the exit code.
 ///

@@ -17,7 +17,7 @@ pub(super) fn rules(options: &Options, derived: &DerivedOptions) -> Option<Arc<M
         auth: Arc::new(authenticator(options, &derived.accounts, ConnectionTypes::MQTT)),
         tls: derived.tls.mqtt.clone(),
         js_domain: mqtt.js_domain.clone(),
-        sessions: ringmesh_mqtt::Options {
+        sessions: ringmesh_base::mqtt::Options {
             ack_wait: mqtt.ack_wait,
             max_ack_pending: mqtt.max_ack_pending,
             api_timeout: mqtt.api_timeout,

@@ -15,7 +15,7 @@ use ringmesh_ring::epoll::Epoll;
 use ringmesh_ring::uring::{Uring, UringOptions};
 use ringmesh_ring::{BusyPoll, Doorbell, RegisteredPool, Ring, socket};
 use ringmesh_routing::mailbox::{self, ListenerKind, Mailboxes};
-use ringmesh_shard::event_loop::{KernelRing, Shard};
+use ringmesh_shard::event_loop::Shard;
 use ringmesh_shard::{Engine, HashRequest, ShardCommand, ShardEvent, Shared};
 use rustix::process::{Resource, getrlimit};
 use tokio::sync::mpsc::UnboundedSender;
@@ -297,7 +297,7 @@ fn open_ring(
     }
 }
 
-fn run_shard<R: KernelRing>(
+fn run_shard<R: Ring>(
     start: &Start,
     ring: R,
     mut mail: Mailboxes<ShardCommand>,
@@ -364,7 +364,7 @@ fn run_shard<R: KernelRing>(
             loop_.listen(socket.into_socket(), kind, shards);
         }
     }
-    if let Err(error) = recovered.and_then(|()| R::run(&mut loop_)) {
+    if let Err(error) = recovered.and_then(|()| loop_.run()) {
         // Abort so that all clients fail over, rather than leave this shard's clients hanging.
         tracing::error!(target: crate::logging::FATAL, "The ring of shard {shard} is broken: {error}");
         std::process::abort();

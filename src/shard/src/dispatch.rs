@@ -21,7 +21,6 @@ use ringmesh_conn::{
 };
 use ringmesh_proto::client::{self, ClientOp};
 use ringmesh_proto::encode::{self, CRLF, Violation};
-use ringmesh_proto::mqtt;
 use ringmesh_proto::route::{self, RouteOp};
 use ringmesh_ring::{Block, OwnedSocket, Token};
 use ringmesh_routing::mailbox::{ListenerKind, ShardMessage};
@@ -146,7 +145,7 @@ impl Engine {
         let dialect =
             match self.sessions.get(slot).map(|session| (session.kind.protocol(), session)) {
                 Some((Protocol::Mqtt, client)) => {
-                    return mqtt::missing(waiting, protocols::mqtt::max_packet_len(self, client));
+                    return protocols::mqtt::missing(self, client, waiting);
                 }
                 Some((Protocol::Client, _)) => None,
                 Some((Protocol::Leaf | Protocol::Gateway, _)) | None => {
@@ -315,11 +314,7 @@ impl Engine {
             Timer::Cooldown => self.on_cooldown_end(slot),
             Timer::RateLimit => self.on_rate_pause_end(slot),
             Timer::Expiry => self.on_expiry_timer(token),
-            Timer::MqttFlapping => protocols::mqtt::close_duplicate(self, slot),
-            Timer::MqttRequest => protocols::mqtt::on_request_timeout(self, token),
-            Timer::MqttIds => protocols::mqtt::on_ids_timer(self, slot),
-            Timer::MqttRetained => protocols::mqtt::read_retained(self, slot),
-            Timer::MqttKeepAlive => protocols::mqtt::check_keep_alive(self, token),
+            Timer::Mqtt(timer) => protocols::mqtt::on_timer(self, token, timer),
             Timer::RoutePing => protocols::route::on_ping_timer(self, token),
             Timer::Handshake if self.handshakes.has(slot) => {
                 self.on_tls_timeout(token);

@@ -8,8 +8,6 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use ringmesh_base::ids::ShardId;
-use ringmesh_ring::epoll::Epoll;
-use ringmesh_ring::uring::Uring;
 use ringmesh_ring::{Completion, Errno, Op, Outcome, OwnedSocket, Ring, Time, Token};
 use ringmesh_routing::mailbox::ListenerKind;
 
@@ -32,30 +30,6 @@ pub struct Shard<R> {
     done: Vec<Completion>,
     acceptors: Vec<Acceptor>,
     pushed: bool,
-}
-
-/// A ring that a server runs on, as opposed to a simulated one.
-///
-/// Generic code is compiled in the crate that calls it, and the crate that starts the shards is
-/// hardly optimised. Calling the loop through this trait compiles it here instead.
-pub trait KernelRing: Ring + Sized {
-    /// Runs a shard until shutdown.
-    ///
-    /// # Errors
-    /// Only when the ring is broken.
-    fn run(shard: &mut Shard<Self>) -> io::Result<()>;
-}
-
-impl KernelRing for Uring {
-    fn run(shard: &mut Shard<Self>) -> io::Result<()> {
-        shard.run()
-    }
-}
-
-impl KernelRing for Epoll {
-    fn run(shard: &mut Shard<Self>) -> io::Result<()> {
-        shard.run()
-    }
 }
 
 struct Acceptor {
@@ -108,7 +82,7 @@ impl<R: Ring> Shard<R> {
     ///
     /// # Errors
     /// Only when the ring is broken.
-    fn run(&mut self) -> io::Result<()> {
+    pub fn run(&mut self) -> io::Result<()> {
         while !self.engine.has_ended() || !self.acceptors.is_empty() {
             self.turn(Duration::MAX)?;
         }

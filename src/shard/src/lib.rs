@@ -24,6 +24,9 @@
 //! the tables they need and return what should happen. Each has a `driver` module, the only one
 //! that knows the engine, which carries that out.
 //!
+//! Without the Cargo feature `jetstream` or `mqtt`, a small `absent.rs` takes the place of the
+//! module of that name. Nothing else in the crate depends on the features.
+//!
 //! Publishing, closing and resuming are re-entrant: each can run other handlers and close any
 //! connection. Look a connection up again after such a call.
 //!
@@ -31,6 +34,10 @@
 //! operation is in flight on its socket and no table refers to it.
 
 #![forbid(unsafe_code)]
+#![cfg_attr(
+    not(feature = "mqtt"),
+    allow(dead_code, reason = "some services of the engine have no user but JetStream or MQTT")
+)]
 
 mod auth;
 mod control;
@@ -39,6 +46,7 @@ pub mod event_loop;
 mod handshake;
 mod imports;
 mod io;
+#[cfg_attr(not(feature = "jetstream"), path = "jetstream/absent.rs")]
 mod jetstream;
 mod mailbox;
 mod pipeline;
@@ -74,10 +82,10 @@ pub use auth::lookup::AccountRequest;
 pub use control::internal_client::{
     CALLOUT_RESPONSES, DASHBOARD_MESSAGES, InternalCommand, LOOKUP_RESPONSES,
 };
-pub use control::messages::{HashRequest, HashWaiter, ShardCommand, Shared};
+pub use control::messages::{HashRequest, HashWaiter, JetStreamOpener, ShardCommand, Shared};
 pub use handshake::descriptors::{DescriptorReserve, ReservePolicy};
 pub use handshake::tls::{HandshakeOffload, HandshakeRate, HandshakeStep, HandshakeStepDone};
-pub use jetstream::host::JetStreamOpener;
+pub use jetstream::JetStream;
 
 /// The token of timers and operations that belong to no connection.
 const NO_CONNECTION: Token = Token::new(u32::MAX, 1);
@@ -157,7 +165,7 @@ pub struct Engine {
     watches: subscriptions::watches::Watches,
     imports: imports::Imports,
     requests: pipeline::no_responders::Requests,
-    jetstream_host: jetstream::host::JetStreamHost,
+    jetstream_host: jetstream::JetStreamHost,
     traces: pipeline::message_trace::MessageTraces,
     mqtt: protocols::mqtt::MqttState,
     /// The number of internal subscriptions.
@@ -232,7 +240,7 @@ impl Engine {
             watches: subscriptions::watches::Watches::default(),
             imports: imports::Imports::default(),
             requests: pipeline::no_responders::Requests::default(),
-            jetstream_host: jetstream::host::JetStreamHost::default(),
+            jetstream_host: jetstream::JetStreamHost::default(),
             traces: pipeline::message_trace::MessageTraces::default(),
             mqtt,
             internal_subscriptions: 0,
@@ -362,7 +370,6 @@ impl Engine {
             && self.teardowns.is_empty()
             && self.jetstream_host.is_idle(self.backpressure.full_routes())
             && self.mqtt.is_idle()
-            && self.router.settled.is_empty()
             && self.backpressure.is_idle();
         let is_sent = self.events.is_empty() && self.leafs.is_idle() && self.gateways.is_idle();
         is_read && is_sent && !self.barriers.has_waiters() && !self.links.has_dirty()

@@ -14,7 +14,6 @@
 //!
 //! Each [`Sealer`] derives a key from the configured key and a fresh salt, and counts its nonces.
 
-use std::fmt;
 use std::ops::Range;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -23,6 +22,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use ring::aead::{self, Aad, LessSafeKey, Nonce, Tag, UnboundKey};
 use ring::hkdf;
 use ring::rand::{SecureRandom, SystemRandom};
+use ringmesh_base::encryption::{Algorithm, Encryption};
 
 use crate::error::{Error, Result};
 
@@ -30,28 +30,6 @@ use crate::error::{Error, Result};
 pub(crate) const FRAME_HEADER: usize = 12;
 /// The size of a file's header.
 pub(crate) const FILE_HEADER: usize = 32;
-
-/// The AEAD algorithm. The discriminant is stored in frame headers.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[repr(u8)]
-pub enum Algorithm {
-    /// `chachapoly`.
-    #[default]
-    ChaCha20Poly1305 = 1,
-    /// `aes`.
-    Aes256Gcm = 2,
-}
-
-/// The keys for encryption at rest.
-#[derive(Clone, Default, PartialEq, Eq)]
-pub struct Encryption {
-    /// How new data is encrypted.
-    pub algorithm: Algorithm,
-    /// The key of new data.
-    pub key: Box<str>,
-    /// The previous key, during key rotation.
-    pub previous: Option<Box<str>>,
-}
 
 /// The file id and offset of a frame. The checksum covers both, so a misdirected write is detected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -174,7 +152,7 @@ impl Codec {
         if len < FRAME_HEADER + TRAILER {
             return Err(FrameError::Invalid);
         }
-        let algorithm = Algorithm::of(frame[5]).ok_or(FrameError::Invalid)?;
+        let algorithm = algorithm_of(frame[5]).ok_or(FrameError::Invalid)?;
         let keys = self.0.as_ref().ok_or(FrameError::WrongKey { has_key: false })?;
         let is_outdated = keys.decrypt(algorithm, place, frame);
         let is_outdated = is_outdated.ok_or(FrameError::WrongKey { has_key: true })?;
@@ -300,33 +278,17 @@ impl FileKind {
     }
 }
 
-impl Algorithm {
-    fn of(number: u8) -> Option<Self> {
-        [Self::ChaCha20Poly1305, Self::Aes256Gcm]
-            .into_iter()
-            .find(|algorithm| *algorithm as u8 == number)
-    }
-
-    fn implementation(self) -> &'static aead::Algorithm {
-        match self {
-            Self::ChaCha20Poly1305 => &aead::CHACHA20_POLY1305,
-            Self::Aes256Gcm => &aead::AES_256_GCM,
-        }
-    }
+/// The algorithm with this number in a frame's header.
+fn algorithm_of(number: u8) -> Option<Algorithm> {
+    [Algorithm::ChaCha20Poly1305, Algorithm::Aes256Gcm]
+        .into_iter()
+        .find(|algorithm| *algorithm as u8 == number)
 }
 
-impl fmt::Display for Algorithm {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::ChaCha20Poly1305 => "ChaCha20-Poly1305",
-            Self::Aes256Gcm => "AES-GCM",
-        })
-    }
-}
-
-impl fmt::Debug for Encryption {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Encryption({})", self.algorithm)
+fn implementation(algorithm: Algorithm) -> &'static aead::Algorithm {
+    match algorithm {
+        Algorithm::ChaCha20Poly1305 => &aead::CHACHA20_POLY1305,
+        Algorithm::Aes256Gcm => &aead::AES_256_GCM,
     }
 }
 
@@ -383,7 +345,7 @@ fn decrypt(key: &LessSafeKey, place: Place, frame: &mut [u8]) -> bool {
 /// Derives a key with HKDF-SHA256.
 fn derive(secret: &str, salt: Salt, algorithm: Algorithm) -> LessSafeKey {
     let secret = hkdf::Salt::new(hkdf::HKDF_SHA256, &salt).extract(secret.as_bytes());
-    let key = secret.expand(&[b"ringmesh storage"], algorithm.implementation());
+    let key = secret.expand(&[b"ringmesh storage"], implementation(algorithm));
     LessSafeKey::new(UnboundKey::from(key.expect("a key is within HKDF's output limit")))
 }
 

@@ -77,13 +77,13 @@ mod wal;
 
 pub use directory::Directory;
 pub use error::Error;
-pub use frame::{Algorithm, Encryption};
 pub use io::TOKEN_INDEX;
 pub use options::Options;
 pub use partition::{
     Annotation, Applied, InstallProgress, InvalidEntry, Partition, Pin, SendProgress, Settings,
     SnapshotReceiver, SnapshotSender, Ticket,
 };
+pub use ringmesh_base::encryption::{Algorithm, Encryption};
 pub use store::{Health, Stats, Store};
 pub use types::{
     Entry, ErasureMark, LogMark, Lost, Message, Meta, PartitionId, Pending, SEQ_MAX, Scan,

@@ -7,6 +7,7 @@
 use clap::{Args, Parser, ValueHint};
 use clap_complete::Shell;
 
+use crate::Feature;
 use crate::io::Io;
 use crate::log_format::LogFormat;
 use crate::options::{BusyPoll, Shards};
@@ -21,14 +22,24 @@ const COMMANDS: &str = "Commands that exit";
 
 const SYNTAX: &str = "\
 Flags follow nats-server's syntax: one dash or two (-js, --js), and a value after a space or '='.
-A switch takes a value only after '=' (--logtime=false). Flags override the configuration file.
+A switch takes a value only after '=' (--logtime=false). Flags override the configuration file.";
 
-`ringmesh store --help` lists the commands that import and verify JetStream's files.
-`ringmesh migrate --help` explains how to move streams between running systems.";
+/// The end of `--help`, which names the subcommands that this build has.
+fn after_help() -> String {
+    let commands = if Feature::Migrate.is_built() {
+        "`ringmesh store --help` lists the commands that import and verify JetStream's files.\n\
+         `ringmesh migrate --help` explains how to move streams between running systems."
+    } else if Feature::JetStream.is_built() {
+        "`ringmesh store --help` lists the commands that work on JetStream's files."
+    } else {
+        "This build has no JetStream."
+    };
+    format!("{SYNTAX}\n\n{commands}")
+}
 
 /// The whole command line.
 #[derive(Debug, Parser)]
-#[command(version, about = "An io_uring-based, low-latency message broker that speaks the NATS protocols", long_about = None, after_help = SYNTAX)]
+#[command(version, about = "An io_uring-based, low-latency message broker that speaks the NATS protocols", long_about = None, after_help = after_help())]
 #[command(disable_help_flag = true, disable_version_flag = true, args_override_self = true)]
 pub(super) struct Cli {
     /// Read this configuration file
@@ -202,9 +213,10 @@ pub struct Flags {
 
     /// Enable JetStream
     #[arg(long, visible_alias = "js", help_heading = JETSTREAM)]
+    #[arg(hide = !Feature::JetStream.is_built())]
     pub(super) jetstream: Option<bool>,
     /// Storage directory (default: $TMPDIR/nats)
     #[arg(long, visible_alias = "sd", value_name = "DIR", value_hint = ValueHint::DirPath)]
-    #[arg(help_heading = JETSTREAM)]
+    #[arg(help_heading = JETSTREAM, hide = !Feature::JetStream.is_built())]
     pub(super) store_dir: Option<String>,
 }

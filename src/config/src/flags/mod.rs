@@ -15,6 +15,7 @@ pub use store::StoreCommand;
 
 use super::cluster::route_url::{RouteUrl, Url};
 use super::cluster::settings::ClusterSettings;
+use super::feature::Feature;
 use super::settings::Settings;
 use super::signal::SignalRequest;
 use super::tls::TlsFlags;
@@ -71,8 +72,17 @@ impl Flags {
         over(&mut settings.io, &self.io);
         over(&mut settings.jetstream.enabled, &self.jetstream);
         over(&mut settings.jetstream.store_dir, &self.store_dir);
+        self.check_features()?;
         self.apply_tls(settings)?;
         self.apply_to_cluster(&mut settings.cluster)
+    }
+
+    /// Rejects a flag that needs a feature which this build lacks.
+    pub(super) fn check_features(&self) -> Result<(), String> {
+        if self.jetstream == Some(true) && !Feature::JetStream.is_built() {
+            return Err(Feature::JetStream.missing("--jetstream") + ", or remove the flag");
+        }
+        Ok(())
     }
 
     /// `--tls=false` overrides every other TLS setting.
@@ -258,6 +268,9 @@ impl Manual {
         if let Some(shell) = self.shell {
             return completions(program, shell, tools);
         }
+        if tools.is_empty() {
+            return man_page(program);
+        }
         let tools = Command::new(program).bin_name(program).subcommands(tools);
         man_page(program) + &man_section("OTHER COMMANDS", tools)
     }
@@ -265,8 +278,8 @@ impl Manual {
 
 fn completions(program: &'static str, shell: Shell, tools: &[Command]) -> String {
     let mut script = Vec::new();
-    let store = StoreCli::command().name("store");
-    let mut command = documented(program).subcommand(store).subcommands(tools);
+    let store = Feature::JetStream.is_built().then(|| StoreCli::documented().name("store"));
+    let mut command = documented(program).subcommands(store).subcommands(tools);
     clap_complete::generate(shell, &mut command, program, &mut script);
     String::from_utf8_lossy(&script).into_owned()
 }
@@ -283,8 +296,12 @@ fn man_page(program: &'static str) -> String {
     });
     let mut page = Vec::new();
     clap_mangen::Man::new(command).render(&mut page).expect("writing to a vector cannot fail");
-    let store = StoreCli::command().bin_name(format!("{program} store"));
-    String::from_utf8_lossy(&page).into_owned() + &man_section("STORE COMMANDS", store)
+    let mut page = String::from_utf8_lossy(&page).into_owned();
+    if Feature::JetStream.is_built() {
+        let store = StoreCli::documented().bin_name(format!("{program} store"));
+        page += &man_section("STORE COMMANDS", store);
+    }
+    page
 }
 
 /// A section with the help of each subcommand. The generator would refer to pages of their own.
@@ -293,7 +310,7 @@ fn man_section(title: &str, command: Command) -> String {
     command.build();
     let mut section = Roff::new();
     section.control("SH", [title]);
-    for subcommand in command.get_subcommands_mut() {
+    for subcommand in command.get_subcommands_mut().filter(|command| !command.is_hide_set()) {
         section.control("SS", subcommand.get_bin_name()).control("nf", []);
         for line in subcommand.render_help().to_string().lines() {
             section.text([roman(line)]);

@@ -2,7 +2,9 @@
 
 use std::path::PathBuf;
 
-use clap::{Parser, Subcommand};
+use clap::{Command, CommandFactory as _, Parser, Subcommand};
+
+use crate::Feature;
 
 /// Work on the JetStream files of a stopped server
 #[derive(Debug, Parser)]
@@ -12,6 +14,13 @@ pub(crate) struct StoreCli {
     /// Take the encryption keys from this configuration file, not from $JETSTREAM_KEY
     #[arg(short, long, global = true, value_name = "FILE")]
     pub(crate) config: Option<String>,
+}
+
+impl StoreCli {
+    /// The command, whose help omits a subcommand that this build can only refuse.
+    pub(crate) fn documented() -> Command {
+        Self::command().mut_subcommand("import", |import| import.hide(!Feature::Migrate.is_built()))
+    }
 }
 
 /// A `store` subcommand.

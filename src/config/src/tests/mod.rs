@@ -24,7 +24,7 @@ use std::fmt::Debug;
 use std::time::Duration;
 
 use proptest::prelude::*;
-use ringmesh_storage::{Algorithm, Encryption};
+use ringmesh_base::encryption::{Algorithm, Encryption};
 use ringmesh_transport::Mode;
 
 use super::syntax::parser::{Inputs, parse_file};

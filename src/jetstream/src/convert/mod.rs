@@ -24,6 +24,7 @@ use std::cell::Cell;
 use std::fmt;
 use std::path::{Path, PathBuf};
 
+use ringmesh_base::store_dir::{SOURCES, home};
 use ringmesh_storage::Encryption;
 
 use self::blocks::Event;
@@ -31,7 +32,6 @@ use self::cipher::{Keyring, META_KEY};
 use self::layout::Layout;
 use self::source::{MemoryStream, Source, SourceStream};
 use self::target::Staging;
-pub use self::target::{STORE, disk_usage, home};
 use self::writer::Writer;
 
 /// What to convert. Directories are those named `jetstream`, below a `store_dir`.
@@ -375,7 +375,7 @@ impl fmt::Display for Error {
                  those changes, remove {}",
                 source.display(),
                 home.display(),
-                home.join(target::SOURCES).display(),
+                home.join(SOURCES).display(),
             ),
             Self::Unsupported(path, reason) => write!(
                 f,

@@ -10,17 +10,13 @@ use std::io::Write;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use ringmesh_base::store_dir::{CONVERTED, SOURCES, STORE, disk_usage, home};
 use rustix::fs::{FlockOperation, flock, statvfs};
 
 use super::layout::{Layout, is_absence};
 use super::{Error, Result};
 
-/// The directory of the storage engine, in a server's [`home`].
-pub const STORE: &str = "store";
-const CONVERTED: &str = "jetstream-ringmesh";
 const PARTIAL: &str = "jetstream-ringmesh.partial";
-/// One line for each source: its fingerprint and, unless it is beside the store, its path.
-pub(super) const SOURCES: &str = "imported-from";
 /// The space that an empty store needs for its WAL, its index and its reserve.
 const OVERHEAD_BYTES: u64 = 4 << 20;
 
@@ -32,26 +28,6 @@ const MOUNT_POINT: &str = "this directory is a volume of its own, and the import
     outside it. Mount the volume at store_dir, or run `ringmesh store import --into NEW_DIR` and \
     use that as store_dir";
 const BUSY: &str = "another import is running here";
-
-/// The directory with Ringmesh's files, given `<store_dir>/jetstream`: that one, unless a
-/// nats-server store was converted.
-#[must_use]
-pub fn home(directory: &Path) -> PathBuf {
-    let converted = directory.with_file_name(CONVERTED);
-    if converted.exists() { converted } else { directory.into() }
-}
-
-/// The bytes of the files below a directory.
-#[must_use]
-pub fn disk_usage(directory: &Path) -> u64 {
-    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
-    let size = |entry: fs::DirEntry| match entry.metadata() {
-        Ok(metadata) if metadata.is_dir() => disk_usage(&entry.path()),
-        Ok(metadata) => metadata.len(),
-        Err(_) => 0,
-    };
-    entries.map(size).sum()
-}
 
 /// The exclusive right to convert into a `store_dir`.
 pub(super) struct Staging {

@@ -8,6 +8,7 @@
 
 use std::collections::BTreeMap;
 
+use ringmesh_base::api::FAST_BATCH_SUFFIX;
 use ringmesh_routing::router::Delivered;
 use serde::Serialize;
 
@@ -31,8 +32,6 @@ const ID_MAX: usize = 64;
 const FLOW_MAX: u64 = 500;
 /// The ack interval if the publisher requests none.
 const FLOW_DEFAULT: u64 = 10;
-/// The suffix of a fast batch's reply subject.
-const SUFFIX: &[u8] = b".$FI";
 
 /// A stream's open fast batches, by id.
 #[derive(Debug, Default)]
@@ -94,19 +93,12 @@ enum FlowMessage<'a> {
 
 /// Whether a message belongs to a fast batch.
 pub(crate) fn is_fast(reply: Option<&[u8]>) -> bool {
-    reply.is_some_and(|reply| reply.ends_with(SUFFIX))
-}
-
-/// The end of a reply subject that describes a fast batch, from the dot before its id.
-#[must_use]
-pub fn fast_batch_tokens(reply: &[u8]) -> Option<&[u8]> {
-    let inbox = reply.strip_suffix(SUFFIX)?.rsplitn(6, |byte| *byte == b'.').nth(5)?;
-    Some(&reply[inbox.len()..])
+    reply.is_some_and(|reply| reply.ends_with(FAST_BATCH_SUFFIX))
 }
 
 impl<'a> BatchReply<'a> {
     fn parse(reply: &'a [u8]) -> Option<Self> {
-        let mut tokens = reply.strip_suffix(SUFFIX)?.rsplitn(6, |byte| *byte == b'.');
+        let mut tokens = reply.strip_suffix(FAST_BATCH_SUFFIX)?.rsplitn(6, |byte| *byte == b'.');
         let operation = match tokens.next()? {
             b"0" => Operation::Start,
             b"1" => Operation::Append,

@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use ringmesh_base::subject;
 use ringmesh_proto::mqtt::PublishHead;
 use ringmesh_proto::mqtt::record::Record;
-use ringmesh_routing::outbound::OnRelease;
-use ringmesh_routing::router::mqtt::{ACK_HEADER, RELEASE_HEADER};
 
 use super::*;
+use crate::delivery::{ACK_HEADER, RELEASE_HEADER};
+use crate::link::OnRelease;
 use crate::request::{EXPECTED_SEQUENCE, consumers_of};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,7 +63,8 @@ impl JetStream {
     /// Returns the response, and whether the requester has crashed.
     fn receive(&mut self, request: Request<'static>) -> (Option<Value>, bool) {
         self.requests += 1;
-        match Some(self.fault.1).filter(|_| self.fault.0 == self.requests) {
+        let (faulty_request, fault) = self.fault;
+        match (self.requests == faulty_request).then_some(fault) {
             None => (Some(self.apply(request)), false),
             Some(Fault::Unavailable) => {
                 (Some(json!({ "error": { "code": 503, "err_code": 10008 } })), false)
@@ -98,7 +99,8 @@ impl JetStream {
             }
             Request::Ack { subject, .. } => {
                 let tokens: Vec<_> = std::str::from_utf8(&subject).unwrap().split('.').collect();
-                self.consumers.get_mut(tokens[3]).unwrap().1.remove(&tokens[5].parse().unwrap());
+                let (_, unacknowledged) = self.consumers.get_mut(tokens[3]).unwrap();
+                unacknowledged.remove(&tokens[5].parse().unwrap());
                 json!({})
             }
         }
@@ -176,7 +178,7 @@ impl JetStream {
             let Some(Attempt::Send { request, reply: Some(reply), .. }) = attempt else {
                 panic!("{attempt:?}");
             };
-            let Some(body) = self.receive(Request::clone(&request)).0 else { continue };
+            let (Some(body), _) = self.receive(Request::clone(&request)) else { continue };
             let response = rig.response(&reply, &body);
             let Some(Recipient::Job(tag)) = Recipient::of(&response, &rig.node) else {
                 panic!("{reply} names no job");
@@ -339,7 +341,7 @@ impl Client {
             let id = id.parse().unwrap();
             let message_ack = message.header(ACK_HEADER).unwrap().as_bytes();
             match self.rig.link.on_release(id, &ack, message_ack) {
-                OnRelease::Settle => {
+                OnRelease::AckMessage => {
                     self.rig.call(|session, env| session.on_pubrel_delivered(env, id))
                 }
                 OnRelease::Discard => {
@@ -427,7 +429,8 @@ fn overlapping_subscriptions_and_retained_messages_keep_their_packet_ids() {
         let count = |payload: &[u8]| client.received.iter().filter(|one| *one == payload).count();
         assert_eq!([count(b"first"), count(b"second")], [2, 2]);
         // As in nats-server, a crash ends the delivery of retained messages.
-        assert!(count(b"kept") == 1 || (count(b"kept") == 0 && CRASHES.contains(&fault.1)));
+        let (_, kind) = fault;
+        assert!(count(b"kept") == 1 || (count(b"kept") == 0 && CRASHES.contains(&kind)));
         assert!(client.unreleased.is_empty());
         client.jetstream.requests
     });
@@ -439,7 +442,7 @@ fn a_lost_save_of_ids_is_sent_again_long_before_its_deadline() {
     client.exchange(0x90, |rig| rig.subscribe("a", Qos::ExactlyOnce));
     client.send(b"", b"message");
     client.rig.requests.clear();
-    let Some(Action::SetTimer(at, Timer::Ids)) = client.rig.actions.pop() else {
+    let Some(Action::SetTimer { at, timer: Timer::Ids }) = client.rig.actions.pop() else {
         panic!("no timer")
     };
     assert!(at < client.rig.now + client.rig.options.api_timeout / 10);
@@ -587,6 +590,6 @@ fn unanswered_jobs_are_bounded_in_number_and_in_time() {
     let later = rig.now + Duration::from_secs(600);
     let left: Vec<_> = std::iter::from_fn(|| rig.node.poll_jobs(later, timeout)).collect();
     assert!((8_000..=8_192).contains(&left.len()));
-    assert!(left.iter().all(|attempt| matches!(attempt, Attempt::GiveUp(..))));
+    assert!(left.iter().all(|attempt| matches!(attempt, Attempt::GiveUp { .. })));
     assert_eq!(rig.node.next_deadline(), None);
 }

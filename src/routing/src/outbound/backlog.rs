@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use super::LinkKind;
 use super::link::Link;
 use super::queue::Queue;
+use crate::router::Adapter;
 
 /// The number of samples per connection.
 const SAMPLES: usize = 512;
@@ -23,7 +24,7 @@ const MESSAGES_BEFORE_PAYLOAD_MAX: usize = 64;
 pub struct Destination<'a> {
     /// The account, on a connection that names it in each message.
     pub account: Option<&'a [u8]>,
-    /// The subject, or the MQTT topic.
+    /// The subject, or what an [`Adapter`] has made of it.
     pub subject: &'a [u8],
 }
 
@@ -31,8 +32,8 @@ pub struct Destination<'a> {
 /// Excludes the batch that is being sent.
 #[must_use]
 pub fn heaviest_subjects(link: &Link) -> Vec<(Destination<'_>, usize)> {
-    let framing = match link.kind {
-        LinkKind::Mqtt(_) => Framing::Mqtt,
+    let framing = match &link.kind {
+        LinkKind::Adapted(adapter) => Framing::Adapted(&**adapter),
         LinkKind::Leaf(_) => Framing::Lines { has_origin: false, has_account: false },
         LinkKind::Client
         | LinkKind::Route(_)
@@ -53,7 +54,7 @@ pub fn heaviest_subjects(link: &Link) -> Vec<(Destination<'_>, usize)> {
 }
 
 struct Sampler<'a> {
-    framing: Framing,
+    framing: Framing<'a>,
     /// The bytes between two samples.
     interval: usize,
     /// The bytes since the last sample.
@@ -115,30 +116,31 @@ impl<'a> Sampler<'a> {
 
 /// How a connection's output is framed.
 #[derive(Clone, Copy)]
-enum Framing {
+enum Framing<'a> {
     Lines {
         /// Whether `LMSG` names the origin cluster.
         has_origin: bool,
         has_account: bool,
     },
-    Mqtt,
+    Adapted(&'a dyn Adapter),
 }
 
 /// A message or other protocol operation.
-struct Frame<'a> {
-    destination: Option<Destination<'a>>,
+pub struct Frame<'a> {
+    /// `None` unless this is a message.
+    pub destination: Option<Destination<'a>>,
     /// The frame's length with the payload, which may lie beyond the parsed bytes. Never zero.
-    len: usize,
+    pub len: usize,
 }
 
-impl Framing {
+impl Framing<'_> {
     fn frames(self, mut bytes: &[u8]) -> impl Iterator<Item = Frame<'_>> {
         std::iter::from_fn(move || {
             let frame = match self {
                 Self::Lines { has_origin, has_account } => {
                     parse_line(bytes, has_origin, has_account)
                 }
-                Self::Mqtt => parse_packet(bytes),
+                Self::Adapted(adapter) => adapter.parse_frame(bytes),
             }?;
             bytes = bytes.get(frame.len..).unwrap_or_default();
             Some(frame)
@@ -160,19 +162,6 @@ fn parse_line(bytes: &[u8], has_origin: bool, has_account: bool) -> Option<Frame
     Some(Frame { destination, len: len + size as usize + b"\r\n".len() })
 }
 
-fn parse_packet(bytes: &[u8]) -> Option<Frame<'_>> {
-    const PUBLISH: u8 = 3;
-    let (head_len, size) = ringmesh_proto::mqtt::frame(bytes, usize::MAX).ok()??;
-    let topic = match bytes[head_len..].split_first_chunk() {
-        Some((len, rest)) if bytes[0] >> 4 == PUBLISH => {
-            rest.get(..u16::from_be_bytes(*len).into())
-        }
-        _ => None,
-    };
-    let destination = topic.map(|subject| Destination { account: None, subject });
-    Some(Frame { destination, len: head_len + size })
-}
-
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
@@ -185,15 +174,13 @@ mod tests {
     #[test]
     fn every_framing_yields_the_destination_and_the_length() {
         let lines = |has_origin, has_account| Framing::Lines { has_origin, has_account };
-        let cases: [(Framing, &[u8], &str, usize); 8] = [
+        let cases: [(Framing<'_>, &[u8], &str, usize); 6] = [
             (lines(true, false), b"MSG a.b 1 reply 5\r\n", "a.b", 7),
             (lines(true, false), b"HMSG a.b 1 12 20\r\n", "a.b", 22),
             (lines(true, false), b"PING\r\n", "", 0),
             (lines(true, true), b"RMSG ACC a.b | workers 5\r\n", "ACC a.b", 7),
             (lines(true, true), b"LMSG edge ACC a.b 0 5\r\n", "ACC a.b", 7),
             (lines(false, false), b"LMSG a.b 5\r\n", "a.b", 7),
-            (Framing::Mqtt, b"\x30\x85\x01\x00\x03a/b", "a/b", 128),
-            (Framing::Mqtt, b"\xd0\x00", "", 0),
         ];
         for (framing, head, expected, payload_len) in cases {
             let Frame { destination, len } = framing.frames(head).next().expect("a frame");

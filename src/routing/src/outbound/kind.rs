@@ -5,17 +5,17 @@ use std::collections::VecDeque;
 use ringmesh_base::subject::{Name, SharedName};
 use ringmesh_ring::Time;
 
-use super::mqtt::MqttLink;
+use crate::router::Adapter;
 
 /// The kind of peer of a [`Link`](super::Link), with what its handshake has negotiated.
 #[derive(Default)]
 pub enum LinkKind {
-    /// A NATS client. MQTT clients, leaf nodes and gateways also have this kind until their
+    /// A NATS client. Other clients, leaf nodes and gateways also have this kind until their
     /// handshake is complete; no message is routed to them before that.
     #[default]
     Client,
-    /// An MQTT client that has been sent its CONNACK.
-    Mqtt(Box<MqttLink>),
+    /// A client of another protocol.
+    Adapted(Box<dyn Adapter>),
     /// A leaf node or a hub.
     Leaf(Box<LeafLink>),
     /// Another server of this cluster.
@@ -35,21 +35,21 @@ pub enum LinkKind {
 }
 
 impl LinkKind {
-    /// The packet ids of an MQTT client.
+    /// The adapter of a client of another protocol.
     #[must_use]
-    pub fn mqtt(&self) -> Option<&MqttLink> {
-        if let Self::Mqtt(mqtt) = self { Some(mqtt) } else { None }
+    pub fn adapter(&self) -> Option<&dyn Adapter> {
+        if let Self::Adapted(adapter) = self { Some(&**adapter) } else { None }
     }
 
-    /// The packet ids of an MQTT client.
-    pub fn mqtt_mut(&mut self) -> Option<&mut MqttLink> {
-        if let Self::Mqtt(mqtt) = self { Some(mqtt) } else { None }
+    /// The adapter of a client of another protocol.
+    pub fn adapter_mut(&mut self) -> Option<&mut dyn Adapter> {
+        if let Self::Adapted(adapter) = self { Some(&mut **adapter) } else { None }
     }
 
-    /// Takes the packet ids of an MQTT client that is closing. Other kinds stay as they are.
-    pub fn take_mqtt(&mut self) -> Option<Box<MqttLink>> {
-        self.mqtt()?;
-        if let Self::Mqtt(mqtt) = std::mem::take(self) { Some(mqtt) } else { None }
+    /// Removes the adapter. Other kinds stay as they are.
+    pub fn take_adapter(&mut self) -> Option<Box<dyn Adapter>> {
+        self.adapter()?;
+        if let Self::Adapted(adapter) = std::mem::take(self) { Some(adapter) } else { None }
     }
 
     /// The rules for messages to a leaf node or hub.
@@ -108,7 +108,7 @@ impl LinkKind {
             Self::Leaf(leaf) => leaf.supports_trace_only,
             Self::Route(route) => route.supports_trace_only,
             Self::OutboundGateway { supports_trace_only, .. } => *supports_trace_only,
-            Self::Client | Self::Mqtt(_) | Self::InboundGateway { .. } => false,
+            Self::Client | Self::Adapted(_) | Self::InboundGateway { .. } => false,
         }
     }
 }

@@ -25,6 +25,7 @@ use super::queue::Queue;
 use super::registered::Eviction;
 use super::shedding::Shedding;
 use super::unacked::Unacked;
+use crate::router::Adapter;
 use crate::router::fence::Unconfirmed;
 
 /// The batch size of a route whose socket is full. Kept small, so that control traffic and other
@@ -412,10 +413,10 @@ impl Link {
             + self.held_bytes()
     }
 
-    /// The bytes of the MQTT packets that [wait](super::MqttLink::hold) outside the queue.
+    /// The bytes that the link's [adapter](Adapter::held_bytes) holds outside the queue.
     #[must_use]
     pub fn held_bytes(&self) -> usize {
-        self.kind.mqtt().map_or(0, super::MqttLink::held_bytes)
+        self.kind.adapter().map_or(0, Adapter::held_bytes)
     }
 
     /// Returns the change in unshared pending bytes since the last call.

@@ -6,9 +6,6 @@ mod bandwidth;
 mod kind;
 mod lag;
 mod link;
-mod mqtt;
-mod mqtt_held;
-mod mqtt_stale;
 mod pool;
 mod queue;
 mod registered;
@@ -16,7 +13,7 @@ mod shedding;
 mod unacked;
 
 pub use account_queues::AccountQueues;
-pub use backlog::{Destination, heaviest_subjects};
+pub use backlog::{Destination, Frame, heaviest_subjects};
 pub use bandwidth::{BandwidthEstimator, LowBandwidth};
 pub use kind::{HubPing, LeafLink, LinkKind, RouteLink};
 pub use lag::Lag;
@@ -24,10 +21,6 @@ pub use link::{
     Closing, Link, LinkTable, OutboundLimits, PendingWatermarks, ReceiveMode, ReceiveState,
     SendState, Wire,
 };
-pub use mqtt::{
-    MqttLink, OnPubrec, OnRelease, Reservation, Resumption, consumer_of_ack, sequence_of_ack,
-};
-pub use mqtt_stale::ConsumerPosition;
 pub use pool::Pool;
 pub use queue::{Queue, SHARE_BYTES_MIN};
 pub use registered::{Eviction, RegisteredBlocks, RegisteredCounters};

@@ -8,6 +8,7 @@
 //!
 //! Invariant: a subscription is in its account's sublist exactly while it is in `subscriptions`.
 
+mod adapter;
 mod balanced;
 mod cached_publish;
 mod directory;
@@ -16,7 +17,6 @@ mod interest;
 mod load;
 mod local;
 mod local_subjects;
-pub mod mqtt;
 mod ordinary;
 mod origin;
 mod permission_cache;
@@ -45,6 +45,7 @@ use crate::balance::{Balancer, Candidate};
 use crate::outbound::PendingWatermarks;
 use crate::sublist::{Chosen, Sublist, SublistStats, Subscription};
 
+pub use adapter::{Adapter, Outlet};
 pub use cached_publish::{CachedPublish, Recipient};
 pub use directory::{Directory, Peer};
 pub use interest::{InterestKey, WeightedInterest};
@@ -433,8 +434,6 @@ pub struct Router {
     pub overflowed: Vec<ConnSlot>,
     /// Subscriptions at their auto-unsubscribe limit, for the caller to remove.
     pub exhausted: Vec<SubscriptionId>,
-    /// The acknowledgements that deliveries to MQTT clients call for, for the caller to send.
-    pub settled: Vec<mqtt::Settlement>,
     /// The remote destinations of the last message.
     pub targets: RemoteTargets,
     /// Messages for internal subscriptions.
@@ -495,7 +494,6 @@ impl Router {
             work: 0,
             overflowed: Vec::new(),
             exhausted: Vec::new(),
-            settled: Vec::new(),
             targets: RemoteTargets::default(),
             inbox: Vec::new(),
             now: ringmesh_ring::Time::ZERO,

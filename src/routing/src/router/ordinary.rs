@@ -53,7 +53,7 @@ impl OrdinaryFanOut<'_> {
                     || reply.is_some_and(|reply| guard.tracks_reply(reply))
             });
             if is_guarded
-                || link.kind.mqtt().is_some()
+                || link.kind.adapter().is_some()
                 || (header_len > 0 && !link.headers)
                 || link.is_slow(account, self.marks)
                 || link.queue.pending_bytes() + body.len() > self.marks.max

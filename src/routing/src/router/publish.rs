@@ -74,7 +74,6 @@ pub(super) struct FanOut<'a> {
     pub(super) load: &'a mut RecipientLoad,
     pub(super) overflowed: &'a mut Vec<ConnSlot>,
     exhausted: &'a mut Vec<SubscriptionId>,
-    pub(super) settled: &'a mut Vec<super::mqtt::Settlement>,
     pub(super) targets: &'a mut RemoteTargets,
     inbox: &'a mut Vec<Delivered>,
     now: ringmesh_ring::Time,
@@ -165,7 +164,6 @@ impl Router {
             load: &mut self.load,
             overflowed: &mut self.overflowed,
             exhausted: &mut self.exhausted,
-            settled: &mut self.settled,
             targets: &mut self.targets,
             inbox: &mut self.inbox,
             now: self.now,
@@ -531,11 +529,11 @@ impl FanOut<'_> {
         let Some((link, pool)) = self.links.writer(slot) else {
             return self.refuse(id, Refusal::Closed);
         };
-        if link.kind.mqtt().is_some() {
+        if link.kind.adapter().is_some() {
             return if self.is_trace_only {
                 self.note_offer(id)
             } else {
-                self.publish_to_mqtt(id, slot, message)
+                self.publish_to_adapter(id, slot, message)
             };
         }
         let (subject, reply) = self.renamed.unwrap_or((message.subject, message.reply));

@@ -162,7 +162,7 @@ impl Router {
                 return false;
             }
             let link = if is_route { None } else { links.at(slot) };
-            if link.is_some_and(|link| link.kind.mqtt().is_some()) {
+            if link.is_some_and(|link| link.kind.adapter().is_some()) {
                 return false;
             }
             if let Some(guard) = link.and_then(|link| link.guard.as_ref()) {

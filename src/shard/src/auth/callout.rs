@@ -84,7 +84,7 @@ impl Engine {
             login,
             nonce: client.nonce.clone(),
             name: metadata.name,
-            mqtt_id: client.state.mqtt().map_or("", ringmesh_mqtt::Session::client_id).into(),
+            mqtt_id: client.state.mqtt().map_or("", ringmesh_conn::MqttSession::client_id).into(),
             lang: metadata.lang,
             version: metadata.version,
             protocol: u8::from(client.options.async_info),

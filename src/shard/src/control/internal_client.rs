@@ -91,9 +91,7 @@ impl Engine {
             return;
         }
         let mut inbox = std::mem::take(&mut self.router.inbox);
-        inbox
-            .extract_if(.., |one| ringmesh_mqtt::is_response(one))
-            .for_each(|response| self.mqtt.queue_response(response));
+        self.mqtt.take_responses(&mut inbox);
         for response in inbox.extract_if(.., |one| one.subscription == responses::RESPONSES) {
             self.forward_response(&response);
         }

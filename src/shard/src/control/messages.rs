@@ -14,12 +14,11 @@ use ringmesh_conn::gateway::RemoteCluster;
 use ringmesh_conn::leaf::Hub;
 use ringmesh_conn::route::RouteCommand;
 use ringmesh_conn::{ConnectionKind, EngineOptions};
-use ringmesh_ring::Token;
+use ringmesh_ring::{Clocks, Token};
 
 use crate::auth::domains::ClusterDomains;
 use crate::handshake::descriptors::LentDescriptors;
-use crate::jetstream::host::JetStreamOpener;
-use crate::{CalloutOutcome, HandshakeRate, HandshakeStepDone, InternalCommand};
+use crate::{CalloutOutcome, HandshakeRate, HandshakeStepDone, InternalCommand, JetStream};
 
 /// The counters and registries that all shards share.
 #[derive(Debug, Default)]
@@ -43,7 +42,7 @@ pub struct Shared {
     /// The leaf node connections.
     pub(crate) leafs: Mutex<ringmesh_conn::leaf::Registry>,
     /// The MQTT sessions.
-    pub(crate) mqtt: Mutex<ringmesh_mqtt::Registry>,
+    pub(crate) mqtt: Mutex<crate::protocols::mqtt::Registry>,
     /// The JetStream domains of the other cluster members.
     pub(crate) cluster_domains: ClusterDomains,
 }
@@ -54,6 +53,9 @@ impl Shared {
         if kind.is_leaf() { &self.leaf_nodes } else { &self.clients }
     }
 }
+
+/// Recovers a shard's store on its thread, given the cluster name and the time.
+pub type JetStreamOpener = Box<dyn FnOnce(&str, Clocks) -> JetStream + Send>;
 
 /// A message from the control plane to a shard.
 pub enum ShardCommand {

@@ -15,7 +15,7 @@ pub(super) fn importer(sessions: &SessionTable, owner: Owner) -> Option<Importer
             let cluster = sessions.get(slot)?.state.leaf()?.cluster;
             Some(Importer::Leaf(slot, OriginClusters::of_shadows(cluster)))
         }
-        Owner::Internal(id) => ringmesh_jetstream::is_stream_id(id).then_some(Importer::Stream(id)),
+        Owner::Internal(id) => crate::jetstream::is_stream_id(id).then_some(Importer::Stream(id)),
         Owner::Import(_)
         | Owner::Route(_)
         | Owner::RouteLeafs(..)

@@ -22,15 +22,17 @@ use ringmesh_base::report::{
 };
 use ringmesh_base::work;
 use ringmesh_jetstream::{JetStream, MessageBus, PublishOutcome, SharedState};
-use ringmesh_ring::{Clocks, FileOutcome, Time, Token};
+use ringmesh_ring::{FileOutcome, Time, Token};
 use ringmesh_routing::mailbox::ShardMessage;
 use ringmesh_routing::router::{Delivered, InterestKey, Message, Requester, WITH_CRLF};
 
-use super::inbox::{Inbox, Ingress, PublisherId};
+use super::inbox::{Inbox, Ingress};
 use crate::imports::rules::ImportRules;
+use crate::scheduling::PublisherId;
 use crate::scheduling::full_routes::FullRoutes;
 use crate::subscriptions::cluster_barrier::BarrierWaiter;
-use crate::{Engine, ShardEvent};
+use crate::subscriptions::shard_barrier::JETSTREAM_BARRIER;
+use crate::{Engine, JetStreamOpener, ShardEvent};
 
 /// JetStream and its input queues.
 #[derive(Default)]
@@ -68,9 +70,6 @@ enum Schedule {
     Idle(Option<Time>),
 }
 
-/// Recovers a shard's store on its thread, given the cluster name and the time.
-pub type JetStreamOpener = Box<dyn FnOnce(&str, Clocks) -> JetStream + Send>;
-
 /// The life cycle of a shard's JetStream.
 #[derive(Default)]
 enum Phase {
@@ -89,8 +88,6 @@ enum Phase {
     Closed,
 }
 
-/// The token index of JetStream's barriers, which no connection has.
-pub(crate) const BARRIER: u32 = u32::MAX - 1;
 /// The number of the barrier that ends the startup.
 const STARTUP_BARRIER: u32 = 1 << 23;
 /// How long a shutdown waits for leadership transfers.
@@ -382,7 +379,7 @@ impl Engine {
     /// Starts a barrier that completes once all shards and their routes have applied this shard's
     /// interest changes so far.
     fn start_barrier(&mut self, number: u32) {
-        let token = Token::new(BARRIER, number);
+        let token = Token::new(JETSTREAM_BARRIER, number);
         self.jetstream_host.barriers.insert(number, self.mail.shards());
         self.mail.post_all(self.mail.others(), || ShardMessage::RoutesBarrier(token));
         self.begin_cluster_barrier(BarrierWaiter { shard: self.mail.shard, token });

@@ -15,11 +15,12 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use ringmesh_base::ids::{AccountId, ShardId};
+use ringmesh_base::ids::AccountId;
 use ringmesh_base::jetstream::InboxLimits;
 use ringmesh_jetstream::{DISCARDED_ID, JetStream, StreamBacklog};
-use ringmesh_ring::Token;
 use ringmesh_routing::router::Delivered;
+
+use crate::scheduling::PublisherId;
 
 /// More than one turn reads, so that publishers are not throttled while JetStream keeps up.
 const THROTTLE_AT: InboxLimits = InboxLimits { messages: 16_384, bytes: 16 << 20 };
@@ -35,13 +36,6 @@ pub(crate) enum Ingress {
     Local,
     /// Over a route or a gateway, or through a stream import.
     Shared,
-}
-
-/// A connection on any shard.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct PublisherId {
-    pub(crate) shard: ShardId,
-    pub(crate) token: Token,
 }
 
 /// The position of a throttled publisher's last message.
@@ -281,6 +275,9 @@ impl Inbox {
 
 #[cfg(test)]
 mod tests {
+    use ringmesh_base::ids::ShardId;
+    use ringmesh_ring::Token;
+
     use super::*;
 
     const A: AccountId = AccountId(2);

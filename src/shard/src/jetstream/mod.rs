@@ -1,4 +1,11 @@
 //! Runs JetStream as an internal subscriber of the shard.
+//!
+//! The rest of the crate uses only what this file exports, and the methods that `host` gives the
+//! engine. `absent.rs` has the same items, for a build without the `jetstream` feature.
 
-pub(super) mod host;
-pub(super) mod inbox;
+mod host;
+mod inbox;
+
+pub(crate) use host::JetStreamHost;
+pub use ringmesh_jetstream::JetStream;
+pub(crate) use ringmesh_jetstream::{is_stream_id, reject_system_account};

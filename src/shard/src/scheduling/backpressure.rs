@@ -23,7 +23,7 @@
 //! The other [reasons](PauseReason) here wait for this server, not for a peer:
 //! - The publisher has filled another shard's mailbox. It resumes when that is half empty.
 //! - The publisher has changed interest while a mailbox has a backlog.
-//! - The publisher adds to an account's JetStream backlog; see [`inbox`](crate::jetstream::inbox).
+//! - The publisher adds to an account's JetStream backlog; see `jetstream::inbox`.
 //!   This does not apply to routes and gateways.
 //!
 //! Invariant: a publisher that has recently fed a recipient that keeps up does not wait for one
@@ -40,7 +40,7 @@ use super::TICK;
 use super::feed::Feeds;
 use super::full_routes::FullRoutes;
 use super::queues::Queues;
-use crate::jetstream::inbox::PublisherId;
+use crate::scheduling::PublisherId;
 
 /// Publishers resumed per turn. Each may publish all its buffered input at once.
 pub(super) const RESUMES_PER_TURN: usize = 16;

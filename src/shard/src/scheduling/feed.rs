@@ -13,7 +13,7 @@ use ringmesh_routing::router::RecipientLoad;
 
 use super::pacing::Pacing;
 use super::queues::{Health, Queues};
-use crate::jetstream::inbox::PublisherId;
+use crate::scheduling::PublisherId;
 
 /// How long a recipient is remembered after its last message. That also bounds a pause.
 pub(super) const RECENT: Duration = Duration::from_secs(5);

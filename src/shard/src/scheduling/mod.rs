@@ -17,5 +17,15 @@ mod pacing;
 mod queues;
 pub(super) mod timers;
 
+use ringmesh_base::ids::ShardId;
+use ringmesh_ring::Token;
+
 /// The polling interval for paused publishers and the memory limit, while nothing else happens.
 pub(super) const TICK: std::time::Duration = std::time::Duration::from_millis(10);
+
+/// A connection on any shard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct PublisherId {
+    pub(crate) shard: ShardId,
+    pub(crate) token: Token,
+}

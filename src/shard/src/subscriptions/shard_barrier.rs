@@ -15,7 +15,9 @@ use ringmesh_ring::Token;
 use ringmesh_routing::mailbox::ShardMessage;
 
 use crate::Engine;
-use crate::jetstream::host::BARRIER;
+
+/// The token index of JetStream's barriers, which no connection has.
+pub(crate) const JETSTREAM_BARRIER: u32 = u32::MAX - 1;
 
 /// The token index of relayed barriers, which no connection has.
 const RELAY: u32 = u32::MAX;
@@ -100,7 +102,7 @@ impl Engine {
 
     /// Handles a barrier acknowledgement.
     pub(crate) fn on_barrier_done(&mut self, from: ShardId, token: Token) {
-        if token.index == BARRIER {
+        if token.index == JETSTREAM_BARRIER {
             return self.jetstream_host.on_barrier_passed(token.generation);
         }
         if token.index != RELAY {

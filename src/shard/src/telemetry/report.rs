@@ -4,10 +4,11 @@ use ringmesh_base::ids::{ConnSlot, SubscriptionId};
 use ringmesh_base::report::{ConnectionReport, SublistStats, SubscriptionReport};
 use ringmesh_base::subject::Name;
 use ringmesh_conn::{EngineOptions, Session, SessionTable};
-use ringmesh_jetstream::is_stream_id;
 use ringmesh_routing::outbound::{Link, LinkTable};
 use ringmesh_routing::router::Router;
 use ringmesh_routing::sublist::{self, Importer, Owner, Subscription};
+
+use crate::jetstream::is_stream_id;
 
 use crate::dispatch;
 

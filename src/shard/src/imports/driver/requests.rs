@@ -106,7 +106,7 @@ impl Engine {
             && let Some(reply) = message.reply
             && message.traced.is_none()
         {
-            ringmesh_jetstream::reject_system_account(op, reply, self);
+            crate::jetstream::reject_system_account(op, reply, self);
         }
         true
     }

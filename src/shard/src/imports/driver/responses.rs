@@ -25,7 +25,7 @@ impl Engine {
         if pulls::is_pull(exporter, subject) {
             return self.expect_pulled_messages(exporter, responses, request);
         }
-        let Some(batch) = ringmesh_jetstream::fast_batch_tokens(&request.reply).map(<[u8]>::to_vec)
+        let Some(batch) = ringmesh_base::api::fast_batch_tokens(&request.reply).map(<[u8]>::to_vec)
         else {
             return self.expect_response(exporter, responses, request);
         };

@@ -4,8 +4,9 @@ use ringmesh_auth::account::imports::ResponsePolicy;
 use ringmesh_auth::permissions::Principal;
 use ringmesh_base::ids::{AccountId, ConnSlot};
 use ringmesh_base::subject::Subject;
-use ringmesh_mqtt::{Action, Attempt, Job, Recipient, Reply, Request, Session, write_message};
-use ringmesh_routing::router::mqtt::Settlement;
+use ringmesh_mqtt::{
+    Action, Attempt, FollowUp, Job, Recipient, Reply, Request, Session, write_message,
+};
 use ringmesh_routing::router::{Delivered, InterestKey, Message, Origin};
 use serde_json::json;
 
@@ -72,7 +73,7 @@ fn run_jobs(engine: &mut Engine) {
             Attempt::Send { account, request, reply } => {
                 send(engine, account, &request, reply.as_deref());
             }
-            Attempt::GiveUp(account, request) => tracing::warn!(
+            Attempt::GiveUp { account, request } => tracing::warn!(
                 "MQTT request {:?} in account '{}' is abandoned: JetStream does not answer",
                 request.name(),
                 engine.options.accounts.name(account)
@@ -161,18 +162,18 @@ pub(crate) fn on_undelivered(engine: &mut Engine, message: &Message<'_>) {
 
 /// Sends the acknowledgements and handles the responses queued in this turn, and repeats jobs.
 pub(crate) fn process_responses(engine: &mut Engine) {
-    for settlement in std::mem::take(&mut engine.router.settled) {
-        match settlement {
-            Settlement::Withheld(account, ack) => ack_delivery(engine, account, ack),
-            Settlement::Stale(account, ack) => nak_delivery(engine, account, ack),
-            Settlement::Release(token, packet) if engine.links.is_live(token) => {
-                let slot = ConnSlot::of(token);
+    for follow_up in engine.mqtt.follow_ups.take() {
+        match follow_up {
+            FollowUp::Ack { account, subject } => ack_delivery(engine, account, subject),
+            FollowUp::Nak { account, subject } => nak_delivery(engine, account, subject),
+            FollowUp::Release { conn, packet } if engine.links.is_live(conn) => {
+                let slot = ConnSlot::of(conn);
                 drive(engine, slot, |session, env| session.on_pubrel_delivered(env, packet));
             }
-            Settlement::SaveIds(token) if engine.links.is_live(token) => {
-                drive(engine, ConnSlot::of(token), Session::save_ids);
+            FollowUp::SaveIds(conn) if engine.links.is_live(conn) => {
+                drive(engine, ConnSlot::of(conn), Session::save_ids);
             }
-            Settlement::Release(..) | Settlement::SaveIds(_) => {}
+            FollowUp::Release { .. } | FollowUp::SaveIds(_) => {}
         }
     }
     for response in std::mem::take(&mut engine.mqtt.responses) {
@@ -183,7 +184,7 @@ pub(crate) fn process_responses(engine: &mut Engine) {
 
 fn on_response(engine: &mut Engine, response: &Delivered) {
     match Recipient::of(response, &engine.mqtt.node) {
-        Some(Recipient::Requester(token, tag)) => {
+        Some(Recipient::Requester { conn: token, tag }) => {
             let slot = ConnSlot::of(token);
             let reply = Reply::of(response);
             engine.mqtt.node.on_late_reply(engine.now, response.account, (token, tag), &reply);

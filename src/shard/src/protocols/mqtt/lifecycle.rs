@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use ringmesh_base::close::{CloseReason, ErrorText};
 use ringmesh_base::ids::{ConnId, ConnSlot};
-use ringmesh_conn::{Disconnect, Timer};
-use ringmesh_mqtt::{Disconnected, KeepAlive, Session};
+use ringmesh_conn::Disconnect;
+use ringmesh_mqtt::{Disconnected, Encoder, KeepAlive, Session, Timer};
 use ringmesh_proto::mqtt::{Connack, connack};
 use ringmesh_ring::Token;
 
 use super::authorize::authorize_will;
-use super::publish::publish_will;
+use super::publish::{publish_will, read_retained};
 use super::{drive, jetstream, registry, resume_if_unblocked};
 use crate::Engine;
 
@@ -39,20 +39,25 @@ pub(crate) fn on_barrier_done(engine: &mut Engine, slot: ConnSlot) {
     resume_if_unblocked(engine, slot);
 }
 
-/// Handles the timer of a connection's JetStream requests.
-pub(crate) fn on_request_timeout(engine: &mut Engine, token: Token) {
+/// Handles a timer of a connection that is still open.
+pub(crate) fn on_timer(engine: &mut Engine, token: Token, timer: Timer) {
     let slot = ConnSlot::of(token);
-    drive(engine, slot, Session::on_request_timer);
-    resume_if_unblocked(engine, slot);
-}
-
-/// Handles the timer of a connection's save of its packet ids.
-pub(crate) fn on_ids_timer(engine: &mut Engine, slot: ConnSlot) {
-    drive(engine, slot, Session::on_ids_timer);
+    match timer {
+        Timer::KeepAlive => check_keep_alive(engine, token),
+        Timer::Flapping => close_duplicate(engine, slot),
+        Timer::Request => {
+            drive(engine, slot, Session::on_request_timer);
+            resume_if_unblocked(engine, slot);
+        }
+        Timer::Ids => {
+            drive(engine, slot, Session::on_ids_timer);
+        }
+        Timer::Retained => read_retained(engine, slot),
+    }
 }
 
 /// Closes a connection that has been idle for too long, or rearms the timer.
-pub(crate) fn check_keep_alive(engine: &mut Engine, token: Token) {
+fn check_keep_alive(engine: &mut Engine, token: Token) {
     let slot = ConnSlot::of(token);
     let Some(client) = engine.sessions.get(slot) else { return };
     let Some(session) = client.state.mqtt() else { return };
@@ -60,13 +65,15 @@ pub(crate) fn check_keep_alive(engine: &mut Engine, token: Token) {
     let last_read_at = if client.is_paused() { engine.now } else { client.publisher.last_read_at };
     match session.check_keep_alive(engine.now, last_read_at) {
         KeepAlive::Disabled => {}
-        KeepAlive::Until(due) => engine.timers.schedule(due, token, Timer::MqttKeepAlive),
+        KeepAlive::Until(due) => {
+            engine.timers.schedule(due, token, ringmesh_conn::Timer::Mqtt(Timer::KeepAlive))
+        }
         KeepAlive::Expired => engine.close(slot, CloseReason::ReadError.into()),
     }
 }
 
 /// Closes a connection because another one holds its client id.
-pub(crate) fn close_duplicate(engine: &mut Engine, slot: ConnSlot) {
+fn close_duplicate(engine: &mut Engine, slot: ConnSlot) {
     engine.close(slot, Disconnect { reason: CloseReason::DuplicateClientId, error: None });
 }
 
@@ -88,7 +95,7 @@ pub(crate) fn detach_session(engine: &mut Engine, slot: ConnSlot) {
     let Some(client) = engine.sessions.get_mut(slot) else { return };
     let account = client.account;
     let Some(session) = client.state.take_mqtt() else { return };
-    let link = engine.links.at_mut(slot).and_then(|link| link.kind.take_mqtt());
+    let link = engine.links.at_mut(slot).and_then(Encoder::detach);
     let conn = ConnId { shard: engine.mail.shard, token: engine.links.token(slot) };
     session.hand_over_releases(&mut engine.mqtt.node, account, conn.token);
     let closed = session.close(&mut registry(&engine.shared), account, conn, link);

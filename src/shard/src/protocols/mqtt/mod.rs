@@ -8,6 +8,9 @@
 //! | `authorize` | permissions for wills, staged messages and subscriptions |
 //! | `jetstream` | carries requests to the backing streams, and their responses back |
 //!
+//! The rest of the crate uses only what this file defines or exports. `absent.rs` has the same
+//! items, for a build without the `mqtt` feature.
+//!
 //! Publishing can close any connection, including the one being served. A session is therefore
 //! borrowed only within [`drive`]'s closure, and looked up again for each action.
 
@@ -22,18 +25,18 @@ use std::sync::{MutexGuard, PoisonError};
 use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::{AccountId, ConnId, ConnSlot};
 use ringmesh_conn::{PauseReason, Timer};
-use ringmesh_mqtt::{Action, Close, Disconnected, Env, Node, Registry, Session};
+use ringmesh_mqtt::{Action, Close, Disconnected, Encoder, Env, FollowUps, Node, Session};
 use ringmesh_ring::Time;
-use ringmesh_routing::outbound::LinkKind;
 use ringmesh_routing::router::{Delivered, InterestKey};
 
 pub(crate) use jetstream::{on_undelivered, process_responses};
 pub(crate) use lifecycle::{
-    check_keep_alive, close_duplicate, detach_session, establish_session, finish_disconnects,
-    on_barrier_done, on_ids_timer, on_request_timeout, reject_connect, replace_session,
+    detach_session, establish_session, finish_disconnects, on_barrier_done, on_timer,
+    reject_connect, replace_session,
 };
-pub(crate) use publish::{read_retained, store_imported};
-pub(crate) use read::{max_packet_len, read_packet};
+pub(crate) use publish::store_imported;
+pub(crate) use read::{missing, read_packet};
+pub(crate) use ringmesh_mqtt::Registry;
 
 use crate::{Engine, Shared};
 
@@ -47,6 +50,8 @@ pub(crate) struct MqttState {
     /// The connection whose packet is being handled. Backpressure from the messages that the
     /// server publishes on its behalf applies to it.
     publisher: Option<ConnSlot>,
+    /// What the deliveries of this turn call for.
+    follow_ups: FollowUps,
     /// Responses received in this turn.
     responses: Vec<Delivered>,
     /// Clients that disconnected in this turn.
@@ -60,14 +65,15 @@ impl MqttState {
             body: Vec::new(),
             actions: Vec::new(),
             publisher: None,
+            follow_ups: FollowUps::default(),
             responses: Vec::new(),
             disconnected: Vec::new(),
         }
     }
 
-    /// Queues a JetStream response for the end of the turn.
-    pub(crate) fn queue_response(&mut self, response: Delivered) {
-        self.responses.push(response);
+    /// Takes JetStream's responses to MQTT out of `inbox`, for the end of the turn.
+    pub(crate) fn take_responses(&mut self, inbox: &mut Vec<Delivered>) {
+        self.responses.extend(inbox.extract_if(.., |message| ringmesh_mqtt::is_response(message)));
     }
 
     /// When the next attempt of a job is due.
@@ -76,8 +82,8 @@ impl MqttState {
     }
 
     /// Whether no work is queued.
-    pub(crate) const fn is_idle(&self) -> bool {
-        self.responses.is_empty() && self.disconnected.is_empty()
+    pub(crate) fn is_idle(&self) -> bool {
+        self.follow_ups.is_empty() && self.responses.is_empty() && self.disconnected.is_empty()
     }
 }
 
@@ -98,7 +104,7 @@ fn drive<T>(
         domain: engine.options.mqtt_domain(account),
         options: &engine.options.mqtt.as_ref()?.sessions,
         node: &mut engine.mqtt.node,
-        link: engine.links.at_mut(slot).and_then(|link| link.kind.mqtt_mut()),
+        link: engine.links.at_mut(slot).and_then(Encoder::link_of),
         secrets: &mut engine.secrets,
         touched_shards: &mut client.publisher.touched_shards,
         actions: &mut engine.mqtt.actions,
@@ -139,36 +145,30 @@ fn apply(engine: &mut Engine, slot: ConnSlot, account: AccountId, action: Action
         }
         Action::Evict(conn) => engine.evict(conn),
         Action::Barrier(shards) => engine.post_barrier(shards, engine.links.token(slot)),
-        Action::SetTimer(at, timer) => {
-            let timer = match timer {
-                ringmesh_mqtt::Timer::KeepAlive => Timer::MqttKeepAlive,
-                ringmesh_mqtt::Timer::Flapping => Timer::MqttFlapping,
-                ringmesh_mqtt::Timer::Request => Timer::MqttRequest,
-                ringmesh_mqtt::Timer::Ids => Timer::MqttIds,
-                ringmesh_mqtt::Timer::Retained => Timer::MqttRetained,
-            };
-            engine.timers.schedule(at, engine.links.token(slot), timer);
+        Action::SetTimer { at, timer } => {
+            engine.timers.schedule(at, engine.links.token(slot), Timer::Mqtt(timer));
         }
         Action::Open { session_present, resumption } => {
             let Some(session) = session_mut(engine, slot) else { return };
             let key = session.key(account);
-            let ids = registry(&engine.shared).take_ids(&key).filter(|_| session_present);
-            let mut ids = ids.unwrap_or_default();
+            // The ids of a session that has been discarded are taken too, and dropped.
+            let kept = registry(&engine.shared).take_ids(&key);
+            let mut ids = if session_present { kept.unwrap_or_default() } else { Box::default() };
             if let Some(resumption) = resumption {
                 ids.resume(resumption);
             }
             if let Some(link) = engine.links.at_mut(slot) {
-                link.kind = LinkKind::Mqtt(ids);
+                Encoder::attach(link, ids, engine.mqtt.follow_ups.clone());
             }
         }
-        Action::Reauthorize(filter, qos) => {
+        Action::Reauthorize { filter, qos } => {
             if authorize::authorize_filter(engine, slot, &filter) {
                 drive(engine, slot, |session, env| session.restore(env, &filter, qos));
             }
         }
         Action::Publish(released) => publish::publish_released(engine, slot, &released),
         Action::Deliver(retained) => publish::deliver_retained(engine, slot, account, &retained),
-        Action::ReadRetained => read_retained(engine, slot),
+        Action::ReadRetained => publish::read_retained(engine, slot),
         Action::ReplicaMismatch { current, configured } => {
             let account = engine.options.accounts.name(account);
             tracing::warn!(

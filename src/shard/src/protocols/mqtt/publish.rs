@@ -6,10 +6,12 @@ use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::{AccountId, ConnSlot};
 use ringmesh_base::subject::Subject;
 use ringmesh_conn::{Disconnect, Ingested, Policy};
-use ringmesh_mqtt::{Job, Released, Request, Retained, Session, Will, qos_header, write_message};
+use ringmesh_mqtt::{
+    Encoder, Job, Released, Request, Retained, Session, Will, published_qos, qos_header,
+    write_message,
+};
 use ringmesh_proto::encode::CRLF;
 use ringmesh_proto::mqtt::{PacketError, Publish, PublishHead, Qos, acknowledge, sparkplug, topic};
-use ringmesh_routing::router::mqtt::published_qos;
 use ringmesh_routing::router::{Message, Origin};
 
 use super::authorize::{authorize_qos2, retaining_user};
@@ -141,7 +143,7 @@ fn publish_packet(
         });
         let replies = replies.unwrap_or_default();
         pause_if_blocked(engine, slot);
-        let user = packet.is_retained.then(|| retaining_user(engine, slot, subject)).flatten();
+        let user = if packet.is_retained { retaining_user(engine, slot, subject) } else { None };
         let message = Outgoing { account, subject, packet, user: user.as_deref() };
         let id = released.map(|released| &*released.message_id);
         if packet.is_retained {
@@ -161,8 +163,8 @@ pub(super) fn publish_will(engine: &mut Engine, account: AccountId, will: &Will)
     let payload = stamped.as_deref().unwrap_or(&will.payload);
     let mut body = Vec::new();
     let header_len = write_message(&mut body, &[qos_header(will.qos)], payload);
-    let Some(plain) = internal_message(account, subject.as_bytes(), None, &body) else { return };
-    engine.publish_internal(&Message { header_len, ..plain.sent_by(Policy::CLIENT.principal) });
+    let Some(bare) = internal_message(account, subject.as_bytes(), None, &body) else { return };
+    engine.publish_internal(&Message { header_len, ..bare.sent_by(Policy::CLIENT.principal) });
     let packet =
         &Publish { qos: will.qos, is_retained: will.is_retained, payload, ..Publish::default() };
     let message = Outgoing { account, subject, packet, user: will.user.as_deref() };
@@ -234,8 +236,8 @@ fn publish_certificate(engine: &mut Engine, birth: Outgoing<'_>) {
     retain(engine, Outgoing { subject: &subject, ..birth }, None, None);
     let mut body = Vec::new();
     let header_len = write_message(&mut body, &[], birth.packet.payload);
-    if let Some(plain) = internal_message(birth.account, subject.as_bytes(), None, &body) {
-        let message = Message { header_len, ..plain.sent_by(Policy::CLIENT.principal) };
+    if let Some(bare) = internal_message(birth.account, subject.as_bytes(), None, &body) {
+        let message = Message { header_len, ..bare.sent_by(Policy::CLIENT.principal) };
         jetstream::publish(engine, &message);
     }
 }
@@ -246,7 +248,7 @@ fn stamp_death(engine: &Engine, subject: &str, payload: &[u8]) -> Option<Vec<u8>
 }
 
 /// Continues the scans for the retained messages of a connection's new subscriptions.
-pub(crate) fn read_retained(engine: &mut Engine, slot: ConnSlot) {
+pub(super) fn read_retained(engine: &mut Engine, slot: ConnSlot) {
     let Some(account) = account_at(engine, slot) else { return };
     let marks = &engine.router.marks;
     let link = engine.links.at(slot);
@@ -274,19 +276,19 @@ pub(super) fn deliver_retained(
     if !topic::write(subject.as_bytes(), &mut name) {
         return;
     }
-    let id = match link.kind.mqtt_mut().filter(|_| *qos > Qos::AtMostOnce) {
-        None => 0,
-        Some(ids) => {
+    let id = match Encoder::link_of(link) {
+        Some(ids) if *qos > Qos::AtMostOnce => {
             // Retained messages have no JetStream acknowledgement subject.
             let Some((id, _)) = ids.number(b"", *qos) else { return };
             id
         }
+        Some(_) | None => 0,
     };
     let size = payload.len();
     let head =
         PublishHead { topic: &name, qos: *qos, is_retained: true, is_duplicate: false, id, size };
     link.count_out(1, size as u64);
-    if link.kind.mqtt_mut().is_some_and(|ids| ids.hold(&head, payload)) {
+    if Encoder::link_of(link).is_some_and(|ids| ids.hold(&head, payload)) {
         drive(engine, slot, Session::save_ids);
         return;
     }

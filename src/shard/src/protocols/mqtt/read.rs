@@ -6,7 +6,7 @@ use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::ConnSlot;
 use ringmesh_base::work;
 use ringmesh_conn::{Disconnect, Phase, ProtocolState};
-use ringmesh_mqtt::{Change, Rejection, Session};
+use ringmesh_mqtt::{Change, Encoder, Rejection, Session};
 use ringmesh_proto::mqtt::{AckKind, Connect, Filters, Packet, PacketError, Step, connack, next};
 
 use super::authorize::authorize_filter;
@@ -50,8 +50,13 @@ pub(crate) fn read_packet(
     }
 }
 
+/// How many more bytes the incomplete packet in `waiting` needs, as far as is known.
+pub(crate) fn missing(engine: &Engine, client: &ringmesh_conn::Session, waiting: &[u8]) -> usize {
+    ringmesh_proto::mqtt::missing(waiting, max_packet_len(engine, client))
+}
+
 /// The packet length limit, which depends on whether the client is authenticated.
-pub(crate) fn max_packet_len(engine: &Engine, client: &ringmesh_conn::Session) -> usize {
+fn max_packet_len(engine: &Engine, client: &ringmesh_conn::Session) -> usize {
     if client.is_open() {
         engine.options.limits.max_payload as usize + TOPIC_MAX
     } else {
@@ -121,7 +126,7 @@ fn on_subscribe(engine: &mut Engine, slot: ConnSlot, id: u16, filters: Filters<'
 /// Handles PUBACK, PUBREC, PUBREL and PUBCOMP.
 fn on_ack(engine: &mut Engine, slot: ConnSlot, kind: AckKind, id: u16) {
     let Some(account) = account_at(engine, slot) else { return };
-    let link = engine.links.at_mut(slot).and_then(|link| link.kind.mqtt_mut());
+    let link = engine.links.at_mut(slot).and_then(Encoder::link_of);
     match kind {
         AckKind::Acknowledged => {
             if let Some(ack) = link.and_then(|link| link.on_puback(id)) {

@@ -10,8 +10,8 @@ use ringmesh_routing::mailbox::{MessageSource, ShardMessage};
 use ringmesh_routing::outbound::ReceiveMode;
 
 use crate::Engine;
-use crate::jetstream::inbox::PublisherId;
 use crate::pipeline::NO_PUBLISHER;
+use crate::scheduling::PublisherId;
 use crate::scheduling::backpressure::{RESUMES_PER_TURN, sent};
 use crate::scheduling::queues::Queues;
 

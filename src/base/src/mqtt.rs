@@ -1,4 +1,4 @@
-//! MQTT options.
+//! What connections know of MQTT sessions, so that they work without the `mqtt` crate.
 
 use std::time::Duration;
 
@@ -21,4 +21,19 @@ pub struct Options {
     pub rejects_qos2: bool,
     /// Grant at most QoS 1 to subscriptions.
     pub downgrades_qos2: bool,
+}
+
+/// The purpose of a session's timer. Timers are never cancelled.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Timer {
+    /// Checks whether the client has been idle for longer than its keep-alive allows.
+    KeepAlive,
+    /// Closes the connection as a duplicate, because its client id is flapping.
+    Flapping,
+    /// Times out the session's JetStream requests.
+    Request,
+    /// Repeats the session's save of its packet ids.
+    Ids,
+    /// Resumes the delivery of retained messages to a slow client.
+    Retained,
 }

@@ -9,26 +9,28 @@
 
 use std::collections::BTreeMap;
 
-use super::mqtt::fields_of_ack;
+use super::fields_of_ack;
 
 /// The consumers that are remembered. A session can replace its consumers any number of times.
 const CONSUMERS_MAX: usize = 1024;
 
 /// A position that a consumer has recorded. It holds until the consumer is recreated or reset.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct ConsumerPosition {
+pub(crate) struct ConsumerPosition {
     /// No message up to this sequence will have a first delivery.
-    pub stream_seq: u64,
+    pub(crate) stream_seq: u64,
     /// Every later redelivery has a higher consumer sequence.
-    pub consumer_seq: u64,
+    pub(crate) consumer_seq: u64,
     /// A time at which those messages had been stored, in nanoseconds of the Unix epoch. It tells
     /// them from the messages of a stream that has restarted empty, and reuses their sequences.
-    pub time: u64,
+    pub(crate) time: u64,
 }
 
 /// The positions of a session's consumers, by name.
 #[derive(Debug, Default)]
-pub(super) struct Positions(BTreeMap<Box<[u8]>, Known>);
+pub(super) struct Positions {
+    by_consumer: BTreeMap<Box<[u8]>, Known>,
+}
 
 #[derive(Debug)]
 struct Known {
@@ -40,21 +42,22 @@ struct Known {
 
 impl Positions {
     pub(super) fn set(&mut self, consumer: &[u8], position: ConsumerPosition) {
-        if self.0.len() == CONSUMERS_MAX && !self.0.contains_key(consumer) {
-            self.0.pop_first();
+        if self.by_consumer.len() == CONSUMERS_MAX && !self.by_consumer.contains_key(consumer) {
+            self.by_consumer.pop_first();
         }
         let known = Known { position, first_deliveries_after: position.consumer_seq };
-        self.0.insert(consumer.into(), known);
+        self.by_consumer.insert(consumer.into(), known);
     }
 
     /// Notes that the consumer has confirmed the acknowledgement of a delivery. With a `reported`
     /// consumer sequence, later deliveries of the message up to there may be in transit.
     pub(super) fn on_confirmed(&mut self, ack: &[u8], reported: Option<u64>) {
         let Some((consumer, deliveries, own)) = parse(ack) else { return };
-        if !self.0.contains_key(consumer) {
+        if !self.by_consumer.contains_key(consumer) {
             self.set(consumer, ConsumerPosition::default());
         }
-        let Some(Known { position, first_deliveries_after }) = self.0.get_mut(consumer) else {
+        let Some(Known { position, first_deliveries_after }) = self.by_consumer.get_mut(consumer)
+        else {
             return;
         };
         // A later message replaces both values, since one of them falls if the stream has started
@@ -74,7 +77,7 @@ impl Positions {
 
     pub(super) fn is_stale(&self, ack: &[u8]) -> bool {
         let Some((consumer, deliveries, own)) = parse(ack) else { return false };
-        self.0.get(consumer).is_some_and(|Known { position: known, .. }| {
+        self.by_consumer.get(consumer).is_some_and(|Known { position: known, .. }| {
             // A new leader may reuse the consumer sequence of a first delivery.
             let is_earlier = deliveries == 1 || own.consumer_seq <= known.consumer_seq;
             is_earlier && own.stream_seq <= known.stream_seq && own.time <= known.time
@@ -148,6 +151,6 @@ mod tests {
         for name in 0..2 * CONSUMERS_MAX {
             positions.set(name.to_string().as_bytes(), ConsumerPosition::default());
         }
-        assert_eq!(positions.0.len(), CONSUMERS_MAX);
+        assert_eq!(positions.by_consumer.len(), CONSUMERS_MAX);
     }
 }

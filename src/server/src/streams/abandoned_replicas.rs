@@ -5,8 +5,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
 
+use ringmesh_base::store_dir::STORE;
 use ringmesh_jetstream::abandoned::{self, Item, Standing};
-use ringmesh_jetstream::convert::STORE;
 use ringmesh_ring::file::LocalDisk;
 use ringmesh_storage::{Directory, Encryption};
 use rustix::fs::{FlockOperation, flock};
@@ -28,7 +28,7 @@ impl StoppedStore {
         if owner != rustix::process::geteuid().as_raw() {
             return Err(failed(&format!("run this command as the store's owner, user {owner}")));
         }
-        let lock = super::streams::lock_stopped(home)?;
+        let lock = super::lock_stopped(home)?;
         if lock.as_ref().is_some_and(|file| {
             flock(file, FlockOperation::NonBlockingLockExclusive) == Err(Errno::WOULDBLOCK)
         }) {

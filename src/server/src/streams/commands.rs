@@ -5,42 +5,37 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use indicatif::{HumanBytes, ProgressBar, ProgressFinish, ProgressStyle};
+use ringmesh_base::store_dir::{STORE, home};
 use ringmesh_config::StoreCommand;
-use ringmesh_jetstream::convert::{self, Conversion, Progress, STORE};
 use ringmesh_ring::file::LocalDisk;
 use ringmesh_storage::{Encryption, Verification};
 
-use crate::abandoned_replicas::StoppedStore;
+use super::abandoned_replicas::StoppedStore;
+use super::import;
 
 /// The directory of JetStream below a `store_dir`.
 const JETSTREAM: &str = "jetstream";
 
-/// Runs a subcommand. Its results go to standard output, and its progress bar to a terminal.
+/// Runs a `store` subcommand. Its results go to standard output, its progress bar to a terminal.
 ///
 /// # Errors
 /// The text to print before exiting with 1.
-pub fn run(command: &StoreCommand, encryption: Option<Encryption>) -> Result<(), String> {
+pub fn run_store_command(
+    command: &StoreCommand,
+    encryption: Option<Encryption>,
+) -> Result<(), String> {
     let style = ProgressStyle::with_template("{wide_bar} {bytes}/{total_bytes}, {eta} left");
     let bar = ProgressBar::new(0).with_style(style.expect("the template is valid"));
     let bar = bar.with_finish(ProgressFinish::AndClear);
     let summary = match command {
-        StoreCommand::Import { sources, into, dry_run, accept_loss } => {
-            let target = match (into, &sources[..]) {
-                (Some(target), _) | (None, [target]) => jetstream_directory(target),
-                (None, _) => return Err("several directories require --into".into()),
-            };
-            let sources: Vec<_> =
-                sources.iter().map(|source| jetstream_directory(source)).collect();
-            let conversion = Conversion {
-                sources: &sources,
-                target: &target,
-                encryption: encryption.as_ref(),
-                accepts_loss: *accept_loss,
-                find_server: crate::store_users::find,
-            };
-            run_conversion(conversion, *dry_run, &bar)
-                .map_err(|error| printable(&error.to_string()))?
-        }
+        StoreCommand::Import { sources, into, dry_run, accept_loss } => import::run(
+            sources,
+            into.as_deref(),
+            *dry_run,
+            *accept_loss,
+            encryption.as_ref(),
+            &bar,
+        )?,
         StoreCommand::Verify { directory } => verify(directory, encryption, &bar)?,
         StoreCommand::List { directory } => {
             let lines = StoppedStore::open(&find_home(directory)?, encryption)?.list()?;
@@ -59,32 +54,13 @@ pub fn run(command: &StoreCommand, encryption: Option<Encryption>) -> Result<(),
     Ok(())
 }
 
-fn run_conversion(
-    conversion: Conversion<'_>,
-    is_dry_run: bool,
-    bar: &ProgressBar,
-) -> Result<String, convert::Error> {
-    let mut report = |progress| match progress {
-        Progress::Read(done, total) => advance(bar, done, total),
-        Progress::Stream(text) => print(bar, &text),
-        Progress::Warning(text) => print(bar, &format!("warning: {text}")),
-        Progress::Loss(text) => print(bar, &format!("not carried over: {text}")),
-    };
-    if is_dry_run {
-        let count = conversion.dry_run(&mut report)?;
-        return Ok(format!("{count} streams can be imported. Nothing was written"));
-    }
-    let count = conversion.run(&mut report)?;
-    Ok(format!("Imported {count} streams into {}", convert::home(conversion.target).display()))
-}
-
 fn verify(
     directory: &Path,
     encryption: Option<Encryption>,
     bar: &ProgressBar,
 ) -> Result<String, String> {
     let home = find_home(directory)?;
-    let _lock = super::streams::lock_stopped(&home)?;
+    let _lock = super::lock_stopped(&home)?;
     let options = ringmesh_storage::Options {
         encryption,
         ..ringmesh_storage::Options::new(home.join(STORE), 0)
@@ -110,30 +86,30 @@ fn verify(
 /// The directory with Ringmesh's files. The argument is either a `store_dir` or the path that the
 /// server logs as its store directory.
 fn find_home(directory: &Path) -> Result<PathBuf, String> {
-    let homes = [convert::home(&jetstream_directory(directory)), directory.into()];
+    let homes = [home(&jetstream_directory(directory)), directory.into()];
     let home = homes.into_iter().find(|home| home.join(STORE).is_dir());
     home.ok_or_else(|| format!("{} has no Ringmesh store", directory.display()))
 }
 
 /// Accepts a `store_dir`, and also the directory that nats-server logs as its store directory.
-fn jetstream_directory(path: &Path) -> PathBuf {
+pub(super) fn jetstream_directory(path: &Path) -> PathBuf {
     let inner = path.join(JETSTREAM);
-    let is_inner = path.ends_with(JETSTREAM) && path.is_dir() && !convert::home(&inner).exists();
+    let is_inner = path.ends_with(JETSTREAM) && path.is_dir() && !home(&inner).exists();
     if is_inner { path.into() } else { inner }
 }
 
-fn advance(bar: &ProgressBar, done: u64, total: u64) {
+pub(super) fn advance(bar: &ProgressBar, done: u64, total: u64) {
     bar.set_length(total);
     bar.set_position(done);
 }
 
 /// Prints a line above the progress bar, ignoring errors such as a closed pipe.
-fn print(bar: &ProgressBar, line: &str) {
+pub(super) fn print(bar: &ProgressBar, line: &str) {
     bar.suspend(|| drop(writeln!(std::io::stdout(), "{}", printable(line))));
 }
 
 /// Replaces control characters. Tenants choose the names of streams, which must not control the
 /// operator's terminal.
-fn printable(text: &str) -> String {
+pub(super) fn printable(text: &str) -> String {
     text.replace(char::is_control, "\u{fffd}")
 }

@@ -1,4 +1,12 @@
 //! Locks the JetStream store directory and recovers it before clients are accepted.
+//!
+//! `commands` and `abandoned_replicas` work on the store of a stopped server, and `import` converts
+//! that of a nats-server.
+
+mod abandoned_replicas;
+mod commands;
+#[cfg_attr(not(feature = "migrate"), path = "import/absent.rs")]
+mod import;
 
 use std::fs::File;
 use std::io::Write;
@@ -9,7 +17,7 @@ use std::time::Duration;
 use ringmesh_base::ids::ShardId;
 use ringmesh_base::jetstream::JetStreamOptions;
 use ringmesh_base::secrets::Secrets;
-use ringmesh_jetstream::convert::{self, STORE};
+use ringmesh_base::store_dir::{STORE, home};
 use ringmesh_jetstream::{JetStream, SharedState};
 use ringmesh_ring::Clocks;
 use ringmesh_ring::file::{Disk, LocalDisk};
@@ -17,8 +25,8 @@ use ringmesh_storage::{Directory, Store};
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 
+pub use self::commands::run_store_command;
 use super::descriptors::Shares;
-use super::store_users;
 
 /// The prefix of stores that were set aside because they cannot be opened.
 const DAMAGED: &str = "damaged-";
@@ -104,7 +112,7 @@ fn acquire(store_dir: &Path, domain: &str) -> Result<(PathBuf, StoreLock), Strin
 }
 
 /// Keeps servers out of `directory` while the result lives. Fails if one is running there.
-pub(super) fn lock_stopped(directory: &Path) -> Result<Option<File>, String> {
+fn lock_stopped(directory: &Path) -> Result<Option<File>, String> {
     let Ok(file) = File::open(directory.join(LOCK)) else { return Ok(None) };
     match flock(&file, FlockOperation::NonBlockingLockShared) {
         Err(Errno::WOULDBLOCK) => Err(format!("{}: stop its server first", directory.display())),
@@ -175,14 +183,8 @@ impl StoreDir {
         if options.store_dir == std::env::temp_dir().join("nats/jetstream") {
             tracing::warn!("Temporary storage directory used, data could be lost on system reboot");
         }
-        convert::at_startup(
-            &options.store_dir,
-            options.is_replicated,
-            encryption,
-            store_users::find,
-        )
-        .map_err(cannot_start)?;
-        let (path, lock) = acquire(&convert::home(&options.store_dir), &options.domain)?;
+        import::at_startup(&options, encryption).map_err(cannot_start)?;
+        let (path, lock) = acquire(&home(&options.store_dir), &options.domain)?;
         tracing::info!("  Store Directory: \"{}\"", path.display());
         if let Some(encryption) = encryption {
             tracing::info!("  Encryption:      {}", encryption.algorithm);

@@ -8,15 +8,19 @@
 //! confirmed the acknowledgement of the message:
 //!
 //! ```text
-//! Published ─ PUBREC ─▶ Received ─ PUBREL is stored ─▶ Settling ─ confirmed ─▶ Released ─ PUBCOMP
+//! Published ─ PUBREC ─▶ Received ─ PUBREL is stored ─▶ Acking ─ confirmed ─▶ Released ─ PUBCOMP
 //! ```
+
+mod held;
+mod stale;
 
 use std::collections::BTreeMap;
 
 use ringmesh_proto::mqtt::{IDS, PublishHead, Qos};
 
-use super::mqtt_held::Held;
-use super::mqtt_stale::{ConsumerPosition, Positions};
+use self::held::Held;
+pub(crate) use self::stale::ConsumerPosition;
+use self::stale::Positions;
 
 /// Allocates packet ids and maps them to JetStream ack subjects.
 #[derive(Debug, Default)]
@@ -32,8 +36,6 @@ pub struct MqttLink {
     last: u16,
     /// `None` for a clean session, whose ids end with its connection.
     held: Option<Held>,
-    /// Scratch buffer for outbound topics.
-    pub topic: Vec<u8>,
 }
 
 /// What the link of a persistent session takes over from its earlier connections.
@@ -41,22 +43,22 @@ pub struct MqttLink {
 pub struct Resumption {
     /// The position of each consumer before this connection subscribed. Deliveries up to there were
     /// for earlier connections.
-    pub positions: Vec<(String, ConsumerPosition)>,
+    pub(crate) positions: Vec<(String, ConsumerPosition)>,
     /// The packet id after which to continue.
-    pub last_id: Option<u16>,
+    pub(crate) last_id: Option<u16>,
     /// The QoS 2 ids that the client may still hold.
-    pub reservations: Vec<Reservation>,
+    pub(crate) reservations: Vec<Reservation>,
 }
 
 /// A packet id that an earlier connection has given to a QoS 2 message.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Reservation {
+pub(crate) struct Reservation {
     /// The packet id.
-    pub id: u16,
+    pub(crate) id: u16,
     /// An ack subject with the message's consumer and stream sequence; empty if it has no consumer.
-    pub ack: Box<[u8]>,
+    pub(crate) ack: Box<[u8]>,
     /// Whether the message will not be delivered again, so that PUBREL follows CONNACK.
-    pub is_released: bool,
+    pub(crate) is_released: bool,
 }
 
 /// A message that holds a packet id.
@@ -80,14 +82,14 @@ enum Step {
     /// PUBREC has arrived, and the PUBREL is being stored.
     Received,
     /// The PUBREL is stored, and the message is being acknowledged.
-    Settling,
+    Acking,
     /// PUBREL has been sent.
     Released,
 }
 
 /// What a PUBREC calls for.
 #[derive(Debug, PartialEq, Eq)]
-pub enum OnPubrec {
+pub(crate) enum OnPubrec {
     /// Store the PUBREL of the message with this ack subject.
     Store(Box<[u8]>),
     /// Send PUBREL at once, because no message waits for it.
@@ -98,9 +100,9 @@ pub enum OnPubrec {
 
 /// What the delivery of a stored PUBREL calls for.
 #[derive(Debug, PartialEq, Eq)]
-pub enum OnRelease {
+pub(crate) enum OnRelease {
     /// Acknowledge the message, and then call [`MqttLink::release`].
-    Settle,
+    AckMessage,
     /// Send PUBREL again.
     Resend,
     /// Acknowledge the delivery, because the client has already sent PUBCOMP.
@@ -112,20 +114,20 @@ pub enum OnRelease {
 impl MqttLink {
     /// Assigns a packet id to the delivery with ack subject `ack`. Returns the id and the DUP flag,
     /// or `None` if all ids are in use, the client has confirmed the message with PUBREC, or the
-    /// delivery [is stale](Self::is_stale).
+    /// delivery is stale.
     pub fn number(&mut self, ack: &[u8], qos: Qos) -> Option<(u16, bool)> {
-        let (message, is_redelivery) = split(ack);
+        let Ack { message, is_redelivery } = Ack::parse(ack);
         let is_qos2 = qos == Qos::ExactlyOnce;
-        // An unacknowledged message keeps its packet id, as MQTT requires. A new leader may not know
-        // of the first delivery, so a QoS 2 message is looked up in any case.
-        let is_same = |pending: &InFlight| split(&pending.ack).0 == message;
-        let mut known = is_qos2.then(|| self.qos2_id(ack)).flatten();
+        // An unacknowledged message keeps its packet id, as MQTT requires. A new leader may not
+        // know of the first delivery, so a QoS 2 message is looked up in any case.
+        let is_same = |pending: &InFlight| MessageId::of(&pending.ack) == message;
+        let mut known = if is_qos2 { self.qos2_id(ack) } else { None };
         if known.is_none() && is_redelivery {
             known = self.in_flight.iter().find(|(_, pending)| is_same(pending)).map(|(id, _)| *id);
         }
         let id = match known.map(|id| (id, self.in_flight[&id].step)) {
             Some((id, Step::Published)) => id,
-            Some((id, Step::Received | Step::Settling | Step::Released)) => {
+            Some((id, Step::Received | Step::Acking | Step::Released)) => {
                 self.in_flight.get_mut(&id)?.ack = ack.into();
                 return None;
             }
@@ -135,7 +137,7 @@ impl MqttLink {
         };
         self.in_flight
             .insert(id, InFlight { step: Step::Published, ack: ack.into(), release: None });
-        if is_qos2 && self.qos2.insert(qos2_key(id, ack), message.0.into()).is_none() {
+        if is_qos2 && self.qos2.insert(qos2_key(id, ack), message.consumer.into()).is_none() {
             self.mark_ids_unsaved();
         }
         Some((id, is_redelivery || known.is_some()))
@@ -144,8 +146,7 @@ impl MqttLink {
     /// The packet id of a message that is in flight with QoS 2. Its redeliveries must keep that
     /// QoS, even if the subscription has changed, or the client would never get the PUBREL.
     #[inline]
-    #[must_use]
-    pub fn qos2_id(&self, ack: &[u8]) -> Option<u16> {
+    pub(crate) fn qos2_id(&self, ack: &[u8]) -> Option<u16> {
         if self.qos2.is_empty() {
             return None;
         }
@@ -156,8 +157,7 @@ impl MqttLink {
 
     /// Whether a QoS 2 delivery was sent so long ago that the client may have completed its message
     /// since. The caller should answer it with a NAK.
-    #[must_use]
-    pub fn is_stale(&self, ack: &[u8], qos: Qos) -> bool {
+    pub(crate) fn is_stale(&self, ack: &[u8], qos: Qos) -> bool {
         qos == Qos::ExactlyOnce && self.positions.is_stale(ack)
     }
 
@@ -178,7 +178,7 @@ impl MqttLink {
     }
 
     /// Handles PUBREC.
-    pub fn on_pubrec(&mut self, id: u16) -> OnPubrec {
+    pub(crate) fn on_pubrec(&mut self, id: u16) -> OnPubrec {
         let Some(pending) = self.in_flight.get_mut(&id) else { return OnPubrec::Release };
         match pending.step {
             // A retained message is not redelivered, so its PUBREL has nothing to wait for.
@@ -190,49 +190,48 @@ impl MqttLink {
                 pending.step = Step::Received;
                 OnPubrec::Store(pending.ack.clone())
             }
-            Step::Reserved | Step::Received | Step::Settling => OnPubrec::Wait,
+            Step::Reserved | Step::Received | Step::Acking => OnPubrec::Wait,
             Step::Released => OnPubrec::Release,
         }
     }
 
     /// Whether the message with ack subject `ack` waits for its PUBREL to be stored.
-    #[must_use]
-    pub fn is_received(&self, id: u16, ack: &[u8]) -> bool {
+    pub(crate) fn is_received(&self, id: u16, ack: &[u8]) -> bool {
         let pending = self.in_flight.get(&id);
         pending.is_some_and(|pending| pending.step == Step::Received && pending.is_for(ack))
     }
 
     /// Notes that the PUBREL of a message is stored. Returns false if that was known.
-    pub fn settle(&mut self, id: u16, ack: &[u8]) -> bool {
-        self.is_received(id, ack) && self.advance(id, Step::Received, Step::Settling)
+    pub(crate) fn on_pubrel_stored(&mut self, id: u16, ack: &[u8]) -> bool {
+        self.is_received(id, ack) && self.advance(id, Step::Received, Step::Acking)
     }
 
     /// The ack subject of a message whose PUBREL waits for its acknowledgement.
-    #[must_use]
-    pub fn settling(&self, id: u16) -> Option<&[u8]> {
+    pub(crate) fn acking(&self, id: u16) -> Option<&[u8]> {
         let pending = self.in_flight.get(&id)?;
-        (pending.step == Step::Settling).then_some(&pending.ack)
+        (pending.step == Step::Acking).then_some(&pending.ack)
     }
 
     /// Notes that the consumer has confirmed the acknowledgement of a message. It reports its
     /// `consumer_seq` if it may have redelivered the message meanwhile.
-    pub fn on_confirmed(&mut self, id: u16, consumer_seq: Option<u64>) {
+    pub(crate) fn on_confirmed(&mut self, id: u16, consumer_seq: Option<u64>) {
         if let Some(pending) =
-            self.in_flight.get(&id).filter(|pending| pending.step == Step::Settling)
+            self.in_flight.get(&id).filter(|pending| pending.step == Step::Acking)
         {
             self.positions.on_confirmed(&pending.ack, consumer_seq);
         }
     }
 
     /// Notes that a message will not be delivered again. Returns whether PUBREL is due.
-    pub fn release(&mut self, id: u16) -> bool {
-        self.advance(id, Step::Settling, Step::Released)
+    pub(crate) fn release(&mut self, id: u16) -> bool {
+        self.advance(id, Step::Acking, Step::Released)
     }
 
     /// Handles the delivery of a stored PUBREL. `release` is the ack subject of that delivery, and
     /// `ack` that of the message, which is empty if nats-server has stored the PUBREL.
-    pub fn on_release(&mut self, id: u16, release: &[u8], ack: &[u8]) -> OnRelease {
-        if self.completed.remove(&id).is_some_and(|completed| split(&completed).0 == split(ack).0) {
+    pub(crate) fn on_release(&mut self, id: u16, release: &[u8], ack: &[u8]) -> OnRelease {
+        let completed = self.completed.remove(&id);
+        if completed.is_some_and(|completed| MessageId::of(&completed) == MessageId::of(ack)) {
             return OnRelease::Discard;
         }
         match self.in_flight.get_mut(&id) {
@@ -240,12 +239,12 @@ impl MqttLink {
                 let is_repeated = pending.release.replace(release.into()).is_some();
                 match pending.step {
                     Step::Reserved | Step::Published | Step::Received => {
-                        pending.step = Step::Settling;
+                        pending.step = Step::Acking;
                         pending.ack = ack.into();
-                        OnRelease::Settle
+                        OnRelease::AckMessage
                     }
                     Step::Released if is_repeated => OnRelease::Resend,
-                    Step::Settling | Step::Released => OnRelease::Wait,
+                    Step::Acking | Step::Released => OnRelease::Wait,
                 }
             }
             // Only a PUBCOMP frees an id for another message.
@@ -257,8 +256,8 @@ impl MqttLink {
             // redelivered.
             Some(_) | None => {
                 let release = Some(release.into());
-                self.insert_qos2(id, InFlight { step: Step::Settling, ack: ack.into(), release });
-                OnRelease::Settle
+                self.insert_qos2(id, InFlight { step: Step::Acking, ack: ack.into(), release });
+                OnRelease::AckMessage
             }
         }
     }
@@ -277,7 +276,7 @@ impl MqttLink {
 
     /// Ends the connection. Returns the ack subjects of the deliveries that the next connection must
     /// get again. Those with QoS 1 keep their ids here, and the others in the session's saved ids.
-    pub fn suspend(&mut self) -> Vec<Box<[u8]>> {
+    pub(crate) fn suspend(&mut self) -> Vec<Box<[u8]>> {
         self.completed.clear();
         self.held = None;
         let mut acks = Vec::new();
@@ -295,8 +294,7 @@ impl MqttLink {
     }
 
     /// Whether all packets are acknowledged.
-    #[must_use]
-    pub fn is_idle(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         self.in_flight.is_empty()
     }
 
@@ -350,38 +348,35 @@ impl MqttLink {
     }
 
     /// The memory of the packets that wait, in bytes.
-    #[must_use]
-    pub fn held_bytes(&self) -> usize {
+    pub(crate) fn held_bytes(&self) -> usize {
         self.held.as_ref().map_or(0, Held::bytes)
     }
 
     /// Makes [`unsaved_ids`](Self::unsaved_ids) ask for a save, if the session is persistent.
-    pub const fn mark_ids_unsaved(&mut self) {
+    pub(crate) const fn mark_ids_unsaved(&mut self) {
         if let Some(held) = &mut self.held {
             held.on_change();
         }
     }
 
     /// The current version of the QoS 2 ids, if they have to be saved.
-    #[must_use]
-    pub fn unsaved_ids(&self) -> Option<u64> {
+    pub(crate) fn unsaved_ids(&self) -> Option<u64> {
         self.held.as_ref()?.unsaved()
     }
 
     /// The consumer, the stream sequence and the packet id of each QoS 2 message in flight, ordered
     /// by sequence. A retained message has an empty consumer name.
-    pub fn qos2_ids(&self) -> impl Iterator<Item = (&[u8], u64, u16)> {
+    pub(crate) fn qos2_ids(&self) -> impl Iterator<Item = (&[u8], u64, u16)> {
         self.qos2.iter().map(|(&(seq, id), consumer)| (&**consumer, seq, id))
     }
 
     /// The last packet id that was allocated.
-    #[must_use]
-    pub const fn last_id(&self) -> u16 {
+    pub(crate) const fn last_id(&self) -> u16 {
         self.last
     }
 
     /// Notes that a version of the ids is saved. Returns the encoded packets to send now, in order.
-    pub fn on_ids_saved(&mut self, version: u64) -> Vec<Vec<u8>> {
+    pub(crate) fn on_ids_saved(&mut self, version: u64) -> Vec<Vec<u8>> {
         let Some(held) = &mut self.held else { return Vec::new() };
         // A held redelivery must not follow the PUBREL of its message.
         let is_published =
@@ -397,20 +392,18 @@ impl MqttLink {
 impl InFlight {
     /// Whether `ack` belongs to any delivery of this message.
     fn is_for(&self, ack: &[u8]) -> bool {
-        split(&self.ack).0 == split(ack).0
+        MessageId::of(&self.ack) == MessageId::of(ack)
     }
 }
 
 /// The name of the consumer in an ack subject.
-#[must_use]
-pub fn consumer_of_ack(ack: &[u8]) -> &[u8] {
-    split(ack).0.0
+pub(crate) fn consumer_of_ack(ack: &[u8]) -> &[u8] {
+    MessageId::of(ack).consumer
 }
 
 /// The stream sequence in an ack subject; `None` if the subject is malformed.
-#[must_use]
-pub fn sequence_of_ack(ack: &[u8]) -> Option<u64> {
-    std::str::from_utf8(split(ack).0.1).ok()?.parse().ok()
+pub(crate) fn sequence_of_ack(ack: &[u8]) -> Option<u64> {
+    std::str::from_utf8(MessageId::of(ack).sequence).ok()?.parse().ok()
 }
 
 /// The entry of a QoS 2 message in [`MqttLink::qos2`].
@@ -420,7 +413,7 @@ fn qos2_key(id: u16, ack: &[u8]) -> (u64, u16) {
 
 /// The tokens of `$JS.ACK.[domain.account.]stream.consumer.deliveries.sequence.…`, from the
 /// consumer's name on.
-pub(super) fn fields_of_ack(ack: &[u8]) -> impl Iterator<Item = &[u8]> {
+fn fields_of_ack(ack: &[u8]) -> impl Iterator<Item = &[u8]> {
     let tokens = ack.split(|byte| *byte == b'.');
     // The number of tokens before the consumer's name. The short form of the subject has nine
     // tokens; the long form adds a domain and an account hash.
@@ -428,14 +421,34 @@ pub(super) fn fields_of_ack(ack: &[u8]) -> impl Iterator<Item = &[u8]> {
     tokens.skip(names)
 }
 
-/// Extracts the consumer, the stream sequence and whether this is a redelivery.
-fn split(ack: &[u8]) -> ((&[u8], &[u8]), bool) {
-    let mut tokens = fields_of_ack(ack);
-    let mut next = || tokens.next().unwrap_or_default();
-    let consumer = next();
-    let deliveries = next();
-    let sequence = next();
-    ((consumer, sequence), !matches!(deliveries, b"" | b"1"))
+/// What the ack subjects of all deliveries of a message have in common.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct MessageId<'a> {
+    consumer: &'a [u8],
+    /// The stream sequence, in decimal.
+    sequence: &'a [u8],
+}
+
+impl<'a> MessageId<'a> {
+    fn of(ack: &'a [u8]) -> Self {
+        Ack::parse(ack).message
+    }
+}
+
+/// What an ack subject says about a delivery. Missing tokens are empty.
+struct Ack<'a> {
+    message: MessageId<'a>,
+    is_redelivery: bool,
+}
+
+impl<'a> Ack<'a> {
+    fn parse(ack: &'a [u8]) -> Self {
+        let mut tokens = fields_of_ack(ack);
+        let mut next = || tokens.next().unwrap_or_default();
+        let consumer = next();
+        let is_redelivery = !matches!(next(), b"" | b"1");
+        Self { message: MessageId { consumer, sequence: next() }, is_redelivery }
+    }
 }
 
 #[cfg(test)]
@@ -540,7 +553,7 @@ mod tests {
         link.number(&ack(1, 7), Qos::ExactlyOnce);
         assert_eq!(link.on_pubrec(1), OnPubrec::Store(ack(1, 7).into()));
         assert_eq!(link.number(&ack(2, 7), Qos::ExactlyOnce), None);
-        assert!(link.settle(1, &ack(1, 7)) && link.release(1));
+        assert!(link.on_pubrel_stored(1, &ack(1, 7)) && link.release(1));
         assert_eq!(link.on_pubcomp(1), None);
         assert_eq!(link.on_release(1, b"release", &ack(1, 7)), OnRelease::Discard);
         assert!(link.is_idle());
@@ -558,8 +571,8 @@ mod tests {
     fn a_message_that_has_taken_an_unreleased_id_of_nats_server_is_not_acknowledged() {
         let mut link = MqttLink::default();
         link.number(&ack(1, 7), Qos::ExactlyOnce);
-        assert_eq!(link.on_release(1, b"release", b""), OnRelease::Settle);
+        assert_eq!(link.on_release(1, b"release", b""), OnRelease::AckMessage);
         assert_eq!(link.on_pubrec(1), OnPubrec::Wait);
-        assert_eq!(link.settling(1), Some(&b""[..]));
+        assert_eq!(link.acking(1), Some(&b""[..]));
     }
 }

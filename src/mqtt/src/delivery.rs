@@ -1,0 +1,315 @@
+//! Delivery to MQTT clients.
+//!
+//! A session has three kinds of subscriptions: for QoS 0 messages directly from publishers, for QoS
+//! 1 and 2 messages from a stream, and for PUBREL packets from another stream. The server generates
+//! the sid, which encodes the kind.
+
+use std::any::Any;
+use std::cell::RefCell;
+use std::rc::Rc;
+
+use ringmesh_base::ids::AccountId;
+use ringmesh_base::subject::Subject;
+use ringmesh_proto::headers;
+use ringmesh_proto::mqtt::{AckKind, PublishHead, Qos, acknowledge, sparkplug, topic};
+use ringmesh_ring::Token;
+use ringmesh_routing::outbound::{Destination, Frame, Link, LinkKind};
+use ringmesh_routing::router::{Adapter, Message, Outlet};
+
+use crate::link::{MqttLink, OnRelease};
+
+/// The header with the QoS of a message.
+pub(crate) const QOS_HEADER: &str = "Nmqtt-Pub";
+/// The header with the QoS and flags of a retained message.
+pub(crate) const FLAGS_HEADER: &str = "Nmqtt-RFlags";
+/// The header with the packet id of a PUBREL.
+pub(crate) const RELEASE_HEADER: &str = "Nmqtt-PubRel";
+/// The header of a stored PUBREL with the ack subject of its message. nats-server ignores it.
+pub(crate) const ACK_HEADER: &str = "Nmqtt-Ack";
+/// The subject prefix of stored QoS 1 and 2 messages.
+pub(crate) const STORED: &str = "$MQTT.msgs.";
+/// The subject prefix of retained messages.
+pub(crate) const RETAINED: &str = "$MQTT.rmsgs.";
+
+/// What the shard has to do after a delivery, because nothing can be published during one.
+#[derive(Debug)]
+pub enum FollowUp {
+    /// Acknowledge a delivery that was withheld, because the client will not.
+    Ack {
+        /// The account of the consumer.
+        account: AccountId,
+        /// The ack subject of the delivery.
+        subject: Box<[u8]>,
+    },
+    /// Ask for a stale QoS 2 delivery again, in case it was the only one.
+    Nak {
+        /// The account of the consumer.
+        account: AccountId,
+        /// The ack subject of the delivery.
+        subject: Box<[u8]>,
+    },
+    /// Call [`Session::on_pubrel_delivered`](crate::Session::on_pubrel_delivered), which
+    /// acknowledges the message before it sends the PUBREL.
+    Release {
+        /// The connection that has got a stored PUBREL.
+        conn: Token,
+        /// The packet id.
+        packet: u16,
+    },
+    /// Call [`Session::save_ids`](crate::Session::save_ids) for this connection, which holds a
+    /// QoS 2 delivery until then.
+    SaveIds(Token),
+}
+
+/// The queue of [`FollowUp`]s that a shard shares with the [`Encoder`]s of its connections.
+#[derive(Clone, Debug, Default)]
+pub struct FollowUps(Rc<RefCell<Vec<FollowUp>>>);
+
+impl FollowUps {
+    fn push(&self, follow_up: FollowUp) {
+        self.0.borrow_mut().push(follow_up);
+    }
+
+    /// Empties the queue, oldest first.
+    #[must_use]
+    pub fn take(&self) -> Vec<FollowUp> {
+        self.0.take()
+    }
+
+    /// Whether nothing is queued.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.0.borrow().is_empty()
+    }
+}
+
+/// Where the messages of a subscription come from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Source {
+    /// Messages come directly from their publishers, and are delivered with QoS 0.
+    Publishers,
+    /// Messages come from the stream of QoS 1 and 2 messages.
+    Stream,
+    /// Like `Stream`, for a filter that starts with a wildcard.
+    WideStream,
+    /// PUBREL packets come from their own stream.
+    Releases,
+}
+
+impl Source {
+    const fn tag(self) -> u8 {
+        match self {
+            Self::Publishers => b'p',
+            Self::Stream => b's',
+            Self::WideStream => b'w',
+            Self::Releases => b'x',
+        }
+    }
+
+    /// The sid of a subscription.
+    pub(crate) fn sid(self, qos: Qos, subject: &str) -> Vec<u8> {
+        [&[self.tag(), b'0' + qos.bits()], subject.as_bytes()].concat()
+    }
+
+    fn of(sid: &[u8]) -> Option<(Self, Qos)> {
+        let all = [Self::Publishers, Self::Stream, Self::WideStream, Self::Releases];
+        let source = all.into_iter().find(|source| Some(&source.tag()) == sid.first())?;
+        Some((source, Qos::from_bits(sid.get(1)?.checked_sub(b'0')?)?))
+    }
+}
+
+/// Whether a filter starts with a wildcard. It then matches no topic that starts with `$`.
+pub(crate) const fn is_wide(filter: &[u8]) -> bool {
+    matches!(filter, [b'*' | b'>'] | [b'*', b'.', ..])
+}
+
+/// The QoS with which a message was published; 0 unless it came from an MQTT client.
+#[must_use]
+pub fn published_qos(message: &Message<'_>) -> Qos {
+    level(number(message.headers(), QOS_HEADER))
+}
+
+/// Parses a numeric header.
+fn number(block: &[u8], header: &str) -> Option<u16> {
+    std::str::from_utf8(headers::value(block, header.as_bytes())?).ok()?.parse().ok()
+}
+
+/// The QoS for a header value; 0 if it is missing or invalid.
+fn level(bits: Option<u16>) -> Qos {
+    let bits = bits.and_then(|bits| u8::try_from(bits).ok());
+    bits.and_then(Qos::from_bits).unwrap_or_default()
+}
+
+/// The router's [`Adapter`] for a client that has been sent its CONNACK.
+#[derive(Debug)]
+pub struct Encoder {
+    link: Box<MqttLink>,
+    follow_ups: FollowUps,
+    /// A scratch buffer for topics.
+    topic: Vec<u8>,
+}
+
+impl Encoder {
+    /// Lets a connection take deliveries, which continue with the packet ids of `link`.
+    pub fn attach(conn: &mut Link, link: Box<MqttLink>, follow_ups: FollowUps) {
+        conn.kind = LinkKind::Adapted(Box::new(Self { link, follow_ups, topic: Vec::new() }));
+    }
+
+    /// The packet ids of a connection; `None` unless it has been [attached](Self::attach).
+    pub fn link_of(conn: &mut Link) -> Option<&mut MqttLink> {
+        let adapter: &mut dyn Any = conn.kind.adapter_mut()?;
+        adapter.downcast_mut::<Self>().map(|encoder| &mut *encoder.link)
+    }
+
+    /// Takes the packet ids of an MQTT connection that is closing.
+    pub fn detach(conn: &mut Link) -> Option<Box<MqttLink>> {
+        let adapter: Box<dyn Any> = conn.kind.take_adapter()?;
+        adapter.downcast::<Self>().ok().map(|encoder| encoder.link)
+    }
+
+    /// Queues a PUBLISH packet, subject to permissions and pending limits. Returns false if the
+    /// client will never get the message, and true also if its consumer is to deliver it again.
+    fn publish(
+        &mut self,
+        outlet: &mut Outlet<'_>,
+        subject: &[u8],
+        qos: Qos,
+        ack: Option<&[u8]>,
+    ) -> bool {
+        if outlet.guard().is_some_and(|guard| guard.withholds(subject, None)) {
+            return false;
+        }
+        if !outlet.admit(self.link.held_bytes(), ack.is_none()) {
+            return ack.is_some();
+        }
+        if !topic::write(subject, &mut self.topic) {
+            return false;
+        }
+        let has_qos2_id =
+            qos == Qos::AtLeastOnce && ack.is_some_and(|ack| self.link.qos2_id(ack).is_some());
+        let qos = if has_qos2_id { Qos::ExactlyOnce } else { qos };
+        let numbered = match qos {
+            Qos::AtMostOnce => Some((0, false)),
+            Qos::AtLeastOnce | Qos::ExactlyOnce => self.link.number(ack.unwrap_or_default(), qos),
+        };
+        // If the message gets no packet id, the consumer redelivers it unless it is acknowledged.
+        let Some((id, is_duplicate)) = numbered else {
+            if let Some(ack) = ack.filter(|ack| self.link.is_stale(ack, qos)) {
+                let account = outlet.message.account;
+                self.follow_ups.push(FollowUp::Nak { account, subject: ack.into() });
+            }
+            return ack.is_some();
+        };
+        let payload = outlet.payload();
+        let size = payload.len();
+        // Sparkplug requires the flag on certificates even for existing subscriptions.
+        let is_retained = qos == Qos::AtMostOnce && sparkplug::birth_of(subject).is_some();
+        let head = PublishHead { topic: &self.topic, qos, is_retained, is_duplicate, id, size };
+        if !self.link.hold(&head, payload) {
+            outlet.write_with_payload(head.len_max(), |out| head.encode(out));
+        } else if qos == Qos::ExactlyOnce {
+            self.follow_ups.push(FollowUp::SaveIds(outlet.token));
+        }
+        outlet.count_delivery();
+        true
+    }
+
+    /// Handles the delivery of a stored PUBREL.
+    fn release(&mut self, outlet: &mut Outlet<'_>) -> bool {
+        let account = outlet.message.account;
+        let block = outlet.message.headers();
+        let (Some(packet @ 1..), Some(ack)) = (number(block, RELEASE_HEADER), outlet.reply) else {
+            return false;
+        };
+        let ack = ack.as_bytes();
+        // The link keeps the subject, so a forged header must not be longer than one.
+        let message_ack = headers::value(block, ACK_HEADER.as_bytes());
+        let message_ack = message_ack.filter(|ack| Subject::parse(ack).is_ok()).unwrap_or_default();
+        match self.link.on_release(packet, ack, message_ack) {
+            OnRelease::AckMessage => {
+                self.follow_ups.push(FollowUp::Release { conn: outlet.token, packet });
+            }
+            OnRelease::Resend => outlet.write(4, |out| acknowledge(out, AckKind::Released, packet)),
+            OnRelease::Discard => {
+                self.follow_ups.push(FollowUp::Ack { account, subject: ack.into() });
+            }
+            OnRelease::Wait => {}
+        }
+        true
+    }
+}
+
+impl Adapter for Encoder {
+    /// A stored message has a recipient even if it is withheld.
+    fn deliver(&mut self, outlet: &mut Outlet<'_>) -> bool {
+        let Outlet { subscription, message, subject, reply, .. } = *outlet;
+        let Some((source, wanted)) = Source::of(&subscription.sid) else { return false };
+        let is_wide = source == Source::WideStream || is_wide(&subscription.subject);
+        let is_match = |subject: &[u8]| !(is_wide && subject.starts_with(b"$"));
+        match source {
+            Source::Releases => self.release(outlet),
+            Source::Publishers => {
+                // If the message is also stored, the session's consumer will deliver it with its
+                // QoS. One from a stream import is stored in the exporting account only.
+                let is_duplicate = subscription.account == message.account
+                    && wanted > Qos::AtMostOnce
+                    && published_qos(message) > Qos::AtMostOnce;
+                is_match(subject)
+                    && !is_duplicate
+                    && self.publish(outlet, subject, Qos::AtMostOnce, None)
+            }
+            Source::Stream | Source::WideStream => {
+                let subject = subject.strip_prefix(STORED.as_bytes()).unwrap_or(subject);
+                let ack = reply.map(Subject::as_bytes);
+                // A consumer's filter is tenant-controlled state, so each delivery is authorized.
+                let is_taken = is_match(subject)
+                    && outlet.guard().is_none_or(|guard| guard.may_receive(subject))
+                    && self.publish(outlet, subject, published_qos(message).min(wanted), ack);
+                // The client will never acknowledge a withheld message, so the server does.
+                // Otherwise the consumer would redeliver it.
+                if !is_taken && let Some(ack) = ack {
+                    let account = message.account;
+                    self.follow_ups.push(FollowUp::Ack { account, subject: ack.into() });
+                }
+                is_taken || ack.is_some()
+            }
+        }
+    }
+
+    fn held_bytes(&self) -> usize {
+        self.link.held_bytes()
+    }
+
+    fn parse_frame<'a>(&self, bytes: &'a [u8]) -> Option<Frame<'a>> {
+        parse_packet(bytes)
+    }
+}
+
+/// The length of the packet that starts `bytes`, and its topic if it is a PUBLISH.
+fn parse_packet(bytes: &[u8]) -> Option<Frame<'_>> {
+    const PUBLISH: u8 = 3;
+    let (head_len, size) = ringmesh_proto::mqtt::frame(bytes, usize::MAX).ok()??;
+    let topic = match bytes[head_len..].split_first_chunk() {
+        Some((len, rest)) if bytes[0] >> 4 == PUBLISH => {
+            rest.get(..u16::from_be_bytes(*len).into())
+        }
+        _ => None,
+    };
+    let destination = topic.map(|subject| Destination { account: None, subject });
+    Some(Frame { destination, len: head_len + size })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_queued_packet_yields_its_topic_and_its_length() {
+        let parse = |bytes| {
+            let Frame { destination, len } = parse_packet(bytes).unwrap();
+            (destination.map(|destination| destination.subject), len)
+        };
+        assert_eq!(parse(b"\x30\x85\x01\x00\x03a/b"), (Some(&b"a/b"[..]), 136));
+        assert_eq!(parse(b"\xd0\x00"), (None, 2));
+    }
+}

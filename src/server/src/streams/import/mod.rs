@@ -1,0 +1,53 @@
+//! Imports the store of a nats-server, at startup or by `ringmesh store import`.
+
+mod store_users;
+
+use std::path::{Path, PathBuf};
+
+use indicatif::ProgressBar;
+use ringmesh_base::jetstream::JetStreamOptions;
+use ringmesh_base::store_dir::home;
+use ringmesh_jetstream::convert::{self, Conversion, Progress};
+use ringmesh_storage::Encryption;
+
+use super::commands::{advance, jetstream_directory, print, printable};
+
+/// Imports a nats-server store in the server's `store_dir`, unless that was done before.
+pub(super) fn at_startup(
+    options: &JetStreamOptions,
+    encryption: Option<&Encryption>,
+) -> Result<(), convert::Error> {
+    convert::at_startup(&options.store_dir, options.is_replicated, encryption, store_users::find)
+}
+
+/// Runs `ringmesh store import`. Returns its summary.
+pub(super) fn run(
+    sources: &[PathBuf],
+    into: Option<&Path>,
+    is_dry_run: bool,
+    accepts_loss: bool,
+    encryption: Option<&Encryption>,
+    bar: &ProgressBar,
+) -> Result<String, String> {
+    let target = &match (into, sources) {
+        (Some(target), _) => jetstream_directory(target),
+        (None, [only]) => jetstream_directory(only),
+        (None, _) => return Err("several directories require --into".into()),
+    };
+    let sources = &sources.iter().map(|source| jetstream_directory(source)).collect::<Vec<_>>();
+    let conversion =
+        Conversion { sources, target, encryption, accepts_loss, find_server: store_users::find };
+    let mut report = |progress| match progress {
+        Progress::Read(done, total) => advance(bar, done, total),
+        Progress::Stream(text) => print(bar, &text),
+        Progress::Warning(text) => print(bar, &format!("warning: {text}")),
+        Progress::Loss(text) => print(bar, &format!("not carried over: {text}")),
+    };
+    let failed = |error: convert::Error| printable(&error.to_string());
+    if is_dry_run {
+        let count = conversion.dry_run(&mut report).map_err(failed)?;
+        return Ok(format!("{count} streams can be imported. Nothing was written"));
+    }
+    let count = conversion.run(&mut report).map_err(failed)?;
+    Ok(format!("Imported {count} streams into {}", home(target).display()))
+}

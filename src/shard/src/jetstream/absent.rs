@@ -1,0 +1,102 @@
+//! The JetStream host of a build without the `jetstream` feature.
+//!
+//! It behaves like the real host while JetStream is disabled. Such a server still routes the
+//! requests of its clients to the members of its cluster that have JetStream.
+
+use bytes::Bytes;
+use ringmesh_base::api::JsOp;
+use ringmesh_base::hist::Hist;
+use ringmesh_base::ids::AccountId;
+use ringmesh_base::jetstream::Peers;
+use ringmesh_base::report::{
+    JetStreamReport, JetStreamRequest, MetricsPage, MetricsRequest, Stage,
+};
+use ringmesh_ring::{FileOutcome, RegisteredPool, Time, Token};
+use ringmesh_routing::router::{Delivered, Message, Requester};
+
+use crate::scheduling::PublisherId;
+use crate::scheduling::full_routes::FullRoutes;
+use crate::{Engine, JetStreamOpener};
+
+/// The JetStream of a shard. A build without the `jetstream` feature has none.
+pub enum JetStream {}
+
+pub(crate) fn is_stream_id(_: u32) -> bool {
+    false
+}
+
+pub(crate) fn reject_system_account(_: JsOp, _reply: &[u8], _: &mut Engine) {}
+
+#[derive(Default)]
+pub(crate) struct JetStreamHost {}
+
+impl JetStreamHost {
+    pub(crate) fn set_registered_pool(&mut self, _: &RegisteredPool) {}
+    pub(crate) fn on_hub_accepted(&mut self) {}
+    pub(crate) fn push_packet(&mut self, _: Bytes) {}
+    pub(crate) fn on_barrier_passed(&mut self, _number: u32) {}
+
+    pub(crate) fn next_deadline(&self) -> Option<Time> {
+        None
+    }
+
+    pub(crate) fn is_overdue(&self, _now: Time) -> bool {
+        false
+    }
+
+    pub(crate) fn latencies(&self) -> Vec<(Stage, Hist)> {
+        Vec::new()
+    }
+
+    pub(crate) fn has_ended(&self) -> bool {
+        true
+    }
+
+    pub(crate) fn serves_api(&self) -> bool {
+        false
+    }
+
+    pub(crate) fn is_idle(&self, _: &FullRoutes) -> bool {
+        true
+    }
+}
+
+impl Engine {
+    /// Starts JetStream on this shard.
+    pub fn start_jetstream(&mut self, jetstream: JetStream) {
+        match jetstream {}
+    }
+
+    /// Whether this shard's streams are loaded, of which it has none.
+    #[must_use]
+    pub const fn has_started_jetstream(&self) -> bool {
+        true
+    }
+
+    pub(crate) fn enable_jetstream(&mut self, _: JetStreamOpener) {}
+    pub(crate) fn file_completed(&mut self, _: Token, _: FileOutcome) {}
+    pub(crate) fn update_jetstream_accounts(&mut self) {}
+    pub(crate) fn enqueue_for_jetstream(&mut self, _: &Message<'_>) {}
+    pub(crate) fn enqueue_imported(&mut self, _: Delivered) {}
+    pub(crate) fn throttle(&mut self, _: PublisherId, _: AccountId) {}
+    pub(crate) fn set_jetstream_peers(&mut self, _: Peers) {}
+    pub(crate) fn resign_jetstream(&mut self) {}
+    pub(crate) fn close_jetstream(&mut self) {}
+    pub(crate) fn run_jetstream(&mut self) {}
+
+    pub(crate) fn stop_jetstream(&mut self, done: Box<dyn FnOnce(()) + Send>) {
+        done(());
+    }
+
+    pub(crate) fn audited_client(&self, _: &Message<'_>) -> Option<Box<Requester>> {
+        None
+    }
+
+    pub(crate) fn jetstream_report(&mut self, _: &JetStreamRequest) -> Option<JetStreamReport> {
+        None
+    }
+
+    pub(crate) fn jetstream_metrics(&mut self, _: &MetricsRequest) -> Option<MetricsPage> {
+        None
+    }
+}
