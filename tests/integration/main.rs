@@ -1,19 +1,27 @@
 //! Black-box tests of server processes. nats-server is the reference for their behaviour.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+#![cfg_attr(
+    not(all(feature = "mqtt", feature = "migrate")),
+    allow(dead_code, unused_imports, reason = "some helpers serve only the tests of a feature")
+)]
 
 mod auth;
 mod clients;
 mod cluster;
 mod compatibility;
 mod documentation;
+#[cfg(not(all(feature = "mqtt", feature = "migrate")))]
+mod features;
 mod gateway;
 mod guides;
 mod imports;
+#[cfg(feature = "jetstream")]
 mod jetstream;
 mod leafnode;
 mod limits;
 mod message_tracing;
+#[cfg(feature = "mqtt")]
 mod mqtt;
 mod process;
 mod protocol;

@@ -13,4 +13,5 @@ mod operator_options;
 mod permissions;
 mod resolvers;
 mod server_certificates;
+#[cfg(feature = "jetstream")]
 mod tiers;

@@ -2,6 +2,7 @@
 
 mod plaintext;
 mod rust;
+#[cfg(feature = "jetstream")]
 mod rust_jetstream;
 mod tls;
 

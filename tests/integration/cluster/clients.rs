@@ -46,6 +46,7 @@ fn nats_py_uses_jetstream_of_other_nodes_in_its_account() {
     nats_py_and_cli("WithAccounts");
 }
 
+#[cfg(feature = "jetstream")]
 #[test]
 fn nats_py_uses_streams_key_value_and_object_stores_on_ringmesh_storage() {
     nats_py_and_cli("OwnStorage");

@@ -7,8 +7,10 @@ mod accounts;
 mod authentication;
 mod clients;
 mod compression;
+#[cfg(feature = "jetstream")]
 mod failover;
 mod faulty_peers;
+#[cfg(feature = "jetstream")]
 mod forwarding;
 mod interest;
 mod load;
@@ -17,14 +19,21 @@ mod matrix;
 mod membership;
 mod messages;
 mod monitoring;
+#[cfg(feature = "mqtt")]
 mod mqtt;
 mod network;
+#[cfg(feature = "jetstream")]
 mod placement;
 mod queues;
 mod reconnect;
+#[cfg(feature = "jetstream")]
 mod rollout;
+#[cfg(feature = "jetstream")]
 mod sources;
+#[cfg(feature = "jetstream")]
 mod streams;
 mod system_account;
+#[cfg(feature = "jetstream")]
 mod upgrades;
+#[cfg(feature = "jetstream")]
 mod volumes;

@@ -208,6 +208,7 @@ fn stalled_route_is_closed_and_reconnects() {
 
 /// Whichever shard has the route, and whether JetStream produces the messages or a client that has
 /// no other recipient.
+#[cfg(feature = "jetstream")]
 #[test]
 fn producers_wait_for_a_stalled_route() {
     const BODY: usize = 1_000_000;
@@ -373,6 +374,7 @@ fn low_bandwidth_route_is_not_treated_as_stalled() {
     });
 }
 
+#[cfg(feature = "jetstream")]
 #[test]
 fn a_snapshot_crosses_a_link_on_which_a_full_frame_takes_longer_than_a_failover() {
     if !available("a narrow link") {

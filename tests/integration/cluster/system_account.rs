@@ -183,6 +183,7 @@ fn cluster_with_consumers() -> Cluster {
     cluster
 }
 
+#[cfg(feature = "jetstream")]
 #[test]
 fn stream_check_and_consumer_check_list_every_replica() {
     let cluster = cluster_with_consumers();
@@ -196,6 +197,7 @@ fn stream_check_and_consumer_check_list_every_replica() {
     });
 }
 
+#[cfg(feature = "jetstream")]
 #[test]
 fn statsz_reports_jetstream_usage() {
     let cluster = cluster_with_consumers();

@@ -1,5 +1,6 @@
 //! Gateways between every combination of nats-server and Ringmesh clusters.
 
+#[cfg(feature = "jetstream")]
 mod jetstream;
 mod peers;
 mod supercluster;

@@ -5,8 +5,10 @@ mod backup;
 mod deletion;
 mod durability;
 mod encryption;
+#[cfg(feature = "migrate")]
 mod import;
 mod metrics;
+#[cfg(feature = "migrate")]
 mod migrate;
 mod operations;
 mod options;

@@ -3,14 +3,18 @@
 mod clusters;
 mod combinations;
 mod compression;
+#[cfg(feature = "mqtt")]
 mod domains;
+#[cfg(feature = "mqtt")]
 mod extension;
+#[cfg(feature = "jetstream")]
 mod fences;
 mod handshake;
 mod hubs;
 mod limits;
 mod multiple_remotes;
 mod reload;
+#[cfg(feature = "mqtt")]
 mod streams;
 mod websocket;
 

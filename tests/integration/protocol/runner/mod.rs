@@ -65,6 +65,7 @@ fn files(wanted: &str) -> Vec<PathBuf> {
         .map(|entry| entry.unwrap().path())
         .filter(|path| path.extension().is_some_and(|extension| extension == "txt"))
         .filter(|path| path.file_stem().unwrap().to_string_lossy().contains(wanted))
+        .filter(|path| cfg!(feature = "jetstream") || !path.ends_with("shared_jetstream.txt"))
         .collect();
     assert!(!files.is_empty(), "no transcript is called {wanted:?}");
     files.sort();
