@@ -48,6 +48,10 @@
 //!   removal, and recovery completes one that has begun.
 
 #![forbid(unsafe_code)]
+#![cfg_attr(
+    not(feature = "migrate"),
+    allow(dead_code, unused_imports, reason = "some items serve only `convert`")
+)]
 
 pub mod abandoned;
 mod api;

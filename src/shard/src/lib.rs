@@ -36,7 +36,7 @@
 #![forbid(unsafe_code)]
 #![cfg_attr(
     not(feature = "mqtt"),
-    allow(dead_code, reason = "some services of the engine have no user but JetStream or MQTT")
+    allow(dead_code, unused_imports, reason = "some items serve only JetStream or MQTT")
 )]
 
 mod auth;
