@@ -51,18 +51,22 @@ mod tests {
 
     use super::super::{Uring, UringOptions};
     use crate::file::{Durable, PAGE, Pages};
-    use crate::{File, FileOp, Op, PoolState, Ring, Token};
+    use crate::registered::registration::Registration;
+    use crate::{File, FileOp, Op, PoolState, RegisteredPool, Ring, Token};
 
     /// A stale registration would make the kernel read the pages from before the release.
     #[test]
     fn a_released_pool_is_registered_again_with_its_new_pages() {
-        let mut ring = Uring::with_pool(UringOptions::default(), 64 * PAGE).expect("a ring");
+        // Unlike sends, file writes could use fixed buffers long before Linux 6.15. `with_pool`
+        // would leave the pool empty on those kernels, and this test with nothing to check.
+        let mut ring = Uring::new(UringOptions::default()).expect("a ring");
+        ring.registration = Registration::new(RegisteredPool::new(64 * PAGE));
         let pool = ring.registered_pool();
         let file = tempfile::tempfile().expect("a file");
         let mut now = ring.now();
         let mut done = Vec::new();
         for fill in [1, 2] {
-            let mut bytes = pool.allocate(PAGE).map(Pages::from).unwrap_or_default();
+            let mut bytes = pool.allocate(PAGE).map(Pages::from).expect("a page of the pool");
             bytes.extend_from_slice(&[fill; PAGE]);
             let id = File::current(file.as_raw_fd());
             let durable = Durable::No;
@@ -82,7 +86,7 @@ mod tests {
             }
             assert_ne!(pool.usage().state, PoolState::Registered);
         }
-        let supported = u64::from(pool.usage().capacity > 0);
-        assert_eq!(ring.counters().fixed_writes + pool.usage().refusals, 2 * supported);
+        // The kernel refuses a registration if the user's other processes have locked too much.
+        assert_eq!(ring.counters().fixed_writes + pool.usage().refusals, 2);
     }
 }

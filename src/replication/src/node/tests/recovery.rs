@@ -1,5 +1,6 @@
 //! Servers and replicas that lose their state.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use super::cluster::{Cluster, request};
@@ -10,17 +11,17 @@ use crate::{DataLoss, Error, Unhealthy};
 impl Cluster {
     /// Flips a bit in the WAL copy of a message that was acknowledged a while ago.
     pub(super) fn damage_wal(&mut self, server: usize, value: u64) {
+        let (path, at) = self.find_in_wal(server, value).expect("no WAL file has the message");
+        self.servers[server].drive.disk.damage(&path, at);
+    }
+
+    fn find_in_wal(&self, server: usize, value: u64) -> Option<(PathBuf, usize)> {
         let disk = &self.servers[server].drive.disk;
-        for (path, _) in
-            disk.files().into_iter().filter(|(path, _)| path.to_string_lossy().contains("wal"))
-        {
-            if let Some(at) =
-                disk.content(&path).windows(8).position(|window| window == value.to_le_bytes())
-            {
-                return disk.damage(&path, at);
-            }
-        }
-        panic!("no WAL file has the message");
+        let paths = disk.files().into_iter().map(|(path, _)| path);
+        paths.filter(|path| path.to_string_lossy().contains("wal")).find_map(|path| {
+            let at = disk.content(&path).windows(8).position(|bytes| bytes == value.to_le_bytes());
+            Some((path, at?))
+        })
     }
 }
 
@@ -236,17 +237,27 @@ fn damaged_majority_waits_for_the_operator_whatever_its_logs_show() {
         for_each_seed(3, |seed| {
             let mut cluster = Cluster::started(seed, 3);
             let group = cluster.create("S", &durable(3));
-            cluster.run_for(seconds(5));
-            cluster.model.next_value = MARKER;
-            cluster.fill(group);
-            cluster.run_for(Duration::from_millis(20));
-            if is_behind {
-                cluster.kill(2);
-            }
-            cluster.fill(group);
-            cluster.run_for(Duration::from_millis(20));
+            // If the killed server was the leader, a checkpoint during the election can take the
+            // marked message out of the WALs. Then there is nothing to damage, so write again.
+            let marked = (MARKER + 2..).step_by(1_000).take(3).find(|marked| {
+                cluster.run_for(seconds(5));
+                cluster.model.next_value = marked - 2;
+                cluster.fill(group);
+                cluster.run_for(Duration::from_millis(20));
+                if is_behind {
+                    cluster.kill(2);
+                }
+                cluster.fill(group);
+                cluster.run_for(Duration::from_millis(20));
+                let is_in_wals =
+                    (0..2).all(|server| cluster.find_in_wal(server, *marked).is_some());
+                if is_behind && !is_in_wals {
+                    cluster.start(2);
+                }
+                is_in_wals
+            });
             cluster.kill_all();
-            (0..2).for_each(|server| cluster.damage_wal(server, MARKER + 2));
+            (0..2).for_each(|server| cluster.damage_wal(server, marked.unwrap()));
             cluster.start_all();
             cluster.run_for(seconds(15));
             assert_eq!(cluster.leader(group), None);
