@@ -302,7 +302,9 @@ fn imported_streams_reach_clients_of_every_server() {
             let (mut exporter, mut importer) =
                 (login(&cluster, here, "E"), login(&cluster, there, "I"));
             let plain = importer.subscribe("pre.a.*");
-            let queued = importer.queue_subscribe("pre.a.1", "group");
+            // A server may still know the previous round's member. If it chose that one, a
+            // nats-server would redirect the message, and repeat it to the other subscribers.
+            let queued = importer.queue_subscribe("pre.a.1", &format!("group-{here}-{there}"));
             await_interest(&mut exporter, &mut importer);
             for number in ["a.1", "a.1", "a.2"] {
                 exporter.publish(number, number);
