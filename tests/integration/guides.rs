@@ -63,7 +63,7 @@ fn run_guide(page: &str, hosts: &[&str]) {
         servers: BTreeMap::new(),
         configs: blocks(&text, "conf"),
         ports: addresses.map(|address| (address, Port::reserve())).collect(),
-        home: ringmesh_test_support::cluster_dir(),
+        home: tempfile::tempdir().unwrap(),
         cli,
     };
     let script = blocks(&text, "sh").concat().replace("\\\n", "");

@@ -99,7 +99,7 @@ fn a_stream_stores_what_its_account_imports(kind: Kind) {
 
 #[test]
 fn a_stream_follows_the_imports_through_reloads_and_restarts() {
-    let mut broker = Broker::new(&config(&json!([])));
+    let mut broker = Broker::sharded(&config(&json!([])));
     create_stream(&mut broker.login("b", "p"), "IN", "in.>", &json!({"storage": "file"}));
     let publish = |broker: &Broker, subject: &str, stored: u64| {
         let mut a = broker.login("a", "p");
@@ -166,7 +166,7 @@ fn a_pull_through_an_import_ends_with_its_subscription(kind: Kind) {
 
 #[test]
 fn repeated_pulls_share_a_reply_subject_and_survive_empty_messages() {
-    let broker = Broker::new(&config(&json!([service_import(PULL)])));
+    let broker = Broker::sharded(&config(&json!([service_import(PULL)])));
     let [mut a, mut b] = ["a", "b"].map(|user| broker.login(user, "p"));
     create_consumer(&mut a);
     let requests = a.subscribe(PULL);
@@ -183,7 +183,7 @@ fn repeated_pulls_share_a_reply_subject_and_survive_empty_messages() {
 #[test]
 fn a_pull_through_an_import_ends_when_its_responses_time_out() {
     let config = config(&json!([service_import(PULL)]));
-    let broker = Broker::new(&config.replace(r#""response":"stream""#, r#""threshold":"1ms""#));
+    let broker = Broker::sharded(&config.replace(r#""response":"stream""#, r#""threshold":"1ms""#));
     let [mut a, mut b] = ["a", "b"].map(|user| broker.login(user, "p"));
     create_consumer(&mut a);
     let requests = a.subscribe(PULL);
@@ -229,7 +229,7 @@ fn lines_until_end(leaf: &mut Client) -> Vec<String> {
 
 #[test]
 fn a_leaf_node_gets_an_imported_message_once() {
-    let broker = Broker::new(&with_leaf_port(&json!([stream_import(">")])));
+    let broker = Broker::sharded(&with_leaf_port(&json!([stream_import(">")])));
     let mut leaf = broker.leaf(&credentials("b", "p"));
     let mut publishers = [(); 2].map(|()| broker.login("a", "p"));
     let mut check = |changes: &str, expected: &[&str]| {
@@ -263,10 +263,10 @@ fn imported_messages_reach_leaf_nodes_across_routes_and_reloads() {
 
 #[test]
 fn a_hub_gets_what_the_account_of_a_remote_imports() {
-    let hub = Broker::new("leafnodes { listen: {leaf} }");
+    let hub = Broker::sharded("leafnodes { listen: {leaf} }");
     let url = hub.address(ringmesh_test_support::Listener::Leaf);
     let remote = format!("\nleafnodes {{ remotes: [{{ url: \"nats://{url}\", account: B }}] }}");
-    let edge = Broker::new(&(config(&json!([stream_import("news")])) + &remote));
+    let edge = Broker::sharded(&(config(&json!([stream_import("news")])) + &remote));
     let (mut subscriber, mut a) = (hub.client(), edge.login("a", "p"));
     subscriber.subscribe("in.news");
     await_interest(&mut edge.login("b", "p"), &mut subscriber);
@@ -314,9 +314,9 @@ fn an_import_on_the_hub_connects_two_accounts_of_one_leaf_node(kind: Kind) {
 
 #[test]
 fn a_cycle_of_imports_on_a_hub_and_its_leaf_node_does_not_loop() {
-    let hub = Broker::new(&with_leaf_port(&json!([stream_import("news")])));
+    let hub = Broker::sharded(&with_leaf_port(&json!([stream_import("news")])));
     let back = r#"imports: [{ stream: { account: B, subject: "in.news" }, to: news }]"#;
-    let edge = edge_of(&hub, Kind::DEFAULT, back);
+    let edge = edge_of(&hub, Kind::SHARDED, back);
     let [mut a, mut b] = ["a", "b"].map(|user| edge.login(user, "p"));
     b.subscribe("in.news");
     await_delivery(&mut a, "news", &mut b);
@@ -334,7 +334,7 @@ fn a_cycle_of_imports_on_a_hub_and_its_leaf_node_does_not_loop() {
 
 #[test]
 fn an_exporter_rolls_up_only_its_own_subjects() {
-    let broker = Broker::new(&config(&json!([stream_import("*")])));
+    let broker = Broker::sharded(&config(&json!([stream_import("*")])));
     let [mut a, mut b] = ["a", "b"].map(|user| broker.login(user, "p"));
     let options = json!({"subjects": ["in.*", "own"], "allow_rollup_hdrs": true});
     create_stream(&mut b, "IN", "in.*", &options);
@@ -352,7 +352,7 @@ fn an_exporter_rolls_up_only_its_own_subjects() {
 fn an_exporter_has_no_authority_in_the_importing_account() {
     let everything = |subject| json!({"stream": {"account": "A", "subject": subject}});
     let imports = json!([everything("v.public"), everything("$JS.>")]);
-    let broker = Broker::new(&with_leaf_port(&imports));
+    let broker = Broker::sharded(&with_leaf_port(&imports));
     let [mut a, mut b] = ["a", "b"].map(|user| broker.login(user, "p"));
     let options = json!({"allow_msg_schedules": true, "allow_rollup_hdrs": true});
     create_stream(&mut b, "V", "v.*", &options);
@@ -394,13 +394,14 @@ fn a_cycle_of_service_imports_on_a_hub_and_its_leaf_node_does_not_loop() {
     }";
     for cluster in ["", "cluster { name: H, listen: {route} }"] {
         let of_hub = ACCOUNTS.replace("ONE", "a").replace("TWO", "b");
-        let hub = Broker::new(&format!("{of_hub}\n{cluster}\nleafnodes {{ listen: {{leaf}} }}"));
+        let hub =
+            Broker::sharded(&format!("{of_hub}\n{cluster}\nleafnodes {{ listen: {{leaf}} }}"));
         let address = hub.address(ringmesh_test_support::Listener::Leaf);
         let remotes = ["a", "b"]
             .map(|user| format!(r#"{{ url: "nats://{user}:p@{address}", account: {user} }}"#));
         let of_edge = ACCOUNTS.replace("ONE", "b").replace("TWO", "a");
         let config = format!("{of_edge}\nleafnodes {{ remotes: [{}] }}", remotes.join(", "));
-        let edge = Broker::with_config(Kind::Ringmesh { shards: 2 }, &config);
+        let edge = Broker::with_config(Kind::SHARDED, &config);
         let (mut publisher, mut worker) = (hub.login("a", "p"), edge.login("b", "p"));
         await_interest(&mut worker, &mut hub.login("b", "p"));
         worker.subscribe("job");
@@ -421,12 +422,12 @@ fn a_cycle_of_service_imports_on_a_hub_and_its_leaf_node_does_not_loop() {
 #[test]
 fn a_service_import_connects_hubs_of_different_clusters() {
     let hubs = ["X", "Y"].map(|name| {
-        Broker::new(&format!(
+        Broker::sharded(&format!(
             "cluster {{ name: {name}, listen: {{route}} }}\nleafnodes {{ listen: {{leaf}} }}"
         ))
     });
     let [x, y] = hubs.each_ref().map(|hub| hub.address(ringmesh_test_support::Listener::Leaf));
-    let _edge = Broker::new(&format!(
+    let _edge = Broker::sharded(&format!(
         r#"accounts {{
             A {{ imports: [{{ service: {{ account: B, subject: job }} }}] }}
             B {{ exports: [{{ service: job }}] }}
@@ -442,7 +443,7 @@ fn a_service_import_connects_hubs_of_different_clusters() {
 
 #[test]
 fn an_account_that_imports_its_own_service_gets_other_requests_once() {
-    let broker = Broker::new(
+    let broker = Broker::sharded(
         "accounts {
             A { users: [{ user: a, password: p }], exports: [{ service: job }]
                 imports: [{ service: { account: A, subject: job } }] }
@@ -460,7 +461,7 @@ fn an_account_that_imports_its_own_service_gets_other_requests_once() {
 
 #[test]
 fn subsz_lists_the_subscriptions_of_imports() {
-    let broker = Broker::new(
+    let broker = Broker::sharded(
         "http: 127.0.0.1:-1
          no_auth_user: b
          accounts {

@@ -447,7 +447,7 @@ fn a_backlog_that_fills_the_account_can_be_drained() {
 #[test]
 fn unfinished_qos_2_deliveries_keep_their_ids_and_their_qos_after_a_crash() {
     const DELIVERY: &str = "PUBLISH a m qos 2 id 2";
-    let mut server = Server::start(Kind::Ringmesh { shards: 2 }, "ack_wait: 1s", "");
+    let mut server = Server::start(Kind::SHARDED, "ack_wait: 1s", "");
     let mut publisher = server.connect("p");
     let mut publish = |flags, topic| {
         publisher.publish_with(flags, topic, "m", 1);
@@ -626,7 +626,7 @@ fn listener_has_its_own_no_auth_user(kind: Kind) {
 /// Mutated sessions close at most their own connection.
 #[test]
 fn broker_survives_malformed_input() {
-    let server = Server::start(Kind::Ringmesh { shards: 2 }, "", "max_payload: 16K");
+    let server = Server::start(Kind::SHARDED, "", "max_payload: 16K");
     let mut random = fastrand::Rng::with_seed(11);
     for number in 0..3_000 {
         let id = format!("c{}", number % 7);

@@ -51,7 +51,7 @@ fn another_domain_in_the_cluster_is_a_separate_jetstream() {
         eventually(info, || client.request(info, "").text().contains("\"limits\""));
     }
     client.js_ok("STREAM.CREATE.S", json!({"name": "S"}));
-    assert_eq!(client.request("$JS.edge.API.INFO", "").json()["streams"], 0);
+    assert_eq!(client.request_when_available("$JS.edge.API.INFO", "")["streams"], 0);
     assert_eq!(client.js_ok("INFO", "")["streams"], 1);
 }
 

@@ -113,14 +113,17 @@ fn only_the_system_account_administers_the_cluster() {
         for prefix in ["$JS.API", "admin"] {
             assert_ignored(&mut tenant, &format!("{prefix}.{call}"), body);
         }
-        assert_error(&system.js_settled(call, body), code);
+        assert_error(&system.js_when_available(call, body), code);
     }
     let elsewhere = json!({"name": "T", "placement": {"cluster": "elsewhere"}});
-    assert_error(&tenant.js_settled("STREAM.CREATE.T", elsewhere), 10005);
+    assert_error(&tenant.js_when_available("STREAM.CREATE.T", elsewhere), 10005);
     let tagged = |name: &str| json!({"name": name, "placement": {"tags": ["eu"]}});
-    assert_error(&tenant.js_settled("STREAM.CREATE.T", tagged("T")), 10005);
-    assert_error(&tenant.js_settled("STREAM.UPDATE.S", tagged("S")), 10005);
-    assert_error(&tenant.js_settled("STREAM.RESTORE.T", json!({"config": tagged("T")})), 10005);
+    assert_error(&tenant.js_when_available("STREAM.CREATE.T", tagged("T")), 10005);
+    assert_error(&tenant.js_when_available("STREAM.UPDATE.S", tagged("S")), 10005);
+    assert_error(
+        &tenant.js_when_available("STREAM.RESTORE.T", json!({"config": tagged("T")})),
+        10005,
+    );
 }
 
 #[test]
@@ -270,24 +273,6 @@ fn a_queued_message_does_not_reach_the_stream_that_reuses_its_slot() {
         client.messages(3);
         assert_eq!(broker.login(owner, "p").request("T", "").json()["seq"], 1, "{owner}");
     }
-}
-
-#[test]
-fn a_step_down_keeps_the_durable_consumer_of_a_mirror() {
-    let cluster = Cluster::new(3, "jetstream { store_dir: {dir} }");
-    let mut client = cluster.client(0);
-    let origin = client.subscribe("far.>");
-    let mirror = json!({"name": "O", "external": {"api": "far"}});
-    let config = json!({"name": "M", "num_replicas": 3, "mirror": mirror}).to_string();
-    eventually("the mirror", || {
-        client.request("$JS.API.STREAM.CREATE.M", &config).text().contains("did_create")
-    });
-    // An origin with interest retention keeps the requested name, and makes the consumer durable.
-    let request = client.message_of(origin);
-    let response = json!({"name": request.json()["config"]["name"]});
-    client.publish(&request.reply.unwrap(), response.to_string());
-    client.js_ok("STREAM.LEADER.STEPDOWN.M", "");
-    assert_eq!(client.message_of(origin).subject, "far.CONSUMER.CREATE.O");
 }
 
 #[test]

@@ -31,7 +31,7 @@ fn stalls(broker: &Broker) -> u64 {
 #[test]
 fn a_backlog_pauses_publishers_on_every_shard_and_loses_nothing() {
     let listeners = "leafnodes { listen: {leaf} }";
-    let broker = Broker::new(&(config("max_buffered_msgs: 8", "enabled") + listeners));
+    let broker = Broker::sharded(&(config("max_buffered_msgs: 8", "enabled") + listeners));
     // Consecutive connections go to different shards.
     let mut publishers = vec![broker.login("a", "p"), broker.login("a", "p")];
     publishers.push(broker.leaf(&credentials("a", "p")));
@@ -64,7 +64,7 @@ fn a_backlog_pauses_publishers_on_every_shard_and_loses_nothing() {
 #[test]
 fn a_backlog_pauses_mqtt_publishers() {
     let listeners = "server_name: n\n mqtt { listen: {mqtt} }";
-    let broker = Broker::new(&(config("max_buffered_size: 1", "enabled") + listeners));
+    let broker = Broker::sharded(&(config("max_buffered_size: 1", "enabled") + listeners));
     let options = mqtt::Options { login: Some(("a", "p")), ..mqtt::Options::new("device") };
     let mut device = mqtt::Client::connect(&broker, &options);
     let before = stalls(&broker);
@@ -113,7 +113,7 @@ fn a_message_from_a_route_is_stored_or_explicitly_rejected() {
 
 #[test]
 fn streams_are_suspended_while_their_account_has_no_jetstream() {
-    let mut broker = Broker::new(&config("", "enabled"));
+    let mut broker = Broker::sharded(&config("", "enabled"));
     let mut client = broker.login("a", "p");
     create(&mut client, json!({"allow_direct": true}));
     assert_eq!(client.request("S", "kept").json()["seq"], 1);
@@ -135,7 +135,7 @@ fn streams_are_suspended_while_their_account_has_no_jetstream() {
 #[test]
 fn a_removed_account_loses_jetstream() {
     let both = config("", "enabled");
-    let broker = Broker::new(&both);
+    let broker = Broker::sharded(&both);
     create(&mut broker.login("a", "p"), json!({}));
     let only_b: Vec<_> = both.lines().filter(|line| !line.contains("user: a")).collect();
     broker.reload(&only_b.join("\n"));
@@ -145,7 +145,7 @@ fn a_removed_account_loses_jetstream() {
 #[test]
 fn no_consumer_option_lifts_a_limit() {
     let limits = "{max_consumers: 1, max_ack_pending: 10}";
-    let broker = Broker::new(&config("limits { max_request_batch: 5 }", limits));
+    let broker = Broker::sharded(&config("limits { max_request_batch: 5 }", limits));
     let mut client = broker.login("a", "p");
     create(&mut client, json!({"consumer_limits": {"inactive_threshold": 600_000_000_000_u64}}));
     let mut add = |config: Value| {
@@ -167,7 +167,7 @@ fn no_consumer_option_lifts_a_limit() {
 
 #[test]
 fn open_batches_of_one_account_leave_capacity_for_another() {
-    let broker = Broker::new(&config("", "enabled"));
+    let broker = Broker::sharded(&config("", "enabled"));
     let [mut a, mut b] = ["a", "b"].map(|user| broker.login(user, "p"));
     let atomic = |name: &str| json!({"name": name, "allow_atomic": true, "storage": "memory"});
     create(&mut b, atomic("S"));
@@ -184,7 +184,7 @@ fn open_batches_of_one_account_leave_capacity_for_another() {
 
 #[test]
 fn long_message_ids_are_deduplicated_without_being_retained() {
-    let broker = Broker::new(&config("", "enabled"));
+    let broker = Broker::sharded(&config("", "enabled"));
     let mut client = broker.login("a", "p");
     create(&mut client, json!({"storage": "memory", "max_msgs": 1}));
     let (before, prefix) = (broker.rss(), "x".repeat(60_000));
@@ -198,7 +198,7 @@ fn long_message_ids_are_deduplicated_without_being_retained() {
 
 #[test]
 fn sources_that_share_a_deliver_subject_do_not_multiply_a_message() {
-    let broker = Broker::new(&config("", "enabled"));
+    let broker = Broker::sharded(&config("", "enabled"));
     let mut client = broker.login("a", "p");
     client.subscribe("far.>");
     let consumer = json!({"name": "C", "deliver_subject": "shared"});
@@ -213,7 +213,7 @@ fn sources_that_share_a_deliver_subject_do_not_multiply_a_message() {
 
 #[test]
 fn headers_that_the_server_adds_count_towards_the_limit() {
-    let broker = Broker::new(&config("", "enabled"));
+    let broker = Broker::sharded(&config("", "enabled"));
     let mut client = broker.login("a", "p");
     create(&mut client, json!({"subjects": ["s.*"], "allow_msg_schedules": true}));
     let schedule = "Nats-Schedule: @every 1h\r\nNats-Schedule-Target: s.t\r\nPadding: ";

@@ -1,6 +1,6 @@
 //! An account's limits also hold for the work that other shards and servers do for it.
 
-use ringmesh_test_support::{Broker, Client, Cluster, eventually};
+use ringmesh_test_support::{Broker, Client, Cluster, Kind, Layout, Plan};
 use serde_json::json;
 
 use crate::quotas::config;
@@ -9,13 +9,9 @@ const LIMIT: u64 = 3_000_000;
 
 /// Three servers, and a client of an account whose memory streams may hold [`LIMIT`] bytes.
 fn limited_cluster() -> (Cluster, Client) {
-    let cluster = Cluster::new(3, &config("", &format!("{{ max_mem: {LIMIT} }}")));
-    for node in &cluster.nodes {
-        eventually("a formed cluster", || {
-            node.try_monitor("/healthz").is_some_and(|health| health["status"] == "ok")
-                && node.monitor("/jsz")["meta_cluster"]["cluster_size"] == 3
-        });
-    }
+    let config = config("", &format!("{{ max_mem: {LIMIT} }}"));
+    let cluster = Plan::new(&Layout(vec![Kind::SHARDED; 3])).top(&config).start();
+    cluster.await_jetstream();
     let client = cluster.nodes[0].login("a", "p");
     (cluster, client)
 }
@@ -43,8 +39,8 @@ fn bursts_and_step_downs_keep_to_the_storage_limit() {
             stored += replicas * info["state"]["bytes"].as_u64().unwrap();
         }
         assert!(stored <= LIMIT + LIMIT / 4, "{stored} bytes");
-        client.js_settled("STREAM.LEADER.STEPDOWN.D", "");
-        client.js_settled("STREAM.LEADER.STEPDOWN.E", "");
+        client.js_when_available("STREAM.LEADER.STEPDOWN.D", "");
+        client.js_when_available("STREAM.LEADER.STEPDOWN.E", "");
     }
     assert!(stored > LIMIT / 2, "{stored} bytes");
 }
@@ -55,7 +51,7 @@ fn more_replicas_must_fit_the_storage_limit() {
     client.js_ok("STREAM.CREATE.S", stream("S", 1));
     // Each message is larger than a shard's share of the limit.
     (1..=4).for_each(|seq| client.store("S", seq, &"x".repeat(300_000)));
-    let refusal = client.js_settled("STREAM.UPDATE.S", stream("S", 3));
+    let refusal = client.js_when_available("STREAM.UPDATE.S", stream("S", 3));
     assert_eq!(refusal["error"]["err_code"], 10028, "{refusal}");
     client.js_ok("STREAM.UPDATE.S", stream("S", 2));
 }
@@ -63,7 +59,7 @@ fn more_replicas_must_fit_the_storage_limit() {
 #[test]
 fn a_burst_of_lists_waits_instead_of_taking_memory() {
     const REQUESTS: usize = 16;
-    let broker = Broker::new(&config("", "enabled"));
+    let broker = Broker::sharded(&config("", "enabled"));
     let mut client = broker.login("a", "p");
     // Each character takes six bytes in a response, so the infos add up to 29 MB.
     let metadata = json!({"key": "<".repeat(120_000)});

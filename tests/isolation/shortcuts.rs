@@ -24,8 +24,9 @@ fn received(client: &mut Client) -> Vec<String> {
 
 #[test]
 fn every_message_of_a_read_is_authorized() {
-    let broker =
-        Broker::new(&config(r#"publish: { deny: "app.no" }, subscribe: { deny: "app.hidden" }"#));
+    let broker = Broker::sharded(&config(
+        r#"publish: { deny: "app.no" }, subscribe: { deny: "app.hidden" }"#,
+    ));
     let mut client = broker.login("limited", "p");
     client.subscribe("app.*");
     // The repetitions admit each subject to the match cache, and each line to the fast path.
@@ -48,7 +49,7 @@ fn every_message_of_a_read_is_authorized() {
 
 #[test]
 fn a_disconnect_is_reported_only_with_the_right_to_acknowledge() {
-    let broker = Broker::new(&config(r#"publish: { deny: "$JS.ACK.>" }"#));
+    let broker = Broker::sharded(&config(r#"publish: { deny: "$JS.ACK.>" }"#));
     let mut owner = broker.login("full", "p");
     owner.js_ok("STREAM.CREATE.S", json!({"name": "S"}));
     let metadata = json!({"ringmesh.redeliver_on_disconnect": "20s"});

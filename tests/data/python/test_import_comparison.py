@@ -53,12 +53,11 @@ CONSUMERS = {
 COUNT = 10
 
 
-async def settle(client, stream, field, value):
-    async def poll():
-        while (await call(client, f"STREAM.INFO.{stream}"))["state"][field] != value:
-            await asyncio.sleep(0.02)
+async def await_state(client, stream, field, value):
+    async def check():
+        assert (await call(client, f"STREAM.INFO.{stream}"))["state"][field] == value, (stream, field)
 
-    await within(poll())
+    await eventually(check)
 
 
 async def fill(client, replicas, is_killed):
@@ -72,15 +71,15 @@ async def fill(client, replicas, is_killed):
             payload = b"%d" % number * (9000 if name == "S2" else 1)
             await publish(client, f"{name}.{'ab'[number % 2]}", payload, {"Nats-Msg-Id": str(number)})
     for name in "JOBS", "LAST", "HALVES", "DRAIN", "MIRROR":
-        await settle(client, name, "last_seq", COUNT)
+        await await_state(client, name, "last_seq", COUNT)
     for _ in range(3):
         await publish(client, "LAST.own")
     await call(client, "STREAM.MSG.DELETE.S2", {"seq": 2})
     # A kill leaves no trace of the origins of a queue that has been emptied.
     for _ in range(COUNT - is_killed):
         await client.request((await pull(client, "JOBS", "worker")).reply, b"+ACK", timeout=LIMIT)
-    await settle(client, "JOBS", "messages", int(is_killed))
-    await settle(client, "QUEUE", "messages", 0)
+    await await_state(client, "JOBS", "messages", int(is_killed))
+    await await_state(client, "QUEUE", "messages", 0)
     for is_acked in True, False, True:
         message = await pull(client, "IN", "disk")
         if is_acked:
@@ -105,9 +104,10 @@ async def describe(client):
 
 async def carry_on(client):
     """Publishes more, and returns what the streams that depend on that have then."""
-    facts = {"duplicate": await publish(client, "IN.a", headers={"Nats-Msg-Id": "4"})}
+    # A cluster may be electing a leader, and the ids make it safe to publish again.
+    facts = {"duplicate": await eventually(lambda: publish(client, "IN.a", headers={"Nats-Msg-Id": "4"}))}
     for subject in "IN.a", "IN.b", "QUEUE.a", "EVENTS.a":
-        await publish(client, subject, b"later")
+        await eventually(lambda: publish(client, subject, b"later", {"Nats-Msg-Id": subject}))
 
     async def has_copy(name, subject):
         last = await call(client, f"STREAM.MSG.GET.{name}", {"last_by_subj": subject})
@@ -116,9 +116,9 @@ async def carry_on(client):
     last = {"JOBS": "IN.b", "LAST": "IN.b", "MIRROR": "IN.b", "DRAIN": "QUEUE.a"}
     for name, subject in [*last.items(), ("HALVES", "half.a"), ("HALVES", "half.b")]:
         await eventually(lambda: has_copy(name, subject))
-    await settle(client, "QUEUE", "messages", 0)
+    await await_state(client, "QUEUE", "messages", 0)
     for name in *last, "HALVES", "EVENTS":
-        state = (await call(client, f"STREAM.INFO.{name}"))["state"]
+        state = (await eventually(lambda: call(client, f"STREAM.INFO.{name}")))["state"]
         facts[name, "later"] = (state["messages"], state["last_seq"])
     return facts
 

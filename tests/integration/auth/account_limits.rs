@@ -44,7 +44,7 @@ fn account_limits_are_enforced(kind: Kind) {
 
 #[test]
 fn neither_leaf_nodes_nor_clients_without_connect_bypass_account_limits() {
-    let broker = Broker::new(&config("max_connections: 0, max_leafnodes: 0"));
+    let broker = Broker::sharded(&config("max_connections: 0, max_leafnodes: 0"));
     let leaf = broker.connect(Listener::Leaf).leaf_handshake(&credentials("a", "p"));
     assert_eq!(leaf.err().as_deref(), Some(TOO_MANY));
     assert!(broker.connect(Listener::Client).ping().contains(TOO_MANY));
@@ -52,7 +52,7 @@ fn neither_leaf_nodes_nor_clients_without_connect_bypass_account_limits() {
 
 #[test]
 fn a_reload_applies_account_limits_to_connected_clients() {
-    let broker = Broker::new(&config("max_subs: 1"));
+    let broker = Broker::sharded(&config("max_subs: 1"));
     let mut client = broker.login("a", "p");
     client.subscribe("one");
     client.flush();
@@ -102,7 +102,7 @@ fn connection_limits_count_all_servers(kind: Kind) {
 
 #[test]
 fn clients_beyond_the_limit_of_all_servers_are_closed() {
-    let broker = Broker::new(&config("max_connections: 2"));
+    let broker = Broker::sharded(&config("max_connections: 2"));
     let (mut client, mut system) = (broker.login("a", "p"), broker.login("sys", "p"));
     let count = r#"{"server":{"id":"OTHER"},"acc":"A","conns":2,"leafnodes":0}"#;
     system.publish("$SYS.SERVER.ACCOUNT.A.CONNS", count);

@@ -18,7 +18,7 @@ use ringmesh_test_support::http;
 use ringmesh_test_support::jwt::{Operator, now};
 use ringmesh_test_support::mqtt;
 use ringmesh_test_support::tls::Authority;
-use ringmesh_test_support::{Broker, Kind, on_each_kind, poll};
+use ringmesh_test_support::{Broker, Kind, before_expiry, on_each_kind, poll};
 
 /// The bcrypt hash of `hashed`.
 const HASH: &str = "$2a$04$abcdefghijklmnopqrstuu369LYjJlegQeGD0CWsjs58fASePKjWq";
@@ -182,7 +182,7 @@ fn change_user(name: &str, user: &mut Value) {
         "no limits" => user["nats"] = json!({"type": "user", "version": 2}),
         "unnamed" => user["name"] = json!(""),
         "answers" => user["nats"]["resp"] = json!({"max": 1, "ttl": 0}),
-        "short" => user["exp"] = json!(now() + 1),
+        _ if name.starts_with("until ") => user["exp"] = name["until ".len()..].parse().unwrap(),
         "over" => user["exp"] = json!(now() - 9),
         "early" => user["nbf"] = json!(now() + 99),
         "nowhere" => user["aud"] = json!("NOPE"),
@@ -364,7 +364,7 @@ fn callout_responses_are_handled_like_nats_server() {
         [(Keys::PLAINTEXT, ""), (Keys::SEALED, ""), (Keys::PLAINTEXT, "allowed_accounts: [AUTH]")]
     {
         let (reference, reference_requests) = run_scenarios(Kind::NatsServer, &keys, more);
-        let (ours, our_requests) = run_scenarios(Kind::Ringmesh { shards: 2 }, &keys, more);
+        let (ours, our_requests) = run_scenarios(Kind::SHARDED, &keys, more);
         let mut wrong = Vec::new();
         for (reference, ours) in reference.iter().zip(&ours) {
             let is_stricter = STRICTER.iter().any(|name| reference.starts_with(name));
@@ -436,16 +436,18 @@ fn callout_authenticates_leaf_nodes(kind: Kind) {
 fn client_is_disconnected_when_its_jwt_expires(kind: Kind) {
     let server = Broker::with_config(kind, &Keys::SEALED.config(60, ""));
     let _service = Service::start(&server, &Keys::SEALED);
-    let mut client = server.bare_client(&login("short", "x")[1..]);
-    assert_eq!(client.read_until("'\r\n"), "-ERR 'User Authentication Expired");
-    assert_eq!(client.read_until("\r\n"), "<closed>");
+    let mut client = before_expiry(|expiry| {
+        let fields = format!(r#""protocol":0{}"#, login(&format!("until {expiry}"), "x"));
+        server.connect(Listener::Client).handshake(&fields).ok()
+    });
+    assert_eq!(client.read_until_closed(), "-ERR 'User Authentication Expired'\r\n<closed>");
 }
 
 #[test]
 fn reload_keeps_clients_while_their_account_exists() {
     let keys = Keys::PLAINTEXT;
     let config = keys.config(60, "");
-    let server = Broker::with_config(Kind::Ringmesh { shards: 2 }, &config);
+    let server = Broker::with_config(Kind::SHARDED, &config);
     let _service = Service::start(&server, &keys);
     let mut client = server.bare_client(&login("rights", "x")[1..]);
     server.reload(&config);
@@ -500,7 +502,7 @@ fn pending_callouts_do_not_lock_out_other_clients() {
 /// A service on one cluster member authenticates the clients of another.
 #[test]
 fn callout_requests_cross_routes() {
-    let ours = Kind::Ringmesh { shards: 2 };
+    let ours = Kind::SHARDED;
     for (one, other) in [(ours, ours), (ours, Kind::NatsServer), (Kind::NatsServer, ours)] {
         let config = |routes: &str| {
             let config = Keys::SEALED.config(1, "");

@@ -157,7 +157,7 @@ fn operator_mode_callout_responses_are_handled_like_nats_server() {
     for sealing in [None, Some([7; 32])] {
         let fixture = Fixture::new(sealing);
         let (reference, reference_requests) = run_scenarios(Kind::NatsServer, &fixture);
-        let (ours, our_requests) = run_scenarios(Kind::Ringmesh { shards: 2 }, &fixture);
+        let (ours, our_requests) = run_scenarios(Kind::SHARDED, &fixture);
         let pairs = reference.iter().zip(&ours).filter(|(reference, ours)| reference != ours);
         // Ringmesh rejects this connection type, a deliberate difference.
         let pairs = pairs.filter(|(reference, _)| !reference.starts_with("by websocket"));

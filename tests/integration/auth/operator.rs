@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use ringmesh_test_support::jwt::{Operator, jwt, key, merge, now};
 use ringmesh_test_support::ports::Port;
 use ringmesh_test_support::websocket::WebSocket;
-use ringmesh_test_support::{Broker, Kind, on_each_kind};
+use ringmesh_test_support::{Broker, Kind, before_expiry, on_each_kind};
 use ringmesh_test_support::{Client, Listener};
 
 on_each_kind! {
@@ -260,17 +260,25 @@ fn users_get_an_error_when_their_account_is_removed(kind: Kind) {
 fn jwt_expiry_is_enforced(kind: Kind) {
     let tree = Operator::new();
     let other = key(KeyPairType::Account, 7);
-    let short = tree.account_until(&other, "Short", now() + 4, &json!({}));
-    let config = tree.config(&[(&tree.account, tree.usual_account(&json!({}))), (&other, short)]);
-    let server = Broker::with_config(kind, &config);
-    let user = tree.user_jwt(&tree.account, &json!({"exp": now() + 2}), &json!({}));
-    let (mut user, _) = login(&server, &user, &tree.user);
     let rights = json!({"type": "user", "version": 2, "subs": -1, "data": -1, "payload": -1});
     let member = jwt(&other, &tree.user, "bob", &json!({}), &rights);
-    let (mut member, _) = login(&server, &member, &tree.user);
-    let end = |client: &mut Client| client.read_until("<none>").replace("PING\r\n", "");
-    assert_eq!(end(&mut user), "-ERR 'User Authentication Expired'\r\n<closed>");
-    assert_eq!(end(&mut member), "-ERR 'Account Authentication Expired'\r\n<closed>");
+    let (_server, mut clients) = before_expiry(|expiry| {
+        let short = tree.account_until(&other, "Short", expiry, &json!({}));
+        let usual = tree.usual_account(&json!({}));
+        let server =
+            Broker::with_config(kind, &tree.config(&[(&tree.account, usual), (&other, short)]));
+        let user = tree.user_jwt(&tree.account, &json!({"exp": expiry}), &json!({}));
+        let login = |jwt| server.connect(Listener::Client).jwt_handshake(jwt, &tree.user).ok();
+        let clients = [login(&user)?, login(&member)?];
+        Some((server, clients))
+    });
+    for (client, expired) in clients.iter_mut().zip(["User", "Account"]) {
+        let end = client.read_until_closed();
+        assert!(
+            end.ends_with(&format!("-ERR '{expired} Authentication Expired'\r\n<closed>")),
+            "{end}"
+        );
+    }
 }
 
 fn account_connection_limit_is_enforced(kind: Kind) {
@@ -384,7 +392,7 @@ fn system_client(tree: &Operator, broker: &Broker) -> Client {
 fn servers_of_a_cluster_have_the_same_accounts(kind: Kind) {
     let tree = Operator::new();
     let port = Port::reserve();
-    for other in [Kind::NatsServer, Kind::Ringmesh { shards: 2 }] {
+    for other in [Kind::NatsServer, Kind::SHARDED] {
         let home = tempfile::tempdir().unwrap();
         let start = |kind, name: &str, cluster: &str| {
             let config = tree.with_directory(&home.path().join(name), "200ms");

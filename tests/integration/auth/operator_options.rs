@@ -101,7 +101,7 @@ fn a_full_resolver_starts_empty_and_monitors_pushed_accounts() {
     let tree = Operator::new();
     let config = tree.config(&[]);
     let (operator, _) = config.split_once("resolver: MEMORY").unwrap();
-    let mut broker = Broker::new(&format!("{operator}resolver {{ type: full, dir: {{dir}} }}"));
+    let mut broker = Broker::sharded(&format!("{operator}resolver {{ type: full, dir: {{dir}} }}"));
     let mut admin = login(&broker, &tree.system, &json!({})).unwrap();
     let mut push = |jwt: String| {
         let response = admin.request("$SYS.REQ.CLAIMS.UPDATE", &jwt).json();
@@ -137,7 +137,7 @@ fn a_refused_reload_does_not_change_the_trusted_operator() {
         with_account(tree, &json!({})).replace("resolver: MEMORY", resolver)
             + &format!("cluster {{ name: c, listen: \"127.0.0.1:-1\"\n {tls} }}")
     };
-    let broker = Broker::new(&config(&tree, ""));
+    let broker = Broker::sharded(&config(&tree, ""));
     let mut admin = login(&broker, &tree.system, &json!({})).unwrap();
     // This passes the parser, and fails when the certificates are loaded.
     let log = broker.try_reload(&config(&other, "tls {}")).unwrap_err();

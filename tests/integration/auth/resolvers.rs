@@ -79,10 +79,10 @@ fn await_login(broker: &Broker, account: &KeyPair) -> Client {
 
 /// The URL resolver has a fixed timeout, which also applies at startup.
 fn start(kind: Kind, config: &str) -> Broker {
-    if kind != Kind::DEFAULT {
+    if kind == Kind::NatsServer {
         return Broker::with_config(kind, config);
     }
-    poll(|| match Broker::try_new(config) {
+    poll(|| match Broker::try_with_args(kind, config, &["-m", "-1"]) {
         Err(log) if log.contains("timed out") => None,
         started => Some(started.unwrap()),
     })
@@ -277,7 +277,8 @@ fn clustered_jetstream_loads_the_accounts_of_its_streams() {
         .collect();
     let mut client = await_login(&brokers[0], &tree.account);
     eventually("a stream", || {
-        client.js_settled("STREAM.CREATE.S", r#"{"name":"S","num_replicas":3}"#)["error"].is_null()
+        client.js_when_available("STREAM.CREATE.S", r#"{"name":"S","num_replicas":3}"#)["error"]
+            .is_null()
     });
     let path = format!("/jsz?acc={}", tree.account.public_key());
     for broker in &brokers {

@@ -89,7 +89,7 @@ fn consumers_count_towards_the_tier_of_their_own_replicas() {
     {
         let config = json!({"durable_name": name, "num_replicas": replicas});
         let request = json!({"stream_name": "S", "config": config});
-        let response = client.js_settled(&format!("CONSUMER.CREATE.S.{name}"), request);
+        let response = client.js_when_available(&format!("CONSUMER.CREATE.S.{name}"), request);
         assert_eq!(response["error"].is_null(), fits, "{name}: {response}");
     }
     eventually("the usage of both tiers", || {

@@ -12,7 +12,7 @@ use tokio::io::AsyncReadExt;
 async fn async_nats_uses_streams_key_value_and_object_stores() {
     let store = tempfile::tempdir().unwrap();
     let args = ["-js", "-sd", store.path().to_str().unwrap()];
-    let mut broker = Broker::start(Kind::Ringmesh { shards: 2 }, &args);
+    let mut broker = Broker::start(Kind::DEFAULT, &args);
     let context = connect(&broker).await;
     within(write_stream(&context)).await;
     within(write_keys(&context)).await;

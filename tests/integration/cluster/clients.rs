@@ -6,7 +6,7 @@ use tokio::runtime::Builder;
 use tokio::time::timeout;
 
 use ringmesh_test_support::layout::{kinds, on_each};
-use ringmesh_test_support::{Plan, cluster_dir, on_each_layout, skipped};
+use ringmesh_test_support::{Plan, on_each_layout, skipped};
 use ringmesh_test_support::{TIMEOUT, nats_cli, nats_server, run_nats_py};
 
 /// Runs one class of `tests/data/python/test_cluster.py` with each kind as the client-facing
@@ -15,8 +15,7 @@ use ringmesh_test_support::{TIMEOUT, nats_cli, nats_server, run_nats_py};
 fn nats_py(class: &str) {
     on_each(&kinds(), |kind| {
         let (peer, cli) = (nats_server(), nats_cli());
-        let home = cluster_dir();
-        let mut more = vec![("PEER", peer.as_os_str()), ("TMPDIR", home.path().as_os_str())];
+        let mut more = vec![("PEER", peer.as_os_str())];
         more.extend(cli.as_deref().map(|program| ("NATS_CLI", program.as_os_str())));
         run_nats_py(*kind, &[&format!("test_cluster.{class}")], &more);
     });

@@ -7,29 +7,23 @@ mod accounts;
 mod authentication;
 mod clients;
 mod compression;
-#[cfg(feature = "jetstream")]
-mod failover;
 mod faulty_peers;
-#[cfg(feature = "jetstream")]
-mod forwarding;
 mod interest;
 mod load;
 mod malformed_routes;
 mod matrix;
 mod membership;
 mod messages;
+#[cfg(feature = "jetstream")]
+mod metadata;
 mod monitoring;
 #[cfg(feature = "mqtt")]
 mod mqtt;
 mod network;
-#[cfg(feature = "jetstream")]
-mod placement;
 mod queues;
 mod reconnect;
 #[cfg(feature = "jetstream")]
 mod rollout;
-#[cfg(feature = "jetstream")]
-mod sources;
 #[cfg(feature = "jetstream")]
 mod streams;
 mod system_account;

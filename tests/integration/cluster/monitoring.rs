@@ -99,7 +99,7 @@ fn account_statistics_include_closed_connections() {
     on_each_layout(3, |layout| {
         let accounts = "accounts { APP: { users: [{ user: app, password: app }] } }";
         let cluster = Plan::new(layout).top(accounts).start();
-        // Each node has a different shard count.
+        // The nodes of a layout may differ in their shard counts.
         (0..3).for_each(|node| check_account_counts(&cluster, node));
     });
 }

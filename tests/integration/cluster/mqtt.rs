@@ -1,9 +1,9 @@
 //! MQTT sessions are available on every cluster member.
 
-use ringmesh_test_support::layout::{Layout, on_each, ringmesh};
+use ringmesh_test_support::layout::{Layout, on_each};
 use ringmesh_test_support::mqtt::{Client, Options, dial};
 use ringmesh_test_support::{Cluster, Plan};
-use ringmesh_test_support::{Kind, cluster_dir, poll, scaled};
+use ringmesh_test_support::{Kind, poll, scaled};
 
 /// Connects once JetStream is available.
 #[track_caller]
@@ -21,22 +21,18 @@ fn connect(cluster: &Cluster, node: usize, id: &str) -> (Client, bool) {
 fn sessions_move_between_servers() {
     let reference = Kind::NatsServer;
     let layouts = [
-        Layout((0..3).map(ringmesh).collect()),
-        Layout(vec![ringmesh(0), reference, reference, reference]),
+        Layout(vec![Kind::DEFAULT; 3]),
+        Layout(vec![Kind::SHARDED, reference, reference, reference]),
         // This one only validates the test.
         Layout(vec![reference; 3]),
     ];
     on_each(&layouts[..scaled(2, 3)], |layout| {
-        let home = cluster_dir();
         let routes = ["nats://{0}", "nats://{1}", "nats://{2}"].map(str::to_owned);
-        let plan = Plan::new(layout).each(|index, node| {
-            let directory = home.path().join(index.to_string());
-            node.routes = routes.to_vec();
-            node.top = format!(
-                "jetstream {{ store_dir: {directory:?} }}\nmqtt {{ listen: \"127.0.0.1:-1\" }}\n"
-            );
-        });
-        let cluster = plan.start();
+        let plan = Plan::new(layout).each(|_, node| node.routes = routes.to_vec());
+        // An election would make a client reconnect, and repeat deliveries. The simulation moves
+        // sessions on replicated streams.
+        let mqtt = "mqtt { listen: {mqtt}, stream_replicas: 1 }";
+        let cluster = plan.top("jetstream { store_dir: {dir} }").top(mqtt).start();
         let (mut subscriber, was_there) = connect(&cluster, 0, "s");
         assert!(!was_there);
         subscriber.subscribe("a/#", 1);
@@ -60,13 +56,12 @@ fn sessions_move_between_servers() {
 
 #[test]
 fn streams_with_other_replicas_than_configured_are_logged() {
-    let home = cluster_dir();
     let routes = ["nats://{0}", "nats://{1}"].map(str::to_owned);
-    let plan = Plan::new(&Layout((0..2).map(ringmesh).collect())).each(|index, node| {
-        let (directory, replicas) = (home.path().join(index.to_string()), index + 1);
+    let plan = Plan::new(&Layout(vec![Kind::DEFAULT; 2])).each(|index, node| {
+        let replicas = index + 1;
         node.routes = routes.to_vec();
         node.top = format!(
-            "jetstream {{ store_dir: {directory:?} }}
+            "jetstream {{ store_dir: {{dir}} }}
              mqtt {{ listen: \"127.0.0.1:-1\", stream_replicas: {replicas} }}\n"
         );
     });

@@ -38,42 +38,41 @@ fn await_compression(cluster: &Cluster, level: &str) {
         let routes = routez["routes"].as_array().unwrap().iter();
         routes.map(|route| route["compression"].as_str().unwrap().to_owned()).collect::<Vec<_>>()
     };
-    let settled =
+    let reached =
         poll(|| [0, 1].into_iter().flat_map(shown).all(|shown| shown == level).then_some(()));
-    assert!(settled.is_some(), "wanted {level}, have {:?} and {:?}", shown(0), shown(1));
+    assert!(reached.is_some(), "wanted {level}, have {:?} and {:?}", shown(0), shown(1));
 }
 
+/// Automatic compression at `s2_better` for any RTT above 10 ms, however busy the machine is.
+const BETTER_WHEN_RELAYED: &str = r#"
+    compression: { mode: s2_auto, rtt_thresholds: ["0ms", "10ms", "1m"] }
+    ping_interval: "500ms", ping_max: 120"#;
+
+/// A busy machine adds to any RTT, so this relies only on lower bounds. The unit tests of
+/// `ringmesh_transport` have the level for each RTT.
 #[test]
 fn automatic_compression_follows_rtt() {
     on_each_layout(2, |layout| {
         let (cluster, relay) =
-            with_relay(layout, "compression: s2_auto\nping_interval: \"500ms\"\nping_max: 20");
-        let levels = [
-            (0, "s2_uncompressed"),
-            (30, "s2_fast"),
-            (75, "s2_better"),
-            (150, "s2_best"),
-            (30, "s2_fast"),
-            (0, "s2_uncompressed"),
-        ];
-        for (milliseconds, level) in levels {
-            relay.set_round_trip(Duration::from_millis(milliseconds));
-            await_compression(&cluster, level);
-            await_interest_all(&mut cluster.clients());
+            with_relay(layout, "compression: s2_auto\nping_interval: \"500ms\"\nping_max: 120");
+        relay.set_round_trip(Duration::from_millis(150));
+        await_compression(&cluster, "s2_best");
+        await_interest_all(&mut cluster.clients());
+        relay.set_round_trip(Duration::ZERO);
+        for node in 0..2 {
+            eventually("a lower level", || busiest_compression(&cluster, node) != "s2_best");
         }
+        await_interest_all(&mut cluster.clients());
     });
 }
 
 #[test]
 fn thresholds_of_automatic_compression_are_those_configured() {
     on_each_layout(2, |layout| {
-        let mode = "compression: { mode: s2_auto, rtt_thresholds: [\"0ms\", \"60ms\", \"120ms\"] }\n\
-            ping_interval: \"500ms\"\nping_max: 20";
-        let (cluster, relay) = with_relay(layout, mode);
-        for (milliseconds, level) in [(0, "s2_fast"), (90, "s2_better"), (200, "s2_best")] {
-            relay.set_round_trip(Duration::from_millis(milliseconds));
-            await_compression(&cluster, level);
-        }
+        let (cluster, relay) = with_relay(layout, BETTER_WHEN_RELAYED);
+        // The default thresholds would select `s2_fast`.
+        relay.set_round_trip(Duration::from_millis(20));
+        await_compression(&cluster, "s2_better");
     });
 }
 
@@ -91,8 +90,7 @@ fn automatic_compression_adapts_to_compressibility() {
     let layouts: Vec<_> =
         layouts(2).into_iter().filter(|layout| layout.0[0] != Kind::NatsServer).collect();
     on_each(&layouts, |layout| {
-        let (cluster, relay) =
-            with_relay(layout, "compression: s2_auto\nping_interval: \"500ms\"\nping_max: 20");
+        let (cluster, relay) = with_relay(layout, BETTER_WHEN_RELAYED);
         relay.set_round_trip(Duration::from_millis(50));
         let (mut publisher, mut subscriber) = (cluster.client(0), cluster.client(1));
         subscriber.subscribe("bulk");
@@ -103,13 +101,13 @@ fn automatic_compression_adapts_to_compressibility() {
         let text = "{\"name\":\"Ringmesh\",\"kind\":\"broker\"}\n".repeat(10_000).into_bytes();
         await_compression(&cluster, "s2_better");
         for (body, level) in [(&noise, "s2_uncompressed"), (&text, "s2_better")] {
-            let settled = poll(|| {
+            let reached = poll(|| {
                 publisher.publish("bulk", body);
                 assert!(subscriber.message().payload == **body, "{layout}: a body differs");
                 (busiest_compression(&cluster, 0) == level).then_some(())
             });
             let shown = busiest_compression(&cluster, 0);
-            assert!(settled.is_some(), "{layout}: wanted {level}, have {shown}");
+            assert!(reached.is_some(), "{layout}: wanted {level}, have {shown}");
         }
     });
 }
@@ -214,9 +212,9 @@ fn producers_wait_for_a_stalled_route() {
     const BODY: usize = 1_000_000;
     const REQUESTS: usize = 400;
     let relay = Relay::new();
-    let store = ringmesh_test_support::cluster_dir();
+    let store = tempfile::tempdir().unwrap();
     ringmesh_test_support::establish_store(store.path());
-    let plan = Plan::new(&Layout(vec![Kind::DEFAULT; 2]));
+    let plan = Plan::new(&Layout(vec![Kind::SHARDED; 2]));
     let plan =
         plan.cluster("write_deadline: 10m\nmax_pending: 8MB").each(|index, node| match index {
             0 => node.top = format!("jetstream {{ store_dir: {:?} }}", store.path()),

@@ -37,11 +37,11 @@ fn await_output(cluster: &Cluster, args: &[&str], fits: impl Fn(&str) -> bool) {
     };
     for node in 0..cluster.nodes.len() {
         let mut output = String::new();
-        let settled = poll(|| {
+        let reached = poll(|| {
             output = nats(&program, cluster, node, args);
             fits(&output).then_some(())
         });
-        assert!(settled.is_some(), "nats {args:?} at node {node}: {output}");
+        assert!(reached.is_some(), "nats {args:?} at node {node}: {output}");
     }
 }
 
@@ -167,12 +167,7 @@ fn cluster_with_consumers() -> Cluster {
         node.top = format!("jetstream {{ store_dir: {{dir}} }}\n{accounts}\n");
     });
     let cluster = plan.start();
-    for node in &cluster.nodes {
-        ringmesh_test_support::eventually("a formed cluster", || {
-            node.try_monitor("/healthz").is_some_and(|health| health["status"] == "ok")
-                && node.monitor("/jsz")["meta_cluster"]["cluster_size"] == 3
-        });
-    }
+    cluster.await_jetstream();
     let mut client = cluster.nodes[0].login("app", "app");
     client.js_ok("STREAM.CREATE.S", json!({ "name": "S", "num_replicas": 3 }));
     for name in ["C", "D"] {

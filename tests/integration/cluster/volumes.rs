@@ -2,10 +2,13 @@
 
 use std::path::Path;
 
-use ringmesh_test_support::{Cluster, eventually, files_containing};
+use ringmesh_test_support::{Cluster, Kind, eventually, files_containing};
 use serde_json::{Value, json};
 
-use super::placement::{call, configure, on, start};
+use super::metadata::{start, stream_on};
+
+/// The volume is that of `c`, whose store has a part for each shard.
+const KINDS: [Kind; 3] = [Kind::DEFAULT, Kind::DEFAULT, Kind::SHARDED];
 
 /// Stops `c`, moves its store to `away`, and starts it on the one in `back`, or on none.
 fn swap_store(cluster: &mut Cluster, away: &str, back: Option<&str>) {
@@ -27,15 +30,14 @@ fn await_health(cluster: &Cluster, text: &str) {
 }
 
 fn state(cluster: &Cluster) -> Value {
-    call(&mut cluster.client(0), "STREAM.INFO.S", &Value::Null)["state"].take()
+    cluster.client(0).js_when_available("STREAM.INFO.S", "")["state"].take()
 }
 
 /// Runs `ringmesh store` on the store of `c`. Returns its standard output, or its error.
 fn store(cluster: &Cluster, command: &str, id: Option<&str>) -> Result<String, String> {
     let dir = cluster.nodes[2].dir();
     let args: Vec<_> = ["store", command, dir.to_str().unwrap()].into_iter().chain(id).collect();
-    let output =
-        ringmesh_test_support::run(&ringmesh_test_support::Kind::DEFAULT.binary(), &args, dir);
+    let output = ringmesh_test_support::run(&Kind::DEFAULT.binary(), &args, dir);
     let text = |bytes| String::from_utf8(bytes).unwrap();
     if output.status.success() { Ok(text(output.stdout)) } else { Err(text(output.stderr)) }
 }
@@ -44,16 +46,15 @@ const HEALTHY: &str = r#""status":"ok""#;
 
 #[test]
 fn a_stream_restarts_with_its_consumers_and_its_volume_wins_when_it_returns() {
-    let mut cluster = start(3, "");
+    let mut cluster = start(&KINDS);
     let mut client = cluster.client(0);
-    let mut config = on("c");
+    let mut config = stream_on("c");
     config["retention"] = json!("interest");
-    assert_eq!(configure(&mut client, "CREATE", "S", config), None);
+    client.js_ok("STREAM.CREATE.S", config);
     let add_consumer = |cluster: &Cluster, name: &str| {
         let config = json!({ "durable_name": name, "ack_policy": "explicit" });
         let request = json!({ "stream_name": "S", "config": config });
-        let response = call(&mut cluster.client(0), &format!("CONSUMER.CREATE.S.{name}"), &request);
-        assert_eq!(response["name"], name, "{response}");
+        cluster.client(0).js_ok(&format!("CONSUMER.CREATE.S.{name}"), request);
         eventually("a catalog with the consumer", || {
             !files_containing(cluster.nodes[0].dir(), name.as_bytes()).is_empty()
         });
@@ -71,17 +72,17 @@ fn a_stream_restarts_with_its_consumers_and_its_volume_wins_when_it_returns() {
     await_health(&cluster, HEALTHY);
     assert_eq!(state(&cluster)["messages"], 3);
     for name in ["created-before", "created-meanwhile"] {
-        let info = call(&mut client, &format!("CONSUMER.INFO.S.{name}"), &Value::Null);
+        let info = client.js_ok(&format!("CONSUMER.INFO.S.{name}"), "");
         assert_eq!(info["num_pending"], 3, "{info}");
     }
-    assert_eq!(cluster.nodes[2].monitor("/healthz?account=A")["status"], "ok");
+    eventually("health", || cluster.nodes[2].monitor("/healthz?account=A")["status"] == "ok");
 }
 
 #[test]
 fn two_histories_are_reported_and_either_can_be_served() {
-    let mut cluster = start(3, "");
+    let mut cluster = start(&KINDS);
     let mut client = cluster.client(0);
-    assert_eq!(configure(&mut client, "CREATE", "S", on("c")), None);
+    client.js_ok("STREAM.CREATE.S", stream_on("c"));
     (1..=3).for_each(|seq| client.store("S", seq, "old"));
     swap_store(&mut cluster, "original", None);
     await_health(&cluster, HEALTHY);
@@ -93,8 +94,7 @@ fn two_histories_are_reported_and_either_can_be_served() {
     cluster.nodes[2].await_log("ringmesh store restore");
     assert_eq!(state(&cluster)["messages"], 3);
     assert!(store(&cluster, "list", None).unwrap_err().contains("stop its server first"));
-    let removed = call(&mut client, "STREAM.PEER.REMOVE.S", &json!({ "peer": "c" }));
-    assert_eq!(removed["success"], true, "{removed}");
+    client.js_ok("STREAM.PEER.REMOVE.S", json!({ "peer": "c" }));
     await_health(&cluster, HEALTHY);
     assert_eq!(state(&cluster)["messages"], 3);
 
@@ -124,9 +124,9 @@ fn two_histories_are_reported_and_either_can_be_served() {
 
 #[test]
 fn a_store_without_its_layout_file_is_set_aside_and_can_be_completed() {
-    let mut cluster = start(3, "");
+    let mut cluster = start(&KINDS);
     let mut client = cluster.client(0);
-    assert_eq!(configure(&mut client, "CREATE", "S", on("c")), None);
+    client.js_ok("STREAM.CREATE.S", stream_on("c"));
     (1..=3).for_each(|seq| client.store("S", seq, "old"));
     let root = cluster.nodes[2].dir().join("jetstream");
     let find = |directory: &Path, prefix: &str| {

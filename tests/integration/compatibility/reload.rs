@@ -108,7 +108,7 @@ fn a_reload_changes_imported_streams_and_mappings() {
 #[test]
 fn a_reload_enables_jetstream_unless_its_store_is_unusable() {
     const ENABLED: &str = "jetstream { store_dir: {dir} }";
-    let mut broker = Broker::with_config(Kind::Ringmesh { shards: 2 }, ENABLED);
+    let mut broker = Broker::with_config(Kind::SHARDED, ENABLED);
     let mut client = broker.client();
     for name in ["S", "T"] {
         client.js_ok(&format!("STREAM.CREATE.{name}"), format!(r#"{{"name":"{name}"}}"#));

@@ -10,7 +10,7 @@ use serde_json::{Map, Value};
 
 use ringmesh_test_support::{Kind, Log, TIMEOUT, wait_exit};
 
-pub(crate) const RINGMESH: Kind = Kind::Ringmesh { shards: 2 };
+pub(crate) const RINGMESH: Kind = Kind::SHARDED;
 
 /// A server on loopback ports of its own; killed when dropped.
 pub(crate) struct Server {

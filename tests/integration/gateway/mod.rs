@@ -40,7 +40,7 @@ impl Site {
     }
 
     fn run(kind: Kind, text: &str) -> Self {
-        let home = ringmesh_test_support::cluster_dir();
+        let home = tempfile::tempdir().unwrap();
         let path = home.path().join("server.conf");
         std::fs::write(&path, text.replace("{dir}", &format!("{:?}", home.path()))).unwrap();
         let broker = Broker::start(kind, &["-m", "-1", "-c", path.to_str().unwrap()]);

@@ -280,7 +280,7 @@ fn a_gateway_that_reads_nothing_is_closed_as_a_slow_consumer() {
     let text = format!(
         "server_name: A1\nwrite_deadline: 1s\ngateway {{ name: A, listen: \"127.0.0.1:-1\"\n{list} }}\n"
     );
-    let site = Site::run(Kind::Ringmesh { shards: 2 }, &text);
+    let site = Site::run(Kind::SHARDED, &text);
     let mut peer = accept(&listener);
     peer.send("RS+ $G x\r\n");
     peer.drain();
@@ -302,7 +302,7 @@ fn a_gateway_that_reads_nothing_is_closed_as_a_slow_consumer() {
 #[test]
 fn briefly_paused_cluster_loses_no_messages() {
     const COUNT: usize = 40;
-    let kind = Kind::Ringmesh { shards: 2 };
+    let kind = Kind::SHARDED;
     let b = Site::start(kind, "B", &[], "");
     let a = Site::start(kind, "A", &[&b], "max_pending: 2MB");
     await_gateways(&a, &b);

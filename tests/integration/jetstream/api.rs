@@ -163,7 +163,7 @@ fn disconnected_client_is_not_pinned(kind: Kind) {
 #[test]
 fn concurrent_pull_requests_are_served_by_priority() {
     let directory = tempfile::tempdir().unwrap();
-    let mut client = Fixture::begin(Kind::Ringmesh { shards: 2 }, directory.path());
+    let mut client = Fixture::begin(Kind::SHARDED, directory.path());
     client.request_all(
         r#"> $JS.API.STREAM.CREATE.S {"name":"S","storage":"memory"}
 > $JS.API.CONSUMER.CREATE.S.C {"stream_name":"S","config":{"durable_name":"C","ack_policy":"explicit","priority_policy":"prioritized","priority_groups":["a"]}}
@@ -182,7 +182,7 @@ fn concurrent_pull_requests_are_served_by_priority() {
 #[test]
 fn a_push_consumer_waits_for_its_own_subscriber() {
     let directory = tempfile::tempdir().unwrap();
-    let mut fixture = Fixture::begin(Kind::Ringmesh { shards: 2 }, directory.path());
+    let mut fixture = Fixture::begin(Kind::SHARDED, directory.path());
     let mut client = fixture.broker.client();
     client.js_ok("STREAM.CREATE.S", r#"{"name":"S","storage":"memory"}"#);
     for (name, group) in [("C", ""), ("G", "g")] {
@@ -218,7 +218,7 @@ fn a_push_consumer_waits_for_its_own_subscriber() {
 #[test]
 fn acknowledged_writes_survive_a_kill() {
     let directory = tempfile::tempdir().unwrap();
-    let kind = Kind::Ringmesh { shards: 2 };
+    let kind = Kind::SHARDED;
     let mut before = Fixture::begin(kind, directory.path());
     before.request_all(STORED);
     let expected = before.request_all(QUERIES);

@@ -17,8 +17,6 @@ fn a_deleted_stream_leaves_the_files_of_every_replica() {
     client.store("kept.a", 1, "public");
     client.store(&format!("deleted.{SECRET}"), 1, SECRET);
     eventually("every replica has the message", || (0..3).all(holds_secret));
-    // The killed server may lead the metadata group.
-    client.expect_elections();
     cluster.kill(2);
     client.js_ok("STREAM.DELETE.deleted", "");
     eventually("the running servers erase the stream", || !(0..2).any(holds_secret));

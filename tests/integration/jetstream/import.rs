@@ -5,7 +5,7 @@ use ringmesh_test_support::{Kind, nats_cli, nats_server, run_nats_py};
 fn run(class: &str) {
     let (peer, seeds) = (nats_server(), if ringmesh_test_support::is_full() { "5" } else { "1" });
     let more = [("PEER", peer.as_os_str()), ("SEEDS", seeds.as_ref())];
-    run_nats_py(Kind::Ringmesh { shards: 2 }, &[&format!("test_import.{class}")], &more);
+    run_nats_py(Kind::DEFAULT, &[&format!("test_import.{class}")], &more);
 }
 
 #[test]
@@ -23,7 +23,7 @@ fn an_import_serves_what_a_restart_of_nats_server_does() {
     let peer = nats_server();
     let is_full = if ringmesh_test_support::is_full() { "1" } else { "" };
     let more = [("PEER", peer.as_os_str()), ("FULL", is_full.as_ref())];
-    run_nats_py(Kind::Ringmesh { shards: 2 }, &["test_import_comparison.Comparison"], &more);
+    run_nats_py(Kind::DEFAULT, &["test_import_comparison.Comparison"], &more);
 }
 
 #[test]
@@ -38,5 +38,5 @@ fn the_commands_of_the_migration_guide_work() {
         ("CLI", cli.as_os_str()),
         ("CLUSTERED", is_clustered.as_ref()),
     ];
-    run_nats_py(Kind::Ringmesh { shards: 2 }, &["test_migration_guide.Guide"], &more);
+    run_nats_py(Kind::DEFAULT, &["test_migration_guide.Guide"], &more);
 }

@@ -40,7 +40,7 @@ fn add_consumer(client: &mut Client, stream: &str, name: &str) {
 
 /// A server with the stream `S`, its consumer `C`, its mirror `M` and three messages.
 fn populated() -> (Broker, Client) {
-    let broker = Broker::new(CONFIG);
+    let broker = Broker::sharded(CONFIG);
     let mut client = broker.client();
     client.js_ok("STREAM.CREATE.S", json!({"name": "S", "subjects": ["s.*"], "max_msgs": 9}));
     client.js_ok("STREAM.CREATE.M", json!({"name": "M", "mirror": {"name": "S"}}));

@@ -10,7 +10,7 @@ fn run(megabytes: &str, servers: &str, kills: &str) {
         ("MIGRATE_SERVERS", servers.as_ref()),
         ("MIGRATE_KILLS", kills.as_ref()),
     ];
-    run_nats_py(Kind::Ringmesh { shards: 2 }, &["test_migrate"], &more);
+    run_nats_py(Kind::DEFAULT, &["test_migrate"], &more);
 }
 
 #[test]

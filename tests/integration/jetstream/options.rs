@@ -33,7 +33,7 @@ impl Site {
 
     /// Starts a cluster member with its own JetStream domain; `peer` is another member's port.
     async fn start_member(domain: &str, peer: Option<u16>) -> Self {
-        let store = ringmesh_test_support::cluster_dir();
+        let store = tempfile::tempdir().unwrap();
         ringmesh_test_support::establish_store(store.path());
         let (file, path) = (store.path().join("server.conf"), store.path().display());
         let routes =
@@ -43,7 +43,7 @@ impl Site {
              cluster {{\nname: c\nlisten: \"127.0.0.1:-1\"\n{routes}\n}}"
         );
         std::fs::write(&file, config).unwrap();
-        let broker = Broker::start(Kind::Ringmesh { shards: 2 }, &["-c", file.to_str().unwrap()]);
+        let broker = Broker::start(Kind::SHARDED, &["-c", file.to_str().unwrap()]);
         let client = connect(&broker).await;
         Self { client, broker, _store: store }
     }
@@ -64,7 +64,17 @@ impl Site {
     }
 
     async fn call_at(&self, api: &str, call: &str, body: Value) -> Value {
-        let response = self.request(&format!("{api}.{call}"), body.to_string()).await;
+        let subject = format!("{api}.{call}");
+        let response = within(async {
+            loop {
+                let response = self.request(&subject, body.to_string()).await;
+                // A cluster member may be without a metadata leader.
+                if response["error"]["err_code"] != 10008 {
+                    return response;
+                }
+            }
+        })
+        .await;
         assert!(response.get("error").is_none(), "{call} {body}: {response}");
         response
     }
@@ -196,7 +206,7 @@ fn original_replay_preserves_message_timing(kind: Kind) {
 #[test]
 fn sources_honour_their_start_times() {
     run(async {
-        let site = Site::start(Kind::Ringmesh { shards: 2 }).await;
+        let site = Site::start(Kind::SHARDED).await;
         for name in ["A", "B"] {
             let config = json!({"name": name, "subjects": [format!("{name}.*")]});
             site.call(&format!("STREAM.CREATE.{name}"), config).await;
@@ -269,10 +279,6 @@ fn streams_are_replicated_across_domains() {
         let (_, rest) = log.split_once("Listening for route connections on ").unwrap();
         let port = rest.lines().next().unwrap().rsplit(':').next().unwrap().trim().parse().unwrap();
         let edge = Site::start_member("edge", Some(port)).await;
-        for (site, domain) in [(&hub, "hub"), (&edge, "edge")] {
-            let info = format!("$JS.{domain}.API.INFO");
-            within(async { while site.request(&info, "").await.get("error").is_some() {} }).await;
-        }
         let config = json!({"name": "A", "subjects": ["a"]});
         hub.call_domain("hub", "STREAM.CREATE.A", config).await;
         for body in ["1", "2", "3"] {

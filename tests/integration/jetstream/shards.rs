@@ -134,7 +134,7 @@ fn another_account_reaches_streams_on_every_shard() {
 #[test]
 fn compression_shrinks_the_segments() {
     let segment_bytes = |compression: &str| {
-        let broker = Broker::new("jetstream { store_dir: {dir} }");
+        let broker = Broker::sharded("jetstream { store_dir: {dir} }");
         let mut client = broker.client();
         client.js_ok("STREAM.CREATE.S", json!({"name": "S", "compression": compression}));
         (0..4).for_each(|_| drop(client.request("S", &"x".repeat(500_000))));
@@ -154,7 +154,7 @@ fn compression_shrinks_the_segments() {
 #[test]
 fn jsz_describes_every_stream_across_pages_and_shards() {
     let config = "jetstream { store_dir: {dir} }";
-    let broker = Broker::with_args(Kind::Ringmesh { shards: 2 }, config, &["-m", "-1"]);
+    let broker = Broker::with_args(Kind::SHARDED, config, &["-m", "-1"]);
     let mut client = broker.client();
     let names: Vec<_> = (0..130).map(|number| format!("S{number:03}")).collect();
     for name in &names {

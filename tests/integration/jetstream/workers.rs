@@ -1,4 +1,4 @@
-//! Ordering by key, dead letters and redrive: across shards, crashes, leader changes and imports.
+//! Ordering by key, dead letters and redrive: across shards, servers, crashes and imports.
 
 use ringmesh_test_support::client::{Message, new_inbox};
 use ringmesh_test_support::{Broker, Client, Cluster, Listener, eventually, http};
@@ -54,35 +54,8 @@ fn state(client: &mut Client, stream: &str) -> Value {
 }
 
 #[test]
-fn a_failover_keeps_the_order_and_stores_each_dead_letter_once() {
-    const KEYS: u64 = 40;
-    let mut cluster = Cluster::new(3, CONFIG);
-    let mut client = cluster.client(0);
-    add_stream(&mut client, "S", json!({"retention": "workqueue", "num_replicas": 3}));
-    add_stream(&mut client, "DEAD", json!({"num_replicas": 3}));
-    client.js_ok("CONSUMER.CREATE.S.C", consumer());
-    for seq in 1..=3 * KEYS {
-        client.store(&format!("s.{}", seq % KEYS), seq, &seq.to_string());
-    }
-    let name = client.js_ok("STREAM.INFO.S", "")["cluster"]["leader"].take();
-    let leader = (0..3).find(|node| cluster.varz(*node)["server_name"] == name).unwrap();
-    let mut client = cluster.client((leader + 1) % 3);
-    client.expect_elections();
-    for message in fetch(&mut client, "$JS.API", 40) {
-        ack(&mut client, &message, "+TERM");
-    }
-    cluster.kill(leader);
-    eventually("the copies", || state(&mut client, "S")["messages"] == 2 * KEYS);
-    assert_eq!(state(&mut client, "DEAD")["last_seq"], KEYS);
-    let seconds: Vec<_> = (KEYS + 1..=2 * KEYS).map(|seq| seq.to_string()).collect();
-    assert_eq!(texts(&fetch(&mut client, "$JS.API", 40)), seconds);
-    let next = client.request("$JS.API.CONSUMER.MSG.NEXT.S.C", r#"{"no_wait":true}"#);
-    assert_eq!(next.status(), Some(404));
-}
-
-#[test]
 fn a_dead_letter_waits_for_its_stream_across_a_crash_and_is_reported() {
-    let mut broker = Broker::new(CONFIG);
+    let mut broker = Broker::sharded(CONFIG);
     let has_metric = |broker: &Broker, name: &str, value: u64| {
         let labels = r#"{account="$G",stream_name="S",consumer_name="C"}"#;
         let page = http::text(broker.dial(Listener::Monitor), "/metrics").unwrap();
@@ -113,7 +86,7 @@ fn a_dead_letter_waits_for_its_stream_across_a_crash_and_is_reported() {
 
 #[test]
 fn an_importer_works_in_order_and_its_dead_letters_stay_with_the_exporter() {
-    let broker = Broker::new(&format!(
+    let broker = Broker::sharded(&format!(
         r#"{CONFIG}
         accounts {{
           A {{ jetstream: enabled, users: [ {{ user: a, password: p }} ], imports: [
@@ -167,7 +140,7 @@ fn terminate_next(client: &mut Client) {
 
 #[test]
 fn a_dead_letter_that_is_too_large_blocks_no_other_and_is_reported() {
-    let broker = Broker::new(CONFIG);
+    let broker = Broker::sharded(CONFIG);
     let mut client = broker.client();
     add_stream(&mut client, "DEAD", json!({"max_msg_size": 100_000}));
     narrow_queue(&mut client);

@@ -99,13 +99,6 @@ fn await_members<'a>(servers: impl IntoIterator<Item = &'a Broker>, count: usize
     }
 }
 
-/// Repeats a request only if no server has received it.
-#[track_caller]
-fn request(client: &mut Client, subject: &str, payload: &str) -> Message {
-    poll(|| Some(client.request(subject, payload)).filter(|reply| !reply.is_no_responders()))
-        .expect("a responder")
-}
-
 fn create(server: &Broker, name: &str, replicas: usize, placement: &Value) -> Value {
     let config = json!({
         "name": format!("KV_{name}"),
@@ -121,26 +114,49 @@ fn messages(server: &Broker, name: &str) -> Value {
     server.client().js_ok(&format!("STREAM.INFO.KV_{name}"), "")["state"]["messages"].take()
 }
 
+/// Makes a request, and leaves its subscription open so that a second response would be noticed.
+///
+/// During an election the request gets a status or no response. Each attempt has an inbox of its
+/// own, so the late response to an earlier one does not count as a second.
+#[track_caller]
+fn request_once(client: &mut Client, subject: &str, headers: &[&str], payload: &str) -> Message {
+    let response = poll(|| {
+        let inbox = new_inbox();
+        let sid = client.subscribe(&inbox);
+        client.publish_message(subject, &inbox, headers, payload.as_bytes());
+        let response = client.message_within(sid, Duration::from_secs(3));
+        let response = response.filter(|response| response.status().is_none());
+        if response.is_none() {
+            client.unsubscribe(sid);
+            client.flush();
+            while client.message_within(sid, Duration::ZERO).is_some() {}
+        }
+        response
+    });
+    response.expect("a response")
+}
+
 /// Writes, reads and consumes a new bucket on each server, and checks that nothing happens twice.
 fn use_everywhere(servers: &[&Broker], name: &str) {
-    let config = json!({ "durable_name": "c", "ack_policy": "none" });
+    // A delivery that an election drops is repeated after this second.
+    let config =
+        json!({ "durable_name": "c", "ack_policy": "explicit", "ack_wait": 1_000_000_000 });
     let body = json!({ "stream_name": format!("KV_{name}"), "config": config });
     servers[0].client().js_ok(&format!("CONSUMER.CREATE.KV_{name}.c"), body);
     let mut clients: Vec<_> = servers.iter().map(|server| server.client()).collect();
-    let inbox = new_inbox();
     for (seq, client) in (1..).zip(&mut clients) {
         let (key, value) = (format!("$KV.{name}.{seq}"), format!("value {seq}"));
-        assert_eq!(request(client, &key, &value).json()["seq"], seq);
+        let id = format!("Nats-Msg-Id: {seq}");
+        assert_eq!(request_once(client, &key, &[&id], &value).json()["seq"], seq);
         let get = format!("$JS.API.DIRECT.GET.KV_{name}.{key}");
-        eventually("a direct get", || request(client, &get, "").text() == value);
+        assert_eq!(request_once(client, &get, &[], "").text(), value);
         let pull = format!("$JS.API.CONSUMER.MSG.NEXT.KV_{name}.c");
-        assert_eq!(request(client, &pull, "").text(), value);
-        let reply = format!("{inbox}.{seq}");
-        client.subscribe(&reply);
-        for subject in [get, "$JS.API.STREAM.NAMES".into(), "$JS.hub.API.STREAM.NAMES".into()] {
-            client.publish_with_reply(&subject, &reply, "");
+        let delivery = request_once(client, &pull, &[], "");
+        assert_eq!(delivery.text(), value);
+        request_once(client, &delivery.reply.unwrap(), &[], "+ACK");
+        for subject in ["$JS.API.STREAM.NAMES", "$JS.hub.API.STREAM.NAMES"] {
+            request_once(client, subject, &[], "");
         }
-        assert!(client.messages(3).iter().all(|reply| !reply.is_no_responders()));
     }
     // A duplicate would be ahead of these messages.
     ringmesh_test_support::client::await_interest_all(&mut clients);
@@ -194,7 +210,6 @@ fn spokes_reach_each_other_through_the_hub() {
     spokes[1].restart();
     spokes[0].client().store("$KV.S.restarted", 10, "");
     let mut client = spokes[0].client();
-    client.expect_elections();
     let mut config = client.js_ok("STREAM.INFO.KV_S", "")["config"].take();
     config["placement"] = json!({ "cluster": "hub" });
     client.js_ok("STREAM.UPDATE.KV_S", config);
@@ -221,7 +236,8 @@ fn a_formerly_standalone_leaf_node_shares_imports_and_mqtt_sessions() {
     let responses = importer.subscribe("responses");
     eventually("a request that crosses", || {
         importer.publish_with_reply("$JS.API.STREAM.NAMES", "responses", "");
-        assert!(importer.message_of(responses).json()["error"].is_null());
+        let code = importer.message_of(responses).json()["error"]["err_code"].take();
+        assert!(code.is_null() || code == 10008, "{code}");
         other.flush();
         other.message_within(requests, Duration::ZERO).is_some()
     });
@@ -312,7 +328,10 @@ fn an_account_bound_to_another_name_has_no_jetstream() {
     let mut spy = leaf.client();
     spy.subscribe("$JS.EVENT.>");
     spy.flush();
-    assert_eq!(hubs[0].client().js_settled("STREAM.INFO.KV_S", "")["error"]["err_code"], 10039);
+    assert_eq!(
+        hubs[0].client().js_when_available("STREAM.INFO.KV_S", "")["error"]["err_code"],
+        10039
+    );
     assert_eq!(api_error(&leaf), 10039);
     spy.flush();
     assert!(spy.take_all().is_empty());
@@ -463,7 +482,7 @@ fn a_leaf_node_extends_its_hub_in_operator_mode() {
     eventually("a confirmed account", || near.js("STREAM.NAMES", "")["error"].is_null());
     let created = near.js_ok("STREAM.CREATE.S", json!({ "name": "S" }));
     assert_eq!(created["cluster"]["leader"], "edge");
-    assert_eq!(request(&mut far, "S", "").json()["seq"], 1);
+    far.store("S", 1, "");
 }
 
 #[test]

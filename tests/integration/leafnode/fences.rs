@@ -1,4 +1,7 @@
 //! A hub or a cluster member sends a publish to each interested server. A stream stores one copy.
+//!
+//! These scenarios need nats-server or a leaf node, which the simulation lacks. They stall a link
+//! and choose the leader themselves, so they set a `failure_timeout` that outlasts the stall.
 
 use ringmesh_test_support::client::{Client, await_interest, credentials};
 use ringmesh_test_support::layout::ringmesh;

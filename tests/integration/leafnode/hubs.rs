@@ -39,7 +39,7 @@ on_each_kind! {
     message_over_the_hub_max_payload_is_not_forwarded
 }
 
-pub(super) const HUBS: [Kind; 2] = [Kind::NatsServer, Kind::Ringmesh { shards: 2 }];
+pub(super) const HUBS: [Kind; 2] = [Kind::NatsServer, Kind::SHARDED];
 const RECONNECT: &str = "reconnect: \"50ms\"";
 
 fn leaf(kind: Kind, hub: &Hub) -> Leaf {

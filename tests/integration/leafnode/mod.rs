@@ -78,7 +78,7 @@ fn cluster_name_cannot_inject_protocol_lines() {
 /// Its pending output is bounded and other connections are unaffected.
 #[test]
 fn a_leaf_node_that_reads_nothing_is_closed_as_a_slow_consumer() {
-    let hub = Hub::start(Kind::Ringmesh { shards: 2 }, "", "max_pending: 2MB");
+    let hub = Hub::start(Kind::SHARDED, "", "max_pending: 2MB");
     let mut leaf = hub.raw("");
     leaf.send("LS+ x\r\nPING\r\n");
     leaf.await_text("PONG\r\n");

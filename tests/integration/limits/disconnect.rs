@@ -32,7 +32,7 @@ fn fetch(worker: &mut Client, api: &str) -> Message {
 
 #[test]
 fn only_the_jobs_that_a_closed_connection_still_holds_are_redelivered() {
-    let broker = Broker::new(JETSTREAM);
+    let broker = Broker::sharded(JETSTREAM);
     let [mut survivor, mut crashing] = [(); 2].map(|()| broker.client());
     create_jobs(&mut survivor, 5);
     fetch(&mut survivor, "$JS.API");
@@ -55,7 +55,7 @@ fn only_the_jobs_that_a_closed_connection_still_holds_are_redelivered() {
 
 #[test]
 fn a_worker_in_an_importing_account_is_noticed() {
-    let broker = Broker::new(&format!(
+    let broker = Broker::sharded(&format!(
         "{JETSTREAM}
         accounts {{
           A {{ jetstream: enabled, users: [{{ user: a, password: p }}]
@@ -74,10 +74,11 @@ fn a_worker_in_an_importing_account_is_noticed() {
 
 #[test]
 fn a_worker_on_a_leaf_node_is_noticed() {
-    let hub =
-        Broker::new("jetstream { store_dir: {dir}, domain: hub }\nleafnodes { listen: {leaf} }");
+    let hub = Broker::sharded(
+        "jetstream { store_dir: {dir}, domain: hub }\nleafnodes { listen: {leaf} }",
+    );
     let url = format!("nats://{}", hub.address(Listener::Leaf));
-    let edge = Broker::new(&format!("leafnodes {{ remotes: [{{ url: {url:?} }}] }}"));
+    let edge = Broker::sharded(&format!("leafnodes {{ remotes: [{{ url: {url:?} }}] }}"));
     let mut survivor = hub.client();
     create_jobs(&mut survivor, 1);
     let mut crashing = edge.client();

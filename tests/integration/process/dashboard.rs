@@ -12,9 +12,8 @@ fn run_script(script: &str, programs: &[&str], scene: &str) {
     let Some(program) = programs.iter().find(is_installed) else {
         return skipped(&format!("{script} {scene}: {} is not installed", programs[0]));
     };
-    let home = ringmesh_test_support::cluster_dir();
     let mut command = Command::new("python3");
-    command.env("TMPDIR", home.path()).arg(root().join("tests/data/browser").join(script));
+    command.arg(root().join("tests/data/browser").join(script));
     let output = command.arg(Kind::DEFAULT.binary()).args([program, scene]).output().unwrap();
     let text = [output.stdout, output.stderr].concat();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&text));

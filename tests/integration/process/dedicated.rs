@@ -55,7 +55,7 @@ fn cpus_that_cannot_be_used_fail_the_start() {
         ("shard_cpus: [0, 0,]", "lists CPU 0 twice"),
         ("shard_cpus: 0", "shards is 2, but shard_cpus lists 1"),
     ] {
-        let log = Broker::try_new(config).err().unwrap();
+        let log = Broker::try_with_args(Kind::SHARDED, config, &[]).err().unwrap();
         assert!(log.contains(error), "{log}");
     }
 }

@@ -31,7 +31,7 @@ impl Server {
         let file = dir.path().join(example);
         std::fs::write(&file, text).unwrap();
         let args = ["-m", "-1", "-c", file.to_str().unwrap()];
-        let broker = Broker::start(Kind::Ringmesh { shards: 2 }, &args);
+        let broker = Broker::start(Kind::DEFAULT, &args);
         let monitor = broker.monitor_address().strip_prefix("127.0.0.1:").unwrap().parse().unwrap();
         Self { broker, monitor, _dir: dir }
     }
@@ -50,13 +50,13 @@ impl Server {
     /// Waits until the server has routes to exactly these.
     #[track_caller]
     fn await_routes_to(&self, names: &[&str]) {
-        let settled = poll(|| {
+        let reached = poll(|| {
             let mut found: Vec<_> = self.routes().iter().map(remote_name).collect();
             found.sort();
             found.dedup();
             (found == names).then_some(())
         });
-        assert!(settled.is_some(), "not {names:?} but {:?}:\n{}", self.routes(), self.broker.log());
+        assert!(reached.is_some(), "not {names:?} but {:?}:\n{}", self.routes(), self.broker.log());
     }
 }
 

@@ -33,7 +33,7 @@ const RINGMESH: Kind = Kind::Ringmesh { shards: 1 };
 /// Runs a test on Ringmesh, and in a full run on nats-server first.
 fn on_each_broker(test: impl Fn(Kind)) {
     let all = vec![Kind::NatsServer, RINGMESH, Kind::Ringmesh { shards: 4 }];
-    for kind in ringmesh_test_support::scaled(vec![Kind::DEFAULT], all) {
+    for kind in ringmesh_test_support::scaled(vec![Kind::DEFAULT, Kind::SHARDED], all) {
         test(kind);
     }
 }

@@ -127,6 +127,7 @@ fn member_that_responds_through_another_server_keeps_its_share() {
     };
     // A member counts as hung after 250 ms, and then gets no requests beyond its saved credit.
     let started = ringmesh_test_support::now();
-    eventually("an even share", || offer() >= 40 && started.elapsed() > Duration::from_secs(1));
-    assert!((0..5).map(|_| offer()).sum::<usize>() >= 200);
+    eventually("a spent credit", || offer() >= 40 && started.elapsed() > Duration::from_secs(1));
+    // A busy machine can make either member look slow for a while.
+    eventually("an even share", || (0..5).map(|_| offer()).sum::<usize>() >= 200);
 }

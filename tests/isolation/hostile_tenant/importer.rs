@@ -166,14 +166,9 @@ fn an_importer_changes_only_consumers() {
         }
         // The requests about one stream keep their order, so these responses end the attack.
         for call in ["CONSUMER.PEER.EVACUATE", "CONSUMER.PEER.REMOVE"] {
-            let body = json!({"peer": peers[home]}).to_string();
-            let mut code = Value::Null;
-            eventually("a metadata leader", || {
-                let response = attacker.request(&format!("b.{call}.VAULT.mine"), &body);
-                code = response.json()["error"]["err_code"].take();
-                code != 10008
-            });
-            assert_eq!(code, 10003, "{call}");
+            let body = json!({"peer": peers[home]});
+            let response = attacker.request_when_available(&format!("b.{call}.VAULT.mine"), body);
+            assert_eq!(response["error"]["err_code"], 10003, "{call}");
         }
         assert_eq!(vault(&mut owner), before, "with the stream's server down: {is_down}");
     }
@@ -203,7 +198,7 @@ fn an_importer_does_not_move_a_leader() {
     owner.js_ok("STREAM.CREATE.S", json!({"name": "S", "num_replicas": 2}));
     owner
         .js_ok("CONSUMER.CREATE.S.C", json!({"stream_name": "S", "config": {"durable_name": "C"}}));
-    let response = importer.request("b.CONSUMER.LEADER.STEPDOWN.S.C", "").json();
+    let response = importer.request_when_available("b.CONSUMER.LEADER.STEPDOWN.S.C", "");
     assert_eq!(response["error"]["err_code"], 10003, "{response}");
 }
 

@@ -46,17 +46,17 @@ fn stream_configuration() {
         let mut client = node.login("a", "p");
         for template in stream_configs() {
             for config in mutations(&template, value) {
-                if client.js_settled("STREAM.CREATE.S", &config).get("error").is_none() {
+                if client.js_when_available("STREAM.CREATE.S", &config).get("error").is_none() {
                     client.publish("s.a", "m");
                     client.js_ok("STREAM.DELETE.S", "");
                 }
             }
             client.js_ok("STREAM.CREATE.S", &template);
             // An update shares its validation with a creation.
-            for config in
-                mutations(&template, value).into_iter().filter(|_| ringmesh_test_support::is_full())
-            {
-                send(&mut client, "STREAM.UPDATE.S", &config);
+            if ringmesh_test_support::is_full() {
+                for config in mutations(&template, value) {
+                    send(&mut client, "STREAM.UPDATE.S", &config);
+                }
             }
             client.js_ok("STREAM.DELETE.S", "");
         }
@@ -79,9 +79,9 @@ fn requests_and_headers() {
         for template in [&push, &pull] {
             for request in mutations(template, value) {
                 send(&mut client, "CONSUMER.DELETE.S.C", &json!({}));
-                client.js_settled("CONSUMER.CREATE.S.C", request);
+                client.js_when_available("CONSUMER.CREATE.S.C", request);
             }
-            client.js_settled("CONSUMER.DELETE.S.C", "");
+            client.js_when_available("CONSUMER.DELETE.S.C", "");
             client.js_ok("CONSUMER.CREATE.S.C", template);
         }
         send_requests(&mut client, value);
@@ -160,7 +160,11 @@ fn consumer_options_dead_letters_and_redrive() {
         variants.push(json!({"ringmesh.order_by": format!("prefix:{value}")}));
         variants.push(json!({format!("ringmesh.{value}"): "v"}));
         for metadata in &variants {
-            if client.js_settled("CONSUMER.CREATE.S.C", request(metadata)).get("error").is_none() {
+            if client
+                .js_when_available("CONSUMER.CREATE.S.C", request(metadata))
+                .get("error")
+                .is_none()
+            {
                 terminate_next(&mut client, "");
                 client.js_ok("CONSUMER.DELETE.S.C", "");
             }
@@ -229,8 +233,8 @@ fn archive(backup: &Value) -> Vec<u8> {
 
 /// Restores stream S, reads from it and deletes it. Returns whether the backup was accepted.
 fn restore(client: &mut Client, backup: &Value) -> bool {
-    let response =
-        client.js_settled("STREAM.RESTORE.S", json!({"config": backup["stream"], "state": {}}));
+    let response = client
+        .js_when_available("STREAM.RESTORE.S", json!({"config": backup["stream"], "state": {}}));
     let Some(subject) = response["deliver_subject"].as_str() else { return false };
     // The response waits only a second for the interest in that subject.
     let chunk = archive(backup);
@@ -241,7 +245,7 @@ fn restore(client: &mut Client, backup: &Value) -> bool {
     let is_restored = ack.expect("a responder").payload.is_empty()
         && client.request(subject, "").json().get("error").is_none();
     send(client, "DIRECT.GET.S", &json!({"seq": 1}));
-    client.js_settled("STREAM.DELETE.S", "");
+    client.js_when_available("STREAM.DELETE.S", "");
     is_restored
 }
 

@@ -7,7 +7,6 @@
 mod importer;
 mod jetstream;
 mod protocols;
-mod slow_link;
 
 use std::collections::BTreeSet;
 use std::sync::mpsc::{self, Receiver};

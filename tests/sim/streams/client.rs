@@ -129,6 +129,17 @@ impl Response {
         }
     }
 
+    pub fn text(&self) -> String {
+        String::from_utf8_lossy(&self.payload).into_owned()
+    }
+
+    #[track_caller]
+    pub fn json(&self) -> serde_json::Value {
+        let parsed = serde_json::from_slice(&self.payload);
+        assert!(parsed.is_ok(), "no JSON in {:?} {:?}", self.headers, self.text());
+        parsed.unwrap()
+    }
+
     pub fn header(&self, name: &str) -> Option<&str> {
         self.headers.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(": "))
     }

@@ -3,12 +3,19 @@
 use std::fmt::{Debug, Write};
 
 use tracing::field::Field;
+use tracing::subscriber::DefaultGuard;
 use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 
 /// Calls `run`, and prints what it logs.
 pub fn printing(run: impl FnOnce()) {
-    tracing::subscriber::with_default(tracing_subscriber::registry().with(Printer), run);
+    let _guard = print();
+    run();
+}
+
+/// Prints what this thread logs until the guard is dropped.
+pub fn print() -> DefaultGuard {
+    tracing::subscriber::set_default(tracing_subscriber::registry().with(Printer))
 }
 
 struct Printer;

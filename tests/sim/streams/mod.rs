@@ -10,6 +10,7 @@
 #![allow(clippy::print_stderr, reason = "a failure names its seed")]
 
 mod actors;
+mod api;
 mod audit;
 mod client;
 mod clocks;

@@ -101,14 +101,15 @@ impl World {
     /// Starts the servers, and waits until they are healthy.
     pub fn start(plan: &Plan) -> Self {
         tracing::info!("{plan:?}");
-        // What an earlier run has left on this thread.
-        ringmesh_base::work::take_incurred();
         let mut world = Self::new(plan);
         audit::await_health(&mut world);
         world
     }
 
-    fn new(plan: &Plan) -> Self {
+    /// The machines of a plan, whose servers have yet to start.
+    pub fn new(plan: &Plan) -> Self {
+        // What an earlier run has left on this thread.
+        ringmesh_base::work::take_incurred();
         let sim = Simulation::new(SimWorld::with(plan.world.clone()));
         let (streams, calls, deliveries, skew, calm_since, coverage, clients) = Default::default();
         Self {

@@ -54,19 +54,26 @@ pub struct Broker {
 }
 
 impl Broker {
-    /// Starts Ringmesh with two shards, and client and monitoring listeners on loopback.
+    /// Starts Ringmesh with client and monitoring listeners on loopback. It has one shard, or two
+    /// in a full run.
     ///
     /// In `config`, `{dir}` expands to a temporary directory, and `{route}`, `{leaf}`, `{gateway}`,
     /// `{mqtt}` and `{websocket}` to reserved loopback addresses. The values include their quotes
     /// and are stable across reloads and restarts: `mqtt { listen: {mqtt} }`.
     #[track_caller]
     pub fn new(config: &str) -> Self {
-        Self::with_args(Kind::DEFAULT, config, &["-m", "-1"])
+        Self::with_args(Kind::unspecified(), config, &["-m", "-1"])
+    }
+
+    /// Like [`Self::new`], for a test that is about the work between two shards.
+    #[track_caller]
+    pub fn sharded(config: &str) -> Self {
+        Self::with_args(Kind::SHARDED, config, &["-m", "-1"])
     }
 
     /// Like [`Self::new`], but returns the server's output if it refuses to start.
     pub fn try_new(config: &str) -> Result<Self, String> {
-        Self::try_with_args(Kind::DEFAULT, config, &["-m", "-1"])
+        Self::try_with_args(Kind::unspecified(), config, &["-m", "-1"])
     }
 
     /// Like [`Self::new`] for any kind of server, without the monitoring listener.
@@ -81,8 +88,9 @@ impl Broker {
         expect_started(kind, Self::try_with_args(kind, config, args))
     }
 
-    fn try_with_args(kind: Kind, config: &str, args: &[&str]) -> Result<Self, String> {
-        let config = ConfigFile::new(tempfile::tempdir().unwrap(), config);
+    /// Like [`Self::with_args`], but returns the server's output if it refuses to start.
+    pub fn try_with_args(kind: Kind, config: &str, args: &[&str]) -> Result<Self, String> {
+        let config = ConfigFile::new(config);
         let path = config.path();
         let args = [&["-c", path.to_str().unwrap()], args].concat();
         let mut broker = Self::try_start_on(kind, -1, &args)?;
@@ -325,7 +333,6 @@ impl Broker {
 
     /// Simulates a crash with SIGKILL.
     pub fn kill(&mut self) {
-        crate::jetstream::note_disturbance();
         let _ = self.child.kill();
         let _ = self.child.wait();
     }

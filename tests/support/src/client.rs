@@ -115,7 +115,6 @@ pub struct Client {
     is_leaf: bool,
     /// The earliest time of the server's first timer-driven PING; `None` once it was seen.
     first_ping: Option<Instant>,
-    pub(crate) patience: crate::jetstream::Patience,
     /// The latest INFO.
     pub info: Value,
 }
@@ -141,7 +140,6 @@ impl Client {
             stream: Box::new(stream),
             buffer: Vec::new(),
             consumed: 0,
-            patience: Default::default(),
             pending: VecDeque::new(),
             last_sid: 0,
             is_leaf: false,

@@ -7,7 +7,7 @@ use serde_json::Value;
 use crate::client::Client;
 use crate::layout::Layout;
 use crate::node::{Node, NodePlan, Ports};
-use crate::{Kind, poll};
+use crate::{Kind, eventually, poll};
 
 /// Start attempts when another process has taken a port.
 const STARTS_MAX: usize = 5;
@@ -106,7 +106,7 @@ impl Cluster {
     /// top-level configuration, with the placeholders of [`crate::Broker::new`].
     #[track_caller]
     pub fn new(nodes: usize, config: &str) -> Self {
-        Plan::new(&Layout(vec![Kind::DEFAULT; nodes])).top(config).start()
+        Plan::new(&Layout(vec![Kind::unspecified(); nodes])).top(config).start()
     }
 
     /// An anonymous client of a node.
@@ -233,14 +233,25 @@ impl Cluster {
         self.await_links(&running.iter().map(|one| (*one, expected(*one))).collect::<Vec<_>>());
     }
 
+    /// Waits until every node is healthy and counts all nodes as members of its JetStream.
+    #[track_caller]
+    pub fn await_jetstream(&self) {
+        for node in &self.nodes {
+            eventually("a formed JetStream", || {
+                node.try_monitor("/healthz").is_some_and(|health| health["status"] == "ok")
+                    && node.monitor("/jsz")["meta_cluster"]["cluster_size"] == self.nodes.len()
+            });
+        }
+    }
+
     /// Waits until these nodes have exactly these connections.
     #[track_caller]
     pub fn await_links(&self, wanted: &[(usize, BTreeMap<String, usize>)]) {
-        let settled = poll(|| {
+        let linked = poll(|| {
             let fits = |(node, links): &(usize, _)| self.links(*node) == *links;
             wanted.iter().all(fits).then_some(())
         });
-        if settled.is_none() {
+        if linked.is_none() {
             let found: Vec<_> = wanted.iter().map(|(node, _)| (node, self.links(*node))).collect();
             panic!("the mesh is incomplete: wanted {wanted:?}, found {found:?}");
         }

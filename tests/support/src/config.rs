@@ -16,8 +16,8 @@ pub(crate) struct ConfigFile {
 }
 
 impl ConfigFile {
-    pub(crate) fn new(dir: TempDir, template: &str) -> Self {
-        let file = Self { dir, ports: Default::default() };
+    pub(crate) fn new(template: &str) -> Self {
+        let file = Self { dir: tempfile::tempdir().unwrap(), ports: Default::default() };
         file.write(template);
         file
     }

@@ -1,12 +1,10 @@
-//! JetStream requests, which fail if an election interrupts them.
+//! JetStream requests, made as a correct client makes them.
 //!
-//! During an election API requests fail with error 10008, and publishes get no response. Only a
-//! client's first request and its first publish to a subject wait that out, because its server or
-//! the stream may have just started. All requests do once the test has stopped a server, broken a
-//! link or asked to move a leader, or has called [`Client::expect_elections`].
+//! A server that the machine does not run for `failure_timeout` loses its leaderships, so a cluster
+//! may hold an election at any time. Meanwhile API requests fail with error 10008, and publishes
+//! get no response. These helpers repeat a request for those reasons and for no other. That a
+//! healthy cluster holds no election is shown by the simulation, where time is virtual.
 
-use std::cell::Cell;
-use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::path::Path;
 use std::time::Duration;
@@ -35,58 +33,30 @@ const ALREADY_REMOVED: [(&str, u64); 3] =
 /// How long a request goes without a response before it is sent again.
 const RESEND_INTERVAL: Duration = Duration::from_secs(3);
 
-/// Parts of the names of API endpoints that can move a leader.
-const MOVES: [&str; 4] = ["STEPDOWN", "PEER.", "SERVER.", "STREAM.UPDATE."];
-
-thread_local! {
-    /// Whether the test on this thread has done something that can cause an election.
-    static IS_DISTURBED: Cell<bool> = const { Cell::new(false) };
-}
-
-/// Makes all clients of the calling test wait for elections from now on.
-pub(crate) fn note_disturbance() {
-    IS_DISTURBED.set(true);
-}
-
-/// Which requests of a client are repeated while JetStream is unavailable.
-#[derive(Default)]
-pub(crate) struct Patience {
-    has_called: bool,
-    stored_subjects: BTreeSet<String>,
-    expects_elections: bool,
-}
-
-impl Patience {
-    fn allows_elections(&self) -> bool {
-        self.expects_elections || IS_DISTURBED.get()
-    }
-}
-
 impl Client {
-    /// Repeats this client's requests from now on, because the test stops servers or moves leaders.
-    pub fn expect_elections(&mut self) {
-        self.patience.expects_elections = true;
-    }
-
     /// Sends one request to `$JS.API.<endpoint>`. `body` is JSON, as a value or as text, or `""`.
     #[track_caller]
     pub fn js(&mut self, endpoint: &str, body: impl Display) -> Value {
-        if MOVES.iter().any(|part| endpoint.contains(part)) {
-            note_disturbance();
-        }
         self.request(&format!("$JS.API.{endpoint}"), &body.to_string()).json()
     }
 
-    /// Like [`Self::js`], but waits for a starting cluster and for expected elections.
+    /// Like [`Self::js`], but in a cluster it waits for a leader. The response may be an error.
     #[track_caller]
-    pub fn js_settled(&mut self, endpoint: &str, body: impl Display) -> Value {
-        self.repeat_while_unavailable(endpoint, &body.to_string()).0
+    pub fn js_when_available(&mut self, endpoint: &str, body: impl Display) -> Value {
+        self.request_when_available(&format!("$JS.API.{endpoint}"), body)
     }
 
-    /// Like [`Self::js_settled`], and asserts success.
+    /// Like [`Self::js_when_available`] for a whole subject, as that of an import or a domain.
+    #[track_caller]
+    pub fn request_when_available(&mut self, subject: &str, body: impl Display) -> Value {
+        self.repeat_while_unavailable(subject, &body.to_string()).0
+    }
+
+    /// Like [`Self::js_when_available`], and asserts success.
     #[track_caller]
     pub fn js_ok(&mut self, endpoint: &str, body: impl Display) -> Value {
-        let (response, is_repeated) = self.repeat_while_unavailable(endpoint, &body.to_string());
+        let (response, is_repeated) =
+            self.repeat_while_unavailable(&format!("$JS.API.{endpoint}"), &body.to_string());
         let was_removed = ALREADY_REMOVED.iter().any(|(prefix, code)| {
             is_repeated && endpoint.starts_with(prefix) && response["error"]["err_code"] == *code
         });
@@ -96,10 +66,11 @@ impl Client {
 
     /// Returns the last response, and whether an earlier attempt may have taken effect.
     #[track_caller]
-    fn repeat_while_unavailable(&mut self, endpoint: &str, body: &str) -> (Value, bool) {
-        let (mut response, mut is_repeated) = (self.js(endpoint, body), false);
-        let is_first = !std::mem::replace(&mut self.patience.has_called, true);
-        if self.info["cluster"].is_string() && (is_first || self.patience.allows_elections()) {
+    fn repeat_while_unavailable(&mut self, subject: &str, body: &str) -> (Value, bool) {
+        let mut response = self.request(subject, body).json();
+        let mut is_repeated = false;
+        // A standalone server holds no elections, so it gets no second chance.
+        if self.info["cluster"].is_string() {
             poll(|| {
                 let is_unavailable = response["error"]["err_code"] == UNAVAILABLE;
                 let is_offline = response["error"]["err_code"] == OFFLINE
@@ -108,7 +79,7 @@ impl Client {
                     return Some(());
                 }
                 is_repeated |= is_unavailable;
-                response = self.js(endpoint, body);
+                response = self.request(subject, body).json();
                 None
             });
         }
@@ -121,18 +92,7 @@ impl Client {
     /// message, because that would lower the sequence.
     #[track_caller]
     pub fn store(&mut self, subject: &str, seq: u64, payload: &str) {
-        let id = format!("Nats-Msg-Id: {seq}");
-        let is_first = self.patience.stored_subjects.insert(subject.to_owned());
-        let ack = if is_first || self.patience.allows_elections() {
-            self.request_idempotent(subject, &[&id], payload)
-        } else {
-            let inbox = new_inbox();
-            let sid = self.subscribe(&inbox);
-            self.publish_message(subject, &inbox, &[&id], payload.as_bytes());
-            let ack = self.message_of(sid);
-            self.unsubscribe(sid);
-            ack
-        };
+        let ack = self.request_idempotent(subject, &[&format!("Nats-Msg-Id: {seq}")], payload);
         assert_eq!(ack.json()["seq"], seq, "{}", ack.text());
     }
 

@@ -21,18 +21,25 @@ impl fmt::Display for Layout {
 
 /// The layouts to test, selected by the comma-separated `CLUSTER_MIXES` (default `ringmesh,mixed`).
 ///
-/// A `mixed` layout has one nats-server: the second node, or in a full run each node in turn.
+/// `ringmesh` is servers with the default shard count, and in a full run also servers with 1, 2 and
+/// 4 shards. A `mixed` layout has one nats-server: the second node, or in a full run each node in
+/// turn. Its first Ringmesh node has several shards, so every test crosses shards too.
 /// `nats-server` alone validates a test rather than Ringmesh, so it runs only on request.
 pub fn layouts(nodes: usize) -> Vec<Layout> {
     let mixed = |reference: usize| {
-        let kind = |node| if node == reference { Kind::NatsServer } else { ringmesh(node) };
+        let kind = |node| if node == reference { Kind::NatsServer } else { ringmesh(node + 1) };
         Layout((0..nodes).map(kind).collect())
     };
     let mut layouts = Vec::new();
     for mix in mixes().split(',') {
         match mix {
             "nats-server" => layouts.push(Layout(vec![Kind::NatsServer; nodes])),
-            "ringmesh" => layouts.push(Layout((0..nodes).map(ringmesh).collect())),
+            "ringmesh" => {
+                layouts.push(Layout(vec![Kind::DEFAULT; nodes]));
+                if is_full() {
+                    layouts.push(Layout((0..nodes).map(ringmesh).collect()));
+                }
+            }
             "mixed" => {
                 layouts.extend((0..nodes).filter(|position| is_full() || *position == 1).map(mixed))
             }
@@ -49,7 +56,7 @@ pub fn kinds() -> Vec<Kind> {
         kinds.push(Kind::NatsServer);
     }
     if mixes() != "nats-server" {
-        kinds.extend(scaled(1..2, 0..2).map(ringmesh));
+        kinds.extend((0..scaled(1, 2)).map(ringmesh));
     }
     kinds
 }

@@ -67,17 +67,19 @@ pub fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
     assert!(poll(|| condition().then_some(())).is_some(), "timed out waiting for: {what}");
 }
 
-/// A temporary directory for the stores of a cluster, in memory if enough of that is free.
+/// Prepares a scenario that needs something to be valid still, such as a JWT at the login.
 ///
-/// Concurrent tests share one disk and can delay its fsyncs for seconds, which replicas take for a
-/// fault. A killed process loses nothing there either. A full run uses the disk.
-pub fn cluster_dir() -> tempfile::TempDir {
-    const TMPFS: &str = "/dev/shm";
-    const FREE_BYTES_MIN: u64 = 4 << 30;
-    let free_bytes = rustix::fs::statvfs(TMPFS).map_or(0, |stats| stats.f_bavail * stats.f_frsize);
-    let is_usable = free_bytes >= FREE_BYTES_MIN && !is_full();
-    let in_memory = is_usable.then(|| tempfile::tempdir_in(TMPFS).ok()).flatten();
-    in_memory.unwrap_or_else(|| tempfile::tempdir().unwrap())
+/// `attempt` gets the second since 1970 at which that expires, and returns `None` if it has come
+/// too late. On a machine that is so slow, the next attempt gets twice the time.
+#[track_caller]
+pub fn before_expiry<T>(mut attempt: impl FnMut(i64) -> Option<T>) -> T {
+    let prepared = [2, 4, 8, 16, 32].into_iter().find_map(|seconds| {
+        let expiry = jwt::now() + seconds;
+        let prepared = attempt(expiry);
+        assert!(prepared.is_some() || jwt::now() >= expiry, "it failed before the expiry");
+        prepared
+    });
+    prepared.expect("every attempt came too late")
 }
 
 /// The monotonic clock.

@@ -29,8 +29,17 @@ pub enum Kind {
 }
 
 impl Kind {
+    /// What a user gets without `--shards`, on up to seven CPUs. The count is given all the same,
+    /// so that a test does the same on every machine.
+    pub const DEFAULT: Self = Self::Ringmesh { shards: 1 };
+
     /// The smallest server that exercises cross-shard paths.
-    pub const DEFAULT: Self = Self::Ringmesh { shards: 2 };
+    pub const SHARDED: Self = Self::Ringmesh { shards: 2 };
+
+    /// The kind for a test that names none: [`Self::DEFAULT`], or [`Self::SHARDED`] in a full run.
+    pub(crate) fn unspecified() -> Self {
+        scaled(Self::DEFAULT, Self::SHARDED)
+    }
 
     /// The executable. `RINGMESH_BIN` overrides the one that Cargo built with the test.
     pub fn binary(self) -> PathBuf {
@@ -80,19 +89,19 @@ macro_rules! on_each_kind {
     ($($test:ident)*) => {$(
         mod $test {
             #[test]
-            fn two_shards() {
+            fn one_shard() {
                 super::$test($crate::Kind::DEFAULT);
+            }
+
+            #[test]
+            fn two_shards() {
+                super::$test($crate::Kind::SHARDED);
             }
 
             mod full {
                 #[test]
                 fn nats_server() {
                     super::super::$test($crate::Kind::NatsServer);
-                }
-
-                #[test]
-                fn one_shard() {
-                    super::super::$test($crate::Kind::Ringmesh { shards: 1 });
                 }
 
                 #[test]

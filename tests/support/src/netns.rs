@@ -120,7 +120,6 @@ impl Veth {
 
     /// Sets the far end down. The near end loses its carrier and keeps its address.
     pub fn cut(&self) {
-        crate::jetstream::note_disturbance();
         self.set_far_end("down");
     }
 

@@ -14,7 +14,7 @@ use crate::config::ConfigFile;
 use crate::http;
 use crate::netns::Namespace;
 use crate::ports::Port;
-use crate::{Broker, Kind, cluster_dir};
+use crate::{Broker, Kind};
 
 /// The configuration of a node.
 #[derive(Clone)]
@@ -60,15 +60,6 @@ impl NodePlan {
         }
     }
 
-    /// The top level, with a longer failure timeout unless it sets one: a test machine can freeze a
-    /// whole process without warning. A killed server is noticed at once all the same.
-    fn top_level(&self) -> String {
-        if self.kind == Kind::NatsServer || self.top.contains("failure_timeout") {
-            return self.top.clone();
-        }
-        self.top.replace("jetstream { store_dir", "jetstream { failure_timeout: \"3s\", store_dir")
-    }
-
     fn configuration(&self, ports: &Ports, addresses: &[String]) -> String {
         let host = self.host();
         let routes: Vec<_> = self.routes.iter().map(|route| resolve(route, addresses)).collect();
@@ -77,7 +68,7 @@ impl NodePlan {
         line(format!("server_name: {:?}", self.name));
         line(format!("listen: \"{host}:{}\"", ports.client.number));
         line(format!("http: \"{host}:{}\"", ports.monitor.number));
-        line(self.top_level());
+        line(self.top.clone());
         line("cluster {".to_owned());
         if let Some(name) = &self.cluster_name {
             line(format!("name: {name:?}"));
@@ -137,7 +128,7 @@ impl Deref for Node {
 
 impl Node {
     pub(crate) fn new(plan: NodePlan, ports: Ports, addresses: &[String]) -> Self {
-        let config = ConfigFile::new(cluster_dir(), &plan.configuration(&ports, addresses));
+        let config = ConfigFile::new(&plan.configuration(&ports, addresses));
         Self {
             plan,
             ports,

@@ -21,7 +21,6 @@ pub fn run(program: &Path, args: &[&str], dir: &Path) -> Output {
 
 /// Sends a signal to a process that a test started.
 pub fn send_signal(pid: u32, name: &str) {
-    crate::jetstream::note_disturbance();
     let status = Command::new("sh").args(["-c", &format!("kill -{name} {pid}")]).status().unwrap();
     assert!(status.success(), "cannot send {name} to {pid}");
 }

@@ -109,13 +109,11 @@ impl Relay {
 
     /// Applies to existing and future connections.
     pub fn set_flow(&self, direction: Direction, flow: Flow) {
-        crate::jetstream::note_disturbance();
         self.control.change(|state| state.flows[direction as usize] = flow);
     }
 
     /// Closes all connections; new ones wait for the next [`Self::forward_to`].
     pub fn cut(&self) {
-        crate::jetstream::note_disturbance();
         self.control.change(|state| {
             state.target = None;
             for stream in state.streams.drain(..) {
