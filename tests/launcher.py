@@ -125,7 +125,7 @@ def reserve_port():
 
 def build():
     """Builds Ringmesh with the `quick` profile and returns its path, or exits with status 2."""
-    command = ["cargo", "build", "--profile", "quick", "--bin", "ringmesh"]
+    command = ["cargo", "build", "--profile", "quick", "--package", "ringmesh"]
     target = pathlib.Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")).absolute()
     try:
         subprocess.run([*command, "--target-dir", target], cwd=ROOT, check=True)

@@ -12,14 +12,25 @@ concurrency:
   group: ${{ github.workflow }}-${{ github.ref }}
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
+env:
+  CARGO_PROFILE_DEV_DEBUG: 0
+  PROPTEST_RNG_SEED: 1
+
 jobs:
-  run:
+  lint:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 20
+    steps:
+      - uses: actions/checkout@v5
+      - uses: Swatinem/rust-cache@v2
+      - run: .ci/lint
+
+  test:
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     steps:
       - uses: actions/checkout@v5
-      - uses: actions/cache@v4
-        with:
-          path: ~/.cache/ringmesh
-          key: tools-${{ runner.arch }}-${{ hashFiles('scripts/tools') }}
-      - run: .ci/run
+      - uses: Swatinem/rust-cache@v2
+      - uses: ./.github/actions/tools
+      - run: cargo nextest run --locked --profile ci --tests --test integration --bench micro
+      - run: cargo test --locked --doc

@@ -17,11 +17,20 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        step: [full, simulations, differential, fuzz, soak, asan, loom, msrv, deny]
+        step:
+          [full, epoll, features, simulations, mutants, differential, fuzz, soak, asan, loom, msrv, deny]
     runs-on: ubuntu-24.04
     timeout-minutes: 240
     steps:
       - uses: actions/checkout@v5
+      - if: matrix.step == 'fuzz' || matrix.step == 'asan'
+        run: rustup toolchain install nightly --profile minimal
+      - uses: Swatinem/rust-cache@v2
+        with:
+          key: ${{ matrix.step }}
+      - uses: ./.github/actions/tools
+      - if: matrix.step == 'deny'
+        uses: taiki-e/install-action@cargo-deny
       - run: .ci/nightly ${{ matrix.step }}
         env:
           NIGHTLY_SEED: ${{ inputs.seed }}

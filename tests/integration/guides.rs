@@ -20,11 +20,11 @@ const ALREADY_DONE: [&str; 4] =
 
 #[test]
 fn the_book_builds_without_a_broken_link() {
+    if !ringmesh_test_support::has_program("mdbook") {
+        return;
+    }
     let book = tempfile::tempdir().unwrap();
     let output = Command::new(root().join("scripts/book")).arg(book.path()).output().unwrap();
-    if output.status.code() == Some(3) {
-        return ringmesh_test_support::skipped("the book: mdbook is not installed");
-    }
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }
 
@@ -50,12 +50,10 @@ fn hub_and_edge() {
 }
 
 fn run_guide(page: &str, hosts: &[&str]) {
-    let has_curl = Command::new("curl").arg("--version").output().is_ok();
-    let Some(cli) = nats_cli().filter(|_| has_curl) else {
-        return ringmesh_test_support::skipped(&format!(
-            "docs/{page}: Go or curl is not installed"
-        ));
-    };
+    if !ringmesh_test_support::has_program("curl") {
+        return;
+    }
+    let Some(cli) = nats_cli() else { return };
     let text = std::fs::read_to_string(root().join("docs").join(page)).unwrap();
     let addresses =
         hosts.iter().flat_map(|host| [4222, 6222, 7422, 8222].map(|port| format!("{host}:{port}")));

@@ -28,6 +28,7 @@ impl Secrets {
     }
 
     /// A reproducible generator, for simulations and tests only.
+    #[cfg(any(test, feature = "sim"))]
     #[must_use]
     pub fn simulated(seed: u64) -> Self {
         Self(ChaCha20Rng::seed_from_u64(seed))

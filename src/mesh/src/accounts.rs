@@ -105,6 +105,7 @@ impl Mesh {
 
     /// Requests a dedicated route for `account` from every peer. The account stays on the pool
     /// until the peer responds. After [`PIN_TIMEOUT`] the peer is dialled regardless.
+    #[expect(clippy::disallowed_methods, reason = "the id need only be unique")]
     fn request_pin(&mut self, account: &str, step: &mut Step<'_>) {
         let size = self.options.pool_size.unwrap_or(1);
         let index = usize::from(route::pool_index(account.as_bytes(), size));

@@ -213,6 +213,7 @@ impl Mesh {
     }
 
     /// The handshake INFO, with the configured or negotiated compression mode.
+    #[expect(clippy::disallowed_methods, reason = "nobody signs a route's nonce")]
     pub(super) fn first_info(&mut self, compression: Mode) -> RouteInfo {
         let nonce = (0..NONCE_LEN).map(|_| self.rng.alphanumeric()).collect();
         // The level that `s2_auto` selects varies with the RTT, so advertise `s2_auto` itself.
@@ -234,6 +235,7 @@ impl Step<'_> {
 }
 
 impl ClusterName {
+    #[expect(clippy::disallowed_methods, reason = "the name need only be unique")]
     pub(super) fn new(configured: Option<&str>, rng: &mut Rng) -> Self {
         match configured {
             Some(name) => Self { name: name.to_owned(), is_dynamic: false, was_generated: false },

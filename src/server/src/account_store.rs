@@ -498,7 +498,7 @@ pub(super) fn define_preloaded_accounts(options: &mut Options) {
 /// it was last `checked`. A step back can make an expired JWT valid again.
 pub(super) async fn outdated(at: Option<i64>, checked: &mut Clocks) {
     loop {
-        let clocks = Clocks::read();
+        let clocks = crate::read_clocks();
         let expected = std::mem::replace(checked, clocks).wall_at(clocks.now);
         let date = clocks.wall.since_epoch();
         if clocks.wall < expected || at.is_some_and(|at| at <= date.as_secs().cast_signed()) {
@@ -524,7 +524,7 @@ fn define<'a>(
 }
 
 fn unix_now() -> i64 {
-    Clocks::read().wall.since_epoch().as_secs().cast_signed()
+    crate::read_clocks().wall.since_epoch().as_secs().cast_signed()
 }
 
 fn write(path: &Path, text: &str) -> Result<(), String> {

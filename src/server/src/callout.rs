@@ -207,11 +207,8 @@ impl Control {
         let auth_timeout = self.options().authorization.timeout;
         let source = callout_client.address.into();
         let signed = self.callouts.compute(source, move || {
-            let pending = callout.build_request(
-                &callout_client,
-                ringmesh_ring::Clocks::read().wall,
-                auth_timeout,
-            );
+            let pending =
+                callout.build_request(&callout_client, crate::read_clocks().wall, auth_timeout);
             (callout, callout_client, pending)
         });
         let (callout, callout_client, pending) = signed.await.ok_or(FAILED)?;
@@ -236,7 +233,7 @@ impl Control {
                 &pending,
                 &callout_client,
                 &response,
-                ringmesh_ring::Clocks::read().wall,
+                crate::read_clocks().wall,
             );
             verified.map_err(|denial| callout.explain(&denial))
         });

@@ -362,7 +362,7 @@ pub(super) fn shard_events() -> (mpsc::UnboundedSender<ringmesh_shard::ShardEven
 /// Sleeps until the mesh's deadline; forever if there is none.
 pub(super) async fn due(cluster: Option<&Rc<Cluster>>) {
     match cluster.and_then(|cluster| cluster.deadline()) {
-        Some(at) => tokio::time::sleep(at - Clocks::read().now).await,
+        Some(at) => tokio::time::sleep(at - crate::read_clocks().now).await,
         None => std::future::pending().await,
     }
 }

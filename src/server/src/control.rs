@@ -129,7 +129,7 @@ impl Control {
         files: Files,
         mut secrets: Secrets,
     ) -> (Self, mpsc::UnboundedReceiver<QueryMessage>) {
-        let start = Clocks::read();
+        let start = crate::read_clocks();
         let details = ServerDetails {
             start,
             config_load_time: start.wall,
@@ -377,7 +377,7 @@ impl Control {
     /// Passes an event, or a timeout for `None`, to the mesh and executes its actions.
     pub(super) fn step_mesh(self: &Rc<Self>, event: Option<Event>) -> Next {
         if let Some(cluster) = &self.cluster {
-            let outcomes = cluster.handle(Clocks::read().now, event);
+            let outcomes = cluster.handle(crate::read_clocks().now, event);
             self.execute(outcomes);
         }
         Next::Wait
@@ -629,7 +629,7 @@ impl Control {
 
     /// Switches new connections to certificates whose files have changed.
     fn poll_certificates(&self, watch: &mut CertificateWatch) -> Next {
-        let renewed = watch.poll(&self.options(), &self.derived().tls, Clocks::read().wall);
+        let renewed = watch.poll(&self.options(), &self.derived().tls, crate::read_clocks().wall);
         if let Some(tls) = renewed {
             self.derived.borrow_mut().tls = tls;
             let loaded_at = self.details.borrow().config_load_time;
@@ -653,7 +653,7 @@ impl Control {
             let tls = self
                 .derived()
                 .tls
-                .renew(options, Clocks::read().wall)
+                .renew(options, crate::read_clocks().wall)
                 .map_err(|rejection| rejection.reason)?;
             let store = AccountStore::apply(options, self.accounts.borrow().as_ref())?;
             let accounts = derived::accounts_after(options, &self.derived.borrow().accounts)?;
@@ -680,7 +680,7 @@ impl Control {
         let shards = self.shards.borrow().count();
         let options = derived::jetstream(new, &self.identity, &self.derived().bindings);
         let store_dir = StoreDir::open(options, new.encryption(), new.sync_interval(), shards)?;
-        store_dir.iter().try_for_each(|store| store.check(shards, Clocks::read()))?;
+        store_dir.iter().try_for_each(|store| store.check(shards, crate::read_clocks()))?;
         Ok(store_dir)
     }
 
@@ -715,7 +715,7 @@ impl Control {
         if changed(ChangedOption::PortsFileDir) {
             self.files.write_ports(&loaded.options);
         }
-        self.refresh_details(Clocks::read().wall);
+        self.refresh_details(crate::read_clocks().wall);
         let changes_info = changed(ChangedOption::ClientAdvertise) || store_dir.is_some();
         self.broadcast_options(true, changes_info);
         if let Some(store_dir) = store_dir {
@@ -725,7 +725,7 @@ impl Control {
         self.save_bindings();
         self.hubs.reconcile(self);
         if let Some(cluster) = &self.cluster {
-            self.execute(cluster.reload(Clocks::read().now, &loaded.options, &self.identity));
+            self.execute(cluster.reload(crate::read_clocks().now, &loaded.options, &self.identity));
         }
         let accounts = Arc::clone(&self.derived.borrow().accounts);
         self.step_events(Some(ringmesh_system_account::Event::Accounts(accounts)));
@@ -747,7 +747,7 @@ impl Control {
 
 impl Source for Control {
     fn clocks(&self) -> Clocks {
-        Clocks::read()
+        crate::read_clocks()
     }
 
     fn tls(&self) -> Option<Arc<rustls::ServerConfig>> {

@@ -269,7 +269,7 @@ fn start_mesh(
     let cluster = options.cluster.as_ref().filter(|cluster| cluster.port.is_some());
     match cluster {
         Some(cluster) => {
-            let clocks = ringmesh_ring::Clocks::read();
+            let clocks = read_clocks();
             let bound = routes_at.map(|at| at.ip());
             let (mesh, mesh_results) =
                 Cluster::new(options, cluster, identity, shards, bound, clocks);
@@ -416,3 +416,9 @@ fn log_options(options: &Options) -> LogOptions {
 
 /// A replaceable snapshot that the control loop shares with the monitor.
 type Shared<T> = std::cell::RefCell<Arc<T>>;
+
+/// The real time. The control plane has no ring to take it from, and is not simulated.
+#[expect(clippy::disallowed_methods, reason = "see above")]
+fn read_clocks() -> ringmesh_ring::Clocks {
+    ringmesh_ring::Clocks::read()
+}

@@ -8,7 +8,6 @@ use ringmesh_auth::permissions::Principal;
 use ringmesh_base::ids::AccountId;
 use ringmesh_base::system::Scope;
 use ringmesh_proto::headers;
-use ringmesh_ring::Clocks;
 use ringmesh_routing::router::Delivered;
 use ringmesh_shard::{DASHBOARD_MESSAGES, InternalCommand, ShardCommand};
 use tokio::sync::oneshot;
@@ -32,13 +31,13 @@ impl HttpHasher {
         let (sender, verdict) = oneshot::channel();
         // A task owns the slot, because the hash continues if the peer disconnects.
         spawn_local(async move {
-            let started = Clocks::read().now;
+            let started = crate::read_clocks().now;
             let is_right = spawn_blocking(move || job.is_right()).await.unwrap_or(false);
             // The peer may have disconnected.
             let _ = sender.send(is_right);
             if !is_right {
                 // The pause limits those who guess to half a core.
-                tokio::time::sleep(Clocks::read().now.since(started)).await;
+                tokio::time::sleep(crate::read_clocks().now.since(started)).await;
             }
             drop(slot);
         });

@@ -15,7 +15,6 @@ use ringmesh_base::report::{
 use ringmesh_base::system::{ClientCommand, Scope};
 use ringmesh_config::Options;
 use ringmesh_monitor::{ProcessMeter, Source, cores, jetstream_statsz, resident_bytes};
-use ringmesh_ring::Clocks;
 use ringmesh_shard::{InternalCommand, ShardCommand};
 use ringmesh_system_account::{
     Action, ClaimsRequest, Event, Events, GatewayTraffic, Query, QueryResult, RouteTraffic,
@@ -60,7 +59,7 @@ impl SystemEvents {
         accounts: &Arc<Accounts>,
     ) -> (Option<Self>, mpsc::UnboundedReceiver<QueryMessage>) {
         let (sender, receiver) = mpsc::unbounded_channel();
-        let clocks = Clocks::read();
+        let clocks = crate::read_clocks();
         let system = options.has_system_account().then(|| Self {
             events: RefCell::new(Events::new(
                 metadata_of(details, cluster),
@@ -80,7 +79,7 @@ impl SystemEvents {
         match this {
             Some(system) => {
                 let at = system.events.borrow().deadline();
-                tokio::time::sleep(at - Clocks::read().now).await;
+                tokio::time::sleep(at - crate::read_clocks().now).await;
             }
             None => std::future::pending().await,
         }
@@ -108,7 +107,7 @@ impl Control {
     /// Handles an event, or a timeout for `None`, and executes the resulting actions.
     pub(super) fn step_events(self: &Rc<Self>, event: Option<Event>) -> Next {
         let Some(system) = &self.system else { return Next::Wait };
-        let clocks = Clocks::read();
+        let clocks = crate::read_clocks();
         let mut actions = Vec::new();
         {
             let mut events = system.events.borrow_mut();
@@ -244,7 +243,7 @@ impl Control {
 
     fn statistics(self: &Rc<Self>, reports: &[ShardReport]) -> Statistics {
         let details = self.details();
-        let clocks = Clocks::read();
+        let clocks = crate::read_clocks();
         let mut sums = Statistics::default();
         for report in reports {
             sums.connections += report.connections_open;

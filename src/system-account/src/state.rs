@@ -384,6 +384,7 @@ impl Events {
     }
 
     /// A unique event id.
+    #[expect(clippy::disallowed_methods, reason = "the id need only be unique")]
     pub(super) fn event_id(&mut self) -> String {
         /// The length of a NUID.
         const LEN: usize = 22;

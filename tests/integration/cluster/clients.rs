@@ -6,7 +6,7 @@ use tokio::runtime::Builder;
 use tokio::time::timeout;
 
 use ringmesh_test_support::layout::{kinds, on_each};
-use ringmesh_test_support::{Plan, on_each_layout, skipped};
+use ringmesh_test_support::{Plan, on_each_layout};
 use ringmesh_test_support::{TIMEOUT, nats_cli, nats_server, run_nats_py};
 
 /// Runs one class of `tests/data/python/test_cluster.py` with each kind as the client-facing
@@ -21,15 +21,6 @@ fn nats_py(class: &str) {
     });
 }
 
-/// Like [`nats_py`], for the JetStream classes, which also use the `nats` CLI.
-#[track_caller]
-fn nats_py_and_cli(class: &str) {
-    if nats_cli().is_none() {
-        skipped("the nats command with JetStream: Go is not installed");
-    }
-    nats_py(class);
-}
-
 #[test]
 fn nats_py_fails_over_to_another_node() {
     nats_py("Reconnect");
@@ -37,18 +28,18 @@ fn nats_py_fails_over_to_another_node() {
 
 #[test]
 fn nats_py_uses_jetstream_of_other_nodes() {
-    nats_py_and_cli("WithoutAccounts");
+    nats_py("WithoutAccounts");
 }
 
 #[test]
 fn nats_py_uses_jetstream_of_other_nodes_in_its_account() {
-    nats_py_and_cli("WithAccounts");
+    nats_py("WithAccounts");
 }
 
 #[cfg(feature = "jetstream")]
 #[test]
 fn nats_py_uses_streams_key_value_and_object_stores_on_ringmesh_storage() {
-    nats_py_and_cli("OwnStorage");
+    nats_py("OwnStorage");
 }
 
 #[test]

@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use serde_json::{Value, json};
 
 use ringmesh_test_support::layout::{Layout, ringmesh};
-use ringmesh_test_support::{Cluster, Plan, cli_home, on_each_layout, skipped};
+use ringmesh_test_support::{Cluster, Plan, cli_home, on_each_layout};
 use ringmesh_test_support::{nats_cli, poll};
 
 const ACCOUNTS: &str = "accounts {
@@ -31,10 +31,7 @@ fn nats(program: &Path, cluster: &Cluster, node: usize, args: &[&str]) -> String
 /// Polls until the output matches, since discovery may still be in progress.
 #[track_caller]
 fn await_output(cluster: &Cluster, args: &[&str], fits: impl Fn(&str) -> bool) {
-    let Some(program) = nats_cli() else {
-        skipped(&format!("nats {}: Go is not installed", args.join(" ")));
-        return;
-    };
+    let Some(program) = nats_cli() else { return };
     for node in 0..cluster.nodes.len() {
         let mut output = String::new();
         let reached = poll(|| {

@@ -185,26 +185,26 @@ fn alert_rules_name_only_exported_metrics() {
     assert_eq!(named.difference(&exported).collect::<Vec<_>>(), [&""; 0], "not exported");
 }
 
-/// `None` if it is not installed.
-fn promtool(args: &[&str], input: &str) -> Option<Output> {
+fn promtool(args: &[&str], input: &str) -> Output {
     let mut command = Command::new("promtool");
     command.args(args).current_dir(root().join("docs/examples"));
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let mut child = command.spawn().ok()?;
+    let mut child = command.spawn().unwrap();
     child.stdin.take().unwrap().write_all(input.as_bytes()).unwrap();
-    Some(child.wait_with_output().unwrap())
+    child.wait_with_output().unwrap()
 }
 
 #[test]
 fn promtool_accepts_the_rules_and_the_metrics() {
+    if !ringmesh_test_support::has_program("promtool") {
+        return;
+    }
     for args in [["check", "rules", "alerts.yml"], ["test", "rules", "alerts.test.yml"]] {
-        let Some(output) = promtool(&args, "") else {
-            return ringmesh_test_support::skipped("the alert rules: promtool is not installed");
-        };
+        let output = promtool(&args, "");
         assert!(output.status.success(), "{output:?}");
     }
     let (broker, _client) = populated();
-    let output = promtool(&["check", "metrics"], &Scrape::of(&broker).0).unwrap();
+    let output = promtool(&["check", "metrics"], &Scrape::of(&broker).0);
     // Status 3 is for style, and the exporter's names break some conventions.
     assert!(matches!(output.status.code(), Some(0 | 3)), "{output:?}");
     let problems = String::from_utf8_lossy(&output.stderr);

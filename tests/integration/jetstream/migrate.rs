@@ -18,9 +18,8 @@ fn an_account_moves_in_and_back_under_load() {
     run("1", "1", "0");
 }
 
-mod full {
-    #[test]
-    fn a_cluster_moves_in_and_back_although_the_tool_is_killed() {
-        super::run("50", "3", "3");
-    }
+#[test]
+#[ignore = "slow: moves 50 MB twice, and starts over after each kill"]
+fn a_cluster_moves_in_and_back_although_the_tool_is_killed() {
+    run("50", "3", "3");
 }

@@ -42,10 +42,10 @@ fn python_examples_lose_nothing() {
 
 #[test]
 fn cli_examples_lose_nothing() {
-    let has_curl = Command::new("curl").arg("--version").output().is_ok();
-    let Some(cli) = nats_cli().filter(|_| has_curl) else {
-        return ringmesh_test_support::skipped(&format!("{PAGE}: Go or curl is not installed"));
-    };
+    if !ringmesh_test_support::has_program("curl") {
+        return;
+    }
+    let Some(cli) = nats_cli() else { return };
     let path = format!("{}:{}", cli.parent().unwrap().display(), std::env::var("PATH").unwrap());
     let run = |broker: &Broker, index: usize| {
         let script = example("sh", index).replace("localhost:8222", &broker.monitor_address());

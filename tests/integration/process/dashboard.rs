@@ -3,15 +3,14 @@
 use std::io::{Read as _, Write as _};
 use std::process::Command;
 
-use ringmesh_test_support::{Broker, Kind, Layout, Listener, Plan, eventually, root, skipped};
+use ringmesh_test_support::{Broker, Kind, Layout, Listener, Plan, eventually, has_program, root};
 use serde_json::{Value, json};
 
-/// Runs a script of `tests/data/browser` with the first of `programs` that is installed.
-fn run_script(script: &str, programs: &[&str], scene: &str) {
-    let is_installed = |name: &&&str| Command::new(name).arg("--version").output().is_ok();
-    let Some(program) = programs.iter().find(is_installed) else {
-        return skipped(&format!("{script} {scene}: {} is not installed", programs[0]));
-    };
+/// Runs a script of `tests/data/browser`, which drives `program`.
+fn run_script(script: &str, program: &str, scene: &str) {
+    if !has_program(program) {
+        return;
+    }
     let mut command = Command::new("python3");
     command.arg(root().join("tests/data/browser").join(script));
     let output = command.arg(Kind::DEFAULT.binary()).args([program, scene]).output().unwrap();
@@ -20,7 +19,8 @@ fn run_script(script: &str, programs: &[&str], scene: &str) {
 }
 
 fn in_browser(scene: &str) {
-    run_script("dashboard.py", &["chromium", "google-chrome"], scene);
+    let has_chrome = Command::new("google-chrome").arg("--version").output().is_ok();
+    run_script("dashboard.py", if has_chrome { "google-chrome" } else { "chromium" }, scene);
 }
 
 #[test]
@@ -106,14 +106,14 @@ fn the_prefix_replaces_both_of_the_exporters_namespaces() {
     assert!(!page.contains("\ngnatsd_") && !page.contains("\njetstream_"));
 }
 
-mod full {
-    #[test]
-    fn the_page_stays_usable_with_1000_streams_and_10000_connections() {
-        super::in_browser("scale");
-    }
+#[test]
+#[ignore = "slow"]
+fn the_page_stays_usable_with_1000_streams_and_10000_connections() {
+    in_browser("scale");
+}
 
-    #[test]
-    fn prometheus_evaluates_the_alerts_and_every_query_of_the_grafana_dashboard() {
-        super::run_script("grafana.py", &["prometheus"], "queries");
-    }
+#[test]
+#[ignore = "slow"]
+fn prometheus_evaluates_the_alerts_and_every_query_of_the_grafana_dashboard() {
+    run_script("grafana.py", "prometheus", "queries");
 }

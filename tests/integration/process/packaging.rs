@@ -5,7 +5,7 @@ use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
-use ringmesh_test_support::{Client, skipped};
+use ringmesh_test_support::{Client, has_program, skipped};
 use ringmesh_test_support::{Kind, Log, root, wait_exit};
 
 const RINGMESH: Kind = Kind::Ringmesh { shards: 1 };
@@ -55,13 +55,11 @@ fn a_release_has_a_tarball_a_package_a_list_of_dependencies_and_right_checksums(
     };
     let manifest = follow(&follow(&read("index.json")["manifests"][0])["manifests"][0]);
     assert_eq!(follow(&manifest["config"])["config"]["Entrypoint"][0], "/nats-server");
-    match find(dir.path(), ".deb") {
-        Some(package) => {
-            let entries = succeed(Command::new("dpkg-deb").arg("--contents").arg(package));
-            assert!(entries.contains("./usr/bin/ringmesh\n"), "{entries}");
-            assert!(generated.iter().all(|path| entries.contains(path)), "{entries}");
-        }
-        None => skipped("the Debian package: dpkg-deb is not installed"),
+    if has_program("dpkg-deb") {
+        let package = find(dir.path(), ".deb").unwrap();
+        let entries = succeed(Command::new("dpkg-deb").arg("--contents").arg(package));
+        assert!(entries.contains("./usr/bin/ringmesh\n"), "{entries}");
+        assert!(generated.iter().all(|path| entries.contains(path)), "{entries}");
     }
 }
 
@@ -143,10 +141,9 @@ fn add_libraries(image: &Path) {
 
 #[test]
 fn systemd_unit_is_valid_and_hardened() {
-    let Ok(version) = Command::new("systemd-analyze").arg("--version").output() else {
-        return skipped("the service: systemd-analyze is not installed");
-    };
-    assert!(version.status.success());
+    if !has_program("systemd-analyze") {
+        return;
+    }
     let dir = tempfile::tempdir().unwrap();
     let unit = dir.path().join("ringmesh.service");
     let text = std::fs::read_to_string(root().join("scripts/packaging/ringmesh.service")).unwrap();

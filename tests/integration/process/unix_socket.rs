@@ -5,6 +5,7 @@ use std::os::fd::OwnedFd;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
+use std::process::Command;
 
 use ringmesh_test_support::{Broker, Client, await_interest, credentials, root};
 
@@ -93,37 +94,30 @@ fn only_a_stale_socket_is_replaced() {
     assert_eq!(std::fs::read(&path).unwrap(), b"data");
 }
 
-mod full {
-    use std::process::Command;
+const GO_CLIENT: &str = "github.com/nats-io/nats.go@v1.55.0";
 
-    use ringmesh_test_support::Broker;
-
-    use super::example;
-
-    const GO_CLIENT: &str = "github.com/nats-io/nats.go@v1.55.0";
-
-    #[test]
-    fn the_go_example_connects() {
-        if Command::new("go").arg("version").output().is_err() {
-            return ringmesh_test_support::skipped("docs/latency-tuning.md: Go is not installed");
-        }
-        let home = tempfile::tempdir().unwrap();
-        let dir = home.path();
-        let _broker = Broker::new(&example("conf", dir));
-        std::fs::write(dir.join("main.go"), example("go", dir)).unwrap();
-        let go = |args: &[&str]| {
-            let output = Command::new("go")
-                .args(args)
-                .env("CGO_ENABLED", "0")
-                .current_dir(dir)
-                .output()
-                .unwrap();
-            assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-            String::from_utf8(output.stdout).unwrap()
-        };
-        go(&["mod", "init", "example"]);
-        go(&["get", GO_CLIENT]);
-        // With the flags of `scripts/tools cli`, most packages are in the build cache already.
-        assert!(go(&["run", "-gcflags=all=-l -dwarf=false", "."]).starts_with("round trip "));
+#[test]
+#[ignore = "downloads and compiles the Go client"]
+fn the_go_example_connects() {
+    if !ringmesh_test_support::has_program("go") {
+        return;
     }
+    let home = tempfile::tempdir().unwrap();
+    let dir = home.path();
+    let _broker = Broker::new(&example("conf", dir));
+    std::fs::write(dir.join("main.go"), example("go", dir)).unwrap();
+    let go = |args: &[&str]| {
+        let output = Command::new("go")
+            .args(args)
+            .env("CGO_ENABLED", "0")
+            .current_dir(dir)
+            .output()
+            .unwrap();
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        String::from_utf8(output.stdout).unwrap()
+    };
+    go(&["mod", "init", "example"]);
+    go(&["get", GO_CLIENT]);
+    // With the flags of `scripts/tools cli`, most packages are in the build cache already.
+    assert!(go(&["run", "-gcflags=all=-l -dwarf=false", "."]).starts_with("round trip "));
 }

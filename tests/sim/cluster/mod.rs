@@ -21,7 +21,7 @@ use std::ops::Range;
 use std::panic::catch_unwind;
 
 use plan::{Plan, Stats};
-use ringmesh_test_support::{OnPanic, scaled};
+use ringmesh_test_support::OnPanic;
 use scenarios::play;
 
 /// Prints the replay command if the test fails.
@@ -82,13 +82,20 @@ fn run_seeds(name: &'static str, usual: Range<u64>, plan: fn(u64) -> Plan) -> St
 #[test]
 fn delivery_is_ordered_and_exactly_once_without_faults() {
     let name = "delivery_is_ordered_and_exactly_once_without_faults";
-    run_seeds(name, 0..scaled(80, 256), Plan::fault_free);
+    run_seeds(name, 0..80, Plan::fault_free);
 }
 
 #[test]
 fn mesh_and_interest_converge_after_faults() {
     let name = "mesh_and_interest_converge_after_faults";
-    run_seeds(name, 0..scaled(120, 384), Plan::with_faults);
+    run_seeds(name, 0..120, Plan::with_faults);
+}
+
+#[test]
+#[ignore = "slow"]
+fn many_more_seeds() {
+    run_seeds("delivery_is_ordered_and_exactly_once_without_faults", 80..256, Plan::fault_free);
+    run_seeds("mesh_and_interest_converge_after_faults", 120..384, Plan::with_faults);
 }
 
 #[test]

@@ -1,12 +1,12 @@
 //! Backpressure with random rates and topologies. A recipient that keeps up never waits for one
 //! that does not, and a producer whose recipients are all slower loses nothing.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use ringmesh_base::stats::Counters;
 use ringmesh_ring::Time;
 use ringmesh_ring::sim::{Peer, Rng, SimOptions};
-use ringmesh_test_support::scaled;
 use ringmesh_transport::Mode;
 
 use super::harness::Cluster;
@@ -215,7 +215,7 @@ fn a_recipient_that_keeps_up_does_not_wait_for_one_that_lags() {
     let mut sum = Counters::default();
     // With this seed, a route in a shard's first slot must not displace a subscriber that keeps up.
     let regression = seeds.is_none().then_some(136);
-    for seed in seeds.clone().unwrap_or_else(|| 0..scaled(30, 400)).chain(regression) {
+    for seed in seeds.clone().unwrap_or(0..30).chain(regression) {
         let _hint = replay_hint("a_recipient_that_keeps_up_does_not_wait_for_one_that_lags", seed);
         sum.merge(&run_beside_slow_recipients(seed));
     }
@@ -225,7 +225,21 @@ fn a_recipient_that_keeps_up_does_not_wait_for_one_that_lags() {
 
 #[test]
 fn a_producer_whose_recipients_are_all_slower_loses_nothing() {
-    for seed in range("SEED").unwrap_or_else(|| 0..scaled(10, 200)) {
+    run_with_only_slow_recipients(range("SEED").unwrap_or(0..10));
+}
+
+#[test]
+#[ignore = "slow"]
+fn many_more_seeds() {
+    for seed in 30..400 {
+        let _hint = replay_hint("a_recipient_that_keeps_up_does_not_wait_for_one_that_lags", seed);
+        run_beside_slow_recipients(seed);
+    }
+    run_with_only_slow_recipients(10..200);
+}
+
+fn run_with_only_slow_recipients(seeds: Range<u64>) {
+    for seed in seeds {
         let _hint = replay_hint("a_producer_whose_recipients_are_all_slower_loses_nothing", seed);
         let mut world = World::new(seed, &[1 << 30]);
         let nodes = world.cluster.shape.nodes;

@@ -32,8 +32,7 @@ fn responses_match_the_model_for_any_input_fragmentation() {
     let number = |key, usual| {
         std::env::var(key).map_or(usual, |text| text.parse::<u64>().expect("a number"))
     };
-    let (first, count) =
-        (number("SEED", 0), number("STREAMS", ringmesh_test_support::scaled(10_000, 20_000)));
+    let (first, count) = (number("SEED", 0), number("STREAMS", 10_000));
     let mut tally = Tally::default();
     for from in (first..first + count).step_by(usize::try_from(STREAMS_PER_SERVER).unwrap()) {
         let to = (first + count).min(from + STREAMS_PER_SERVER);

@@ -11,7 +11,9 @@ mod scenarios;
 mod turns;
 mod workload;
 
-use ringmesh_test_support::{OnPanic, scaled};
+use std::ops::Range;
+
+use ringmesh_test_support::OnPanic;
 use workload::{Kind, Stats, play};
 
 /// Prints the replay command if the test fails.
@@ -20,7 +22,7 @@ fn replay_hint(name: &'static str, seed: u64) -> OnPanic<impl Fn() -> String> {
 }
 
 /// Runs the seeds and returns their combined statistics; `None` when replaying a single seed.
-fn run_seeds(name: &'static str, kind: Kind, usual: u64) -> Option<Stats> {
+fn run_seeds(name: &'static str, kind: Kind, usual: Range<u64>) -> Option<Stats> {
     let number = |key| std::env::var(key).ok().map(|text| text.parse::<u64>().unwrap());
     let play = |seed| {
         let _hint = replay_hint(name, seed);
@@ -31,30 +33,26 @@ fn run_seeds(name: &'static str, kind: Kind, usual: u64) -> Option<Stats> {
         return None;
     }
     let mut sum = Stats::default();
-    (0..number("SEEDS").unwrap_or(usual)).for_each(|seed| sum.merge(&play(seed)));
+    number("SEEDS").map_or(usual, |count| 0..count).for_each(|seed| sum.merge(&play(seed)));
     eprintln!("{name}: {sum:?}");
     Some(sum)
 }
 
 #[test]
 fn connected_clients_receive_every_message_once_and_in_order() {
-    run_seeds(
-        "connected_clients_receive_every_message_once_and_in_order",
-        Kind::Roomy,
-        scaled(60, 120),
-    );
+    run_seeds("connected_clients_receive_every_message_once_and_in_order", Kind::Roomy, 0..60);
 }
 
 #[test]
 fn small_buffers_close_only_slow_consumers() {
     let name = "small_buffers_close_only_slow_consumers";
-    run_seeds(name, Kind::Tight, scaled(60, 120));
+    run_seeds(name, Kind::Tight, 0..60);
 }
 
 #[test]
 fn faults_cause_no_duplicates_reordering_or_leaks() {
     let name = "faults_cause_no_duplicates_reordering_or_leaks";
-    let Some(found) = run_seeds(name, Kind::Chaos, scaled(60, 120)) else { return };
+    let Some(found) = run_seeds(name, Kind::Chaos, 0..60) else { return };
     let moved = |name: &str| {
         let mut value = 0;
         found.counters.each(|of, _, count| value += if of == name { count } else { 0 });
@@ -79,6 +77,14 @@ fn faults_cause_no_duplicates_reordering_or_leaks() {
     ] {
         assert!(moved(counter), "{counter} has not moved");
     }
+}
+
+#[test]
+#[ignore = "slow"]
+fn many_more_seeds() {
+    run_seeds("connected_clients_receive_every_message_once_and_in_order", Kind::Roomy, 60..120);
+    run_seeds("small_buffers_close_only_slow_consumers", Kind::Tight, 60..120);
+    run_seeds("faults_cause_no_duplicates_reordering_or_leaks", Kind::Chaos, 60..120);
 }
 
 #[test]

@@ -33,8 +33,6 @@ use std::any::Any;
 use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use ringmesh_test_support::scaled;
-
 use self::nemesis::Fault;
 use self::plan::{Extra, PathFilter, Plan};
 use self::world::{Coverage, World};
@@ -42,12 +40,24 @@ use crate::cluster::range;
 
 #[test]
 fn a_standalone_server_keeps_its_promises() {
-    run_seeds("streams::a_standalone", 0..scaled(8, 200), Plan::standalone);
+    run_seeds("streams::a_standalone", 0..8, Plan::standalone);
 }
 
 #[test]
 fn a_cluster_keeps_its_promises() {
-    run_seeds("streams::a_cluster", 0..scaled(4, 100), Plan::cluster);
+    run_seeds("streams::a_cluster", 0..4, Plan::cluster);
+}
+
+#[test]
+#[ignore = "slow"]
+fn many_standalone_servers_keep_their_promises() {
+    run_seeds("streams::a_standalone", 8..200, Plan::standalone);
+}
+
+#[test]
+#[ignore = "slow"]
+fn many_clusters_keep_their_promises() {
+    run_seeds("streams::a_cluster", 4..100, Plan::cluster);
 }
 
 #[test]

@@ -1,12 +1,8 @@
 //! Cluster layouts: which server implementation each node runs.
 
 use std::fmt;
-use std::sync::{Condvar, Mutex};
 
 use crate::{Kind, is_full, scaled};
-
-/// Concurrent cases of [`on_each`] across the whole test binary.
-const PERMITS: usize = 8;
 
 /// The kind of each node; the first is the seed.
 #[derive(Clone, PartialEq, Eq)]
@@ -76,40 +72,11 @@ pub fn on_each_layout(nodes: usize, test: impl Fn(&Layout) + Sync) {
     on_each(&layouts(nodes), test);
 }
 
-/// Runs a test for all cases concurrently; panics with the list of those that failed.
+/// Runs a test for one case after another; panics with the list of those that failed.
 #[track_caller]
 pub fn on_each<T: fmt::Display + Sync>(cases: &[T], test: impl Fn(&T) + Sync) {
-    let run = |case| {
-        let _permit = Permit::take();
-        test(case);
-    };
-    let failed: Vec<_> = std::thread::scope(|scope| {
-        let run = &run;
-        let threads: Vec<_> =
-            cases.iter().map(|case| (case, scope.spawn(move || run(case)))).collect();
-        let ended = threads.into_iter().map(|(case, thread)| (case, thread.join()));
-        ended.filter(|(_, end)| end.is_err()).map(|(case, _)| case.to_string()).collect()
-    });
+    // A thread for each case contains its panic, and gives it fresh thread-local state.
+    let fails = |case: &&T| std::thread::scope(|scope| scope.spawn(|| test(case)).join().is_err());
+    let failed: Vec<_> = cases.iter().filter(fails).map(ToString::to_string).collect();
     assert!(failed.is_empty(), "failed with {failed:#?}");
-}
-
-/// A semaphore permit.
-struct Permit;
-
-static FREE_PERMITS: Mutex<usize> = Mutex::new(PERMITS);
-static PERMIT_FREED: Condvar = Condvar::new();
-
-impl Permit {
-    fn take() -> Self {
-        let free = FREE_PERMITS.lock().unwrap();
-        *PERMIT_FREED.wait_while(free, |free| *free == 0).unwrap() -= 1;
-        Self
-    }
-}
-
-impl Drop for Permit {
-    fn drop(&mut self) {
-        *FREE_PERMITS.lock().unwrap() += 1;
-        PERMIT_FREED.notify_one();
-    }
 }

@@ -41,7 +41,9 @@ pub use matrix::{Kind, is_full, scaled};
 pub use mutate::mutate;
 pub use node::NodePlan;
 pub use process::{Log, run, send_signal, wait_exit};
-pub use tools::{cli_home, nats_cli, nats_server, python, root, run_nats_py};
+pub use tools::{
+    cli_home, has_program, installed_nats_server, nats_cli, nats_server, python, root, run_nats_py,
+};
 
 /// Deadline for an event that must occur. Generous, so that a loaded machine does not reach it.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
@@ -88,7 +90,9 @@ pub fn now() -> Instant {
     Instant::now()
 }
 
-/// Reports what this machine cannot test. Bypasses output capture, for `scripts/test` to collect.
+/// Reports what this machine cannot test, for lack of privileges or of a kernel feature.
+///
+/// A running test cannot mark itself as ignored, so this bypasses output capture to be seen.
 pub fn skipped(what: &str) {
     std::io::stderr().write_all(format!("\nSKIPPED {what}\n").as_bytes()).unwrap();
 }

@@ -82,8 +82,7 @@ impl fmt::Display for Kind {
     }
 }
 
-/// Turns each `fn(Kind)` into one test per kind. `scripts/test` skips the variants in `full::`
-/// unless it is given `--full`.
+/// Turns each `fn(Kind)` into one test per kind. Only the first runs by default.
 #[macro_export]
 macro_rules! on_each_kind {
     ($($test:ident)*) => {$(
@@ -98,16 +97,16 @@ macro_rules! on_each_kind {
                 super::$test($crate::Kind::SHARDED);
             }
 
-            mod full {
-                #[test]
-                fn nats_server() {
-                    super::super::$test($crate::Kind::NatsServer);
-                }
+            #[test]
+            #[ignore = "validates the test, not Ringmesh"]
+            fn nats_server() {
+                super::$test($crate::Kind::NatsServer);
+            }
 
-                #[test]
-                fn four_shards() {
-                    super::super::$test($crate::Kind::Ringmesh { shards: 4 });
-                }
+            #[test]
+            #[ignore = "repeats the test with another number of shards"]
+            fn four_shards() {
+                super::$test($crate::Kind::Ringmesh { shards: 4 });
             }
         }
     )*};

@@ -1,32 +1,63 @@
-//! External tools, which `scripts/tools` installs on first use.
+//! External programs: the reference programs of `scripts/tools`, and those of the system.
+//!
+//! A test that lacks a program is reported as skipped. With `RINGMESH_REQUIRE_TOOLS` set, as in the
+//! workflows, it fails instead, so that a mistake in their set-up cannot switch tests off.
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::OnceLock;
 
-use crate::Kind;
+use crate::{Kind, skipped};
 
-/// `None` if the tool is unavailable on this machine.
-fn tool(name: &str) -> Option<PathBuf> {
-    let script = root().join("scripts/tools");
-    let output = Command::new(script).arg(name).stderr(Stdio::inherit()).output().unwrap();
-    let path = String::from_utf8(output.stdout).unwrap();
+/// Whether `program` is on the `PATH`. If not, the caller must skip what needs it.
+#[track_caller]
+pub fn has_program(program: &str) -> bool {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    let is_installed = std::env::split_paths(&path).any(|dir| dir.join(program).is_file());
+    if !is_installed {
+        report_missing(program);
+    }
+    is_installed
+}
+
+#[track_caller]
+fn report_missing(program: &str) {
+    assert!(std::env::var_os("RINGMESH_REQUIRE_TOOLS").is_none(), "{program} is not installed");
+    skipped(&format!("{}: {program} is not installed", std::panic::Location::caller()));
+}
+
+/// Runs `scripts/tools`; `None` if it reports that the program is unavailable.
+fn tool(args: &[&str]) -> Option<PathBuf> {
     const UNAVAILABLE: i32 = 3;
-    assert!(matches!(output.status.code(), Some(0 | UNAVAILABLE)), "cannot install {name}");
+    let script = root().join("scripts/tools");
+    let output = Command::new(script).args(args).stderr(Stdio::inherit()).output().unwrap();
+    assert!(matches!(output.status.code(), Some(0 | UNAVAILABLE)), "scripts/tools {args:?} failed");
+    let path = String::from_utf8(output.stdout).unwrap();
     output.status.success().then(|| PathBuf::from(path.trim()))
 }
 
-/// The nats-server executable.
+/// The nats-server executable, which is installed on first use.
 pub fn nats_server() -> PathBuf {
     static PATH: OnceLock<PathBuf> = OnceLock::new();
-    PATH.get_or_init(|| tool("server").expect("scripts/tools makes nats-server")).clone()
+    PATH.get_or_init(|| tool(&["server"]).expect("scripts/tools makes nats-server")).clone()
+}
+
+/// The nats-server executable, if `scripts/tools` has already installed it. This is for the tests
+/// that `cargo test` runs by default, which must work without Python and without a network.
+#[track_caller]
+pub fn installed_nats_server() -> Option<PathBuf> {
+    let path = tool(&["--installed", "server"]);
+    if path.is_none() {
+        report_missing("nats-server");
+    }
+    path
 }
 
 /// A Python that has nats-py.
 pub fn python() -> PathBuf {
     static PATH: OnceLock<PathBuf> = OnceLock::new();
-    PATH.get_or_init(|| tool("python").expect("scripts/tools makes a Python")).clone()
+    PATH.get_or_init(|| tool(&["python"]).expect("scripts/tools makes a Python")).clone()
 }
 
 /// Runs modules or classes of `tests/data/python` with the environment variables in `more`. Panics
@@ -52,10 +83,15 @@ pub fn run_nats_py(kind: Kind, names: &[&str], more: &[(&str, &OsStr)]) {
     assert!(!report.contains("Ran 0 tests"), "{kind}: no Python test was found\n{report}");
 }
 
-/// The `nats` command line client; `None` where Go is not installed.
+/// The `nats` command line client; `None`, and a skip, where Go is not installed.
+#[track_caller]
 pub fn nats_cli() -> Option<PathBuf> {
     static PATH: OnceLock<Option<PathBuf>> = OnceLock::new();
-    PATH.get_or_init(|| tool("cli")).clone()
+    let path = PATH.get_or_init(|| tool(&["cli"])).clone();
+    if path.is_none() {
+        report_missing("Go");
+    }
+    path
 }
 
 /// The environment that keeps the contexts of the `nats` CLI in `dir`. With `HOME` alone, the CLI

@@ -1,10 +1,9 @@
 //! Helpers that run nats-server and the load generator.
 
 use serde_json::Value;
-use std::io::{BufRead as _, BufReader, Write as _};
+use std::io::{BufRead as _, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
-use std::sync::OnceLock;
 
 /// A real server on a port of its own, stopped at the end of the test.
 pub(crate) struct Server {
@@ -16,7 +15,7 @@ impl Server {
     /// Starts nats-server with extra `arguments`. Prints a notice and returns `None` if it is
     /// missing.
     pub(crate) fn start(arguments: &[&str]) -> Option<Self> {
-        let program = real_server()?;
+        let program = ringmesh_test_support::installed_nats_server()?;
         let process = Command::new(program)
             .args(["-a", "127.0.0.1", "-p", "-1"])
             .args(arguments)
@@ -54,22 +53,6 @@ impl Drop for Server {
         let _ = self.process.kill();
         let _ = self.process.wait();
     }
-}
-
-fn real_server() -> Option<&'static Path> {
-    static FOUND: OnceLock<Option<PathBuf>> = OnceLock::new();
-    FOUND.get_or_init(find_server).as_deref()
-}
-
-fn find_server() -> Option<PathBuf> {
-    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../scripts/tools");
-    let found = Command::new(script).output().ok().filter(|found| found.status.success());
-    if let Some(found) = found {
-        return Some(PathBuf::from(String::from_utf8(found.stdout).unwrap().trim()));
-    }
-    // Bypass output capture, so that a skipped test is visible.
-    let _ = writeln!(std::io::stderr(), "SKIPPED: scripts/tools provides no nats-server here");
-    None
 }
 
 pub(crate) fn load(arguments: &[&str]) -> Output {

@@ -1,7 +1,6 @@
 //! The workloads that run on io_uring.
 
 use crate::server::{Server, check, check_fails, load, runs, tempfile};
-use std::io::Write as _;
 use std::path::PathBuf;
 
 #[test]
@@ -101,8 +100,7 @@ pub(crate) fn words(line: &str) -> Vec<&str> {
 pub(crate) fn has_io_uring() -> bool {
     let available = tokio_uring::uring_builder().build(2).is_ok();
     if !available {
-        // Bypass output capture, so that a skipped test is visible.
-        let _ = writeln!(std::io::stderr(), "SKIPPED: load generator workloads need io_uring");
+        ringmesh_test_support::skipped("the load generator's workloads: no io_uring");
     }
     available
 }

@@ -43,9 +43,8 @@ fn naks_with_decreasing_delays_move_one_timer() {
     assert_eq!(timers(&server), 0);
 }
 
-mod full {
-    #[test]
-    fn a_hundred_thousand_expired_pull_requests_leave_no_timers() {
-        super::expire_pulls(100_000);
-    }
+#[test]
+#[ignore = "slow"]
+fn a_hundred_thousand_expired_pull_requests_leave_no_timers() {
+    expire_pulls(100_000);
 }

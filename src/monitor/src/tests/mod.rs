@@ -416,7 +416,8 @@ const STRUCTURAL_REQUESTS: &[&str] = &[
 
 #[test]
 fn responses_match_nats_server() {
-    let peer = NatsServer::start();
+    let Some(program) = ringmesh_test_support::installed_nats_server() else { return };
+    let peer = NatsServer::start(&program);
     let ours = Running::start(like_nats_server());
     for question in EXACT_REQUESTS {
         assert_eq!(ours.get(question), get(peer.monitor, question), "{question}");
@@ -491,11 +492,11 @@ struct NatsServer {
 }
 
 impl NatsServer {
-    fn start() -> Self {
+    fn start(program: &Path) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let config = directory.path().join("peer.conf");
         std::fs::write(&config, NATS_SERVER_CONFIG).unwrap();
-        let mut process = Command::new(ringmesh_test_support::nats_server())
+        let mut process = Command::new(program)
             .arg("-c")
             .arg(&config)
             .arg("--ports_file_dir")

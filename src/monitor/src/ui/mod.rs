@@ -11,6 +11,8 @@
 //! The page's files are embedded, and its content security policy allows no other origin. `uplot/`
 //! has unmodified files from version 1.6.32 of that npm package, so that building needs no npm.
 
+#![expect(clippy::disallowed_methods, reason = "the dashboard is not simulated")]
+
 mod answer;
 mod cache;
 mod peers;

@@ -171,9 +171,9 @@ impl WalFile {
     fn recorded_size(&self) -> Result<Option<u64>> {
         let mut header = Pages::zeroed(PAGE);
         self.file.read_into(0, &mut header)?;
-        match FileKind::Wal.parse_header(self.file.path(), &header) {
-            Err(error @ Error::UnsupportedVersion { .. }) => return Err(error),
-            Ok(_) | Err(_) => {}
+        let parsed = FileKind::Wal.parse_header(self.file.path(), &header);
+        if let Err(error @ Error::UnsupportedVersion { .. }) = parsed {
+            return Err(error);
         }
         let size = u64_at(&header, FILE_HEADER);
         Ok((size == !u64_at(&header, FILE_HEADER + 8)).then_some(size))

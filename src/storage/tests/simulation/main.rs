@@ -30,12 +30,17 @@ fn an_erasure_reaches_a_corrupt_batch() {
 
 #[test]
 fn committed_state_survives_every_fault() {
-    let failed: Vec<u64> = seeds().filter(|seed| fails(*seed, |_| false)).take(10).collect();
-    assert!(failed.is_empty(), "replay with SEED=n, for n in {failed:?}");
+    run(seeds());
     let counts = coverage::take();
     let is_complete = coverage::EXPECTED.iter().all(|name| counts.get(name) > Some(&0));
     assert!(is_complete || seeds().count() < 100, "{counts:?}");
     eprintln!("{counts:?}");
+}
+
+#[test]
+#[ignore = "slow"]
+fn many_more_seeds() {
+    run(100..5000);
 }
 
 /// Shows that the simulation can fail, and that every class of fsync is needed.
@@ -53,6 +58,11 @@ fn ignoring_any_class_of_fsync_is_detected() {
     }
 }
 
+fn run(seeds: Range<u64>) {
+    let failed: Vec<u64> = seeds.filter(|seed| fails(*seed, |_| false)).take(10).collect();
+    assert!(failed.is_empty(), "replay with SEED=n, for n in {failed:?}");
+}
+
 fn fails(seed: u64, is_ignored: PathFilter) -> bool {
     // Shown only if the test fails or runs uncaptured.
     eprintln!("seed {seed}");
@@ -61,10 +71,9 @@ fn fails(seed: u64, is_ignored: PathFilter) -> bool {
 
 fn seeds() -> Range<u64> {
     let number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().expect("a number"));
-    let default = if std::env::var_os("RINGMESH_TEST_FULL").is_some() { 5000 } else { 100 };
     match (number("SEED"), number("STORAGE_SEEDS")) {
         (Some(first), count) => first..first + count.unwrap_or(1),
-        (None, count) => 0..count.unwrap_or(default),
+        (None, count) => 0..count.unwrap_or(100),
     }
 }
 

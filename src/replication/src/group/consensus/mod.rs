@@ -12,6 +12,8 @@
 //! Assertions here concern the caller and this crate's own state. Whatever a peer controls is
 //! checked first, by [`validate`] or in the method itself, and never panics.
 
+#![expect(clippy::disallowed_types, reason = "this module drives the library")]
+
 mod configuration;
 mod log;
 mod message;

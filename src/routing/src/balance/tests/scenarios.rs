@@ -160,6 +160,7 @@ const PAYLOADS: [fn(Reply) -> String; 5] = [
     },
     |reply| {
         let mut random = fastrand::Rng::with_seed(reply.request);
+        #[expect(clippy::disallowed_methods, reason = "a payload, not a secret")]
         let text: String = (0..random.usize(20..200)).map(|_| random.alphanumeric()).collect();
         if reply.is_failure { format!("connection refused, trace {}", &text[..16]) } else { text }
     },
@@ -257,52 +258,47 @@ fn errors_that_all_members_report_single_out_none() {
     }
 }
 
-mod full {
-    use super::*;
-
-    #[test]
-    fn member_that_fails_quietly_attracts_no_requests() {
-        for layout in layouts() {
-            for (others, rate) in [(HEALTHY, 1400.0), (Concurrent(50.0), 500.0)] {
-                let members = [QUIET, others, others, others];
-                let scenario = Scenario { layout: layout.clone(), rate, ..Scenario::new(&members) };
-                compare(&scenario);
-                compare(&Scenario { expensive: (0.02, 30.0), rate: 500.0, ..scenario });
-            }
-        }
-        // A failure that is only a little faster than the work cannot be recognized.
-        let members = [FailsQuietly(30.0), Concurrent(50.0), Concurrent(50.0), Concurrent(50.0)];
-        compare(&Scenario::new(&members));
-    }
-
-    #[test]
-    fn replies_that_never_come() {
-        for one_way in [0.05, 0.15, 0.3, 0.5, 0.9, 0.99, 1.0] {
-            for (size, rate) in [(2, 700.0), (4, 500.0), (4, 1400.0)] {
-                compare(&Scenario { one_way, rate, ..group(HEALTHY, size) });
-            }
-            compare(&Scenario { one_way, ..group(QUIET, 4) });
-        }
-        for (first, one_way) in [(Hung, 0.1), (SLOW, 0.1), (Hung, 0.5), (SLOW, 0.5)] {
-            let (balanced, _) = compare(&Scenario { one_way, ..group(first, 4) });
-            assert!(balanced.shares[0] < 1.0, "{balanced:?}");
+#[test]
+#[ignore = "slow"]
+fn member_that_fails_quietly_attracts_no_requests() {
+    for layout in layouts() {
+        for (others, rate) in [(HEALTHY, 1400.0), (Concurrent(50.0), 500.0)] {
+            let members = [QUIET, others, others, others];
+            let scenario = Scenario { layout: layout.clone(), rate, ..Scenario::new(&members) };
+            compare(&scenario);
+            compare(&Scenario { expensive: (0.02, 30.0), rate: 500.0, ..scenario });
         }
     }
+    // A failure that is only a little faster than the work cannot be recognized.
+    let members = [FailsQuietly(30.0), Concurrent(50.0), Concurrent(50.0), Concurrent(50.0)];
+    compare(&Scenario::new(&members));
+}
 
-    #[test]
-    fn members_join_and_leave() {
-        for joining in [HEALTHY, SLOW, QUIET, Hung] {
-            for period in [0.1, 1.0] {
-                let change = |step: u32| {
-                    (
-                        f64::from(step) * period,
-                        0,
-                        if step.is_multiple_of(2) { Absent } else { joining },
-                    )
-                };
-                let changes = (1..200).map(change).collect();
-                compare(&Scenario { changes, rate: 1000.0, ..group(HEALTHY, 4) });
-            }
+#[test]
+#[ignore = "slow"]
+fn replies_that_never_come() {
+    for one_way in [0.05, 0.15, 0.3, 0.5, 0.9, 0.99, 1.0] {
+        for (size, rate) in [(2, 700.0), (4, 500.0), (4, 1400.0)] {
+            compare(&Scenario { one_way, rate, ..group(HEALTHY, size) });
+        }
+        compare(&Scenario { one_way, ..group(QUIET, 4) });
+    }
+    for (first, one_way) in [(Hung, 0.1), (SLOW, 0.1), (Hung, 0.5), (SLOW, 0.5)] {
+        let (balanced, _) = compare(&Scenario { one_way, ..group(first, 4) });
+        assert!(balanced.shares[0] < 1.0, "{balanced:?}");
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn members_join_and_leave() {
+    for joining in [HEALTHY, SLOW, QUIET, Hung] {
+        for period in [0.1, 1.0] {
+            let change = |step: u32| {
+                (f64::from(step) * period, 0, if step.is_multiple_of(2) { Absent } else { joining })
+            };
+            let changes = (1..200).map(change).collect();
+            compare(&Scenario { changes, rate: 1000.0, ..group(HEALTHY, 4) });
         }
     }
 }

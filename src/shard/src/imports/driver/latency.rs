@@ -98,6 +98,7 @@ impl Engine {
         }
     }
 
+    #[expect(clippy::disallowed_methods, reason = "the id need only be unique")]
     pub(super) fn publish_metric(&mut self, finished: Finished) {
         /// The length of a NUID.
         const ID_LEN: usize = 22;
