@@ -107,9 +107,13 @@ fn requests_are_answered_after_a_restart_with_fewer_shards() {
     world.run_for(5 * SECOND);
     let streams: Vec<_> = (0..9).map(|_| add_stream(&mut world, Kind::Log, 1, false)).collect();
     restart(&mut world, 1);
-    // These requests are sent before the catalog has the new number of shards.
-    let calls: Vec<_> =
-        streams.iter().map(|index| world.send_to(1, *index, Request::Info)).collect();
+    // Some of these requests leave when the server is back, but before the catalog has its new
+    // number of shards.
+    let mut calls = Vec::new();
+    for round in 0..16 {
+        calls.extend(streams.iter().map(|index| world.send_to(1, *index, Request::Info)));
+        world.run_for(round * round * MILLISECOND);
+    }
     world.run_for(5 * SECOND);
     for call in calls {
         let outcome = &world.calls[call].outcome;
