@@ -34,3 +34,8 @@ jobs:
       - uses: ./.github/actions/tools
       - run: cargo nextest run --locked --profile ci --tests --test integration --bench micro
       - run: cargo test --locked --doc
+      - name: Repeat some of the tests on epoll
+        run: cargo nextest run --locked --profile ci --test integration cluster::messages:: cluster::membership:: process::reload::
+        env:
+          RINGMESH_IO: epoll
+          CLUSTER_MIXES: ringmesh

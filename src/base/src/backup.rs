@@ -69,31 +69,61 @@ pub struct RecordHead {
 }
 
 impl RecordHead {
-    /// Consumes a head from the front of `input`; `None` while it is incomplete.
+    /// Consumes a head from the front of `input`. Returns `None`, and consumes nothing, while it is
+    /// incomplete.
     ///
     /// # Errors
     /// If one of its numbers is too long.
     pub fn parse(input: &mut &[u8]) -> Result<Option<Self>, VarintError> {
+        let mut rest = *input;
         let mut numbers = [0; 5];
         for number in &mut numbers {
-            *number = match varint::parse(input) {
+            *number = match varint::parse(&mut rest) {
                 Err(VarintError::Truncated) => return Ok(None),
                 parsed => parsed?,
             };
         }
+        *input = rest;
         let [name_len, time, seq, header_len, payload_len] = numbers;
         Ok(Some(Self { name_len, time: time >> 1, seq, header_len, payload_len }))
     }
 
-    /// Consumes the rest of the record from the front of `input`; `None` while it is incomplete.
+    /// Consumes the rest of the record from the front of `input`. Returns `None`, and consumes
+    /// nothing, while it is incomplete.
     pub fn parse_record<'a>(self, input: &mut &'a [u8]) -> Option<Record<'a>> {
-        let mut take = |len: u64| input.split_off(..usize::try_from(len).ok()?);
-        Some(Record {
+        let mut rest = *input;
+        let mut take = |len: u64| rest.split_off(..usize::try_from(len).ok()?);
+        let record = Record {
             name: take(self.name_len)?,
             time: self.time,
             seq: self.seq,
             headers: take(self.header_len)?,
             payload: take(self.payload_len)?,
-        })
+        };
+        *input = rest;
+        Some(record)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_record_can_arrive_byte_by_byte() {
+        let record =
+            Record { name: b"a.b", time: 1 << 60, seq: 300, headers: b"hh", payload: b"payload" };
+        let mut bytes = Vec::new();
+        record.encode(&mut bytes);
+
+        let (mut consumed, mut head, mut parsed) = (0, None, None);
+        for arrived in 0..=bytes.len() {
+            let mut input = &bytes[consumed..arrived];
+            head = head.or_else(|| RecordHead::parse(&mut input).unwrap());
+            parsed = head.and_then(|head| head.parse_record(&mut input));
+            consumed = arrived - input.len();
+        }
+        assert_eq!(parsed, Some(record));
+        assert_eq!(consumed, bytes.len());
     }
 }

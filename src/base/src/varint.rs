@@ -3,8 +3,6 @@
 //!
 //! This is the varint of Go's `encoding/binary`, protobuf, S2, MQTT and our own log.
 
-use std::fmt;
-
 /// The most bytes that a `u64` takes.
 pub const LEN_MAX: usize = 10;
 
@@ -50,24 +48,15 @@ pub fn parse_within(input: &mut &[u8], len_max: usize) -> Result<u64, VarintErro
 }
 
 /// Why an integer could not be parsed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum VarintError {
     /// The input ends inside the integer. More input may complete it.
+    #[error("a number is truncated")]
     Truncated,
     /// The integer has more bytes than the format allows.
+    #[error("a number is too long")]
     TooLong,
 }
-
-impl fmt::Display for VarintError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Truncated => "a number is truncated",
-            Self::TooLong => "a number is too long",
-        })
-    }
-}
-
-impl std::error::Error for VarintError {}
 
 #[cfg(test)]
 mod tests {

@@ -5,6 +5,12 @@ use std::borrow::Cow;
 use ringmesh_replication::PlacementError;
 use serde::{Deserialize, Serialize};
 
+/// The description of a message that exceeds a file stream's record size. Its code is that of any
+/// store error, so a consumer that reads it from a dead letter's PubAck has only this text.
+pub(crate) const RECORD_TOO_LARGE: &str = "message too large";
+/// How the description of an unusable subject begins, for the same reader.
+pub(crate) const BAD_SUBJECT_PREFIX: &str = "message subject ";
+
 /// An error response. Clients match on `err_code`; `code` is an HTTP-style status.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]

@@ -61,7 +61,7 @@ pub enum FollowUp {
     SaveIds(Token),
 }
 
-/// The queue of [`FollowUp`]s that a shard shares with the [`Encoder`]s of its connections.
+/// The queue of [`FollowUp`]s that a shard shares with the [`MqttAdapter`]s of its connections.
 #[derive(Clone, Debug, Default)]
 pub struct FollowUps(Rc<RefCell<Vec<FollowUp>>>);
 
@@ -142,14 +142,14 @@ fn level(bits: Option<u16>) -> Qos {
 
 /// The router's [`Adapter`] for a client that has been sent its CONNACK.
 #[derive(Debug)]
-pub struct Encoder {
+pub struct MqttAdapter {
     link: Box<MqttLink>,
     follow_ups: FollowUps,
     /// A scratch buffer for topics.
     topic: Vec<u8>,
 }
 
-impl Encoder {
+impl MqttAdapter {
     /// Lets a connection take deliveries, which continue with the packet ids of `link`.
     pub fn attach(conn: &mut Link, link: Box<MqttLink>, follow_ups: FollowUps) {
         conn.kind = LinkKind::Adapted(Box::new(Self { link, follow_ups, topic: Vec::new() }));
@@ -239,7 +239,7 @@ impl Encoder {
     }
 }
 
-impl Adapter for Encoder {
+impl Adapter for MqttAdapter {
     /// A stored message has a recipient even if it is withheld.
     fn deliver(&mut self, outlet: &mut Outlet<'_>) -> bool {
         let Outlet { subscription, message, subject, reply, .. } = *outlet;

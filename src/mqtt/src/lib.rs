@@ -4,7 +4,7 @@
 //! a JetStream response or a timer, and push [`Action`]s into an [`Env`]. The shard applies them in
 //! order once the method has returned, because an action can close any connection. The shard also
 //! owns sockets, permissions and the publish pipeline, and `proto` has the codec. The router passes
-//! deliveries to a connection's [`Encoder`], without going through its session.
+//! deliveries to a connection's [`MqttAdapter`], without going through its session.
 //!
 //! Sessions, retained messages and QoS 1 and 2 messages are stored in streams with the names and
 //! formats of nats-server. The streams are reached by [`Request`] and [`Reply`], so they can live
@@ -69,7 +69,7 @@ mod subscribe;
 mod tests;
 
 pub use action::{Action, Close, Env};
-pub use delivery::{Encoder, FollowUp, FollowUps, published_qos};
+pub use delivery::{FollowUp, FollowUps, MqttAdapter, published_qos};
 pub use disconnect::{Disconnected, Will};
 pub use handshake::{Rejection, check_packet, credentials};
 pub use jobs::{Attempt, Job};

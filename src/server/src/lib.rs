@@ -417,8 +417,11 @@ fn log_options(options: &Options) -> LogOptions {
 /// A replaceable snapshot that the control loop shares with the monitor.
 type Shared<T> = std::cell::RefCell<Arc<T>>;
 
-/// The real time. The control plane has no ring to take it from, and is not simulated.
-#[expect(clippy::disallowed_methods, reason = "see above")]
+/// The real time.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the control plane has no ring, and is not simulated"
+)]
 fn read_clocks() -> ringmesh_ring::Clocks {
     ringmesh_ring::Clocks::read()
 }

@@ -92,7 +92,7 @@ fn mesh_and_interest_converge_after_faults() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes minutes; the same checks on more seeds"]
 fn many_more_seeds() {
     run_seeds("delivery_is_ordered_and_exactly_once_without_faults", 80..256, Plan::fault_free);
     run_seeds("mesh_and_interest_converge_after_faults", 120..384, Plan::with_faults);

@@ -229,7 +229,7 @@ fn a_producer_whose_recipients_are_all_slower_loses_nothing() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes minutes; the same checks on more seeds"]
 fn many_more_seeds() {
     for seed in 30..400 {
         let _hint = replay_hint("a_recipient_that_keeps_up_does_not_wait_for_one_that_lags", seed);

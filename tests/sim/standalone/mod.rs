@@ -80,7 +80,7 @@ fn faults_cause_no_duplicates_reordering_or_leaks() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes minutes; the same checks on more seeds"]
 fn many_more_seeds() {
     run_seeds("connected_clients_receive_every_message_once_and_in_order", Kind::Roomy, 60..120);
     run_seeds("small_buffers_close_only_slow_consumers", Kind::Tight, 60..120);

@@ -49,13 +49,13 @@ fn a_cluster_keeps_its_promises() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes minutes; the same checks on more seeds"]
 fn many_standalone_servers_keep_their_promises() {
     run_seeds("streams::a_standalone", 8..200, Plan::standalone);
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes minutes; the same checks on more seeds"]
 fn many_clusters_keep_their_promises() {
     run_seeds("streams::a_cluster", 4..100, Plan::cluster);
 }

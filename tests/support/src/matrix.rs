@@ -82,7 +82,7 @@ impl fmt::Display for Kind {
     }
 }
 
-/// Turns each `fn(Kind)` into one test per kind. Only the first runs by default.
+/// Turns each `fn(Kind)` into one test per kind. The first two run by default.
 #[macro_export]
 macro_rules! on_each_kind {
     ($($test:ident)*) => {$(

@@ -30,7 +30,9 @@ use super::state::{Change, Progress};
 use super::table::Consumers;
 use crate::bus::{DEAD_LETTER_ID, Destination};
 use crate::core::{Core, MESSAGE_VISITS};
-use crate::error::{ApiError, HEADERS_TOO_LARGE, MESSAGE_TOO_LARGE};
+use crate::error::{
+    ApiError, BAD_SUBJECT_PREFIX, HEADERS_TOO_LARGE, MESSAGE_TOO_LARGE, RECORD_TOO_LARGE,
+};
 use crate::operation::GatedBus;
 use crate::outbox::Outgoing;
 use crate::quotas::{Permit, Resource};
@@ -277,8 +279,8 @@ impl From<ApiError> for Refusal {
         // on the wire only their text tells them apart.
         let is_about_size = [MESSAGE_TOO_LARGE.err_code, HEADERS_TOO_LARGE.err_code]
             .contains(&error.err_code)
-            || error.description == "message too large"
-            || error.description.starts_with("message subject ");
+            || error.description == RECORD_TOO_LARGE
+            || error.description.starts_with(BAD_SUBJECT_PREFIX);
         let problem = printable(error.description.as_bytes());
         if is_about_size { Self::Size(problem) } else { Self::Stream(problem) }
     }

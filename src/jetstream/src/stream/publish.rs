@@ -20,7 +20,7 @@ use super::validate::{Effects, Rollup, Validator};
 use super::{last_id, released};
 use crate::bus::Destination;
 use crate::core::Core;
-use crate::error::{ApiError, Cause};
+use crate::error::{ApiError, BAD_SUBJECT_PREFIX, Cause};
 use crate::json;
 use crate::limits::{Admission, Demand};
 use crate::operation::GatedBus;
@@ -66,7 +66,7 @@ pub(crate) const HEADERS_MAX: u32 = 65_535;
 
 /// The error for a message whose subject cannot be stored.
 pub(crate) fn invalid_subject(error: SubjectError) -> ApiError {
-    ApiError::new(400, 10003, format!("message subject {error}"))
+    ApiError::new(400, 10003, format!("{BAD_SUBJECT_PREFIX}{error}"))
 }
 
 /// The state of a stream's publish path.

@@ -9,7 +9,8 @@ use super::messages::{Messages, NEVER, message_size};
 use super::publish::{HEADERS_MAX, Origin};
 use crate::error::{
     ApiError, BATCH_DISABLED, Cause, HEADERS_TOO_LARGE, LAST_SUBJECT_WITHOUT_SEQUENCE,
-    MESSAGE_TOO_LARGE, OTHER_STREAM, SEALED, SOURCE_HEADER, TTL_DISABLED, WRONG_SEQUENCE,
+    MESSAGE_TOO_LARGE, OTHER_STREAM, RECORD_TOO_LARGE, SEALED, SOURCE_HEADER, TTL_DISABLED,
+    WRONG_SEQUENCE,
 };
 use crate::mirror::config::{SourceProgress, read_header};
 use crate::time::SECOND;
@@ -117,7 +118,7 @@ impl Validator<'_> {
         const FILE_RECORD_BYTES_MAX: u64 = 32 << 20;
         let size = message_size(self.config.storage, subject.len(), header_len as usize, len);
         if size > FILE_RECORD_BYTES_MAX && self.config.storage == Storage::File {
-            return Err(ApiError::store("message too large"));
+            return Err(ApiError::store(RECORD_TOO_LARGE));
         }
         Ok(())
     }

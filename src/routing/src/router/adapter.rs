@@ -41,6 +41,8 @@ pub struct Outlet<'a> {
     pub subject: &'a Subject,
     /// The reply subject that the client is to see.
     pub reply: Option<&'a Subject>,
+    /// The adapter has left it for the call, so its `kind` is that of a NATS client, and its
+    /// `held_bytes` are 0. Nothing that is reached from here may depend on either.
     link: &'a mut Link,
     pool: &'a mut Pool,
     marks: &'a PendingWatermarks,

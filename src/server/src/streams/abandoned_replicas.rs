@@ -20,6 +20,7 @@ pub(super) struct StoppedStore {
 
 impl StoppedStore {
     /// Opens the store in `home`, the directory that its server logs, with the shard count it has.
+    #[expect(clippy::disallowed_methods, reason = "this command is not simulated")]
     pub(super) fn open(home: &Path, encryption: Option<Encryption>) -> Result<Self, String> {
         let path = home.join(STORE);
         let failed = |error: &dyn std::fmt::Display| format!("{}: {error}", home.display());

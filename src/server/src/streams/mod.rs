@@ -122,6 +122,7 @@ fn lock_stopped(directory: &Path) -> Result<Option<File>, String> {
 
 /// Sets aside a store that cannot be opened, so that the cluster rebuilds this server's replicas.
 /// Nothing is deleted: it may have the only replica of some streams.
+#[expect(clippy::disallowed_methods, reason = "the name must differ from run to run")]
 fn quarantine_if_lost(path: &Path, settings: &ringmesh_storage::Options) -> Result<(), String> {
     let lost = Directory::find_fatal_damage(Arc::new(LocalDisk), settings);
     let Some(damage) = lost.map_err(cannot_start)? else { return Ok(()) };

@@ -38,7 +38,7 @@ fn committed_state_survives_every_fault() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "takes minutes; the same checks on more seeds"]
 fn many_more_seeds() {
     run(100..5000);
 }

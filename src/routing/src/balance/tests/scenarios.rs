@@ -259,7 +259,7 @@ fn errors_that_all_members_report_single_out_none() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "simulates many rates and layouts"]
 fn member_that_fails_quietly_attracts_no_requests() {
     for layout in layouts() {
         for (others, rate) in [(HEALTHY, 1400.0), (Concurrent(50.0), 500.0)] {
@@ -275,7 +275,7 @@ fn member_that_fails_quietly_attracts_no_requests() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "simulates many rates and layouts"]
 fn replies_that_never_come() {
     for one_way in [0.05, 0.15, 0.3, 0.5, 0.9, 0.99, 1.0] {
         for (size, rate) in [(2, 700.0), (4, 500.0), (4, 1400.0)] {
@@ -290,7 +290,7 @@ fn replies_that_never_come() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "simulates many rates and layouts"]
 fn members_join_and_leave() {
     for joining in [HEALTHY, SLOW, QUIET, Hung] {
         for period in [0.1, 1.0] {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use ringmesh_base::close::{CloseReason, ErrorText};
 use ringmesh_base::ids::{ConnId, ConnSlot};
 use ringmesh_conn::Disconnect;
-use ringmesh_mqtt::{Disconnected, Encoder, KeepAlive, Session, Timer};
+use ringmesh_mqtt::{Disconnected, KeepAlive, MqttAdapter, Session, Timer};
 use ringmesh_proto::mqtt::{Connack, connack};
 use ringmesh_ring::Token;
 
@@ -95,7 +95,7 @@ pub(crate) fn detach_session(engine: &mut Engine, slot: ConnSlot) {
     let Some(client) = engine.sessions.get_mut(slot) else { return };
     let account = client.account;
     let Some(session) = client.state.take_mqtt() else { return };
-    let link = engine.links.at_mut(slot).and_then(Encoder::detach);
+    let link = engine.links.at_mut(slot).and_then(MqttAdapter::detach);
     let conn = ConnId { shard: engine.mail.shard, token: engine.links.token(slot) };
     session.hand_over_releases(&mut engine.mqtt.node, account, conn.token);
     let closed = session.close(&mut registry(&engine.shared), account, conn, link);

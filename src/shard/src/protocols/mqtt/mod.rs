@@ -25,7 +25,7 @@ use std::sync::{MutexGuard, PoisonError};
 use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::{AccountId, ConnId, ConnSlot};
 use ringmesh_conn::{PauseReason, Timer};
-use ringmesh_mqtt::{Action, Close, Disconnected, Encoder, Env, FollowUps, Node, Session};
+use ringmesh_mqtt::{Action, Close, Disconnected, Env, FollowUps, MqttAdapter, Node, Session};
 use ringmesh_ring::Time;
 use ringmesh_routing::router::{Delivered, InterestKey};
 
@@ -104,7 +104,7 @@ fn drive<T>(
         domain: engine.options.mqtt_domain(account),
         options: &engine.options.mqtt.as_ref()?.sessions,
         node: &mut engine.mqtt.node,
-        link: engine.links.at_mut(slot).and_then(Encoder::link_of),
+        link: engine.links.at_mut(slot).and_then(MqttAdapter::link_of),
         secrets: &mut engine.secrets,
         touched_shards: &mut client.publisher.touched_shards,
         actions: &mut engine.mqtt.actions,
@@ -158,7 +158,7 @@ fn apply(engine: &mut Engine, slot: ConnSlot, account: AccountId, action: Action
                 ids.resume(resumption);
             }
             if let Some(link) = engine.links.at_mut(slot) {
-                Encoder::attach(link, ids, engine.mqtt.follow_ups.clone());
+                MqttAdapter::attach(link, ids, engine.mqtt.follow_ups.clone());
             }
         }
         Action::Reauthorize { filter, qos } => {

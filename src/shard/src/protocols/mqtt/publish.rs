@@ -7,7 +7,7 @@ use ringmesh_base::ids::{AccountId, ConnSlot};
 use ringmesh_base::subject::Subject;
 use ringmesh_conn::{Disconnect, Ingested, Policy};
 use ringmesh_mqtt::{
-    Encoder, Job, Released, Request, Retained, Session, Will, published_qos, qos_header,
+    Job, MqttAdapter, Released, Request, Retained, Session, Will, published_qos, qos_header,
     write_message,
 };
 use ringmesh_proto::encode::CRLF;
@@ -276,7 +276,7 @@ pub(super) fn deliver_retained(
     if !topic::write(subject.as_bytes(), &mut name) {
         return;
     }
-    let id = match Encoder::link_of(link) {
+    let id = match MqttAdapter::link_of(link) {
         Some(ids) if *qos > Qos::AtMostOnce => {
             // Retained messages have no JetStream acknowledgement subject.
             let Some((id, _)) = ids.number(b"", *qos) else { return };
@@ -288,7 +288,7 @@ pub(super) fn deliver_retained(
     let head =
         PublishHead { topic: &name, qos: *qos, is_retained: true, is_duplicate: false, id, size };
     link.count_out(1, size as u64);
-    if Encoder::link_of(link).is_some_and(|ids| ids.hold(&head, payload)) {
+    if MqttAdapter::link_of(link).is_some_and(|ids| ids.hold(&head, payload)) {
         drive(engine, slot, Session::save_ids);
         return;
     }

@@ -6,7 +6,7 @@ use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::ConnSlot;
 use ringmesh_base::work;
 use ringmesh_conn::{Disconnect, Phase, ProtocolState};
-use ringmesh_mqtt::{Change, Encoder, Rejection, Session};
+use ringmesh_mqtt::{Change, MqttAdapter, Rejection, Session};
 use ringmesh_proto::mqtt::{AckKind, Connect, Filters, Packet, PacketError, Step, connack, next};
 
 use super::authorize::authorize_filter;
@@ -126,7 +126,7 @@ fn on_subscribe(engine: &mut Engine, slot: ConnSlot, id: u16, filters: Filters<'
 /// Handles PUBACK, PUBREC, PUBREL and PUBCOMP.
 fn on_ack(engine: &mut Engine, slot: ConnSlot, kind: AckKind, id: u16) {
     let Some(account) = account_at(engine, slot) else { return };
-    let link = engine.links.at_mut(slot).and_then(Encoder::link_of);
+    let link = engine.links.at_mut(slot).and_then(MqttAdapter::link_of);
     match kind {
         AckKind::Acknowledged => {
             if let Some(ack) = link.and_then(|link| link.on_puback(id)) {
