@@ -252,8 +252,11 @@ pub fn a_stalled_server_gives_up_all_its_leaderships_until_its_disk_returns() {
         (false, 1),
         "only the unreplicated stream stays"
     );
+    // A server finds a new stream in its own copy of the catalog, which a stalled disk cannot
+    // update, so these requests go to another.
     for name in ["P", "Q", "R", "S", "T"] {
-        cluster.create(name, json!({}));
+        let config = json!({ "name": name }).to_string();
+        cluster.call(other, &format!("$JS.API.STREAM.CREATE.{name}"), &config);
         assert_ne!(cluster.replicas(other, name), [stalled]);
     }
     cluster.put(stalled, "new");
