@@ -35,7 +35,9 @@ jobs:
       - run: cargo nextest run --locked --profile ci --lib --bins --test '*' --bench micro
       - run: cargo test --locked --doc
       - name: Repeat some of the tests on epoll
-        run: cargo nextest run --locked --profile ci --test integration cluster::messages:: cluster::membership:: process::reload::
+        run: >
+          cargo nextest run --locked --profile ci --test integration
+          cluster::messages:: cluster::membership:: process::reload::
         env:
           RINGMESH_IO: epoll
           CLUSTER_MIXES: ringmesh

@@ -9,7 +9,7 @@
 //! | module | responsibility |
 //! |---|---|
 //! | `dispatch` | selects the protocol of a connection |
-//! | `protocols` | one driver per protocol, which feeds a state machine of [`conn`] |
+//! | `protocols` | one driver per protocol, which feeds a state machine of [`ringmesh_conn`] |
 //! | `handshake`, `auth` | connection setup and authentication |
 //! | `io` | reads, writes and closes |
 //! | `scheduling` | the budget of a turn, backpressure and timers |

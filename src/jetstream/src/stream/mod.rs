@@ -174,7 +174,8 @@ impl Stream {
         let permit = core.quotas.charge(identity.account, Resource::MetadataBytes, 0);
         let log = MessageLog::new(core, identity, partition, definition, &permit);
         let digest_key = table::digest_key(log.table(), &mut core.secrets);
-        // A stalled route can also hold a publish until a namesake has replaced the stream.
+        // A publish can wait in a stalled route while its stream is deleted and created again. The
+        // new stream must not store it, so a cluster also fences streams with one replica.
         let is_fenced = match identity.role {
             Role::ReplicatedLeader => true,
             Role::Leader => core.options.is_replicated,
