@@ -90,7 +90,6 @@ impl EngineOptions {
         router.balancer.set_enabled(self.balances_queues);
         router.trace = self.trace.is_some();
         router.set_export_deny(&self.routes.export.deny);
-        router.has_gateways = self.has_gateways();
         if let Some(rules) = &self.gateways {
             let cluster = crate::peer::name_hash(&rules.info.gateway);
             let server = crate::peer::name_hash(&self.server_id);

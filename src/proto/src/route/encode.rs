@@ -38,7 +38,7 @@ pub struct RoutedHead<'a, Q> {
     pub size: u32,
 }
 
-impl<'a, Q: Iterator<Item = &'a Name> + Clone> RoutedHead<'a, Q> {
+impl<'q, Q: Iterator<Item = &'q Name> + Clone> RoutedHead<'_, Q> {
     /// Appends the head with its line end.
     #[inline]
     pub fn encode(&self, out: &mut Vec<u8>) {
@@ -106,7 +106,7 @@ impl<'a, Q: Iterator<Item = &'a Name> + Clone> RoutedHead<'a, Q> {
 
     /// The queue groups that fit the peer's line limit.
     #[inline]
-    fn fitting(&self) -> impl Iterator<Item = &'a Name> {
+    fn fitting(&self) -> impl Iterator<Item = &'q Name> {
         let mut len = self.len_without_queues();
         self.queues.clone().take_while(move |queue| {
             len += word_len(queue);

@@ -12,7 +12,7 @@ use ringmesh_base::subject::Subject;
 use ringmesh_proto::encode::CRLF;
 use ringmesh_ring::Token;
 
-use super::publish::{FanOut, size_of_body};
+use super::publish::{Publication, size_of_body};
 use super::{Message, RecipientLoad};
 use crate::outbound::{Frame, Link, LinkKind, PendingWatermarks, Pool, SHARE_BYTES_MIN};
 use crate::sublist::Subscription;
@@ -115,7 +115,7 @@ impl<'a> Outlet<'a> {
     }
 }
 
-impl FanOut<'_> {
+impl Publication<'_> {
     /// Passes a message to the adapter of a link. Returns whether the client counts as a recipient.
     pub(super) fn publish_to_adapter(
         &mut self,
@@ -123,24 +123,27 @@ impl FanOut<'_> {
         slot: ConnSlot,
         message: &Message<'_>,
     ) -> bool {
+        if message.is_trace_only() {
+            return self.accept(id, 0, message);
+        }
         let token = self.links.token(slot);
         let Some((link, pool)) = self.links.writer(slot) else { return false };
         // The adapter leaves the link for the call, so that the outlet can borrow all the rest.
         let Some(mut adapter) = link.kind.take_adapter() else { return false };
-        let (subject, reply) = self.renamed.unwrap_or((message.subject, message.reply));
+        let (subject, reply) = message.subject.delivered_as(message.reply);
         let mut outlet = Outlet {
             token,
-            subscription: &self.subscriptions[id.index()],
+            subscription: &self.router.subscriptions[id.index()],
             message,
             subject,
             reply,
             link,
             pool,
-            marks: self.marks,
-            load: self.load,
-            overflowed: self.overflowed,
-            drop_for_slow: self.drop_for_slow,
-            dropped: self.dropped,
+            marks: &self.router.marks,
+            load: &mut self.router.load,
+            overflowed: &mut self.router.overflowed,
+            drop_for_slow: self.router.drop_for_slow,
+            dropped: &mut self.router.dropped,
             is_delivered: false,
         };
         let is_recipient = adapter.deliver(&mut outlet);
@@ -148,10 +151,11 @@ impl FanOut<'_> {
         if outlet.is_delivered {
             let size = outlet.payload().len() as u64;
             outlet.link.count_out(1, size);
-            self.subscriptions[id.index()].delivered += 1;
-            self.bytes += size;
-            self.note_offer(id);
+            self.router.subscriptions[id.index()].delivered += 1;
+            self.delivery.local_bytes += size;
+            self.note_offer(id, None, message);
         }
+        self.delivery.local += u32::from(is_recipient);
         is_recipient
     }
 }

@@ -6,7 +6,7 @@ use ringmesh_proto::encode::CRLF;
 use ringmesh_proto::headers;
 use slab::Slab;
 
-use super::publish::FanOut;
+use super::publish::Publication;
 use super::{Message, Origin, Provenance, Router, fence};
 use crate::balance::{Balancer, Candidate, Choice, Request, ServiceKey};
 use crate::sublist::{Chosen, Eligible, Groups, Matches, Member, Owner, QueueMatch, Subscription};
@@ -101,7 +101,7 @@ impl Router {
     }
 }
 
-impl FanOut<'_> {
+impl Publication<'_> {
     /// Lists the eligible members of a group, or a sample of them, in `candidates`.
     pub(super) fn list_candidates(
         groups: &Groups,
@@ -130,7 +130,7 @@ impl FanOut<'_> {
         if matches!(&candidates[..], [only] if !only.is_client) {
             return None;
         }
-        let subscriptions = &*self.subscriptions;
+        let subscriptions = &self.router.subscriptions;
         let describe = |id: SubscriptionId| {
             let subscription = &subscriptions[id.index()];
             ServiceKey {
@@ -140,12 +140,12 @@ impl FanOut<'_> {
                 is_measured: matches!(subscription.owner, Owner::Client(_)),
             }
         };
-        let choice = self.balancer.choose(request, candidates, describe, random)?;
+        let choice = self.router.balancer.choose(request, candidates, describe, random)?;
         let chosen = candidates[choice.index].target;
         if choice.needs_review {
             let all = Eligible { clients: true, except: None, others: |_| true };
             Self::list_candidates(groups, queue, &all, random, candidates);
-            self.balancer.review(request, choice, candidates);
+            self.router.balancer.review(request, choice, candidates);
         }
         Some((chosen, choice))
     }

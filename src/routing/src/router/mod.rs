@@ -13,15 +13,16 @@ mod balanced;
 mod cached_publish;
 mod directory;
 pub mod fence;
+mod forward;
 mod interest;
 mod load;
 mod local;
 mod local_subjects;
-mod ordinary;
 mod origin;
 mod permission_cache;
 mod publish;
 mod queue_group;
+mod redirect;
 pub mod repeat;
 mod replies;
 mod shadows;
@@ -89,6 +90,13 @@ impl<'a> Message<'a> {
     #[must_use]
     pub fn headers(&self) -> &'a [u8] {
         &self.body[..self.header_len.unwrap_or(0) as usize]
+    }
+
+    /// Whether the message is only traced, and not delivered.
+    #[must_use]
+    #[inline]
+    pub fn is_trace_only(&self) -> bool {
+        self.traced.is_some_and(|traced| traced.is_trace_only)
     }
 
     /// The same message with another principal.
@@ -213,11 +221,6 @@ impl<'a> Origin<'a> {
         self
     }
 
-    /// Whether plain subscriptions get the message, too.
-    const fn is_for_plain(&self) -> bool {
-        !self.is_redirected()
-    }
-
     /// Whether the message was redirected, and is only for the queue groups that it names.
     #[must_use]
     pub const fn is_redirected(&self) -> bool {
@@ -285,8 +288,7 @@ impl<'a> Origin<'a> {
 /// The remote destinations of the last message.
 #[derive(Debug, Default)]
 pub struct RemoteTargets {
-    /// Other shards with plain interest.
-    pub shards: ShardSet,
+    shards: ShardSet,
     /// This shard's routes, leaf nodes and gateways with plain interest.
     pub routes: Vec<ConnSlot>,
     /// Queue groups that are served elsewhere.
@@ -312,7 +314,6 @@ pub enum RemoteTarget {
 
 impl RemoteTargets {
     fn clear(&mut self) {
-        self.shards = ShardSet::NONE;
         self.routes.clear();
         self.groups.clear();
         self.served.clear();
@@ -328,13 +329,8 @@ impl RemoteTargets {
 
     /// All other shards that get the message.
     #[must_use]
-    pub fn all_shards(&self) -> ShardSet {
-        self.groups.iter().fold(self.shards, |set, (target, _)| match target {
-            RemoteTarget::Shard(shard) | RemoteTarget::ShardRoutes(shard) => {
-                set | ShardSet::of(*shard)
-            }
-            RemoteTarget::Route(_) => set,
-        })
+    pub const fn all_shards(&self) -> ShardSet {
+        self.shards
     }
 }
 
@@ -454,8 +450,6 @@ pub struct Router {
     pub origins: OriginClusters,
     /// The routes and outbound gateways of all shards.
     pub directory: Directory,
-    /// Whether gateways are configured.
-    pub has_gateways: bool,
     /// Gateway reply mappings.
     pub replies: Replies,
     /// Subscriptions added since [`take_new_interest`](Self::take_new_interest), once it is used.
@@ -504,7 +498,6 @@ impl Router {
             dropped: 0,
             origins: OriginClusters::new(seed),
             directory: Directory::default(),
-            has_gateways: false,
             replies: Replies::new(seed),
             new_interest: None,
             export_deny: Vec::new(),
@@ -549,6 +542,7 @@ impl Router {
     }
 
     /// Whether a subject is denied for export to routes.
+    #[inline]
     fn skips_routes(&self, subject: &[u8]) -> bool {
         self.export_deny.iter().any(|filter| subject::matches(filter.as_bytes(), subject))
     }

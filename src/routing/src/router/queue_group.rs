@@ -9,7 +9,8 @@ use ringmesh_base::subject::{API_QUEUE, Name, RESERVED_QUEUE};
 
 use super::balanced::{is_balanced, relayed_reply};
 use super::fence::Fencing;
-use super::publish::{FanOut, may_go_to_leaf};
+use super::forward::{may_cross, may_go_to_leaf};
+use super::publish::Publication;
 use super::{Message, Origin, RemoteTarget, Router, fence, is_named};
 use crate::balance::Choice;
 use crate::outbound::LinkTable;
@@ -121,18 +122,18 @@ impl Allowed {
     }
 }
 
-impl FanOut<'_> {
-    /// Delivers to one member of a group. Returns whether that member is on this shard.
+impl Publication<'_> {
+    /// Delivers to one member of a group.
     pub(super) fn publish_to_one(
         &mut self,
         groups: &mut Groups,
         queue: &QueueMatch,
         message: &Message<'_>,
         random: u64,
-    ) -> bool {
-        let allowed = Allowed::of(message, &queue.name, self.skips_routes, self.links);
+    ) {
+        let allowed = Allowed::of(message, &queue.name, self.scope.skips_routes, self.links);
         if allowed.none() {
-            return false;
+            return;
         }
         let leafs = Allowed { rank: Rank::Leafs, ..allowed };
         let server = Allowed { rank: Rank::Server, ..allowed };
@@ -146,14 +147,13 @@ impl FanOut<'_> {
         let may_be_silent = is_get && !matches!(message.origin, Origin::Shard { .. });
         let silent = may_be_silent.then_some(Allowed { rank: Rank::Silent, ..allowed });
         let taken = taken.or_else(|| self.draw(groups, queue, message, silent?, random));
-        let Some(selected) = taken else { return false };
+        let Some(selected) = taken else { return };
         if !matches!(message.origin, Origin::Client { .. } | Origin::Internal) {
             self.targets.served.push(queue.name.clone());
         }
         if let Selected::Remote(target) = selected {
             self.targets.groups.push((target, queue.name.clone()));
         }
-        selected == Selected::Here
     }
 
     /// Finds the nearest other cluster that has a member.
@@ -165,14 +165,18 @@ impl FanOut<'_> {
         allowed: Allowed,
         random: u64,
     ) -> Option<Selected> {
-        let directory = self.gateways?;
         if !allowed.here || !message.origin.may_leave_cluster() {
             return None;
         }
-        directory.gateways().find_map(|gateway| {
+        let mut nearer = 0;
+        loop {
+            let gateway = self.router.directory.gateways().nth(nearer)?;
             let allowed = Allowed { rank: Rank::Gateway(gateway), ..allowed };
-            self.draw(groups, queue, message, allowed, random)
-        })
+            if let Some(selected) = self.draw(groups, queue, message, allowed, random) {
+                return Some(selected);
+            }
+            nearer += 1;
+        }
     }
 
     /// Draws members until one takes the message.
@@ -185,14 +189,16 @@ impl FanOut<'_> {
         mut random: u64,
     ) -> Option<Selected> {
         let mut taken = None;
-        while self.refused.len() < REFUSALS_MAX {
+        while self.router.refused.len() < REFUSALS_MAX {
             let balanced = self.balance(groups, queue, message, allowed, random);
             let drawn = || groups.choose(queue, &self.eligible(allowed, queue, message), random);
             let Some(chosen) = balanced.map(|(chosen, _)| chosen).or_else(drawn) else { break };
             taken = self.offer(&chosen, queue.is_permitted(), message);
             if taken.is_some() {
                 if let (Some((_, choice)), Some(request)) = (balanced, &self.request) {
-                    self.balancer.record(&request.request, choice, || relayed_reply(message));
+                    self.router
+                        .balancer
+                        .record(&request.request, choice, || relayed_reply(message));
                 }
                 break;
             }
@@ -200,13 +206,13 @@ impl FanOut<'_> {
             let Some(client) = chosen.client else { break };
             groups.set_selectable(&chosen, false);
             if self.links.is_open(client) {
-                self.refused.push(chosen);
+                self.router.refused.push(chosen);
             }
             // Derive the next number from this one, so that retries do not advance the router's
             // random sequence.
             random = fastrand::Rng::with_seed(random).u64(..);
         }
-        for chosen in self.refused.drain(..) {
+        for chosen in self.router.refused.drain(..) {
             groups.set_selectable(&chosen, true);
         }
         taken
@@ -231,7 +237,7 @@ impl FanOut<'_> {
         if !request.sees_remote_response {
             groups.choose(queue, &self.eligible(allowed, queue, message), random)?.client?;
         }
-        let mut candidates = std::mem::take(self.candidates);
+        let mut candidates = std::mem::take(&mut self.router.candidates);
         Self::list_candidates(
             groups,
             queue,
@@ -244,7 +250,7 @@ impl FanOut<'_> {
         }
         let choice =
             self.choose_by_load(&request.request, (groups, queue), &mut candidates, random);
-        *self.candidates = candidates;
+        self.router.candidates = candidates;
         choice
     }
 
@@ -280,7 +286,7 @@ impl FanOut<'_> {
             _ => Rank::Clients,
         };
         if rank != allowed.rank
-            || owner.leaf_cluster().is_some_and(|cluster| self.excluded.contains(cluster))
+            || owner.leaf_cluster().is_some_and(|cluster| self.scope.excluded.contains(cluster))
         {
             return false;
         }
@@ -288,9 +294,15 @@ impl FanOut<'_> {
             Owner::Internal(_) => allowed.here && self.has_capacity(),
             Owner::Leaf(slot) => {
                 allowed.here
-                    && may_go_to_leaf(self.links, slot, message, self.excluded, Some(&queue.name))
+                    && may_go_to_leaf(
+                        self.links,
+                        slot,
+                        message,
+                        self.scope.excluded,
+                        Some(&queue.name),
+                    )
             }
-            Owner::Gateway(slot) => self.may_cross(slot, message),
+            Owner::Gateway(slot) => may_cross(self.links, slot, message),
             // The teardown of a closed connection may be incomplete.
             Owner::Route(slot) | Owner::RouteLeafs(slot, _) => {
                 allowed.routes && self.links.is_open(slot)
@@ -317,13 +329,7 @@ impl FanOut<'_> {
         let member = chosen.member;
         let is_delivered = match self.owner(member)? {
             Owner::Client(slot) => self.publish_to_client(member.id, slot, message, is_permitted),
-            Owner::Import(importer @ Importer::Client(_)) => {
-                self.publish_to_importer(member.id, importer, message)
-            }
-            Owner::Import(importer @ (Importer::Leaf(..) | Importer::Stream(_))) => {
-                let is_selected = self.publish_to_importer(member.id, importer, message);
-                return is_selected.then_some(Selected::Importer);
-            }
+            Owner::Import(importer) => self.publish_to_importer(member.id, importer, message),
             Owner::Internal(number) => self.publish_to_server(number, message),
             Owner::Shard(shard) | Owner::ShardLeafs(shard, _) | Owner::ShardGateway(shard, _) => {
                 return Some(Selected::Remote(RemoteTarget::Shard(shard)));
@@ -345,10 +351,8 @@ impl FanOut<'_> {
 /// The location of the selected member.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Selected {
-    /// A client or internal subscription of this shard, which has been given the message.
+    /// A client, an internal subscription or an importer of this shard, which has taken the message.
     Here,
-    /// A stream or leaf node in an importing account, which is already recorded in the targets.
-    Importer,
     /// Another shard or server, to which the message has yet to be sent.
     Remote(RemoteTarget),
 }

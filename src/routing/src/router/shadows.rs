@@ -15,8 +15,10 @@ use ringmesh_auth::account::imports::StreamImport;
 use ringmesh_auth::permissions::namespace::Namespace;
 use ringmesh_base::ids::{AccountId, ConnSlot, SubscriptionId};
 use ringmesh_base::subject::{Name, NameBuf, SubjectBuf};
+use ringmesh_base::work;
 
-use super::publish::{FanOut, may_go_to_leaf};
+use super::forward::may_go_to_leaf;
+use super::publish::Publication;
 use super::{Message, Router, WeightedInterest, fence};
 use crate::sublist::{Importer, Owner, Subscription};
 
@@ -83,9 +85,9 @@ impl Shadows {
         id: SubscriptionId,
         message: &Message<'_>,
     ) -> Option<(&Shadow, SubjectBuf)> {
-        let is_trace_only = message.traced.is_some_and(|traced| traced.is_trace_only);
         self.rename(id, message).filter(|(shadow, subject)| {
-            !is_trace_only && Namespace::of(shadow.account, subject) == Namespace::Application
+            !message.is_trace_only()
+                && Namespace::of(shadow.account, subject) == Namespace::Application
         })
     }
 }
@@ -146,7 +148,7 @@ impl Router {
     }
 }
 
-impl FanOut<'_> {
+impl Publication<'_> {
     /// Handles a message that matched a shadow. Returns whether the importer takes it. A client
     /// gets it immediately; streams and leaf nodes are recorded in the targets.
     pub(super) fn publish_to_importer(
@@ -160,13 +162,16 @@ impl FanOut<'_> {
             Importer::Leaf(slot, _) => self.select_importing_leaf(id, slot, message),
             Importer::Stream(fence::INTEREST_ONLY) => false,
             Importer::Stream(subscription) => {
-                let Some((shadow, subject)) = self.shadows.rename_for_server(id, message) else {
+                let Some((shadow, subject)) = self.router.shadows.rename_for_server(id, message)
+                else {
                     return false;
                 };
                 let account = shadow.account;
                 let import = Arc::clone(&shadow.import);
                 let stream = ImportingStream { subscription, account, subject, import };
                 self.targets.importing_streams.push(stream);
+                self.delivery.own += 1;
+                self.router.work += work::bytes(message.body.len() as u64);
                 true
             }
         }
@@ -178,11 +183,11 @@ impl FanOut<'_> {
         slot: ConnSlot,
         message: &Message<'_>,
     ) -> bool {
-        let Some((shadow, subject)) = self.shadows.rename(id, message) else { return false };
+        let Some((shadow, subject)) = self.router.shadows.rename(id, message) else { return false };
         let message = Message { subject: &subject, ..*message };
         let is_delivered = self.publish_to_client(shadow.of, slot, &message, false);
         if message.traced.is_some()
-            && let Some(offer) = self.offers.as_mut().and_then(|offers| offers.last_mut())
+            && let Some(offer) = self.router.offers.last_mut()
         {
             offer.subscription = id;
             offer.imported_as = Some(subject.as_bytes().into());
@@ -197,9 +202,9 @@ impl FanOut<'_> {
         message: &Message<'_>,
         queue: Option<&Name>,
     ) -> Option<(AccountId, SubjectBuf)> {
-        let (shadow, subject) = self.shadows.rename_for_server(id, message)?;
+        let (shadow, subject) = self.router.shadows.rename_for_server(id, message)?;
         let imported = Message { account: shadow.account, subject: &subject, ..*message };
-        let excluded = self.excluded.after_import();
+        let excluded = self.scope.excluded.after_import();
         may_go_to_leaf(self.links, slot, &imported, excluded, queue.map(Name::as_bytes))
             .then_some((shadow.account, subject))
     }
@@ -210,11 +215,11 @@ impl FanOut<'_> {
         slot: ConnSlot,
         message: &Message<'_>,
     ) -> bool {
-        let mut queue = self.subscriptions[id.index()].queue.as_deref();
+        let mut queue = self.router.subscriptions[id.index()].queue.as_deref();
         if queue.is_some_and(|name| fence::is_group(name)) {
             // The shadow's group has a suffix that the leaf node does not know.
-            let shadow = self.shadows.by_id.get(&id);
-            let own = shadow.and_then(|shadow| self.subscriptions.get(shadow.of.index()));
+            let shadow = self.router.shadows.by_id.get(&id);
+            let own = shadow.and_then(|shadow| self.router.subscriptions.get(shadow.of.index()));
             let Some(own) = own else { return false };
             queue = own.queue.as_deref();
         }

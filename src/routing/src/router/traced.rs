@@ -7,7 +7,7 @@ use ringmesh_base::ids::{ConnSlot, SubscriptionId};
 use ringmesh_proto::headers;
 
 use super::Message;
-use super::publish::FanOut;
+use super::publish::Publication;
 use crate::outbound::Link;
 
 /// The trace context of a message.
@@ -99,8 +99,8 @@ impl Hops {
         self.count += 1;
         let dot = if self.from.is_empty() { "" } else { "." };
         let name = format!("{}{dot}{}", self.from, self.count);
-        let is_trace_only = message.traced.is_some_and(|traced| traced.is_trace_only);
-        let is_withheld = is_trace_only && link.is_none_or(|link| !link.kind.supports_trace_only());
+        let is_withheld =
+            message.is_trace_only() && link.is_none_or(|link| !link.kind.supports_trace_only());
         let header_len = message.header_len.unwrap_or(0);
         let hop_body = headers::with(message.body, header_len, headers::TRACE_HOP, name.as_bytes());
         self.sent.push(Hop { slot, name, is_withheld });
@@ -108,20 +108,37 @@ impl Hops {
     }
 }
 
-impl FanOut<'_> {
-    /// Records a delivery and returns true.
-    pub(super) fn note_offer(&mut self, subscription: SubscriptionId) -> bool {
-        if let Some(offers) = &mut self.offers {
-            offers.push(Offer { subscription, refusal: None, imported_as: None });
-        }
+impl Publication<'_> {
+    /// Counts a delivery of `size` bytes to a client, and returns true.
+    #[inline]
+    pub(super) fn accept(&mut self, id: SubscriptionId, size: u64, message: &Message<'_>) -> bool {
+        self.delivery.local += 1;
+        self.delivery.local_bytes += size;
+        self.note_offer(id, None, message);
         true
     }
 
-    /// Records a failed delivery and returns false.
-    pub(super) fn refuse(&mut self, subscription: SubscriptionId, refusal: Refusal) -> bool {
-        if let Some(offers) = &mut self.offers {
-            offers.push(Offer { subscription, refusal: Some(refusal), imported_as: None });
-        }
+    /// Records a failed delivery, and returns false.
+    pub(super) fn refuse(
+        &mut self,
+        id: SubscriptionId,
+        why: Refusal,
+        message: &Message<'_>,
+    ) -> bool {
+        self.note_offer(id, Some(why), message);
         false
+    }
+
+    /// Records a delivery attempt, if the message or the protocol is traced.
+    #[inline]
+    pub(super) fn note_offer(
+        &mut self,
+        subscription: SubscriptionId,
+        refusal: Option<Refusal>,
+        message: &Message<'_>,
+    ) {
+        if self.router.trace || message.traced.is_some() {
+            self.router.offers.push(Offer { subscription, refusal, imported_as: None });
+        }
     }
 }

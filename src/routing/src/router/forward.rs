@@ -1,0 +1,305 @@
+//! Forwarding to other servers: where a message may go, and its encoding for routes, gateways and
+//! leaf nodes.
+
+use ringmesh_auth::permissions::{Principal, namespace};
+use ringmesh_base::ids::ConnSlot;
+use ringmesh_base::subject::{self, Name, Subject};
+use ringmesh_proto::encode::CRLF;
+use ringmesh_proto::headers;
+use ringmesh_proto::route::RoutedHead;
+
+use super::local_subjects::crosses_gateway;
+use super::origin::{Excluded, Provenance};
+use super::publish::{Delivery, Publication, headers_for, is_replication, size_of_body, write};
+use super::{Message, RemoteTarget, RemoteTargets, Router, fence};
+use crate::outbound::{Cargo, Closing, Link, LinkTable, Traffic};
+use crate::sublist::Owner;
+
+/// The servers that a message must not reach.
+#[derive(Clone, Copy)]
+pub(super) struct Scope {
+    /// The routes' permissions deny its export.
+    pub(super) skips_routes: bool,
+    /// The leaf node clusters that have it already.
+    pub(super) excluded: Excluded,
+}
+
+/// The subscribers of another server that one copy of a message is for.
+pub(super) struct Audience<G> {
+    /// The queue groups of which that server selects one member each.
+    pub(super) groups: G,
+    pub(super) plain: Plain,
+}
+
+/// What a copy of a message means to the plain subscribers of another server.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Plain {
+    /// They get it.
+    Included,
+    /// That server has none.
+    Absent,
+    /// They have had their copy, so this one is marked as being for queue groups only. A
+    /// nats-server has no such mark, and delivers it to them again.
+    Served,
+}
+
+impl Plain {
+    const fn of(message: &Message<'_>, has_interest: bool) -> Self {
+        match (message.origin.is_redirected(), has_interest) {
+            (true, _) => Self::Served,
+            (false, true) => Self::Included,
+            (false, false) => Self::Absent,
+        }
+    }
+}
+
+impl Scope {
+    /// The shard or link through which a message reaches a remote subscription, which is a member
+    /// of `queue` or plain. `None` if the message must not go there, or the subscription is local.
+    #[inline]
+    pub(super) fn target(
+        self,
+        links: &LinkTable,
+        owner: Owner,
+        message: &Message<'_>,
+        queue: Option<&[u8]>,
+    ) -> Option<RemoteTarget> {
+        if owner.leaf_cluster().is_some_and(|cluster| self.excluded.contains(cluster))
+            || (self.skips_routes && owner.is_routed())
+        {
+            return None;
+        }
+        let (slot, is_allowed) = match owner {
+            Owner::Client(_) | Owner::Import(_) | Owner::Internal(_) => return None,
+            Owner::Gateway(_) | Owner::ShardGateway(..) if !message.origin.may_leave_cluster() => {
+                return None;
+            }
+            Owner::Shard(shard) | Owner::ShardLeafs(shard, _) | Owner::ShardGateway(shard, _) => {
+                return Some(RemoteTarget::Shard(shard));
+            }
+            Owner::ShardRoutes(shard) | Owner::ShardRouteLeafs(shard, _) => {
+                return Some(RemoteTarget::ShardRoutes(shard));
+            }
+            // The interest of a closed link is removed over several turns. It must not win a draw.
+            Owner::Route(slot) | Owner::RouteLeafs(slot, _) => {
+                (slot, queue.is_none() || links.is_open(slot))
+            }
+            Owner::Gateway(slot) => (slot, may_cross(links, slot, message)),
+            Owner::Leaf(slot) => (slot, may_go_to_leaf(links, slot, message, self.excluded, queue)),
+        };
+        is_allowed.then_some(RemoteTarget::Route(slot))
+    }
+}
+
+impl Publication<'_> {
+    /// Sends one copy to each server that has been selected, and completes the set of shards.
+    #[inline]
+    pub(super) fn publish_to_servers(&mut self, message: &Message<'_>) {
+        if !self.targets.routes.is_empty() || !self.targets.groups.is_empty() {
+            self.publish_to_links(message);
+        }
+        if !self.targets.importing_leafs.is_empty() {
+            self.publish_to_importing_leafs(message);
+        }
+        self.targets.shards = self.delivery.shards;
+    }
+
+    fn publish_to_links(&mut self, message: &Message<'_>) {
+        let RemoteTargets { routes, groups, .. } = &mut *self.targets;
+        // Servers that only serve queue groups are appended, so the first `with_plain` entries are
+        // the ones with plain interest.
+        let with_plain = routes.len();
+        for (target, _) in groups.iter() {
+            match *target {
+                RemoteTarget::Route(slot) if routes.contains(&slot) => {}
+                RemoteTarget::Route(slot) => routes.push(slot),
+                RemoteTarget::Shard(shard) | RemoteTarget::ShardRoutes(shard) => {
+                    self.delivery.shards.insert(shard);
+                }
+            }
+        }
+        for (index, slot) in routes.iter().copied().enumerate() {
+            let link = self.links.at(slot);
+            let (hop_body, with_hop);
+            let message = if message.traced.is_some() {
+                hop_body = self.router.hops.add_hop(slot, link, message);
+                if hop_body.is_none() {
+                    continue;
+                }
+                with_hop = message.with_body(hop_body.as_ref());
+                &with_hop
+            } else {
+                message
+            };
+            let own = groups.iter().filter(|(target, _)| *target == RemoteTarget::Route(slot));
+            let plain = Plain::of(message, index < with_plain);
+            let audience = Audience { groups: own.map(|(_, name)| &**name), plain };
+            self.router.send(self.links, slot, message, audience, &mut self.delivery);
+        }
+    }
+
+    /// Sends the message to the leaf nodes that import it, under their local subjects.
+    #[cold]
+    fn publish_to_importing_leafs(&mut self, message: &Message<'_>) {
+        // The trace destination was authorized in the exporting account only.
+        let untraced = headers::requests_trace(message.headers()).then(|| message.untraced_body());
+        let message = message.with_body(untraced.as_ref());
+        for leaf in &self.targets.importing_leafs {
+            let imported = Message { account: leaf.account, subject: &leaf.subject, ..message };
+            let groups = leaf.groups.iter().map(|name| &**name);
+            let audience = Audience { groups, plain: Plain::of(&message, leaf.has_plain) };
+            self.router.send(self.links, leaf.slot, &imported, audience, &mut self.delivery);
+        }
+    }
+}
+
+impl Router {
+    #[inline]
+    pub(super) fn scope(&self, message: &Message<'_>) -> Scope {
+        let excluded = self.origins.excluded(message.origin.provenance());
+        Scope { skips_routes: self.skips_routes(message.subject), excluded }
+    }
+
+    /// Forwards a gateway reply over a route to the requester's server.
+    pub fn forward_reply(&mut self, links: &mut LinkTable, slot: ConnSlot, response: &Message<'_>) {
+        let audience = Audience { groups: std::iter::empty(), plain: Plain::Included };
+        self.send(links, slot, response, audience, &mut Delivery::default());
+    }
+
+    /// Queues a message on a route, gateway or leaf node connection, and counts it in `delivery`,
+    /// unless the link is closed or refuses it.
+    pub(super) fn send<'g>(
+        &mut self,
+        links: &mut LinkTable,
+        slot: ConnSlot,
+        message: &Message<'_>,
+        audience: Audience<impl Iterator<Item = &'g Name> + Clone>,
+        delivery: &mut Delivery,
+    ) {
+        let Message { account, subject, reply, .. } = *message;
+        let Some((link, pool)) = links.writer(slot) else { return };
+        let is_leaf = link.kind.leaf().is_some();
+        let is_gateway = link.kind.is_outbound_gateway();
+        let is_admitted = if is_leaf {
+            self.admit_to_leaf(slot, link, message)
+        } else {
+            self.load.admit_to_route(slot, link, account, &self.route_marks, || cargo(message))
+        };
+        if !is_admitted {
+            return;
+        }
+        delivery.routes += 1;
+        delivery.leafs += u32::from(is_leaf);
+        delivery.gateways += u32::from(is_gateway);
+        // A leaf node's clients respond to the reply subject that they see.
+        if let Some(guard) = &mut link.guard
+            && let (_, Some(reply)) = subject.delivered_as(reply)
+        {
+            guard.note_request(reply, self.now);
+        }
+        let prefixed = reply
+            .filter(|_| is_gateway)
+            .and_then(|reply| self.replies.with_prefix(account, reply, self.now));
+        let (header_len, from) = headers_for(link, message);
+        let size = size_of_body(message.body) - from;
+        link.count_out(1, size.into());
+        let can_mark = link.kind.supports_queues_only();
+        let mut head = RoutedHead {
+            // Only routes name the cluster of the leaf node that a message came from.
+            origin: message.origin.provenance().leaf_cluster().filter(|_| !is_leaf && !is_gateway),
+            account: link.kind.names_accounts().then(|| self.accounts.wire_name(account)),
+            subject,
+            reply: prefixed.as_deref().or(reply),
+            queues: audience.groups,
+            queues_only: can_mark && audience.plain == Plain::Served,
+            header_len: (header_len > 0).then_some(header_len),
+            size,
+        };
+        loop {
+            let encode = |out: &mut Vec<u8>| {
+                if is_leaf { head.encode_for_leaf(out) } else { head.encode(out) }
+            };
+            write(link.queue_of(account), pool, head.len_max(), encode, from, message);
+            // Queue groups that do not fit one control line get another copy of the message. That
+            // is safe only if the copy cannot reach plain subscribers a second time.
+            match head.overflow() {
+                Some(queues) if can_mark || audience.plain != Plain::Included => {
+                    head.queues = queues;
+                    head.queues_only = can_mark;
+                }
+                Some(_) | None => return,
+            }
+        }
+    }
+
+    /// Records a delivery to a leaf node. Returns false if its queue overflows.
+    fn admit_to_leaf(&mut self, slot: ConnSlot, link: &Link, message: &Message<'_>) -> bool {
+        if link.queue.pending_bytes() + message.body.len() > self.marks.max {
+            self.overflowed.push(slot);
+            return false;
+        }
+        self.load.note(slot, link, message.account, link.is_slow(message.account, &self.marks));
+        true
+    }
+}
+
+/// A message as a route or gateway with a backlog sees it.
+fn cargo(message: &Message<'_>) -> Cargo {
+    let traffic = match message.principal {
+        _ if is_replication(message) => Traffic::Replication,
+        Principal::User | Principal::Leaf | Principal::Server => Traffic::BestEffort,
+        Principal::Mqtt | Principal::Source | Principal::Response | Principal::Delivery => {
+            Traffic::Served
+        }
+    };
+    let bytes = message.subject.len() + message.body.len();
+    Cargo { account: message.account, traffic, messages: 1, bytes }
+}
+
+/// Whether a gateway takes a message. The teardown of a closed one may be incomplete.
+pub(super) fn may_cross(links: &LinkTable, slot: ConnSlot, message: &Message<'_>) -> bool {
+    links.is_open(slot) && crosses_gateway(links, slot, message.account, message.subject)
+}
+
+/// Whether a leaf node may receive a message. It must not return to its origin cluster, and
+/// permissions and deny lists apply.
+pub(super) fn may_go_to_leaf(
+    links: &LinkTable,
+    slot: ConnSlot,
+    message: &Message<'_>,
+    excluded: Excluded,
+    queue: Option<&[u8]>,
+) -> bool {
+    let Some(link) = links.at(slot).filter(|link| link.closing == Closing::No) else {
+        return false;
+    };
+    let Some(leaf) = link.kind.leaf() else { return false };
+    if message.origin.excluded() == Some(slot) || excluded.contains(leaf.cluster) {
+        return false;
+    }
+    // The hub's own imports could send the request here again, without end.
+    if let Provenance::HubRequest(hub) = message.origin.provenance()
+        && leaf.may_belong_to_hub(hub)
+    {
+        return false;
+    }
+    if leaf
+        .replication
+        .as_ref()
+        .is_some_and(|prefix| message.subject.starts_with(prefix.as_bytes()))
+    {
+        return true;
+    }
+    // The limit excludes the CRLF.
+    let size = message.body.len().saturating_sub(CRLF.len());
+    if leaf.max_payload.is_some_and(|limit| size > limit as usize) {
+        return false;
+    }
+    let subject = message.subject;
+    let is_allowed = link.guard.as_ref().is_none_or(|guard| {
+        let queue = fence::for_permissions(queue);
+        guard.may_forward(subject, message.reply.map(Subject::as_bytes), queue)
+    });
+    let subject = namespace::strip_gateway_prefix(subject);
+    is_allowed && !leaf.denied.iter().any(|filter| subject::matches(filter.as_bytes(), subject))
+}

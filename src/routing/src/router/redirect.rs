@@ -1,0 +1,115 @@
+//! Redirection of a queue message whose member has left while the message was on its way.
+//!
+//! Invariant: a redirected message is for its queue group only, wherever it goes from here. The
+//! plain subscribers have had their copy; see [`Plain::Served`].
+
+use ringmesh_base::ids::{ConnSlot, ShardSet};
+use ringmesh_base::subject::Name;
+
+use super::forward::{Audience, Plain};
+use super::queue_group::is_avoided;
+use super::{Delivery, Message, RemoteTarget, Router};
+use crate::outbound::LinkTable;
+use crate::sublist::{Eligible, Member, Owner};
+
+/// What speaks against a target, the gravest first. The least in this order is preferred.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Drawbacks {
+    /// The message may be lost there.
+    is_avoided: bool,
+    /// It is a nats-server with plain subscribers, which would get the message again.
+    repeats: bool,
+    /// It is in another cluster.
+    is_gateway: bool,
+}
+
+impl Router {
+    /// Picks a new target for a queue group without a local member. A server is written to
+    /// directly; the caller must post to a shard.
+    pub fn redirect(
+        &mut self,
+        links: &mut LinkTable,
+        message: &Message<'_>,
+        group: &Name,
+    ) -> Option<RemoteTarget> {
+        self.redirect_among(links, message, group, |_| true)
+    }
+
+    /// Like [`Self::redirect`], but only to a target that `is_candidate` accepts.
+    pub fn redirect_among(
+        &mut self,
+        links: &mut LinkTable,
+        message: &Message<'_>,
+        group: &Name,
+        is_candidate: impl Fn(RemoteTarget) -> bool,
+    ) -> Option<RemoteTarget> {
+        let random = self.random.u64(..);
+        let scope = self.scope(message);
+        let (matches, groups) = self.sublists[message.account.index()].search(message.subject);
+        let queue = matches.queues.iter().find(|queue| *queue.name == *group)?;
+        // Members that are denied the message keep their interest, so it would loop forever.
+        if message.origin.was_redirected_remotely() && groups.has_clients(queue) {
+            return None;
+        }
+        let owner = |member: Member| Some(self.subscriptions.get(member.id.index())?.owner);
+        let repeats = |slot: ConnSlot| {
+            links.at(slot).is_some_and(|link| !link.kind.supports_queues_only())
+                && matches.plain.iter().any(|plain| owner(*plain).and_then(link_of) == Some(slot))
+        };
+        let assess = |member| {
+            let owner = owner(member)?;
+            let target = scope.target(links, owner, message, Some(group))?;
+            let drawbacks = Drawbacks {
+                is_avoided: link_of(owner).is_some_and(|slot| is_avoided(links, slot, group)),
+                repeats: link_of(owner).is_some_and(repeats),
+                is_gateway: matches!(owner, Owner::Gateway(_) | Owner::ShardGateway(..)),
+            };
+            (is_candidate(target) && !drawbacks.is_gateway).then_some((drawbacks, target))
+        };
+        let least = groups.others(queue).filter_map(assess).map(|(found, _)| found).min()?;
+        let others = |member| assess(member).is_some_and(|(found, _)| found == least);
+        let eligible = Eligible { clients: false, except: None, others };
+        let (_, target) = assess(groups.choose(queue, &eligible, random)?.member)?;
+        if let RemoteTarget::Route(slot) = target {
+            let audience = Audience { groups: std::iter::once(group), plain: Plain::Served };
+            self.send(links, slot, message, audience, &mut Delivery::default());
+        }
+        Some(target)
+    }
+
+    /// The other shards that have a member of a queue group, and may get a redirected message.
+    pub fn shards_with_members(
+        &mut self,
+        links: &LinkTable,
+        message: &Message<'_>,
+        group: &Name,
+    ) -> ShardSet {
+        let scope = self.scope(message);
+        let (matches, groups) = self.sublists[message.account.index()].search(message.subject);
+        let queue = matches.queues.iter().find(|queue| *queue.name == *group);
+        let queue = queue.filter(|queue| {
+            !(message.origin.was_redirected_remotely() && groups.has_clients(queue))
+        });
+        let shard = |member: Member| {
+            let owner = self.subscriptions.get(member.id.index())?.owner;
+            match scope.target(links, owner, message, Some(group))? {
+                RemoteTarget::Shard(shard) => Some(shard),
+                RemoteTarget::ShardRoutes(_) | RemoteTarget::Route(_) => None,
+            }
+        };
+        queue.into_iter().flat_map(|queue| groups.others(queue)).filter_map(shard).collect()
+    }
+}
+
+/// The link of this shard that leads to the server of a remote subscription.
+const fn link_of(owner: Owner) -> Option<ConnSlot> {
+    if let Owner::Route(slot)
+    | Owner::RouteLeafs(slot, _)
+    | Owner::Leaf(slot)
+    | Owner::Gateway(slot) = owner
+    {
+        Some(slot)
+    } else {
+        None
+    }
+}
