@@ -14,14 +14,11 @@ use std::net::{SocketAddr, TcpStream};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-use ringmesh_auth::{AuthConfig, AuthMethod, Authenticator};
 use ringmesh_base::secrets::Secrets;
-use ringmesh_conn::{ClientLimits, EngineOptions};
-use ringmesh_proto::info::{InfoTemplate, ServerInfo};
+use ringmesh_conn::EngineOptions;
 use ringmesh_ring::uring::{Uring, UringOptions};
 use ringmesh_ring::{Clocks, Completion, Counters, Doorbell, Op, Ring, Time, Token};
 use ringmesh_routing::mailbox;
-use ringmesh_routing::outbound::OutboundLimits;
 use ringmesh_shard::event_loop::Shard;
 use ringmesh_shard::{Engine, Shared};
 
@@ -142,7 +139,7 @@ impl Rig {
         let (mut boxes, _controls) = mailbox::connect(1);
         let (hash_requests, _) = mpsc::channel();
         let (seed, clocks) = (uring.random_seed(), uring.clocks());
-        let (options, shared) = (Arc::new(options()), Arc::new(Shared::default()));
+        let (options, shared) = (Arc::new(EngineOptions::default()), Arc::new(Shared::default()));
         let engine = Engine::new(
             options,
             shared,
@@ -185,54 +182,6 @@ impl Rig {
             received.extend_from_slice(client.read_some());
         }
         client
-    }
-}
-
-fn options() -> EngineOptions {
-    let auth = AuthConfig {
-        method: AuthMethod::None,
-        no_auth_user: None,
-        allows_anonymous: false,
-        permissions: None,
-        timeout: Duration::from_secs(2),
-    };
-    EngineOptions {
-        tls: None,
-        websocket: None,
-        mqtt: None,
-        leafnodes: None,
-        gateways: None,
-        has_hubs: false,
-        enforcement: ringmesh_auth::permissions::Enforcement::default(),
-        leaf_write_limit: None,
-        limits: ClientLimits {
-            max_payload: 1 << 20,
-            max_control_line: 4096,
-            max_connections: 1024,
-            max_subscriptions: 0,
-            max_sub_tokens: 0,
-        },
-        outbound: OutboundLimits { max_pending: 64 << 20, write_deadline: Duration::from_secs(10) },
-        max_pending_total: 1 << 30,
-        ping_interval: Duration::from_secs(120),
-        ping_max: 2,
-        auth: Arc::new(Authenticator::new(auth)),
-        headers: true,
-        accepts_proxy_protocol: false,
-        work_per_turn: 1_000_000,
-        info: InfoTemplate::new(&ServerInfo { headers: true, ..ServerInfo::default() }),
-        drop_for_slow: false,
-        balances_queues: true,
-        jetstream: None,
-        max_closed: 0,
-        closes_on_deadline: false,
-        sublist_cache: true,
-        server_name: "test".into(),
-        server_id: "NSIM".into(),
-        cluster_name: "".into(),
-        accounts: Arc::default(),
-        routes: ringmesh_conn::route::RouteOptions::default(),
-        trace: None,
     }
 }
 

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use ringmesh_auth::Authenticator;
 use ringmesh_auth::account::Accounts;
 use ringmesh_auth::permissions::Enforcement;
+use ringmesh_auth::{AuthConfig, AuthMethod, Authenticator};
 use ringmesh_base::ids::AccountId;
 use ringmesh_base::jetstream::JetStreamOptions;
-use ringmesh_proto::info::InfoTemplate;
+use ringmesh_proto::info::{InfoTemplate, ServerInfo};
 use ringmesh_routing::outbound::OutboundLimits;
 use ringmesh_transport::tls::{HandshakeFirst, TlsAcceptor};
 use ringmesh_transport::websocket::upgrade::Rules;
@@ -106,6 +106,61 @@ pub struct EngineOptions {
     pub routes: RouteOptions,
     /// JetStream, if enabled on this server.
     pub jetstream: Option<Arc<JetStreamOptions>>,
+}
+
+/// A standalone server without authentication. A real one derives its options from its
+/// configuration, so these serve as a base for tests.
+impl Default for EngineOptions {
+    fn default() -> Self {
+        let auth = AuthConfig {
+            method: AuthMethod::None,
+            no_auth_user: None,
+            allows_anonymous: false,
+            permissions: None,
+            timeout: Duration::from_secs(2),
+        };
+        Self {
+            tls: None,
+            websocket: None,
+            mqtt: None,
+            leafnodes: None,
+            gateways: None,
+            has_hubs: false,
+            enforcement: Enforcement::default(),
+            leaf_write_limit: None,
+            limits: ClientLimits {
+                max_payload: 1 << 20,
+                max_control_line: 4096,
+                max_connections: 1024,
+                max_subscriptions: 0,
+                max_sub_tokens: 0,
+            },
+            outbound: OutboundLimits {
+                max_pending: 64 << 20,
+                write_deadline: Duration::from_secs(10),
+            },
+            max_pending_total: 1 << 30,
+            ping_interval: Duration::from_secs(120),
+            ping_max: 2,
+            auth: Arc::new(Authenticator::new(auth)),
+            headers: true,
+            accepts_proxy_protocol: false,
+            work_per_turn: 1_000_000,
+            info: InfoTemplate::new(&ServerInfo { headers: true, ..ServerInfo::default() }),
+            drop_for_slow: false,
+            balances_queues: true,
+            jetstream: None,
+            max_closed: 0,
+            closes_on_deadline: false,
+            sublist_cache: true,
+            server_name: "ringmesh".into(),
+            server_id: "NRINGMESH".into(),
+            cluster_name: "".into(),
+            accounts: Arc::default(),
+            routes: RouteOptions::default(),
+            trace: None,
+        }
+    }
 }
 
 impl EngineOptions {

@@ -84,7 +84,7 @@ mod tests;
 mod time;
 mod timers;
 
-pub use api::reject_system_account;
+pub use api::system_account_rejection;
 pub use bus::{DISCARDED_ID, FIRST_ID, MessageBus, PublishOutcome, Waiter, is_stream_id};
 pub use node::{FORMAT_LEVEL, JetStream, SharedState};
 pub use overload::StreamBacklog;

@@ -98,13 +98,13 @@ impl<R: Ring> Shard<R> {
     pub fn turn(&mut self, timeout: Duration) -> io::Result<()> {
         self.arm_accept();
         let wait = self.wait().min(timeout);
-        self.ring.set_yield(self.engine.has_offloaded_steps());
+        self.ring.set_yield(self.engine.logins.handshakes.has_offloaded_steps());
         let before = self.ring.now();
         let sleeps_before = self.ring.counters().sleeps;
         self.ring.turn(wait, &mut self.done)?;
         if !self.acceptors.iter().any(|acceptor| acceptor.kind == ListenerKind::Clients) {
             // A close queued in the previous turn has now been executed.
-            self.engine.listener_is_closed();
+            self.engine.conns.accepting.on_listener_closed();
         }
         let now = self.ring.now();
         let counters = self.ring.counters();
@@ -132,7 +132,7 @@ impl<R: Ring> Shard<R> {
         self.done = done;
         let ring = &self.ring;
         self.engine.end_turn(&|| ring.clock());
-        if self.engine.received_only_tls() {
+        if self.engine.conns.received_only_tls() {
             self.ring.discount_arrival();
         }
         self.engine.telemetry.incidents.sample_sockets(|socket| self.ring.tcp_stats(socket));
@@ -173,7 +173,7 @@ impl<R: Ring> Shard<R> {
         let acceptor = &mut self.acceptors[acceptor];
         let shard = ShardId(acceptor.next);
         acceptor.next = (acceptor.next + 1) % acceptor.shards;
-        self.engine.assign_connection(shard, socket, peer, acceptor.kind);
+        self.engine.reader().assign_connection(shard, socket, peer, acceptor.kind);
     }
 
     fn accept_ended(&mut self, acceptor: usize, error: Option<Errno>) {
@@ -203,7 +203,7 @@ impl<R: Ring> Shard<R> {
         let mut at = 0;
         while let Some(acceptor) = self.acceptors.get_mut(at) {
             let token = acceptor.token;
-            if !self.engine.has_stopped_accepting(acceptor.kind) {
+            if !self.engine.conns.accepting.has_stopped(acceptor.kind) {
                 at += 1;
             } else if acceptor.armed {
                 if !std::mem::replace(&mut acceptor.closing, true) {

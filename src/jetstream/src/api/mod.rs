@@ -9,7 +9,7 @@ pub(super) mod streams;
 use std::cell::{Cell, RefCell};
 
 use ringmesh_base::api::{self, Call, JsOp, Object};
-use ringmesh_base::ids::AccountId;
+
 use ringmesh_proto::headers;
 use ringmesh_routing::router::{ClientDetails, Delivered};
 use serde::Serialize;
@@ -420,11 +420,12 @@ fn change_stream(
     }
 }
 
-/// Responds to a tenant's kind of request in the system account, which has no streams.
-pub fn reject_system_account(op: JsOp, reply: &[u8], bus: &mut dyn MessageBus) {
+/// The response to a tenant's kind of request in the system account, which has no streams. It ends
+/// with CR LF.
+#[must_use]
+pub fn system_account_rejection(op: JsOp) -> Vec<u8> {
     let kind = if op == JsOp::AccountInfo { response_type(op) } else { "system" };
-    let to = Destination::response(AccountId::SYSTEM, reply);
-    super::bus::publish(bus, to, None, 0, &encode_response(kind, &Err(NOT_ENABLED)));
+    encode_response(kind, &Err(NOT_ENABLED))
 }
 
 /// Encodes a response with its `type` field and a trailing CR LF.

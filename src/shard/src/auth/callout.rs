@@ -12,7 +12,9 @@ use ringmesh_base::system::CalloutRefusal;
 use ringmesh_conn::{Claim, ConnectionKind, Disconnect, PauseReason, Phase, Session};
 use ringmesh_ring::Token;
 
-use crate::{Engine, ShardEvent};
+use crate::ShardEvent;
+use crate::auth::login::LoginProgress;
+use crate::drivers::{LoginDriver, Reloader};
 
 /// An authorization request for the auth service.
 #[derive(Debug)]
@@ -36,7 +38,7 @@ pub struct CalloutOutcome {
     pub admission: Result<(AccountId, Admission), CalloutRefusal>,
 }
 
-impl Engine {
+impl LoginDriver<'_> {
     /// The account of the auth service, if a client with this verdict needs a callout.
     pub(crate) fn callout_account(&self, slot: ConnSlot, verdict: &Verdict) -> Option<AccountId> {
         let (auth, credentials) = self.credentials(slot)?;
@@ -46,19 +48,19 @@ impl Engine {
     /// Starts a callout and pauses the client.
     pub(crate) fn request_callout(&mut self, slot: ConnSlot, account: AccountId) {
         let Some(callout_client) = self.callout_client(slot) else { return };
-        let shard = self.mail.shard;
-        let token = self.links.token(slot);
-        if let Some(client) = self.sessions.get_mut(slot) {
+        let shard = self.cx.mail.shard;
+        let token = self.conns.links.token(slot);
+        if let Some(client) = self.conns.sessions.get_mut(slot) {
             client.phase = Phase::Callout;
             client.publisher.pause(PauseReason::Login);
         }
         let request = CalloutRequest { shard, token, account, callout_client };
-        self.emit(ShardEvent::Callout(Box::new(request)));
+        self.cx.emit(ShardEvent::Callout(Box::new(request)));
     }
 
     /// The client information for the authorization request.
     fn callout_client(&self, slot: ConnSlot) -> Option<CalloutClient> {
-        let client = self.sessions.get(slot)?;
+        let client = self.conns.sessions.get(slot)?;
         let metadata = client.metadata.as_deref().cloned().unwrap_or_default();
         let (auth, credentials) = self.credentials(slot)?;
         let mut login = client.login.as_deref().cloned().unwrap_or_default();
@@ -66,10 +68,10 @@ impl Engine {
             // Services rely on `verify_and_map` having replaced the name that the client claimed.
             login.user = Some(user.into());
         }
-        let tls = self.tls_session(slot).map(|tls| {
+        let tls = self.conns.tls_session(slot).map(|tls| {
             let (version, cipher) = tls.agreed();
             let kind = if client.is_tunnelled() { ConnectionKind::WebSocket } else { client.kind };
-            let acceptor = self.options.tls_of(kind).map(|tls| tls.acceptor.clone());
+            let acceptor = self.cx.options.tls_of(kind).map(|tls| tls.acceptor.clone());
             CalloutClientTls {
                 version,
                 cipher,
@@ -93,38 +95,34 @@ impl Engine {
     }
 
     /// Handles the result or timeout of a callout.
-    pub(crate) fn on_callout(&mut self, outcome: CalloutOutcome) {
+    pub(crate) fn on_callout(
+        &mut self,
+        outcome: CalloutOutcome,
+    ) -> Result<LoginProgress, Disconnect> {
         let CalloutOutcome { token, admission } = outcome;
         let slot = ConnSlot::of(token);
         let is_waiting = |client: &Session| client.phase == Phase::Callout;
-        if !self.links.is_live(token) || !self.sessions.get(slot).is_some_and(is_waiting) {
-            return;
+        if !self.conns.links.is_live(token)
+            || !self.conns.sessions.get(slot).is_some_and(is_waiting)
+        {
+            return Ok(LoginProgress::Pending);
         }
-        match self.apply_callout(slot, admission) {
-            Ok(()) => self.resume(slot),
-            Err(end) => self.close(slot, end),
-        }
-    }
-
-    /// After a reload, a callout user stays valid while the service may still assign its account.
-    pub(crate) fn recheck_callout(&self, client: &Session) -> Recheck {
-        let delegation = self.options.auth_of(client).delegation();
-        let is_allowed = delegation
-            .is_some_and(|delegation| delegation.target_accounts.contains(&client.account));
-        if is_allowed { Recheck::Unchanged } else { Recheck::Moved }
+        self.apply_callout(slot, admission)
     }
 
     fn apply_callout(
         &mut self,
         slot: ConnSlot,
         admission: Result<(AccountId, Admission), CalloutRefusal>,
-    ) -> Result<(), Disconnect> {
-        let Some(client) = self.sessions.get_mut(slot) else { return Ok(()) };
+    ) -> Result<LoginProgress, Disconnect> {
+        let Some(client) = self.conns.sessions.get_mut(slot) else {
+            return Ok(LoginProgress::Pending);
+        };
         let (account, admission) = match admission {
             Ok(admission) => admission,
             Err(refusal) => {
                 client.show_claimed_user();
-                self.note_callout_refusal(slot, refusal);
+                self.notifier().note_callout_refusal(slot, refusal);
                 return Err(CloseReason::AuthenticationFailure.into());
             }
         };
@@ -132,7 +130,7 @@ impl Engine {
             return self.admit_by_jwt(slot, admission);
         }
         let Admission { user, permissions, limits, expiry, .. } = admission;
-        let permissions = match self.options.auth_of(client).delegation() {
+        let permissions = match self.cx.options.auth_of(client).delegation() {
             Some(delegation) => delegation.limit(account, permissions),
             None => permissions,
         };
@@ -140,7 +138,7 @@ impl Engine {
         let metadata = client.metadata.get_or_insert_default();
         metadata.claim = Some(Claim::User(user.clone()));
         // nats-server reports the account as the issuer of such users.
-        metadata.issuer = self.options.accounts.name(account).into();
+        metadata.issuer = self.cx.options.accounts.name(account).into();
         let user = Some(user);
         let identity =
             Identity { user, account, permissions, limits, expiry, ..Identity::default() };
@@ -149,12 +147,18 @@ impl Engine {
 
     /// Logs a client in with the issued JWT. The client is then a user like any other, also on
     /// reload.
-    fn admit_by_jwt(&mut self, slot: ConnSlot, admission: Admission) -> Result<(), Disconnect> {
-        let Some(client) = self.sessions.get_mut(slot) else { return Ok(()) };
+    fn admit_by_jwt(
+        &mut self,
+        slot: ConnSlot,
+        admission: Admission,
+    ) -> Result<LoginProgress, Disconnect> {
+        let Some(client) = self.conns.sessions.get_mut(slot) else {
+            return Ok(LoginProgress::Pending);
+        };
         let Admission { user, jwt, .. } = admission;
         client.login = Some(Box::new(Login { jwt, ..Login::default() }));
-        let auth = self.options.auth_of(client);
-        let identity = match auth.check_signed(&client.credentials(None, self.wall)) {
+        let auth = self.cx.options.auth_of(client);
+        let identity = match auth.check_signed(&client.credentials(None, self.cx.wall)) {
             Verdict::Accepted(identity) => identity,
             refused => return self.apply_verdict(slot, refused),
         };
@@ -164,5 +168,15 @@ impl Engine {
         let user = Some(user);
         let display_name = Box::default();
         self.accept_login(slot, Identity { user, display_name, issuer: None, ..identity })
+    }
+}
+
+impl Reloader<'_> {
+    /// After a reload, a callout user stays valid while the service may still assign its account.
+    pub(crate) fn recheck_callout(&self, client: &Session) -> Recheck {
+        let delegation = self.cx.options.auth_of(client).delegation();
+        let is_allowed = delegation
+            .is_some_and(|delegation| delegation.target_accounts.contains(&client.account));
+        if is_allowed { Recheck::Unchanged } else { Recheck::Moved }
     }
 }

@@ -5,9 +5,10 @@ use ringmesh_base::ids::ConnSlot;
 use ringmesh_conn::Disconnect;
 use ringmesh_ring::Token;
 
-use crate::Engine;
+use crate::drivers::Watchdog;
+use crate::owners::Connections;
 
-impl Engine {
+impl Connections {
     /// Schedules the end of a session, if its credentials expire.
     pub(crate) fn schedule_expiry(&mut self, token: Token) {
         let client = self.sessions.get(ConnSlot::of(token));
@@ -15,12 +16,16 @@ impl Engine {
             self.timers.schedule_expiry(expiry.at, token);
         }
     }
+}
 
+impl Watchdog<'_> {
     pub(crate) fn on_expiry_timer(&mut self, token: Token) {
         let slot = ConnSlot::of(token);
-        match self.sessions.get(slot).and_then(|client| client.expiry) {
-            Some(expiry) if expiry.at <= self.wall => self.close(slot, expired(expiry.is_account)),
-            Some(_) | None => self.schedule_expiry(token),
+        match self.conns.sessions.get(slot).and_then(|client| client.expiry) {
+            Some(expiry) if expiry.at <= self.cx.wall => {
+                self.closer().close(slot, expired(expiry.is_account))
+            }
+            Some(_) | None => self.conns.schedule_expiry(token),
         }
     }
 }

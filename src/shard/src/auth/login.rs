@@ -6,15 +6,25 @@ use ringmesh_auth::{Authenticator, Credentials, HashJob, Identity, JwtRejection,
 use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::{AccountId, ConnSlot};
 use ringmesh_base::work;
-use ringmesh_conn::{ConnectionKind, Disconnect, PauseReason, Phase, Session, Timer};
+use ringmesh_conn::{ConnectionKind, Disconnect, PauseReason, Phase, Timer};
 use ringmesh_proto::client::may_be_connect;
 use ringmesh_proto::connect::Connect;
 use ringmesh_proto::quote::Quoted;
 use ringmesh_ring::{Time, Token};
 
-use crate::Engine;
+use crate::drivers::LoginDriver;
 
-impl Engine {
+/// How far a login has come, if it has not failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[must_use = "the connection's protocol has to complete an accepted login"]
+pub(crate) enum LoginProgress {
+    /// The session is open.
+    Accepted,
+    /// The connection waits for a password hash, an auth callout or an account, or has closed.
+    Pending,
+}
+
+impl LoginDriver<'_> {
     /// Authenticates a NATS client. `refusal` rejects its CONNECT even if the credentials are
     /// valid.
     pub(crate) fn authenticate_client(
@@ -22,7 +32,7 @@ impl Engine {
         slot: ConnSlot,
         connect: Connect,
         refusal: Option<CloseReason>,
-    ) -> Result<(), Disconnect> {
+    ) -> Result<LoginProgress, Disconnect> {
         self.store_login(slot, connect);
         let verdict = self.check_credentials(slot);
         // As in nats-server, an authentication failure takes precedence. No password is hashed to
@@ -46,20 +56,20 @@ impl Engine {
         &mut self,
         slot: ConnSlot,
         connect: Connect,
-    ) -> Result<(), Disconnect> {
+    ) -> Result<LoginProgress, Disconnect> {
         self.store_login(slot, connect);
         self.look_up_or_apply(slot, self.check_credentials(slot))
     }
 
     /// Keeps the credentials of a CONNECT, which a reload checks again.
     fn store_login(&mut self, slot: ConnSlot, mut connect: Connect) {
-        self.add_cookies(slot, &mut connect);
-        let Some(client) = self.sessions.get_mut(slot) else { return };
-        let auth = self.options.auth_of(client);
+        self.conns.add_cookies(slot, &mut connect);
+        let Some(client) = self.conns.sessions.get_mut(slot) else { return };
+        let auth = self.cx.options.auth_of(client);
         let Connect { user, pass, auth_token: token, nkey, sig: signature, jwt, .. } = connect;
         let jwt = auth.login_jwt(jwt);
         if jwt.is_some() || (signature.is_some() && auth.wants_nonce()) {
-            self.budget.spend(work::SIGNATURE);
+            self.flow.budget.spend(work::SIGNATURE);
         }
         client.login = Login { user, pass, token, nkey, signature, jwt }.kept();
         client.is_from_callout = false;
@@ -67,8 +77,11 @@ impl Engine {
 
     /// The credentials of a connection, and the authenticator of its listener.
     pub(crate) fn credentials(&self, slot: ConnSlot) -> Option<(&Authenticator, Credentials<'_>)> {
-        let client = self.sessions.get(slot)?;
-        Some((self.options.auth_of(client), client.credentials(self.tls_session(slot), self.wall)))
+        let client = self.conns.sessions.get(slot)?;
+        Some((
+            self.cx.options.auth_of(client),
+            client.credentials(self.conns.tls_session(slot), self.cx.wall),
+        ))
     }
 
     /// Checks the credentials of a connection.
@@ -93,8 +106,8 @@ impl Engine {
         slot: ConnSlot,
         bytes: &[u8],
     ) -> Result<bool, Disconnect> {
-        self.reject_plaintext(slot)?;
-        let Some(client) = self.sessions.get_mut(slot) else { return Ok(false) };
+        self.conns.reject_plaintext(self.cx, slot)?;
+        let Some(client) = self.conns.sessions.get_mut(slot) else { return Ok(false) };
         match (client.kind, client.phase) {
             (kind, Phase::Unauthenticated)
                 if !kind.profile().requires_connect && !may_be_connect(bytes) =>
@@ -105,9 +118,7 @@ impl Engine {
                 }
                 self.admit_anonymous(slot)?;
                 // Omitting CONNECT must not bypass the account's connection limit.
-                if !self.note_connected(slot) {
-                    return Err(CloseReason::MaxAccountConnectionsExceeded.into());
-                }
+                self.notifier().note_connected(slot)?;
                 Ok(true)
             }
             // A hub sends its verdict in band.
@@ -146,51 +157,54 @@ impl Engine {
         &mut self,
         slot: ConnSlot,
         verdict: Verdict,
-    ) -> Result<(), Disconnect> {
+    ) -> Result<LoginProgress, Disconnect> {
         if let Some(account) = self.callout_account(slot, &verdict) {
             if self.is_of_full_account(slot, &verdict) {
                 return Err(CloseReason::MaxAccountConnectionsExceeded.into());
             }
             self.request_callout(slot, account);
-            return Ok(());
+            return Ok(LoginProgress::Pending);
         }
-        let Some(client) = self.sessions.get_mut(slot) else { return Ok(()) };
+        let Some(client) = self.conns.sessions.get_mut(slot) else {
+            return Ok(LoginProgress::Pending);
+        };
         match verdict {
-            Verdict::Accepted(identity) => self.accept_login(slot, identity)?,
+            Verdict::Accepted(identity) => return self.accept_login(slot, identity),
             Verdict::Rejected => {
                 client.show_claimed_user();
                 return Err(CloseReason::AuthenticationFailure.into());
             }
             Verdict::Unsigned(error) => {
-                self.log_debug(slot, error);
+                self.conns.log(self.cx).debug(slot, error);
                 return Err(CloseReason::AuthenticationFailure.into());
             }
             Verdict::Uncertified(error) => {
-                self.log_debug(slot, error);
+                self.conns.log(self.cx).debug(slot, error);
                 return Err(CloseReason::AuthenticationFailure.into());
             }
             Verdict::Untrusted(refusal) => {
-                self.counters.pinned_account_fails += u64::from(refusal == JwtRejection::NotPinned);
+                self.telemetry.counters.pinned_account_fails +=
+                    u64::from(refusal == JwtRejection::NotPinned);
                 let reason = if refusal == JwtRejection::User(Invalid::ProxyRequired) {
                     CloseReason::ProxyRequired
                 } else {
                     CloseReason::AuthenticationFailure
                 };
-                self.log_debug(slot, refusal);
+                self.conns.log(self.cx).debug(slot, refusal);
                 return Err(reason.into());
             }
             Verdict::Hash(job) => {
                 client.show_claimed_user();
                 client.phase = Phase::Verifying;
                 client.publisher.pause(PauseReason::Login);
-                let token = self.links.token(slot);
+                let token = self.conns.links.token(slot);
                 let address = client.peer.ip();
-                let due = self.now + self.options.auth_of(client).timeout();
-                self.timers.schedule(due, token, Timer::Login);
+                let due = self.cx.now + self.cx.options.auth_of(client).timeout();
+                self.conns.timers.schedule(due, token, Timer::Login);
                 self.hash(token, address, job);
             }
         }
-        Ok(())
+        Ok(LoginProgress::Pending)
     }
 
     /// Whether a client is a configured user of an account that has reached its connection limit.
@@ -198,8 +212,8 @@ impl Engine {
     fn is_of_full_account(&self, slot: ConnSlot, verdict: &Verdict) -> bool {
         let Verdict::Accepted(identity) = verdict else { return false };
         identity.issuer.is_none()
-            && self.sessions.get(slot).is_some_and(|client| !client.kind.is_leaf())
-            && self.options.accounts.get(identity.account).connections.is_full()
+            && self.conns.sessions.get(slot).is_some_and(|client| !client.kind.is_leaf())
+            && self.cx.options.accounts.get(identity.account).connections.is_full()
     }
 
     /// Opens the session of an authenticated connection.
@@ -207,20 +221,25 @@ impl Engine {
         &mut self,
         slot: ConnSlot,
         identity: Identity,
-    ) -> Result<(), Disconnect> {
-        let identity = self.bind_identity(slot, identity);
+    ) -> Result<LoginProgress, Disconnect> {
+        let is_leaf = self.conns.sessions.get(slot).is_some_and(|session| session.kind.is_leaf());
+        let identity = match &self.cx.options.leafnodes {
+            // The leaf node listener can bind all its connections to one account.
+            Some(rules) if is_leaf => rules.bind(identity),
+            Some(_) | None => identity,
+        };
         self.end_anonymous_subscriptions(slot, &identity)?;
         self.open_session(slot, identity);
-        if let Some(client) = self.sessions.get_mut(slot)
+        if let Some(client) = self.conns.sessions.get_mut(slot)
             && client.kind.profile().is_pinged
             && !client.pings.first_scheduled
             && client.pings.sent_at == Time::ZERO
         {
             client.pings.first_scheduled = true;
-            let interval = self.options.ping_interval_of(client);
-            self.schedule_first_ping(self.links.token(slot), interval);
+            let interval = self.cx.options.ping_interval_of(client);
+            self.conns.schedule_first_ping(self.cx, self.conns.links.token(slot), interval);
         }
-        self.on_authenticated(slot)
+        Ok(LoginProgress::Accepted)
     }
 
     /// Subscriptions made before the first CONNECT must not outlive the account and the
@@ -232,14 +251,14 @@ impl Engine {
     ) -> Result<(), Disconnect> {
         /// More would stall the shard, whereas a closed session is torn down over several turns.
         const SUBSCRIPTIONS_MAX: usize = 1024;
-        let client = self.sessions.get(slot).filter(|client| !client.has_rights_of(identity));
+        let client = self.conns.sessions.get(slot).filter(|client| !client.has_rights_of(identity));
         let Some(client) = client else { return Ok(()) };
         if client.sids.len() > SUBSCRIPTIONS_MAX {
             return Err(CloseReason::MaxSubscriptionsExceeded.into());
         }
         for id in client.sids.ids() {
-            self.end_subscription(slot, id);
-            self.budget.spend_change();
+            self.subscriptions().end_subscription(slot, id);
+            self.flow.budget.spend_change();
         }
         Ok(())
     }
@@ -247,27 +266,31 @@ impl Engine {
     /// Binds a session to an identity and starts to enforce its permissions and expiry.
     pub(crate) fn open_session(&mut self, slot: ConnSlot, identity: Identity) {
         // The guard knows which existing subscriptions need their deliveries filtered.
-        if !self.sessions.get(slot).is_some_and(|client| client.has_rights_of(&identity)) {
+        if !self.conns.sessions.get(slot).is_some_and(|client| client.has_rights_of(&identity)) {
             self.set_permissions(slot, identity.permissions.clone());
         }
-        let Some(client) = self.sessions.get_mut(slot) else { return };
+        let Some(client) = self.conns.sessions.get_mut(slot) else { return };
         client.open(identity);
-        let account = self.options.accounts.get(client.account);
-        client.apply_account_limits(account.session_limits, self.now);
-        self.schedule_expiry(self.links.token(slot));
+        let account = self.cx.options.accounts.get(client.account);
+        client.apply_account_limits(account.session_limits, self.cx.now);
+        self.conns.schedule_expiry(self.conns.links.token(slot));
     }
 
     /// Handles the result of a bcrypt check. The credentials are evaluated again, because a reload
     /// may have changed them meanwhile.
-    pub(crate) fn on_verdict(&mut self, token: Token, job: &HashJob, is_right: bool) {
-        if !self.links.is_live(token) {
-            return;
+    pub(crate) fn on_verdict(
+        &mut self,
+        token: Token,
+        job: &HashJob,
+        is_right: bool,
+    ) -> Result<LoginProgress, Disconnect> {
+        if !self.conns.links.is_live(token) {
+            return Ok(LoginProgress::Pending);
         }
         let slot = ConnSlot::of(token);
-        self.rechecks.note_outcome(slot);
-        let Some(client) = self.sessions.get(slot) else { return };
-        if client.phase != Phase::Verifying {
-            return;
+        self.logins.rechecks.note_outcome(slot);
+        if self.conns.sessions.get(slot).is_none_or(|client| client.phase != Phase::Verifying) {
+            return Ok(LoginProgress::Pending);
         }
         let verdict = match self.check_credentials(slot) {
             Verdict::Hash(now) if now.is_same(job) && is_right => {
@@ -276,13 +299,6 @@ impl Engine {
             Verdict::Hash(now) if now.is_same(job) => Verdict::Rejected,
             changed => changed,
         };
-        match self.apply_verdict(slot, verdict) {
-            Err(end) => self.close(slot, end),
-            Ok(()) => {
-                if self.sessions.get(slot).is_some_and(Session::is_open) {
-                    self.resume(slot);
-                }
-            }
-        }
+        self.apply_verdict(slot, verdict)
     }
 }

@@ -9,27 +9,9 @@ use ringmesh_proto::encode::Violation;
 use ringmesh_routing::sublist::Subscription;
 
 use super::rule::Rule;
-use crate::Engine;
+use crate::drivers::{Authorizer, LoginDriver, Reloader};
 
-impl Engine {
-    /// Replaces the permissions of a connection.
-    pub(crate) fn set_permissions(
-        &mut self,
-        slot: ConnSlot,
-        permissions: Option<Arc<Permissions>>,
-    ) {
-        if let Some(client) = self.sessions.get_mut(slot) {
-            client.permissions.clone_from(&permissions);
-            // The cached control line was authorized under the old permissions.
-            client.publisher.invalidate_publish_cache();
-        }
-        let guard =
-            |permissions| Box::new(Guard::new(permissions, self.options.enforcement, self.seed));
-        if let Some(link) = self.links.at_mut(slot) {
-            link.guard = permissions.map(guard);
-        }
-    }
-
+impl Authorizer<'_> {
     /// Whether a client with permissions may subscribe.
     pub(crate) fn may_subscribe(
         &mut self,
@@ -37,13 +19,13 @@ impl Engine {
         filter: &[u8],
         queue: Option<&[u8]>,
     ) -> bool {
-        let guard = self.links.at_mut(slot).and_then(|link| link.guard.as_mut());
+        let guard = self.conns.links.at_mut(slot).and_then(|link| link.guard.as_mut());
         let Some(guard) = guard else { return true };
         if guard.subscribe(filter, queue) {
             return true;
         }
         if guard.permissions().may_subscribe(filter, queue) {
-            self.log_rule(slot, filter, Rule::WideSubscription);
+            self.recorder().log_rule(slot, filter, Rule::WideSubscription);
         }
         false
     }
@@ -56,33 +38,59 @@ impl Engine {
         account: AccountId,
         subject: &[u8],
     ) -> bool {
-        let verdict = self.router.may_publish(&mut self.links, slot, account, subject);
+        let verdict =
+            self.routing.router.may_publish(&mut self.conns.links, slot, account, subject);
         if verdict != Publishing::Allowed
-            && let Some(publisher) = self.sessions.publisher_mut(slot)
+            && let Some(publisher) = self.conns.sessions.publisher_mut(slot)
         {
             publisher.invalidate_publish_cache();
         }
         verdict != Publishing::Denied
     }
+}
 
+impl LoginDriver<'_> {
+    /// Replaces the permissions of a connection.
+    pub(crate) fn set_permissions(
+        &mut self,
+        slot: ConnSlot,
+        permissions: Option<Arc<Permissions>>,
+    ) {
+        if let Some(client) = self.conns.sessions.get_mut(slot) {
+            client.permissions.clone_from(&permissions);
+            // The cached control line was authorized under the old permissions.
+            client.publisher.invalidate_publish_cache();
+        }
+        let guard = |permissions| {
+            Box::new(Guard::new(permissions, self.cx.options.enforcement, self.cx.seed))
+        };
+        if let Some(link) = self.conns.links.at_mut(slot) {
+            link.guard = permissions.map(guard);
+        }
+    }
+}
+
+impl Reloader<'_> {
     /// Removes the subscriptions that new permissions deny, and notifies the client.
     pub(crate) fn recheck_subscriptions(&mut self, slot: ConnSlot) {
-        let Some(client) = self.sessions.get(slot) else { return };
+        let Some(client) = self.conns.sessions.get(slot) else { return };
         let account = client.account;
         for id in client.sids.ids() {
-            let Some(subscription) = self.router.subscriptions.get(id.index()) else { continue };
+            let Some(subscription) = self.routing.router.subscriptions.get(id.index()) else {
+                continue;
+            };
             let Subscription { subject, queue, sid, .. } = subscription;
             let subject = subject.clone();
             let queue = queue.clone();
             let sid = sid.clone();
             let subject = subject.as_bytes();
             let queue = queue.as_deref().map(Name::as_bytes);
-            if !self.may_subscribe(slot, subject, queue) {
-                self.end_subscription(slot, id);
-                self.deny(slot, Violation::Removed { subject, queue, sid: &sid }, &sid);
+            if !self.authorizer().may_subscribe(slot, subject, queue) {
+                self.subscriptions().end_subscription(slot, id);
+                self.responder().deny(slot, Violation::Removed { subject, queue, sid: &sid }, &sid);
             }
         }
         // Cached recipient lists reflect the old permissions.
-        self.router.invalidate(account);
+        self.routing.router.invalidate(account);
     }
 }

@@ -19,7 +19,8 @@ use ringmesh_conn::EngineOptions;
 use ringmesh_routing::outbound::Closing;
 
 use super::expiry::expired;
-use crate::{Engine, HashRequest, HashWaiter};
+use crate::drivers::{LoginDriver, Reloader};
+use crate::{HashRequest, HashWaiter};
 
 /// Pending bcrypt checks.
 pub(crate) struct Rechecks {
@@ -67,36 +68,30 @@ impl Rechecks {
     }
 }
 
-impl Engine {
-    /// Submits the bcrypt check of a login.
-    pub(crate) fn hash(&mut self, token: ringmesh_ring::Token, address: IpAddr, job: HashJob) {
-        let waiter = Arc::new(HashWaiter::new(address));
-        self.rechecks.logins.insert(ConnSlot::of(token), Arc::clone(&waiter));
-        let request = HashRequest { shard: self.mail.shard, token: Some(token), waiter, job };
-        self.rechecks.submit(request);
-    }
-
+impl Reloader<'_> {
     /// Reauthenticates all open sessions. `earlier` holds the options before the reload.
     pub(crate) fn recheck_clients(&mut self, earlier: &EngineOptions) {
         let mut open: Vec<ConnSlot> = self
+            .conns
             .links
             .iter()
             .filter(|(_, link)| link.closing == Closing::No)
             .map(|(slot, _)| slot)
             .collect();
         // If a connection limit was lowered, the newest clients are the ones to go.
-        open.sort_by_key(|slot| Reverse(self.sessions.get(*slot).map(|client| client.cid)));
+        open.sort_by_key(|slot| Reverse(self.conns.sessions.get(*slot).map(|client| client.cid)));
         for slot in open {
-            if let Some(client) = self.sessions.get(slot)
+            if let Some(client) = self.conns.sessions.get(slot)
                 && client.is_open()
                 && self.is_reauthenticated(slot)
             {
                 let [now, before] =
-                    [&*self.options, earlier].map(|options| options.auth_of(client));
+                    [&*self.cx.options, earlier].map(|options| options.auth_of(client));
                 let standing = if client.is_from_callout {
                     self.recheck_callout(client)
                 } else {
-                    let mut credentials = client.credentials(self.tls_session(slot), self.wall);
+                    let mut credentials =
+                        client.credentials(self.conns.tls_session(slot), self.cx.wall);
                     if before.maps_certificate(&credentials) {
                         credentials.user = client.metadata.as_ref().map(|metadata| &*metadata.user);
                     }
@@ -106,28 +101,28 @@ impl Engine {
                 self.recheck_account_limits(slot, earlier);
             }
         }
-        if !self.rechecks.is_busy {
+        if !self.logins.rechecks.is_busy {
             self.recheck_next();
         }
     }
 
     /// Hashes the next password.
     fn recheck_next(&mut self) {
-        self.rechecks.is_busy = false;
-        let Some(job) = self.rechecks.waiting.values().next().cloned() else { return };
-        self.rechecks.is_busy = true;
-        let shard = self.mail.shard;
+        self.logins.rechecks.is_busy = false;
+        let Some(job) = self.logins.rechecks.waiting.values().next().cloned() else { return };
+        self.logins.rechecks.is_busy = true;
+        let shard = self.cx.mail.shard;
         let waiter = Arc::default();
         let request = HashRequest { shard, token: None, waiter, job };
-        self.rechecks.submit(request);
+        self.logins.rechecks.submit(request);
     }
 
     /// Applies a bcrypt result to all clients with these credentials.
     pub(crate) fn on_recheck(&mut self, job: &HashJob, is_right: bool) {
         let same = |(slot, own): (&ConnSlot, &HashJob)| own.is_same(job).then_some(*slot);
-        let decided: Vec<ConnSlot> = self.rechecks.waiting.iter().filter_map(same).collect();
+        let decided: Vec<ConnSlot> = self.logins.rechecks.waiting.iter().filter_map(same).collect();
         for slot in decided {
-            let Some(job) = self.rechecks.waiting.remove(&slot) else { continue };
+            let Some(job) = self.logins.rechecks.waiting.remove(&slot) else { continue };
             let standing =
                 if is_right { Recheck::Valid(job.into_identity()) } else { Recheck::Invalid };
             self.apply_recheck(slot, standing);
@@ -137,19 +132,19 @@ impl Engine {
 
     /// Applies the limits of a session's account, if a reload has changed them.
     fn recheck_account_limits(&mut self, slot: ConnSlot, earlier: &EngineOptions) {
-        if !self.links.is_open(slot) {
+        if !self.conns.links.is_open(slot) {
             return;
         }
-        let Some(client) = self.sessions.get_mut(slot) else { return };
+        let Some(client) = self.conns.sessions.get_mut(slot) else { return };
         let [now, before] =
-            [&*self.options, earlier].map(|options| options.accounts.get(client.account));
+            [&*self.cx.options, earlier].map(|options| options.accounts.get(client.account));
         let limits = client.limits;
-        client.apply_account_limits(now.session_limits, self.now);
+        client.apply_account_limits(now.session_limits, self.cx.now);
         let has_changed = client.limits != limits && !client.limits.differs_only_in_rate(limits);
         if client.kind.is_leaf() {
             // A leaf node learns its payload limit in the handshake, so it has to reconnect.
             if has_changed {
-                self.close(slot, CloseReason::ClientClosed.into());
+                self.closer().close(slot, CloseReason::ClientClosed.into());
             }
         } else if has_changed || now.connections != before.connections {
             self.recheck_limits(slot);
@@ -159,6 +154,7 @@ impl Engine {
     /// Closes the newest clients of an account that servers have admitted beyond its limit.
     pub(crate) fn close_excess(&mut self, account: AccountId) {
         let clients = self
+            .conns
             .sessions
             .iter()
             .filter(|(_, client)| client.account == account && client.is_counted);
@@ -166,38 +162,50 @@ impl Engine {
             clients.map(|(slot, client)| (Reverse(client.cid), slot)).collect();
         clients.sort_unstable_by_key(|(cid, _)| *cid);
         for (_, slot) in clients {
-            if !self.options.accounts.get(account).connections.is_exceeded() {
+            if !self.cx.options.accounts.get(account).connections.is_exceeded() {
                 return;
             }
-            self.close(slot, CloseReason::MaxAccountConnectionsExceeded.into());
+            self.closer().close(slot, CloseReason::MaxAccountConnectionsExceeded.into());
         }
     }
 
     /// Closes a client that exceeds a limit which its account has lowered.
     pub(crate) fn recheck_limits(&mut self, slot: ConnSlot) {
-        let Some(client) = self.sessions.get(slot) else { return };
+        let Some(client) = self.conns.sessions.get(slot) else { return };
         if client.limits.subscriptions.is_some_and(|max| client.sids.len() > max as usize) {
-            self.close(slot, CloseReason::MaxSubscriptionsExceeded.into());
-        } else if self.options.accounts.get(client.account).connections.is_exceeded() {
-            self.close(slot, CloseReason::MaxAccountConnectionsExceeded.into());
+            self.closer().close(slot, CloseReason::MaxSubscriptionsExceeded.into());
+        } else if self.cx.options.accounts.get(client.account).connections.is_exceeded() {
+            self.closer().close(slot, CloseReason::MaxAccountConnectionsExceeded.into());
         }
     }
 
     fn apply_recheck(&mut self, slot: ConnSlot, standing: Recheck) {
         if !matches!(standing, Recheck::Unchanged) {
-            self.rechecks.remove(slot);
+            self.logins.rechecks.remove(slot);
         }
         match standing {
             Recheck::Unchanged => {}
             Recheck::Valid(identity) => self.on_identity_changed(slot, identity),
             // Close without an error, so that the client reconnects.
-            Recheck::Moved => self.close(slot, CloseReason::ClientClosed.into()),
-            Recheck::Invalid => self.close(slot, CloseReason::AuthenticationFailure.into()),
-            Recheck::Revoked => self.close(slot, CloseReason::CredentialsRevoked.into()),
-            Recheck::Expired { is_account } => self.close(slot, expired(is_account)),
+            Recheck::Moved => self.closer().close(slot, CloseReason::ClientClosed.into()),
+            Recheck::Invalid => {
+                self.closer().close(slot, CloseReason::AuthenticationFailure.into())
+            }
+            Recheck::Revoked => self.closer().close(slot, CloseReason::CredentialsRevoked.into()),
+            Recheck::Expired { is_account } => self.closer().close(slot, expired(is_account)),
             Recheck::Hash(job) => {
-                self.rechecks.waiting.insert(slot, job);
+                self.logins.rechecks.waiting.insert(slot, job);
             }
         }
+    }
+}
+
+impl LoginDriver<'_> {
+    /// Submits the bcrypt check of a login.
+    pub(crate) fn hash(&mut self, token: ringmesh_ring::Token, address: IpAddr, job: HashJob) {
+        let waiter = Arc::new(HashWaiter::new(address));
+        self.logins.rechecks.logins.insert(ConnSlot::of(token), Arc::clone(&waiter));
+        let request = HashRequest { shard: self.cx.mail.shard, token: Some(token), waiter, job };
+        self.logins.rechecks.submit(request);
     }
 }

@@ -5,75 +5,109 @@ use std::sync::atomic::AtomicUsize;
 
 use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::ConnSlot;
+use ringmesh_base::system::ClientCommand;
 use ringmesh_conn::{EngineOptions, HandshakeProgress, Publisher, Session};
 use ringmesh_routing::outbound::Closing;
 
-use crate::{Engine, ShardCommand};
+use crate::Engine;
+use crate::ShardCommand;
+use crate::drivers::Reloader;
 
 impl Engine {
     pub(crate) fn on_command(&mut self, command: ShardCommand) {
         match command {
             ShardCommand::Verdict { token: Some(token), job, is_right } => {
-                self.on_verdict(token, &job, is_right);
+                let outcome = self.login().on_verdict(token, &job, is_right);
+                self.continue_login(token, outcome);
             }
-            ShardCommand::Verdict { token: None, job, is_right } => self.on_recheck(&job, is_right),
-            ShardCommand::Callout(outcome) => self.on_callout(*outcome),
-            ShardCommand::AccountResolved(token) => self.on_account_resolved(token),
-            ShardCommand::CloseExcess(account) => self.close_excess(account),
-            ShardCommand::Handshake(done) => self.on_offloaded_step(*done),
-            ShardCommand::Report { request, respond } => respond(self.report(&request)),
+            ShardCommand::Verdict { token: None, job, is_right } => {
+                self.reloader().on_recheck(&job, is_right)
+            }
+            ShardCommand::Callout(result) => {
+                let token = result.token;
+                let outcome = self.login().on_callout(*result);
+                self.continue_login(token, outcome);
+            }
+            ShardCommand::AccountResolved(token) => {
+                let outcome = self.login().on_account_resolved(token);
+                self.continue_login(token, outcome);
+            }
+            ShardCommand::CloseExcess(account) => self.reloader().close_excess(account),
+            ShardCommand::Handshake(done) => {
+                let token = done.token;
+                let progress = self.handshaker().on_offloaded_step(*done);
+                self.reader().continue_after_tls(token, progress);
+            }
+            ShardCommand::Report { request, respond } => respond(self.monitor().report(&request)),
             ShardCommand::Options { options, recheck, announce } => {
-                self.set_options(options, recheck, announce);
+                self.reloader().set_options(options, recheck, announce);
             }
-            ShardCommand::StopAccepting(on_closed) => self.accepting.stop(on_closed),
-            ShardCommand::StartJetStream(open) => self.enable_jetstream(open),
-            ShardCommand::ResignJetStream => self.resign_jetstream(),
-            ShardCommand::StopJetStream(done) => self.stop_jetstream(done),
-            ShardCommand::JetStreamPeers(peers) => self.set_jetstream_peers(peers),
-            ShardCommand::DialHub { dial, address, hub } => self.dial_hub(dial, address, hub),
+            ShardCommand::StopAccepting(on_closed) => self.conns.accepting.stop(on_closed),
+            ShardCommand::StartJetStream(open) => self.jetstream().enable_jetstream(open),
+            ShardCommand::ResignJetStream => self.jetstream().resign_jetstream(),
+            ShardCommand::StopJetStream(done) => self.jetstream().stop_jetstream(done),
+            ShardCommand::JetStreamPeers(peers) => self.jetstream().set_jetstream_peers(peers),
+            ShardCommand::DialHub { dial, address, hub } => {
+                self.dialer().dial_hub(dial, address, hub)
+            }
             ShardCommand::AdoptHub { socket, hub } => {
-                crate::protocols::leaf::on_connected(
-                    self,
-                    socket,
-                    ringmesh_ring::socket::UNIX_PEER,
-                    hub,
-                );
+                self.leaf().on_connected(socket, ringmesh_ring::socket::UNIX_PEER, hub);
             }
-            ShardCommand::CloseHub { index } => self.close_hub(index),
+            ShardCommand::CloseHub { index } => self.closer().close_hub(index),
             ShardCommand::DialGateway { dial, address, cluster } => {
-                self.dial_gateway(dial, address, cluster);
+                self.dialer().dial_gateway(dial, address, cluster);
             }
-            ShardCommand::Route(command) => crate::protocols::route::on_command(self, command),
-            ShardCommand::Internal(command) => self.on_internal_command(command),
+            ShardCommand::Route(command) => {
+                if let Err((slot, end)) = self.route().on_command(command) {
+                    self.closer().close(slot, end);
+                }
+            }
+            ShardCommand::Internal(command) => self.pipeline().on_internal_command(command),
             ShardCommand::Client { cid, command, respond } => {
                 respond(self.on_client_command(cid, command));
             }
-            ShardCommand::CloseSome { left, reason } => self.close_some(&left, reason),
+            ShardCommand::CloseSome { left, reason } => self.closer().close_some(&left, reason),
             ShardCommand::End => {
-                self.accepting.end();
-                self.close_jetstream();
-                self.close_some(&AtomicUsize::new(usize::MAX), CloseReason::ServerShutdown);
-                crate::protocols::route::close_all(self, CloseReason::ServerShutdown);
-                for slot in crate::protocols::gateway::slots(self) {
-                    self.close(slot, CloseReason::ServerShutdown.into());
+                self.conns.accepting.end();
+                self.jetstream().close_jetstream();
+                self.closer()
+                    .close_some(&AtomicUsize::new(usize::MAX), CloseReason::ServerShutdown);
+                let gateways = crate::protocols::gateway::slots(&self.cx, &self.conns);
+                for slot in self.conns.sessions.route_slots().into_iter().chain(gateways) {
+                    self.closer().close(slot, CloseReason::ServerShutdown.into());
                 }
             }
         }
     }
 
+    /// Runs a command on a client. Returns false if the client is not on this shard.
+    fn on_client_command(&mut self, cid: u64, command: ClientCommand) -> bool {
+        let found = self.conns.sessions.iter().find(|(_, client)| client.cid == cid);
+        let Some((slot, _)) = found else { return false };
+        match command {
+            ClientCommand::Kick => self.closer().close(slot, CloseReason::Kicked.into()),
+            ClientCommand::Warn => {
+                crate::protocols::client::send_lame_duck_info(&mut self.responder(), slot)
+            }
+        }
+        true
+    }
+}
+
+impl Reloader<'_> {
     fn set_options(&mut self, options: Arc<EngineOptions>, recheck: bool, announce: bool) {
         self.post_options_barrier();
-        self.router.set_accounts(Arc::clone(&options.accounts));
-        options.apply_to(&mut self.router);
-        let before = std::mem::replace(&mut self.options, options);
-        self.retain_total_interest(&before);
+        self.routing.router.set_accounts(Arc::clone(&options.accounts));
+        options.apply_to(&mut self.routing.router);
+        let before = std::mem::replace(&mut self.cx.options, options);
+        self.subscriptions().retain_total_interest(&before);
         // Cached control lines were validated under the old options.
-        self.sessions.publishers_mut().for_each(Publisher::invalidate_publish_cache);
-        self.incoming.invalidate_publish_cache();
-        crate::protocols::route::on_reload(self, &before.routes);
-        self.update_jetstream_accounts();
-        self.renew_shadows(&before);
-        crate::protocols::leaf::refresh_imports(self);
+        self.conns.sessions.publishers_mut().for_each(Publisher::invalidate_publish_cache);
+        self.routing.incoming.invalidate_publish_cache();
+        self.route().on_reload(&before.routes);
+        self.jetstream().update_jetstream_accounts();
+        self.subscriptions().renew_shadows(&before);
+        crate::protocols::leaf::refresh_imports(&mut self.subscriptions());
         if recheck {
             self.recheck_pins(&before);
             self.recheck_server_names(&before);
@@ -89,19 +123,19 @@ impl Engine {
         let is_listening = |client: &Session| {
             client.options.async_info && client.handshake == HandshakeProgress::Complete
         };
-        let listening: Vec<ConnSlot> = (self.links.iter())
+        let listening: Vec<ConnSlot> = (self.conns.links.iter())
             .filter(|(_, link)| link.closing == Closing::No)
-            .filter(|(slot, _)| self.sessions.get(*slot).is_some_and(is_listening))
+            .filter(|(slot, _)| self.conns.sessions.get(*slot).is_some_and(is_listening))
             .map(|(slot, _)| slot)
             .collect();
         for slot in listening {
-            self.send_info(slot);
+            self.handshaker().send_info(slot);
         }
         let [now, before] =
-            [&*self.options, before].map(|options| Some(&options.leafnodes.as_ref()?.info));
+            [&*self.cx.options, before].map(|options| Some(&options.leafnodes.as_ref()?.info));
         if now != before {
-            crate::protocols::leaf::resend_info(self);
+            self.leaf().resend_info();
         }
-        crate::protocols::gateway::resend_info(self);
+        self.gateway().resend_info();
     }
 }

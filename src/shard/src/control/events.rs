@@ -11,12 +11,16 @@ use std::sync::atomic::AtomicUsize;
 use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::{AccountId, ConnSlot, ShardId};
 use ringmesh_base::report::{ConnectionReport, End};
+use ringmesh_base::system::CalloutRefusal;
 use ringmesh_base::system::{ACCOUNT_AUTH_ERRORS, ClientChange, ClientEvent};
-use ringmesh_base::system::{CalloutRefusal, ClientCommand};
 use ringmesh_routing::mailbox::{Inbound, ShardMessage};
 use ringmesh_routing::router::Delivered;
 
-use crate::{Engine, EventSink, ShardEvent};
+use crate::drivers::Notifier;
+use crate::owners::Context;
+use crate::telemetry::report::Reporter;
+use crate::{EventSink, ShardEvent};
+use ringmesh_conn::Disconnect;
 
 /// The estimated size of a client event, excluding its strings.
 const CLIENT_EVENT_BYTES: usize = 512;
@@ -38,7 +42,7 @@ pub(crate) struct PendingEvents {
     /// Cached interest in authentication errors.
     refusals: EventInterest,
     /// Without a sink, events are discarded.
-    sink: Option<EventSink>,
+    pub(crate) sink: Option<EventSink>,
 }
 
 impl PendingEvents {
@@ -56,58 +60,46 @@ struct EventInterest {
     disconnects: bool,
 }
 
-impl Engine {
-    /// Sets the receiver of events. Without one they are discarded.
-    pub fn set_event_sink(&mut self, sink: EventSink) {
-        self.events.sink = Some(sink);
-    }
-
-    /// Sends an event to the control plane.
-    pub(crate) fn emit(&self, event: ShardEvent) {
-        if let Some(sink) = &self.events.sink {
-            sink(event);
-        }
-    }
-
+impl Notifier<'_> {
     /// Queues messages for the control plane's subscriptions.
     pub(crate) fn note_deliveries(&mut self, deliveries: Vec<Delivered>) {
-        if self.events.sink.is_none() {
+        if self.cx.events.sink.is_none() {
             return;
         }
         for delivered in deliveries {
-            let list = self.events.deliveries.entry(delivered.account).or_default();
+            let list = self.cx.events.deliveries.entry(delivered.account).or_default();
             if list.len() < EVENTS_PER_TURN {
                 list.push(delivered);
             } else {
-                self.counters.unheard += 1;
+                self.telemetry.counters.unheard += 1;
             }
         }
     }
 
-    /// Counts a login. Returns false if the account is at its connection limit.
-    pub(crate) fn note_connected(&mut self, slot: ConnSlot) -> bool {
-        let Some(client) = self.sessions.get_mut(slot) else { return true };
+    /// Counts a login. Fails if the account is at its connection limit.
+    pub(crate) fn note_connected(&mut self, slot: ConnSlot) -> Result<(), Disconnect> {
+        let Some(client) = self.conns.sessions.get_mut(slot) else { return Ok(()) };
         let account = client.account;
-        if !self.options.accounts.get(account).connections.take() {
-            return false;
+        if !self.cx.options.accounts.get(account).connections.take() {
+            return Err(CloseReason::MaxAccountConnectionsExceeded.into());
         }
         client.is_counted = true;
-        self.account_counters.of(account).clients += 1;
+        self.telemetry.accounts.of(account).clients += 1;
         self.note_account(account);
         if self.event_interest(account).connects {
             self.push_client_event(slot, ClientChange::Connected, None);
         }
-        true
+        Ok(())
     }
 
     /// Queues the connect event of a leaf node connection, unless it was rejected.
     pub(crate) fn note_leaf_connected(&mut self, slot: ConnSlot) {
-        let Some(account) = self.sessions.get(slot).map(|leaf| leaf.account) else { return };
+        let Some(account) = self.conns.sessions.get(slot).map(|leaf| leaf.account) else { return };
         self.note_account(account);
         let subject =
-            format!("$SYS.ACCOUNT.{}.LEAFNODE.CONNECT", self.options.accounts.name(account));
+            format!("$SYS.ACCOUNT.{}.LEAFNODE.CONNECT", self.cx.options.accounts.name(account));
         if self.event_interest(account).connects
-            || self.router.has_interest(AccountId::SYSTEM, subject.as_bytes())
+            || self.routing.router.has_interest(AccountId::SYSTEM, subject.as_bytes())
         {
             self.push_client_event(slot, ClientChange::Connected, None);
         }
@@ -115,18 +107,18 @@ impl Engine {
 
     /// Releases a client's share of its account's connection limit.
     pub(crate) fn leave_account(&mut self, slot: ConnSlot) {
-        let Some(client) = self.sessions.get_mut(slot) else { return };
+        let Some(client) = self.conns.sessions.get_mut(slot) else { return };
         if std::mem::take(&mut client.is_counted) {
             let account = client.account;
-            self.account_counters.of(account).clients -= 1;
-            self.options.accounts.get(account).connections.leave();
+            self.telemetry.accounts.of(account).clients -= 1;
+            self.cx.options.accounts.get(account).connections.leave();
             self.note_account(account);
         }
     }
 
     /// Queues the events of a closing connection.
     pub(crate) fn note_closed(&mut self, slot: ConnSlot, reason: CloseReason) {
-        let Some(client) = self.sessions.get(slot) else { return };
+        let Some(client) = self.conns.sessions.get(slot) else { return };
         let is_leaf = client.state.leaf().is_some_and(|leaf| leaf.has_joined);
         let account = client.account;
         let was_announced = client.is_counted || is_leaf;
@@ -145,7 +137,7 @@ impl Engine {
 
     /// Queues the event for a client that an auth callout has rejected.
     pub(crate) fn note_callout_refusal(&mut self, slot: ConnSlot, mut refusal: CalloutRefusal) {
-        if self.router.has_interest(refusal.account, ACCOUNT_AUTH_ERRORS.as_bytes()) {
+        if self.routing.router.has_interest(refusal.account, ACCOUNT_AUTH_ERRORS.as_bytes()) {
             // The service chooses the text, and the event must keep to its estimated size.
             refusal.reason = refusal.reason.chars().take(CLIENT_EVENT_BYTES).collect();
             let reason = Some(CloseReason::AuthenticationFailure);
@@ -155,8 +147,8 @@ impl Engine {
 
     /// Marks an account's connection count as changed. The global account is not reported.
     fn note_account(&mut self, account: AccountId) {
-        if account != AccountId::GLOBAL && self.events.sink.is_some() {
-            self.events.accounts.insert(account);
+        if account != AccountId::GLOBAL && self.cx.events.sink.is_some() {
+            self.cx.events.accounts.insert(account);
         }
     }
 
@@ -166,62 +158,67 @@ impl Engine {
         change: ClientChange,
         reason: Option<CloseReason>,
     ) {
-        let (Some(link), Some(client)) = (self.links.at(slot), self.sessions.get(slot)) else {
+        let (Some(link), Some(client)) = (self.conns.links.at(slot), self.conns.sessions.get(slot))
+        else {
             return;
         };
-        if self.events.clients.len() == EVENTS_PER_TURN {
+        if self.cx.events.clients.len() == EVENTS_PER_TURN {
             return;
         }
-        let end = reason.map(|reason| End { at: self.now, reason: reason.as_str() });
-        let client = ConnectionReport { end, ..self.reporter().connection(client, link) };
-        self.events.clients.push(ClientEvent { change, client });
+        let end = reason.map(|reason| End { at: self.cx.now, reason: reason.as_str() });
+        let client = ConnectionReport {
+            end,
+            ..Reporter::new(self.cx, self.conns, self.routing).connection(client, link)
+        };
+        self.cx.events.clients.push(ClientEvent { change, client });
     }
 
     fn event_interest(&mut self, account: AccountId) -> EventInterest {
-        if self.events.sink.is_none() {
+        if self.cx.events.sink.is_none() {
             return EventInterest::default();
         }
-        let generation = Some(self.router.generation(AccountId::SYSTEM));
+        let generation = Some(self.routing.router.generation(AccountId::SYSTEM));
         let index = account.index();
-        if self.events.event_interest.len() <= index {
-            self.events.event_interest.resize(index + 1, EventInterest::default());
+        if self.cx.events.event_interest.len() <= index {
+            self.cx.events.event_interest.resize(index + 1, EventInterest::default());
         }
-        if self.events.event_interest[index].generation != generation {
-            let name = self.options.accounts.name(account).as_bytes();
+        if self.cx.events.event_interest[index].generation != generation {
+            let name = self.cx.options.accounts.name(account).as_bytes();
             let mut wanted = |what: &[u8]| {
                 let subject = [b"$SYS.ACCOUNT.", name, what].concat();
-                self.router.has_interest(AccountId::SYSTEM, &subject)
+                self.routing.router.has_interest(AccountId::SYSTEM, &subject)
             };
             let connects = wanted(b".CONNECT");
             let disconnects = wanted(b".DISCONNECT");
-            self.events.event_interest[index] = EventInterest { generation, connects, disconnects };
+            self.cx.events.event_interest[index] =
+                EventInterest { generation, connects, disconnects };
         }
-        self.events.event_interest[index]
+        self.cx.events.event_interest[index]
     }
 
     fn has_auth_error_interest(&mut self) -> bool {
-        if self.events.sink.is_none() {
+        if self.cx.events.sink.is_none() {
             return false;
         }
-        let generation = Some(self.router.generation(AccountId::SYSTEM));
-        if self.events.refusals.generation != generation {
-            let id = self.options.server_id.as_bytes();
+        let generation = Some(self.routing.router.generation(AccountId::SYSTEM));
+        if self.cx.events.refusals.generation != generation {
+            let id = self.cx.options.server_id.as_bytes();
             let subject = [b"$SYS.SERVER.", id, b".CLIENT.AUTH.ERR"].concat();
-            let disconnects = self.router.has_interest(AccountId::SYSTEM, &subject);
-            self.events.refusals = EventInterest { generation, connects: false, disconnects };
+            let disconnects = self.routing.router.has_interest(AccountId::SYSTEM, &subject);
+            self.cx.events.refusals = EventInterest { generation, connects: false, disconnects };
         }
-        self.events.refusals.disconnects
+        self.cx.events.refusals.disconnects
     }
 
     /// Sends the events of this turn.
     pub(crate) fn emit_events(&mut self) {
-        if !self.events.accounts.is_empty() {
-            let accounts = std::mem::take(&mut self.events.accounts);
-            self.emit(ShardEvent::Accounts(accounts));
+        if !self.cx.events.accounts.is_empty() {
+            let accounts = std::mem::take(&mut self.cx.events.accounts);
+            self.cx.emit(ShardEvent::Accounts(accounts));
         }
         let size = |one: &Delivered| DELIVERED_BYTES + one.subject.len() + one.body.len();
-        while let Some((account, deliveries)) = self.events.deliveries.pop_first() {
-            self.emit_inbound(account, deliveries, size, Self::pass_to_server);
+        while let Some((account, deliveries)) = self.cx.events.deliveries.pop_first() {
+            self.emit_inbound(account, deliveries, size, Context::pass_to_server);
         }
         let size = |event: &ClientEvent| {
             let client = &event.client;
@@ -230,10 +227,42 @@ impl Engine {
                 + texts.iter().map(|text| text.len()).sum::<usize>()
                 + client.tags.iter().map(|tag| tag.len()).sum::<usize>()
         };
-        let clients = std::mem::take(&mut self.events.clients);
-        self.emit_inbound(AccountId::SYSTEM, clients, size, |engine, list| {
-            engine.emit(ShardEvent::Clients(list))
+        let clients = std::mem::take(&mut self.cx.events.clients);
+        self.emit_inbound(AccountId::SYSTEM, clients, size, |cx, list| {
+            cx.emit(ShardEvent::Clients(list))
         });
+    }
+
+    /// Sends a list to the control plane, unless the account's backlog is full.
+    pub(crate) fn emit_inbound<T>(
+        &mut self,
+        account: AccountId,
+        list: Vec<T>,
+        size: impl Fn(&T) -> usize,
+        notify: impl FnOnce(&mut Context, Inbound<T>),
+    ) {
+        if list.is_empty() {
+            return;
+        }
+        let bytes = list.iter().map(size).sum();
+        let backlog = if account == AccountId::SYSTEM {
+            &self.cx.shared.inbound_bytes
+        } else {
+            &*self.cx.events.backlogs.entry(account).or_default()
+        };
+        match Inbound::new(list, bytes, backlog) {
+            Some(list) => notify(self.cx, list),
+            None => self.telemetry.counters.unheard += 1,
+        }
+    }
+}
+
+impl Context {
+    /// Sends an event to the control plane.
+    pub(crate) fn emit(&self, event: ShardEvent) {
+        if let Some(sink) = &self.events.sink {
+            sink(event);
+        }
     }
 
     /// Requests go through the first shard, which publishes the responses, so that the requester's
@@ -244,39 +273,5 @@ impl Engine {
         } else {
             self.mail.post(ShardId::FIRST, ShardMessage::ControlDeliveries(list));
         }
-    }
-
-    /// Sends a list to the control plane, unless the account's backlog is full.
-    pub(crate) fn emit_inbound<T>(
-        &mut self,
-        account: AccountId,
-        list: Vec<T>,
-        size: impl Fn(&T) -> usize,
-        notify: impl FnOnce(&mut Self, Inbound<T>),
-    ) {
-        if list.is_empty() {
-            return;
-        }
-        let bytes = list.iter().map(size).sum();
-        let backlog = if account == AccountId::SYSTEM {
-            &self.shared.inbound_bytes
-        } else {
-            &*self.events.backlogs.entry(account).or_default()
-        };
-        match Inbound::new(list, bytes, backlog) {
-            Some(list) => notify(self, list),
-            None => self.counters.unheard += 1,
-        }
-    }
-
-    /// Runs a command on a client. Returns false if the client is not on this shard.
-    pub(crate) fn on_client_command(&mut self, cid: u64, command: ClientCommand) -> bool {
-        let found = self.sessions.iter().find(|(_, client)| client.cid == cid);
-        let Some((slot, _)) = found else { return false };
-        match command {
-            ClientCommand::Kick => self.close(slot, CloseReason::Kicked.into()),
-            ClientCommand::Warn => crate::protocols::client::send_lame_duck_info(self, slot),
-        }
-        true
     }
 }

@@ -6,8 +6,9 @@ use ringmesh_base::subject::Subject;
 use ringmesh_base::system::Scope;
 use ringmesh_routing::router::{ClientDetails, InterestKey, Message, Origin, Requester};
 
-use crate::Engine;
+use crate::drivers::Pipeline;
 use crate::imports::{latency, responses};
+use crate::owners::Connections;
 
 /// An operation of the internal client.
 #[derive(Debug)]
@@ -42,7 +43,7 @@ pub enum InternalCommand {
     },
 }
 
-impl Engine {
+impl Pipeline<'_> {
     pub(crate) fn on_internal_command(&mut self, command: InternalCommand) {
         match command {
             InternalCommand::Subscribe { id, account, subject, queue, scope } => {
@@ -54,12 +55,12 @@ impl Engine {
                 };
                 match scope {
                     Scope::Cluster => {
-                        self.tracer().own_subscription(id, key);
-                        self.announce(key, 1);
+                        self.conns.tracer(self.cx).own_subscription(id, key);
+                        self.subscriptions().announce(key, 1);
                     }
-                    Scope::Shard => drop(self.interest.unannounced.insert(id)),
+                    Scope::Shard => drop(self.routing.interest.unannounced.insert(id)),
                 }
-                self.subscribe_internal(id, key);
+                self.subscriptions().subscribe_internal(id, key);
             }
             InternalCommand::Publish { principal, account, subject, reply, header_len, body } => {
                 let (subject, reply) = match Subject::with_reply(&subject, reply.as_deref()) {
@@ -77,7 +78,7 @@ impl Engine {
                     principal,
                     traced: None,
                 };
-                self.tracer().own_message(&message);
+                self.conns.tracer(self.cx).own_message(&message);
                 self.publish_internal(&message);
             }
         }
@@ -87,25 +88,28 @@ impl Engine {
     pub(crate) fn dispatch_internal(&mut self, message: &Message<'_>) {
         let client = message.origin.client();
         self.enqueue_for_jetstream(message);
-        if self.router.inbox.is_empty() {
+        if self.routing.router.inbox.is_empty() {
             return;
         }
-        let mut inbox = std::mem::take(&mut self.router.inbox);
-        self.mqtt.take_responses(&mut inbox);
+        let mut inbox = std::mem::take(&mut self.routing.router.inbox);
+        self.services.mqtt.take_responses(&mut inbox);
         for response in inbox.extract_if(.., |one| one.subscription == responses::RESPONSES) {
             self.forward_response(&response);
         }
         for report in inbox.extract_if(.., |one| one.subscription == latency::REPORTS) {
             self.on_latency_report(&report);
         }
-        if let Some(requester) = client.and_then(|slot| self.requester(slot, message.account)) {
+        if let Some(requester) = client.and_then(|slot| self.conns.requester(slot, message.account))
+        {
             inbox
                 .iter_mut()
                 .for_each(|delivered| delivered.requester = Some(Box::new(requester.clone())));
         }
-        self.note_deliveries(inbox);
+        self.notifier().note_deliveries(inbox);
     }
+}
 
+impl Connections {
     /// The identity of a client, for the internal request handlers of `account`.
     ///
     /// A client of another account is anonymous. What its import discloses about it is in the

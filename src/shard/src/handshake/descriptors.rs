@@ -13,7 +13,7 @@ use ringmesh_conn::EngineOptions;
 use ringmesh_ring::{Socket, Time};
 use ringmesh_routing::mailbox::ListenerKind;
 
-use crate::Engine;
+use crate::drivers::Handshaker;
 
 /// The minimum interval between two warnings.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
@@ -60,26 +60,21 @@ impl LentDescriptors {
 #[derive(Default)]
 pub(crate) struct DescriptorGuard {
     /// Without a policy, as in simulations, nothing is reserved.
-    policy: Option<ReservePolicy>,
+    pub(crate) policy: Option<ReservePolicy>,
     warned_at: Option<Time>,
 }
 
-impl Engine {
-    /// Reserves file descriptors against the connections that this shard accepts.
-    pub fn set_reserve_policy(&mut self, policy: ReservePolicy) {
-        self.descriptors.policy = Some(policy);
-    }
-
+impl Handshaker<'_> {
     /// Whether an accepted connection may keep its descriptor. A refusal is counted and logged.
     pub(super) fn admit_descriptor(&mut self, socket: Socket, kind: ListenerKind) -> bool {
-        let Some(policy) = &self.descriptors.policy else { return true };
-        let reserve = policy(&self.options);
-        if self.shared.lent_descriptors.admit(socket, kind, reserve) {
+        let Some(policy) = &self.conns.descriptors.policy else { return true };
+        let reserve = policy(&self.cx.options);
+        if self.cx.shared.lent_descriptors.admit(socket, kind, reserve) {
             return true;
         }
-        self.note_accept_error();
-        if self.descriptors.warned_at.is_none_or(|at| at + WARNING_INTERVAL <= self.now) {
-            self.descriptors.warned_at = Some(self.now);
+        self.telemetry.counters.accept_errors += 1;
+        if self.conns.descriptors.warned_at.is_none_or(|at| at + WARNING_INTERVAL <= self.cx.now) {
+            self.conns.descriptors.warned_at = Some(self.cx.now);
             tracing::error!(
                 "Refusing connections: {} file descriptors are in use, and the others are reserved \
                  for the server. Raise the limit of open files (LimitNOFILE=, `ulimit -n`)",

@@ -11,8 +11,10 @@ use ringmesh_conn::leaf::{Hub, HubEvent};
 use ringmesh_conn::route::RouteEvent;
 use ringmesh_ring::{Errno, Op, OwnedSocket, Token};
 
+use crate::drivers::{Closer, Dialer, Handshaker};
+use crate::owners::{Connections, Context};
 use crate::protocols::route::RouteDial;
-use crate::{Engine, NO_CONNECTION, ShardEvent};
+use crate::{NO_CONNECTION, ShardEvent};
 
 /// Pending connection attempts.
 #[derive(Default)]
@@ -62,7 +64,7 @@ impl Dial {
     }
 }
 
-impl Engine {
+impl Dialer<'_> {
     pub(crate) fn dial(&mut self, id: u64, address: SocketAddr, tls_name: Option<String>) {
         self.begin_dial(Dial { id, address, tls_name, target: Target::Route, timed_out: false });
     }
@@ -77,18 +79,6 @@ impl Engine {
         self.begin_dial(Dial { id, address, tls_name: None, target, timed_out: false });
     }
 
-    /// Closes the connection of a removed remote, or cancels its dial.
-    pub(crate) fn close_hub(&mut self, index: usize) {
-        let is_its = |dial: &Dial| matches!(&dial.target, Target::Hub(hub) if hub.index == index);
-        let dial = self.dials.0.iter().find(|(_, dial)| is_its(dial) && !dial.timed_out);
-        if let Some(token) = dial.map(|(at, dial)| dial_token(at, dial.id)) {
-            self.on_dial_timeout(token);
-        }
-        if let Some(slot) = self.leafs.slot_of_hub(index) {
-            self.close(slot, CloseReason::ClientClosed.into());
-        }
-    }
-
     fn begin_dial(&mut self, dial: Dial) {
         let id = dial.id;
         let address = dial.address;
@@ -96,41 +86,56 @@ impl Engine {
             Target::Hub(hub) => hub.dial_timeout,
             Target::Route | Target::Cluster(_) => DIAL_TIMEOUT,
         };
-        let index = self.dials.0.insert(dial);
+        let index = self.conns.dials.0.insert(dial);
         let token = dial_token(index, id);
-        self.ops.push((token, Op::Connect { address }));
-        self.timers.schedule(self.now + timeout, token, Timer::Dial);
+        self.conns.ops.push((token, Op::Connect { address }));
+        self.conns.timers.schedule(self.cx.now + timeout, token, Timer::Dial);
     }
 
     /// Cancels a dial that has timed out.
     pub(crate) fn on_dial_timeout(&mut self, token: Token) {
         let index = (token.index - DIALS) as usize;
-        if let Some(dial) = self.dials.0.get_mut(index)
+        if let Some(dial) = self.conns.dials.0.get_mut(index)
             && dial_token(index, dial.id) == token
             && !dial.timed_out
         {
             dial.timed_out = true;
-            self.ops.push((token, Op::CancelConnect));
+            self.conns.ops.push((token, Op::CancelConnect));
             let event = dial.failed("i/o timeout");
-            self.emit(event);
+            self.cx.emit(event);
         }
     }
+}
 
+impl Closer<'_> {
+    /// Closes the connection of a removed remote, or cancels its dial.
+    pub(crate) fn close_hub(&mut self, index: usize) {
+        let is_its = |dial: &Dial| matches!(&dial.target, Target::Hub(hub) if hub.index == index);
+        let dial = self.conns.dials.0.iter().find(|(_, dial)| is_its(dial) && !dial.timed_out);
+        if let Some(token) = dial.map(|(at, dial)| dial_token(at, dial.id)) {
+            self.dialer().on_dial_timeout(token);
+        }
+        if let Some(slot) = self.peers.leafs.slot_of_hub(index) {
+            self.close(slot, CloseReason::ClientClosed.into());
+        }
+    }
+}
+
+impl Handshaker<'_> {
     pub(crate) fn connected(&mut self, token: Token, outcome: Result<OwnedSocket, Errno>) {
-        let Some(dial) = self.dials.0.try_remove((token.index - DIALS) as usize) else { return };
+        let Some(dial) = self.conns.dials.0.try_remove((token.index - DIALS) as usize) else {
+            return;
+        };
         match outcome {
-            Ok(socket) if dial.timed_out => self.close_socket(socket),
+            Ok(socket) if dial.timed_out => self.conns.close_socket(self.cx, socket),
             Ok(socket) => {
                 let address = dial.address;
                 match dial.target.clone() {
-                    Target::Hub(hub) => {
-                        crate::protocols::leaf::on_connected(self, socket, address, hub)
-                    }
+                    Target::Hub(hub) => self.leaf().on_connected(socket, address, hub),
                     Target::Cluster(cluster) => {
-                        crate::protocols::gateway::on_connected(self, socket, address, cluster)
+                        self.gateway().on_connected(socket, address, cluster)
                     }
-                    Target::Route => crate::protocols::route::on_connected(
-                        self,
+                    Target::Route => self.route().on_connected(
                         socket,
                         address,
                         Some(RouteDial { id: dial.id, tls_name: dial.tls_name }),
@@ -138,7 +143,7 @@ impl Engine {
                 }
             }
             Err(_) if dial.timed_out => {}
-            Err(error) => self.emit(dial.failed(&format!("connect: {error}"))),
+            Err(error) => self.cx.emit(dial.failed(&format!("connect: {error}"))),
         }
     }
 }
@@ -148,10 +153,10 @@ fn dial_token(index: usize, id: u64) -> Token {
     Token::new(DIALS + index as u32, id as u32)
 }
 
-impl Engine {
+impl Connections {
     /// Closes a socket that has no session.
-    pub(crate) fn close_socket(&mut self, socket: OwnedSocket) {
-        self.shared.lent_descriptors.release(socket.id());
+    pub(crate) fn close_socket(&mut self, cx: &Context, socket: OwnedSocket) {
+        cx.shared.lent_descriptors.release(socket.id());
         self.ops.push((NO_CONNECTION, Op::Close { socket }));
     }
 }

@@ -11,7 +11,7 @@ use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::ConnSlot;
 use ringmesh_conn::Disconnect;
 
-use crate::Engine;
+use crate::drivers::Handshaker;
 
 /// The buffered input of connections whose header is incomplete.
 #[derive(Default)]
@@ -85,33 +85,34 @@ impl Proxied {
     }
 }
 
-impl Engine {
+impl Handshaker<'_> {
     /// Consumes the header. Returns the remaining input, or `None` if the header is incomplete or
     /// invalid.
     pub(crate) fn read_proxy_header(&mut self, slot: ConnSlot, bytes: &[u8]) -> Option<Vec<u8>> {
-        let mut all = self.proxied.0.remove(&slot)?;
+        let mut all = self.logins.proxied.0.remove(&slot)?;
         all.extend_from_slice(bytes);
         match find(&all) {
             Ok(Found::Part) => {
-                self.proxied.0.insert(slot, all);
+                self.logins.proxied.0.insert(slot, all);
                 None
             }
             Ok(Found::Nothing) => Some(all),
             Ok(Found::Header(length, address)) => {
-                if let (Some(address), Some(client)) = (address, self.sessions.get_mut(slot)) {
+                if let (Some(address), Some(client)) = (address, self.conns.sessions.get_mut(slot))
+                {
                     client.peer = address;
                 }
                 Some(all.split_off(length))
             }
             Err(why) => {
-                if let Some(client) = self.sessions.get(slot) {
+                if let Some(client) = self.conns.sessions.get(slot) {
                     tracing::warn!(
                         "Error reading PROXY protocol header from {}: {why}",
                         client.peer
                     );
                 }
                 let reason = CloseReason::ProtocolViolation;
-                self.close(slot, Disconnect { reason, error: None });
+                self.closer().close(slot, Disconnect { reason, error: None });
                 None
             }
         }

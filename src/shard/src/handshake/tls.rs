@@ -1,4 +1,4 @@
-//! TLS handshakes of accepted connections, and decoding of transport input.
+//! TLS handshakes of accepted connections.
 //!
 //! ```text
 //!            INFO in plaintext, or deferred
@@ -28,13 +28,13 @@ use ringmesh_conn::{
 };
 use ringmesh_ring::{Time, Token};
 use ringmesh_routing::outbound::{Closing, ReceiveMode, Wire};
+use ringmesh_transport::Transport;
 use ringmesh_transport::tls::{self, HandshakeFirst, Tls, TlsError};
-use ringmesh_transport::{Progress, Transport};
 
-use crate::{Engine, NO_CONNECTION};
+use crate::NO_CONNECTION;
+use crate::drivers::{Handshaker, Reloader};
+use crate::owners::{Connections, Context};
 
-/// The capacity that the decode buffer retains between reads.
-const DECODE_CAPACITY: usize = 1 << 20;
 /// The first byte of a TLS connection.
 const HANDSHAKE_RECORD: u8 = 0x16;
 /// The response to plaintext on a WebSocket listener with TLS.
@@ -89,7 +89,7 @@ pub struct HandshakeStep {
 
 /// The outcome of a step.
 pub struct HandshakeStepDone {
-    token: Token,
+    pub(crate) token: Token,
     tls: Box<Tls>,
     /// Application data that followed the handshake.
     plaintext: Vec<u8>,
@@ -121,6 +121,27 @@ impl HandshakeStep {
         };
         HandshakeStepDone { token: self.token, tls: self.tls, plaintext, error: opened.err() }
     }
+}
+
+/// What a step of a handshake leaves for the reader of the connection to do.
+#[must_use]
+pub(crate) enum TlsProgress {
+    /// Nothing: the handshake goes on, or has failed.
+    Pending,
+    /// TLS is optional and the peer does not use it. Its input is to be read as it is.
+    Plaintext,
+    /// The connection was paused while a worker had its state, and needs more input now.
+    Unpaused,
+    /// The session has begun.
+    Complete {
+        /// Application data that came with the end of the handshake.
+        plaintext: Vec<u8>,
+        /// Records that arrived while a worker had the state.
+        undecoded: Vec<u8>,
+        was_paused: bool,
+        /// The peer has sent EOF after those.
+        has_ended: bool,
+    },
 }
 
 /// Submits a step to a worker without blocking.
@@ -164,44 +185,38 @@ impl Handshakes {
         self.entries.contains_key(&slot)
     }
 
+    /// Whether any handshake step is on a worker.
+    pub(crate) const fn has_offloaded_steps(&self) -> bool {
+        self.offloaded_steps > 0
+    }
+
     /// Drops the state of a connection.
     pub(crate) fn remove(&mut self, slot: ConnSlot) {
         self.entries.remove(&slot);
     }
 }
 
-impl Engine {
-    /// Offloads handshake steps, which otherwise run inline.
-    pub fn set_handshake_offload(&mut self, offload: HandshakeOffload) {
-        self.handshakes.offload = Some(offload);
-    }
-
-    /// Whether INFO is withheld on accept, because of the protocol or `handshake_first`.
-    pub(crate) fn defers_info(&self, kind: ConnectionKind) -> bool {
-        let tls = self.options.tls_of(kind);
-        kind.profile().peer_sends_first || tls.is_some_and(|tls| tls.first != HandshakeFirst::No)
-    }
-
+impl Handshaker<'_> {
     /// The TLS options of a connection's listener.
     fn tls_at(&self, slot: ConnSlot) -> Option<Arc<ClientTls>> {
-        let client = self.sessions.get(slot)?;
-        self.options.tls_of(client.kind).cloned()
+        let client = self.conns.sessions.get(slot)?;
+        self.cx.options.tls_of(client.kind).cloned()
     }
 
     /// Prepares the handshake of an accepted connection. Returns false if its listener has no TLS.
     pub(crate) fn expect_handshake(&mut self, token: Token) -> bool {
         let slot = ConnSlot::of(token);
         let Some(tls) = self.tls_at(slot) else { return false };
-        if let Some(link) = self.links.at_mut(slot) {
+        if let Some(link) = self.conns.links.at_mut(slot) {
             link.wire = Wire::Handshaking;
         }
         let has_sent_info = tls.first == HandshakeFirst::No;
-        let due = self.now + tls.timeout;
+        let due = self.cx.now + tls.timeout;
         let entry = Entry { stage: Stage::Awaited, has_sent_info, due };
-        self.handshakes.entries.insert(slot, entry);
-        self.timers.schedule(due, token, Timer::Handshake);
+        self.logins.handshakes.entries.insert(slot, entry);
+        self.conns.timers.schedule(due, token, Timer::Handshake);
         if let HandshakeFirst::Within(delay) = tls.first {
-            self.timers.schedule(self.now + delay, token, Timer::TlsFirstFallback);
+            self.conns.timers.schedule(self.cx.now + delay, token, Timer::TlsFirstFallback);
         }
         if !tls.is_optional {
             self.reject_if_rate_limited(slot, &tls);
@@ -211,28 +226,28 @@ impl Engine {
 
     /// Closes a connection that exceeds the handshake rate limit. Returns whether it did.
     fn reject_if_rate_limited(&mut self, slot: ConnSlot, tls: &ClientTls) -> bool {
-        let is_refused = tls.rate > 0 && self.shared.handshakes.is_exceeded(self.now, tls.rate);
+        let is_refused =
+            tls.rate > 0 && self.cx.shared.handshakes.is_exceeded(self.cx.now, tls.rate);
         if is_refused {
             // Relaxed: the count is only logged.
-            if self.shared.handshakes.refused.fetch_add(1, Ordering::Relaxed) == 0 {
-                self.timers.schedule(self.now + RATE_WINDOW, NO_CONNECTION, Timer::Throttled);
+            if self.cx.shared.handshakes.refused.fetch_add(1, Ordering::Relaxed) == 0 {
+                self.conns.timers.schedule(
+                    self.cx.now + RATE_WINDOW,
+                    NO_CONNECTION,
+                    Timer::Throttled,
+                );
             }
             let error = Some(ErrorText::ConnectionThrottling);
-            self.close(slot, Disconnect { reason: CloseReason::TlsHandshakeFailure, error });
+            self.closer()
+                .close(slot, Disconnect { reason: CloseReason::TlsHandshakeFailure, error });
         }
         is_refused
-    }
-
-    /// Logs the number of rate-limited connections.
-    pub(crate) fn log_throttled(&self) {
-        let refused = self.shared.handshakes.refused.swap(0, Ordering::Relaxed);
-        tracing::warn!("Rejected {refused} connections due to TLS rate limiting");
     }
 
     /// The `handshake_first` fallback: sends INFO to a client that has not started TLS.
     pub(crate) fn on_tls_first_timeout(&mut self, token: Token) {
         let slot = ConnSlot::of(token);
-        if let Some(entry) = self.handshakes.entries.get_mut(&slot)
+        if let Some(entry) = self.logins.handshakes.entries.get_mut(&slot)
             && matches!(entry.stage, Stage::Awaited)
             && !std::mem::replace(&mut entry.has_sent_info, true)
         {
@@ -243,24 +258,24 @@ impl Engine {
     /// Handles the handshake timeout. If TLS is optional, a silent client continues in plaintext.
     pub(crate) fn on_tls_timeout(&mut self, token: Token) {
         let slot = ConnSlot::of(token);
-        let Some(entry) = self.handshakes.entries.get(&slot) else { return };
+        let Some(entry) = self.logins.handshakes.entries.get(&slot) else { return };
         let is_optional = self.tls_at(slot).is_none_or(|tls| tls.is_optional);
         if matches!(entry.stage, Stage::Awaited) && entry.has_sent_info && is_optional {
             return self.continue_plaintext(token);
         }
-        match self.sessions.get(slot).map(|session| (session.kind, session.peer)) {
+        match self.conns.sessions.get(slot).map(|session| (session.kind, session.peer)) {
             Some((ConnectionKind::WebSocket, peer)) => {
                 tracing::error!("websocket: TLS handshake error from {peer}: i/o timeout");
             }
-            _ => self.log_incomplete_handshake(slot, "i/o timeout"),
+            _ => self.conns.log_incomplete_handshake(self.cx, slot, "i/o timeout"),
         }
-        self.close(slot, CloseReason::TlsHandshakeFailure.into());
+        self.closer().close(slot, CloseReason::TlsHandshakeFailure.into());
     }
 
     fn continue_plaintext(&mut self, token: Token) {
         let slot = ConnSlot::of(token);
-        let entry = self.handshakes.entries.remove(&slot);
-        if let Some(link) = self.links.at_mut(slot) {
+        let entry = self.logins.handshakes.entries.remove(&slot);
+        if let Some(link) = self.conns.links.at_mut(slot) {
             link.wire = Wire::Plaintext;
         }
         if entry.is_some_and(|entry| !entry.has_sent_info) {
@@ -269,68 +284,71 @@ impl Engine {
         self.begin_session(token);
     }
 
-    /// Handles input that needs transport decoding.
-    pub(crate) fn received_wrapped(&mut self, token: Token, bytes: &[u8]) {
+    /// Handles the input of a connection that is in its handshake.
+    pub(crate) fn feed_tls_handshake(&mut self, token: Token, bytes: &[u8]) -> TlsProgress {
         let slot = ConnSlot::of(token);
-        if self.sessions.is_route(slot) {
-            return crate::protocols::route::on_encoded_input(self, slot, bytes);
-        }
-        let Some(entry) = self.handshakes.entries.get_mut(&slot) else {
-            return self.received_encoded(token, bytes);
+        let Some(entry) = self.logins.handshakes.entries.get_mut(&slot) else {
+            return TlsProgress::Pending;
         };
-        if let Some(link) = self.links.at_mut(slot) {
+        if let Some(link) = self.conns.links.at_mut(slot) {
             link.receive_mode = ReceiveMode::HANDSHAKE;
         }
         match &mut entry.stage {
             Stage::Awaited => self.begin_handshake(token, bytes),
             Stage::InProgress { tls, waiting } => {
                 if let Some(tls) = tls.take() {
-                    let time_left = entry.due - self.now;
+                    let time_left = entry.due - self.cx.now;
                     return self.advance_handshake(token, tls, bytes.to_vec(), time_left);
                 }
                 waiting.extend_from_slice(bytes);
-                if let Some(publisher) = self.sessions.publisher_mut(slot) {
+                if let Some(publisher) = self.conns.sessions.publisher_mut(slot) {
                     publisher.pause(PauseReason::Login);
                 }
-                self.stop_receiving(slot);
+                self.conns.stop_receiving(slot);
+                TlsProgress::Pending
             }
         }
     }
 
     /// Starts the handshake. If TLS is optional, the first byte selects TLS or plaintext.
-    fn begin_handshake(&mut self, token: Token, bytes: &[u8]) {
+    fn begin_handshake(&mut self, token: Token, bytes: &[u8]) -> TlsProgress {
         let slot = ConnSlot::of(token);
         let Some(options) = self.tls_at(slot) else {
             // A reload has switched TLS off meanwhile.
             self.continue_plaintext(token);
-            return self.received(token, bytes);
+            return TlsProgress::Plaintext;
         };
-        let Some(entry) = self.handshakes.entries.get(&slot) else { return };
+        let Some(entry) = self.logins.handshakes.entries.get(&slot) else {
+            return TlsProgress::Pending;
+        };
         let is_plaintext = bytes.first() != Some(&HANDSHAKE_RECORD);
         if is_plaintext && options.is_optional && entry.has_sent_info {
             self.continue_plaintext(token);
-            return self.received(token, bytes);
+            return TlsProgress::Plaintext;
         }
         if is_plaintext
             && self
+                .conns
                 .sessions
                 .get(slot)
                 .is_some_and(|session| session.kind == ConnectionKind::WebSocket)
         {
-            self.send_static(slot, HTTPS_REQUIRED);
+            self.conns.send_static(slot, HTTPS_REQUIRED);
             return self.fail_handshake(slot, &TlsError::NotTls);
         }
-        let Some(entry) = self.handshakes.entries.get_mut(&slot) else { return };
+        let Some(entry) = self.logins.handshakes.entries.get_mut(&slot) else {
+            return TlsProgress::Pending;
+        };
         match Tls::accept(&options.acceptor) {
             Ok(tls) => {
                 entry.stage = Stage::InProgress { tls: None, waiting: Vec::new() };
-                let time_left = entry.due - self.now;
+                let time_left = entry.due - self.cx.now;
                 if options.is_optional && self.reject_if_rate_limited(slot, &options) {
-                    return;
+                    return TlsProgress::Pending;
                 }
                 let tls = Box::new(tls);
                 let wire = bytes.to_vec();
-                self.advance_handshake(token, tls, wire, time_left);
+                self.advance_handshake(token, tls, wire, time_left)
             }
             Err(error) => self.fail_handshake(slot, &error),
         }
@@ -342,43 +360,40 @@ impl Engine {
         tls: Box<Tls>,
         wire: Vec<u8>,
         time_left: Duration,
-    ) {
-        let Some(client) = self.sessions.get(ConnSlot::of(token)) else { return };
+    ) -> TlsProgress {
+        let Some(client) = self.conns.sessions.get(ConnSlot::of(token)) else {
+            return TlsProgress::Pending;
+        };
         let step = HandshakeStep { token, address: client.peer.ip(), tls, wire, time_left };
-        match &self.handshakes.offload {
+        match &self.logins.handshakes.offload {
             Some(offload) => {
-                self.handshakes.offloaded_steps += 1;
+                self.logins.handshakes.offloaded_steps += 1;
                 offload(step);
+                TlsProgress::Pending
             }
             None => self.on_handshake_step(step.run(Duration::ZERO)),
         }
     }
 
-    /// Whether any handshake step is on a worker.
-    #[must_use]
-    pub(crate) const fn has_offloaded_steps(&self) -> bool {
-        self.handshakes.offloaded_steps > 0
-    }
-
     /// Handles a step that a worker has completed.
-    pub(crate) fn on_offloaded_step(&mut self, done: HandshakeStepDone) {
-        self.handshakes.offloaded_steps -= 1;
-        self.on_handshake_step(done);
+    pub(crate) fn on_offloaded_step(&mut self, done: HandshakeStepDone) -> TlsProgress {
+        self.logins.handshakes.offloaded_steps -= 1;
+        self.on_handshake_step(done)
     }
 
     /// Applies the result of a handshake step.
-    fn on_handshake_step(&mut self, done: HandshakeStepDone) {
+    fn on_handshake_step(&mut self, done: HandshakeStepDone) -> TlsProgress {
         let HandshakeStepDone { token, mut tls, plaintext, error } = done;
-        if !self.links.is_live(token) || !self.handshakes.has(ConnSlot::of(token)) {
-            return;
+        if !self.conns.links.is_live(token) || !self.logins.handshakes.has(ConnSlot::of(token)) {
+            return TlsProgress::Pending;
         }
         let slot = ConnSlot::of(token);
         // A peer that does not use TLS gets no alert.
         let has_output =
             error.as_ref().map_or_else(|| tls.is_handshaking(), |error| *error != TlsError::NotTls);
         if has_output {
-            self.links.touch(slot);
-            if let Some((link, pool)) = self.links.with_pool(slot) {
+            self.conns.links.touch(slot);
+            if let Some((link, pool)) = self.conns.links.with_pool(slot) {
                 let mut block = pool.block(0);
                 tls.take_output(&mut block);
                 link.queue.append_block(pool, block);
@@ -387,95 +402,102 @@ impl Engine {
         if let Some(error) = error {
             return self.fail_handshake(slot, &error);
         }
-        let Some(entry) = self.handshakes.entries.get_mut(&slot) else { return };
-        let Stage::InProgress { tls: stored, waiting } = &mut entry.stage else { return };
+        let Some(entry) = self.logins.handshakes.entries.get_mut(&slot) else {
+            return TlsProgress::Pending;
+        };
+        let Stage::InProgress { tls: stored, waiting } = &mut entry.stage else {
+            return TlsProgress::Pending;
+        };
         let waiting = std::mem::take(waiting);
         if !tls.is_handshaking() {
             let has_sent_info = entry.has_sent_info;
-            return self.finish_tls_handshake(token, tls, has_sent_info, &plaintext, &waiting);
+            return self.finish_tls_handshake(token, tls, has_sent_info, plaintext, waiting);
         }
         if waiting.is_empty() {
             *stored = Some(tls);
             if let Some(publisher) =
-                self.sessions.publisher_mut(slot).filter(|publisher| publisher.is_paused())
+                self.conns.sessions.publisher_mut(slot).filter(|publisher| publisher.is_paused())
             {
                 publisher.state = ReadState::Ready;
-                self.receive_next(slot);
+                return TlsProgress::Unpaused;
             }
+            TlsProgress::Pending
         } else {
-            let time_left = entry.due - self.now;
-            self.advance_handshake(token, tls, waiting, time_left);
+            let time_left = entry.due - self.cx.now;
+            self.advance_handshake(token, tls, waiting, time_left)
         }
     }
 
-    /// Starts the session and processes the input that followed the handshake.
+    /// Starts the session.
     fn finish_tls_handshake(
         &mut self,
         token: Token,
         tls: Box<Tls>,
         has_sent_info: bool,
-        plaintext: &[u8],
-        waiting: &[u8],
-    ) {
+        plaintext: Vec<u8>,
+        undecoded: Vec<u8>,
+    ) -> TlsProgress {
         let slot = ConnSlot::of(token);
-        self.handshakes.remove(slot);
+        self.logins.handshakes.remove(slot);
         // A reload may have changed the pins during the handshake.
         if self.tls_at(slot).is_some_and(|options| !satisfies_pins(&tls, &options.pins)) {
             return self.fail_handshake(slot, &TlsError::NotPinned);
         }
-        let Some(link) = self.links.at_mut(slot) else { return };
+        let Some(link) = self.conns.links.at_mut(slot) else { return TlsProgress::Pending };
         // A well-behaved client cannot complete the handshake while output is still queued.
         if link.queue.has_work() || link.closing != Closing::No {
-            return self.abort(slot);
+            self.closer().abort(slot);
+            return TlsProgress::Pending;
         }
         link.wire = Wire::Sealed(Box::new(Transport::from(tls)));
-        let Some(client) = self.sessions.get_mut(slot) else { return };
+        let Some(client) = self.conns.sessions.get_mut(slot) else { return TlsProgress::Pending };
         client.is_tls_first = !has_sent_info && client.kind == ConnectionKind::Client;
         let was_paused = client.is_paused();
         client.publisher.state = ReadState::Ready;
         let has_ended = std::mem::take(&mut client.publisher.has_ended);
         self.on_transport_ready(token, !has_sent_info);
-        self.links.touch(slot);
-        self.on_decoded(token, plaintext);
-        if !waiting.is_empty() {
-            self.received_encoded(token, waiting);
-        }
-        if has_ended {
-            self.on_eof(slot);
-        } else if was_paused && self.links.is_open(slot) {
-            self.arm_unless_paused(slot);
-        }
+        self.conns.links.touch(slot);
+        TlsProgress::Complete { plaintext, undecoded, was_paused, has_ended }
     }
 
-    /// Passes decoded input to the WebSocket upgrade or to the protocol parser.
-    fn on_decoded(&mut self, token: Token, decoded: &[u8]) {
-        let slot = ConnSlot::of(token);
-        if decoded.is_empty() {
-            return;
-        }
-        if self.upgrades.has(slot) {
-            self.received_upgrade_request(token, decoded);
-        } else {
-            self.read(slot, decoded);
-        }
-    }
-
-    fn fail_handshake(&mut self, slot: ConnSlot, error: &TlsError) {
+    fn fail_handshake(&mut self, slot: ConnSlot, error: &TlsError) -> TlsProgress {
         if *error == TlsError::NotTls {
-            self.log_incomplete_handshake(slot, error);
+            self.conns.log_incomplete_handshake(self.cx, slot, error);
         } else {
-            self.log_error(slot, format_args!("TLS handshake error: {error}"));
+            self.conns.log(self.cx).error(slot, format_args!("TLS handshake error: {error}"));
         }
-        self.close(slot, CloseReason::TlsHandshakeFailure.into());
+        self.closer().close(slot, CloseReason::TlsHandshakeFailure.into());
+        TlsProgress::Pending
+    }
+}
+
+impl Context {
+    /// Whether INFO is withheld on accept, because of the protocol or `handshake_first`.
+    pub(crate) fn defers_info(&self, kind: ConnectionKind) -> bool {
+        let tls = self.options.tls_of(kind);
+        kind.profile().peer_sends_first || tls.is_some_and(|tls| tls.first != HandshakeFirst::No)
     }
 
+    /// Logs the number of rate-limited connections.
+    pub(crate) fn log_throttled(&self) {
+        let refused = self.shared.handshakes.refused.swap(0, Ordering::Relaxed);
+        tracing::warn!("Rejected {refused} connections due to TLS rate limiting");
+    }
+}
+
+impl Connections {
     /// Logs a peer that does not complete TLS. Among clients that is usually a health check or a
     /// port scan, but among leaf nodes a mismatch of `handshake_first`.
-    pub(crate) fn log_incomplete_handshake(&self, slot: ConnSlot, cause: impl fmt::Display) {
+    pub(crate) fn log_incomplete_handshake(
+        &self,
+        cx: &Context,
+        slot: ConnSlot,
+        cause: impl fmt::Display,
+    ) {
         if self.sessions.get(slot).is_some_and(|session| session.kind.is_leaf()) {
-            self.log_error(slot, format_args!("TLS leafnode handshake error: {cause}"));
+            self.log(cx).error(slot, format_args!("TLS leafnode handshake error: {cause}"));
         } else {
-            self.log_debug(slot, format_args!("TLS handshake error: {cause}"));
+            self.log(cx).debug(slot, format_args!("TLS handshake error: {cause}"));
         }
     }
 
@@ -486,24 +508,26 @@ impl Engine {
 
     /// Fails if a connection with unparsed input is in its TLS handshake. TLS yields no data
     /// before the handshake is complete, so that input arrived in clear.
-    pub(crate) fn reject_plaintext(&self, slot: ConnSlot) -> Result<(), Disconnect> {
+    pub(crate) fn reject_plaintext(&self, cx: &Context, slot: ConnSlot) -> Result<(), Disconnect> {
         if !self.tls_session(slot).is_some_and(Tls::is_handshaking) {
             return Ok(());
         }
-        self.log_error(slot, "TLS handshake error: plaintext received before the handshake");
+        self.log(cx).error(slot, "TLS handshake error: plaintext received before the handshake");
         Err(Disconnect { reason: CloseReason::TlsHandshakeFailure, error: None })
     }
+}
 
+impl Reloader<'_> {
     /// The pin sets that apply to a connection: that of its listener, and that of a tunnelled
     /// protocol. A remote reconnects when its pins change.
     fn pins_of<'a>(&self, slot: ConnSlot, options: &'a EngineOptions) -> [&'a [String]; 2] {
         let of = |kind| options.tls_of(kind).map_or(&[][..], |tls| &tls.pins);
-        match self.sessions.get(slot) {
+        match self.conns.sessions.get(slot) {
             Some(client) if client.is_tunnelled() => {
                 [of(ConnectionKind::WebSocket), of(client.kind.native())]
             }
             Some(client) => [of(client.kind.native()), &[]],
-            None if self.sessions.is_route(slot) => {
+            None if self.conns.sessions.is_route(slot) => {
                 [options.routes.tls.as_ref().map_or(&[][..], |tls| &tls.pins), &[]]
             }
             None => [&[], &[]],
@@ -513,92 +537,40 @@ impl Engine {
     /// Closes connections of every kind whose key is no longer pinned.
     pub(crate) fn recheck_pins(&mut self, earlier: &EngineOptions) {
         let is_unpinned = |slot: &ConnSlot| {
-            let Some(tls) = self.tls_session(*slot) else { return false };
-            let sets = self.pins_of(*slot, &self.options);
+            let Some(tls) = self.conns.tls_session(*slot) else { return false };
+            let sets = self.pins_of(*slot, &self.cx.options);
             sets != self.pins_of(*slot, earlier)
                 && !sets.iter().all(|pins| satisfies_pins(tls, pins))
         };
         let unpinned: Vec<_> =
-            self.links.iter().map(|(slot, _)| slot).filter(is_unpinned).collect();
+            self.conns.links.iter().map(|(slot, _)| slot).filter(is_unpinned).collect();
         for slot in unpinned {
-            self.close(slot, CloseReason::TlsHandshakeFailure.into());
+            self.closer().close(slot, CloseReason::TlsHandshakeFailure.into());
         }
     }
 
     /// Closes the inbound routes and gateways whose certificate lacks a newly required name.
     pub(crate) fn recheck_server_names(&mut self, earlier: &EngineOptions) {
         let is_refused = |slot: &ConnSlot| {
-            let [now, before] = [&*self.options, earlier].map(|options| {
-                if self.sessions.is_route(*slot) {
+            let [now, before] = [&*self.cx.options, earlier].map(|options| {
+                if self.conns.sessions.is_route(*slot) {
                     return options.routes.tls.as_ref()?.names.as_ref();
                 }
-                self.sessions.get(*slot).filter(|session| session.kind.is_gateway())?;
+                self.conns.sessions.get(*slot).filter(|session| session.kind.is_gateway())?;
                 options.gateways.as_ref()?.names.as_ref()
             });
             if now == before {
                 return false;
             }
             let Some(names) = now else { return false };
-            let certificate = self.tls_session(*slot).and_then(Tls::client_certificate);
+            let certificate = self.conns.tls_session(*slot).and_then(Tls::client_certificate);
             certificate.is_some_and(|certificate| !names.admit(certificate.der()))
         };
-        let refused: Vec<_> = self.links.iter().map(|(slot, _)| slot).filter(is_refused).collect();
+        let refused: Vec<_> =
+            self.conns.links.iter().map(|(slot, _)| slot).filter(is_refused).collect();
         for slot in refused {
-            self.close(slot, CloseReason::AuthenticationFailure.into());
+            self.closer().close(slot, CloseReason::AuthenticationFailure.into());
         }
-    }
-
-    /// Decodes and processes TLS, WebSocket or compressed input.
-    fn received_encoded(&mut self, token: Token, bytes: &[u8]) {
-        let mut progress = self.decode_input(token, bytes);
-        while progress == Progress::Paused && !self.sessions.is_paused(ConnSlot::of(token)) {
-            progress = self.decode_input(token, &[]);
-        }
-    }
-
-    /// Decodes the input that was buffered while the connection was paused.
-    pub(crate) fn decode_buffered(&mut self, slot: ConnSlot) {
-        let transport = self.links.at(slot).and_then(|link| link.wire.transport());
-        let has_more = transport.is_some_and(|transport| transport.buffered_bytes() > 0);
-        if has_more && !self.sessions.is_route(slot) && self.links.is_open(slot) {
-            self.received_encoded(self.links.token(slot), &[]);
-        }
-    }
-
-    /// Decodes and processes one chunk of input. Returns whether more remains.
-    fn decode_input(&mut self, token: Token, bytes: &[u8]) -> Progress {
-        let slot = ConnSlot::of(token);
-        self.set_message_limits(slot);
-        let Some((link, pool)) = self.links.with_pool(slot) else { return Progress::Done };
-        let Some(transport) = link.wire.transport_mut() else { return Progress::Done };
-        let mut decoded = self.memory.take_decoded();
-        let opened = transport.open(&mut pool.scratch, bytes, &mut decoded);
-        let wants_write = transport.wants_write();
-        let has_ended = transport.peer_has_closed();
-        let is_handshaking = transport.is_handshaking();
-        if wants_write {
-            self.links.touch(slot);
-        }
-        self.on_decoded(token, &decoded);
-        decoded.clear();
-        decoded.shrink_to(DECODE_CAPACITY);
-        self.memory.put_back_decoded(decoded);
-        if !self.links.is_live(token) || !self.links.is_open(slot) {
-            return Progress::Done;
-        }
-        if let Err(error) = &opened {
-            // Only outbound connections complete their handshake here.
-            let (what, reason) = if is_handshaking {
-                ("TLS leafnode handshake error: ", CloseReason::TlsHandshakeFailure)
-            } else {
-                ("", CloseReason::ReadError)
-            };
-            self.log_error(slot, format_args!("{what}{error}"));
-            self.close(slot, Disconnect { reason, error: None });
-        } else if has_ended && opened == Ok(Progress::Done) {
-            self.on_eof(slot);
-        }
-        opened.unwrap_or(Progress::Done)
     }
 }
 

@@ -16,7 +16,8 @@ use ringmesh_ring::Token;
 use ringmesh_transport::websocket::upgrade::{self, ClientHandshake, Key, Outcome};
 use ringmesh_transport::websocket::{Limits, WebSocket};
 
-use crate::Engine;
+use crate::drivers::{Handshaker, LeafDriver};
+use crate::owners::{Connections, Context};
 
 /// The size limit of a compressed message before authentication.
 const UNAUTHENTICATED_MESSAGE_MAX: usize = 64 << 10;
@@ -42,50 +43,48 @@ impl Upgrades {
     }
 }
 
-impl Engine {
+impl Handshaker<'_> {
     /// Waits for the upgrade request.
     pub(crate) fn await_upgrade(&mut self, token: Token) {
         let slot = ConnSlot::of(token);
-        let Some(websocket) = self.options.websocket.clone() else { return };
-        if let Some(link) = self.links.at_mut(slot) {
+        let Some(websocket) = self.cx.options.websocket.clone() else { return };
+        if let Some(link) = self.conns.links.at_mut(slot) {
             link.wire.add_layers();
         }
-        self.upgrades.0.insert(slot, Vec::new());
-        self.timers.schedule(self.now + websocket.timeout, token, Timer::Upgrade);
+        self.logins.upgrades.0.insert(slot, Vec::new());
+        self.conns.timers.schedule(self.cx.now + websocket.timeout, token, Timer::Upgrade);
     }
 
     pub(crate) fn on_upgrade_timeout(&mut self, token: Token) {
         let slot = ConnSlot::of(token);
-        if self.upgrades.has(slot) {
-            self.close(slot, CloseReason::ProtocolViolation.into());
+        if self.logins.upgrades.has(slot) {
+            self.closer().close(slot, CloseReason::ProtocolViolation.into());
         }
     }
 
     /// Handles input during the upgrade.
     pub(crate) fn received_upgrade_request(&mut self, token: Token, bytes: &[u8]) {
         let slot = ConnSlot::of(token);
-        if let Some((hub, key)) = self.leafs.upgrade_request(slot) {
-            return self.received_upgrade_response(slot, &hub, &key, bytes);
-        }
-        let Some(websocket) = self.options.websocket.clone() else { return };
-        let Some(request) = self.upgrades.0.get_mut(&slot) else { return };
+
+        let Some(websocket) = self.cx.options.websocket.clone() else { return };
+        let Some(request) = self.logins.upgrades.0.get_mut(&slot) else { return };
         request.extend_from_slice(bytes);
         match upgrade::respond(request, &websocket.rules) {
             Outcome::Incomplete => {}
             Outcome::Refused(response, why) => {
                 request.clear();
-                self.send(slot, |out| out.extend_from_slice(&response));
+                self.conns.send(slot, |out| out.extend_from_slice(&response));
                 self.log_upgrade_error(slot, why);
             }
             Outcome::Broken(why) => {
                 self.log_upgrade_error(slot, why);
-                self.close(slot, CloseReason::ProtocolViolation.into());
+                self.closer().close(slot, CloseReason::ProtocolViolation.into());
             }
             Outcome::Upgraded(agreed, response) => {
-                self.upgrades.remove(slot);
+                self.logins.upgrades.remove(slot);
                 let is_mqtt = agreed.is_mqtt;
                 let is_leaf = agreed.is_leaf;
-                if let Some(client) = self.sessions.get_mut(slot) {
+                if let Some(client) = self.conns.sessions.get_mut(slot) {
                     if agreed.forwarded_for.is_some() {
                         client.metadata.get_or_insert_default().forwarded_for =
                             agreed.forwarded_for;
@@ -93,10 +92,10 @@ impl Engine {
                     if is_mqtt {
                         client.kind = ConnectionKind::MqttWebSocket;
                     } else if is_leaf {
-                        self.shared.leaf_nodes.fetch_add(1, Ordering::Relaxed);
-                        self.shared.clients.fetch_sub(1, Ordering::Relaxed);
+                        self.cx.shared.leaf_nodes.fetch_add(1, Ordering::Relaxed);
+                        self.cx.shared.clients.fetch_sub(1, Ordering::Relaxed);
                         client.kind = ConnectionKind::InboundLeaf;
-                        client.nonce = Some(ringmesh_auth::nonce(&mut self.secrets));
+                        client.nonce = Some(ringmesh_auth::nonce(&mut self.cx.secrets));
                         client.state.init_leaf().is_websocket = true;
                     }
                 }
@@ -104,13 +103,13 @@ impl Engine {
                 let limits = Limits { message_max: UNAUTHENTICATED_MESSAGE_MAX };
                 let frames = WebSocket::new(*agreed, response, limits);
                 if let Some(transport) =
-                    self.links.at_mut(slot).and_then(|link| link.wire.transport_mut())
+                    self.conns.links.at_mut(slot).and_then(|link| link.wire.transport_mut())
                 {
                     transport.frame(frames);
                 }
-                self.links.touch(slot);
+                self.conns.links.touch(slot);
                 if is_leaf {
-                    self.log_notice(slot, "Leafnode connection created");
+                    self.conns.log(self.cx).notice(slot, "Leafnode connection created");
                 }
                 if !is_mqtt {
                     self.send_info(slot);
@@ -123,16 +122,58 @@ impl Engine {
     /// Verifies the certificate of a tunnelled connection against the CAs and pins of its
     /// protocol's own listener, which may differ from those of the WebSocket listener.
     fn verify_tunnelled_certificate(&mut self, slot: ConnSlot) {
-        let client = self.sessions.get(slot).filter(|client| client.is_tunnelled());
-        let native = client.and_then(|client| self.options.tls_of(client.kind.native()));
-        let Some((native, tls)) = native.zip(self.tls_session(slot)) else { return };
-        let is_trusted = native.acceptor.accepts(tls.peer_certificates(), self.wall.since_epoch());
-        self.budget.spend(work::SIGNATURE);
-        if let Some(client) = self.sessions.get_mut(slot) {
+        let client = self.conns.sessions.get(slot).filter(|client| client.is_tunnelled());
+        let native = client.and_then(|client| self.cx.options.tls_of(client.kind.native()));
+        let Some((native, tls)) = native.zip(self.conns.tls_session(slot)) else { return };
+        let is_trusted =
+            native.acceptor.accepts(tls.peer_certificates(), self.cx.wall.since_epoch());
+        self.flow.budget.spend(work::SIGNATURE);
+        if let Some(client) = self.conns.sessions.get_mut(slot) {
             client.has_untrusted_certificate = !is_trusted;
         }
     }
 
+    /// Handles the hub's upgrade response. Returns whether the upgrade is complete, in which case
+    /// the transport may hold frames that followed it.
+    pub(crate) fn received_upgrade_response(
+        &mut self,
+        slot: ConnSlot,
+        handshake: &ClientHandshake,
+        key: &Key,
+        bytes: &[u8],
+    ) -> bool {
+        let Some(response) = self.logins.upgrades.0.get_mut(&slot) else { return false };
+        response.extend_from_slice(bytes);
+        let (len, agreed) = match handshake.agree(key, response) {
+            Ok(None) => return false,
+            Ok(Some(agreed)) => agreed,
+            Err(why) => {
+                self.conns
+                    .log(self.cx)
+                    .error(slot, format_args!("Error soliciting websocket connection: {why}"));
+                self.closer().close(slot, CloseReason::ReadError.into());
+                return false;
+            }
+        };
+        let behind = response.split_off(len);
+        self.logins.upgrades.remove(slot);
+        let mut frames =
+            WebSocket::new(agreed, Vec::new(), Limits { message_max: UNAUTHENTICATED_MESSAGE_MAX });
+        frames.keep(behind);
+        if let Some(transport) =
+            self.conns.links.at_mut(slot).and_then(|link| link.wire.transport_mut())
+        {
+            transport.frame(frames);
+        }
+        true
+    }
+
+    fn log_upgrade_error(&self, slot: ConnSlot, why: &str) {
+        self.conns.log(self.cx).error(slot, format_args!("websocket handshake error: {why}"));
+    }
+}
+
+impl LeafDriver<'_> {
     /// Sends the upgrade request of an outbound leaf node connection.
     pub(crate) fn request_upgrade(
         &mut self,
@@ -140,49 +181,17 @@ impl Engine {
         handshake: &ClientHandshake,
         key: &Key,
     ) {
-        if let Some(link) = self.links.at_mut(slot) {
+        if let Some(link) = self.conns.links.at_mut(slot) {
             link.wire.add_layers();
         }
-        self.upgrades.0.insert(slot, Vec::new());
-        self.send(slot, |out| out.extend_from_slice(&handshake.request(key)));
+        self.logins.upgrades.0.insert(slot, Vec::new());
+        self.conns.send(slot, |out| out.extend_from_slice(&handshake.request(key)));
     }
+}
 
-    /// Handles the hub's upgrade response.
-    fn received_upgrade_response(
-        &mut self,
-        slot: ConnSlot,
-        handshake: &ClientHandshake,
-        key: &Key,
-        bytes: &[u8],
-    ) {
-        let Some(response) = self.upgrades.0.get_mut(&slot) else { return };
-        response.extend_from_slice(bytes);
-        let (len, agreed) = match handshake.agree(key, response) {
-            Ok(None) => return,
-            Ok(Some(agreed)) => agreed,
-            Err(why) => {
-                self.log_error(slot, format_args!("Error soliciting websocket connection: {why}"));
-                return self.close(slot, CloseReason::ReadError.into());
-            }
-        };
-        let behind = response.split_off(len);
-        self.upgrades.remove(slot);
-        let mut frames =
-            WebSocket::new(agreed, Vec::new(), Limits { message_max: UNAUTHENTICATED_MESSAGE_MAX });
-        frames.keep(behind);
-        if let Some(transport) = self.links.at_mut(slot).and_then(|link| link.wire.transport_mut())
-        {
-            transport.frame(frames);
-        }
-        self.decode_buffered(slot);
-    }
-
-    fn log_upgrade_error(&self, slot: ConnSlot, why: &str) {
-        self.log_error(slot, format_args!("websocket handshake error: {why}"));
-    }
-
+impl Connections {
     /// Raises the transport's message size limit once the session is authenticated.
-    pub(crate) fn set_message_limits(&mut self, slot: ConnSlot) {
+    pub(crate) fn set_message_limits(&mut self, cx: &Context, slot: ConnSlot) {
         let Some(client) = self.sessions.get(slot) else { return };
         let may_be_framed =
             matches!(client.kind, ConnectionKind::WebSocket | ConnectionKind::MqttWebSocket);
@@ -191,7 +200,7 @@ impl Engine {
             && let Some(transport) =
                 self.links.at_mut(slot).and_then(|link| link.wire.transport_mut())
         {
-            let largest = usize::try_from(self.options.limits.max_payload).unwrap_or(usize::MAX);
+            let largest = usize::try_from(cx.options.limits.max_payload).unwrap_or(usize::MAX);
             transport.set_message_limits(Limits { message_max: largest.saturating_add(LINES_MAX) });
         }
     }

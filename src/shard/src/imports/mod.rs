@@ -1,8 +1,8 @@
 //! Messages that cross accounts: service, stream and JetStream API imports.
 //!
 //! [`Imports`] holds the requests that are in flight between accounts. Its parts decide what
-//! happens to a request or a response and return that decision. Only [`driver`] knows the engine:
-//! it publishes, subscribes and sets timers.
+//! happens to a request or a response and return that decision. [`driver`] then
+//! publishes, subscribes and sets timers.
 
 mod driver;
 mod jetstream_import;

@@ -8,7 +8,7 @@ use ringmesh_conn::EngineOptions;
 use ringmesh_ring::{Batch, Errno, Op, SendMode, Time, Token};
 use ringmesh_routing::outbound::{Closing, Link, SendState};
 
-use crate::Engine;
+use crate::drivers::Writer;
 use crate::io::evict;
 use crate::telemetry::incidents::Recipient;
 
@@ -73,74 +73,75 @@ pub(crate) struct Sent {
     pub(crate) timely: bool,
 }
 
-impl Engine {
+impl Writer<'_> {
     /// Starts a send on each dirty link that has none in flight.
     pub(crate) fn flush(&mut self, clock: &dyn Fn() -> Time) {
-        self.sends.begin_flush();
-        evict::evict_if_exhausted(&mut self.links, &mut self.sessions, self.now);
-        let dirty = self.links.take_dirty();
+        self.conns.sends.begin_flush();
+        evict::evict_if_exhausted(&mut self.conns.links, &mut self.conns.sessions, self.cx.now);
+        let dirty = self.conns.links.take_dirty();
         for slot in &dirty {
-            if self.sends.bytes >= FLUSH_BYTES_PER_TURN && self.has_much_to_send(*slot) {
-                self.links.postpone_flush(*slot);
+            if self.conns.sends.bytes >= FLUSH_BYTES_PER_TURN && self.has_much_to_send(*slot) {
+                self.conns.links.postpone_flush(*slot);
             } else {
                 self.flush_link(*slot, clock);
             }
         }
-        self.links.restore_dirty(dirty);
-        if !self.router.overflowed.is_empty() {
-            self.sends.has_follow_up = true;
-            self.close_overflowed();
+        self.conns.links.restore_dirty(dirty);
+        if !self.routing.router.overflowed.is_empty() {
+            self.conns.sends.has_follow_up = true;
+            self.closer().close_overflowed();
         }
         self.share_pending();
-        let is_awaited = self.backpressure.is_awaited() || self.telemetry.latency.should_sample();
-        self.sends.has_follow_up |= self.sends.count > 0 && is_awaited;
+        let is_awaited =
+            self.flow.backpressure.is_awaited() || self.telemetry.latency.should_sample();
+        self.conns.sends.has_follow_up |= self.conns.sends.count > 0 && is_awaited;
     }
 
     fn has_much_to_send(&self, slot: ConnSlot) -> bool {
-        self.links.at(slot).is_some_and(|link| link.pending_bytes() > UNREAPED_BYTES_MAX)
+        self.conns.links.at(slot).is_some_and(|link| link.pending_bytes() > UNREAPED_BYTES_MAX)
     }
 
     /// Applies this turn's change to the server's pending bytes.
     fn share_pending(&mut self) {
-        let in_use = self.links.pool.shared_bytes_in_use();
-        let in_use_before = std::mem::replace(&mut self.sends.shared_bytes_in_use, in_use);
-        let change = std::mem::take(&mut self.sends.pending_change)
+        let in_use = self.conns.links.pool.shared_bytes_in_use();
+        let in_use_before = std::mem::replace(&mut self.conns.sends.shared_bytes_in_use, in_use);
+        let change = std::mem::take(&mut self.conns.sends.pending_change)
             + in_use.cast_signed().wrapping_sub(in_use_before.cast_signed());
         if change != 0 {
-            self.sends.held_bytes = self.sends.held_bytes.wrapping_add_signed(change);
+            self.conns.sends.held_bytes = self.conns.sends.held_bytes.wrapping_add_signed(change);
             // Relaxed: the counter synchronizes nothing. A negative change subtracts by wrapping.
-            self.shared.pending_bytes.fetch_add(change.cast_unsigned(), Ordering::Relaxed);
+            self.cx.shared.pending_bytes.fetch_add(change.cast_unsigned(), Ordering::Relaxed);
         }
     }
 
     fn flush_link(&mut self, slot: ConnSlot, clock: &dyn Fn() -> Time) {
-        let token = self.links.token(slot);
-        let Some((link, pool)) = self.links.with_pool(slot) else { return };
+        let token = self.conns.links.token(slot);
+        let Some((link, pool)) = self.conns.links.with_pool(slot) else { return };
         link.dirty = false;
         if std::mem::take(&mut link.has_messages) {
-            link.active_at = self.now;
+            link.active_at = self.cx.now;
         }
-        self.sends.count_pending(link);
-        update_lag(link, &self.options, self.now);
+        self.conns.sends.count_pending(link);
+        update_lag(link, &self.cx.options, self.cx.now);
         let incidents = &mut self.telemetry.incidents;
-        let sessions = &self.sessions;
-        let accounts = &*self.options.accounts;
-        if self.options.is_overflowed(link) {
-            self.router.overflowed.push(slot);
-        } else if self.options.is_behind(link) {
-            incidents.on_stall(Recipient { slot, link, sessions, accounts }, self.now);
+        let sessions = &self.conns.sessions;
+        let accounts = &*self.cx.options.accounts;
+        if self.cx.options.is_overflowed(link) {
+            self.routing.router.overflowed.push(slot);
+        } else if self.cx.options.is_behind(link) {
+            incidents.on_stall(Recipient { slot, link, sessions, accounts }, self.cx.now);
         }
         if let Some(shedding) = &mut link.shedding
-            && let Some((account, messages)) = shedding.take_report(self.now)
+            && let Some((account, messages)) = shedding.take_report(self.cx.now)
         {
             let recipient = Recipient { slot, link, sessions, accounts };
-            incidents.on_shed(&recipient, self.now, account, messages);
+            incidents.on_shed(&recipient, self.cx.now, account, messages);
         }
         if link.is_sending() {
             return;
         }
         if matches!(link.closing, Closing::Ending | Closing::Gone) {
-            return self.advance_closing(slot, false);
+            return self.closer().advance_closing(slot, false);
         }
         if link.awaits_writable() {
             return self.await_writable(token);
@@ -149,67 +150,68 @@ impl Engine {
         let is_rest = link.queue.has_partial_batch();
         link.refill(pool, clock);
         if !is_rest {
-            link.batch_at = self.now;
+            link.batch_at = self.cx.now;
         }
         let Some(batch) = link.queue.take(pool) else {
             if link.closing != Closing::No {
-                self.advance_closing(slot, false);
+                self.closer().advance_closing(slot, false);
             }
             return;
         };
         let mode = send_mode(link, &batch, is_writable);
         if !link.refused {
-            link.progress_at = self.now;
+            link.progress_at = self.cx.now;
         }
         link.send = SendState::InFlight;
         if !is_writable {
             link.arrived_at = self.telemetry.latency.send();
         }
-        self.counters.zero_copy_sends += u64::from(mode == SendMode::ZeroCopy);
-        self.sends.count += 1;
-        self.sends.bytes += batch.remaining();
+        self.telemetry.counters.zero_copy_sends += u64::from(mode == SendMode::ZeroCopy);
+        self.conns.sends.count += 1;
+        self.conns.sends.bytes += batch.remaining();
         // A send that waited for writability is always timed, for the bandwidth estimate.
-        self.sends.has_follow_up |= link.has_work() || link.closing != Closing::No || is_writable;
-        self.ops.push((token, Op::Send { socket: link.socket, batch, mode }));
+        self.conns.sends.has_follow_up |=
+            link.has_work() || link.closing != Closing::No || is_writable;
+        self.conns.ops.push((token, Op::Send { socket: link.socket, batch, mode }));
         if mode != SendMode::Try {
-            self.timers.watch_progress(token, link, &self.options, self.now);
+            self.conns.timers.watch_progress(token, link, &self.cx.options, self.cx.now);
         }
     }
 
     /// Defers the choice of the next batch until the socket is writable.
     fn await_writable(&mut self, token: Token) {
-        let Some(link) = self.links.at_mut(ConnSlot::of(token)) else { return };
+        let Some(link) = self.conns.links.at_mut(ConnSlot::of(token)) else { return };
         link.send = SendState::InFlight;
-        link.batch_at = self.now;
+        link.batch_at = self.cx.now;
         link.arrived_at = self.telemetry.latency.send();
         if let Some(estimator) = &mut link.estimator {
-            estimator.record_poll(self.counters.turns);
+            estimator.record_poll(self.telemetry.counters.turns);
         }
-        self.ops.push((token, Op::AwaitWritable { socket: link.socket }));
-        self.timers.watch_progress(token, link, &self.options, self.now);
+        self.conns.ops.push((token, Op::AwaitWritable { socket: link.socket }));
+        self.conns.timers.watch_progress(token, link, &self.cx.options, self.cx.now);
     }
 
     /// Handles a socket that has become writable.
     pub(crate) fn on_writable(&mut self, token: Token) {
         let slot = ConnSlot::of(token);
-        let Some(link) = self.links.at_mut(slot) else { return };
+        let Some(link) = self.conns.links.at_mut(slot) else { return };
         debug_assert!(link.is_sending(), "completion without a pending operation");
         link.send = SendState::Writable;
         if let Some(estimator) = &mut link.estimator {
-            estimator.record_writable(self.counters.turns);
+            estimator.record_writable(self.telemetry.counters.turns);
         }
-        self.links.touch(slot);
+        self.conns.links.touch(slot);
     }
 
     /// Handles a send completion.
     pub(crate) fn sent(&mut self, token: Token, sent: Sent) {
         let slot = ConnSlot::of(token);
         let Sent { batch, bytes, error, copied, timely } = sent;
-        let now = self.now;
-        if !self.links.is_live(token) {
+        let now = self.cx.now;
+        if !self.conns.links.is_live(token) {
             return;
         }
-        let Some((link, pool)) = self.links.with_pool(slot) else { return };
+        let Some((link, pool)) = self.conns.links.with_pool(slot) else { return };
         debug_assert!(link.is_sending(), "completion without a pending operation");
         link.send = SendState::Idle;
         if copied {
@@ -217,54 +219,54 @@ impl Engine {
         }
         let whole = bytes == batch.remaining();
         if bytes > 0 && (link.refused || link.lag.is_behind()) {
-            self.backpressure.note_progress();
+            self.flow.backpressure.note_progress();
         }
         if bytes > 0 {
             link.progress_at = now;
         }
         link.queue.complete(pool, batch, bytes);
         if link.lag.is_behind() {
-            update_lag(link, &self.options, now);
+            update_lag(link, &self.cx.options, now);
         }
         link.refused = !whole || (link.low_bandwidth().is_some() && link.has_work());
         if link.record_send(now, bytes, whole) {
             let rate = link.low_bandwidth().map(|low_bandwidth| low_bandwidth.rate);
-            self.ops.push((token, Op::TuneSendBuffer { socket: link.socket, rate }));
+            self.conns.ops.push((token, Op::TuneSendBuffer { socket: link.socket, rate }));
         }
-        self.sends.count_pending(link);
+        self.conns.sends.count_pending(link);
         if timely {
             self.telemetry.latency.sent(now, link.arrived_at);
         } else {
             self.telemetry.latency.sent_untimed();
         }
-        self.counters.sends += 1;
-        self.counters.short_sends += u64::from(!whole && error.is_none());
-        self.counters.zero_copy_copied += u64::from(copied);
+        self.telemetry.counters.sends += 1;
+        self.telemetry.counters.short_sends += u64::from(!whole && error.is_none());
+        self.telemetry.counters.zero_copy_copied += u64::from(copied);
         if let Some(error) = error {
             link.discard(pool);
-            self.sends.count_pending(link);
+            self.conns.sends.count_pending(link);
             return self.send_failed(slot, error);
         }
         let has_more = link.has_work() || link.closing != Closing::No;
         if !whole {
-            self.timers.watch_progress(token, link, &self.options, self.now);
+            self.conns.timers.watch_progress(token, link, &self.cx.options, self.cx.now);
         }
         if has_more {
-            self.links.touch(slot);
+            self.conns.links.touch(slot);
         }
     }
 
     fn send_failed(&mut self, slot: ConnSlot, error: Errno) {
-        if !self.links.is_open(slot) {
-            return self.abort(slot);
+        if !self.conns.links.is_open(slot) {
+            return self.closer().abort(slot);
         }
-        match self.sessions.publisher_mut(slot) {
+        match self.conns.sessions.publisher_mut(slot) {
             // The peer is gone, but what it has sent before may still be buffered, here or in the
             // kernel. The receive ends after that input, and closes the connection.
             Some(publisher) if error == Errno::RESET || error == Errno::BROKEN_PIPE => {
                 publisher.failure.get_or_insert(CloseReason::WriteError);
             }
-            Some(_) | None => self.close(slot, CloseReason::WriteError.into()),
+            Some(_) | None => self.closer().close(slot, CloseReason::WriteError.into()),
         }
     }
 }

@@ -1,6 +1,7 @@
 //! Socket I/O: receiving, framing, sending and closing.
 
 pub(super) mod close;
+mod decode;
 mod evict;
 pub(super) mod flush;
 pub(super) mod read;

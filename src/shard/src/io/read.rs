@@ -14,7 +14,8 @@ use ringmesh_ring::Token;
 use ringmesh_routing::outbound::{Closing, ReceiveMode, ReceiveState, Wire};
 use ringmesh_transport::Transport;
 
-use crate::Engine;
+use crate::drivers::Reader;
+use crate::owners::{Connections, Context};
 
 /// Buffered input above which an unauthenticated connection is closed.
 const UNVERIFIED_MAX: usize = 2 << 20;
@@ -69,17 +70,11 @@ pub(crate) struct InputSources {
     others: bool,
 }
 
-impl Engine {
-    /// Whether all input of this turn came from TLS clients, for which the ring does not busy-poll.
-    #[must_use]
-    pub(crate) const fn received_only_tls(&self) -> bool {
-        self.input_sources.encrypted && !self.input_sources.others
-    }
-
+impl Reader<'_> {
     /// Handles received bytes.
     pub(crate) fn received(&mut self, token: Token, bytes: &[u8]) {
         let slot = ConnSlot::of(token);
-        let Some(link) = self.links.get_mut(token) else { return };
+        let Some(link) = self.conns.links.get_mut(token) else { return };
         if link.closing != Closing::No {
             return;
         }
@@ -88,16 +83,16 @@ impl Engine {
         let is_encrypted = link.wire.transport().is_some_and(Transport::is_tls);
         if link.receive == ReceiveState::Continuous && link.receive_mode != ReceiveMode::Light {
             // Rearm in bulk mode.
-            self.stop_receiving(slot);
+            self.conns.stop_receiving(slot);
         }
         // Routes also carry the messages of plaintext clients.
-        if is_encrypted && !self.sessions.is_route(slot) {
-            self.input_sources.encrypted = true;
+        if is_encrypted && !self.conns.sessions.is_route(slot) {
+            self.conns.input_sources.encrypted = true;
         } else {
-            self.input_sources.others = true;
+            self.conns.input_sources.others = true;
         }
-        if self.proxied.awaits(slot) {
-            let Some(rest) = self.read_proxy_header(slot, bytes) else { return };
+        if self.logins.proxied.awaits(slot) {
+            let Some(rest) = self.handshaker().read_proxy_header(slot, bytes) else { return };
             return self.received_after_header(token, is_wrapped, &rest);
         }
         self.received_after_header(token, is_wrapped, bytes);
@@ -116,28 +111,32 @@ impl Engine {
 
     /// Processes buffered and new input, and buffers the remainder.
     pub(crate) fn read(&mut self, slot: ConnSlot, bytes: &[u8]) {
-        let is_route = self.sessions.is_route(slot);
-        let Some(publisher) = self.sessions.publisher_mut(slot) else { return };
+        let is_route = self.conns.sessions.is_route(slot);
+        let Some(publisher) = self.conns.sessions.publisher_mut(slot) else { return };
         // A lone PONG does not count as activity, or it would suppress the next PING.
         if is_route || !bytes.eq_ignore_ascii_case(encode::PONG) {
-            publisher.last_read_at = self.now;
+            publisher.last_read_at = self.cx.now;
         }
-        self.pace_connect(slot);
-        if self.budget.is_turn_over() && !self.sessions.is_paused(slot) {
-            self.await_turn(slot);
+        self.flow_control().pace_connect(slot);
+        if self.flow.budget.is_turn_over() && !self.conns.sessions.is_paused(slot) {
+            self.flow_control().await_turn(slot);
         }
-        if self.sessions.is_paused(slot) {
+        if self.conns.sessions.is_paused(slot) {
             self.buffer_input(slot, bytes);
             return self.finish_read(slot, Ok(()));
         }
         self.begin_publisher();
-        let used =
-            match self.sessions.publisher(slot).map_or(0, |publisher| publisher.input.buffered()) {
-                0 => self.read_ops(slot, bytes),
-                _ => self.read_continuation(slot, bytes),
-            };
+        let used = match self
+            .conns
+            .sessions
+            .publisher(slot)
+            .map_or(0, |publisher| publisher.input.buffered())
+        {
+            0 => self.read_ops(slot, bytes),
+            _ => self.read_continuation(slot, bytes),
+        };
         let outcome = used.map(|used| self.buffer_rest(slot, &bytes[used..]));
-        self.end_publisher(slot);
+        self.flow_control().end_publisher(slot);
         self.finish_read(slot, outcome);
     }
 
@@ -145,9 +144,9 @@ impl Engine {
     /// pauses or closes. Returns the bytes consumed.
     fn read_ops(&mut self, slot: ConnSlot, bytes: &[u8]) -> Result<usize, Disconnect> {
         let mut at = self.read_payload(slot, bytes)?;
-        while at < bytes.len() && !self.sessions.is_paused(slot) {
+        while at < bytes.len() && !self.conns.sessions.is_paused(slot) {
             let rest = &bytes[at..];
-            let used = match self.publish_repeated(slot, rest) {
+            let used = match self.pipeline().publish_repeated(slot, rest) {
                 0 => self.read_operation(slot, rest)?,
                 used => used,
             };
@@ -155,9 +154,12 @@ impl Engine {
                 break;
             }
             at += used;
-            self.pause_if_interest_backlog(slot);
-            if self.is_share_used() && at < bytes.len() && !self.sessions.is_paused(slot) {
-                self.await_turn(slot);
+            self.flow_control().pause_if_interest_backlog(slot);
+            if self.flow_control().is_share_used()
+                && at < bytes.len()
+                && !self.conns.sessions.is_paused(slot)
+            {
+                self.flow_control().await_turn(slot);
             }
         }
         Ok(at)
@@ -166,7 +168,7 @@ impl Engine {
     /// Completes the buffered operation from `bytes`, then continues with the rest. Returns the
     /// bytes consumed.
     fn read_continuation(&mut self, slot: ConnSlot, bytes: &[u8]) -> Result<usize, Disconnect> {
-        let Some(publisher) = self.sessions.publisher_mut(slot) else { return Ok(0) };
+        let Some(publisher) = self.conns.sessions.publisher_mut(slot) else { return Ok(0) };
         let mut waiting = publisher.input.take();
         let mut taken = 0;
         loop {
@@ -183,10 +185,157 @@ impl Engine {
         self.put_back(slot, waiting, used.unwrap_or(0));
         used?;
         // If the operation is still incomplete, it has absorbed all of `bytes`.
-        if self.sessions.is_paused(slot) {
+        if self.conns.sessions.is_paused(slot) {
             return Ok(taken);
         }
         Ok(taken + self.read_ops(slot, &bytes[taken..])?)
+    }
+
+    /// Appends to the partial payload, if any, and publishes it when complete. Returns the bytes
+    /// consumed.
+    fn read_payload(&mut self, slot: ConnSlot, bytes: &[u8]) -> Result<usize, Disconnect> {
+        let Some(publisher) = self.conns.sessions.publisher_mut(slot) else { return Ok(0) };
+        let Some(mut partial) = publisher.input.partial.take() else { return Ok(0) };
+        let used = bytes.len() - partial.take(bytes).len();
+        if !partial.is_complete() {
+            // Validate the part of the CRLF that has arrived.
+            let terminator = partial.terminator();
+            let at = partial.line.len() + partial.len - CRLF.len();
+            let checked = client::payload_end(terminator).map_err(|error| {
+                self.conns.reject_payload_end(self.cx, slot, error, at, terminator)
+            });
+            if let Some(publisher) = self.conns.sessions.publisher_mut(slot) {
+                publisher.input.partial = Some(partial);
+            }
+            return checked.map(|_| used);
+        }
+        let Some(body) = partial.body.take() else { return Ok(used) };
+        self.conns.links.pool.count(&body);
+        let published = self.publish_assembled(slot, &partial.line, &body);
+        self.conns.links.pool.recycle_shared(body);
+        published?;
+        if self.conns.memory.payloads.len() < SPARE_PAYLOADS {
+            self.conns.memory.payloads.push(partial);
+        }
+        Ok(used)
+    }
+
+    /// Resumes the connections that have been [woken](Connections::wake), unless they have closed
+    /// or paused again since.
+    pub(crate) fn resume_woken(&mut self) {
+        while let Some(token) = self.conns.woken.pop_front() {
+            let slot = ConnSlot::of(token);
+            let state = self.conns.sessions.publisher(slot).map(|publisher| &publisher.state);
+            if self.conns.links.is_live(token) && matches!(state, Some(ReadState::AwaitsTurn)) {
+                self.resume(slot);
+            }
+        }
+    }
+
+    /// Resumes a paused connection with its buffered input.
+    pub(crate) fn resume(&mut self, slot: ConnSlot) {
+        let Some(publisher) = self.conns.sessions.publisher_mut(slot) else { return };
+        publisher.state = ReadState::Ready;
+        let waiting = publisher.input.take();
+        self.begin_publisher();
+        let used = self.read_ops(slot, waiting.as_slice());
+        self.put_back(slot, waiting, used.unwrap_or(0));
+        self.flow_control().end_publisher(slot);
+        self.finish_read(slot, used.map(drop));
+        self.receive_next(slot);
+    }
+
+    /// Resets the per-publisher load tracking and budget.
+    fn begin_publisher(&mut self) {
+        self.routing.router.load.clear();
+        self.flow.backpressure.begin_publisher();
+        self.flow.budget.begin_session();
+    }
+
+    /// Ends a read: closes the connection on error, or bounds its buffered input.
+    pub(crate) fn finish_read(&mut self, slot: ConnSlot, outcome: Result<(), Disconnect>) {
+        match outcome {
+            Err(end) => self.closer().close(slot, end),
+            Ok(()) if self.conns.sessions.is_behind(slot) => self.limit_buffered_input(slot),
+            Ok(()) => {}
+        }
+        self.closer().close_overflowed();
+    }
+
+    /// Stops receiving from a connection with too much buffered input.
+    fn limit_buffered_input(&mut self, slot: ConnSlot) {
+        let Some(client) = self.conns.sessions.get(slot) else {
+            return self.limit_route_input(slot);
+        };
+        if self.peers.leafs.is_switching(slot) {
+            self.leaf().start_compression(slot);
+            return;
+        }
+        let is_open = client.is_open();
+        let waiting = client.publisher.input.buffered();
+        if !is_open
+            && waiting > 0
+            && let Err(end) = self.conns.reject_plaintext(self.cx, slot)
+        {
+            return self.closer().close(slot, end);
+        }
+        let transport = self.conns.links.at(slot).and_then(|link| link.wire.transport());
+        let waiting = waiting + transport.map_or(0, Transport::buffered_bytes);
+        if waiting > UNVERIFIED_MAX && !is_open {
+            return self.closer().close(slot, CloseReason::AuthenticationFailure.into());
+        }
+        // An unauthenticated client may buffer little more than one read. The limit leaves space
+        // for a PING, so that the receive stays armed and detects a disconnect.
+        let limit = if is_open { WAITING_MAX } else { UNVERIFIED_BUFFERED_MAX };
+        if waiting > limit {
+            self.conns.stop_receiving(slot);
+        }
+    }
+
+    /// Buffers the input of a paused connection, in a pooled buffer if possible.
+    fn buffer_input(&mut self, slot: ConnSlot, bytes: &[u8]) {
+        let Some(publisher) = self.conns.sessions.publisher_mut(slot) else { return };
+        let input = &mut publisher.input;
+        if !input.has_capacity(bytes.len())
+            && let Some(memory) = self.conns.memory.input(input.buffered() + bytes.len())
+        {
+            let small = input.move_to(memory);
+            self.conns.links.pool.recycle_block(small);
+        }
+        input.append(bytes);
+    }
+
+    /// Buffers the input that follows the last executed operation.
+    fn buffer_rest(&mut self, slot: ConnSlot, rest: &[u8]) {
+        if rest.is_empty() {
+            return;
+        }
+        if self.conns.sessions.is_paused(slot) {
+            self.buffer_input(slot, rest);
+        } else if let Some(publisher) = self.conns.sessions.publisher_mut(slot) {
+            publisher.input.append(rest);
+        }
+    }
+
+    /// Restores detached input, minus the first `used` bytes.
+    fn put_back(&mut self, slot: ConnSlot, waiting: DetachedInput, used: usize) {
+        let Some(publisher) = self.conns.sessions.publisher_mut(slot) else { return };
+        if let Some(memory) = publisher.input.put_back(waiting, used)
+            && self.conns.memory.inputs.len() < SPARE_INPUTS
+            && memory.capacity() == ringmesh_ring::BULK_RECEIVE_BYTES_MAX
+        {
+            self.conns.memory.inputs.push(memory);
+            // A small buffer for the next incomplete operation.
+            publisher.input.move_to(self.conns.links.pool.block(0));
+        }
+    }
+}
+
+impl Connections {
+    /// Whether all input of this turn came from TLS clients, for which the ring does not busy-poll.
+    #[must_use]
+    pub(crate) const fn received_only_tls(&self) -> bool {
+        self.input_sources.encrypted && !self.input_sources.others
     }
 
     /// Handles an incomplete payload: `rest` is the received part of `len` bytes, including CRLF.
@@ -194,6 +343,7 @@ impl Engine {
     /// otherwise 0.
     pub(crate) fn await_payload(
         &mut self,
+        cx: &Context,
         slot: ConnSlot,
         line: &[u8],
         rest: &[u8],
@@ -203,7 +353,7 @@ impl Engine {
         if rest.len() > size {
             // Only the LF is missing, so validate the CR now.
             client::payload_end(&rest[size..]).map_err(|error| {
-                self.reject_payload_end(slot, error, line.len() + size, &rest[size..])
+                self.reject_payload_end(cx, slot, error, line.len() + size, &rest[size..])
             })?;
         }
         let Some(publisher) = self.sessions.publisher_mut(slot) else { return Ok(0) };
@@ -225,129 +375,14 @@ impl Engine {
         Ok(line.len() + rest.len())
     }
 
-    /// Appends to the partial payload, if any, and publishes it when complete. Returns the bytes
-    /// consumed.
-    fn read_payload(&mut self, slot: ConnSlot, bytes: &[u8]) -> Result<usize, Disconnect> {
-        let Some(publisher) = self.sessions.publisher_mut(slot) else { return Ok(0) };
-        let Some(mut partial) = publisher.input.partial.take() else { return Ok(0) };
-        let used = bytes.len() - partial.take(bytes).len();
-        if !partial.is_complete() {
-            // Validate the part of the CRLF that has arrived.
-            let terminator = partial.terminator();
-            let at = partial.line.len() + partial.len - CRLF.len();
-            let checked = client::payload_end(terminator)
-                .map_err(|error| self.reject_payload_end(slot, error, at, terminator));
-            if let Some(publisher) = self.sessions.publisher_mut(slot) {
-                publisher.input.partial = Some(partial);
-            }
-            return checked.map(|_| used);
-        }
-        let Some(body) = partial.body.take() else { return Ok(used) };
-        self.links.pool.count(&body);
-        let published = self.publish_assembled(slot, &partial.line, &body);
-        self.links.pool.recycle_shared(body);
-        published?;
-        if self.memory.payloads.len() < SPARE_PAYLOADS {
-            self.memory.payloads.push(partial);
-        }
-        Ok(used)
-    }
-
-    /// Resumes a paused connection with its buffered input.
-    pub(crate) fn resume(&mut self, slot: ConnSlot) {
-        let Some(publisher) = self.sessions.publisher_mut(slot) else { return };
-        publisher.state = ReadState::Ready;
-        let waiting = publisher.input.take();
-        self.begin_publisher();
-        let used = self.read_ops(slot, waiting.as_slice());
-        self.put_back(slot, waiting, used.unwrap_or(0));
-        self.end_publisher(slot);
-        self.finish_read(slot, used.map(drop));
-        self.receive_next(slot);
-    }
-
-    /// Resets the per-publisher load tracking and budget.
-    fn begin_publisher(&mut self) {
-        self.router.load.clear();
-        self.backpressure.begin_publisher();
-        self.budget.begin_session();
-    }
-
-    /// Ends a read: closes the connection on error, or bounds its buffered input.
-    pub(crate) fn finish_read(&mut self, slot: ConnSlot, outcome: Result<(), Disconnect>) {
-        match outcome {
-            Err(end) => self.close(slot, end),
-            Ok(()) if self.sessions.is_behind(slot) => self.limit_buffered_input(slot),
-            Ok(()) => {}
-        }
-        self.close_overflowed();
-    }
-
-    /// Stops receiving from a connection with too much buffered input.
-    fn limit_buffered_input(&mut self, slot: ConnSlot) {
-        let Some(client) = self.sessions.get(slot) else {
-            return crate::protocols::route::limit_buffered_input(self, slot);
-        };
-        if self.leafs.is_switching(slot) {
-            crate::protocols::leaf::start_compression(self, slot);
-            return;
-        }
-        let is_open = client.is_open();
-        let waiting = client.publisher.input.buffered();
-        if !is_open
-            && waiting > 0
-            && let Err(end) = self.reject_plaintext(slot)
-        {
-            return self.close(slot, end);
-        }
-        let transport = self.links.at(slot).and_then(|link| link.wire.transport());
-        let waiting = waiting + transport.map_or(0, Transport::buffered_bytes);
-        if waiting > UNVERIFIED_MAX && !is_open {
-            return self.close(slot, CloseReason::AuthenticationFailure.into());
-        }
-        // An unauthenticated client may buffer little more than one read. The limit leaves space
-        // for a PING, so that the receive stays armed and detects a disconnect.
-        let limit = if is_open { WAITING_MAX } else { UNVERIFIED_BUFFERED_MAX };
-        if waiting > limit {
-            self.stop_receiving(slot);
-        }
-    }
-
-    /// Buffers the input of a paused connection, in a pooled buffer if possible.
-    fn buffer_input(&mut self, slot: ConnSlot, bytes: &[u8]) {
-        let Some(publisher) = self.sessions.publisher_mut(slot) else { return };
-        let input = &mut publisher.input;
-        if !input.has_capacity(bytes.len())
-            && let Some(memory) = self.memory.input(input.buffered() + bytes.len())
-        {
-            let small = input.move_to(memory);
-            self.links.pool.recycle_block(small);
-        }
-        input.append(bytes);
-    }
-
-    /// Buffers the input that follows the last executed operation.
-    fn buffer_rest(&mut self, slot: ConnSlot, rest: &[u8]) {
-        if rest.is_empty() {
-            return;
-        }
-        if self.sessions.is_paused(slot) {
-            self.buffer_input(slot, rest);
-        } else if let Some(publisher) = self.sessions.publisher_mut(slot) {
-            publisher.input.append(rest);
-        }
-    }
-
-    /// Restores detached input, minus the first `used` bytes.
-    fn put_back(&mut self, slot: ConnSlot, waiting: DetachedInput, used: usize) {
-        let Some(publisher) = self.sessions.publisher_mut(slot) else { return };
-        if let Some(memory) = publisher.input.put_back(waiting, used)
-            && self.memory.inputs.len() < SPARE_INPUTS
-            && memory.capacity() == ringmesh_ring::BULK_RECEIVE_BYTES_MAX
-        {
-            self.memory.inputs.push(memory);
-            // A small buffer for the next incomplete operation.
-            publisher.input.move_to(self.links.pool.block(0));
+    /// Lets a paused connection continue once the current event has been handled.
+    ///
+    /// Running its buffered operations here would re-enter the caller, which may be in the middle
+    /// of closing a route or of handling another connection's input.
+    pub(crate) fn wake(&mut self, slot: ConnSlot) {
+        if let Some(publisher) = self.sessions.publisher_mut(slot) {
+            publisher.state = ReadState::AwaitsTurn;
+            self.woken.push_back(self.links.token(slot));
         }
     }
 }

@@ -7,7 +7,8 @@ use ringmesh_base::ids::ConnSlot;
 use ringmesh_ring::{EndReason, Op, Token};
 use ringmesh_routing::outbound::{Closing, ReceiveMode, ReceiveState};
 
-use crate::Engine;
+use crate::drivers::Reader;
+use crate::owners::Connections;
 
 /// Receives rearmed per turn after buffer exhaustion.
 const REARMS_PER_TURN: usize = 16;
@@ -22,7 +23,96 @@ impl Starved {
     }
 }
 
-impl Engine {
+impl Reader<'_> {
+    /// Arms a receive unless the connection has a backlog of input.
+    pub(crate) fn arm_unless_paused(&mut self, slot: ConnSlot) {
+        if !self.conns.sessions.is_behind(slot) {
+            self.telemetry.counters.receive_rearms += u64::from(self.conns.arm(slot));
+        }
+    }
+
+    /// Arms receives that found no buffer, a few at a time.
+    pub(crate) fn rearm_starved(&mut self) {
+        for _ in 0..self.conns.starved.0.len().min(REARMS_PER_TURN) {
+            let token = self.conns.starved.0.pop_front();
+            if let Some(token) = token.filter(|&token| self.conns.links.is_live(token)) {
+                self.arm_unless_paused(ConnSlot::of(token));
+            }
+        }
+    }
+
+    pub(crate) fn receive_ended(&mut self, token: Token, reason: EndReason) {
+        let slot = ConnSlot::of(token);
+        let Some(link) = self.conns.links.get_mut(token) else { return };
+        link.receive = ReceiveState::Idle;
+        if link.closing != Closing::No {
+            let is_over = matches!(reason, EndReason::Eof | EndReason::Error(_));
+            if !is_over && matches!(link.closing, Closing::Draining | Closing::Lingering) {
+                // Discard further input.
+                link.receive_mode = ReceiveMode::Light;
+                self.conns.arm(slot);
+            }
+            return self.closer().advance_closing(slot, is_over);
+        }
+        match reason {
+            EndReason::Eof => self.on_eof(slot),
+            EndReason::Error(_) => {
+                if let Some(publisher) = self.conns.sessions.publisher_mut(slot) {
+                    publisher.failure.get_or_insert(CloseReason::ReadError);
+                }
+                self.on_eof(slot);
+            }
+            EndReason::NoBuffers => {
+                self.telemetry.counters.receive_no_buffers += 1;
+                self.conns.starved.0.push_back(token);
+            }
+            // The receive is rearmed once the postponed chunk has been processed.
+            EndReason::Rearm if self.flow.budget.is_postponed(token) => {}
+            EndReason::Cancelled | EndReason::Rearm => self.arm_unless_paused(slot),
+        }
+    }
+
+    /// Handles the end of the input, by EOF or an error. Buffered operations are executed before
+    /// the connection closes.
+    pub(crate) fn on_eof(&mut self, slot: ConnSlot) {
+        if self.conns.sessions.is_behind(slot)
+            && let Some(publisher) = self.conns.sessions.publisher_mut(slot)
+        {
+            publisher.has_ended = true;
+            return self.logins.rechecks.note_end(slot);
+        }
+        self.close_ended(slot);
+    }
+
+    fn close_ended(&mut self, slot: ConnSlot) {
+        let failure = self.conns.sessions.publisher(slot).and_then(|publisher| publisher.failure);
+        self.closer().close(slot, failure.unwrap_or(CloseReason::ClientClosed).into());
+    }
+
+    /// Continues receiving after a pause, or closes the connection if it had sent EOF.
+    pub(crate) fn receive_next(&mut self, slot: ConnSlot) {
+        if !self.conns.sessions.is_paused(slot) {
+            self.decode_buffered(slot);
+        }
+        let Some(publisher) = self.conns.sessions.publisher(slot) else { return };
+        let has_ended = publisher.has_ended;
+        if self
+            .conns
+            .sessions
+            .route(slot)
+            .is_some_and(|route| route.undecoded && !route.is_paused())
+        {
+            self.peers.routes.defer_decoding(self.conns.links.token(slot));
+        }
+        if has_ended && !self.conns.sessions.is_behind(slot) {
+            self.close_ended(slot);
+        } else if self.conns.links.is_open(slot) {
+            self.arm_unless_paused(slot);
+        }
+    }
+}
+
+impl Connections {
     /// Arms a receive unless one is in flight. Returns whether it did.
     pub(crate) fn arm(&mut self, slot: ConnSlot) -> bool {
         let token = self.links.token(slot);
@@ -39,23 +129,6 @@ impl Engine {
         true
     }
 
-    /// Arms a receive unless the connection has a backlog of input.
-    pub(crate) fn arm_unless_paused(&mut self, slot: ConnSlot) {
-        if !self.sessions.is_behind(slot) {
-            self.counters.receive_rearms += u64::from(self.arm(slot));
-        }
-    }
-
-    /// Arms receives that found no buffer, a few at a time.
-    pub(crate) fn rearm_starved(&mut self) {
-        for _ in 0..self.starved.0.len().min(REARMS_PER_TURN) {
-            let token = self.starved.0.pop_front();
-            if let Some(token) = token.filter(|&token| self.links.is_live(token)) {
-                self.arm_unless_paused(ConnSlot::of(token));
-            }
-        }
-    }
-
     /// Cancels a connection's receive.
     pub(crate) fn stop_receiving(&mut self, slot: ConnSlot) {
         let token = self.links.token(slot);
@@ -70,70 +143,5 @@ impl Engine {
     /// Whether a connection is in bulk mode, with single-shot receives.
     pub(crate) fn is_bulk(&mut self, token: Token) -> bool {
         self.links.get_mut(token).is_some_and(|link| link.receive == ReceiveState::Once)
-    }
-
-    pub(crate) fn receive_ended(&mut self, token: Token, reason: EndReason) {
-        let slot = ConnSlot::of(token);
-        let Some(link) = self.links.get_mut(token) else { return };
-        link.receive = ReceiveState::Idle;
-        if link.closing != Closing::No {
-            let is_over = matches!(reason, EndReason::Eof | EndReason::Error(_));
-            if !is_over && matches!(link.closing, Closing::Draining | Closing::Lingering) {
-                // Discard further input.
-                link.receive_mode = ReceiveMode::Light;
-                self.arm(slot);
-            }
-            return self.advance_closing(slot, is_over);
-        }
-        match reason {
-            EndReason::Eof => self.on_eof(slot),
-            EndReason::Error(_) => {
-                if let Some(publisher) = self.sessions.publisher_mut(slot) {
-                    publisher.failure.get_or_insert(CloseReason::ReadError);
-                }
-                self.on_eof(slot);
-            }
-            EndReason::NoBuffers => {
-                self.counters.receive_no_buffers += 1;
-                self.starved.0.push_back(token);
-            }
-            // The receive is rearmed once the postponed chunk has been processed.
-            EndReason::Rearm if self.budget.is_postponed(token) => {}
-            EndReason::Cancelled | EndReason::Rearm => self.arm_unless_paused(slot),
-        }
-    }
-
-    /// Handles the end of the input, by EOF or an error. Buffered operations are executed before
-    /// the connection closes.
-    pub(crate) fn on_eof(&mut self, slot: ConnSlot) {
-        if self.sessions.is_behind(slot)
-            && let Some(publisher) = self.sessions.publisher_mut(slot)
-        {
-            publisher.has_ended = true;
-            return self.rechecks.note_end(slot);
-        }
-        self.close_ended(slot);
-    }
-
-    fn close_ended(&mut self, slot: ConnSlot) {
-        let failure = self.sessions.publisher(slot).and_then(|publisher| publisher.failure);
-        self.close(slot, failure.unwrap_or(CloseReason::ClientClosed).into());
-    }
-
-    /// Continues receiving after a pause, or closes the connection if it had sent EOF.
-    pub(crate) fn receive_next(&mut self, slot: ConnSlot) {
-        if !self.sessions.is_paused(slot) {
-            self.decode_buffered(slot);
-        }
-        let Some(publisher) = self.sessions.publisher(slot) else { return };
-        let has_ended = publisher.has_ended;
-        if self.sessions.route(slot).is_some_and(|route| route.undecoded && !route.is_paused()) {
-            self.routes.defer_decoding(self.links.token(slot));
-        }
-        if has_ended && !self.sessions.is_behind(slot) {
-            self.close_ended(slot);
-        } else if self.links.is_open(slot) {
-            self.arm_unless_paused(slot);
-        }
     }
 }

@@ -8,38 +8,19 @@ use ringmesh_conn::{HandshakeProgress, PauseReason, round_trip};
 use ringmesh_proto::encode::{self, Violation};
 use ringmesh_routing::mailbox::ShardMessage;
 
-use crate::Engine;
+use crate::drivers::{BarrierDriver, Responder};
+use crate::owners::Connections;
 use crate::subscriptions::cluster_barrier::BarrierWaiter;
 
 /// The capacity reserved for a response. A longer one grows its block.
 const RESPONSE_CAPACITY: usize = 512;
 
-impl Engine {
-    /// Handles PING. The PONG waits until the client's earlier operations have reached all affected
-    /// shards and, with `sub_barrier: cluster`, all routes.
-    pub(crate) fn on_ping(&mut self, slot: ConnSlot) {
-        let token = self.links.token(slot);
-        let Some(client) = self.sessions.get_mut(slot) else { return };
-        let mut concerned = std::mem::take(&mut client.publisher.touched_shards);
-        if std::mem::take(&mut client.touched_cluster) {
-            // This shard is included for its own routes.
-            concerned = self.mail.others() | ShardSet::of(self.mail.shard);
-            client.publisher.pause(PauseReason::Barrier(concerned));
-            self.mail.post_all(self.mail.others(), || ShardMessage::RoutesBarrier(token));
-            self.begin_cluster_barrier(BarrierWaiter { shard: self.mail.shard, token });
-        } else if concerned.is_empty() {
-            self.pong(slot);
-        } else {
-            client.publisher.pause(PauseReason::Barrier(concerned));
-            self.mail.post_all(concerned, || ShardMessage::Barrier { token, hops: 0 });
-        }
-    }
-
+impl Responder<'_> {
     /// Sends PONG once the barrier is complete.
     pub(crate) fn pong(&mut self, slot: ConnSlot) {
-        self.tracer().control(slot, "PONG");
-        self.send_static(slot, encode::PONG);
-        let Some(client) = self.sessions.get_mut(slot) else { return };
+        self.conns.tracer(self.cx).control(slot, "PONG");
+        self.conns.send_static(slot, encode::PONG);
+        let Some(client) = self.conns.sessions.get_mut(slot) else { return };
         if client.handshake == HandshakeProgress::Connected {
             client.handshake = HandshakeProgress::Complete;
             if client.options.async_info {
@@ -49,21 +30,74 @@ impl Engine {
     }
 
     pub(crate) fn on_pong(&mut self, slot: ConnSlot) {
-        let Some(client) = self.sessions.get_mut(slot) else { return };
+        let Some(client) = self.conns.sessions.get_mut(slot) else { return };
         client.pings.outstanding = 0;
         if client.pings.sent_at > ringmesh_ring::Time::ZERO {
-            client.pings.rtt = round_trip(self.now - client.pings.sent_at);
+            client.pings.rtt = round_trip(self.cx.now - client.pings.sent_at);
         }
     }
 
     /// Sends `+OK` to a verbose client.
     pub(crate) fn acknowledge(&mut self, slot: ConnSlot) {
-        if self.sessions.get(slot).is_some_and(|client| client.options.verbose) {
-            self.tracer().control(slot, "OK");
-            self.send_static(slot, encode::OK);
+        if self.conns.sessions.get(slot).is_some_and(|client| client.options.verbose) {
+            self.conns.tracer(self.cx).control(slot, "OK");
+            self.conns.send_static(slot, encode::OK);
         }
     }
 
+    /// Sends a non-fatal `-ERR`.
+    pub(crate) fn refuse(&mut self, slot: ConnSlot, text: ErrorText) {
+        self.conns.tracer(self.cx).error(slot, text);
+        self.conns.send_error(slot, text);
+    }
+
+    /// Logs and reports a permissions violation. `sid` applies to subscriptions.
+    pub(crate) fn deny(&mut self, slot: ConnSlot, violation: Violation<'_>, sid: &[u8]) {
+        self.conns.log(self.cx).violation(slot, violation, sid);
+        self.conns.tracer(self.cx).violation(slot, violation);
+        self.conns.send_violation(slot, violation);
+    }
+
+    /// Sends status 503 for a request without responders.
+    pub(crate) fn send_no_responders(
+        &mut self,
+        slot: ConnSlot,
+        account: AccountId,
+        reply: &Subject,
+        subject: &Subject,
+    ) {
+        let Some(sid) = self.routing.router.own_sid(account, reply, slot) else { return };
+        if let Some((link, pool)) = self.conns.links.writer(slot) {
+            let capacity = limits::no_responders_len_max(reply.len() + sid.len() + subject.len());
+            // As in nats-server, the statistics do not count this message.
+            link.queue.write(pool, capacity, |out| encode::no_responders(out, reply, sid, subject));
+        }
+    }
+}
+
+impl BarrierDriver<'_> {
+    /// Handles PING. The PONG waits until the client's earlier operations have reached all affected
+    /// shards and, with `sub_barrier: cluster`, all routes.
+    pub(crate) fn on_ping(&mut self, slot: ConnSlot) {
+        let token = self.conns.links.token(slot);
+        let Some(client) = self.conns.sessions.get_mut(slot) else { return };
+        let mut concerned = std::mem::take(&mut client.publisher.touched_shards);
+        if std::mem::take(&mut client.touched_cluster) {
+            // This shard is included for its own routes.
+            concerned = self.cx.mail.others() | ShardSet::of(self.cx.mail.shard);
+            client.publisher.pause(PauseReason::Barrier(concerned));
+            self.cx.mail.post_all(self.cx.mail.others(), || ShardMessage::RoutesBarrier(token));
+            self.begin_cluster_barrier(BarrierWaiter { shard: self.cx.mail.shard, token });
+        } else if concerned.is_empty() {
+            self.responder().pong(slot);
+        } else {
+            client.publisher.pause(PauseReason::Barrier(concerned));
+            self.cx.mail.post_all(concerned, || ShardMessage::Barrier { token, hops: 0 });
+        }
+    }
+}
+
+impl Connections {
     /// Queues a constant without copying it.
     pub(crate) fn send_static(&mut self, slot: ConnSlot, bytes: &'static [u8]) {
         if let Some((link, pool)) = self.links.writer(slot) {
@@ -75,35 +109,6 @@ impl Engine {
     pub(crate) fn send(&mut self, slot: ConnSlot, write: impl FnOnce(&mut Vec<u8>)) {
         if let Some((link, pool)) = self.links.writer(slot) {
             link.control_queue().write(pool, RESPONSE_CAPACITY, write);
-        }
-    }
-
-    /// Sends a non-fatal `-ERR`.
-    pub(crate) fn refuse(&mut self, slot: ConnSlot, text: ErrorText) {
-        self.tracer().error(slot, text);
-        self.send_error(slot, text);
-    }
-
-    /// Logs and reports a permissions violation. `sid` applies to subscriptions.
-    pub(crate) fn deny(&mut self, slot: ConnSlot, violation: Violation<'_>, sid: &[u8]) {
-        self.log_violation(slot, violation, sid);
-        self.tracer().violation(slot, violation);
-        self.send_violation(slot, violation);
-    }
-
-    /// Sends status 503 for a request without responders.
-    pub(crate) fn send_no_responders(
-        &mut self,
-        slot: ConnSlot,
-        account: AccountId,
-        reply: &Subject,
-        subject: &Subject,
-    ) {
-        let Some(sid) = self.router.own_sid(account, reply, slot) else { return };
-        if let Some((link, pool)) = self.links.writer(slot) {
-            let capacity = limits::no_responders_len_max(reply.len() + sid.len() + subject.len());
-            // As in nats-server, the statistics do not count this message.
-            link.queue.write(pool, capacity, |out| encode::no_responders(out, reply, sid, subject));
         }
     }
 }

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use ringmesh_base::api::JsOp;
 use ringmesh_base::hist::Hist;
 use ringmesh_base::ids::AccountId;
+use ringmesh_base::jetstream::ExtensionStatus;
 use ringmesh_base::jetstream::Peers;
 use ringmesh_base::report::{
     JetStreamReport, JetStreamRequest, MetricsPage, MetricsRequest, Stage,
@@ -14,9 +15,11 @@ use ringmesh_base::report::{
 use ringmesh_ring::{FileOutcome, RegisteredPool, Time, Token};
 use ringmesh_routing::router::{Delivered, Message, Requester};
 
+use crate::JetStreamOpener;
+use crate::drivers::{FlowControl, JetStreamDriver, Pipeline};
+use crate::owners::Connections;
 use crate::scheduling::PublisherId;
 use crate::scheduling::full_routes::FullRoutes;
-use crate::{Engine, JetStreamOpener};
 
 /// The JetStream of a shard. A build without the `jetstream` feature has none.
 pub enum JetStream {}
@@ -25,7 +28,9 @@ pub(crate) fn is_stream_id(_: u32) -> bool {
     false
 }
 
-pub(crate) fn reject_system_account(_: JsOp, _reply: &[u8], _: &mut Engine) {}
+pub(crate) fn system_account_rejection(_: JsOp) -> Vec<u8> {
+    unreachable!("this build does not serve the JetStream API")
+}
 
 #[derive(Default)]
 pub(crate) struct JetStreamHost {}
@@ -48,6 +53,10 @@ impl JetStreamHost {
         Vec::new()
     }
 
+    pub(crate) const fn has_started(&self) -> bool {
+        true
+    }
+
     pub(crate) fn has_ended(&self) -> bool {
         true
     }
@@ -61,35 +70,24 @@ impl JetStreamHost {
     }
 }
 
-impl Engine {
-    /// Starts JetStream on this shard.
-    pub fn start_jetstream(&mut self, jetstream: JetStream) {
+impl JetStreamDriver<'_> {
+    pub(crate) fn start_jetstream(&mut self, jetstream: JetStream) {
         match jetstream {}
-    }
-
-    /// Whether this shard's streams are loaded, of which it has none.
-    #[must_use]
-    pub const fn has_started_jetstream(&self) -> bool {
-        true
     }
 
     pub(crate) fn enable_jetstream(&mut self, _: JetStreamOpener) {}
     pub(crate) fn file_completed(&mut self, _: Token, _: FileOutcome) {}
     pub(crate) fn update_jetstream_accounts(&mut self) {}
-    pub(crate) fn enqueue_for_jetstream(&mut self, _: &Message<'_>) {}
-    pub(crate) fn enqueue_imported(&mut self, _: Delivered) {}
-    pub(crate) fn throttle(&mut self, _: PublisherId, _: AccountId) {}
     pub(crate) fn set_jetstream_peers(&mut self, _: Peers) {}
     pub(crate) fn resign_jetstream(&mut self) {}
     pub(crate) fn close_jetstream(&mut self) {}
-    pub(crate) fn run_jetstream(&mut self) {}
+
+    pub(crate) fn run_jetstream(&mut self) -> Option<ExtensionStatus> {
+        None
+    }
 
     pub(crate) fn stop_jetstream(&mut self, done: Box<dyn FnOnce(()) + Send>) {
         done(());
-    }
-
-    pub(crate) fn audited_client(&self, _: &Message<'_>) -> Option<Box<Requester>> {
-        None
     }
 
     pub(crate) fn jetstream_report(&mut self, _: &JetStreamRequest) -> Option<JetStreamReport> {
@@ -97,6 +95,21 @@ impl Engine {
     }
 
     pub(crate) fn jetstream_metrics(&mut self, _: &MetricsRequest) -> Option<MetricsPage> {
+        None
+    }
+}
+
+impl Pipeline<'_> {
+    pub(crate) fn enqueue_for_jetstream(&mut self, _: &Message<'_>) {}
+    pub(crate) fn enqueue_imported(&mut self, _: Delivered) {}
+}
+
+impl FlowControl<'_> {
+    pub(crate) fn throttle(&mut self, _: PublisherId, _: AccountId) {}
+}
+
+impl Connections {
+    pub(crate) fn audited_client(&self, _: &Message<'_>) -> Option<Box<Requester>> {
         None
     }
 }

@@ -16,6 +16,7 @@ use bytes::Bytes;
 use ringmesh_auth::permissions::Principal;
 use ringmesh_base::hist::Hist;
 use ringmesh_base::ids::{AccountId, SubscriptionId};
+use ringmesh_base::jetstream::ExtensionStatus;
 use ringmesh_base::jetstream::Peers;
 use ringmesh_base::report::{
     JetStreamReport, JetStreamRequest, MetricsPage, MetricsRequest, Stage, Step,
@@ -27,17 +28,19 @@ use ringmesh_routing::mailbox::ShardMessage;
 use ringmesh_routing::router::{Delivered, InterestKey, Message, Requester, WITH_CRLF};
 
 use super::inbox::{Inbox, Ingress};
+use crate::drivers::{FlowControl, JetStreamDriver, Pipeline};
 use crate::imports::rules::ImportRules;
+use crate::owners::Connections;
 use crate::scheduling::PublisherId;
 use crate::scheduling::full_routes::FullRoutes;
 use crate::subscriptions::cluster_barrier::BarrierWaiter;
 use crate::subscriptions::shard_barrier::JETSTREAM_BARRIER;
-use crate::{Engine, JetStreamOpener, ShardEvent};
+use crate::{JetStreamOpener, ShardEvent};
 
 /// JetStream and its input queues.
 #[derive(Default)]
 pub(crate) struct JetStreamHost {
-    /// `None` if JetStream is disabled, and while it is running with a borrow of the engine.
+    /// `None` if JetStream is disabled, and while it is running with a borrow of its driver.
     jetstream: Option<Box<JetStream>>,
     shared: Option<Arc<SharedState>>,
     inbox: Inbox,
@@ -156,6 +159,11 @@ impl JetStreamHost {
         self.jetstream.as_ref().map_or_else(Vec::new, |jetstream| jetstream.latencies())
     }
 
+    /// Whether this shard's streams are loaded, and all shards know their interest.
+    pub(crate) const fn has_started(&self) -> bool {
+        !matches!(self.phase, Phase::Recovering | Phase::Announcing)
+    }
+
     /// Whether all state is persisted, so that shutdown can complete.
     pub(crate) const fn has_ended(&self) -> bool {
         matches!(self.phase, Phase::Closed)
@@ -199,113 +207,57 @@ impl JetStreamHost {
     }
 }
 
-impl Engine {
+impl JetStreamDriver<'_> {
     /// Starts JetStream on this shard.
-    pub fn start_jetstream(&mut self, jetstream: JetStream) {
-        self.jetstream_host.shared = Some(jetstream.shared());
-        self.jetstream_host.jetstream = Some(Box::new(jetstream));
-        self.jetstream_host.phase = Phase::Recovering;
-        self.jetstream_host.schedule = Schedule::Busy;
+    pub(crate) fn start_jetstream(&mut self, jetstream: JetStream) {
+        self.services.jetstream_host.shared = Some(jetstream.shared());
+        self.services.jetstream_host.jetstream = Some(Box::new(jetstream));
+        self.services.jetstream_host.phase = Phase::Recovering;
+        self.services.jetstream_host.schedule = Schedule::Busy;
         // The router records new subscriptions only after the first call.
-        self.router.take_new_interest(|_, _| {});
-        if let Some(options) = &self.options.jetstream {
-            self.jetstream_host.inbox = Inbox::new(options.inbox_limits);
+        self.routing.router.take_new_interest(|_, _| {});
+        if let Some(options) = &self.cx.options.jetstream {
+            self.services.jetstream_host.inbox = Inbox::new(options.inbox_limits);
         }
         self.update_jetstream_accounts();
     }
 
     /// Starts JetStream on a running shard. The reloaded options must have been applied before.
     pub(crate) fn enable_jetstream(&mut self, open: JetStreamOpener) {
-        let mut jetstream = open(&self.options.cluster_name, self.clocks());
-        if let Some(pool) = &self.jetstream_host.registered_pool {
+        let mut jetstream = open(&self.cx.options.cluster_name, self.cx.clocks());
+        if let Some(pool) = &self.services.jetstream_host.registered_pool {
             jetstream.set_registered_pool(pool);
         }
         self.start_jetstream(jetstream);
     }
 
-    /// Whether this shard's streams are loaded, and all shards know their interest.
-    #[must_use]
-    pub const fn has_started_jetstream(&self) -> bool {
-        !matches!(self.jetstream_host.phase, Phase::Recovering | Phase::Announcing)
-    }
-
     /// Handles the completion of a file operation.
     pub(crate) fn file_completed(&mut self, token: Token, outcome: FileOutcome) {
-        if let Some(jetstream) = &mut self.jetstream_host.jetstream {
+        if let Some(jetstream) = &mut self.services.jetstream_host.jetstream {
             jetstream.complete(token, outcome);
-            self.jetstream_host.schedule = Schedule::Busy;
+            self.services.jetstream_host.schedule = Schedule::Busy;
         }
     }
 
     /// Passes the current limits, accounts and cluster name to JetStream.
     pub(crate) fn update_jetstream_accounts(&mut self) {
-        let options = Arc::clone(&self.options);
+        let options = Arc::clone(&self.cx.options);
         let Some(own) = &options.jetstream else { return };
-        self.jetstream_host.inbox.set_limits(own.inbox_limits);
-        self.with_jetstream(|jetstream, engine| {
-            jetstream.configure(own, &options.accounts, &options.cluster_name, engine);
+        self.services.jetstream_host.inbox.set_limits(own.inbox_limits);
+        self.with_jetstream(|jetstream, bus| {
+            jetstream.configure(own, &options.accounts, &options.cluster_name, bus);
         });
-    }
-
-    /// Queues the copies of one message that the router has made for JetStream.
-    pub(crate) fn enqueue_for_jetstream(&mut self, message: &Message<'_>) {
-        let is_shared = message.origin.provenance().is_multiplexed();
-        let ingress = if is_shared { Ingress::Shared } else { Ingress::Local };
-        let requester = self.incoming.requester.take().or_else(|| self.audited_client(message));
-        for mut message in self.router.inbox.extract_if(.., |copy| copy.subscription >= WITH_CRLF) {
-            let account = message.account;
-            message.requester.clone_from(&requester);
-            let is_for_stream = ringmesh_jetstream::is_stream_id(message.subscription);
-            self.router.work += work::stream_message(message.body.len());
-            if self.jetstream_host.inbox.push(message, ingress) {
-                self.router.load.congested = Some(account);
-            } else {
-                self.router.load.has_stored |= is_for_stream;
-            }
-        }
-    }
-
-    /// The publisher of a message, if it is a client of this shard that an advisory may name.
-    pub(crate) fn audited_client(&self, message: &Message<'_>) -> Option<Box<Requester>> {
-        let slot = message.origin.client()?;
-        if !is_audited(message.subject) {
-            return None;
-        }
-        Some(Box::new(Requester { permissions: None, ..self.requester(slot, message.account)? }))
-    }
-
-    /// Queues a message that has crossed an import. Its publisher is not throttled, because an
-    /// importer could otherwise stall the exporter.
-    pub(crate) fn enqueue_imported(&mut self, message: Delivered) {
-        self.router.work += work::stream_message(message.body.len());
-        self.jetstream_host.inbox.push(message, Ingress::Shared);
-    }
-
-    /// Makes a publisher wait for the congested queue of `account`.
-    pub(crate) fn throttle(&mut self, publisher: PublisherId, account: AccountId) {
-        if self.jetstream_host.inbox.throttle(publisher, account) {
-            self.notify_throttled(publisher, true);
-        }
-    }
-
-    fn notify_throttled(&mut self, publisher: PublisherId, is_throttled: bool) {
-        let PublisherId { shard, token } = publisher;
-        if shard == self.mail.shard {
-            self.backpressure.set_throttled(token, is_throttled);
-        } else {
-            self.mail.post(shard, ShardMessage::Throttle { publisher: token, is_throttled });
-        }
     }
 
     /// Responds to the messages that a full inbox has rejected, and logs a rate-limited warning.
     fn respond_to_rejected(&mut self, jetstream: &mut JetStream) {
-        for message in self.jetstream_host.inbox.take_rejected() {
-            if self.jetstream_host.quiet_until <= self.now {
-                self.jetstream_host.quiet_until = self.now + WARNING_INTERVAL;
+        for message in self.services.jetstream_host.inbox.take_rejected() {
+            if self.services.jetstream_host.quiet_until <= self.cx.now {
+                self.services.jetstream_host.quiet_until = self.cx.now + WARNING_INTERVAL;
                 tracing::warn!(
                     "JetStream is rejecting messages of account {}: its queue has reached \
                      max_buffered_msgs or max_buffered_size",
-                    self.options.accounts.label(message.account)
+                    self.cx.options.accounts.label(message.account)
                 );
             }
             jetstream.reject(message, self);
@@ -314,7 +266,7 @@ impl Engine {
 
     /// Passes the mesh's view of the cluster to JetStream.
     pub(crate) fn set_jetstream_peers(&mut self, peers: Peers) {
-        self.with_jetstream(|jetstream, engine| jetstream.set_peers(peers, engine));
+        self.with_jetstream(|jetstream, bus| jetstream.set_peers(peers, bus));
     }
 
     /// JetStream's report for monitoring.
@@ -322,7 +274,7 @@ impl Engine {
         &mut self,
         request: &JetStreamRequest,
     ) -> Option<JetStreamReport> {
-        self.with_jetstream(|jetstream, engine| jetstream.report(request, engine))
+        self.with_jetstream(|jetstream, bus| jetstream.report(request, bus))
     }
 
     /// A page of `/metrics`.
@@ -338,34 +290,36 @@ impl Engine {
     /// Transfers this shard's leaderships for up to [`RESIGN_TIMEOUT`], then stops all streams and
     /// calls `done`.
     pub(crate) fn stop_jetstream(&mut self, done: Box<dyn FnOnce(()) + Send>) {
-        if self.jetstream_host.jetstream.is_none() {
+        if self.services.jetstream_host.jetstream.is_none() {
             return done(());
         }
         self.resign_jetstream();
-        self.jetstream_host.phase = Phase::Resigning(self.now + RESIGN_TIMEOUT, done);
+        self.services.jetstream_host.phase = Phase::Resigning(self.cx.now + RESIGN_TIMEOUT, done);
     }
 
     /// Starts the final checkpoint.
     pub(crate) fn close_jetstream(&mut self) {
-        self.with_jetstream(|jetstream, engine| {
-            jetstream.stop(engine);
+        self.with_jetstream(|jetstream, bus| {
+            jetstream.stop(bus);
             jetstream.shut_down();
-            engine.jetstream_host.phase = Phase::Closing;
+            bus.services.jetstream_host.phase = Phase::Closing;
         });
     }
 
     fn advance_phase(&mut self, jetstream: &mut JetStream) {
-        let phase = std::mem::take(&mut self.jetstream_host.phase);
-        self.jetstream_host.phase = match phase {
+        let phase = std::mem::take(&mut self.services.jetstream_host.phase);
+        self.services.jetstream_host.phase = match phase {
             Phase::Recovering if jetstream.is_recovered() => {
                 self.start_barrier(STARTUP_BARRIER);
                 Phase::Announcing
             }
-            Phase::Announcing if !self.jetstream_host.barriers.contains_key(&STARTUP_BARRIER) => {
+            Phase::Announcing
+                if !self.services.jetstream_host.barriers.contains_key(&STARTUP_BARRIER) =>
+            {
                 Phase::Running
             }
             Phase::Resigning(deadline, done)
-                if deadline <= self.now || jetstream.has_resigned() =>
+                if deadline <= self.cx.now || jetstream.has_resigned() =>
             {
                 jetstream.stop(self);
                 done(());
@@ -380,47 +334,47 @@ impl Engine {
     /// interest changes so far.
     fn start_barrier(&mut self, number: u32) {
         let token = Token::new(JETSTREAM_BARRIER, number);
-        self.jetstream_host.barriers.insert(number, self.mail.shards());
-        self.mail.post_all(self.mail.others(), || ShardMessage::RoutesBarrier(token));
-        self.begin_cluster_barrier(BarrierWaiter { shard: self.mail.shard, token });
+        self.services.jetstream_host.barriers.insert(number, self.cx.mail.shards());
+        self.cx.mail.post_all(self.cx.mail.others(), || ShardMessage::RoutesBarrier(token));
+        let waiter = BarrierWaiter { shard: self.cx.mail.shard, token };
+        self.barriers().begin_cluster_barrier(waiter);
     }
 
-    /// Moves JetStream out of the engine for a call that borrows both. `None` if it is disabled.
+    /// Moves JetStream out of its host for a call that also borrows the bus. `None` if it is disabled.
     fn with_jetstream<T>(&mut self, act: impl FnOnce(&mut JetStream, &mut Self) -> T) -> Option<T> {
-        let mut jetstream = self.jetstream_host.jetstream.take()?;
-        self.jetstream_host.schedule = Schedule::Busy;
-        jetstream.begin_turn(self.clocks());
-        jetstream.set_work_limit(self.bulk_work());
+        let mut jetstream = self.services.jetstream_host.jetstream.take()?;
+        self.services.jetstream_host.schedule = Schedule::Busy;
+        jetstream.begin_turn(self.cx.clocks());
+        jetstream.set_work_limit(self.flow.bulk_work(self.cx));
         let result = act(&mut jetstream, self);
-        self.jetstream_host.jetstream = Some(jetstream);
+        self.services.jetstream_host.jetstream = Some(jetstream);
         Some(result)
     }
 
-    /// Runs JetStream for one turn, if it has anything to do.
-    pub(crate) fn run_jetstream(&mut self) {
-        let host = &self.jetstream_host;
+    /// Runs JetStream for one turn, if it has anything to do. If it has run, returns what leaf
+    /// node connections need to know about it.
+    pub(crate) fn run_jetstream(&mut self) -> Option<ExtensionStatus> {
+        let host = &self.services.jetstream_host;
         let is_due = host.jetstream.is_some()
-            && (host.is_due(self.now, self.backpressure.full_routes())
-                || self.router.has_new_interest());
+            && (host.is_due(self.cx.now, self.flow.backpressure.full_routes())
+                || self.routing.router.has_new_interest());
         if !is_due {
-            return;
+            return None;
         }
         // No connection pays for what JetStream publishes.
-        let unpaid_work = self.router.work;
-        let status = self.with_jetstream(|jetstream, engine| {
-            engine.run_turn(jetstream);
+        let unpaid_work = self.routing.router.work;
+        let status = self.with_jetstream(|jetstream, bus| {
+            bus.run_turn(jetstream);
             jetstream.extension_status()
         });
-        self.router.work = unpaid_work;
-        if let Some(status) = status {
-            crate::protocols::leaf::set_extension_status(self, status);
-        }
+        self.routing.router.work = unpaid_work;
+        status
     }
 
     /// Handles queued messages, deliveries and timers, and takes JetStream's output.
     fn run_turn(&mut self, jetstream: &mut JetStream) {
-        self.jetstream_host.ran_at = self.now;
-        let host = &mut self.jetstream_host;
+        self.services.jetstream_host.ran_at = self.cx.now;
+        let host = &mut self.services.jetstream_host;
         host.packets.drain(..).for_each(|packet| jetstream.handle_packet(&packet));
         while let Some(message) = host.inbox.pop_replication() {
             jetstream.handle_replication(message);
@@ -440,22 +394,22 @@ impl Engine {
         jetstream.take_visits();
         work::take_incurred();
         self.enqueue_forwarded(jetstream);
-        let shards = self.mail.shards();
+        let shards = self.cx.mail.shards();
         for (shard, packet) in jetstream.take_packets().filter(|(shard, _)| shard.index() < shards)
         {
-            self.mail.post(shard, ShardMessage::JetStream(packet));
+            self.cx.mail.post(shard, ShardMessage::JetStream(packet));
         }
         if let Some(number) = jetstream.take_barrier() {
             self.start_barrier(number);
         }
         for account in jetstream.take_missing_accounts() {
-            self.emit(ShardEvent::MissingAccount(account));
+            self.cx.emit(ShardEvent::MissingAccount(account));
         }
-        jetstream.take_ops(self.now, &mut self.ops);
+        jetstream.take_ops(self.cx.now, &mut self.conns.ops);
         self.advance_phase(jetstream);
-        self.jetstream_host.schedule = if !jetstream.is_idle() {
+        self.services.jetstream_host.schedule = if !jetstream.is_idle() {
             Schedule::Busy
-        } else if self.backpressure.full_routes().is_empty() {
+        } else if self.flow.backpressure.full_routes().is_empty() {
             Schedule::Idle(jetstream.next_deadline())
         } else {
             Schedule::Polling(jetstream.next_deadline())
@@ -464,13 +418,14 @@ impl Engine {
 
     /// Steers direct gets away from the servers that JetStream knows to be offline.
     fn mark_silent_routes(&mut self, offline: &[String]) {
-        if self.jetstream_host.offline_servers == offline {
+        if self.services.jetstream_host.offline_servers == offline {
             return;
         }
-        self.jetstream_host.offline_servers = offline.to_vec();
-        for slot in self.routes.registered() {
-            let peer = self.sessions.route(*slot).and_then(|route| route.registration.as_deref());
-            if let (Some(peer), Some(link)) = (peer, self.links.at_mut(*slot)) {
+        self.services.jetstream_host.offline_servers = offline.to_vec();
+        for slot in self.peers.routes.registered() {
+            let peer =
+                self.conns.sessions.route(*slot).and_then(|route| route.registration.as_deref());
+            if let (Some(peer), Some(link)) = (peer, self.conns.links.at_mut(*slot)) {
                 link.is_silent = offline.iter().any(|name| **name == *peer.remote_name);
             }
         }
@@ -480,7 +435,7 @@ impl Engine {
     /// requests per account, so they need no throttling.
     fn enqueue_forwarded(&mut self, jetstream: &mut JetStream) {
         for message in jetstream.take_forwarded() {
-            self.jetstream_host.inbox.push(message, Ingress::Local);
+            self.services.jetstream_host.inbox.push(message, Ingress::Local);
         }
     }
 
@@ -488,50 +443,110 @@ impl Engine {
     fn serve_inbox(&mut self, jetstream: &mut JetStream) {
         // Connections have paid the usual cost of their messages, so only further work counts. A
         // backlog therefore drains faster than it can grow, unless its requests are expensive.
-        self.router.work += work::take_incurred();
-        let before = self.router.work;
+        self.routing.router.work += work::take_incurred();
+        let before = self.routing.router.work;
         let mut visits = 0;
-        let budget = self.bulk_work();
+        let budget = self.flow.bulk_work(self.cx);
         // Messages queued during the loop wait for the next turn.
-        for _ in 0..self.jetstream_host.inbox.len() {
-            let waits = |account| is_blocked(jetstream, self.backpressure.full_routes(), account);
-            let Some(message) = self.jetstream_host.inbox.pop(waits) else { break };
+        for _ in 0..self.services.jetstream_host.inbox.len() {
+            let waits =
+                |account| is_blocked(jetstream, self.flow.backpressure.full_routes(), account);
+            let Some(message) = self.services.jetstream_host.inbox.pop(waits) else { break };
             jetstream.handle(message, self);
             visits += work::MESSAGE + jetstream.take_visits() + work::take_incurred();
-            if self.router.work.saturating_sub(before) + visits > budget {
+            if self.routing.router.work.saturating_sub(before) + visits > budget {
                 break;
             }
         }
-        self.jetstream_host.inbox.end_quantum();
+        self.services.jetstream_host.inbox.end_quantum();
     }
 
     /// Passes JetStream's backlogs to the inbox, and resumes the publishers that may continue.
     fn update_backlogs(&mut self, jetstream: &JetStream) {
-        self.jetstream_host.inbox.set_backlogs(jetstream.backlogs());
-        for publisher in self.jetstream_host.inbox.take_released() {
-            self.notify_throttled(publisher, false);
+        self.services.jetstream_host.inbox.set_backlogs(jetstream.backlogs());
+        for publisher in self.services.jetstream_host.inbox.take_released() {
+            self.flow_control().notify_throttled(publisher, false);
         }
     }
 }
 
-impl MessageBus for Engine {
+impl Pipeline<'_> {
+    /// Queues the copies of one message that the router has made for JetStream.
+    pub(crate) fn enqueue_for_jetstream(&mut self, message: &Message<'_>) {
+        let is_shared = message.origin.provenance().is_multiplexed();
+        let ingress = if is_shared { Ingress::Shared } else { Ingress::Local };
+        let requester =
+            self.routing.incoming.requester.take().or_else(|| self.conns.audited_client(message));
+        for mut message in
+            self.routing.router.inbox.extract_if(.., |copy| copy.subscription >= WITH_CRLF)
+        {
+            let account = message.account;
+            message.requester.clone_from(&requester);
+            let is_for_stream = ringmesh_jetstream::is_stream_id(message.subscription);
+            self.routing.router.work += work::stream_message(message.body.len());
+            if self.services.jetstream_host.inbox.push(message, ingress) {
+                self.routing.router.load.congested = Some(account);
+            } else {
+                self.routing.router.load.has_stored |= is_for_stream;
+            }
+        }
+    }
+
+    /// Queues a message that has crossed an import. Its publisher is not throttled, because an
+    /// importer could otherwise stall the exporter.
+    pub(crate) fn enqueue_imported(&mut self, message: Delivered) {
+        self.routing.router.work += work::stream_message(message.body.len());
+        self.services.jetstream_host.inbox.push(message, Ingress::Shared);
+    }
+}
+
+impl Connections {
+    /// The publisher of a message, if it is a client of this shard that an advisory may name.
+    pub(crate) fn audited_client(&self, message: &Message<'_>) -> Option<Box<Requester>> {
+        let slot = message.origin.client()?;
+        if !is_audited(message.subject) {
+            return None;
+        }
+        Some(Box::new(Requester { permissions: None, ..self.requester(slot, message.account)? }))
+    }
+}
+
+impl FlowControl<'_> {
+    /// Makes a publisher wait for the congested queue of `account`.
+    pub(crate) fn throttle(&mut self, publisher: PublisherId, account: AccountId) {
+        if self.services.jetstream_host.inbox.throttle(publisher, account) {
+            self.notify_throttled(publisher, true);
+        }
+    }
+
+    fn notify_throttled(&mut self, publisher: PublisherId, is_throttled: bool) {
+        let PublisherId { shard, token } = publisher;
+        if shard == self.cx.mail.shard {
+            self.flow.backpressure.set_throttled(token, is_throttled);
+        } else {
+            self.cx.mail.post(shard, ShardMessage::Throttle { publisher: token, is_throttled });
+        }
+    }
+}
+
+impl MessageBus for JetStreamDriver<'_> {
     fn subscribe(&mut self, key: InterestKey<'_>, id: u32) -> SubscriptionId {
-        self.announce(key, 1);
-        self.subscribe_internal(id, key)
+        self.subscriptions().announce(key, 1);
+        self.subscriptions().subscribe_internal(id, key)
     }
 
     fn unsubscribe(&mut self, id: SubscriptionId) {
-        self.unsubscribe_internal(id);
+        self.subscriptions().unsubscribe_internal(id);
     }
 
     fn discard_queued(&mut self, account: AccountId, id: u32) {
-        self.jetstream_host.inbox.discard(account, id);
+        self.services.jetstream_host.inbox.discard(account, id);
     }
 
     fn has_interest(&mut self, account: AccountId, subject: &[u8], queue: Option<&[u8]>) -> bool {
         Principal::Delivery.may_address(account, subject)
-            && (self.router.has_interest_in(account, subject, queue)
-                || ImportRules::of(&self.options).is_imported_advisory(account, subject))
+            && (self.routing.router.has_interest_in(account, subject, queue)
+                || ImportRules::of(&self.cx.options).is_imported_advisory(account, subject))
     }
 
     fn has_literal_interest(
@@ -541,37 +556,39 @@ impl MessageBus for Engine {
         queue: Option<&[u8]>,
     ) -> bool {
         Principal::Delivery.may_address(account, subject)
-            && self.router.has_subscription_to(account, subject, queue)
+            && self.routing.router.has_subscription_to(account, subject, queue)
     }
 
     fn has_get_responder(&mut self, account: AccountId, subject: &[u8], except: u32) -> bool {
-        self.router.has_get_responder(&self.links, account, subject, except)
+        self.routing.router.has_get_responder(&self.conns.links, account, subject, except)
     }
 
     fn take_new_interest(&mut self, visit: &mut dyn FnMut(AccountId, &[u8])) {
-        self.router.take_new_interest(visit);
+        self.routing.router.take_new_interest(visit);
     }
 
     fn generation(&self, account: AccountId) -> u64 {
-        self.router.generation(account)
+        self.routing.router.generation(account)
     }
 
     fn publish(&mut self, message: &Message<'_>) -> PublishOutcome {
-        self.router.load.clear();
-        let mut delivery = self.publish_internal(message);
-        if ImportRules::of(&self.options).is_imported_advisory(message.account, message.subject) {
-            delivery.add(&self.export_advisory(message));
+        self.routing.router.load.clear();
+        let mut delivery = self.pipeline().publish_internal(message);
+        if ImportRules::of(&self.cx.options).is_imported_advisory(message.account, message.subject)
+        {
+            delivery.add(&self.pipeline().export_advisory(message));
         }
-        self.note_full_routes(message.account);
+        self.flow_control().note_full_routes(message.account);
         let is_backlogged = self.is_backlogged(message.account);
         let fills_inbox = self
+            .routing
             .router
             .load
             .congested
-            .is_some_and(|account| self.jetstream_host.inbox.is_full(account));
+            .is_some_and(|account| self.services.jetstream_host.inbox.is_full(account));
         if delivery.has_no_recipient() {
             PublishOutcome::NoInterest
-        } else if fills_inbox || is_backlogged || self.router.load.all_slow() {
+        } else if fills_inbox || is_backlogged || self.routing.router.load.all_slow() {
             PublishOutcome::Slow
         } else {
             PublishOutcome::Queued
@@ -579,24 +596,24 @@ impl MessageBus for Engine {
     }
 
     fn count_replicated(&mut self, account: AccountId, messages: u64, bytes: u64) {
-        let counters = self.account_counters.of(account);
+        let counters = self.telemetry.accounts.of(account);
         counters.replicated_msgs += messages;
         counters.replicated_bytes += bytes;
     }
 
     fn is_backlogged(&self, account: AccountId) -> bool {
-        self.backpressure.full_routes().contains(account)
+        self.flow.backpressure.full_routes().contains(account)
     }
 
     fn max_pending(&self) -> usize {
-        self.options.outbound.max_pending
+        self.cx.options.outbound.max_pending
     }
 
     fn max_payload(&self) -> u32 {
-        self.options.limits.max_payload
+        self.cx.options.limits.max_payload
     }
 
     fn record_trace_event(&mut self, trace: u32, step: Option<Step>) {
-        self.add_to_trace(trace, step.into_iter().collect());
+        self.trace_recorder().add_to_trace(trace, step.into_iter().collect());
     }
 }

@@ -1,11 +1,11 @@
 //! Runs JetStream as an internal subscriber of the shard.
 //!
 //! The rest of the crate uses only what this file exports, and the methods that `host` gives the
-//! engine. `absent.rs` has the same items, for a build without the `jetstream` feature.
+//! drivers. `absent.rs` has the same items, for a build without the `jetstream` feature.
 
 mod host;
 mod inbox;
 
 pub(crate) use host::JetStreamHost;
 pub use ringmesh_jetstream::JetStream;
-pub(crate) use ringmesh_jetstream::{is_stream_id, reject_system_account};
+pub(crate) use ringmesh_jetstream::{is_stream_id, system_account_rejection};

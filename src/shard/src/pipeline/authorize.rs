@@ -13,9 +13,10 @@ use ringmesh_conn::{Sender, Trust};
 use ringmesh_proto::encode::Violation;
 use ringmesh_routing::router::Message;
 
-use crate::Engine;
 use crate::auth::rule::Rule;
+use crate::drivers::Authorizer;
 use crate::imports::rules::ImportRules;
+use crate::owners::Context;
 
 /// Why a message is not authorized.
 #[derive(Clone, Copy)]
@@ -28,7 +29,7 @@ pub(crate) enum Denial<'a> {
     Rule(Violation<'a>, Rule),
 }
 
-impl Engine {
+impl Authorizer<'_> {
     /// Authorizes the subject of a message. `named` is the subject before account mappings.
     #[inline]
     pub(crate) fn authorize_subject<'a>(
@@ -57,7 +58,7 @@ impl Engine {
             .is_some_and(|permissions| permissions.may_publish(checked))
         {
             Err(Denial::Rule(violation, Rule::Alias))
-        } else if self.is_strict() && namespace::has_mqtt_prefix(checked) {
+        } else if self.cx.is_strict() && namespace::has_mqtt_prefix(checked) {
             // A leaf node expects these subjects to need no allow entry.
             Err(Denial::Rule(violation, Rule::MqttStorage))
         } else {
@@ -93,7 +94,7 @@ impl Engine {
         }
         let broken_rule = match Namespace::of(sender.account, reply) {
             Namespace::Application => {
-                if self.options.accounts.has_rules() && self.is_api_alias(sender, reply) {
+                if self.cx.options.accounts.has_rules() && self.is_api_alias(sender, reply) {
                     Some(Rule::ApiReply)
                 } else {
                     self.is_reply_denied(sender, message.subject, reply)
@@ -176,8 +177,8 @@ impl Engine {
     pub(crate) fn may_trace_to(&mut self, sender: Sender, dest: &[u8]) -> bool {
         if sender.policy.trust == Trust::Peer {
             // No interest restricts a destination, so `import` has to apply to the message.
-            return !self.sessions.is_route(sender.slot)
-                || self.options.routes.import.permits(dest);
+            return !self.conns.sessions.is_route(sender.slot)
+                || self.cx.options.routes.import.permits(dest);
         }
         Namespace::of(sender.account, dest) == Namespace::Application
             && !subject::is_reserved(dest)
@@ -185,16 +186,12 @@ impl Engine {
     }
 
     fn permissions_of(&self, sender: Sender) -> Option<&Permissions> {
-        self.sessions.get(sender.slot)?.permissions.as_deref()
-    }
-
-    pub(super) fn is_strict(&self) -> bool {
-        self.options.enforcement == Enforcement::Strict
+        self.conns.sessions.get(sender.slot)?.permissions.as_deref()
     }
 
     /// The sender's permissions, for a check that only strict enforcement makes.
     fn strict_permissions_of(&self, sender: Sender) -> Option<&Permissions> {
-        if self.is_strict() { self.permissions_of(sender) } else { None }
+        if self.cx.is_strict() { self.permissions_of(sender) } else { None }
     }
 
     /// Refuses a subject that is closed to this kind of connection.
@@ -209,20 +206,21 @@ impl Engine {
                 Denial::Reserved(violation)
             });
         }
-        let (is_reserved, is_closed_storage) =
-            if let Some(leaf) = self.sessions.get(slot).and_then(|session| session.state.leaf()) {
-                let subject = namespace::strip_gateway_prefix(subject);
-                let is_state = is_mqtt && namespace::mqtt_topic(subject).is_none();
-                (
-                    subject::is_reserved(subject)
-                        || ringmesh_conn::leaf::is_local_only(leaf, account, subject),
-                    is_state && !self.may_use_mqtt_internals(sender),
-                )
-            } else {
-                // As in nats-server, system users may address its Raft groups.
-                let is_raft = account == AccountId::SYSTEM && subject::is_raft_subject(subject);
-                (subject::is_reserved(subject) && !is_raft, is_mqtt && self.is_strict())
-            };
+        let (is_reserved, is_closed_storage) = if let Some(leaf) =
+            self.conns.sessions.get(slot).and_then(|session| session.state.leaf())
+        {
+            let subject = namespace::strip_gateway_prefix(subject);
+            let is_state = is_mqtt && namespace::mqtt_topic(subject).is_none();
+            (
+                subject::is_reserved(subject)
+                    || ringmesh_conn::leaf::is_local_only(leaf, account, subject),
+                is_state && !self.may_use_mqtt_internals(sender),
+            )
+        } else {
+            // As in nats-server, system users may address its Raft groups.
+            let is_raft = account == AccountId::SYSTEM && subject::is_raft_subject(subject);
+            (subject::is_reserved(subject) && !is_raft, is_mqtt && self.cx.is_strict())
+        };
         if is_reserved {
             Err(Denial::Reserved(violation))
         } else if is_closed_storage {
@@ -251,7 +249,7 @@ impl Engine {
         }
         let subject = namespace::strip_gateway_prefix(subject);
         let Some(permissions) = self.permissions_of(sender) else { return true };
-        let is_strict = self.is_strict();
+        let is_strict = self.cx.is_strict();
         let is_client = sender.policy.trust == Trust::Client;
         if !is_strict && !is_client && namespace::has_mqtt_prefix(subject) {
             // As in nats-server, another server needs no allow entry to use MQTT's streams.
@@ -284,11 +282,12 @@ impl Engine {
             // checks a leaf node's as it was sent.
             let checks_local = is_client || is_strict;
             let checks_prefixed = !is_client || is_strict;
-            let own = self.options.jetstream.as_ref().map(|jetstream| jetstream.domain.as_bytes());
+            let own =
+                self.cx.options.jetstream.as_ref().map(|jetstream| jetstream.domain.as_bytes());
             let is_own = own == Some(domain);
             if checks_local
                 && (permissions.denies_publish(&local) || is_too_wide(&local))
-                && (is_own || (own.is_none() && self.shared.cluster_domains.contains(domain)))
+                && (is_own || (own.is_none() && self.cx.shared.cluster_domains.contains(domain)))
             {
                 return false;
             }
@@ -334,11 +333,11 @@ impl Engine {
     #[cold]
     fn is_api_alias(&mut self, sender: Sender, subject: &[u8]) -> bool {
         let subject = namespace::strip_gateway_prefix(subject);
-        let mapped = self.map_in(sender.account, subject);
+        let mapped = self.cx.map_in(sender.account, subject);
         let subject = mapped.as_deref().map_or(subject, Subject::as_bytes);
         let is_api =
             |subject: &[u8]| Namespace::of(sender.account, subject) != Namespace::Application;
-        let services = &self.options.accounts.get(sender.account).services;
+        let services = &self.cx.options.accounts.get(sender.account).services;
         let imports_api = |subject: &[u8]| {
             services
                 .iter()
@@ -347,8 +346,14 @@ impl Engine {
         };
         is_api(subject)
             || imports_api(subject)
-            || ImportRules::of(&self.options)
+            || ImportRules::of(&self.cx.options)
                 .in_own_domain(subject)
                 .is_some_and(|local| imports_api(&local))
+    }
+}
+
+impl Context {
+    pub(super) fn is_strict(&self) -> bool {
+        self.options.enforcement == Enforcement::Strict
     }
 }

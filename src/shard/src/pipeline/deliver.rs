@@ -25,32 +25,35 @@ use ringmesh_routing::router::fence::Fencing;
 use ringmesh_routing::router::repeat::{PublishTemplate, Repeated};
 use ringmesh_routing::router::{CachedPublish, Delivery, Message, Origin, names};
 
-use crate::Engine;
+use crate::drivers::{Pipeline, Recorder};
 use crate::imports::latency::is_tracked;
+use crate::owners::{Connections, Context};
 
 /// The longest control line that is cached.
 const LINE_COMPARED_MAX: usize = 512;
 /// The shortest run from another shard for which caching the recipients pays off.
 const RUN_MESSAGES_MIN: usize = 4;
 
-impl Engine {
+impl Pipeline<'_> {
     /// Publishes the leading messages of `bytes` that repeat the cached control line, within the
     /// budget. Returns the bytes consumed; 0 if the next message needs the full pipeline.
     pub(crate) fn publish_repeated(&mut self, slot: ConnSlot, bytes: &[u8]) -> usize {
         if !self.is_repeated(slot, bytes) {
             return 0;
         }
-        let Some(publisher) = self.sessions.publisher(slot) else { return 0 };
+        let Some(publisher) = self.conns.sessions.publisher(slot) else { return 0 };
         let Some(last) = publisher.last_publish.as_deref() else { return 0 };
         // Large messages have their own blocks, and dropping is decided per message.
-        if !last.is_ordinary || last.size as usize > INLINE_MESSAGE_MAX || self.router.drop_for_slow
+        if !last.is_ordinary
+            || last.size as usize > INLINE_MESSAGE_MAX
+            || self.routing.router.drop_for_slow
         {
             return 0;
         }
-        if !self.router.replies.is_empty() && self.router.has_reply_mapping(last) {
+        if !self.routing.router.replies.is_empty() && self.routing.router.has_reply_mapping(last) {
             return 0;
         }
-        let (count, stride) = last.count(bytes, self.budget.messages(last.work));
+        let (count, stride) = last.count(bytes, self.flow.budget.messages(last.work));
         if count == 0 {
             return 0;
         }
@@ -62,29 +65,29 @@ impl Engine {
         if !shards.is_empty() {
             let Some(first) = self.first_message(slot, &repeated) else { return 0 };
             for shard in shards.iter() {
-                let token = self.links.token(slot);
+                let token = self.conns.links.token(slot);
                 let more = repeated.bodies().skip(1);
-                self.mail.post_run(shard, token, &first, more);
+                self.cx.mail.post_run(shard, token, &first, more);
             }
-            self.counters.mailbox_out_msgs += messages;
-        } else if last.members.is_empty() && !self.sessions.is_route(slot) {
-            self.counters.unrouted_msgs += messages;
+            self.telemetry.counters.mailbox_out_msgs += messages;
+        } else if last.members.is_empty() && !self.conns.sessions.is_route(slot) {
+            self.telemetry.counters.unrouted_msgs += messages;
         }
-        let delivered = self.router.publish_repeated(&mut self.links, &repeated);
-        self.budget.spend(messages * last.work);
-        if let Some(publisher) = self.sessions.publisher_mut(slot) {
-            publisher.active_at = self.now;
+        let delivered = self.routing.router.publish_repeated(&mut self.conns.links, &repeated);
+        self.flow.budget.spend(messages * last.work);
+        if let Some(publisher) = self.conns.sessions.publisher_mut(slot) {
+            publisher.active_at = self.cx.now;
             publisher.touched_shards |= shards;
         }
-        self.count_in(slot, messages, messages * size);
-        if self.sessions.is_route(slot) {
-            self.account_counters.of(account).from_routes.count(messages, messages * size);
+        self.recorder().count_in(slot, messages, messages * size);
+        if self.conns.sessions.is_route(slot) {
+            self.telemetry.accounts.of(account).from_routes.count(messages, messages * size);
         }
-        self.counters.routed_msgs += messages;
-        self.count_out(account, delivered.clients, delivered.clients * size);
-        self.count_forwarded(account, [delivered.routes, delivered.gateways, 0], size);
-        self.backpressure.note_shards(shards);
-        self.pause_if_slow(slot);
+        self.telemetry.counters.routed_msgs += messages;
+        self.recorder().count_out(account, delivered.clients, delivered.clients * size);
+        self.recorder().count_forwarded(account, [delivered.routes, delivered.gateways, 0], size);
+        self.flow.backpressure.note_shards(shards);
+        self.flow_control().pause_if_slow(slot);
         count * stride
     }
 
@@ -92,7 +95,8 @@ impl Engine {
     fn first_message<'a>(&self, slot: ConnSlot, repeated: &Repeated<'a>) -> Option<Message<'a>> {
         let PublishTemplate { account, subject, reply, origin } =
             self.template(slot, repeated.last.account, repeated.bytes)?;
-        let policy = if self.sessions.is_route(slot) { Policy::ROUTE } else { Policy::CLIENT };
+        let policy =
+            if self.conns.sessions.is_route(slot) { Policy::ROUTE } else { Policy::CLIENT };
         let body = repeated.bodies().next()?;
         let principal = policy.principal;
         let header_len = None;
@@ -123,8 +127,8 @@ impl Engine {
         let Message { account, subject, reply, origin, .. } = *message;
         let stride = message.body.len();
         if run.bodies.len() < RUN_MESSAGES_MIN * stride
-            || self.router.drop_for_slow
-            || self.options.trace.is_some()
+            || self.routing.router.drop_for_slow
+            || self.cx.options.trace.is_some()
             || !message.principal.may_address(account, subject)
         {
             return 0;
@@ -135,42 +139,45 @@ impl Engine {
             last.remember(run.key, size, account);
             return 0;
         }
-        if last.generation != Some(self.router.generation(account)) {
+        if last.generation != Some(self.routing.router.generation(account)) {
             let template = PublishTemplate { account, subject, reply, origin };
-            self.router.prepare_repeated(&self.links, last, &template);
+            self.routing.router.prepare_repeated(&self.conns.links, last, &template);
         }
         if !last.is_ordinary {
             return 0;
         }
-        let count = (run.bodies.len() / stride).min(self.budget.messages(last.work));
+        let count = (run.bodies.len() / stride).min(self.flow.budget.messages(last.work));
         let repeated = Repeated { last, bytes: run.bodies, count, stride };
-        let delivered = self.router.publish_repeated(&mut self.links, &repeated);
+        let delivered = self.routing.router.publish_repeated(&mut self.conns.links, &repeated);
         let size = u64::from(last.size);
-        self.budget.spend(count as u64 * last.work);
-        self.count_out(account, delivered.clients, delivered.clients * size);
-        self.count_forwarded(account, [delivered.routes, delivered.gateways, 0], size);
+        self.flow.budget.spend(count as u64 * last.work);
+        self.recorder().count_out(account, delivered.clients, delivered.clients * size);
+        self.recorder().count_forwarded(account, [delivered.routes, delivered.gateways, 0], size);
         count * stride
     }
 
     /// Whether `bytes` starts with the cached control line. Refreshes its recipients if interest
     /// has changed.
     fn is_repeated(&mut self, slot: ConnSlot, bytes: &[u8]) -> bool {
-        let last =
-            self.sessions.publisher(slot).and_then(|publisher| publisher.last_publish.as_deref());
+        let last = self
+            .conns
+            .sessions
+            .publisher(slot)
+            .and_then(|publisher| publisher.last_publish.as_deref());
         let Some(last) = last.filter(|last| last.is_set() && last.begins(bytes)) else {
             return false;
         };
         let account = last.account;
-        if last.generation == Some(self.router.generation(account)) {
+        if last.generation == Some(self.routing.router.generation(account)) {
             return true;
         }
         let Some(template) = self.template(slot, account, bytes) else { return false };
-        let publisher = self.sessions.publisher_mut(slot);
+        let publisher = self.conns.sessions.publisher_mut(slot);
         let Some(last) = publisher.and_then(|publisher| publisher.last_publish.as_deref_mut())
         else {
             return false;
         };
-        self.router.prepare_repeated(&self.links, last, &template);
+        self.routing.router.prepare_repeated(&self.conns.links, last, &template);
         true
     }
 
@@ -181,9 +188,9 @@ impl Engine {
         account: AccountId,
         bytes: &'a [u8],
     ) -> Option<PublishTemplate<'a>> {
-        if let Some(client) = self.sessions.get(slot) {
+        if let Some(client) = self.conns.sessions.get(slot) {
             let origin = Origin::Client { slot, echo: client.options.echo };
-            return match client::next(bytes, self.options.limits.max_control_line) {
+            return match client::next(bytes, self.cx.options.limits.max_control_line) {
                 client::Step::Op { op: ClientOp::Publish(publish), .. } => {
                     let Publish { subject, reply, .. } = publish;
                     Some(PublishTemplate { account, subject, reply, origin })
@@ -193,7 +200,7 @@ impl Engine {
                 }
             };
         }
-        let route = self.sessions.route(slot)?;
+        let route = self.conns.sessions.route(slot)?;
         match route::next(bytes, route.names_accounts()) {
             route::Step::Op { op: RouteOp::Message(routed), .. }
                 if route.phase == RoutePhase::Registered =>
@@ -213,13 +220,6 @@ impl Engine {
         }
     }
 
-    pub(crate) fn publish_limits(&self, slot: ConnSlot) -> PublishLimits {
-        let client = self.sessions.get(slot);
-        let headers = client.is_some_and(|client| client.options.headers != HeaderSupport::No);
-        let own = client.and_then(|client| client.limits.payload).unwrap_or(u32::MAX);
-        PublishLimits { max_payload: self.options.limits.max_payload.min(own), headers }
-    }
-
     /// Redirects a routed message for queue groups that have no local member any more. Returns the
     /// shards to which it was posted.
     pub(crate) fn redirect_routed(
@@ -234,14 +234,14 @@ impl Engine {
         }
         let message = &Message { traced: None, ..*message };
         for group in names(groups) {
-            if self.router.targets.is_served(group) {
+            if self.routing.router.targets.is_served(group) {
                 continue;
             }
-            let target = self.router.redirect(&mut self.links, message, group);
+            let target = self.routing.router.redirect(&mut self.conns.links, message, group);
             if let Some((shard, groups)) =
                 target.and_then(|target| GroupLists::remote(target, group))
             {
-                self.mail.redirect_routed(shard, route, message, groups);
+                self.cx.mail.redirect_routed(shard, route, message, groups);
                 shards.insert(shard);
             }
         }
@@ -266,38 +266,38 @@ impl Engine {
         let delivery = match block {
             Some(block) => {
                 let message = Message { block: Some(&block), ..*message };
-                let delivery = self.router.publish(&mut self.links, &message);
-                self.links.pool.recycle_shared(block);
+                let delivery = self.routing.router.publish(&mut self.conns.links, &message);
+                self.conns.links.pool.recycle_shared(block);
                 delivery
             }
-            None => self.router.publish(&mut self.links, message),
+            None => self.routing.router.publish(&mut self.conns.links, message),
         };
         if let Some(traced) = message.traced {
-            self.note_recipients(traced, message);
+            self.trace_recorder().note_recipients(traced, message);
         }
-        if !self.router.offers.is_empty() {
-            self.tracer().deliveries(message, &self.router, &self.links);
-            self.router.offers.clear();
+        if !self.routing.router.offers.is_empty() {
+            self.conns.tracer(self.cx).deliveries(message, &self.routing.router, &self.conns.links);
+            self.routing.router.offers.clear();
         }
         if let Some(reply) = message.reply.filter(|reply| delivery.local > 0 && is_tracked(reply)) {
-            self.imports.note_tracked_delivery(message.account, reply, self.now);
+            self.routing.imports.note_tracked_delivery(message.account, reply, self.cx.now);
         }
         let size = (message.body.len() - CRLF.len()) as u64;
-        self.count_out(message.account, delivery.local.into(), delivery.local_bytes);
+        self.recorder().count_out(message.account, delivery.local.into(), delivery.local_bytes);
         let forwarded = [delivery.routes, delivery.gateways, delivery.leafs].map(u64::from);
-        self.count_forwarded(message.account, forwarded, size);
+        self.recorder().count_forwarded(message.account, forwarded, size);
         if !delivery.shards.is_empty() {
             let needs_responder = wants_responders
                 && Delivery { shards: ShardSet::NONE, ..delivery }.has_no_recipient();
             self.post_to_shards(publisher, needs_responder, message);
         }
-        if !self.router.targets.importing_streams.is_empty() {
+        if !self.routing.router.targets.importing_streams.is_empty() {
             self.deliver_to_importing_streams(message);
         }
-        while let Some(id) = self.router.exhausted.pop() {
-            self.end_exhausted(id);
+        while let Some(id) = self.routing.router.exhausted.pop() {
+            self.subscriptions().end_exhausted(id);
         }
-        if !self.router.inbox.is_empty() {
+        if !self.routing.router.inbox.is_empty() {
             self.dispatch_internal(message);
         }
         delivery
@@ -313,16 +313,34 @@ impl Engine {
         if self.reject_out_of_scope(message) || (wants_responders && self.defer(slot, message)) {
             return;
         }
-        self.counters.unrouted_msgs += 1;
+        self.telemetry.counters.unrouted_msgs += 1;
         if wants_responders && let Some(reply) = message.reply {
-            self.send_no_responders(slot, message.account, reply, message.subject);
+            self.responder().send_no_responders(slot, message.account, reply, message.subject);
         }
+    }
+
+    /// Copies a large body into a shared block.
+    fn share(&mut self, body: &[u8]) -> Option<Arc<Block>> {
+        let mut block =
+            (body.len() > INLINE_MESSAGE_MAX).then(|| self.conns.links.pool.payload(body.len()))?;
+        Arc::get_mut(&mut block)?.extend_from_slice(body);
+        Some(block)
+    }
+}
+
+impl Connections {
+    pub(crate) fn publish_limits(&self, cx: &Context, slot: ConnSlot) -> PublishLimits {
+        let client = self.sessions.get(slot);
+        let headers = client.is_some_and(|client| client.options.headers != HeaderSupport::No);
+        let own = client.and_then(|client| client.limits.payload).unwrap_or(u32::MAX);
+        PublishLimits { max_payload: cx.options.limits.max_payload.min(own), headers }
     }
 
     /// Checks the CRLF after a payload. `at` is its offset in the operation.
     #[inline]
     pub(crate) fn check_payload_end(
         &self,
+        cx: &Context,
         slot: ConnSlot,
         at: usize,
         behind: &[u8],
@@ -330,29 +348,22 @@ impl Engine {
         match client::payload_end(behind) {
             Ok(true) => Ok(()),
             Ok(false) | Err(_) => {
-                Err(self.reject_payload_end(slot, ParseError::UnknownOperation, at, behind))
+                Err(self.reject_payload_end(cx, slot, ParseError::UnknownOperation, at, behind))
             }
         }
-    }
-
-    /// Copies a large body into a shared block.
-    fn share(&mut self, body: &[u8]) -> Option<Arc<Block>> {
-        let mut block =
-            (body.len() > INLINE_MESSAGE_MAX).then(|| self.links.pool.payload(body.len()))?;
-        Arc::get_mut(&mut block)?.extend_from_slice(body);
-        Some(block)
     }
 
     /// Caches a control line for the fast path. Without an `account`, clears the cache instead.
     /// Returns false if the line is known not to qualify.
     pub(crate) fn cache_line(
         &mut self,
+        cx: &Context,
         slot: ConnSlot,
         line: &[u8],
         size: u32,
         account: Option<AccountId>,
     ) -> bool {
-        let is_comparable = line.len() <= LINE_COMPARED_MAX && self.options.trace.is_none();
+        let is_comparable = line.len() <= LINE_COMPARED_MAX && cx.options.trace.is_none();
         let Some(publisher) = self.sessions.publisher_mut(slot) else { return false };
         if is_comparable && let Some(account) = account {
             let last = publisher.last_publish.get_or_insert_default();
@@ -365,32 +376,34 @@ impl Engine {
             false
         }
     }
+}
 
+impl Recorder<'_> {
     /// Counts inbound messages and their header and payload bytes.
     #[inline]
     pub(crate) fn count_in(&mut self, slot: ConnSlot, messages: u64, bytes: u64) {
-        self.counters.in_msgs += messages;
-        self.counters.in_bytes += bytes;
-        if let Some(client) = self.sessions.get_mut(slot) {
+        self.telemetry.counters.in_msgs += messages;
+        self.telemetry.counters.in_bytes += bytes;
+        if let Some(client) = self.conns.sessions.get_mut(slot) {
             client.publisher.count_in(messages, bytes);
             if let Some(limiter) = &mut client.rate_limiter {
-                limiter.charge(self.now, messages, bytes);
+                limiter.charge(self.cx.now, messages, bytes);
             }
-            let account = self.account_counters.of(client.account);
+            let account = self.telemetry.accounts.of(client.account);
             account.count_in(messages, bytes);
             if client.kind.is_leaf() {
                 account.from_leafs.count(messages, bytes);
             }
-        } else if let Some(publisher) = self.sessions.publisher_mut(slot) {
+        } else if let Some(publisher) = self.conns.sessions.publisher_mut(slot) {
             publisher.count_in(messages, bytes);
         }
     }
 
     /// Counts messages sent to clients.
     fn count_out(&mut self, account: AccountId, messages: u64, bytes: u64) {
-        self.counters.out_msgs += messages;
-        self.counters.out_bytes += bytes;
-        self.account_counters.of(account).count_out(messages, bytes);
+        self.telemetry.counters.out_msgs += messages;
+        self.telemetry.counters.out_bytes += bytes;
+        self.telemetry.accounts.of(account).count_out(messages, bytes);
     }
 
     /// Counts messages of one size sent to other servers. `all` includes `gateways` and `leafs`.
@@ -399,9 +412,9 @@ impl Engine {
         if all == 0 {
             return;
         }
-        self.counters.out_msgs += all;
-        self.counters.out_bytes += all * size;
-        let account = self.account_counters.of(account);
+        self.telemetry.counters.out_msgs += all;
+        self.telemetry.counters.out_bytes += all * size;
+        let account = self.telemetry.accounts.of(account);
         let routes = all - gateways - leafs;
         account.to_routes.count(routes, routes * size);
         account.to_gateways.count(gateways, gateways * size);

@@ -24,7 +24,9 @@ use ringmesh_routing::mailbox::{Inbound, ShardMessage};
 use ringmesh_routing::router::{Message, Origin, Provenance, Refusal, Traced};
 use ringmesh_routing::sublist::{Importer, Owner};
 
-use crate::{Engine, ShardEvent, dispatch};
+use crate::drivers::{Pipeline, TraceRecorder};
+use crate::owners::{Connections, Context};
+use crate::{ShardEvent, dispatch};
 
 /// Open traces per account.
 const OPEN_MAX: usize = 16_384;
@@ -93,60 +95,7 @@ impl MessageTraces {
     }
 }
 
-impl Engine {
-    /// Starts a trace if the headers request one and the sender may publish to its destination.
-    pub(crate) fn start_trace(
-        &mut self,
-        sender: Sender,
-        request: &TraceRequest<'_>,
-    ) -> TraceDecision {
-        let Sender { slot, account, policy } = sender;
-        let headers = request.headers;
-        let mut named =
-            headers::trace_dests(headers).filter(|dest| subject::is_valid_literal(dest));
-        if let Some(dest) = named.find(|dest| !self.may_trace_to(sender, dest)) {
-            return TraceDecision::Denied(dest.into());
-        }
-        let is_sampled = || headers::trace_dest(headers).is_none() && headers::is_sampled(headers);
-        if headers::contains(headers, headers::TRACE_ORIGIN_ACCOUNT)
-            && (headers::requests_trace(headers) || is_sampled())
-        {
-            // An older nats-server on the path would publish the events in any account it names.
-            let name = headers::TRACE_ORIGIN_ACCOUNT;
-            self.log_error(slot, format_args!("Message not traced: it has the header {name}"));
-            return TraceDecision::Disabled;
-        }
-        let Some((dest, sampling)) = self.dest_of(account, headers) else {
-            return TraceDecision::Publish(None);
-        };
-        let is_first_server = policy.trust == Trust::Client;
-        if !subject::is_valid_literal(&dest) {
-            if is_first_server {
-                let dest = String::from_utf8_lossy(&dest);
-                let problem = "is not valid, won't be able to trace events";
-                self.log_error(slot, format_args!("Destination {dest:?} {problem}"));
-            }
-            return TraceDecision::Publish(unreported(headers));
-        }
-        if is_first_server && sampling < 100 && self.random.u8(..100) >= sampling {
-            return TraceDecision::Disabled;
-        }
-        let is_account_default = headers::trace_dest(headers).is_none();
-        if is_account_default && !self.may_trace_to(sender, &dest) {
-            return TraceDecision::Denied(dest);
-        }
-        TraceDecision::Publish(Some(self.begin_trace(slot, account, &dest, request)))
-    }
-
-    /// The trace destination for these headers, and its sampling percentage.
-    fn dest_of(&self, account: AccountId, headers: &[u8]) -> Option<(Box<[u8]>, u8)> {
-        if let Some(dest) = headers::trace_dest(headers) {
-            return (dest != headers::TRACE_DISABLED).then(|| (dest.into(), 100));
-        }
-        let rule = self.options.accounts.get(account).msg_trace.as_ref()?;
-        headers::is_sampled(headers).then(|| (rule.dest.as_bytes().into(), rule.sampling))
-    }
-
+impl TraceRecorder<'_> {
     fn begin_trace(
         &mut self,
         slot: ConnSlot,
@@ -155,15 +104,15 @@ impl Engine {
         request: &TraceRequest<'_>,
     ) -> Traced {
         let TraceRequest { subject, headers, size } = *request;
-        let peer = self.peer(slot);
+        let peer = self.conns.peer(slot);
         let hop = headers::value(headers, headers::TRACE_HOP.as_bytes());
         let hop = if peer.kind == Peer::CLIENT { None } else { hop.map(text) };
-        self.router.hops.begin(hop.unwrap_or_default());
+        self.routing.router.hops.begin(hop.unwrap_or_default());
         let listener = Listener::Subscriber { dest: dest.into(), headers: headers.into(), size };
         let step = Step::Ingress {
-            ts: self.wall,
+            ts: self.cx.wall,
             peer,
-            acc: self.options.accounts.name(account).to_owned(),
+            acc: self.cx.options.accounts.name(account).to_owned(),
             subj: text(subject),
             error: String::new(),
         };
@@ -184,24 +133,25 @@ impl Engine {
             Some(hop) if message.origin.provenance() != Provenance::Local => text(hop) + ".",
             _ => String::new(),
         };
-        self.router.hops.begin(format!("{prefix}s{}", self.mail.shard.0));
+        self.routing.router.hops.begin(format!("{prefix}s{}", self.cx.mail.shard.0));
         let listener = Listener::Shard(from, traced.number);
         let number = self.open_trace(message.account, listener, Vec::new());
         Traced { number, ..traced }
     }
 
     fn open_trace(&mut self, account: AccountId, listener: Listener, steps: Vec<Step>) -> u32 {
-        let count = self.traces.counts.entry(account).or_default();
+        let count = self.telemetry.traces.counts.entry(account).or_default();
         *count += 1;
         if *count > OPEN_MAX
-            && let Some(index) = self.traces.open.iter().position(|open| open.account == account)
-            && let Some(oldest) = self.traces.open.remove(index)
+            && let Some(index) =
+                self.telemetry.traces.open.iter().position(|open| open.account == account)
+            && let Some(oldest) = self.telemetry.traces.open.remove(index)
         {
             self.emit_trace(oldest);
         }
-        self.traces.last = self.traces.last.wrapping_add(1).max(UNREPORTED + 1);
-        let number = self.traces.last;
-        self.traces.open.push_back(Open { number, account, listener, steps, missing: 1 });
+        self.telemetry.traces.last = self.telemetry.traces.last.wrapping_add(1).max(UNREPORTED + 1);
+        let number = self.telemetry.traces.last;
+        self.telemetry.traces.open.push_back(Open { number, account, listener, steps, missing: 1 });
         number
     }
 
@@ -209,30 +159,18 @@ impl Engine {
     pub(crate) fn record_trace_step(
         &mut self,
         traced: Option<Traced>,
-        step: impl FnOnce(&Self) -> Step,
+        step: impl FnOnce(&Context) -> Step,
     ) {
         if let Some(traced) = traced {
-            let step = step(self);
+            let step = step(self.cx);
             self.note_steps(traced.number, [step]);
         }
     }
 
     fn note_steps(&mut self, number: u32, steps: impl IntoIterator<Item = Step>) {
-        if let Some(open) = self.traces.get(number) {
+        if let Some(open) = self.telemetry.traces.get(number) {
             let charge = |step: &Step| work::incur((STEP_BYTES + step.text_len()) as u64);
             open.steps.extend(steps.into_iter().inspect(charge));
-        }
-    }
-
-    /// Traces a `max_payload` violation, if the headers have arrived.
-    pub(crate) fn trace_too_large(&mut self, slot: ConnSlot, publish: &Publish<'_>, rest: &[u8]) {
-        let headers = rest.get(..publish.header_len.unwrap_or(0) as usize).unwrap_or_default();
-        let Some(client) = self.sessions.get(slot) else { return };
-        let sender = Sender { slot, account: client.account, policy: Policy::CLIENT };
-        let request = TraceRequest { subject: publish.subject, headers, size: publish.size };
-        if let TraceDecision::Publish(traced) = self.start_trace(sender, &request) {
-            self.note_refusal(traced, "maximum payload exceeded".to_owned());
-            self.close_trace(traced);
         }
     }
 
@@ -247,34 +185,29 @@ impl Engine {
 
     /// Sets the error of the ingress event.
     fn note_refusal(&mut self, traced: Option<Traced>, reason: String) {
-        let open = traced.and_then(|traced| self.traces.get(traced.number));
+        let open = traced.and_then(|traced| self.telemetry.traces.get(traced.number));
         if let Some(Step::Ingress { error, .. }) = open.and_then(|open| open.steps.first_mut()) {
             *error = reason;
         }
     }
 
-    /// A subject mapping event.
-    pub(crate) fn mapped(&self, subject: &Subject) -> Step {
-        Step::Mapped { ts: self.wall, to: text(subject.reported()) }
-    }
-
     /// Records the egress events of the message that was just delivered.
     pub(crate) fn note_recipients(&mut self, traced: Traced, message: &Message<'_>) {
-        let hops = std::mem::take(&mut self.router.hops.sent);
-        let Some(open) = self.traces.get(traced.number) else { return };
-        let streams = self.router.inbox.iter().filter(|one| one.traced.is_some()).count();
-        open.missing += self.router.targets.all_shards().len();
+        let hops = std::mem::take(&mut self.routing.router.hops.sent);
+        let Some(open) = self.telemetry.traces.get(traced.number) else { return };
+        let streams = self.routing.router.inbox.iter().filter(|one| one.traced.is_some()).count();
+        open.missing += self.routing.router.targets.all_shards().len();
         open.missing += u32::try_from(streams).unwrap_or(0);
         let mut steps = self.steps_to_clients();
         if !matches!(message.origin, Origin::Shard { .. }) {
-            steps.extend(self.own_service(message));
+            steps.extend(self.cx.own_service(message));
         }
         for hop in hops {
-            let leaf = self.sessions.get(hop.slot).filter(|session| session.kind.is_leaf());
-            let acc = leaf.map_or("", |leaf| self.options.accounts.name(leaf.account));
+            let leaf = self.conns.sessions.get(hop.slot).filter(|session| session.kind.is_leaf());
+            let acc = leaf.map_or("", |leaf| self.cx.options.accounts.name(leaf.account));
             steps.push(Step::Egress {
-                ts: self.wall,
-                peer: self.peer(hop.slot),
+                ts: self.cx.wall,
+                peer: self.conns.peer(hop.slot),
                 hop: hop.name,
                 acc: acc.to_owned(),
                 sub: String::new(),
@@ -288,24 +221,24 @@ impl Engine {
     /// The egress events for clients.
     fn steps_to_clients(&self) -> Vec<Step> {
         let mut steps = Vec::new();
-        for offer in self.router.offers.iter().take(CLIENTS_MAX) {
-            let subscription = self.router.subscriptions.get(offer.subscription.index());
+        for offer in self.routing.router.offers.iter().take(CLIENTS_MAX) {
+            let subscription = self.routing.router.subscriptions.get(offer.subscription.index());
             let Some(subscription) = subscription else { continue };
             let (Owner::Client(slot) | Owner::Import(Importer::Client(slot))) = subscription.owner
             else {
                 continue;
             };
-            let Some(client) = self.sessions.get(slot) else { continue };
-            let acc = self.options.accounts.name(client.account).to_owned();
+            let Some(client) = self.conns.sessions.get(slot) else { continue };
+            let acc = self.cx.options.accounts.name(client.account).to_owned();
             if let Some(subject) = &offer.imported_as {
-                steps.push(Step::Export { ts: self.wall, acc: acc.clone(), to: text(subject) });
-                if !self.router.allows_trace(offer.subscription) {
+                steps.push(Step::Export { ts: self.cx.wall, acc: acc.clone(), to: text(subject) });
+                if !self.routing.router.allows_trace(offer.subscription) {
                     continue;
                 }
             }
             steps.push(Step::Egress {
-                ts: self.wall,
-                peer: self.peer(slot),
+                ts: self.cx.wall,
+                peer: self.conns.peer(slot),
                 hop: String::new(),
                 acc,
                 sub: text(&subscription.subject),
@@ -314,6 +247,128 @@ impl Engine {
             });
         }
         steps
+    }
+
+    /// Marks local delivery as complete.
+    pub(crate) fn close_trace(&mut self, traced: Option<Traced>) {
+        if let Some(traced) = traced {
+            self.add_to_trace(traced.number, Vec::new());
+        }
+    }
+
+    /// Adds the report of a shard or stream, and emits the trace if it was the last.
+    pub(crate) fn add_to_trace(&mut self, number: u32, steps: Vec<Step>) {
+        self.note_steps(number, steps);
+        let Some(index) = self.telemetry.traces.index_of(number) else { return };
+        self.telemetry.traces.open[index].missing -= 1;
+        if self.telemetry.traces.open[index].missing == 0
+            && let Some(open) = self.telemetry.traces.open.remove(index)
+        {
+            self.emit_trace(open);
+        }
+    }
+
+    fn emit_trace(&mut self, open: Open) {
+        let Open { account, listener, mut steps, .. } = open;
+        self.telemetry.traces.counts.entry(account).and_modify(|count| *count -= 1);
+        match listener {
+            Listener::Shard(shard, number) => {
+                self.cx.mail.post(shard, ShardMessage::Traced { number, steps });
+            }
+            Listener::Subscriber { dest, headers, size } => {
+                // Only other accounts are named.
+                let home = self.cx.options.accounts.name(account);
+                for step in &mut steps {
+                    if let Step::Egress { acc, .. } = step
+                        && acc == home
+                    {
+                        acc.clear();
+                    }
+                }
+                let events: usize = steps.iter().map(|step| STEP_BYTES + step.text_len()).sum();
+                let bytes = TRACE_BYTES + headers.len() + events;
+                let trace = MessageTrace { account, dest, headers, size, steps };
+                self.notifier().emit_inbound(account, vec![trace], |_| bytes, Context::pass_traces);
+            }
+        }
+    }
+}
+
+impl Pipeline<'_> {
+    /// Starts a trace if the headers request one and the sender may publish to its destination.
+    pub(crate) fn start_trace(
+        &mut self,
+        sender: Sender,
+        request: &TraceRequest<'_>,
+    ) -> TraceDecision {
+        let Sender { slot, account, policy } = sender;
+        let headers = request.headers;
+        let mut named =
+            headers::trace_dests(headers).filter(|dest| subject::is_valid_literal(dest));
+        if let Some(dest) = named.find(|dest| !self.authorizer().may_trace_to(sender, dest)) {
+            return TraceDecision::Denied(dest.into());
+        }
+        let is_sampled = || headers::trace_dest(headers).is_none() && headers::is_sampled(headers);
+        if headers::contains(headers, headers::TRACE_ORIGIN_ACCOUNT)
+            && (headers::requests_trace(headers) || is_sampled())
+        {
+            // An older nats-server on the path would publish the events in any account it names.
+            let name = headers::TRACE_ORIGIN_ACCOUNT;
+            self.conns
+                .log(self.cx)
+                .error(slot, format_args!("Message not traced: it has the header {name}"));
+            return TraceDecision::Disabled;
+        }
+        let Some((dest, sampling)) = self.dest_of(account, headers) else {
+            return TraceDecision::Publish(None);
+        };
+        let is_first_server = policy.trust == Trust::Client;
+        if !subject::is_valid_literal(&dest) {
+            if is_first_server {
+                let dest = String::from_utf8_lossy(&dest);
+                let problem = "is not valid, won't be able to trace events";
+                self.conns.log(self.cx).error(slot, format_args!("Destination {dest:?} {problem}"));
+            }
+            return TraceDecision::Publish(unreported(headers));
+        }
+        if is_first_server && sampling < 100 && self.cx.random.u8(..100) >= sampling {
+            return TraceDecision::Disabled;
+        }
+        let is_account_default = headers::trace_dest(headers).is_none();
+        if is_account_default && !self.authorizer().may_trace_to(sender, &dest) {
+            return TraceDecision::Denied(dest);
+        }
+        TraceDecision::Publish(Some(
+            self.trace_recorder().begin_trace(slot, account, &dest, request),
+        ))
+    }
+
+    /// The trace destination for these headers, and its sampling percentage.
+    fn dest_of(&self, account: AccountId, headers: &[u8]) -> Option<(Box<[u8]>, u8)> {
+        if let Some(dest) = headers::trace_dest(headers) {
+            return (dest != headers::TRACE_DISABLED).then(|| (dest.into(), 100));
+        }
+        let rule = self.cx.options.accounts.get(account).msg_trace.as_ref()?;
+        headers::is_sampled(headers).then(|| (rule.dest.as_bytes().into(), rule.sampling))
+    }
+
+    /// Traces a `max_payload` violation, if the headers have arrived.
+    pub(crate) fn trace_too_large(&mut self, slot: ConnSlot, publish: &Publish<'_>, rest: &[u8]) {
+        let headers = rest.get(..publish.header_len.unwrap_or(0) as usize).unwrap_or_default();
+        let Some(client) = self.conns.sessions.get(slot) else { return };
+        let sender = Sender { slot, account: client.account, policy: Policy::CLIENT };
+        let request = TraceRequest { subject: publish.subject, headers, size: publish.size };
+        if let TraceDecision::Publish(traced) = self.start_trace(sender, &request) {
+            self.trace_recorder().note_refusal(traced, "maximum payload exceeded".to_owned());
+            self.trace_recorder().close_trace(traced);
+        }
+    }
+}
+
+impl Context {
+    /// A subject mapping event.
+    pub(crate) fn mapped(&self, subject: &Subject) -> Step {
+        Step::Mapped { ts: self.wall, to: text(subject.reported()) }
     }
 
     /// A service import event.
@@ -329,50 +384,6 @@ impl Engine {
         is_own.then(|| self.service_event(AccountId::SYSTEM, message.subject, message.subject))
     }
 
-    /// Marks local delivery as complete.
-    pub(crate) fn close_trace(&mut self, traced: Option<Traced>) {
-        if let Some(traced) = traced {
-            self.add_to_trace(traced.number, Vec::new());
-        }
-    }
-
-    /// Adds the report of a shard or stream, and emits the trace if it was the last.
-    pub(crate) fn add_to_trace(&mut self, number: u32, steps: Vec<Step>) {
-        self.note_steps(number, steps);
-        let Some(index) = self.traces.index_of(number) else { return };
-        self.traces.open[index].missing -= 1;
-        if self.traces.open[index].missing == 0
-            && let Some(open) = self.traces.open.remove(index)
-        {
-            self.emit_trace(open);
-        }
-    }
-
-    fn emit_trace(&mut self, open: Open) {
-        let Open { account, listener, mut steps, .. } = open;
-        self.traces.counts.entry(account).and_modify(|count| *count -= 1);
-        match listener {
-            Listener::Shard(shard, number) => {
-                self.mail.post(shard, ShardMessage::Traced { number, steps });
-            }
-            Listener::Subscriber { dest, headers, size } => {
-                // Only other accounts are named.
-                let home = self.options.accounts.name(account);
-                for step in &mut steps {
-                    if let Step::Egress { acc, .. } = step
-                        && acc == home
-                    {
-                        acc.clear();
-                    }
-                }
-                let events: usize = steps.iter().map(|step| STEP_BYTES + step.text_len()).sum();
-                let bytes = TRACE_BYTES + headers.len() + events;
-                let trace = MessageTrace { account, dest, headers, size, steps };
-                self.emit_inbound(account, vec![trace], |_| bytes, Self::pass_traces);
-            }
-        }
-    }
-
     /// Traces go through the first shard, which publishes them, so that the interest in their
     /// destination arrives there first.
     fn pass_traces(&mut self, list: Inbound<MessageTrace>) {
@@ -382,7 +393,9 @@ impl Engine {
             self.mail.post(ShardId::FIRST, ShardMessage::ControlTraces(list));
         }
     }
+}
 
+impl Connections {
     /// The other end of a connection, as traces name it.
     fn peer(&self, slot: ConnSlot) -> Peer {
         if let Some(route) = self.sessions.route(slot) {

@@ -6,7 +6,7 @@
 //!  the server ─▶ publish_internal: headers ─────────────────────┘
 //! ```
 //!
-//! Each protocol parses and validates its own framing, then calls [`Engine::ingest`] with its
+//! Each protocol parses and validates its own framing, then calls [`Pipeline::ingest`] with its
 //! [`Policy`]. As in nats-server, a client's permissions apply to the mapped subject, and a
 //! leaf node's to the one that it has sent.
 
@@ -29,15 +29,16 @@ use ringmesh_routing::router::{Delivery, Message, Origin};
 
 use self::authorize::Denial;
 use self::mappings::ACK_PREFIX;
-use super::Engine;
 use super::imports::latency::is_tracked;
 use super::imports::request_info::RequestInfo;
+use crate::drivers::Pipeline;
+use crate::owners::Connections;
 use message_trace::{TraceDecision, TraceRequest};
 
 /// The publisher of the server's own messages: a token that names no link.
 pub(super) const NO_PUBLISHER: Token = Token::new(u32::MAX, 2);
 
-impl Engine {
+impl Pipeline<'_> {
     /// Publishes a message from a connection.
     #[inline]
     pub(super) fn ingest(
@@ -49,7 +50,7 @@ impl Engine {
         debug_assert_eq!(message.principal, policy.principal);
         let sender = Sender { slot, account: message.account, policy };
         if policy.trust == Trust::Peer
-            && self.options.has_gateways()
+            && self.cx.options.has_gateways()
             && crate::protocols::gateway::route_reply(self, slot, message)
         {
             return Ingested::Published { mapped: None };
@@ -61,7 +62,7 @@ impl Engine {
     }
 
     fn has_directives(&self, message: &Message<'_>) -> bool {
-        if self.options.accounts.get(message.account).msg_trace.is_some() {
+        if self.cx.options.accounts.get(message.account).msg_trace.is_some() {
             headers::has_directives(message.headers())
         } else {
             headers::has_nats_directives(message.headers())
@@ -81,18 +82,18 @@ impl Engine {
         match self.start_trace(sender, &request) {
             TraceDecision::Publish(traced) => {
                 let outcome = self.map_and_authorize(sender, &Message { traced, ..*message }, true);
-                self.close_trace(traced);
+                self.trace_recorder().close_trace(traced);
                 outcome
             }
             TraceDecision::Denied(dest) if sender.policy.trust == Trust::Client => {
                 self.reject(sender, message, Denial::Reserved(Violation::Publish(&dest)))
             }
             TraceDecision::Denied(dest) if sender.policy.trust == Trust::Peer => {
-                self.log().route_violation(sender.slot, &dest);
+                self.conns.log(self.cx).route_violation(sender.slot, &dest);
                 Ingested::Dropped
             }
             TraceDecision::Denied(dest) => {
-                self.log_violation(sender.slot, Violation::Publish(&dest), b"");
+                self.conns.log(self.cx).violation(sender.slot, Violation::Publish(&dest), b"");
                 self.ingest_untraced(sender, message)
             }
             TraceDecision::Disabled => self.ingest_untraced(sender, message),
@@ -124,7 +125,8 @@ impl Engine {
             }
             Trust::Leaf => {
                 let disclosure = Disclosure::Account { by: sender.account };
-                let info = RequestInfo::new(&self.sessions, &self.options, self.clocks());
+                let info =
+                    RequestInfo::new(&self.conns.sessions, &self.cx.options, self.cx.clocks());
                 Some(info.identify(Some(sender.slot), message, disclosure))
             }
             Trust::Hub | Trust::Peer => None,
@@ -144,10 +146,10 @@ impl Engine {
         }
         let slot = sender.slot;
         let original_subject = message.subject;
-        let has_rules = self.options.accounts.has_rules();
+        let has_rules = self.cx.options.accounts.has_rules();
         let is_ack = original_subject.starts_with(ACK_PREFIX);
         if is_ack {
-            self.note_ack(slot, message);
+            self.conns.note_ack(slot, message);
         }
         let short = if is_ack { self.short_ack_subject(sender, original_subject) } else { None };
         let mapped = if has_rules {
@@ -157,7 +159,7 @@ impl Engine {
         };
         let renamed;
         let message = if let Some(subject) = &mapped {
-            self.record_trace_step(message.traced, |engine| engine.mapped(subject));
+            self.trace_recorder().record_trace_step(message.traced, |cx| cx.mapped(subject));
             let is_same = subject.as_bytes() == original_subject.as_bytes();
             let origin = if is_same { message.origin } else { message.origin.after_mapping() };
             renamed = Message { subject, origin, ..*message };
@@ -165,15 +167,18 @@ impl Engine {
         } else {
             message
         };
-        let is_pedantic = self.sessions.get(slot).is_some_and(|session| session.options.pedantic);
+        let is_pedantic =
+            self.conns.sessions.get(slot).is_some_and(|session| session.options.pedantic);
         if is_pedantic && !subject::is_valid_literal(original_subject) {
-            self.refuse(slot, ErrorText::InvalidPublishSubject);
+            self.responder().refuse(slot, ErrorText::InvalidPublishSubject);
         }
         let mut verdict = self
+            .authorizer()
             .authorize_subject(sender, original_subject, message.subject)
-            .and_then(|()| self.authorize_reply(sender, message));
+            .and_then(|()| self.authorizer().authorize_reply(sender, message));
         if has_directives {
-            verdict = verdict.and_then(|()| self.authorize_stream_headers(sender, message));
+            verdict =
+                verdict.and_then(|()| self.authorizer().authorize_stream_headers(sender, message));
         }
         if let Err(denial) = verdict {
             return self.reject(sender, message, denial);
@@ -185,7 +190,7 @@ impl Engine {
     #[cold]
     fn reject(&mut self, sender: Sender, message: &Message<'_>, denial: Denial<'_>) -> Ingested {
         // A repeated control line skips the pipeline, so only authorized lines stay cached.
-        if let Some(publisher) = self.sessions.publisher_mut(sender.slot) {
+        if let Some(publisher) = self.conns.sessions.publisher_mut(sender.slot) {
             publisher.invalidate_publish_cache();
         }
         let (Denial::Permission(violation)
@@ -193,9 +198,9 @@ impl Engine {
         | Denial::Rule(violation, _)) = denial;
         if let Denial::Rule(Violation::Publish(subject) | Violation::Reply(subject), rule) = denial
         {
-            self.log_rule(sender.slot, subject, rule);
+            self.recorder().log_rule(sender.slot, subject, rule);
         }
-        self.record_trace_violation(message.traced, violation);
+        self.trace_recorder().record_trace_violation(message.traced, violation);
         let outcome = match (sender.policy.trust, denial) {
             (Trust::Client, _) => Ingested::Dropped,
             (Trust::Leaf, Denial::Permission(_)) => Ingested::Fatal,
@@ -204,7 +209,7 @@ impl Engine {
                 return Ingested::Dropped;
             }
         };
-        self.deny(sender.slot, violation, b"");
+        self.responder().deny(sender.slot, violation, b"");
         outcome
     }
 
@@ -215,7 +220,7 @@ impl Engine {
         let is_client = sender.policy.trust == Trust::Client;
         if is_client {
             // `+OK` precedes the deliveries, which may include one to the publisher.
-            self.acknowledge(slot);
+            self.responder().acknowledge(slot);
         }
         if is_tracked(message.subject) {
             self.report_tracked_response(slot, message);
@@ -223,37 +228,35 @@ impl Engine {
         // Clients never see the gateway prefix of a reply subject, so it is restored here.
         let (prefixed, rewritten);
         let mut message = message;
-        if is_client && !self.router.replies.is_empty() {
-            prefixed =
-                self.router.replies.prefixed_subject(message.account, message.subject, self.now);
+        if is_client && !self.routing.router.replies.is_empty() {
+            prefixed = self.routing.router.replies.prefixed_subject(
+                message.account,
+                message.subject,
+                self.cx.now,
+            );
             if let Some(subject) = prefixed.as_deref() {
                 rewritten = Message { subject, ..*message };
                 message = &rewritten;
             }
-        } else if let Some(reply) = self.without_untrusted_prefix(sender, message.reply) {
+        } else if let Some(reply) =
+            self.authorizer().without_untrusted_prefix(sender, message.reply)
+        {
             rewritten = Message { reply: Some(reply), ..*message };
             message = &rewritten;
         }
-        let wants_responders = message.reply.is_some() && self.wants_no_responders(slot);
+        let wants_responders = message.reply.is_some() && self.conns.wants_no_responders(slot);
         let imported = self.import(slot, wants_responders, message);
         let needs_responder = wants_responders && imported.has_no_recipient();
-        let delivery = self.deliver(self.links.token(slot), needs_responder, message);
+        let delivery = self.deliver(self.conns.links.token(slot), needs_responder, message);
         if is_client && imported.has_no_recipient() && delivery.has_no_recipient() {
             self.on_no_subscriber(slot, wants_responders, message);
         }
         self.finish_ingest(sender, delivery.shards | imported.shards);
     }
 
-    /// Whether a client has opted in to status 503 for requests without a responder.
-    pub(super) fn wants_no_responders(&self, slot: ConnSlot) -> bool {
-        self.sessions
-            .get(slot)
-            .is_some_and(|session| session.options.headers == HeaderSupport::NoResponders)
-    }
-
     /// Delivers a message from a route or gateway.
     fn forward(&mut self, sender: Sender, message: &Message<'_>) {
-        let token = self.links.token(sender.slot);
+        let token = self.conns.links.token(sender.slot);
         let mut shards = self.deliver(token, false, message).shards;
         if let Origin::Route { groups, .. } = message.origin {
             shards |= self.redirect_routed(token, message, groups);
@@ -263,17 +266,17 @@ impl Engine {
 
     #[inline]
     fn finish_ingest(&mut self, sender: Sender, shards: ShardSet) {
-        self.counters.routed_msgs += 1;
-        if let Some(publisher) = self.sessions.publisher_mut(sender.slot) {
-            publisher.active_at = self.now;
+        self.telemetry.counters.routed_msgs += 1;
+        if let Some(publisher) = self.conns.sessions.publisher_mut(sender.slot) {
+            publisher.active_at = self.cx.now;
             publisher.touched_shards |= shards;
         }
-        self.backpressure.note_shards(shards);
+        self.flow.backpressure.note_shards(shards);
         if sender.policy.has_backpressure {
-            self.pause_if_slow(sender.slot);
-            self.pause_if_expensive(sender.slot);
+            self.flow_control().pause_if_slow(sender.slot);
+            self.flow_control().pause_if_expensive(sender.slot);
         } else if !shards.is_empty() {
-            self.pause_if_mailbox_full(sender.slot);
+            self.flow_control().pause_if_mailbox_full(sender.slot);
         }
     }
 
@@ -286,5 +289,14 @@ impl Engine {
             return self.deliver(NO_PUBLISHER, false, &message.with_body(Some(&body)));
         }
         self.deliver(NO_PUBLISHER, false, message)
+    }
+}
+
+impl Connections {
+    /// Whether a client has opted in to status 503 for requests without a responder.
+    pub(super) fn wants_no_responders(&self, slot: ConnSlot) -> bool {
+        self.sessions
+            .get(slot)
+            .is_some_and(|session| session.options.headers == HeaderSupport::NoResponders)
     }
 }

@@ -12,7 +12,7 @@ use ringmesh_proto::encode::CRLF;
 use ringmesh_proto::headers;
 use ringmesh_routing::router::{Message, Origin};
 
-use crate::Engine;
+use crate::drivers::Pipeline;
 
 /// Whether a subject is neither reserved nor the reply subject of an import.
 #[inline]
@@ -33,7 +33,7 @@ fn ordinary_body<'a>(publish: &Publish<'_>, rest: &'a [u8]) -> Option<&'a [u8]> 
     is_ordinary.then_some(body)
 }
 
-impl Engine {
+impl Pipeline<'_> {
     /// Publishes the leading ordinary messages of `bytes`, within the budget. `publish` is the
     /// first control line, which takes `line_len` bytes. Returns the bytes consumed; 0 if the first
     /// message needs [`ingest`](Self::ingest).
@@ -44,28 +44,28 @@ impl Engine {
         mut line_len: usize,
         bytes: &'a [u8],
     ) -> usize {
-        let Some(client) = self.sessions.get(slot) else { return 0 };
+        let Some(client) = self.conns.sessions.get(slot) else { return 0 };
         let account = client.account;
-        let rules = self.options.accounts.get(account);
+        let rules = self.cx.options.accounts.get(account);
         let needs_pipeline = client.options.verbose
             || client.options.pedantic
             || client.rate_limiter.is_some()
-            || self.options.trace.is_some()
+            || self.cx.options.trace.is_some()
             || !rules.mappings.is_empty()
             || !rules.services.is_empty()
             || rules.msg_trace.is_some()
-            || !self.router.replies.is_empty();
+            || !self.routing.router.replies.is_empty();
         if needs_pipeline {
             return 0;
         }
         let is_restricted = client.permissions.is_some();
         // Strict enforcement relates a reply subject to the sender's permissions.
-        let checks_replies = is_restricted && self.is_strict();
+        let checks_replies = is_restricted && self.cx.is_strict();
         let takes_no_responders = client.options.headers == HeaderSupport::NoResponders;
         let origin = Origin::Client { slot, echo: client.options.echo };
         let sender = Sender { slot, account, policy: Policy::CLIENT };
-        let limits = self.publish_limits(slot);
-        let token = self.links.token(slot);
+        let limits = self.conns.publish_limits(self.cx, slot);
+        let token = self.conns.links.token(slot);
         let mut previous_line: &[u8] = &[];
         let mut rest = bytes;
         while let Some(body) = ordinary_body(&publish, &rest[line_len..])
@@ -78,11 +78,11 @@ impl Engine {
             // it is cached, because it removes a line that must not stay there.
             let is_repeated = header_len.is_none()
                 && line == previous_line
-                && self.cache_line(slot, line, size, Some(account));
-            if is_restricted && !self.may_publish(slot, account, subject) {
+                && self.conns.cache_line(self.cx, slot, line, size, Some(account));
+            if is_restricted && !self.authorizer().may_publish(slot, account, subject) {
                 break;
             }
-            self.count_in(slot, 1, size.into());
+            self.recorder().count_in(slot, 1, size.into());
             let message = Message {
                 account,
                 subject,
@@ -102,10 +102,13 @@ impl Engine {
             self.finish_ingest(sender, delivery.shards);
             previous_line = line;
             rest = &rest[line_len + body.len()..];
-            if is_repeated || self.sessions.is_paused(slot) || self.is_share_used() {
+            if is_repeated
+                || self.conns.sessions.is_paused(slot)
+                || self.flow_control().is_share_used()
+            {
                 break;
             }
-            match client::next(rest, self.options.limits.max_control_line) {
+            match client::next(rest, self.cx.options.limits.max_control_line) {
                 client::Step::Op { op: ClientOp::Publish(next), line_len: next_len } => {
                     publish = next;
                     line_len = next_len;

@@ -2,7 +2,7 @@
 //!
 //! [`Budget`](budget::Budget), [`Backpressure`](backpressure::Backpressure),
 //! [`MemoryLimit`](memory_limit::MemoryLimit) and [`Timers`](timers::Timers) own the state and make
-//! the decisions. Only [`driver`] knows the engine: it resumes and closes connections.
+//! the decisions. [`driver`] pauses, wakes and closes connections accordingly.
 
 pub(super) mod backpressure;
 pub(super) mod budget;

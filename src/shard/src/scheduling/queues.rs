@@ -12,6 +12,7 @@ use ringmesh_routing::outbound::{Closing, Link, LinkTable};
 
 use super::memory_limit;
 use crate::ShardCommand;
+use crate::owners::{Connections, Context};
 
 /// The time without progress after which publishers stop waiting for a recipient. It covers a
 /// garbage collection, and the large steps in which a socket's send buffer becomes free.
@@ -35,7 +36,17 @@ pub(super) struct Queues<'a> {
     pub(super) pending_bytes: &'a AtomicUsize,
 }
 
-impl Queues<'_> {
+impl<'a> Queues<'a> {
+    pub(super) fn new(cx: &'a Context, conns: &'a Connections) -> Self {
+        Self {
+            now: cx.now,
+            options: &cx.options,
+            links: &conns.links,
+            mail: &cx.mail,
+            pending_bytes: &cx.shared.pending_bytes,
+        }
+    }
+
     /// The shards among `shards` whose mailbox is full.
     #[inline]
     pub(super) fn full_mailboxes(&self, shards: ShardSet) -> ShardSet {

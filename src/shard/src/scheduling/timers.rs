@@ -43,7 +43,7 @@ impl Timers {
     }
 
     /// Detaches the timers that have expired, so that their handlers can schedule new ones.
-    pub(super) fn take_due(&mut self, clocks: Clocks) -> Vec<(Token, Timer)> {
+    pub(crate) fn take_due(&mut self, clocks: Clocks) -> Vec<(Token, Timer)> {
         let mut due = std::mem::take(&mut self.due);
         self.wheel.advance(clocks.now, &mut due);
         self.expiries.advance(clocks.wall, &mut due);
@@ -51,7 +51,7 @@ impl Timers {
     }
 
     /// Takes back the drained buffer of [`take_due`](Self::take_due).
-    pub(super) fn recycle(&mut self, due: Vec<(Token, Timer)>) {
+    pub(crate) fn recycle(&mut self, due: Vec<(Token, Timer)>) {
         debug_assert!(due.is_empty(), "a timer would fire twice");
         self.due = due;
     }

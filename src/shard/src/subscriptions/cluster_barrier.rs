@@ -14,7 +14,8 @@ use ringmesh_conn::route::PINGS_MAX;
 use ringmesh_ring::Token;
 use ringmesh_routing::mailbox::ShardMessage;
 
-use crate::Engine;
+use super::shard_barrier::JETSTREAM_BARRIER;
+use crate::drivers::BarrierDriver;
 
 /// The timeout of a round.
 const ROUND_TIMEOUT: Duration = Duration::from_secs(2);
@@ -54,65 +55,66 @@ impl Barriers {
     }
 }
 
-impl Engine {
+impl BarrierDriver<'_> {
     /// Adds a waiter to the next round.
     pub(crate) fn begin_cluster_barrier(&mut self, waiter: BarrierWaiter) {
-        self.barriers.next_waiters.push(waiter);
+        self.routing.barriers.next_waiters.push(waiter);
     }
 
     /// Starts a round at the end of a turn.
     pub(crate) fn ping_for_barriers(&mut self) {
-        if self.barriers.next_waiters.is_empty() {
+        if self.routing.barriers.next_waiters.is_empty() {
             return;
         }
         let is_responsive = |slot: &ConnSlot| {
-            self.sessions.route(*slot).is_some_and(|route| route.pings.len() < PINGS_MAX)
+            self.conns.sessions.route(*slot).is_some_and(|route| route.pings.len() < PINGS_MAX)
         };
-        let registered = self.routes.registered();
+        let registered = self.peers.routes.registered();
         let routes_to_ping: Vec<ConnSlot> =
             registered.iter().copied().filter(is_responsive).collect();
         // A route at its limit of outstanding PINGs counts as timed out.
-        self.counters.barrier_timeouts += (registered.len() - routes_to_ping.len()) as u64;
-        let waiters = std::mem::take(&mut self.barriers.next_waiters);
+        self.telemetry.counters.barrier_timeouts +=
+            (registered.len() - routes_to_ping.len()) as u64;
+        let waiters = std::mem::take(&mut self.routing.barriers.next_waiters);
         if routes_to_ping.is_empty() {
             return self.release_waiters(waiters);
         }
-        let generation = self.barriers.next;
-        self.barriers.next = generation.wrapping_add(1) & 0x00ff_ffff;
+        let generation = self.routing.barriers.next;
+        self.routing.barriers.next = generation.wrapping_add(1) & 0x00ff_ffff;
         let left = routes_to_ping.len();
-        let slot = self.barriers.rounds.insert(Round { waiters, left, generation });
+        let slot = self.routing.barriers.rounds.insert(Round { waiters, left, generation });
         let round = Token::new(u32::try_from(slot).unwrap_or(u32::MAX), generation);
         for slot in routes_to_ping {
-            crate::protocols::route::ping_for_barrier(self, slot, round);
+            crate::protocols::route::ping_for_barrier(self.cx, self.conns, slot, round);
         }
-        self.timers.schedule(self.now + ROUND_TIMEOUT, round, Timer::Barrier);
+        self.conns.timers.schedule(self.cx.now + ROUND_TIMEOUT, round, Timer::Barrier);
     }
 
     /// Records that a route has responded or closed.
     pub(crate) fn leave_barrier_round(&mut self, round: Token) {
         let slot = round.index as usize;
-        let Some(waiting) = self.barriers.rounds.get_mut(slot) else { return };
+        let Some(waiting) = self.routing.barriers.rounds.get_mut(slot) else { return };
         if waiting.generation != round.generation {
             return;
         }
         debug_assert!(waiting.left > 0, "a completed round is removed");
         waiting.left -= 1;
         if waiting.left == 0 {
-            let waiters = self.barriers.rounds.remove(slot).waiters;
+            let waiters = self.routing.barriers.rounds.remove(slot).waiters;
             self.release_waiters(waiters);
         }
     }
 
     /// Handles a shard's acknowledgement of a client's barrier.
     pub(crate) fn on_client_barrier_done(&mut self, from: ShardId, token: Token) {
-        if !self.links.is_live(token) {
+        if !self.conns.links.is_live(token) {
             return;
         }
         let slot = ConnSlot::of(token);
-        let Some(client) = self.sessions.get_mut(slot) else { return };
+        let Some(client) = self.conns.sessions.get_mut(slot) else { return };
         if client.publisher.end_barrier(from) {
-            self.pong(slot);
-            self.resume(slot);
+            self.responder().pong(slot);
+            self.conns.wake(slot);
         }
     }
 
@@ -120,13 +122,13 @@ impl Engine {
     pub(crate) fn on_barrier_timeout(&mut self, round: Token) {
         let slot = round.index as usize;
         let is_match = |waiting: &Round| waiting.generation == round.generation;
-        if !self.barriers.rounds.get(slot).is_some_and(is_match) {
+        if !self.routing.barriers.rounds.get(slot).is_some_and(is_match) {
             return;
         }
-        let waiting = self.barriers.rounds.remove(slot);
-        self.counters.barrier_timeouts += waiting.left as u64;
-        for slot in self.routes.registered() {
-            let Some(route) = self.sessions.route(*slot) else { continue };
+        let waiting = self.routing.barriers.rounds.remove(slot);
+        self.telemetry.counters.barrier_timeouts += waiting.left as u64;
+        for slot in self.peers.routes.registered() {
+            let Some(route) = self.conns.sessions.route(*slot) else { continue };
             if route.pings.iter().any(|ping| ping.round == Some(round)) {
                 let rid = route.rid;
                 let slot = slot.index();
@@ -142,10 +144,12 @@ impl Engine {
 
     fn release_waiters(&mut self, waiters: Vec<BarrierWaiter>) {
         for BarrierWaiter { shard, token } in waiters {
-            if shard == self.mail.shard {
-                self.on_barrier_done(shard, token);
+            if shard != self.cx.mail.shard {
+                self.cx.mail.post(shard, ShardMessage::BarrierDone(token));
+            } else if token.index == JETSTREAM_BARRIER {
+                self.services.jetstream_host.on_barrier_passed(token.generation);
             } else {
-                self.mail.post(shard, ShardMessage::BarrierDone(token));
+                self.on_client_barrier_done(shard, token);
             }
         }
     }

@@ -13,7 +13,8 @@ use ringmesh_proto::encode;
 use ringmesh_routing::outbound::{HubPing, LeafLink, LinkKind};
 use ringmesh_routing::router::fence;
 
-use crate::Engine;
+use crate::drivers::Subscriptions;
+use crate::owners::{Connections, Context};
 use crate::protocols::route;
 
 /// The fence groups of this server's streams, each with its number of subscriptions.
@@ -32,7 +33,7 @@ impl OwnFences {
     }
 }
 
-impl Engine {
+impl Subscriptions<'_> {
     /// Applies a change of this server's interest in a fence group. A new group is unconfirmed on
     /// each route or hub that cannot name it, until that peer has answered a PING.
     pub(super) fn on_fence_interest(&mut self, account: AccountId, group: &Name, change: i32) {
@@ -40,26 +41,41 @@ impl Engine {
             return;
         }
         // A stream that only gains or loses a subject has had no election.
-        let is_new = match self.own_fences.change(group, change) {
+        let is_new = match self.routing.own_fences.change(group, change) {
             (0, 1..) => true,
             (1.., 0) => false,
             _ => return,
         };
         for slot in self.peers_fenced_by_ping(account) {
-            let Some(link) = self.links.at_mut(slot) else { continue };
+            let Some(link) = self.conns.links.at_mut(slot) else { continue };
             if !is_new {
                 link.unconfirmed_fences.remove(group);
                 continue;
             }
-            link.unconfirmed_fences.add(group, self.now);
+            link.unconfirmed_fences.add(group, self.cx.now);
             if link.kind.leaf().is_some() {
-                self.ping_hub_for_fences(slot);
+                self.conns.ping_hub_for_fences(self.cx, slot);
             } else {
-                route::ping_for_fences(self, slot);
+                route::ping_for_fences(self.cx, self.conns, slot);
             }
         }
     }
 
+    /// The routes and hubs of an account that cannot name fence groups.
+    fn peers_fenced_by_ping(&self, account: AccountId) -> Vec<ConnSlot> {
+        let kind = |slot: ConnSlot| self.conns.links.at(slot).map(|link| &link.kind);
+        let routes = self.peers.routes.registered().iter().filter(|slot| {
+            self.conns.sessions.route(**slot).is_some_and(|route| route.interest.carries(account))
+                && kind(**slot).is_some_and(|kind| !kind.supports_fences())
+        });
+        let hubs = self.peers.leafs.advertiser.slots_of(account).iter().filter(|slot| {
+            kind(**slot).and_then(LinkKind::leaf).is_some_and(LeafLink::is_fenced_by_ping)
+        });
+        routes.chain(hubs).copied().collect()
+    }
+}
+
+impl Connections {
     /// Records a keepalive PING, whose PONG must not confirm the groups of a later PING.
     pub(crate) fn note_keepalive(&mut self, slot: ConnSlot) {
         if let Some(pings) = self.hub_pings(slot) {
@@ -68,7 +84,7 @@ impl Engine {
     }
 
     /// Handles a leaf node connection's PONG. Returns false if it answers a keepalive.
-    pub(crate) fn confirm_hub_fences(&mut self, slot: ConnSlot) -> bool {
+    pub(crate) fn confirm_hub_fences(&mut self, cx: &Context, slot: ConnSlot) -> bool {
         let Some(pings) = self.hub_pings(slot) else { return false };
         let (ping, was_last) = (pings.pop_front(), pings.is_empty());
         let Some(link) = self.links.at_mut(slot) else { return false };
@@ -77,26 +93,13 @@ impl Engine {
         }
         // These groups were added while the connection was at its limit of PINGs.
         if was_last && !link.unconfirmed_fences.is_empty() {
-            self.ping_hub_for_fences(slot);
+            self.ping_hub_for_fences(cx, slot);
         }
         matches!(ping, Some(HubPing::Fences(_)))
     }
 
-    /// The routes and hubs of an account that cannot name fence groups.
-    fn peers_fenced_by_ping(&self, account: AccountId) -> Vec<ConnSlot> {
-        let kind = |slot: ConnSlot| self.links.at(slot).map(|link| &link.kind);
-        let routes = self.routes.registered().iter().filter(|slot| {
-            self.sessions.route(**slot).is_some_and(|route| route.interest.carries(account))
-                && kind(**slot).is_some_and(|kind| !kind.supports_fences())
-        });
-        let hubs = self.leafs.advertiser.slots_of(account).iter().filter(|slot| {
-            kind(**slot).and_then(LinkKind::leaf).is_some_and(LeafLink::is_fenced_by_ping)
-        });
-        routes.chain(hubs).copied().collect()
-    }
-
-    fn ping_hub_for_fences(&mut self, slot: ConnSlot) {
-        let ping = HubPing::Fences(self.now);
+    fn ping_hub_for_fences(&mut self, cx: &Context, slot: ConnSlot) {
+        let ping = HubPing::Fences(cx.now);
         let Some(pings) = self.hub_pings(slot) else { return };
         // One PING covers all groups of this turn, because it is sent when the turn ends.
         if pings.len() < PINGS_MAX && pings.back() != Some(&ping) {

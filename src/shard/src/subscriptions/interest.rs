@@ -20,21 +20,21 @@ use ringmesh_routing::mailbox::{PeerSide, ShardMessage, Side};
 use ringmesh_routing::router::{InterestKey, Part, UNNAMED, WeightedInterest, must_announce};
 use ringmesh_routing::sublist::Owner;
 
-use crate::Engine;
+use crate::drivers::Subscriptions;
 
 /// Caps the queue weight of one route's leaf nodes, so that sums cannot overflow.
 const ROUTED_LEAF_WEIGHT_MAX: u32 = 1 << 20;
 
-impl Engine {
+impl Subscriptions<'_> {
     /// Propagates an interest change of this shard's clients. Returns the shards that a barrier
     /// must wait for.
     pub(crate) fn announce(&mut self, key: InterestKey<'_>, change: i32) -> ShardSet {
         self.update_total_interest(key, change, InterestSource::Clients);
-        let others = self.mail.others();
-        if others.is_empty() && !self.options.routes.enabled {
+        let others = self.cx.mail.others();
+        if others.is_empty() && !self.cx.options.routes.enabled {
             return ShardSet::NONE;
         }
-        let (before, after) = self.interest.local.change(Part::Own, key, change);
+        let (before, after) = self.routing.interest.local.change(Part::Own, key, change);
         if must_announce(&key, before.own, after.own) {
             self.post_interest(Side::Clients, key, after.own);
         }
@@ -46,10 +46,10 @@ impl Engine {
     /// Propagates an interest change of route peers.
     pub(crate) fn propagate_route_interest(&mut self, key: InterestKey<'_>, change: i32) {
         self.update_total_interest(key, change, InterestSource::Routes(None));
-        if change == 0 || self.mail.others().is_empty() {
+        if change == 0 || self.cx.mail.others().is_empty() {
             return;
         }
-        let (before, after) = self.interest.routed.change(Part::Own, key, change);
+        let (before, after) = self.routing.interest.routed.change(Part::Own, key, change);
         if must_announce(&key, before.own, after.own) {
             self.post_interest(Side::Routes, key, after.own);
         }
@@ -57,15 +57,15 @@ impl Engine {
 
     /// Sends an interest weight to the other shards.
     fn post_interest(&mut self, side: Side, key: InterestKey<'_>, weight: u32) {
-        self.backpressure.note_interest();
+        self.flow.backpressure.note_interest();
         let message = || ShardMessage::Interest(side, weighted(key, weight));
-        self.mail.post_all(self.mail.others(), message);
+        self.cx.mail.post_all(self.cx.mail.others(), message);
     }
 
     /// Sends an interest change of one of this shard's connections to the other shards.
     fn post_peer_interest(&mut self, side: &PeerSide, key: InterestKey<'_>, change: i32) {
-        self.backpressure.note_interest();
-        self.mail.post_all(self.mail.others(), || ShardMessage::PeerInterest {
+        self.flow.backpressure.note_interest();
+        self.cx.mail.post_all(self.cx.mail.others(), || ShardMessage::PeerInterest {
             side: side.clone(),
             interest: weighted(key, change.unsigned_abs()),
             is_added: change > 0,
@@ -85,12 +85,12 @@ impl Engine {
         };
         let key = interest.key();
         let now = interest.weight;
-        let before = self.router.set_interest(owner, key, now);
+        let before = self.routing.router.set_interest(owner, key, now);
         let now = if key.queue.is_some() { now } else { now.min(1) };
         let change = now.cast_signed().wrapping_sub(before.cast_signed());
         self.update_total_interest(key, change, source);
-        if side == Side::Clients && self.options.routes.enabled {
-            let (before, after) = self.interest.local.change(Part::Others, key, change);
+        if side == Side::Clients && self.cx.options.routes.enabled {
+            let (before, after) = self.routing.interest.local.change(Part::Others, key, change);
             crate::protocols::route::send_interest(self, None, key, before.all(), after.all());
         }
     }
@@ -106,14 +106,14 @@ impl Engine {
         let key = interest.key();
         let size = interest.weight.cast_signed();
         let change = if is_added { size } else { size.wrapping_neg() };
-        let origins = &mut self.router.origins;
+        let origins = &mut self.routing.router.origins;
         let owner = match side {
             PeerSide::Leafs(name) => Owner::ShardLeafs(from, origins.acquire(name.as_deref())),
             PeerSide::RouteLeafs(name) => Owner::ShardRouteLeafs(from, origins.acquire(Some(name))),
             PeerSide::Gateway(slot) => Owner::ShardGateway(from, *slot),
         };
         let update = |weight: u32| weight.wrapping_add_signed(change);
-        let (before, after) = self.router.update_interest(owner, key, update);
+        let (before, after) = self.routing.router.update_interest(owner, key, update);
         let Some(cluster) = owner.leaf_cluster() else {
             return self.update_total_interest(key, change, InterestSource::Gateways);
         };
@@ -122,8 +122,8 @@ impl Engine {
         } else {
             self.apply_leaf_interest(cluster, key, change);
         }
-        self.router.origins.track(cluster, before, after);
-        self.router.origins.release(cluster);
+        self.routing.router.origins.track(cluster, before, after);
+        self.routing.router.origins.release(cluster);
     }
 
     /// Propagates the removal of a subscription that was received over a route.
@@ -135,7 +135,7 @@ impl Engine {
     ) {
         if let Owner::RouteLeafs(_, cluster) = owner {
             self.propagate_routed_leaf_interest(cluster, key, -weight.cast_signed());
-            self.router.origins.track(cluster, weight, 0);
+            self.routing.router.origins.track(cluster, weight, 0);
         } else {
             self.propagate_route_interest(key, -weight.cast_signed());
         }
@@ -160,7 +160,7 @@ impl Engine {
         change: i32,
     ) {
         if change != 0 {
-            let name = self.router.origins.get(cluster).name.as_deref();
+            let name = self.routing.router.origins.get(cluster).name.as_deref();
             self.post_peer_interest(&PeerSide::Leafs(name.map(Into::into)), key, change);
             self.apply_leaf_interest(cluster, key, change);
         }
@@ -168,7 +168,7 @@ impl Engine {
 
     /// Applies an interest change of the leaf nodes of any shard.
     fn apply_leaf_interest(&mut self, cluster: u32, key: InterestKey<'_>, change: i32) {
-        if let Some(known) = self.router.origins.get_mut(cluster) {
+        if let Some(known) = self.routing.router.origins.get_mut(cluster) {
             let (before, after) = known.interest.change(Part::Own, key, change);
             if let Some(name) = known.name.clone() {
                 crate::protocols::route::send_interest(
@@ -180,7 +180,7 @@ impl Engine {
                 );
             }
         }
-        self.interest.leafs.change(Part::Own, key, change);
+        self.routing.interest.leafs.change(Part::Own, key, change);
         self.update_total_interest(key, change, InterestSource::Leafs(cluster));
     }
 
@@ -194,19 +194,20 @@ impl Engine {
     ) -> u32 {
         let name = origin.and_then(|name| Name::new(name).ok());
         let weight = weight.min(ROUTED_LEAF_WEIGHT_MAX);
-        let cluster = self.router.origins.acquire(Some(name.unwrap_or(UNNAMED)));
-        let before = self.router.set_interest(Owner::RouteLeafs(slot, cluster), key, weight);
+        let cluster = self.routing.router.origins.acquire(Some(name.unwrap_or(UNNAMED)));
+        let before =
+            self.routing.router.set_interest(Owner::RouteLeafs(slot, cluster), key, weight);
         let change = weight.cast_signed() - before.cast_signed();
         self.propagate_routed_leaf_interest(cluster, key, change);
-        self.router.origins.track(cluster, before, weight);
-        self.router.origins.release(cluster);
+        self.routing.router.origins.track(cluster, before, weight);
+        self.routing.router.origins.release(cluster);
         before
     }
 
     /// Propagates an interest change of the leaf nodes behind this shard's routes.
     fn propagate_routed_leaf_interest(&mut self, cluster: u32, key: InterestKey<'_>, change: i32) {
         if change != 0 {
-            let name = self.router.origins.get(cluster).name.as_deref().unwrap_or(UNNAMED);
+            let name = self.routing.router.origins.get(cluster).name.as_deref().unwrap_or(UNNAMED);
             self.post_peer_interest(&PeerSide::RouteLeafs(name.into()), key, change);
             self.apply_routed_leaf_interest(cluster, key, change);
         }
@@ -214,22 +215,22 @@ impl Engine {
 
     /// Applies an interest change of the leaf nodes behind the routes of any shard.
     fn apply_routed_leaf_interest(&mut self, cluster: u32, key: InterestKey<'_>, change: i32) {
-        if let Some(known) = self.router.origins.get_mut(cluster) {
+        if let Some(known) = self.routing.router.origins.get_mut(cluster) {
             known.interest.change(Part::Others, key, change);
         }
-        self.interest.leafs.change(Part::Others, key, change);
+        self.routing.interest.leafs.change(Part::Others, key, change);
         self.update_total_interest(key, change, InterestSource::Routes(Some(cluster)));
     }
 
     /// Builds the total interest if a reload has added the first leaf node remote. Servers
     /// without leaf nodes or gateways do not pay for that table.
     pub(crate) fn retain_total_interest(&mut self, before: &EngineOptions) {
-        let tables = &mut self.interest;
+        let tables = &mut self.routing.interest;
         tables.retains_total |= before.has_leafs_or_gateways();
-        if tables.retains_total || !self.options.has_leafs_or_gateways() {
+        if tables.retains_total || !self.cx.options.has_leafs_or_gateways() {
             return;
         }
-        for (_, subscription) in &self.router.subscriptions {
+        for (_, subscription) in &self.routing.router.subscriptions {
             let part = match subscription.owner {
                 Owner::Internal(id) if tables.unannounced.contains(&id) => continue,
                 owner if owner.is_routed() => Part::Others,
@@ -237,7 +238,7 @@ impl Engine {
             };
             tables.total.change(part, subscription.key(), subscription.weight.cast_signed());
         }
-        for (account, subject) in self.leafs.imports().to_vec() {
+        for (account, subject) in self.peers.leafs.imports().to_vec() {
             let key = InterestKey { account, subject: &subject, queue: None };
             self.update_total_interest(key, 1, InterestSource::Accounts);
         }
@@ -256,7 +257,9 @@ impl Engine {
         {
             self.on_fence_interest(key.account, group, change);
         }
-        if change == 0 || !(self.interest.retains_total || self.options.has_leafs_or_gateways()) {
+        if change == 0
+            || !(self.routing.interest.retains_total || self.cx.options.has_leafs_or_gateways())
+        {
             return;
         }
         let (part, from) = match source {
@@ -265,9 +268,11 @@ impl Engine {
             InterestSource::Routes(cluster) => (Part::Others, cluster),
             InterestSource::Gateways => (Part::Others, None),
         };
-        let (before, after) = self.interest.total.change(part, key, change);
+        let (before, after) = self.routing.interest.total.change(part, key, change);
         match source {
-            InterestSource::Gateways | InterestSource::Accounts => self.gateways.hide(key, change),
+            InterestSource::Gateways | InterestSource::Accounts => {
+                self.peers.gateways.hide(key, change)
+            }
             InterestSource::Clients | InterestSource::Leafs(_) | InterestSource::Routes(_) => {
                 crate::protocols::gateway::send_interest(self, key, before, after);
             }

@@ -5,23 +5,17 @@ use ringmesh_conn::Session;
 use ringmesh_routing::router::InterestKey;
 use ringmesh_routing::sublist::{Owner, Subscription};
 
-use crate::Engine;
+use crate::drivers::Subscriptions;
+use crate::owners::{Connections, Context};
 
-impl Engine {
-    /// Whether a client has reached its subscription limit.
-    pub(crate) fn is_at_subscription_limit(&self, client: &Session) -> bool {
-        let own = client.limits.subscriptions.map_or(usize::MAX, |max| max as usize);
-        let server = Some(self.options.limits.max_subscriptions).filter(|max| *max > 0);
-        client.sids.len() >= own.min(server.unwrap_or(usize::MAX))
-    }
-
+impl Subscriptions<'_> {
     /// Looks up a client's subscription by sid.
     pub(crate) fn find_subscription(&self, slot: ConnSlot, sid: &[u8]) -> Option<SubscriptionId> {
-        self.sessions.get(slot)?.sids.find(&self.router.subscriptions, sid)
+        self.conns.sessions.get(slot)?.sids.find(&self.routing.router.subscriptions, sid)
     }
 
     pub(crate) fn subscribe_client(&mut self, slot: ConnSlot, key: InterestKey<'_>, sid: &[u8]) {
-        let id = self.router.subscribe(Subscription {
+        let id = self.routing.router.subscribe(Subscription {
             owner: Owner::Client(slot),
             account: key.account,
             weight: 1,
@@ -31,24 +25,24 @@ impl Engine {
             max: 0,
             delivered: 0,
         });
-        if let Some(client) = self.sessions.get_mut(slot) {
-            client.sids.insert(&self.router.subscriptions, id, self.seed);
+        if let Some(client) = self.conns.sessions.get_mut(slot) {
+            client.sids.insert(&self.routing.router.subscriptions, id, self.cx.seed);
         }
-        self.account_counters.of(key.account).subscriptions += 1;
+        self.telemetry.accounts.of(key.account).subscriptions += 1;
         self.announce_client(slot, key, 1);
         self.subscribe_shadows(id);
     }
 
     /// Removes a client's subscription.
     pub(crate) fn end_subscription(&mut self, slot: ConnSlot, id: SubscriptionId) {
-        let Some(subscription) = self.router.unsubscribe(id) else { return };
-        if let Some(client) = self.sessions.get(slot) {
-            self.tracer().ended(client, &subscription.sid);
+        let Some(subscription) = self.routing.router.unsubscribe(id) else { return };
+        if let Some(client) = self.conns.sessions.get(slot) {
+            self.conns.tracer(self.cx).ended(client, &subscription.sid);
         }
-        if let Some(client) = self.sessions.get_mut(slot) {
+        if let Some(client) = self.conns.sessions.get_mut(slot) {
             client.sids.remove(id, &subscription.sid);
         }
-        self.account_counters.of(subscription.account).subscriptions -= 1;
+        self.telemetry.accounts.of(subscription.account).subscriptions -= 1;
         self.announce_client(slot, subscription.key(), -1);
         self.unsubscribe_shadows(id);
         self.end_abandoned_pulls(subscription.key());
@@ -56,7 +50,7 @@ impl Engine {
 
     /// Removes a subscription that has reached its auto-unsubscribe limit.
     pub(crate) fn end_exhausted(&mut self, id: SubscriptionId) {
-        let subscription = self.router.subscriptions.get(id.index());
+        let subscription = self.routing.router.subscriptions.get(id.index());
         if let Some(Owner::Client(slot)) = subscription.map(|subscription| subscription.owner) {
             self.end_subscription(slot, id);
         }
@@ -65,8 +59,8 @@ impl Engine {
     /// Propagates a client's interest change, and makes its next PONG wait for that.
     pub(crate) fn announce_client(&mut self, slot: ConnSlot, key: InterestKey<'_>, change: i32) {
         let shards = self.announce(key, change);
-        if let Some(client) = self.sessions.get_mut(slot) {
-            client.touched_cluster = self.options.routes.barrier;
+        if let Some(client) = self.conns.sessions.get_mut(slot) {
+            client.touched_cluster = self.cx.options.routes.barrier;
             client.publisher.touched_shards |= shards;
         }
     }
@@ -77,8 +71,8 @@ impl Engine {
         number: u32,
         key: InterestKey<'_>,
     ) -> SubscriptionId {
-        self.internal_subscriptions += 1;
-        let id = self.router.subscribe(Subscription {
+        self.routing.internal_subscriptions += 1;
+        let id = self.routing.router.subscribe(Subscription {
             owner: Owner::Internal(number),
             account: key.account,
             weight: 1,
@@ -94,9 +88,18 @@ impl Engine {
 
     /// Removes an internal subscription that was announced.
     pub(crate) fn unsubscribe_internal(&mut self, id: SubscriptionId) {
-        let Some(subscription) = self.router.unsubscribe(id) else { return };
-        self.internal_subscriptions -= 1;
+        let Some(subscription) = self.routing.router.unsubscribe(id) else { return };
+        self.routing.internal_subscriptions -= 1;
         self.unsubscribe_shadows(id);
         self.announce(subscription.key(), -1);
+    }
+}
+
+impl Connections {
+    /// Whether a client has reached its subscription limit.
+    pub(crate) fn is_at_subscription_limit(&self, cx: &Context, client: &Session) -> bool {
+        let own = client.limits.subscriptions.map_or(usize::MAX, |max| max as usize);
+        let server = Some(cx.options.limits.max_subscriptions).filter(|max| *max > 0);
+        client.sids.len() >= own.min(server.unwrap_or(usize::MAX))
     }
 }

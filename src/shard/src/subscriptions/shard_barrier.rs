@@ -14,7 +14,7 @@ use ringmesh_base::ids::{ConnSlot, ShardId, ShardSet};
 use ringmesh_ring::Token;
 use ringmesh_routing::mailbox::ShardMessage;
 
-use crate::Engine;
+use crate::drivers::BarrierDriver;
 
 /// The token index of JetStream's barriers, which no connection has.
 pub(crate) const JETSTREAM_BARRIER: u32 = u32::MAX - 1;
@@ -83,42 +83,34 @@ impl Relays {
     }
 }
 
-impl Engine {
+impl BarrierDriver<'_> {
     /// Sends a connection's barrier to other shards.
     pub(crate) fn post_barrier(&mut self, shards: ShardSet, token: Token) {
-        self.mail.post_all(shards, || ShardMessage::Barrier { token, hops: 0 });
+        self.cx.mail.post_all(shards, || ShardMessage::Barrier { token, hops: 0 });
+    }
+
+    /// Handles a shard's acknowledgement of a barrier. Returns the connection that it is for,
+    /// unless that has closed or the barrier is not a connection's.
+    pub(crate) fn acknowledge_barrier(&mut self, from: ShardId, token: Token) -> Option<ConnSlot> {
+        match token.index {
+            JETSTREAM_BARRIER => self.services.jetstream_host.on_barrier_passed(token.generation),
+            RELAY => {
+                let (waiter, token) = self.routing.relays.acknowledge(from, token)?;
+                self.cx.mail.post(waiter, ShardMessage::BarrierDone(token));
+            }
+            _ => return self.conns.links.is_live(token).then(|| ConnSlot::of(token)),
+        }
+        None
     }
 
     /// Acknowledges or relays a barrier.
     pub(crate) fn on_barrier(&mut self, from: ShardId, token: Token, hops: u8) {
-        match self.relays.begin(Upstream { shard: from, hops }, token) {
-            None => self.mail.post(from, ShardMessage::BarrierDone(token)),
+        match self.routing.relays.begin(Upstream { shard: from, hops }, token) {
+            None => self.cx.mail.post(from, ShardMessage::BarrierDone(token)),
             Some((shards, token)) => {
                 let hops = hops.saturating_add(1);
-                self.mail.post_all(shards, || ShardMessage::Barrier { token, hops });
+                self.cx.mail.post_all(shards, || ShardMessage::Barrier { token, hops });
             }
-        }
-    }
-
-    /// Handles a barrier acknowledgement.
-    pub(crate) fn on_barrier_done(&mut self, from: ShardId, token: Token) {
-        if token.index == JETSTREAM_BARRIER {
-            return self.jetstream_host.on_barrier_passed(token.generation);
-        }
-        if token.index != RELAY {
-            let slot = ConnSlot::of(token);
-            return if self.sessions.is_route(slot) && self.links.is_live(token) {
-                crate::protocols::route::on_barrier_done(self, slot, from);
-            } else if self.links.is_live(token)
-                && self.sessions.get(slot).is_some_and(|session| session.kind.is_mqtt())
-            {
-                crate::protocols::mqtt::on_barrier_done(self, slot);
-            } else {
-                self.on_client_barrier_done(from, token);
-            };
-        }
-        if let Some((waiter, token)) = self.relays.acknowledge(from, token) {
-            self.mail.post(waiter, ShardMessage::BarrierDone(token));
         }
     }
 }

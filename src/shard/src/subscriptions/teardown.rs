@@ -12,7 +12,7 @@ use ringmesh_base::ids::{ConnSlot, SubscriptionId};
 use ringmesh_base::work;
 use ringmesh_conn::Session;
 
-use crate::Engine;
+use crate::drivers::Closer;
 
 /// Teardowns in progress.
 #[derive(Default)]
@@ -46,24 +46,25 @@ impl Teardowns {
     }
 }
 
-impl Engine {
+impl Closer<'_> {
     /// Starts the turn's budget and spends its first part on teardowns.
     pub(crate) fn continue_teardowns(&mut self) {
-        let work = self.options.work_per_turn;
-        let bulk_work = self.bulk_work();
-        let mut limit = self.budget.begin_turn(work, bulk_work, self.counters.out_msgs);
+        let work = self.cx.options.work_per_turn;
+        let bulk_work = self.flow.bulk_work(self.cx);
+        let mut limit =
+            self.flow.budget.begin_turn(work, bulk_work, self.telemetry.counters.out_msgs);
         while limit > 0
-            && let Some(mut teardown) = self.teardowns.0.pop_front()
+            && let Some(mut teardown) = self.routing.teardowns.0.pop_front()
         {
             limit = limit.saturating_sub(self.remove_some(&mut teardown, limit));
             if let EndedSession::Client(client) = &teardown.session {
                 // Some of the limit is left only if all subscriptions are removed.
-                limit -= self.report_unacked(teardown.slot, client.account, limit);
+                limit -= self.pipeline().report_unacked(teardown.slot, client.account, limit);
             }
-            if teardown.ids.is_empty() && !self.has_unacked(teardown.slot) {
+            if teardown.ids.is_empty() && !self.conns.has_unacked(teardown.slot) {
                 self.finish_teardown(teardown);
             } else {
-                self.teardowns.0.push_back(teardown);
+                self.routing.teardowns.0.push_back(teardown);
             }
         }
     }
@@ -76,24 +77,24 @@ impl Engine {
         session: EndedSession,
     ) {
         let mut teardown = Teardown { slot, ids, session };
-        self.remove_some(&mut teardown, self.budget.changes());
+        self.remove_some(&mut teardown, self.flow.budget.changes());
         // Deliveries are reported in the next turn, because a close can happen during a publish.
-        if teardown.ids.is_empty() && !self.has_unacked(slot) {
+        if teardown.ids.is_empty() && !self.conns.has_unacked(slot) {
             return self.finish_teardown(teardown);
         }
-        if let Some(link) = self.links.at_mut(slot) {
+        if let Some(link) = self.conns.links.at_mut(slot) {
             link.is_tearing_down = true;
         }
-        self.teardowns.0.push_back(teardown);
+        self.routing.teardowns.0.push_back(teardown);
     }
 
     /// Removes up to `limit` subscriptions. Returns how many.
     fn remove_some(&mut self, teardown: &mut Teardown, limit: u64) -> u64 {
         let Teardown { slot, ids, session } = teardown;
         let some = ids.len().min(usize::try_from(limit).unwrap_or(usize::MAX));
-        self.budget.spend(some as u64 * work::CHANGE);
+        self.flow.budget.spend(some as u64 * work::CHANGE);
         for id in ids.drain(ids.len() - some..) {
-            let Some(subscription) = self.router.unsubscribe(id) else { continue };
+            let Some(subscription) = self.routing.router.unsubscribe(id) else { continue };
             match session {
                 EndedSession::Client(client) => {
                     self.withdraw_interest(*slot, client, id, &subscription);
@@ -101,7 +102,11 @@ impl Engine {
                 EndedSession::Route => {
                     let owner = subscription.owner;
                     debug_assert!(owner.is_behind(*slot));
-                    self.remove_route_interest(owner, subscription.key(), subscription.weight);
+                    self.subscriptions().remove_route_interest(
+                        owner,
+                        subscription.key(),
+                        subscription.weight,
+                    );
                 }
             }
         }
@@ -114,7 +119,7 @@ impl Engine {
             EndedSession::Route => {}
             EndedSession::Client(client) => self.on_torn_down(&client),
         }
-        if let Some(link) = self.links.at_mut(teardown.slot)
+        if let Some(link) = self.conns.links.at_mut(teardown.slot)
             && std::mem::take(&mut link.is_tearing_down)
         {
             self.advance_closing(teardown.slot, false);

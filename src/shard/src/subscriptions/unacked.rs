@@ -15,9 +15,50 @@ use ringmesh_routing::mailbox::ListenerKind;
 use ringmesh_routing::outbound::ACK_GONE;
 use ringmesh_routing::router::{Message, Origin};
 
-use crate::Engine;
+use crate::drivers::Pipeline;
+use crate::owners::Connections;
 
-impl Engine {
+impl Pipeline<'_> {
+    /// Reports up to `limit` deliveries of a closed connection. Returns how many.
+    pub(super) fn report_unacked(&mut self, slot: ConnSlot, account: AccountId, limit: u64) -> u64 {
+        let mut reported = 0;
+        while reported < limit
+            && self.conns.has_unacked(slot)
+            && let Some(subject) =
+                self.conns.links.at_mut(slot).and_then(|link| link.unacked.as_mut()?.pop_oldest())
+        {
+            reported += 1;
+            self.flow.budget.spend(work::CHANGE);
+            self.publish_gone(slot, account, &subject);
+        }
+        reported
+    }
+
+    fn publish_gone(&mut self, slot: ConnSlot, account: AccountId, subject: &[u8]) {
+        let Ok(subject) = Subject::new(subject) else { return };
+        // The session is gone, but the link still has the user's permissions.
+        if self.routing.router.may_publish(&mut self.conns.links, slot, account, subject)
+            == Publishing::Denied
+        {
+            return;
+        }
+        let message = Message {
+            account,
+            subject,
+            reply: None,
+            header_len: None,
+            body: &[ACK_GONE, CRLF].concat(),
+            block: None,
+            origin: Origin::Client { slot, echo: false },
+            principal: Policy::CLIENT.principal,
+            traced: None,
+        };
+        self.import(slot, false, &message);
+        self.deliver(crate::pipeline::NO_PUBLISHER, false, &message);
+    }
+}
+
+impl Connections {
     /// Forgets a delivery once its recipient has sent anything but `+WPI` to its ack subject.
     pub(crate) fn note_ack(&mut self, slot: ConnSlot, message: &Message<'_>) {
         if let Some(unacked) = self.links.at_mut(slot).and_then(|link| link.unacked.as_mut())
@@ -36,41 +77,5 @@ impl Engine {
                 .at(slot)
                 .and_then(|link| link.unacked.as_ref())
                 .is_some_and(|unacked| !unacked.is_empty())
-    }
-
-    /// Reports up to `limit` deliveries of a closed connection. Returns how many.
-    pub(super) fn report_unacked(&mut self, slot: ConnSlot, account: AccountId, limit: u64) -> u64 {
-        let mut reported = 0;
-        while reported < limit
-            && self.has_unacked(slot)
-            && let Some(subject) =
-                self.links.at_mut(slot).and_then(|link| link.unacked.as_mut()?.pop_oldest())
-        {
-            reported += 1;
-            self.budget.spend(work::CHANGE);
-            self.publish_gone(slot, account, &subject);
-        }
-        reported
-    }
-
-    fn publish_gone(&mut self, slot: ConnSlot, account: AccountId, subject: &[u8]) {
-        let Ok(subject) = Subject::new(subject) else { return };
-        // The session is gone, but the link still has the user's permissions.
-        if self.router.may_publish(&mut self.links, slot, account, subject) == Publishing::Denied {
-            return;
-        }
-        let message = Message {
-            account,
-            subject,
-            reply: None,
-            header_len: None,
-            body: &[ACK_GONE, CRLF].concat(),
-            block: None,
-            origin: Origin::Client { slot, echo: false },
-            principal: Policy::CLIENT.principal,
-            traced: None,
-        };
-        self.import(slot, false, &message);
-        self.deliver(crate::pipeline::NO_PUBLISHER, false, &message);
     }
 }

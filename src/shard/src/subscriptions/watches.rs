@@ -14,7 +14,7 @@ use ringmesh_ring::Time;
 use ringmesh_routing::balance::WATCH_ID;
 use ringmesh_routing::router::InterestKey;
 
-use crate::Engine;
+use crate::drivers::Subscriptions;
 
 /// How long a reply subject is watched.
 const LIFETIME: Duration = Duration::from_secs(5);
@@ -57,21 +57,21 @@ impl Watches {
     }
 }
 
-impl Engine {
+impl Subscriptions<'_> {
     /// Ends expired watches, and starts those that the balancer has asked for. This must run before
     /// the turn's interest is sent, or a response could be routed before its watch is known.
     #[inline]
     pub(crate) fn update_watches(&mut self) {
-        while let Some(id) = self.watches.pop_ended(self.now) {
+        while let Some(id) = self.routing.watches.pop_ended(self.cx.now) {
             self.unsubscribe_internal(id);
         }
-        while let Some((account, reply)) = self.router.balancer.take_watch() {
-            if self.watches.admits(account, &reply)
+        while let Some((account, reply)) = self.routing.router.balancer.take_watch() {
+            if self.routing.watches.admits(account, &reply)
                 && let Ok(key) = InterestKey::plain(account, &reply)
             {
                 self.announce(key, 1);
                 let id = self.subscribe_internal(WATCH_ID, key);
-                self.watches.insert(account, id, self.now);
+                self.routing.watches.insert(account, id, self.cx.now);
             }
         }
     }

@@ -1,130 +1,55 @@
-//! Lends the engine's tables to the views, and gathers a report from all parts of the shard.
-
-use std::fmt;
+//! Writes rate-limited log messages, and gathers a report from all parts of the shard.
 
 use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::ConnSlot;
 use ringmesh_base::report::{ReportRequest, ShardReport, Slots, SublistStats, SubscriptionReport};
 use ringmesh_base::stats::Counters;
-use ringmesh_conn::{Disconnect, Label, Session};
+use ringmesh_conn::Disconnect;
 use ringmesh_proto::client::ParseError;
 use ringmesh_proto::diagnostics;
-use ringmesh_proto::encode::Violation;
-use ringmesh_routing::sublist::{Owner, Subscription};
+use ringmesh_routing::sublist::Owner;
 
-use super::log::Log;
-use super::protocol_trace::{Direction, Tracer};
 use super::report::{Reporter, slots, sublist_stats};
-use crate::Engine;
 use crate::auth::rule::Rule;
+use crate::drivers::{Closer, Monitor, Recorder};
+use crate::owners::{Connections, Context};
 
-impl Engine {
-    #[inline]
-    pub(crate) fn log(&self) -> Log<'_> {
-        Log { sessions: &self.sessions, options: &self.options }
-    }
-
-    #[inline]
-    pub(crate) fn tracer(&self) -> Tracer<'_> {
-        Tracer { sessions: &self.sessions, options: &self.options }
-    }
-
-    pub(crate) fn reporter(&self) -> Reporter<'_> {
-        Reporter {
-            sessions: &self.sessions,
-            links: &self.links,
-            router: &self.router,
-            options: &self.options,
-        }
-    }
-
-    /// The log prefix of a connection.
-    #[inline]
-    pub(crate) fn label<'a>(&'a self, client: &'a Session) -> Label<'a> {
-        self.log().label(client)
-    }
-
-    /// Logs at error level, with the connection's prefix.
-    #[inline]
-    pub(crate) fn log_error(&self, slot: ConnSlot, text: impl fmt::Display) {
-        self.log().error(slot, text);
-    }
-
-    /// Logs at info level, with the connection's prefix.
-    #[inline]
-    pub(crate) fn log_notice(&self, slot: ConnSlot, text: &str) {
-        self.log().notice(slot, text);
-    }
-
-    /// Logs at debug level, with the connection's prefix.
-    #[inline]
-    pub(crate) fn log_debug(&self, slot: ConnSlot, text: impl fmt::Display) {
-        self.log().debug(slot, text);
-    }
-
-    /// Logs a permissions violation. `sid` applies to subscriptions.
-    #[inline]
-    pub(crate) fn log_violation(&self, slot: ConnSlot, violation: Violation<'_>, sid: &[u8]) {
-        self.log().violation(slot, violation, sid);
-    }
-
-    /// Logs the control line that `bytes` begin with.
-    #[inline]
-    pub(crate) fn trace_line(&self, slot: ConnSlot, bytes: &[u8]) {
-        self.tracer().line(slot, bytes);
-    }
-
-    /// Logs the headers and the payload of a message; `body` ends with its line end.
-    #[inline]
-    pub(crate) fn trace_payload(
-        &self,
-        slot: ConnSlot,
-        direction: Direction,
-        body: &[u8],
-        header_len: u32,
-    ) {
-        self.tracer().payload(slot, direction, body, header_len);
-    }
-
-    #[inline]
-    pub(crate) fn subscription_report(
-        &self,
-        subscription: &Subscription,
-        cid: u64,
-    ) -> SubscriptionReport {
-        self.reporter().subscription(subscription, cid)
-    }
-
-    /// Logs the close reasons that need no further detail.
-    pub(crate) fn log_close(&mut self, slot: ConnSlot, reason: CloseReason) {
-        let has_ended = matches!(reason, CloseReason::ClientClosed | CloseReason::ReadError);
-        if has_ended && self.handshakes.has(slot) {
-            self.log_incomplete_handshake(slot, "EOF");
-        }
-        if self.telemetry.log_throttle.admits_close(reason, self.now) {
-            self.log().close(slot, reason);
-        }
-    }
-
+impl Recorder<'_> {
     /// Logs that a client has reached its subscription limit.
     pub(crate) fn log_subscription_limit(&mut self, slot: ConnSlot) {
-        if self.telemetry.log_throttle.admits_subscription_limit(self.now) {
-            self.log_error(slot, "maximum subscriptions exceeded");
+        if self.telemetry.log_throttle.admits_subscription_limit(self.cx.now) {
+            self.conns.log(self.cx).error(slot, "maximum subscriptions exceeded");
         }
     }
 
     /// Logs why a rule has refused a subject, unless it has been explained recently.
     #[cold]
     pub(crate) fn log_rule(&mut self, slot: ConnSlot, subject: &[u8], rule: Rule) {
-        if self.telemetry.log_throttle.admits_rule(rule, self.now) {
-            self.log().rule(slot, subject, rule);
+        if self.telemetry.log_throttle.admits_rule(rule, self.cx.now) {
+            self.conns.log(self.cx).rule(slot, subject, rule);
         }
     }
+}
 
+impl Closer<'_> {
+    /// Logs the close reasons that need no further detail.
+    pub(crate) fn log_close(&mut self, slot: ConnSlot, reason: CloseReason) {
+        let has_ended = matches!(reason, CloseReason::ClientClosed | CloseReason::ReadError);
+        if has_ended && self.logins.handshakes.has(slot) {
+            self.conns.log_incomplete_handshake(self.cx, slot, "EOF");
+        }
+        if self.telemetry.log_throttle.admits_close(reason, self.cx.now) {
+            self.conns.log(self.cx).close(slot, reason);
+        }
+    }
+}
+
+impl Connections {
     /// Logs the invalid control line at the start of `bytes`, and returns the disconnect.
     #[cold]
     pub(crate) fn reject_line(
         &self,
+        cx: &Context,
         slot: ConnSlot,
         error: ParseError,
         bytes: &[u8],
@@ -134,9 +59,9 @@ impl Engine {
             ParseError::BadArguments
             | ParseError::InvalidSubject(_)
             | ParseError::HeadersNotSupported
-            | ParseError::PayloadTooLarge { .. } => self.trace_line(slot, bytes),
+            | ParseError::PayloadTooLarge { .. } => self.tracer(cx).line(slot, bytes),
         }
-        self.log_error(slot, diagnostics::of_line(error, bytes));
+        self.log(cx).error(slot, diagnostics::of_line(error, bytes));
         error.into()
     }
 
@@ -144,34 +69,38 @@ impl Engine {
     #[cold]
     pub(crate) fn reject_payload_end(
         &self,
+        cx: &Context,
         slot: ConnSlot,
         error: ParseError,
         at: usize,
         behind: &[u8],
     ) -> Disconnect {
-        self.log_error(slot, diagnostics::of_end(at, behind));
+        self.log(cx).error(slot, diagnostics::of_end(at, behind));
         error.into()
     }
+}
 
+impl Monitor<'_> {
     /// This shard's part of the monitoring data that `request` selects.
-    pub fn report(&mut self, request: &ReportRequest) -> ShardReport {
+    pub(crate) fn report(&mut self, request: &ReportRequest) -> ShardReport {
         if request.probe_routes {
-            crate::protocols::route::probe_all(self);
+            self.route().probe_all();
         }
-        let jetstream = request.jetstream.as_ref().and_then(|query| self.jetstream_report(query));
+        let jetstream =
+            request.jetstream.as_ref().and_then(|query| self.jetstream().jetstream_report(query));
         let page = request.jetstream_metrics.as_ref();
-        let jetstream_metrics = page.and_then(|page| self.jetstream_metrics(page));
+        let jetstream_metrics = page.and_then(|page| self.jetstream().jetstream_metrics(page));
         let pages = |slots: &Slots| slots.from as usize..slots.to as usize;
-        let reporter = self.reporter();
+        let reporter = Reporter::new(self.cx, self.conns, self.routing);
         let totals = if request.is_continuation() { ShardReport::default() } else { self.totals() };
         ShardReport {
-            shard: self.mail.shard,
-            service_slots: slots(self.router.balancer.report_slots()),
+            shard: self.cx.mail.shard,
+            service_slots: slots(self.routing.router.balancer.report_slots()),
             services: request.services.as_ref().map_or_else(Vec::new, |slots| {
-                let account_name = |account| self.options.accounts.name(account).to_owned();
-                self.router.balancer.report(pages(slots), account_name)
+                let account_name = |account| self.cx.options.accounts.name(account).to_owned();
+                self.routing.router.balancer.report(pages(slots), account_name)
             }),
-            connection_slots: slots(self.sessions.slots()),
+            connection_slots: slots(self.conns.sessions.slots()),
             connections: request.connections.as_ref().map_or_else(Vec::new, |query| {
                 pages(query).filter_map(|slot| reporter.connection_at(slot)).collect()
             }),
@@ -179,7 +108,7 @@ impl Engine {
             closed: request.closed.as_ref().map_or_else(Vec::new, |query| {
                 pages(query).map_while(|at| self.telemetry.closed.get(at).cloned()).collect()
             }),
-            subscription_slots: slots(self.router.subscriptions.capacity()),
+            subscription_slots: slots(self.routing.router.subscriptions.capacity()),
             subscriptions: request.subscriptions.as_ref().map_or_else(Vec::new, |query| {
                 pages(query).filter_map(|id| reporter.subscription_at(id)).collect()
             }),
@@ -202,7 +131,7 @@ impl Engine {
                     pages(query).filter_map(|id| self.remote_subscription_at(id)).collect()
                 }),
             latency: if request.latency {
-                [self.telemetry.latency.report(), self.jetstream_host.latencies()].concat()
+                [self.telemetry.latency.report(), self.services.jetstream_host.latencies()].concat()
             } else {
                 Vec::new()
             },
@@ -211,9 +140,9 @@ impl Engine {
             } else {
                 Vec::new()
             },
-            accounts: if request.accounts { self.account_counters.reports() } else { Vec::new() },
+            accounts: if request.accounts { self.telemetry.accounts.reports() } else { Vec::new() },
             account_sublists: if request.accounts {
-                self.router.account_stats().map(|stats| sublist_stats(&stats)).collect()
+                self.routing.router.account_stats().map(|stats| sublist_stats(&stats)).collect()
             } else {
                 Vec::new()
             },
@@ -226,46 +155,58 @@ impl Engine {
     /// The counters and gauges of a report.
     fn totals(&self) -> ShardReport {
         // The clients' own subscriptions exclude remote and internal interest.
-        let foreign = self.router.remote_len() + self.teardowns.routed_subscriptions();
-        let own = (self.router.subscriptions.len() - foreign - self.internal_subscriptions) as u64;
+        let foreign =
+            self.routing.router.remote_len() + self.routing.teardowns.routed_subscriptions();
+        let own = (self.routing.router.subscriptions.len()
+            - foreign
+            - self.routing.internal_subscriptions) as u64;
         let routed = crate::protocols::route::subscription_count(self);
-        let clients = self.account_counters.sum();
-        let registered = self.links.pool.registered.counters;
+        let clients = self.telemetry.accounts.sum();
+        let registered = self.conns.links.pool.registered.counters;
         ShardReport {
             counters: Counters {
-                shed_msgs: self.router.load.shed_msgs,
+                shed_msgs: self.routing.router.load.shed_msgs,
                 registered_pool_misses: registered.misses,
                 registered_pool_evictions: registered.evictions,
                 in_client_msgs: clients.in_msgs,
                 in_client_bytes: clients.in_bytes,
                 out_client_msgs: clients.out_msgs,
                 out_client_bytes: clients.out_bytes,
-                ..self.counters
+                ..self.telemetry.counters
             },
-            connections_open: (self.sessions.iter().count()
-                - self.leafs.len()
-                - crate::protocols::gateway::slots(self).len())
+            connections_open: (self.conns.sessions.iter().count()
+                - self.peers.leafs.len()
+                - crate::protocols::gateway::slots(self.cx, self.conns).len())
                 as u64,
-            routes_open: self.routes.registered().len() as u64,
-            leafs_open: self.leafs.len() as u64,
+            routes_open: self.peers.routes.registered().len() as u64,
+            leafs_open: self.peers.leafs.len() as u64,
             subscriptions_open: own,
-            subscriptions_routed: routed + self.reporter().leaf_subscriptions(),
-            pending_bytes: self.links.iter().map(|(_, link)| link.pending_bytes() as u64).sum(),
-            registered_pool: self.links.pool.registered.usage(),
-            paused_publishers: self.backpressure.paused() as u64,
+            subscriptions_routed: routed
+                + Reporter::new(self.cx, self.conns, self.routing).leaf_subscriptions(),
+            pending_bytes: self
+                .conns
+                .links
+                .iter()
+                .map(|(_, link)| link.pending_bytes() as u64)
+                .sum(),
+            registered_pool: self.conns.links.pool.registered.usage(),
+            paused_publishers: self.flow.backpressure.paused() as u64,
             sublist: SublistStats {
                 subscriptions: own + routed,
-                ..sublist_stats(&self.router.sublist_stats())
+                ..sublist_stats(&self.routing.router.sublist_stats())
             },
             ..ShardReport::default()
         }
     }
 
     fn remote_subscription_at(&self, id: usize) -> Option<SubscriptionReport> {
-        let subscription = self.router.subscriptions.get(id)?;
+        let subscription = self.routing.router.subscriptions.get(id)?;
         let Owner::Gateway(slot) = subscription.owner else {
             return crate::protocols::route::subscription_report(self, id);
         };
-        Some(self.subscription_report(subscription, self.sessions.get(slot)?.cid))
+        Some(
+            Reporter::new(self.cx, self.conns, self.routing)
+                .subscription(subscription, self.conns.sessions.get(slot)?.cid),
+        )
     }
 }

@@ -16,6 +16,7 @@ use ringmesh_proto::redact;
 use ringmesh_ring::Time;
 
 use crate::auth::rule::Rule;
+use crate::owners::{Connections, Context};
 
 /// When each rate-limited message was last logged.
 #[derive(Default)]
@@ -70,6 +71,14 @@ impl LogThrottle {
 pub(crate) struct Log<'a> {
     pub(super) sessions: &'a SessionTable,
     pub(super) options: &'a EngineOptions,
+}
+
+impl Connections {
+    /// The log for messages about these connections.
+    #[inline]
+    pub(crate) fn log<'a>(&'a self, cx: &'a Context) -> Log<'a> {
+        Log { sessions: &self.sessions, options: &cx.options }
+    }
 }
 
 impl<'a> Log<'a> {

@@ -2,7 +2,7 @@
 //!
 //! [`Telemetry`] holds what a shard remembers only for its operators. [`Log`](log::Log),
 //! [`Tracer`](protocol_trace::Tracer) and [`Reporter`](report::Reporter) are read-only views that
-//! describe connections. Only [`driver`] knows the engine.
+//! describe connections.
 
 pub(super) mod account_stats;
 mod driver;
@@ -10,15 +10,21 @@ pub(super) mod incidents;
 mod latency;
 mod log;
 pub(super) mod protocol_trace;
-mod report;
+pub(super) mod report;
 
 use std::collections::VecDeque;
 
 use ringmesh_base::report::ConnectionReport;
+use ringmesh_base::stats::Counters;
+
+use crate::pipeline::message_trace::MessageTraces;
 
 /// The measurements and the recent history of a shard.
 #[derive(Default)]
 pub(crate) struct Telemetry {
+    pub(crate) counters: Counters,
+    pub(crate) accounts: account_stats::AccountCounters,
+    pub(crate) traces: MessageTraces,
     pub(crate) latency: latency::Latencies,
     pub(crate) incidents: incidents::Incidents,
     /// The connections that have closed most recently, oldest first.

@@ -16,6 +16,8 @@ use ringmesh_routing::outbound::{Link, LinkTable};
 use ringmesh_routing::router::{InterestKey, Message, Router};
 use ringmesh_routing::sublist::Owner;
 
+use crate::owners::{Connections, Context};
+
 /// The log prefix of the internal client.
 const SYSTEM: &str = "SYSTEM";
 
@@ -42,6 +44,14 @@ impl fmt::Display for Direction {
 pub(crate) struct Tracer<'a> {
     pub(super) sessions: &'a SessionTable,
     pub(super) options: &'a EngineOptions,
+}
+
+impl Connections {
+    /// The protocol trace of these connections.
+    #[inline]
+    pub(crate) fn tracer<'a>(&'a self, cx: &'a Context) -> Tracer<'a> {
+        Tracer { sessions: &self.sessions, options: &cx.options }
+    }
 }
 
 impl<'a> Tracer<'a> {

@@ -11,6 +11,7 @@ use ringmesh_routing::sublist::{self, Importer, Owner, Subscription};
 use crate::jetstream::is_stream_id;
 
 use crate::dispatch;
+use crate::owners::{Connections, Context, Routing};
 
 pub(super) fn sublist_stats(stats: &sublist::SublistStats) -> SublistStats {
     SublistStats {
@@ -44,7 +45,16 @@ pub(crate) struct Reporter<'a> {
     pub(super) options: &'a EngineOptions,
 }
 
-impl Reporter<'_> {
+impl<'a> Reporter<'a> {
+    pub(crate) fn new(cx: &'a Context, conns: &'a Connections, routing: &'a Routing) -> Self {
+        Self {
+            sessions: &conns.sessions,
+            links: &conns.links,
+            router: &routing.router,
+            options: &cx.options,
+        }
+    }
+
     /// The subscriptions for the report of a closed connection.
     pub(crate) fn closed_subscriptions(&self, client: &Session) -> Vec<SubscriptionReport> {
         let subscriptions = &self.router.subscriptions;

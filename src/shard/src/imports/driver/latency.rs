@@ -10,13 +10,14 @@ use ringmesh_proto::encode::CRLF;
 use ringmesh_proto::headers;
 use ringmesh_routing::router::{Delivered, InterestKey, Message, Origin};
 
+use crate::NO_CONNECTION;
+use crate::drivers::Pipeline;
 use crate::imports::latency::{Answered, Finished, Key, REPORTS, Sampled, measurable_name};
 use crate::imports::latency_metric::{Metric, ResponderReport, Status};
 use crate::imports::request_info::RequestInfo;
 use crate::imports::responses::name_of;
-use crate::{Engine, NO_CONNECTION};
 
-impl Engine {
+impl Pipeline<'_> {
     /// Starts to measure a request if it is sampled. Returns its reply subject for the exporter.
     #[cold]
     pub(super) fn measure_request(
@@ -26,14 +27,15 @@ impl Engine {
         reply: Option<SubjectBuf>,
     ) -> Option<SubjectBuf> {
         let Some(tracking) = service.latency.clone() else { return reply };
-        let header = self.imports.latency.sample(&tracking, request, exporter, &mut self.random);
+        let header =
+            self.routing.imports.latency.sample(&tracking, request, exporter, &mut self.cx.random);
         let Some(header) = header else { return reply };
         let importer = request.account;
         let by = Disclosure::Account { by: importer };
         let disclosure = if service.shares_client_info { Disclosure::Client } else { by };
-        let requester =
-            RequestInfo::new(&self.sessions, &self.options, self.clocks()).json(slot, disclosure);
-        let metric = Metric::of_request(requester, header, self.wall);
+        let requester = RequestInfo::new(&self.conns.sessions, &self.cx.options, self.cx.clocks())
+            .json(slot, disclosure);
+        let metric = Metric::of_request(requester, header, self.cx.wall);
         let Some(reply) = reply else {
             self.publish_metric(Finished {
                 exporter,
@@ -44,32 +46,34 @@ impl Engine {
             return None;
         };
         let Some(name) = measurable_name(&reply) else { return Some(reply) };
-        let inbox = request.reply.filter(|inbox| self.router.has_interest(importer, inbox));
+        let inbox = request.reply.filter(|inbox| self.routing.router.has_interest(importer, inbox));
         let timeout = service.responses.threshold;
         let sampled = Sampled { tracking, metric, importer, inbox: inbox.map(Into::into), timeout };
-        let latency = &mut self.imports.latency;
-        if let Some(at) = latency.start(Key { exporter, name }, sampled, self.now) {
-            self.timers.schedule(at, NO_CONNECTION, Timer::ServiceLatency);
+        let latency = &mut self.routing.imports.latency;
+        if let Some(at) = latency.start(Key { exporter, name }, sampled, self.cx.now) {
+            self.conns.timers.schedule(at, NO_CONNECTION, Timer::ServiceLatency);
         }
-        if let Some(subject) = latency.first_subscription(&self.options.server_id, self.mail.shard)
+        if let Some(subject) =
+            latency.first_subscription(&self.cx.options.server_id, self.cx.mail.shard)
         {
             let key = InterestKey::plain(AccountId::SYSTEM, subject.as_bytes());
             let key = key.expect("a hash is alphanumeric");
-            self.announce(key, 1);
-            self.subscribe_internal(REPORTS, key);
+            self.subscriptions().announce(key, 1);
+            self.subscriptions().subscribe_internal(REPORTS, key);
         }
-        Some(self.imports.latency.mark(reply))
+        Some(self.routing.imports.latency.mark(reply))
     }
 
     /// Reports on a connection's response to a tracked request, ahead of that response.
     #[cold]
     pub(crate) fn report_tracked_response(&mut self, slot: ConnSlot, response: &Message<'_>) {
-        let answered = self.imports.latency.take_delivery(response.account, response.subject);
+        let answered =
+            self.routing.imports.latency.take_delivery(response.account, response.subject);
         let Some(Answered { report_to, req_id, delivered_at }) = answered else { return };
-        let responder = RequestInfo::new(&self.sessions, &self.options, self.clocks())
+        let responder = RequestInfo::new(&self.conns.sessions, &self.cx.options, self.cx.clocks())
             .json(slot, Disclosure::Client);
-        let m2 = Metric::of_response(responder, self.now.since(delivered_at), self.wall);
-        let account = self.options.accounts.name(response.account).to_owned();
+        let m2 = Metric::of_response(responder, self.cx.now.since(delivered_at), self.cx.wall);
+        let account = self.cx.options.accounts.name(response.account).to_owned();
         let body = serde_json::to_vec(&ResponderReport { account, req_id, m2 });
         self.publish_json(AccountId::SYSTEM, &report_to, &body.unwrap_or_default());
     }
@@ -78,23 +82,23 @@ impl Engine {
     pub(crate) fn on_latency_report(&mut self, message: &Delivered) {
         let payload = headers::strip(&message.body, message.header_len);
         let Ok(report) = serde_json::from_slice::<ResponderReport>(payload) else { return };
-        let exporter = self.options.accounts.find(report.account.as_bytes());
+        let exporter = self.cx.options.accounts.find(report.account.as_bytes());
         let name = name_of(namespace::strip_gateway_prefix(report.req_id.as_bytes()));
         let (Some(exporter), Some(name)) = (exporter, name) else { return };
         let key = Key { exporter, name };
-        if let Some(finished) = self.imports.latency.on_report(key, report.m2) {
+        if let Some(finished) = self.routing.imports.latency.on_report(key, report.m2) {
             self.publish_metric(finished);
         }
     }
 
     /// Publishes the metrics of the requests that have timed out or lost their requester.
     pub(crate) fn sweep_measurements(&mut self) {
-        let has_interest = |account, inbox: &[u8]| self.router.has_interest(account, inbox);
-        for finished in self.imports.latency.sweep(self.now, has_interest) {
+        let has_interest = |account, inbox: &[u8]| self.routing.router.has_interest(account, inbox);
+        for finished in self.routing.imports.latency.sweep(self.cx.now, has_interest) {
             self.publish_metric(finished);
         }
-        if let Some(at) = self.imports.latency.next_sweep(self.now) {
-            self.timers.schedule(at, NO_CONNECTION, Timer::ServiceLatency);
+        if let Some(at) = self.routing.imports.latency.next_sweep(self.cx.now) {
+            self.conns.timers.schedule(at, NO_CONNECTION, Timer::ServiceLatency);
         }
     }
 
@@ -103,8 +107,8 @@ impl Engine {
         /// The length of a NUID.
         const ID_LEN: usize = 22;
         let Finished { exporter, tracking, metric, status } = finished;
-        let id = (0..ID_LEN).map(|_| self.random.alphanumeric()).collect();
-        self.publish_json(exporter, &tracking.results, &metric.encode(status, id, self.wall));
+        let id = (0..ID_LEN).map(|_| self.cx.random.alphanumeric()).collect();
+        self.publish_json(exporter, &tracking.results, &metric.encode(status, id, self.cx.wall));
     }
 
     fn publish_json(&mut self, account: AccountId, subject: &Subject, json: &[u8]) {

@@ -1,7 +1,7 @@
 //! Carries out the decisions of [`Imports`](super::Imports).
 //!
-//! These functions need the whole engine because they publish, which can re-enter them: a request
-//! may be answered before [`Engine::deliver`](crate::Engine::deliver) returns.
+//! These functions publish, which can re-enter them: a request may be answered before
+//! [`deliver`](crate::drivers::Pipeline::deliver) returns.
 
 mod latency;
 mod requests;

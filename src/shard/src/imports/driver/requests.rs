@@ -13,8 +13,8 @@ use ringmesh_proto::encode::Violation;
 use ringmesh_proto::headers;
 use ringmesh_routing::router::{Delivery, Message, Origin};
 
-use crate::Engine;
 use crate::auth::rule::Rule;
+use crate::drivers::Pipeline;
 use crate::imports::jetstream_import::{OutOfScope, Retry};
 use crate::imports::request_info::RequestInfo;
 use crate::imports::responses::ImportedRequest;
@@ -31,7 +31,7 @@ struct Request<'a> {
     wants_responders: bool,
 }
 
-impl Engine {
+impl Pipeline<'_> {
     /// Forwards a message to the JetStream API or to the services that its account imports.
     pub(crate) fn import(
         &mut self,
@@ -39,18 +39,18 @@ impl Engine {
         wants_responders: bool,
         message: &Message<'_>,
     ) -> Delivery {
-        if message.subject.first() != Some(&b'$') && !self.options.accounts.has_rules() {
+        if message.subject.first() != Some(&b'$') && !self.cx.options.accounts.has_rules() {
             return Delivery::default();
         }
-        let serves_api = self.jetstream_host.serves_api();
-        if ImportRules::of(&self.options).is_for_jetstream(
+        let serves_api = self.services.jetstream_host.serves_api();
+        if ImportRules::of(&self.cx.options).is_for_jetstream(
             message.account,
             message.subject,
             serves_api,
         ) {
             return self.forward_to_jetstream(slot, message);
         }
-        let leaf = self.sessions.get(slot).and_then(|session| session.state.leaf());
+        let leaf = self.conns.sessions.get(slot).and_then(|session| session.state.leaf());
         if leaf.is_some_and(|leaf| is_imported_by_peer(leaf, message.account, message.subject)) {
             return Delivery::default();
         }
@@ -58,13 +58,13 @@ impl Engine {
     }
 
     fn forward_to_jetstream(&mut self, slot: ConnSlot, message: &Message<'_>) -> Delivery {
-        if let Some(publisher) = self.sessions.publisher_mut(slot) {
+        if let Some(publisher) = self.conns.sessions.publisher_mut(slot) {
             // The repeated-publish fast path would skip the import.
             publisher.invalidate_publish_cache();
         }
         let subject = message.subject;
-        self.record_trace_step(message.traced, |engine| {
-            engine.service_event(AccountId::SYSTEM, subject, subject)
+        self.trace_recorder().record_trace_step(message.traced, |cx| {
+            cx.service_event(AccountId::SYSTEM, subject, subject)
         });
         if message.traced.is_some_and(|traced| traced.is_trace_only) {
             return Delivery::default();
@@ -74,8 +74,12 @@ impl Engine {
             let forwarded = ImportedRequest { client: None, ..ImportedRequest::of(message, reply) };
             self.expect_response(AccountId::SYSTEM, ResponsePolicy::default(), forwarded)
         });
-        let (header_len, body) = RequestInfo::new(&self.sessions, &self.options, self.clocks())
-            .export(Some(slot), message, Disclosure::Client, headers::TRACE_DISABLED);
+        let (header_len, body) = RequestInfo::new(
+            &self.conns.sessions,
+            &self.cx.options,
+            self.cx.clocks(),
+        )
+        .export(Some(slot), message, Disclosure::Client, headers::TRACE_DISABLED);
         let imported = Message {
             account: AccountId::SYSTEM,
             reply: reply.as_deref(),
@@ -86,60 +90,77 @@ impl Engine {
             traced: None,
             ..*message
         };
-        let delivery = self.deliver(self.links.token(slot), false, &imported);
+        let delivery = self.deliver(self.conns.links.token(slot), false, &imported);
         if let Some(reply) = reply
             && delivery.has_no_recipient()
         {
             self.cancel_request(&reply);
         }
-        self.backpressure.note_shards(delivery.shards);
+        self.flow.backpressure.note_shards(delivery.shards);
         delivery
     }
 
     /// Handles a client's API request that is [`OutOfScope`]. Returns whether the message is one.
     pub(crate) fn reject_out_of_scope(&mut self, message: &Message<'_>) -> bool {
         let Some(request) = OutOfScope::of(message.account, message.subject) else { return false };
-        if !self.jetstream_host.serves_api() {
+        if !self.services.jetstream_host.serves_api() {
             return false;
         }
         if let OutOfScope::TenantOperation(op) = request
             && let Some(reply) = message.reply
             && message.traced.is_none()
         {
-            crate::jetstream::reject_system_account(op, reply, self);
+            self.publish_internal(&Message {
+                account: AccountId::SYSTEM,
+                subject: reply,
+                reply: None,
+                header_len: None,
+                body: &crate::jetstream::system_account_rejection(op),
+                block: None,
+                origin: Origin::Internal,
+                principal: Principal::Response,
+                traced: None,
+            });
         }
         true
     }
 
     /// Schedules a retry for a JetStream request without responders. Returns whether it did.
     pub(crate) fn defer(&mut self, slot: ConnSlot, message: &Message<'_>) -> bool {
-        if !ImportRules::of(&self.options).may_overtake_interest(message.account, message.subject) {
+        if !ImportRules::of(&self.cx.options)
+            .may_overtake_interest(message.account, message.subject)
+        {
             return false;
         }
-        let client = self.links.token(slot);
-        let Some(due) = self.imports.deferred.defer(client, message, self.now) else {
+        let client = self.conns.links.token(slot);
+        let Some(due) = self.routing.imports.deferred.defer(client, message, self.cx.now) else {
             return false;
         };
-        self.timers.schedule(due, client, Timer::Deferred);
+        self.conns.timers.schedule(due, client, Timer::Deferred);
         true
     }
 
     /// Retries the deferred requests that are due.
     pub(crate) fn try_deferred(&mut self) {
-        while let Some(request) = self.imports.deferred.pop_due(self.now) {
+        while let Some(request) = self.routing.imports.deferred.pop_due(self.cx.now) {
             let client = request.client();
-            if !self.links.is_live(client)
+            if !self.conns.links.is_live(client)
                 || !self.deliver(client, false, &request.message()).has_no_recipient()
             {
                 continue;
             }
-            match self.imports.deferred.retry(request, self.now) {
-                Retry::At(due) => self.timers.schedule(due, client, Timer::Deferred),
+            match self.routing.imports.deferred.retry(request, self.cx.now) {
+                Retry::At(due) => self.conns.timers.schedule(due, client, Timer::Deferred),
                 Retry::GiveUp(request) => {
-                    self.counters.unrouted_msgs += 1;
+                    self.telemetry.counters.unrouted_msgs += 1;
                     let Message { account, subject, reply, .. } = request.message();
                     if let Some(reply) = reply {
-                        self.send_no_responders(ConnSlot::of(client), account, reply, subject);
+                        self.responder().send_no_responders(
+                            ConnSlot::of(client),
+                            account,
+                            reply,
+                            subject,
+                        );
                     }
                 }
             }
@@ -155,12 +176,12 @@ impl Engine {
         message: &Message<'_>,
     ) -> Delivery {
         let mut all = Delivery::default();
-        if self.options.accounts.get(message.account).services.is_empty() {
+        if self.cx.options.accounts.get(message.account).services.is_empty() {
             return all;
         }
-        let accounts = Arc::clone(&self.options.accounts);
-        let serves_api = self.jetstream_host.serves_api();
-        let subject = ImportRules::of(&self.options).subject_for_imports(message, serves_api);
+        let accounts = Arc::clone(&self.cx.options.accounts);
+        let serves_api = self.services.jetstream_host.serves_api();
+        let subject = ImportRules::of(&self.cx.options).subject_for_imports(message, serves_api);
         let first = Hop { account: message.account, subject, traced: message.traced };
         let mut chain = ServiceChain::new(&accounts, first);
         let request = Request { slot, message, wants_responders };
@@ -171,22 +192,23 @@ impl Engine {
                     Err(Refusal::NotImported) => continue,
                     Err(Refusal::ExceedsImports) => {
                         if let Some(slot) = slot {
-                            self.log_rule(slot, message.subject, Rule::BeyondImport);
+                            self.recorder().log_rule(slot, message.subject, Rule::BeyondImport);
                         }
                         // A leaf node would disconnect on the error.
                         if let Some(slot) = slot
                             && !self
+                                .conns
                                 .sessions
                                 .get(slot)
                                 .is_some_and(|session| session.kind.is_leaf())
                         {
-                            self.deny(slot, Violation::Publish(message.subject), b"");
+                            self.responder().deny(slot, Violation::Publish(message.subject), b"");
                         }
                         continue;
                     }
                 };
                 let exporter = crossing.exporter();
-                let mapped = self.map_in(exporter, crossing.subject());
+                let mapped = self.cx.map_in(exporter, crossing.subject());
                 let wanted = mapped.unwrap_or_else(|| crossing.subject().into());
                 all.add(&self.publish_request(&request, &hop, service, &crossing, &wanted));
                 let traced = if service.allow_trace { hop.traced } else { None };
@@ -194,13 +216,13 @@ impl Engine {
             }
         }
         if chain.has_matched()
-            && let Some(publisher) = slot.and_then(|slot| self.sessions.publisher_mut(slot))
+            && let Some(publisher) = slot.and_then(|slot| self.conns.sessions.publisher_mut(slot))
         {
             // The repeated-publish fast path would skip the imports.
             publisher.invalidate_publish_cache();
         }
         if slot.is_some() {
-            self.backpressure.note_shards(all.shards);
+            self.flow.backpressure.note_shards(all.shards);
         }
         all
     }
@@ -226,9 +248,8 @@ impl Engine {
     ) -> Delivery {
         let Request { slot, message, wants_responders } = *request;
         let exporter = crossing.exporter();
-        self.record_trace_step(hop.traced, |engine| {
-            engine.service_event(exporter, &hop.subject, subject)
-        });
+        self.trace_recorder()
+            .record_trace_step(hop.traced, |cx| cx.service_event(exporter, &hop.subject, subject));
         let traced = if service.allow_trace { hop.traced } else { None };
         if traced.is_none() && message.traced.is_some_and(|traced| traced.is_trace_only) {
             return Delivery::default();
@@ -242,8 +263,12 @@ impl Engine {
             self.expect_response(exporter, responses, request)
         });
         let dest = dest.as_deref().map_or(headers::TRACE_DISABLED, Subject::as_bytes);
-        let (header_len, body) = RequestInfo::new(&self.sessions, &self.options, self.clocks())
-            .export(slot, message, crossing.disclosure(), dest);
+        let (header_len, body) = RequestInfo::new(
+            &self.conns.sessions,
+            &self.cx.options,
+            self.cx.clocks(),
+        )
+        .export(slot, message, crossing.disclosure(), dest);
         let mut reply = message.reply.map(|reply| {
             let request = ImportedRequest::of(message, reply);
             self.expect_service_response((exporter, subject), service.responses, request)
@@ -255,8 +280,8 @@ impl Engine {
         }
         // A subscriber in the client's own account also counts as a responder.
         let needs_responder =
-            wants_responders && !self.router.has_interest(message.account, message.subject);
-        let hub = slot.and_then(|slot| self.links.at(slot)?.kind.leaf()?.hub_cluster.clone());
+            wants_responders && !self.routing.router.has_interest(message.account, message.subject);
+        let hub = slot.and_then(|slot| self.conns.links.at(slot)?.kind.leaf()?.hub_cluster.clone());
         let origin =
             slot.map_or(Origin::Internal, |slot| origin_in_exporter(slot, message, hub.as_deref()));
         let forwarded = Message {
@@ -270,7 +295,7 @@ impl Engine {
             principal: if slot.is_some() { Principal::User } else { message.principal },
             traced,
         };
-        let publisher = slot.map_or(NO_PUBLISHER, |slot| self.links.token(slot));
+        let publisher = slot.map_or(NO_PUBLISHER, |slot| self.conns.links.token(slot));
         let delivery = self.deliver(publisher, needs_responder, &forwarded);
         crate::protocols::mqtt::store_imported(self, &forwarded);
         if let Some(reply) = reply

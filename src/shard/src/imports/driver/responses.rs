@@ -7,14 +7,15 @@ use ringmesh_base::work;
 use ringmesh_conn::Timer;
 use ringmesh_routing::router::{Delivered, InterestKey, Message, Origin};
 
+use crate::NO_CONNECTION;
+use crate::drivers::{Pipeline, Subscriptions};
 use crate::imports::latency::{self, is_tracked};
 use crate::imports::latency_metric::Status;
 use crate::imports::pulls;
 use crate::imports::responses::{self, Destination, ImportedRequest, Name, RESPONSES, name_of};
 use crate::imports::rules::ImportRules;
-use crate::{Engine, NO_CONNECTION};
 
-impl Engine {
+impl Pipeline<'_> {
     /// Registers a request for `subject` of a service. Returns its reply subject in that account.
     pub(super) fn expect_service_response(
         &mut self,
@@ -44,21 +45,21 @@ impl Engine {
         request: ImportedRequest,
     ) -> SubjectBuf {
         if let Some(name) =
-            self.imports.responses.renew_pull(exporter, responses, &request, self.now)
+            self.routing.imports.responses.renew_pull(exporter, responses, &request, self.cx.now)
         {
-            return self.imports.responses.pull_reply_subject(name);
+            return self.routing.imports.responses.pull_reply_subject(name);
         }
         let account = request.account;
         let inbox: Box<[u8]> = request.reply.as_bytes().into();
         let name = self.register_request(exporter, responses, request);
-        let reply = self.imports.responses.pull_reply_subject(name);
-        if self.router.has_interest(account, &inbox) {
+        let reply = self.routing.imports.responses.pull_reply_subject(name);
+        if self.routing.router.has_interest(account, &inbox) {
             let key = InterestKey::plain(exporter, &reply).expect("names are alphanumeric");
-            self.announce(key, 1);
-            let id = self.subscribe_internal(RESPONSES, key);
+            self.subscriptions().announce(key, 1);
+            let id = self.subscriptions().subscribe_internal(RESPONSES, key);
             let pull = pulls::Key { account, reply: inbox, name };
-            if let Some(at) = self.imports.responses.pulls.insert(pull, id, self.now) {
-                self.timers.schedule(at, NO_CONNECTION, Timer::ImportedPulls);
+            if let Some(at) = self.routing.imports.responses.pulls.insert(pull, id, self.cx.now) {
+                self.conns.timers.schedule(at, NO_CONNECTION, Timer::ImportedPulls);
             }
         }
         reply
@@ -72,20 +73,23 @@ impl Engine {
         request: ImportedRequest,
     ) -> SubjectBuf {
         let name = self.register_request(from, responses, request);
-        self.imports.responses.reply_subject(name)
+        self.routing.imports.responses.reply_subject(name)
     }
 
     /// Removes a request without responders, identified by its generated reply subject.
     pub(crate) fn cancel_request(&mut self, reply: &[u8]) -> Option<ImportedRequest> {
         let name = name_of(reply)?;
-        let exporter = self.imports.responses.responder_of(name)?;
-        if let Some(finished) =
-            self.imports.latency.finish(latency::Key { exporter, name }, Status::NoResponders)
+        let exporter = self.routing.imports.responses.responder_of(name)?;
+        if let Some(finished) = self
+            .routing
+            .imports
+            .latency
+            .finish(latency::Key { exporter, name }, Status::NoResponders)
         {
             self.publish_metric(finished);
         }
-        let request = self.imports.responses.end(name);
-        self.unsubscribe_ended_pulls();
+        let request = self.routing.imports.responses.end(name);
+        self.subscriptions().unsubscribe_ended_pulls();
         request
     }
 
@@ -95,41 +99,48 @@ impl Engine {
         policy: ResponsePolicy,
         request: ImportedRequest,
     ) -> Name {
-        if let Some(subject) = self.imports.responses.first_subscription(from, &mut self.secrets) {
+        if let Some(subject) =
+            self.routing.imports.responses.first_subscription(from, &mut self.cx.secrets)
+        {
             let key = InterestKey::plain(from, &subject).expect("names are alphanumeric");
-            self.announce(key, 1);
-            self.subscribe_internal(RESPONSES, key);
+            self.subscriptions().announce(key, 1);
+            self.subscriptions().subscribe_internal(RESPONSES, key);
         }
-        let requester = request.client.filter(|slot| self.wants_no_responders(*slot));
-        let requester = requester.map(|slot| self.links.token(slot));
-        let pending = &mut self.imports.responses;
+        let requester = request.client.filter(|slot| self.conns.wants_no_responders(*slot));
+        let requester = requester.map(|slot| self.conns.links.token(slot));
+        let pending = &mut self.routing.imports.responses;
         let (name, evicted) =
-            pending.register((from, policy), request, requester, self.now, &mut self.secrets);
+            pending.register((from, policy), request, requester, self.cx.now, &mut self.cx.secrets);
         for (client, ImportedRequest { account, subject, reply, .. }) in evicted {
-            if self.links.is_live(client) {
-                self.send_no_responders(ConnSlot::of(client), account, &reply, &subject);
+            if self.conns.links.is_live(client) {
+                self.responder().send_no_responders(
+                    ConnSlot::of(client),
+                    account,
+                    &reply,
+                    &subject,
+                );
             }
         }
-        self.unsubscribe_ended_pulls();
+        self.subscriptions().unsubscribe_ended_pulls();
         name
     }
 
     /// Forwards a response to the requester's account.
     pub(crate) fn forward_response(&mut self, response: &Delivered) {
-        if !self.imports.responses.begin_forwarding() {
+        if !self.routing.imports.responses.begin_forwarding() {
             return;
         }
-        let destination = self.imports.responses.on_response(
+        let destination = self.routing.imports.responses.on_response(
             (response.account, &response.subject),
             response.body.is_empty(),
-            self.now,
-            |request| ImportRules::of(&self.options).is_still_imported(request),
+            self.cx.now,
+            |request| ImportRules::of(&self.cx.options).is_still_imported(request),
         );
-        self.unsubscribe_ended_pulls();
+        self.subscriptions().unsubscribe_ended_pulls();
         if let Some(destination) = destination {
             self.publish_response(response, destination);
         }
-        self.imports.responses.end_forwarding();
+        self.routing.imports.responses.end_forwarding();
     }
 
     fn publish_response(&mut self, response: &Delivered, destination: Destination) {
@@ -149,9 +160,10 @@ impl Engine {
         });
         if is_tracked(&response.subject)
             && let Some(finished) = self
+                .routing
                 .imports
                 .latency
-                .on_response(latency::Key { exporter: response.account, name }, self.now)
+                .on_response(latency::Key { exporter: response.account, name }, self.cx.now)
         {
             self.publish_metric(finished);
         }
@@ -173,33 +185,35 @@ impl Engine {
         let request = ImportedRequest { account, subject, reply: next_reply.into(), client: None };
         Some(self.expect_response(requester, ResponsePolicy::default(), request))
     }
+}
 
+impl Subscriptions<'_> {
     /// Ends the pulls that have lost their last interest with a removed subscription.
     #[inline]
     pub(crate) fn end_abandoned_pulls(&mut self, removed: InterestKey<'_>) {
-        let pulls = &self.imports.responses.pulls;
+        let pulls = &self.routing.imports.responses.pulls;
         if !pulls.is_empty() {
             let keys = pulls.affected_by(removed.account, removed.subject.as_bytes());
-            self.budget.spend(keys.len() as u64 * work::MESSAGE);
+            self.flow.budget.spend(keys.len() as u64 * work::MESSAGE);
             self.check_pulls(keys);
         }
     }
 
     /// Examines the next batch of pulls.
     pub(crate) fn sweep_pulls(&mut self) {
-        let (batch, next) = self.imports.responses.pulls.begin_sweep();
+        let (batch, next) = self.routing.imports.responses.pulls.begin_sweep();
         self.check_pulls(batch);
-        if let Some(at) = self.imports.responses.pulls.end_sweep(next, self.now) {
-            self.timers.schedule(at, NO_CONNECTION, Timer::ImportedPulls);
+        if let Some(at) = self.routing.imports.responses.pulls.end_sweep(next, self.cx.now) {
+            self.conns.timers.schedule(at, NO_CONNECTION, Timer::ImportedPulls);
         }
     }
 
     fn check_pulls(&mut self, keys: Vec<pulls::Key>) {
         for pulls::Key { account, reply, name } in keys {
-            if !self.imports.responses.is_pending(name, self.now)
-                || !self.router.has_interest(account, &reply)
+            if !self.routing.imports.responses.is_pending(name, self.cx.now)
+                || !self.routing.router.has_interest(account, &reply)
             {
-                self.imports.responses.end(name);
+                self.routing.imports.responses.end(name);
                 self.unsubscribe_ended_pulls();
             }
         }
@@ -207,7 +221,7 @@ impl Engine {
 
     /// Withdraws the interest of the pulls that have ended.
     fn unsubscribe_ended_pulls(&mut self) {
-        while let Some(id) = self.imports.responses.pulls.pop_ended() {
+        while let Some(id) = self.routing.imports.responses.pulls.pop_ended() {
             self.unsubscribe_internal(id);
         }
     }

@@ -12,21 +12,21 @@ use ringmesh_conn::EngineOptions;
 use ringmesh_routing::router::{Delivered, InterestKey, Message};
 use ringmesh_routing::sublist::{Importer, Owner};
 
-use crate::Engine;
+use crate::drivers::{Pipeline, Subscriptions};
 use crate::imports::stream_import::{affected_by_reload, importer};
 
-impl Engine {
+impl Subscriptions<'_> {
     /// Adds a shadow subscription for each stream import that a subscription overlaps.
     pub(crate) fn subscribe_shadows(&mut self, of: SubscriptionId) {
-        let Some(own) = self.router.subscriptions.get(of.index()) else { return };
-        if self.options.accounts.get(own.account).streams.is_empty() {
+        let Some(own) = self.routing.router.subscriptions.get(of.index()) else { return };
+        if self.cx.options.accounts.get(own.account).streams.is_empty() {
             return;
         }
-        let Some(importer) = importer(&self.sessions, own.owner) else { return };
+        let Some(importer) = importer(&self.conns.sessions, own.owner) else { return };
         let account = own.account;
-        let accounts = Arc::clone(&self.options.accounts);
+        let accounts = Arc::clone(&self.cx.options.accounts);
         for import in &accounts.get(account).streams {
-            if let Some(interest) = self.router.subscribe_shadow(of, importer, import) {
+            if let Some(interest) = self.routing.router.subscribe_shadow(of, importer, import) {
                 self.announce_shadow(importer, interest.key(), interest.weight.cast_signed());
             }
         }
@@ -34,7 +34,7 @@ impl Engine {
 
     /// Removes the shadows of a subscription.
     pub(crate) fn unsubscribe_shadows(&mut self, of: SubscriptionId) {
-        let shadows = self.router.take_shadows(of);
+        let shadows = self.routing.router.take_shadows(of);
         self.end_shadows(shadows);
     }
 
@@ -46,12 +46,16 @@ impl Engine {
         weight: u32,
     ) -> u32 {
         let owner = Owner::Leaf(slot);
-        if self.options.accounts.get(key.account).streams.is_empty() {
-            return self.router.set_interest(owner, key, weight);
+        if self.cx.options.accounts.get(key.account).streams.is_empty() {
+            return self.routing.router.set_interest(owner, key, weight);
         }
-        let earlier = self.router.find_interest(owner, key).map(|of| self.router.take_shadows(of));
-        let before = self.router.set_interest(owner, key, weight);
-        if let Some(of) = self.router.find_interest(owner, key) {
+        let earlier = self
+            .routing
+            .router
+            .find_interest(owner, key)
+            .map(|of| self.routing.router.take_shadows(of));
+        let before = self.routing.router.set_interest(owner, key, weight);
+        if let Some(of) = self.routing.router.find_interest(owner, key) {
             self.subscribe_shadows(of);
         }
         self.end_shadows(earlier.unwrap_or_default());
@@ -61,13 +65,32 @@ impl Engine {
     /// Rebuilds shadows after the imports have changed. New ones are added before old ones are
     /// removed, so unchanged interest never lapses.
     pub(crate) fn renew_shadows(&mut self, before: &EngineOptions) {
-        for of in affected_by_reload(&self.router, &before.accounts, &self.options.accounts) {
-            let earlier = self.router.take_shadows(of);
+        for of in
+            affected_by_reload(&self.routing.router, &before.accounts, &self.cx.options.accounts)
+        {
+            let earlier = self.routing.router.take_shadows(of);
             self.subscribe_shadows(of);
             self.end_shadows(earlier);
         }
     }
 
+    fn end_shadows(&mut self, ids: Vec<SubscriptionId>) {
+        for shadow in self.routing.router.end_shadows(ids) {
+            let Owner::Import(importer) = shadow.owner else { unreachable!("it is a shadow") };
+            self.announce_shadow(importer, shadow.key(), -shadow.weight.cast_signed());
+        }
+    }
+
+    fn announce_shadow(&mut self, importer: Importer, key: InterestKey<'_>, change: i32) {
+        match importer {
+            Importer::Client(slot) => self.announce_client(slot, key, change),
+            Importer::Leaf(_, cluster) => self.propagate_leaf_interest(cluster, key, change),
+            Importer::Stream(_) => drop(self.announce(key, change)),
+        }
+    }
+}
+
+impl Pipeline<'_> {
     /// Queues the message that was just matched for the streams that import it.
     ///
     /// The message loses its reply subject: a PubAck would be published in the importing account,
@@ -75,7 +98,7 @@ impl Engine {
     #[cold]
     pub(crate) fn deliver_to_importing_streams(&mut self, message: &Message<'_>) {
         let header_len = message.header_len.unwrap_or(0);
-        let mut streams = std::mem::take(&mut self.router.targets.importing_streams);
+        let mut streams = std::mem::take(&mut self.routing.router.targets.importing_streams);
         for stream in streams.drain(..) {
             let imported = stream.import.local().as_bytes();
             let is_imported = |filter: &[u8]| subject::covers(imported, filter);
@@ -98,21 +121,6 @@ impl Engine {
                 traced: None,
             });
         }
-        self.router.targets.importing_streams = streams;
-    }
-
-    fn end_shadows(&mut self, ids: Vec<SubscriptionId>) {
-        for shadow in self.router.end_shadows(ids) {
-            let Owner::Import(importer) = shadow.owner else { unreachable!("it is a shadow") };
-            self.announce_shadow(importer, shadow.key(), -shadow.weight.cast_signed());
-        }
-    }
-
-    fn announce_shadow(&mut self, importer: Importer, key: InterestKey<'_>, change: i32) {
-        match importer {
-            Importer::Client(slot) => self.announce_client(slot, key, change),
-            Importer::Leaf(_, cluster) => self.propagate_leaf_interest(cluster, key, change),
-            Importer::Stream(_) => drop(self.announce(key, change)),
-        }
+        self.routing.router.targets.importing_streams = streams;
     }
 }

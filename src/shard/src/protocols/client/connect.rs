@@ -6,53 +6,64 @@ use ringmesh_conn::Disconnect;
 use ringmesh_conn::client::{CheckedConnect, Verdict, check_connect};
 use ringmesh_proto::client::ParseError;
 
-use crate::Engine;
+use crate::auth::login::LoginProgress;
+use crate::drivers::ClientDriver;
 
-pub(super) fn on_connect(
-    engine: &mut Engine,
-    slot: ConnSlot,
-    json: &[u8],
-) -> Result<(), Disconnect> {
-    // A repeated CONNECT replaces the previous login.
-    engine.rechecks.remove(slot);
-    engine.leave_account(slot);
-    let Some(client) = engine.sessions.get_mut(slot) else { return Ok(()) };
-    let CheckedConnect { mut connect, headers, verdict } =
-        match check_connect(client.take_last_connect(), json, engine.options.headers) {
-            Ok(checked) => checked,
-            Err(error) => {
-                engine.log_error(slot, error);
-                return Err(ParseError::BadArguments.into());
-            }
+impl ClientDriver<'_> {
+    pub(super) fn on_connect(&mut self, slot: ConnSlot, json: &[u8]) -> Result<(), Disconnect> {
+        // A repeated CONNECT replaces the previous login.
+        self.logins.rechecks.remove(slot);
+        self.notifier().leave_account(slot);
+        let Some(client) = self.conns.sessions.get_mut(slot) else { return Ok(()) };
+        let CheckedConnect { mut connect, headers, verdict } =
+            match check_connect(client.take_last_connect(), json, self.cx.options.headers) {
+                Ok(checked) => checked,
+                Err(error) => {
+                    self.conns.log(self.cx).error(slot, error);
+                    return Err(ParseError::BadArguments.into());
+                }
+            };
+        // The report of a closed connection names the client even if its CONNECT is rejected.
+        client.describe(&mut connect);
+        let refusal = match verdict {
+            Verdict::Valid => None,
+            Verdict::RejectAfterLogin(reason) => Some(reason),
+            Verdict::Reject(reason) => return Err(reason.into()),
         };
-    // The report of a closed connection names the client even if its CONNECT is rejected.
-    client.describe(&mut connect);
-    let refusal = match verdict {
-        Verdict::Valid => None,
-        Verdict::RejectAfterLogin(reason) => Some(reason),
-        Verdict::Reject(reason) => return Err(reason.into()),
-    };
-    client.connect(&connect, headers, engine.now);
-    if let Some(link) = engine.links.at_mut(slot) {
-        link.headers = headers;
+        client.connect(&connect, headers, self.cx.now);
+        if let Some(link) = self.conns.links.at_mut(slot) {
+            link.headers = headers;
+        }
+        match self.login().authenticate_client(slot, connect, refusal)? {
+            LoginProgress::Accepted => self.on_authenticated(slot),
+            LoginProgress::Pending => Ok(()),
+        }
     }
-    engine.authenticate_client(slot, connect, refusal)
-}
 
-/// Removes the existing subscriptions before a repeated CONNECT, over several turns if necessary.
-/// Returns whether the CONNECT can proceed.
-pub(super) fn may_connect(engine: &mut Engine, slot: ConnSlot) -> bool {
-    let Some(client) = engine.sessions.get(slot) else { return false };
-    if !client.has_connected() {
-        return true;
+    /// Admits an authenticated client, unless its account is at its connection limit.
+    pub(crate) fn on_authenticated(&mut self, slot: ConnSlot) -> Result<(), Disconnect> {
+        self.notifier().note_connected(slot)?;
+        if self.conns.sessions.get(slot).is_some_and(ringmesh_conn::Session::has_connected) {
+            self.responder().acknowledge(slot);
+        }
+        Ok(())
     }
-    for id in client.sids.first_ids(engine.budget.messages(work::CHANGE)) {
-        engine.end_subscription(slot, id);
-        engine.budget.spend_change();
+
+    /// Removes the existing subscriptions before a repeated CONNECT, over several turns if necessary.
+    /// Returns whether the CONNECT can proceed.
+    pub(super) fn may_connect(&mut self, slot: ConnSlot) -> bool {
+        let Some(client) = self.conns.sessions.get(slot) else { return false };
+        if !client.has_connected() {
+            return true;
+        }
+        for id in client.sids.first_ids(self.flow.budget.messages(work::CHANGE)) {
+            self.subscriptions().end_subscription(slot, id);
+            self.flow.budget.spend_change();
+        }
+        let is_free = self.conns.sessions.get(slot).is_some_and(|client| client.sids.is_empty());
+        if !is_free {
+            self.flow_control().await_turn(slot);
+        }
+        is_free
     }
-    let is_free = engine.sessions.get(slot).is_some_and(|client| client.sids.is_empty());
-    if !is_free {
-        engine.await_turn(slot);
-    }
-    is_free
 }

@@ -15,7 +15,7 @@ mod info;
 mod publish;
 mod read;
 mod subscribe;
+#[cfg(test)]
+mod tests;
 
-pub(crate) use info::{send_account_info, send_lame_duck_info, send_server_info};
-pub(crate) use publish::publish_large;
-pub(crate) use read::read_operation;
+pub(crate) use info::{send_account_info, send_lame_duck_info};

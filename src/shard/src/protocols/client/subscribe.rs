@@ -7,7 +7,7 @@ use ringmesh_base::subject::{self, Filter, Name};
 use ringmesh_proto::encode::Violation;
 use ringmesh_routing::router::{InterestKey, fence};
 
-use crate::Engine;
+use crate::drivers::ClientDriver;
 
 /// Whether only servers may join a queue group.
 fn is_reserved_group(name: &[u8]) -> bool {
@@ -15,56 +15,67 @@ fn is_reserved_group(name: &[u8]) -> bool {
         || fence::is_group(name)
 }
 
-pub(super) fn on_subscribe(
-    engine: &mut Engine,
-    slot: ConnSlot,
-    subject: &[u8],
-    queue: Option<&[u8]>,
-    sid: &[u8],
-) {
-    let now = engine.now;
-    let Some(client) = engine.sessions.get_mut(slot) else { return };
-    client.publisher.active_at = now;
-    let account = client.account;
-    let is_restricted = client.permissions.is_some();
-    if queue.is_some_and(is_reserved_group)
-        || Namespace::of(account, subject) == Namespace::Replication
-        || (is_restricted && !engine.may_subscribe(slot, subject, queue))
-    {
-        return engine.deny(slot, Violation::Subscription { subject, queue }, sid);
-    }
-    let limits = &engine.options.limits;
-    if limits.max_sub_tokens > 0 && subject::token_count(subject) > limits.max_sub_tokens {
-        return engine.deny(slot, Violation::TooManyTokens(subject), sid);
-    }
-    if engine.sessions.get(slot).is_some_and(|client| engine.is_at_subscription_limit(client)) {
-        engine.log_subscription_limit(slot);
-        return engine.refuse(slot, ErrorText::MaxSubscriptionsExceeded);
-    }
-    if engine.find_subscription(slot, sid).is_none() {
-        let queue = queue.map(Name::parse).transpose();
-        let (Ok(subject), Ok(queue)) = (Filter::parse(subject), queue) else {
-            return engine.refuse(slot, ErrorText::InvalidSubject);
-        };
-        engine.subscribe_client(slot, InterestKey { account, subject, queue }, sid);
-    }
-    engine.acknowledge(slot);
-}
-
-pub(super) fn on_unsubscribe(engine: &mut Engine, slot: ConnSlot, sid: &[u8], max: u64) {
-    let now = engine.now;
-    let Some(client) = engine.sessions.get_mut(slot) else { return };
-    client.publisher.active_at = now;
-    let account = client.account;
-    if let Some(id) = engine.find_subscription(slot, sid) {
-        let subscription = &mut engine.router.subscriptions[id.index()];
-        if max > subscription.delivered {
-            subscription.max = max;
-            // The fast path does not count deliveries, so cached recipients are now invalid.
-            engine.router.invalidate(account);
-        } else {
-            engine.end_subscription(slot, id);
+impl ClientDriver<'_> {
+    pub(super) fn on_subscribe(
+        &mut self,
+        slot: ConnSlot,
+        subject: &[u8],
+        queue: Option<&[u8]>,
+        sid: &[u8],
+    ) {
+        let now = self.cx.now;
+        let Some(client) = self.conns.sessions.get_mut(slot) else { return };
+        client.publisher.active_at = now;
+        let account = client.account;
+        let is_restricted = client.permissions.is_some();
+        if queue.is_some_and(is_reserved_group)
+            || Namespace::of(account, subject) == Namespace::Replication
+            || (is_restricted && !self.authorizer().may_subscribe(slot, subject, queue))
+        {
+            return self.responder().deny(slot, Violation::Subscription { subject, queue }, sid);
         }
+        let limits = &self.cx.options.limits;
+        if limits.max_sub_tokens > 0 && subject::token_count(subject) > limits.max_sub_tokens {
+            return self.responder().deny(slot, Violation::TooManyTokens(subject), sid);
+        }
+        if self
+            .conns
+            .sessions
+            .get(slot)
+            .is_some_and(|client| self.conns.is_at_subscription_limit(self.cx, client))
+        {
+            self.recorder().log_subscription_limit(slot);
+            return self.responder().refuse(slot, ErrorText::MaxSubscriptionsExceeded);
+        }
+        if self.subscriptions().find_subscription(slot, sid).is_none() {
+            let queue = queue.map(Name::parse).transpose();
+            let (Ok(subject), Ok(queue)) = (Filter::parse(subject), queue) else {
+                return self.responder().refuse(slot, ErrorText::InvalidSubject);
+            };
+            self.subscriptions().subscribe_client(
+                slot,
+                InterestKey { account, subject, queue },
+                sid,
+            );
+        }
+        self.responder().acknowledge(slot);
     }
-    engine.acknowledge(slot);
+
+    pub(super) fn on_unsubscribe(&mut self, slot: ConnSlot, sid: &[u8], max: u64) {
+        let now = self.cx.now;
+        let Some(client) = self.conns.sessions.get_mut(slot) else { return };
+        client.publisher.active_at = now;
+        let account = client.account;
+        if let Some(id) = self.subscriptions().find_subscription(slot, sid) {
+            let subscription = &mut self.routing.router.subscriptions[id.index()];
+            if max > subscription.delivered {
+                subscription.max = max;
+                // The fast path does not count deliveries, so cached recipients are now invalid.
+                self.routing.router.invalidate(account);
+            } else {
+                self.subscriptions().end_subscription(slot, id);
+            }
+        }
+        self.responder().acknowledge(slot);
+    }
 }

@@ -18,12 +18,7 @@ use ringmesh_conn::SessionTable;
 use ringmesh_conn::gateway::Gateway;
 
 pub(crate) use close::{make_room, on_closing, slots, unregister};
-pub(crate) use handshake::{
-    on_authenticated, on_connected, on_handshake_timeout, resend_info, send_info,
-};
-pub(crate) use interest::{continue_sync, send_interest};
-pub(crate) use publish::on_message;
-pub(crate) use read::read_operation;
+pub(crate) use interest::send_interest;
 pub(crate) use reply::{forward_reply, route_reply};
 pub(crate) use report::reports;
 pub(crate) use state::Gateways;

@@ -4,23 +4,23 @@ use ringmesh_base::report::{AccountInterest, ConnectionReport, GatewayReport};
 use ringmesh_conn::{ConnectionKind, Session};
 use ringmesh_routing::outbound::Link;
 
-use crate::Engine;
+use crate::drivers::Monitor;
 
 /// The registered gateways, for `/gatewayz`. `report` supplies the fields common to all kinds.
 pub(crate) fn reports(
-    engine: &Engine,
+    monitor: &Monitor<'_>,
     report: impl Fn(&Session, &Link) -> ConnectionReport,
 ) -> Vec<GatewayReport> {
-    let gateways = engine.sessions.iter().filter_map(|(slot, session)| {
+    let gateways = monitor.conns.sessions.iter().filter_map(|(slot, session)| {
         let gateway =
             session.state.gateway().filter(|gateway| gateway.handshake.is_registered())?;
         let handshake = &gateway.handshake;
         let interest = |(account, plain, queues): (_, u32, u32)| AccountInterest {
-            name: engine.options.accounts.name(account).to_owned(),
+            name: monitor.cx.options.accounts.name(account).to_owned(),
             subscriptions: plain + queues,
             queue_subscriptions: queues,
         };
-        let connection = report(session, engine.links.at(slot)?);
+        let connection = report(session, monitor.conns.links.at(slot)?);
         Some(GatewayReport {
             cluster: handshake.cluster().to_owned(),
             is_outbound: session.kind == ConnectionKind::OutboundGateway,

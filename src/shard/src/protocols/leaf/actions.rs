@@ -6,115 +6,145 @@ use ringmesh_conn::leaf::{Action, Extended, Leafs, Severity, View};
 use ringmesh_conn::{Disconnect, Session, Timer};
 use ringmesh_routing::outbound::{LeafLink, LinkKind};
 
-use super::interest::register;
-use super::{compress, lift_decompression_limit, start_tls};
-use crate::{Engine, ShardEvent};
+use crate::ShardEvent;
+use crate::auth::login::LoginProgress;
+use crate::drivers::LeafDriver;
+use ringmesh_routing::mailbox::ShardMessage;
 
-/// Calls `step` unless the connection has closed, and applies the actions that it pushes, even if
-/// it fails. On an error, the caller must close the connection.
-pub(super) fn run(
-    engine: &mut Engine,
-    slot: ConnSlot,
-    step: impl FnOnce(&mut Leafs, &mut Session, &View<'_>, &mut Vec<Action>) -> Result<(), Disconnect>,
-) -> Result<(), Disconnect> {
-    let Some(session) = engine.sessions.get_mut(slot) else { return Ok(()) };
-    let conn = ConnId { shard: engine.mail.shard, token: engine.links.token(slot) };
-    let status = engine.leafs.extension_status;
-    let view =
-        View::new(&engine.options, &engine.shared.leafs, status, conn, session.account, engine.now);
-    let mut actions = Vec::new();
-    let outcome = step(&mut engine.leafs, session, &view, &mut actions);
-    for action in actions {
-        apply(engine, slot, action)?;
+impl LeafDriver<'_> {
+    /// Calls `step` unless the connection has closed, and applies the actions that it pushes, even if
+    /// it fails. On an error, the caller must close the connection.
+    pub(super) fn run(
+        &mut self,
+        slot: ConnSlot,
+        step: impl FnOnce(
+            &mut Leafs,
+            &mut Session,
+            &View<'_>,
+            &mut Vec<Action>,
+        ) -> Result<(), Disconnect>,
+    ) -> Result<(), Disconnect> {
+        let Some(session) = self.conns.sessions.get_mut(slot) else { return Ok(()) };
+        let conn = ConnId { shard: self.cx.mail.shard, token: self.conns.links.token(slot) };
+        let status = self.peers.leafs.extension_status;
+        let view = View::new(
+            &self.cx.options,
+            &self.cx.shared.leafs,
+            status,
+            conn,
+            session.account,
+            self.cx.now,
+        );
+        let mut actions = Vec::new();
+        let outcome = step(&mut self.peers.leafs, session, &view, &mut actions);
+        for action in actions {
+            self.apply(slot, action)?;
+        }
+        outcome
     }
-    outcome
-}
 
-/// Like [`run`], and closes the connection on an error.
-pub(super) fn run_or_close(
-    engine: &mut Engine,
-    slot: ConnSlot,
-    step: impl FnOnce(&mut Leafs, &mut Session, &View<'_>, &mut Vec<Action>) -> Result<(), Disconnect>,
-) {
-    if let Err(end) = run(engine, slot, step) {
-        engine.close(slot, end);
+    /// Like [`run`], and closes the connection on an error.
+    pub(super) fn run_or_close(
+        &mut self,
+        slot: ConnSlot,
+        step: impl FnOnce(
+            &mut Leafs,
+            &mut Session,
+            &View<'_>,
+            &mut Vec<Action>,
+        ) -> Result<(), Disconnect>,
+    ) {
+        if let Err(end) = self.run(slot, step) {
+            self.closer().close(slot, end);
+        }
     }
-}
 
-fn apply(engine: &mut Engine, slot: ConnSlot, action: Action) -> Result<(), Disconnect> {
-    // An earlier action may have closed the connection.
-    let Some(session) = engine.sessions.get_mut(slot) else { return Ok(()) };
-    let token = engine.links.token(slot);
-    match action {
-        Action::Send(bytes) => engine.send(slot, |out| out.extend_from_slice(&bytes)),
-        Action::Log(severity, text) => log(engine, slot, severity, &text),
-        Action::SetTimer(at) => engine.timers.schedule(at, token, Timer::Login),
-        Action::StartTls(tls) => start_tls(engine, slot, &tls)?,
-        Action::RequestUpgrade(handshake, key) => engine.request_upgrade(slot, &handshake, &key),
-        Action::PauseInput => engine.await_turn(slot),
-        Action::SealOutput => {
-            if let Some((link, pool)) = engine.links.with_pool(slot) {
-                link.seal_before_upgrade(pool);
-            }
-        }
-        Action::Compress(compression) => {
-            // The handshake so far is the only estimate of the round-trip time.
-            let rtt = engine.now - session.start;
-            compress(engine, slot, &compression, rtt);
-        }
-        Action::Pong => engine.on_ping(slot),
-        Action::SetHeaders(headers) => {
-            if let Some(link) = engine.links.at_mut(slot) {
-                link.headers = headers;
-            }
-        }
-        Action::Authenticate(connect) => engine.authenticate(slot, *connect)?,
-        Action::OpenSession(identity) => {
-            session.pings.first_scheduled = true;
-            engine.open_session(slot, *identity);
-            engine.schedule_first_ping(token, engine.options.ping_interval);
-        }
-        Action::Evict(earlier) => engine.evict(earlier),
-        Action::Join { origin, link } => join(engine, slot, origin.as_deref(), link),
-        Action::Advertise => register(engine, slot),
-        Action::Extend(extended) => {
-            if let Some(link) = engine.links.at_mut(slot).and_then(|link| link.kind.leaf_mut()) {
-                match extended {
-                    Extended::Replication(prefix) => link.replication = Some(prefix),
-                    Extended::Api { denied } => link.denied = denied,
+    fn apply(&mut self, slot: ConnSlot, action: Action) -> Result<(), Disconnect> {
+        // An earlier action may have closed the connection.
+        let Some(session) = self.conns.sessions.get_mut(slot) else { return Ok(()) };
+        let token = self.conns.links.token(slot);
+        match action {
+            Action::Send(bytes) => self.conns.send(slot, |out| out.extend_from_slice(&bytes)),
+            Action::Log(severity, text) => self.log(slot, severity, &text),
+            Action::SetTimer(at) => self.conns.timers.schedule(at, token, Timer::Login),
+            Action::StartTls(tls) => self.conns.start_tls(self.cx, slot, &tls)?,
+            Action::RequestUpgrade(handshake, key) => self.request_upgrade(slot, &handshake, &key),
+            Action::PauseInput => self.flow_control().await_turn(slot),
+            Action::SealOutput => {
+                if let Some((link, pool)) = self.conns.links.with_pool(slot) {
+                    link.seal_before_upgrade(pool);
                 }
-                engine.leafs.advertiser.start_sync(token);
             }
-        }
-        Action::NotifyJetStream => engine.jetstream_host.on_hub_accepted(),
-        Action::Report(index, event) => engine.emit(ShardEvent::Hub { index, event }),
-        Action::PublishConnectEvent => engine.note_leaf_connected(slot),
-    }
-    Ok(())
-}
-
-fn join(engine: &mut Engine, slot: ConnSlot, origin: Option<&Name>, mut rules: Box<LeafLink>) {
-    let Some(session) = engine.sessions.get_mut(slot) else { return };
-    let leaf = session.state.init_leaf();
-    leaf.cluster = engine.router.origins.acquire(origin);
-    leaf.has_joined = true;
-    rules.cluster = leaf.cluster;
-    rules.cluster_name = engine.router.origins.cluster_name(leaf.cluster);
-    if let Some(link) = engine.links.at_mut(slot) {
-        link.kind = LinkKind::Leaf(rules);
-    }
-    lift_decompression_limit(engine, slot);
-}
-
-fn log(engine: &Engine, slot: ConnSlot, severity: Severity, text: &str) {
-    match severity {
-        Severity::Debug => engine.log_debug(slot, text),
-        Severity::Info => engine.log_notice(slot, text),
-        Severity::Warning => {
-            if let Some(session) = engine.sessions.get(slot) {
-                tracing::warn!("{} - {text}", engine.label(session));
+            Action::Compress(compression) => {
+                // The handshake so far is the only estimate of the round-trip time.
+                let rtt = self.cx.now - session.start;
+                self.conns.compress(slot, &compression, rtt)?;
             }
+            Action::Pong => self.barriers().on_ping(slot),
+            Action::SetHeaders(headers) => {
+                if let Some(link) = self.conns.links.at_mut(slot) {
+                    link.headers = headers;
+                }
+            }
+            Action::Authenticate(connect) => match self.login().authenticate(slot, *connect)? {
+                LoginProgress::Accepted => self.on_authenticated(slot)?,
+                LoginProgress::Pending => {}
+            },
+            Action::OpenSession(identity) => {
+                session.pings.first_scheduled = true;
+                self.login().open_session(slot, *identity);
+                self.conns.schedule_first_ping(self.cx, token, self.cx.options.ping_interval);
+            }
+            Action::Evict(ConnId { shard, token }) => {
+                if shard != self.cx.mail.shard {
+                    self.cx.mail.post(shard, ShardMessage::Evict(token));
+                } else if self.conns.links.is_live(token) {
+                    self.close_duplicate(ConnSlot::of(token));
+                }
+            }
+            Action::Join { origin, link } => self.join(slot, origin.as_deref(), link),
+            Action::Advertise => self.register(slot),
+            Action::Extend(extended) => {
+                if let Some(link) =
+                    self.conns.links.at_mut(slot).and_then(|link| link.kind.leaf_mut())
+                {
+                    match extended {
+                        Extended::Replication(prefix) => link.replication = Some(prefix),
+                        Extended::Api { denied } => link.denied = denied,
+                    }
+                    self.peers.leafs.advertiser.start_sync(token);
+                }
+            }
+            Action::NotifyJetStream => self.services.jetstream_host.on_hub_accepted(),
+            Action::Report(index, event) => self.cx.emit(ShardEvent::Hub { index, event }),
+            Action::PublishConnectEvent => self.notifier().note_leaf_connected(slot),
         }
-        Severity::Error => engine.log_error(slot, text),
+        Ok(())
+    }
+
+    fn join(&mut self, slot: ConnSlot, origin: Option<&Name>, mut rules: Box<LeafLink>) {
+        let Some(session) = self.conns.sessions.get_mut(slot) else { return };
+        let leaf = session.state.init_leaf();
+        leaf.cluster = self.routing.router.origins.acquire(origin);
+        leaf.has_joined = true;
+        rules.cluster = leaf.cluster;
+        rules.cluster_name = self.routing.router.origins.cluster_name(leaf.cluster);
+        if let Some(link) = self.conns.links.at_mut(slot) {
+            link.kind = LinkKind::Leaf(rules);
+        }
+        self.conns.lift_decompression_limit(slot);
+    }
+
+    fn log(&self, slot: ConnSlot, severity: Severity, text: &str) {
+        match severity {
+            Severity::Debug => self.conns.log(self.cx).debug(slot, text),
+            Severity::Info => self.conns.log(self.cx).notice(slot, text),
+            Severity::Warning => {
+                if let Some(session) = self.conns.sessions.get(slot) {
+                    tracing::warn!("{} - {text}", self.conns.log(self.cx).label(session));
+                }
+            }
+            Severity::Error => self.conns.log(self.cx).error(slot, text),
+        }
     }
 }

@@ -10,103 +10,132 @@ use ringmesh_routing::outbound::LinkTable;
 use ringmesh_routing::router::{InterestKey, Sum};
 use ringmesh_routing::sublist::Owner;
 
-use super::actions::run;
-use super::{InterestSource, touch_shards};
-use crate::Engine;
+use super::InterestSource;
+use crate::drivers::{Closer, LeafDriver, Subscriptions};
 
-/// Registers a connection, and starts sending it interest at the end of the turn.
-pub(super) fn register(engine: &mut Engine, slot: ConnSlot) {
-    // Every reload refreshes the implicit interest, so only that of the first options can be
-    // missing.
-    if engine.leafs.advertiser.implicit().is_none() {
-        refresh_imports(engine);
+impl LeafDriver<'_> {
+    /// Registers a connection, and starts sending it interest at the end of the turn.
+    pub(super) fn register(&mut self, slot: ConnSlot) {
+        // Every reload refreshes the implicit interest, so only that of the first options can be
+        // missing.
+        if self.peers.leafs.advertiser.implicit().is_none() {
+            refresh_imports(&mut self.subscriptions());
+        }
+        let Some(session) = self.conns.sessions.get_mut(slot) else { return };
+        let account = session.account;
+        let subject = leaf::loop_subject(session, &self.cx.shared.leafs, &mut self.cx.secrets);
+        let key = InterestKey { account, subject: &subject, queue: None };
+        write_interest(&mut self.conns.links, slot, key, 1);
+        self.peers.leafs.advertiser.add(account, self.conns.links.token(slot));
+        self.telemetry.accounts.of(account).leafs += 1;
     }
-    let Some(session) = engine.sessions.get_mut(slot) else { return };
-    let account = session.account;
-    let subject = leaf::loop_subject(session, &engine.shared.leafs, &mut engine.secrets);
-    let key = InterestKey { account, subject: &subject, queue: None };
-    write_interest(&mut engine.links, slot, key, 1);
-    engine.leafs.advertiser.add(account, engine.links.token(slot));
-    engine.account_counters.of(account).leafs += 1;
+
+    /// Handles `LS+` or `LS-`.
+    pub(super) fn on_interest(
+        &mut self,
+        slot: ConnSlot,
+        interest: &Interest<'_>,
+    ) -> Result<(), Disconnect> {
+        let Some(session) = self.conns.sessions.get_mut(slot) else { return Ok(()) };
+        session.publisher.active_at = self.cx.now;
+        match leaf::judge_interest(interest, session, self.cx.options.limits.max_subscriptions) {
+            InterestVerdict::Apply(key, weight) => self.set_interest(slot, key, weight),
+            InterestVerdict::Ignore => {}
+            InterestVerdict::Invalid => self.responder().refuse(slot, ErrorText::InvalidSubject),
+            InterestVerdict::OverLimit => {
+                self.recorder().log_subscription_limit(slot);
+                self.responder().refuse(slot, ErrorText::MaxSubscriptionsExceeded);
+            }
+            InterestVerdict::Denied => {
+                let violation = Violation::Subscription { subject: interest.subject, queue: None };
+                self.responder().deny(slot, violation, b"");
+                return Err(Disconnect { reason: CloseReason::ProtocolViolation, error: None });
+            }
+            InterestVerdict::Loop => {
+                return self.run(slot, |leafs, _, view, out| Err(leafs.on_loop(slot, view, out)));
+            }
+        }
+        Ok(())
+    }
+
+    /// Sets the weight of a peer's interest, and propagates the change.
+    fn set_interest(&mut self, slot: ConnSlot, key: InterestKey<'_>, weight: u32) {
+        let leaf = self.conns.sessions.get(slot).and_then(|session| session.state.leaf());
+        let Some(cluster) = leaf.map(|leaf| leaf.cluster) else { return };
+        let before = self.subscriptions().set_leaf_interest(slot, key, weight);
+        if weight == 0 {
+            self.subscriptions().end_abandoned_pulls(key);
+        }
+        self.subscriptions().propagate_leaf_interest(
+            cluster,
+            key,
+            weight.cast_signed() - before.cast_signed(),
+        );
+        let others = self.cx.mail.others();
+        self.conns.touch_shards(slot, others);
+        if let Some(session) = self.conns.sessions.get_mut(slot) {
+            let conn = ConnId { shard: self.cx.mail.shard, token: self.conns.links.token(slot) };
+            leaf::record_interest(session, conn, &self.cx.shared.leafs, before, weight);
+        }
+    }
+
+    /// Sends the next batch of one pending interest sync.
+    pub(crate) fn continue_sync(&mut self) {
+        let (leafs, sessions, links) =
+            (&mut self.peers.leafs, &self.conns.sessions, &mut self.conns.links);
+        let (interest, router) = (&self.routing.interest, &self.routing.router);
+        let Some(token) = leafs.advertiser.next_sync() else { return };
+        let slot = ConnSlot::of(token);
+        let recipient = match sessions.get(slot) {
+            Some(session) if links.is_live(token) => {
+                Recipient::of(session, interest, &router.origins)
+            }
+            _ => None,
+        };
+        leafs.advertiser.continue_sync(&interest.total, recipient, |key, weight| {
+            self.telemetry.counters.interest_announced +=
+                u64::from(write_interest(links, slot, key, weight));
+        });
+    }
 }
 
 /// Unregisters a closed connection. Returns its subscriptions for teardown.
 pub(crate) fn unregister(
-    engine: &mut Engine,
+    closer: &mut Closer<'_>,
     slot: ConnSlot,
     account: AccountId,
 ) -> Vec<SubscriptionId> {
-    if !engine.leafs.advertiser.remove(account, slot) {
+    if !closer.peers.leafs.advertiser.remove(account, slot) {
         // A connection that never registered has no subscriptions to search for.
         return Vec::new();
     }
-    engine.account_counters.of(account).leafs -= 1;
-    engine.router.detach_interest(|owner| owner == Owner::Leaf(slot))
+    closer.telemetry.accounts.of(account).leafs -= 1;
+    closer.routing.router.detach_interest(|owner| owner == Owner::Leaf(slot))
 }
 
 /// Updates the interest that is advertised for mappings and service imports.
-pub(crate) fn refresh_imports(engine: &mut Engine) {
-    let current = leaf::implicit_interest(&engine.options);
-    for (account, subject, change) in engine.leafs.advertiser.set_implicit(current) {
+pub(crate) fn refresh_imports(subscriptions: &mut Subscriptions<'_>) {
+    let current = leaf::implicit_interest(&subscriptions.cx.options);
+    for (account, subject, change) in subscriptions.peers.leafs.advertiser.set_implicit(current) {
         let key = InterestKey { account, subject: &subject, queue: None };
-        engine.update_total_interest(key, change, InterestSource::Accounts);
-    }
-}
-
-/// Handles `LS+` or `LS-`.
-pub(super) fn on_interest(
-    engine: &mut Engine,
-    slot: ConnSlot,
-    interest: &Interest<'_>,
-) -> Result<(), Disconnect> {
-    let Some(session) = engine.sessions.get_mut(slot) else { return Ok(()) };
-    session.publisher.active_at = engine.now;
-    match leaf::judge_interest(interest, session, engine.options.limits.max_subscriptions) {
-        InterestVerdict::Apply(key, weight) => set_interest(engine, slot, key, weight),
-        InterestVerdict::Ignore => {}
-        InterestVerdict::Invalid => engine.refuse(slot, ErrorText::InvalidSubject),
-        InterestVerdict::OverLimit => {
-            engine.log_subscription_limit(slot);
-            engine.refuse(slot, ErrorText::MaxSubscriptionsExceeded);
-        }
-        InterestVerdict::Denied => {
-            let violation = Violation::Subscription { subject: interest.subject, queue: None };
-            engine.deny(slot, violation, b"");
-            return Err(Disconnect { reason: CloseReason::ProtocolViolation, error: None });
-        }
-        InterestVerdict::Loop => {
-            return run(engine, slot, |leafs, _, view, out| Err(leafs.on_loop(slot, view, out)));
-        }
-    }
-    Ok(())
-}
-
-/// Sets the weight of a peer's interest, and propagates the change.
-fn set_interest(engine: &mut Engine, slot: ConnSlot, key: InterestKey<'_>, weight: u32) {
-    let leaf = engine.sessions.get(slot).and_then(|session| session.state.leaf());
-    let Some(cluster) = leaf.map(|leaf| leaf.cluster) else { return };
-    let before = engine.set_leaf_interest(slot, key, weight);
-    if weight == 0 {
-        engine.end_abandoned_pulls(key);
-    }
-    engine.propagate_leaf_interest(cluster, key, weight.cast_signed() - before.cast_signed());
-    let others = engine.mail.others();
-    touch_shards(engine, slot, others);
-    if let Some(session) = engine.sessions.get_mut(slot) {
-        let conn = ConnId { shard: engine.mail.shard, token: engine.links.token(slot) };
-        leaf::record_interest(session, conn, &engine.shared.leafs, before, weight);
+        subscriptions.update_total_interest(key, change, InterestSource::Accounts);
     }
 }
 
 /// Sends a change of the total interest to the leaf nodes outside the origin cluster `from`.
 pub(crate) fn send_interest(
-    engine: &mut Engine,
+    subscriptions: &mut Subscriptions<'_>,
     key: InterestKey<'_>,
     from: Option<u32>,
     before: Sum,
     after: Sum,
 ) {
-    let Engine { leafs, sessions, interest, router, links, .. } = engine;
+    let (leafs, sessions, links) = (
+        &mut subscriptions.peers.leafs,
+        &subscriptions.conns.sessions,
+        &mut subscriptions.conns.links,
+    );
+    let (interest, router) = (&subscriptions.routing.interest, &subscriptions.routing.router);
     leafs.advertiser.on_change(
         &InterestChange { key, from, before, after },
         |slot| Recipient::of(sessions.get(slot)?, interest, &router.origins),
@@ -114,20 +143,6 @@ pub(crate) fn send_interest(
             write_interest(links, slot, key, weight);
         },
     );
-}
-
-/// Sends the next batch of one pending interest sync.
-pub(crate) fn continue_sync(engine: &mut Engine) {
-    let Engine { leafs, sessions, interest, router, links, counters, .. } = engine;
-    let Some(token) = leafs.advertiser.next_sync() else { return };
-    let slot = ConnSlot::of(token);
-    let recipient = match sessions.get(slot) {
-        Some(session) if links.is_live(token) => Recipient::of(session, interest, &router.origins),
-        _ => None,
-    };
-    leafs.advertiser.continue_sync(&interest.total, recipient, |key, weight| {
-        counters.interest_announced += u64::from(write_interest(links, slot, key, weight));
-    });
 }
 
 /// Queues `LS+`, or `LS-` for weight 0. Returns false if the connection takes no more output.

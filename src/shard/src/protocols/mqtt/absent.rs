@@ -10,7 +10,8 @@ use ringmesh_conn::{Disconnect, Session};
 use ringmesh_ring::{Time, Token};
 use ringmesh_routing::router::{Delivered, Message};
 
-use crate::Engine;
+use crate::drivers::{Closer, MqttDriver, Pipeline};
+use crate::owners::{Connections, Context};
 
 #[derive(Debug, Default)]
 pub(crate) struct Registry;
@@ -33,21 +34,27 @@ impl MqttState {
     }
 }
 
-pub(crate) fn read_packet(_: &mut Engine, _: ConnSlot, _: &[u8]) -> Result<usize, Disconnect> {
-    Err(CloseReason::ProtocolViolation.into())
+impl MqttDriver<'_> {
+    pub(crate) fn read_packet(&mut self, _: ConnSlot, _: &[u8]) -> Result<usize, Disconnect> {
+        Err(CloseReason::ProtocolViolation.into())
+    }
+
+    pub(crate) fn on_authenticated(&mut self, _: ConnSlot) -> Result<(), Disconnect> {
+        Ok(())
+    }
+
+    pub(crate) fn on_barrier_done(&mut self, _: ConnSlot) {}
+    pub(crate) fn on_timer(&mut self, _: Token, _: Timer) {}
+    pub(crate) fn replace_session(&mut self, _: ConnSlot) {}
+    pub(crate) fn finish_disconnects(&mut self) {}
+    pub(crate) fn process_responses(&mut self) {}
 }
 
-pub(crate) fn missing(_: &Engine, _: &Session, _: &[u8]) -> usize {
+pub(crate) fn missing(_: &Context, _: &Session, _: &[u8]) -> usize {
     0
 }
 
-pub(crate) fn establish_session(_: &mut Engine, _: ConnSlot) {}
-pub(crate) fn reject_connect(_: &mut Engine, _: ConnSlot, _: ErrorText) {}
-pub(crate) fn on_barrier_done(_: &mut Engine, _: ConnSlot) {}
-pub(crate) fn on_timer(_: &mut Engine, _: Token, _: Timer) {}
-pub(crate) fn replace_session(_: &mut Engine, _: ConnSlot) {}
-pub(crate) fn detach_session(_: &mut Engine, _: ConnSlot) {}
-pub(crate) fn finish_disconnects(_: &mut Engine) {}
-pub(crate) fn process_responses(_: &mut Engine) {}
-pub(crate) fn on_undelivered(_: &mut Engine, _: &Message<'_>) {}
-pub(crate) fn store_imported(_: &mut Engine, _: &Message<'_>) {}
+pub(crate) fn reject_connect(_: &mut Connections, _: ConnSlot, _: ErrorText) {}
+pub(crate) fn detach_session(_: &mut Closer<'_>, _: ConnSlot) {}
+pub(crate) fn on_undelivered(_: &mut Pipeline<'_>, _: &Message<'_>) {}
+pub(crate) fn store_imported(_: &mut Pipeline<'_>, _: &Message<'_>) {}

@@ -10,58 +10,83 @@ use ringmesh_mqtt::{Will, subjects};
 use ringmesh_proto::encode::Violation;
 
 use super::account_at;
-use crate::Engine;
+use crate::drivers::{Authorizer, MqttDriver};
+use crate::owners::{Connections, Context};
 
 /// Maps and authorizes a will while its connection, and so its permissions, still exist.
-pub(super) fn authorize_will(engine: &mut Engine, slot: ConnSlot, mut will: Will) -> Option<Will> {
-    let account = account_at(engine, slot)?;
-    if let Some(mapped) = engine.map_in(account, will.subject.as_bytes()) {
+pub(super) fn authorize_will(
+    authorizer: &mut Authorizer<'_>,
+    slot: ConnSlot,
+    mut will: Will,
+) -> Option<Will> {
+    let account = account_at(authorizer.conns, slot)?;
+    if let Some(mapped) = authorizer.cx.map_in(account, will.subject.as_bytes()) {
         will.subject = String::from_utf8_lossy(&mapped).into();
     }
-    will.user = retaining_user(engine, slot, &will.subject);
+    will.user = retaining_user(authorizer.cx, authorizer.conns, slot, &will.subject);
     let sender = Sender { slot, account, policy: Policy::CLIENT };
     let subject = will.subject.as_bytes();
-    engine.authorize_subject(sender, subject, subject).is_ok().then_some(will)
+    authorizer.authorize_subject(sender, subject, subject).is_ok().then_some(will)
 }
 
-/// Authorizes a QoS 2 message before it is stored. Another user with the same client id could
-/// otherwise release it with its own permissions.
-pub(super) fn authorize_qos2(engine: &mut Engine, slot: ConnSlot, subject: &str) -> bool {
-    let Some(account) = account_at(engine, slot) else { return false };
-    let mapped = engine.map_in(account, subject.as_bytes());
-    let subject = mapped.as_ref().map_or(subject.as_bytes(), |mapped| mapped.as_bytes());
-    let sender = Sender { slot, account, policy: Policy::CLIENT };
-    let is_authorized = engine.authorize_subject(sender, subject, subject).is_ok();
-    if !is_authorized {
-        engine.log_violation(slot, Violation::Publish(subject), b"");
+impl MqttDriver<'_> {
+    /// Authorizes a QoS 2 message before it is stored. Another user with the same client id could
+    /// otherwise release it with its own permissions.
+    pub(super) fn authorize_qos2(&mut self, slot: ConnSlot, subject: &str) -> bool {
+        let Some(account) = account_at(self.conns, slot) else { return false };
+        let mapped = self.cx.map_in(account, subject.as_bytes());
+        let subject = mapped.as_ref().map_or(subject.as_bytes(), |mapped| mapped.as_bytes());
+        let sender = Sender { slot, account, policy: Policy::CLIENT };
+        let is_authorized = self.authorizer().authorize_subject(sender, subject, subject).is_ok();
+        if !is_authorized {
+            self.conns.log(self.cx).violation(slot, Violation::Publish(subject), b"");
+        }
+        is_authorized
     }
-    is_authorized
-}
 
-/// Checks a new or restored subscription against the client's limits and permissions.
-pub(super) fn authorize_filter(engine: &mut Engine, slot: ConnSlot, filter: &str) -> bool {
-    if engine.sessions.get(slot).is_none_or(|client| engine.is_at_subscription_limit(client)) {
-        engine.log_subscription_limit(slot);
-        return false;
-    }
-    let limit = engine.options.limits.max_sub_tokens;
-    if limit > 0 && subject::token_count(filter.as_bytes()) > limit {
-        engine.log_violation(slot, Violation::TooManyTokens(filter.as_bytes()), b"");
-        return false;
-    }
-    for subject in subjects(filter).map(str::as_bytes) {
-        if !engine.may_subscribe(slot, subject, None) {
-            engine.log_violation(slot, Violation::Subscription { subject, queue: None }, b"");
+    /// Checks a new or restored subscription against the client's limits and permissions.
+    pub(super) fn authorize_filter(&mut self, slot: ConnSlot, filter: &str) -> bool {
+        if self
+            .conns
+            .sessions
+            .get(slot)
+            .is_none_or(|client| self.conns.is_at_subscription_limit(self.cx, client))
+        {
+            self.recorder().log_subscription_limit(slot);
             return false;
         }
+        let limit = self.cx.options.limits.max_sub_tokens;
+        if limit > 0 && subject::token_count(filter.as_bytes()) > limit {
+            self.conns.log(self.cx).violation(
+                slot,
+                Violation::TooManyTokens(filter.as_bytes()),
+                b"",
+            );
+            return false;
+        }
+        for subject in subjects(filter).map(str::as_bytes) {
+            if !self.authorizer().may_subscribe(slot, subject, None) {
+                self.conns.log(self.cx).violation(
+                    slot,
+                    Violation::Subscription { subject, queue: None },
+                    b"",
+                );
+                return false;
+            }
+        }
+        true
     }
-    true
 }
 
 /// The configured user on whose permission a retained message depends.
-pub(super) fn retaining_user(engine: &Engine, slot: ConnSlot, subject: &str) -> Option<Box<str>> {
-    let client = engine.sessions.get(slot)?;
+pub(super) fn retaining_user(
+    cx: &Context,
+    conns: &Connections,
+    slot: ConnSlot,
+    subject: &str,
+) -> Option<Box<str>> {
+    let client = conns.sessions.get(slot)?;
     let user = &client.metadata.as_ref()?.user;
-    let may = engine.options.auth.user_may_publish(user, client.account, subject.as_bytes())?;
+    let may = cx.options.auth.user_may_publish(user, client.account, subject.as_bytes())?;
     (may && !user.contains(char::is_control)).then(|| user.clone())
 }

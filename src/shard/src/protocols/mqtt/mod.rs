@@ -29,16 +29,16 @@ use ringmesh_mqtt::{Action, Close, Disconnected, Env, FollowUps, MqttAdapter, No
 use ringmesh_ring::Time;
 use ringmesh_routing::router::{Delivered, InterestKey};
 
-pub(crate) use jetstream::{on_undelivered, process_responses};
-pub(crate) use lifecycle::{
-    detach_session, establish_session, finish_disconnects, on_barrier_done, on_timer,
-    reject_connect, replace_session,
-};
+pub(crate) use jetstream::on_undelivered;
+pub(crate) use lifecycle::{detach_session, reject_connect};
 pub(crate) use publish::store_imported;
-pub(crate) use read::{missing, read_packet};
+pub(crate) use read::missing;
 pub(crate) use ringmesh_mqtt::Registry;
 
-use crate::{Engine, Shared};
+use crate::Shared;
+use crate::drivers::MqttDriver;
+use crate::owners::Connections;
+use ringmesh_routing::mailbox::ShardMessage;
 
 /// The state shared by the MQTT connections of a shard.
 pub(crate) struct MqttState {
@@ -87,134 +87,148 @@ impl MqttState {
     }
 }
 
-/// Calls a connection's session and applies the actions. Returns `None` if there is no session.
-fn drive<T>(
-    engine: &mut Engine,
-    slot: ConnSlot,
-    call: impl FnOnce(&mut Session, &mut Env<'_>) -> T,
-) -> Option<T> {
-    let client = engine.sessions.get_mut(slot)?;
-    let account = client.account;
-    let session = client.state.mqtt_mut()?;
-    let mut env = Env {
-        now: engine.now,
-        wall: engine.wall,
-        conn: ConnId { shard: engine.mail.shard, token: engine.links.token(slot) },
-        account,
-        domain: engine.options.mqtt_domain(account),
-        options: &engine.options.mqtt.as_ref()?.sessions,
-        node: &mut engine.mqtt.node,
-        link: engine.links.at_mut(slot).and_then(MqttAdapter::link_of),
-        secrets: &mut engine.secrets,
-        touched_shards: &mut client.publisher.touched_shards,
-        actions: &mut engine.mqtt.actions,
-    };
-    let outcome = call(session, &mut env);
-    if !engine.mqtt.actions.is_empty() {
-        pause_if_blocked(engine, slot);
-        let mut actions = std::mem::take(&mut engine.mqtt.actions);
-        for action in actions.drain(..) {
-            apply(engine, slot, account, action);
+impl MqttDriver<'_> {
+    /// Calls a connection's session and applies the actions. Returns `None` if there is no session.
+    fn drive<T>(
+        &mut self,
+        slot: ConnSlot,
+        call: impl FnOnce(&mut Session, &mut Env<'_>) -> T,
+    ) -> Option<T> {
+        let client = self.conns.sessions.get_mut(slot)?;
+        let account = client.account;
+        let session = client.state.mqtt_mut()?;
+        let mut env = Env {
+            now: self.cx.now,
+            wall: self.cx.wall,
+            conn: ConnId { shard: self.cx.mail.shard, token: self.conns.links.token(slot) },
+            account,
+            domain: self.cx.options.mqtt_domain(account),
+            options: &self.cx.options.mqtt.as_ref()?.sessions,
+            node: &mut self.services.mqtt.node,
+            link: self.conns.links.at_mut(slot).and_then(MqttAdapter::link_of),
+            secrets: &mut self.cx.secrets,
+            touched_shards: &mut client.publisher.touched_shards,
+            actions: &mut self.services.mqtt.actions,
+        };
+        let outcome = call(session, &mut env);
+        if !self.services.mqtt.actions.is_empty() {
+            self.pause_if_blocked(slot);
+            let mut actions = std::mem::take(&mut self.services.mqtt.actions);
+            for action in actions.drain(..) {
+                self.apply(slot, account, action);
+            }
+            self.services.mqtt.actions = actions;
         }
-        engine.mqtt.actions = actions;
+        Some(outcome)
     }
-    Some(outcome)
-}
 
-fn apply(engine: &mut Engine, slot: ConnSlot, account: AccountId, action: Action) {
-    // After an earlier action has closed the connection, only what outlives it is still done.
-    let outlives = matches!(action, Action::Request { .. } | Action::Listen { .. });
-    if !outlives && session_mut(engine, slot).is_none() {
-        return;
-    }
-    match action {
-        Action::Send(packet) => engine.send(slot, |out| out.extend_from_slice(&packet)),
-        Action::Request { request, reply } => {
-            jetstream::send(engine, account, &request, Some(&reply))
+    fn apply(&mut self, slot: ConnSlot, account: AccountId, action: Action) {
+        // After an earlier action has closed the connection, only what outlives it is still done.
+        let outlives = matches!(action, Action::Request { .. } | Action::Listen { .. });
+        if !outlives && session_mut(self.conns, slot).is_none() {
+            return;
         }
-        Action::Listen { id, subject } => jetstream::listen(engine, account, id, &subject),
-        Action::Subscribe { subject, sid } => {
-            if let Ok(key) = InterestKey::plain(account, subject.as_bytes()) {
-                engine.subscribe_client(slot, key, &sid);
+        match action {
+            Action::Send(packet) => self.conns.send(slot, |out| out.extend_from_slice(&packet)),
+            Action::Request { request, reply } => {
+                jetstream::send(&mut self.pipeline(), account, &request, Some(&reply))
             }
-        }
-        Action::Unsubscribe(sid) => {
-            if let Some(id) = engine.find_subscription(slot, &sid) {
-                engine.end_subscription(slot, id);
+            Action::Listen { id, subject } => {
+                jetstream::listen(&mut self.pipeline(), account, id, &subject)
             }
-        }
-        Action::Evict(conn) => engine.evict(conn),
-        Action::Barrier(shards) => engine.post_barrier(shards, engine.links.token(slot)),
-        Action::SetTimer { at, timer } => {
-            engine.timers.schedule(at, engine.links.token(slot), Timer::Mqtt(timer));
-        }
-        Action::Open { session_present, resumption } => {
-            let Some(session) = session_mut(engine, slot) else { return };
-            let key = session.key(account);
-            // The ids of a session that has been discarded are taken too, and dropped.
-            let kept = registry(&engine.shared).take_ids(&key);
-            let mut ids = if session_present { kept.unwrap_or_default() } else { Box::default() };
-            if let Some(resumption) = resumption {
-                ids.resume(resumption);
+            Action::Subscribe { subject, sid } => {
+                if let Ok(key) = InterestKey::plain(account, subject.as_bytes()) {
+                    self.subscriptions().subscribe_client(slot, key, &sid);
+                }
             }
-            if let Some(link) = engine.links.at_mut(slot) {
-                MqttAdapter::attach(link, ids, engine.mqtt.follow_ups.clone());
+            Action::Unsubscribe(sid) => {
+                if let Some(id) = self.subscriptions().find_subscription(slot, &sid) {
+                    self.subscriptions().end_subscription(slot, id);
+                }
             }
-        }
-        Action::Reauthorize { filter, qos } => {
-            if authorize::authorize_filter(engine, slot, &filter) {
-                drive(engine, slot, |session, env| session.restore(env, &filter, qos));
+            Action::Evict(ConnId { shard, token }) => {
+                if shard != self.cx.mail.shard {
+                    self.cx.mail.post(shard, ShardMessage::Evict(token));
+                } else if self.conns.links.is_live(token) {
+                    self.replace_session(ConnSlot::of(token));
+                }
             }
-        }
-        Action::Publish(released) => publish::publish_released(engine, slot, &released),
-        Action::Deliver(retained) => publish::deliver_retained(engine, slot, account, &retained),
-        Action::ReadRetained => publish::read_retained(engine, slot),
-        Action::ReplicaMismatch { current, configured } => {
-            let account = engine.options.accounts.name(account);
-            tracing::warn!(
-                "MQTT sessions stream replicas mismatch: current is {current} but configuration is \
+            Action::Barrier(shards) => {
+                let token = self.conns.links.token(slot);
+                self.barriers().post_barrier(shards, token);
+            }
+            Action::SetTimer { at, timer } => {
+                self.conns.timers.schedule(at, self.conns.links.token(slot), Timer::Mqtt(timer));
+            }
+            Action::Open { session_present, resumption } => {
+                let Some(session) = session_mut(self.conns, slot) else { return };
+                let key = session.key(account);
+                // The ids of a session that has been discarded are taken too, and dropped.
+                let kept = registry(&self.cx.shared).take_ids(&key);
+                let mut ids =
+                    if session_present { kept.unwrap_or_default() } else { Box::default() };
+                if let Some(resumption) = resumption {
+                    ids.resume(resumption);
+                }
+                if let Some(link) = self.conns.links.at_mut(slot) {
+                    MqttAdapter::attach(link, ids, self.services.mqtt.follow_ups.clone());
+                }
+            }
+            Action::Reauthorize { filter, qos } => {
+                if self.authorize_filter(slot, &filter) {
+                    self.drive(slot, |session, env| session.restore(env, &filter, qos));
+                }
+            }
+            Action::Publish(released) => self.publish_released(slot, &released),
+            Action::Deliver(retained) => self.deliver_retained(slot, account, &retained),
+            Action::ReadRetained => self.read_retained(slot),
+            Action::ReplicaMismatch { current, configured } => {
+                let account = self.cx.options.accounts.name(account);
+                tracing::warn!(
+                    "MQTT sessions stream replicas mismatch: current is {current} but configuration is \
                  {configured} for '{account} > $MQTT_sess'"
-            );
+                );
+            }
+            Action::Log(text) => self.conns.log(self.cx).error(slot, text),
+            Action::Close(Close::Failed(why)) => {
+                let end = read::protocol_violation(self.cx, self.conns, slot, why);
+                self.closer().close(slot, end);
+            }
+            Action::Close(Close::OversizedWill) => {
+                self.conns.log(self.cx).error(slot, "maximum payload exceeded by the will");
+                self.closer().close(slot, CloseReason::MaxPayloadExceeded.into());
+            }
+            Action::Close(Close::Replaced) => self.replace_session(slot),
         }
-        Action::Log(text) => engine.log_error(slot, text),
-        Action::Close(Close::Failed(why)) => {
-            let end = read::protocol_violation(engine, slot, why);
-            engine.close(slot, end);
+    }
+
+    /// Pauses a connection whose session waits for JetStream or another shard.
+    fn pause_if_blocked(&mut self, slot: ConnSlot) {
+        let Some(client) = self.conns.sessions.get_mut(slot) else { return };
+        if client.state.mqtt().is_some_and(Session::is_blocked) {
+            client.publisher.pause(PauseReason::JetStream);
         }
-        Action::Close(Close::OversizedWill) => {
-            engine.log_error(slot, "maximum payload exceeded by the will");
-            engine.close(slot, CloseReason::MaxPayloadExceeded.into());
+    }
+
+    /// Resumes a connection whose session no longer waits.
+    fn resume_if_unblocked(&mut self, slot: ConnSlot) {
+        let Some(client) = self.conns.sessions.get(slot) else { return };
+        let waits = client.state.mqtt().is_some_and(Session::is_blocked);
+        if !waits && client.publisher.pause_reason() == Some(&PauseReason::JetStream) {
+            self.conns.wake(slot);
         }
-        Action::Close(Close::Replaced) => replace_session(engine, slot),
     }
 }
 
-fn session_mut(engine: &mut Engine, slot: ConnSlot) -> Option<&mut Session> {
-    engine.sessions.get_mut(slot)?.state.mqtt_mut()
+fn session_mut(conns: &mut Connections, slot: ConnSlot) -> Option<&mut Session> {
+    conns.sessions.get_mut(slot)?.state.mqtt_mut()
 }
 
-fn account_at(engine: &Engine, slot: ConnSlot) -> Option<AccountId> {
-    engine.sessions.get(slot).map(|client| client.account)
+fn account_at(conns: &Connections, slot: ConnSlot) -> Option<AccountId> {
+    conns.sessions.get(slot).map(|client| client.account)
 }
 
 /// Locks the registry. No action may be applied meanwhile, because closing a session locks it too.
 fn registry(shared: &Shared) -> MutexGuard<'_, Registry> {
     shared.mqtt.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-/// Pauses a connection whose session waits for JetStream or another shard.
-fn pause_if_blocked(engine: &mut Engine, slot: ConnSlot) {
-    let Some(client) = engine.sessions.get_mut(slot) else { return };
-    if client.state.mqtt().is_some_and(Session::is_blocked) {
-        client.publisher.pause(PauseReason::JetStream);
-    }
-}
-
-/// Resumes a connection whose session no longer waits.
-fn resume_if_unblocked(engine: &mut Engine, slot: ConnSlot) {
-    let Some(client) = engine.sessions.get(slot) else { return };
-    let waits = client.state.mqtt().is_some_and(Session::is_blocked);
-    if !waits && client.publisher.pause_reason() == Some(&PauseReason::JetStream) {
-        engine.resume(slot);
-    }
 }

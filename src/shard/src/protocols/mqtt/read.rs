@@ -9,171 +9,178 @@ use ringmesh_conn::{Disconnect, Phase, ProtocolState};
 use ringmesh_mqtt::{Change, MqttAdapter, Rejection, Session};
 use ringmesh_proto::mqtt::{AckKind, Connect, Filters, Packet, PacketError, Step, connack, next};
 
-use super::authorize::authorize_filter;
 use super::jetstream::ack_delivery;
-use super::publish::on_publish_packet;
-use super::{account_at, drive, pause_if_blocked, session_mut};
-use crate::Engine;
+use super::{account_at, session_mut};
+use crate::auth::login::LoginProgress;
+use crate::drivers::MqttDriver;
+use crate::owners::{Connections, Context};
 
 /// Maximum packet length before authentication.
 const UNAUTHENTICATED_PACKET_MAX: usize = 64 << 10;
 /// Allowance for the topic and packet id on top of the maximum payload.
 const TOPIC_MAX: usize = 65_544;
 
-/// Handles one packet. Returns its length, or 0 if it is incomplete or has to wait.
-pub(crate) fn read_packet(
-    engine: &mut Engine,
-    slot: ConnSlot,
-    bytes: &[u8],
-) -> Result<usize, Disconnect> {
-    // Another pause reason may have replaced the wait for JetStream.
-    pause_if_blocked(engine, slot);
-    let client = engine.sessions.get(slot).filter(|client| !client.is_paused());
-    let Some(client) = client else { return Ok(0) };
-    let is_first = client.phase == Phase::Unauthenticated;
-    match next(bytes, max_packet_len(engine, client)) {
-        Step::Incomplete => Ok(0),
-        Step::Failed(refusal) => Err(refuse_packet(engine, slot, refusal)),
-        Step::Packet(packet, len) => {
-            engine.budget.spend(work::OPERATION);
-            ringmesh_mqtt::check_packet(&packet, is_first)
-                .map_err(|rejection| reject(engine, slot, &rejection))?;
-            engine.mqtt.publisher = Some(slot);
-            let outcome = on_packet(engine, slot, &packet);
-            engine.mqtt.publisher = None;
-            outcome?;
-            if !engine.sessions.is_paused(slot) {
-                engine.pause_if_slow(slot);
+impl MqttDriver<'_> {
+    /// Handles one packet. Returns its length, or 0 if it is incomplete or has to wait.
+    pub(crate) fn read_packet(
+        &mut self,
+        slot: ConnSlot,
+        bytes: &[u8],
+    ) -> Result<usize, Disconnect> {
+        // Another pause reason may have replaced the wait for JetStream.
+        self.pause_if_blocked(slot);
+        let client = self.conns.sessions.get(slot).filter(|client| !client.is_paused());
+        let Some(client) = client else { return Ok(0) };
+        let is_first = client.phase == Phase::Unauthenticated;
+        match next(bytes, max_packet_len(self.cx, client)) {
+            Step::Incomplete => Ok(0),
+            Step::Failed(refusal) => Err(self.refuse_packet(slot, refusal)),
+            Step::Packet(packet, len) => {
+                self.flow.budget.spend(work::OPERATION);
+                ringmesh_mqtt::check_packet(&packet, is_first)
+                    .map_err(|rejection| self.reject(slot, &rejection))?;
+                self.services.mqtt.publisher = Some(slot);
+                let outcome = self.on_packet(slot, &packet);
+                self.services.mqtt.publisher = None;
+                outcome?;
+                if !self.conns.sessions.is_paused(slot) {
+                    self.flow_control().pause_if_slow(slot);
+                }
+                Ok(len)
             }
-            Ok(len)
         }
+    }
+
+    fn on_packet(&mut self, slot: ConnSlot, packet: &Packet<'_>) -> Result<(), Disconnect> {
+        match packet {
+            Packet::Connect(connect) => return self.on_connect(slot, connect),
+            Packet::Publish(publish) => return self.on_publish_packet(slot, publish),
+            Packet::Ack(kind, id) => self.on_ack(slot, *kind, *id),
+            Packet::Subscribe { id, filters } => self.on_subscribe(slot, *id, *filters),
+            Packet::Unsubscribe { id, filters } => {
+                for (filter, _) in *filters {
+                    self.flow.budget.spend_change();
+                    self.drive(slot, |session, env| session.unsubscribe(env, filter));
+                }
+                self.drive(slot, |session, env| session.commit(env, Change::unsubscribe(*id)));
+            }
+            Packet::Ping => {
+                self.drive(slot, Session::on_ping);
+            }
+            Packet::Disconnect => {
+                if let Some(session) = session_mut(self.conns, slot) {
+                    session.on_disconnect_packet();
+                }
+                return Err(CloseReason::ClientClosed.into());
+            }
+        }
+        Ok(())
+    }
+
+    /// Creates the session and starts authentication.
+    fn on_connect(&mut self, slot: ConnSlot, packet: &Connect<'_>) -> Result<(), Disconnect> {
+        let Some(rules) = &self.cx.options.mqtt else {
+            return Err(protocol_violation(self.cx, self.conns, slot, "MQTT is not enabled"));
+        };
+        let session = Session::connect(
+            packet,
+            &rules.sessions,
+            &self.services.mqtt.node,
+            &mut self.cx.secrets,
+        )
+        .map_err(|rejection| self.reject(slot, &rejection))?;
+        let Some(client) = self.conns.sessions.get_mut(slot) else { return Ok(()) };
+        let mut connect = ringmesh_mqtt::credentials(packet);
+        client.state = ProtocolState::Mqtt(Box::new(session));
+        client.describe(&mut connect);
+        client.connect(&connect, true, self.cx.now);
+        match self.login().authenticate(slot, connect)? {
+            LoginProgress::Accepted => self.on_authenticated(slot),
+            LoginProgress::Pending => Ok(()),
+        }
+    }
+
+    fn on_subscribe(&mut self, slot: ConnSlot, id: u16, filters: Filters<'_>) {
+        let mut change = Change::subscribe(id);
+        for (filter, qos) in filters {
+            self.flow.budget.spend_change();
+            match ringmesh_mqtt::subject_filter(filter)
+                .filter(|filter| self.authorize_filter(slot, filter))
+            {
+                Some(filter) => {
+                    self.drive(slot, |session, env| {
+                        session.subscribe(env, &mut change, &filter, qos)
+                    });
+                }
+                None => change.reject(),
+            }
+        }
+        self.drive(slot, |session, env| session.commit(env, change));
+    }
+
+    /// Handles PUBACK, PUBREC, PUBREL and PUBCOMP.
+    fn on_ack(&mut self, slot: ConnSlot, kind: AckKind, id: u16) {
+        let Some(account) = account_at(self.conns, slot) else { return };
+        let link = self.conns.links.at_mut(slot).and_then(MqttAdapter::link_of);
+        match kind {
+            AckKind::Acknowledged => {
+                if let Some(ack) = link.and_then(|link| link.on_puback(id)) {
+                    ack_delivery(&mut self.pipeline(), account, ack);
+                }
+            }
+            AckKind::Completed => {
+                if let Some(ack) = link.and_then(|link| link.on_pubcomp(id)) {
+                    ack_delivery(&mut self.pipeline(), account, ack);
+                }
+                self.drive(slot, Session::save_ids);
+            }
+            AckKind::Received => {
+                self.drive(slot, |session, env| session.on_pubrec(env, id));
+            }
+            AckKind::Released => {
+                self.drive(slot, |session, env| session.on_pubrel(env, id));
+            }
+        }
+    }
+
+    /// Rejects an invalid packet, with a CONNACK if the protocol defines one.
+    pub(super) fn refuse_packet(&mut self, slot: ConnSlot, refusal: PacketError) -> Disconnect {
+        if let Some(ack) = refusal.connack() {
+            self.conns.send(slot, |out| connack(out, ack));
+        }
+        protocol_violation(self.cx, self.conns, slot, refusal)
+    }
+
+    /// Rejects a well-formed packet that the session does not accept.
+    fn reject(&mut self, slot: ConnSlot, rejection: &Rejection) -> Disconnect {
+        if let Some(ack) = rejection.connack {
+            self.conns.send(slot, |out| connack(out, ack));
+        }
+        protocol_violation(self.cx, self.conns, slot, rejection.why)
     }
 }
 
 /// How many more bytes the incomplete packet in `waiting` needs, as far as is known.
-pub(crate) fn missing(engine: &Engine, client: &ringmesh_conn::Session, waiting: &[u8]) -> usize {
-    ringmesh_proto::mqtt::missing(waiting, max_packet_len(engine, client))
+pub(crate) fn missing(cx: &Context, client: &ringmesh_conn::Session, waiting: &[u8]) -> usize {
+    ringmesh_proto::mqtt::missing(waiting, max_packet_len(cx, client))
 }
 
 /// The packet length limit, which depends on whether the client is authenticated.
-fn max_packet_len(engine: &Engine, client: &ringmesh_conn::Session) -> usize {
+fn max_packet_len(cx: &Context, client: &ringmesh_conn::Session) -> usize {
     if client.is_open() {
-        engine.options.limits.max_payload as usize + TOPIC_MAX
+        cx.options.limits.max_payload as usize + TOPIC_MAX
     } else {
         UNAUTHENTICATED_PACKET_MAX
     }
 }
 
-fn on_packet(engine: &mut Engine, slot: ConnSlot, packet: &Packet<'_>) -> Result<(), Disconnect> {
-    match packet {
-        Packet::Connect(connect) => return on_connect(engine, slot, connect),
-        Packet::Publish(publish) => return on_publish_packet(engine, slot, publish),
-        Packet::Ack(kind, id) => on_ack(engine, slot, *kind, *id),
-        Packet::Subscribe { id, filters } => on_subscribe(engine, slot, *id, *filters),
-        Packet::Unsubscribe { id, filters } => {
-            for (filter, _) in *filters {
-                engine.budget.spend_change();
-                drive(engine, slot, |session, env| session.unsubscribe(env, filter));
-            }
-            drive(engine, slot, |session, env| session.commit(env, Change::unsubscribe(*id)));
-        }
-        Packet::Ping => {
-            drive(engine, slot, Session::on_ping);
-        }
-        Packet::Disconnect => {
-            if let Some(session) = session_mut(engine, slot) {
-                session.on_disconnect_packet();
-            }
-            return Err(CloseReason::ClientClosed.into());
-        }
-    }
-    Ok(())
-}
-
-/// Creates the session and starts authentication.
-fn on_connect(engine: &mut Engine, slot: ConnSlot, packet: &Connect<'_>) -> Result<(), Disconnect> {
-    let Some(rules) = &engine.options.mqtt else {
-        return Err(protocol_violation(engine, slot, "MQTT is not enabled"));
-    };
-    let session = Session::connect(packet, &rules.sessions, &engine.mqtt.node, &mut engine.secrets)
-        .map_err(|rejection| reject(engine, slot, &rejection))?;
-    let Some(client) = engine.sessions.get_mut(slot) else { return Ok(()) };
-    let mut connect = ringmesh_mqtt::credentials(packet);
-    client.state = ProtocolState::Mqtt(Box::new(session));
-    client.describe(&mut connect);
-    client.connect(&connect, true, engine.now);
-    engine.authenticate(slot, connect)
-}
-
-fn on_subscribe(engine: &mut Engine, slot: ConnSlot, id: u16, filters: Filters<'_>) {
-    let mut change = Change::subscribe(id);
-    for (filter, qos) in filters {
-        engine.budget.spend_change();
-        match ringmesh_mqtt::subject_filter(filter)
-            .filter(|filter| authorize_filter(engine, slot, filter))
-        {
-            Some(filter) => {
-                drive(engine, slot, |session, env| {
-                    session.subscribe(env, &mut change, &filter, qos)
-                });
-            }
-            None => change.reject(),
-        }
-    }
-    drive(engine, slot, |session, env| session.commit(env, change));
-}
-
-/// Handles PUBACK, PUBREC, PUBREL and PUBCOMP.
-fn on_ack(engine: &mut Engine, slot: ConnSlot, kind: AckKind, id: u16) {
-    let Some(account) = account_at(engine, slot) else { return };
-    let link = engine.links.at_mut(slot).and_then(MqttAdapter::link_of);
-    match kind {
-        AckKind::Acknowledged => {
-            if let Some(ack) = link.and_then(|link| link.on_puback(id)) {
-                ack_delivery(engine, account, ack);
-            }
-        }
-        AckKind::Completed => {
-            if let Some(ack) = link.and_then(|link| link.on_pubcomp(id)) {
-                ack_delivery(engine, account, ack);
-            }
-            drive(engine, slot, Session::save_ids);
-        }
-        AckKind::Received => {
-            drive(engine, slot, |session, env| session.on_pubrec(env, id));
-        }
-        AckKind::Released => {
-            drive(engine, slot, |session, env| session.on_pubrel(env, id));
-        }
-    }
-}
-
-/// Rejects an invalid packet, with a CONNACK if the protocol defines one.
-pub(super) fn refuse_packet(
-    engine: &mut Engine,
-    slot: ConnSlot,
-    refusal: PacketError,
-) -> Disconnect {
-    if let Some(ack) = refusal.connack() {
-        engine.send(slot, |out| connack(out, ack));
-    }
-    protocol_violation(engine, slot, refusal)
-}
-
-/// Rejects a well-formed packet that the session does not accept.
-fn reject(engine: &mut Engine, slot: ConnSlot, rejection: &Rejection) -> Disconnect {
-    if let Some(ack) = rejection.connack {
-        engine.send(slot, |out| connack(out, ack));
-    }
-    protocol_violation(engine, slot, rejection.why)
-}
-
 /// Logs a protocol violation and returns the error that closes the connection.
 pub(super) fn protocol_violation(
-    engine: &Engine,
+    cx: &Context,
+    conns: &Connections,
     slot: ConnSlot,
     why: impl fmt::Display,
 ) -> Disconnect {
-    engine.log_error(slot, why);
+    conns.log(cx).error(slot, why);
     Disconnect { reason: CloseReason::ProtocolViolation, error: None }
 }

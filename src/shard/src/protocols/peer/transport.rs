@@ -15,96 +15,98 @@ use ringmesh_transport::tls::user::ServerNames;
 use ringmesh_transport::{Compression, Progress, Transport};
 
 use super::next_connection_id;
-use crate::Engine;
+use crate::owners::{Connections, Context};
 
 /// The decompression limit before the peer is authenticated, in bytes.
 const UNTRUSTED_BYTES_MAX: usize = 1 << 20;
 
-/// Creates the link and the session of a dialled leaf node or gateway connection. The caller
-/// completes the session and inserts it into the slot of the token.
-pub(crate) fn new_outbound(
-    engine: &mut Engine,
-    socket: OwnedSocket,
-    peer: SocketAddr,
-) -> (Token, Session) {
-    let now = engine.now;
-    let token = engine.links.insert(Link::new(socket, now, !peer.ip().is_loopback()));
-    (token, Session::new(next_connection_id(engine), peer, now))
-}
-
-/// Starts a TLS client handshake on the connection.
-pub(crate) fn start_tls(
-    engine: &mut Engine,
-    slot: ConnSlot,
-    options: &OutboundTls,
-) -> Result<(), Disconnect> {
-    let tls = options.connector.as_ref().map_err(Clone::clone).and_then(|connector| {
-        Tls::connect(connector, &options.name).map_err(|error| error.to_string())
-    });
-    let tls = tls.map_err(|error| {
-        engine.log_error(slot, format_args!("TLS leafnode handshake error: {error}"));
-        Disconnect { reason: CloseReason::TlsHandshakeFailure, error: None }
-    })?;
-    if let Some(link) = engine.links.at_mut(slot) {
-        link.wire = Wire::Sealed(Box::new(Transport::tls(tls)));
+impl Connections {
+    /// Creates the link and the session of a dialled leaf node or gateway connection. The caller
+    /// completes the session and inserts it into the slot of the token.
+    pub(crate) fn new_outbound(
+        &mut self,
+        cx: &Context,
+        socket: OwnedSocket,
+        peer: SocketAddr,
+    ) -> (Token, Session) {
+        let now = cx.now;
+        let token = self.links.insert(Link::new(socket, now, !peer.ip().is_loopback()));
+        (token, Session::new(next_connection_id(cx), peer, now))
     }
-    engine.links.touch(slot);
-    Ok(())
-}
 
-/// Enables compression in both directions, including for buffered input.
-pub(crate) fn compress(
-    engine: &mut Engine,
-    slot: ConnSlot,
-    compression: &Compression,
-    rtt: Duration,
-) {
-    let Some(publisher) = engine.sessions.publisher_mut(slot) else { return };
-    let Some(link) = engine.links.at_mut(slot) else { return };
-    let waiting = publisher.input.take();
-    link.wire.add_layers();
-    let Some(transport) = link.wire.transport_mut() else { return };
-    let level = compression.level(rtt);
-    let mut decoded = Vec::new();
-    let opened = transport.compress(level, UNTRUSTED_BYTES_MAX, waiting.as_slice(), &mut decoded);
-    transport.choose_level(compression, rtt);
-    publisher.input.append(&decoded);
-    engine.links.touch(slot);
-    // The remainder of a single read never pauses the decoder.
-    if !matches!(opened, Ok(Progress::Done)) {
-        engine.close(slot, CloseReason::ReadError.into());
+    /// Starts a TLS client handshake on the connection.
+    pub(crate) fn start_tls(
+        &mut self,
+        cx: &Context,
+        slot: ConnSlot,
+        options: &OutboundTls,
+    ) -> Result<(), Disconnect> {
+        let tls = options.connector.as_ref().map_err(Clone::clone).and_then(|connector| {
+            Tls::connect(connector, &options.name).map_err(|error| error.to_string())
+        });
+        let tls = tls.map_err(|error| {
+            self.log(cx).error(slot, format_args!("TLS leafnode handshake error: {error}"));
+            Disconnect { reason: CloseReason::TlsHandshakeFailure, error: None }
+        })?;
+        if let Some(link) = self.links.at_mut(slot) {
+            link.wire = Wire::Sealed(Box::new(Transport::tls(tls)));
+        }
+        self.links.touch(slot);
+        Ok(())
     }
-}
 
-/// Lifts the decompression limit once the peer is authenticated.
-pub(crate) fn lift_decompression_limit(engine: &mut Engine, slot: ConnSlot) {
-    if let Some(transport) = engine.links.at_mut(slot).and_then(|link| link.wire.transport_mut()) {
-        transport.set_budget(usize::MAX);
+    /// Enables compression in both directions, including for buffered input.
+    pub(crate) fn compress(
+        &mut self,
+        slot: ConnSlot,
+        compression: &Compression,
+        rtt: Duration,
+    ) -> Result<(), Disconnect> {
+        let Some(publisher) = self.sessions.publisher_mut(slot) else { return Ok(()) };
+        let Some(link) = self.links.at_mut(slot) else { return Ok(()) };
+        let waiting = publisher.input.take();
+        link.wire.add_layers();
+        let Some(transport) = link.wire.transport_mut() else { return Ok(()) };
+        let level = compression.level(rtt);
+        let mut decoded = Vec::new();
+        let opened =
+            transport.compress(level, UNTRUSTED_BYTES_MAX, waiting.as_slice(), &mut decoded);
+        transport.choose_level(compression, rtt);
+        publisher.input.append(&decoded);
+        self.links.touch(slot);
+        // The remainder of a single read never pauses the decoder.
+        if !matches!(opened, Ok(Progress::Done)) {
+            return Err(CloseReason::ReadError.into());
+        }
+        Ok(())
     }
-}
 
-/// Sends `-ERR` and returns the matching disconnect.
-pub(crate) fn reject(
-    engine: &mut Engine,
-    slot: ConnSlot,
-    reason: CloseReason,
-    text: &str,
-) -> Disconnect {
-    engine.send(slot, |out| encode::error_text(out, text));
-    Disconnect { reason, error: None }
-}
-
-/// Checks that the certificate of an inbound route or gateway has one of the required names.
-pub(crate) fn check_certificate_names(
-    engine: &Engine,
-    slot: ConnSlot,
-    names: Option<&ServerNames>,
-) -> Result<(), Disconnect> {
-    let Some(names) = names else { return Ok(()) };
-    let tls = engine.links.at(slot).and_then(|link| link.wire.transport()?.tls_layer());
-    let certificate = tls.and_then(|tls| tls.client_certificate());
-    if certificate.is_some_and(|certificate| names.admit(certificate.der())) {
-        return Ok(());
+    /// Lifts the decompression limit once the peer is authenticated.
+    pub(crate) fn lift_decompression_limit(&mut self, slot: ConnSlot) {
+        if let Some(transport) = self.links.at_mut(slot).and_then(|link| link.wire.transport_mut())
+        {
+            transport.set_budget(usize::MAX);
+        }
     }
-    Err(CloseReason::AuthenticationFailure.into())
+
+    /// Sends `-ERR` and returns the matching disconnect.
+    pub(crate) fn reject(&mut self, slot: ConnSlot, reason: CloseReason, text: &str) -> Disconnect {
+        self.send(slot, |out| encode::error_text(out, text));
+        Disconnect { reason, error: None }
+    }
+
+    /// Checks that the certificate of an inbound route or gateway has one of the required names.
+    pub(crate) fn check_certificate_names(
+        &self,
+        slot: ConnSlot,
+        names: Option<&ServerNames>,
+    ) -> Result<(), Disconnect> {
+        let Some(names) = names else { return Ok(()) };
+        let tls = self.links.at(slot).and_then(|link| link.wire.transport()?.tls_layer());
+        let certificate = tls.and_then(|tls| tls.client_certificate());
+        if certificate.is_some_and(|certificate| names.admit(certificate.der())) {
+            return Ok(());
+        }
+        Err(CloseReason::AuthenticationFailure.into())
+    }
 }

@@ -8,56 +8,53 @@ use ringmesh_conn::route::{RouteEvent, RoutePhase};
 use ringmesh_conn::{Disconnect, PauseReason, ReadState};
 
 use super::emit;
-use crate::Engine;
-use crate::protocols::peer::check_certificate_names;
+use crate::drivers::RouteDriver;
 
-/// Hands the CONNECT of an inbound route to the control plane, which authenticates it.
-pub(super) fn on_connect(
-    engine: &mut Engine,
-    slot: ConnSlot,
-    json: &[u8],
-) -> Result<(), Disconnect> {
-    if engine.sessions.route(slot).is_none_or(|route| route.phase != RoutePhase::Greeted) {
-        return Ok(());
+impl RouteDriver<'_> {
+    /// Hands the CONNECT of an inbound route to the control plane, which authenticates it.
+    pub(super) fn on_connect(&mut self, slot: ConnSlot, json: &[u8]) -> Result<(), Disconnect> {
+        if self.conns.sessions.route(slot).is_none_or(|route| route.phase != RoutePhase::Greeted) {
+            return Ok(());
+        }
+        let names = self.cx.options.routes.tls.as_ref().and_then(|tls| tls.names.as_ref());
+        self.conns.check_certificate_names(slot, names)?;
+        if let Some(route) = self.conns.sessions.route_mut(slot) {
+            route.phase = RoutePhase::Introduced;
+            route.awaits_info = true;
+        }
+        let conn = self.conns.conn_id(self.cx, slot);
+        self.await_control_plane(slot, RouteEvent::Connect { conn, json: json.to_vec() });
+        Ok(())
     }
-    let names = engine.options.routes.tls.as_ref().and_then(|tls| tls.names.as_ref());
-    check_certificate_names(engine, slot, names)?;
-    if let Some(route) = engine.sessions.route_mut(slot) {
-        route.phase = RoutePhase::Introduced;
-        route.awaits_info = true;
-    }
-    let conn = engine.conn_id(slot);
-    await_control_plane(engine, slot, RouteEvent::Connect { conn, json: json.to_vec() });
-    Ok(())
-}
 
-/// Hands an INFO to the control plane, or reports with `None` that the peer has omitted it.
-/// Pausing after registration too applies backpressure to an INFO flood.
-pub(super) fn on_info(engine: &mut Engine, slot: ConnSlot, json: Option<&[u8]>) {
-    if let Some(route) = engine.sessions.route_mut(slot) {
-        route.awaits_info = false;
+    /// Hands an INFO to the control plane, or reports with `None` that the peer has omitted it.
+    /// Pausing after registration too applies backpressure to an INFO flood.
+    pub(super) fn on_info(&mut self, slot: ConnSlot, json: Option<&[u8]>) {
+        if let Some(route) = self.conns.sessions.route_mut(slot) {
+            route.awaits_info = false;
+        }
+        let conn = self.conns.conn_id(self.cx, slot);
+        let event = match json {
+            Some(json) => RouteEvent::Info { conn, json: json.to_vec() },
+            None => RouteEvent::InfoOmitted { conn },
+        };
+        self.await_control_plane(slot, event);
     }
-    let conn = engine.conn_id(slot);
-    let event = match json {
-        Some(json) => RouteEvent::Info { conn, json: json.to_vec() },
-        None => RouteEvent::InfoOmitted { conn },
-    };
-    await_control_plane(engine, slot, event);
-}
 
-/// Emits an event and pauses parsing until the control plane responds.
-fn await_control_plane(engine: &mut Engine, slot: ConnSlot, event: RouteEvent) {
-    if let Some(publisher) = engine.sessions.publisher_mut(slot) {
-        publisher.pause(PauseReason::ControlPlane);
+    /// Emits an event and pauses parsing until the control plane responds.
+    fn await_control_plane(&mut self, slot: ConnSlot, event: RouteEvent) {
+        if let Some(publisher) = self.conns.sessions.publisher_mut(slot) {
+            publisher.pause(PauseReason::ControlPlane);
+        }
+        emit(self.cx, event);
     }
-    emit(engine, event);
-}
 
-/// Resumes parsing after the control plane has accepted a CONNECT or INFO.
-pub(super) fn resume_parsing(engine: &mut Engine, slot: ConnSlot) {
-    let Some(publisher) = engine.sessions.publisher(slot) else { return };
-    // A route that is waiting for its turn is resumed by the scheduler.
-    if !matches!(publisher.state, ReadState::AwaitsTurn) {
-        engine.resume(slot);
+    /// Resumes parsing after the control plane has accepted a CONNECT or INFO.
+    pub(super) fn resume_parsing(&mut self, slot: ConnSlot) {
+        let Some(publisher) = self.conns.sessions.publisher(slot) else { return };
+        // A route that is waiting for its turn is resumed by the scheduler.
+        if !matches!(publisher.state, ReadState::AwaitsTurn) {
+            self.conns.wake(slot);
+        }
     }
 }

@@ -7,67 +7,75 @@ use ringmesh_proto::encode;
 use ringmesh_ring::Token;
 use ringmesh_transport::Compression;
 
-use super::auth::resume_parsing;
-use super::handshake::{register, start_compression};
 use super::ping::send_ping;
-use super::reload::{remove_account_interest, set_pinned_accounts};
-use super::sync::start_sync;
-use crate::Engine;
+use crate::drivers::RouteDriver;
+use crate::owners::Connections;
 
-/// Carries out a command. One for a connection that has closed meanwhile is ignored.
-pub(crate) fn on_command(engine: &mut Engine, command: RouteCommand) {
-    match command {
-        RouteCommand::Dial { dial, address, tls_name } => engine.dial(dial, address, tls_name),
-        RouteCommand::Send { token, bytes } => {
-            if engine.links.is_live(token) {
-                engine.send(ConnSlot::of(token), |out| out.extend_from_slice(&bytes));
+impl RouteDriver<'_> {
+    /// Carries out a command. One for a connection that has closed meanwhile is ignored.
+    ///
+    /// Fails with the route that the caller has to close.
+    pub(crate) fn on_command(
+        &mut self,
+        command: RouteCommand,
+    ) -> Result<(), (ConnSlot, Disconnect)> {
+        match command {
+            RouteCommand::Dial { dial, address, tls_name } => {
+                self.dialer().dial(dial, address, tls_name)
             }
-        }
-        RouteCommand::Compress { token, mode, thresholds } => {
-            start_compression(engine, token, Compression { mode, thresholds });
-        }
-        RouteCommand::Register { token, registration } => register(engine, token, *registration),
-        RouteCommand::Continue { token } => {
-            if engine.links.is_live(token) {
-                resume_parsing(engine, ConnSlot::of(token));
-            }
-        }
-        RouteCommand::Ping { token } => {
-            if engine.links.is_live(token) {
-                send_ping(engine, ConnSlot::of(token), None);
-            }
-        }
-        RouteCommand::RemoveAccount { token, account } => {
-            remove_account_interest(engine, token, &account)
-        }
-        RouteCommand::Announce { token } => {
-            if is_live_route(engine, token) {
-                start_sync(engine, ConnSlot::of(token));
-            }
-        }
-        RouteCommand::SetPinnedAccounts { token, accounts } => {
-            set_pinned_accounts(engine, token, accounts)
-        }
-        RouteCommand::SetSolicited { token, solicited, configured } => {
-            if engine.links.is_live(token)
-                && let Some(route) = engine.sessions.route_mut(ConnSlot::of(token))
-                && let Some(registration) = &mut route.registration
-            {
-                registration.solicited = solicited;
-                registration.configured = configured;
-            }
-        }
-        RouteCommand::Close { token, reason, error } => {
-            if is_live_route(engine, token) {
-                if let Some(text) = error {
-                    engine.send(ConnSlot::of(token), |out| encode::error_text(out, &text));
+            RouteCommand::Send { token, bytes } => {
+                if self.conns.links.is_live(token) {
+                    self.conns.send(ConnSlot::of(token), |out| out.extend_from_slice(&bytes));
                 }
-                engine.close(ConnSlot::of(token), Disconnect { reason, error: None });
+            }
+            RouteCommand::Compress { token, mode, thresholds } => {
+                self.start_compression(token, Compression { mode, thresholds })
+                    .map_err(|end| (ConnSlot::of(token), end))?;
+            }
+            RouteCommand::Register { token, registration } => self.register(token, *registration),
+            RouteCommand::Continue { token } => {
+                if self.conns.links.is_live(token) {
+                    self.resume_parsing(ConnSlot::of(token));
+                }
+            }
+            RouteCommand::Ping { token } => {
+                if self.conns.links.is_live(token) {
+                    send_ping(self.cx, self.conns, ConnSlot::of(token), None);
+                }
+            }
+            RouteCommand::RemoveAccount { token, account } => {
+                self.remove_account_interest(token, &account)
+            }
+            RouteCommand::Announce { token } => {
+                if is_live_route(self.conns, token) {
+                    self.start_sync(ConnSlot::of(token));
+                }
+            }
+            RouteCommand::SetPinnedAccounts { token, accounts } => {
+                self.set_pinned_accounts(token, accounts)
+            }
+            RouteCommand::SetSolicited { token, solicited, configured } => {
+                if self.conns.links.is_live(token)
+                    && let Some(route) = self.conns.sessions.route_mut(ConnSlot::of(token))
+                    && let Some(registration) = &mut route.registration
+                {
+                    registration.solicited = solicited;
+                    registration.configured = configured;
+                }
+            }
+            RouteCommand::Close { token, reason, error } => {
+                if is_live_route(self.conns, token) {
+                    if let Some(text) = error {
+                        self.conns.send(ConnSlot::of(token), |out| encode::error_text(out, &text));
+                    }
+                    return Err((ConnSlot::of(token), Disconnect { reason, error: None }));
+                }
             }
         }
+        Ok(())
     }
 }
 
-pub(super) fn is_live_route(engine: &Engine, token: Token) -> bool {
-    engine.links.is_live(token) && engine.sessions.is_route(ConnSlot::of(token))
+pub(super) fn is_live_route(conns: &Connections, token: Token) -> bool {
+    conns.links.is_live(token) && conns.sessions.is_route(ConnSlot::of(token))
 }

@@ -13,71 +13,81 @@ use ringmesh_routing::outbound::{Link, Pool};
 use ringmesh_routing::router::{InterestKey, Router};
 use ringmesh_routing::sublist::Owner;
 
-use crate::Engine;
-use crate::protocols::peer::touch_shards;
+use crate::drivers::{RouteDriver, Subscriptions};
+use crate::owners::{Connections, Context};
 
-/// Handles `RS+`, `RS-`, `LS+` or `LS-` from a route.
-pub(super) fn on_interest(engine: &mut Engine, slot: ConnSlot, interest: &Interest<'_>) {
-    let account = account_of(engine, slot, interest.account);
-    let Some(route) = engine.sessions.route_mut(slot) else { return };
-    route.publisher.active_at = engine.now;
-    match route.interest.on_remote(interest, account, &engine.options.routes.export) {
-        Received::Ignored => return,
-        Received::Invalid => {
-            return engine.send(slot, |out| encode::error(out, ErrorText::InvalidSubscription));
+impl RouteDriver<'_> {
+    /// Handles `RS+`, `RS-`, `LS+` or `LS-` from a route.
+    pub(super) fn on_interest(&mut self, slot: ConnSlot, interest: &Interest<'_>) {
+        let account = account_of(self.cx, self.conns, slot, interest.account);
+        let Some(route) = self.conns.sessions.route_mut(slot) else { return };
+        route.publisher.active_at = self.cx.now;
+        match route.interest.on_remote(interest, account, &self.cx.options.routes.export) {
+            Received::Ignored => return,
+            Received::Invalid => {
+                return self
+                    .conns
+                    .send(slot, |out| encode::error(out, ErrorText::InvalidSubscription));
+            }
+            Received::Clients { key, weight } => {
+                let before = self.routing.router.set_interest(Owner::Route(slot), key, weight);
+                self.count_subscription(slot, before, weight);
+                let change = weight.cast_signed().wrapping_sub(before.cast_signed());
+                self.subscriptions().propagate_route_interest(key, change);
+            }
+            Received::Leafs { key, weight } => {
+                let before = self.subscriptions().set_routed_leaf_interest(
+                    slot,
+                    interest.origin,
+                    key,
+                    weight,
+                );
+                self.count_subscription(slot, before, weight);
+            }
         }
-        Received::Clients { key, weight } => {
-            let before = engine.router.set_interest(Owner::Route(slot), key, weight);
-            count_subscription(engine, slot, before, weight);
-            let change = weight.cast_signed().wrapping_sub(before.cast_signed());
-            engine.propagate_route_interest(key, change);
-        }
-        Received::Leafs { key, weight } => {
-            let before = engine.set_routed_leaf_interest(slot, interest.origin, key, weight);
-            count_subscription(engine, slot, before, weight);
-        }
+        // The route's next PONG waits until the other shards have the change.
+        self.conns.touch_shards(slot, self.cx.mail.others());
     }
-    // The route's next PONG waits until the other shards have the change.
-    touch_shards(engine, slot, engine.mail.others());
-}
 
-pub(super) fn count_subscription(engine: &mut Engine, slot: ConnSlot, before: u32, weight: u32) {
-    if let Some(route) = engine.sessions.route_mut(slot) {
-        note_interest(&mut route.subscriptions, before, weight);
+    pub(super) fn count_subscription(&mut self, slot: ConnSlot, before: u32, weight: u32) {
+        if let Some(route) = self.conns.sessions.route_mut(slot) {
+            note_interest(&mut route.subscriptions, before, weight);
+        }
     }
 }
 
 /// The account of a route operation, or `None` if it is unknown.
 pub(super) fn account_of(
-    engine: &Engine,
+    cx: &Context,
+    conns: &Connections,
     slot: ConnSlot,
     named: Option<&[u8]>,
 ) -> Option<AccountId> {
     match named {
-        Some(name) => engine.options.accounts.find(name),
-        None => engine.sessions.route(slot)?.account,
+        Some(name) => cx.options.accounts.find(name),
+        None => conns.sessions.route(slot)?.account,
     }
 }
 
 /// Sends an interest change of clients, or of a leaf node cluster, to the routes that carry its
 /// account.
 pub(crate) fn send_interest(
-    engine: &mut Engine,
+    subscriptions: &mut Subscriptions<'_>,
     leafs: Option<&Name>,
     key: InterestKey<'_>,
     before: u32,
     after: u32,
 ) {
-    if engine.routes.registered.is_empty() {
+    if subscriptions.peers.routes.registered.is_empty() {
         return;
     }
-    let import = &engine.options.routes.import;
+    let import = &subscriptions.cx.options.routes.import;
     let Some(update) = Update::of_change(leafs, key, before, after, import) else { return };
-    for slot in &engine.routes.registered {
-        if engine.sessions.route(*slot).is_some_and(|route| route.interest.sends(&key))
-            && let Some((link, pool)) = engine.links.writer(*slot)
+    for slot in &subscriptions.peers.routes.registered {
+        if subscriptions.conns.sessions.route(*slot).is_some_and(|route| route.interest.sends(&key))
+            && let Some((link, pool)) = subscriptions.conns.links.writer(*slot)
         {
-            write_interest(link, pool, &engine.options.accounts, update);
+            write_interest(link, pool, &subscriptions.cx.options.accounts, update);
         }
     }
 }

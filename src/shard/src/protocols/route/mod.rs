@@ -16,26 +16,23 @@ mod reload;
 mod report;
 mod state;
 mod sync;
+#[cfg(test)]
+mod tests;
 
 use ringmesh_conn::route::RouteEvent;
 
-pub(crate) use close::{close_all, on_closing, unregister};
-pub(crate) use command::on_command;
-pub(crate) use handshake::{RouteDial, on_connected, on_tls_timeout};
+pub(crate) use close::{on_closing, unregister};
+pub(crate) use handshake::RouteDial;
 pub(crate) use interest::send_interest;
-pub(crate) use ping::{
-    on_barrier_done, on_ping_timer, ping_for_barrier, ping_for_fences, probe_all,
-};
-pub(crate) use publish::on_message;
-pub(crate) use read::{decode_deferred, limit_buffered_input, on_encoded_input, read_operation};
-pub(crate) use reload::on_reload;
+pub(crate) use ping::{ping_for_barrier, ping_for_fences};
+
 pub(crate) use report::{reports, subscription_count, subscription_report};
 pub(crate) use state::Routes;
-pub(crate) use sync::continue_sync;
 
-use crate::{Engine, ShardEvent};
+use crate::ShardEvent;
+use crate::owners::Context;
 
 /// Sends an event to the control plane.
-fn emit(engine: &Engine, event: RouteEvent) {
-    engine.emit(ShardEvent::Route(event));
+fn emit(cx: &Context, event: RouteEvent) {
+    cx.emit(ShardEvent::Route(event));
 }

@@ -10,7 +10,8 @@ use ringmesh_proto::encode;
 use ringmesh_ring::Token;
 
 use super::emit;
-use crate::Engine;
+use crate::drivers::RouteDriver;
+use crate::owners::{Connections, Context};
 
 /// The maximum number of unsent PONGs, equivalent to a client's default `max_pending`.
 const PONGS_UNREAD_MAX: u32 = (64 << 20) / 6;
@@ -21,148 +22,160 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The delay of the first PING, which measures the RTT.
 const FIRST_PING: Duration = Duration::from_secs(1);
 
-/// Handles PING. The PONG waits until all shards have processed the preceding operations.
-pub(super) fn on_ping(engine: &mut Engine, slot: ConnSlot) -> Result<(), Disconnect> {
-    let Some(route) = engine.sessions.route_mut(slot) else { return Ok(()) };
-    let concerned = std::mem::take(&mut route.publisher.touched_shards);
-    if concerned.is_empty() && route.pongs.is_empty() {
-        return send_pong(engine, slot);
+impl RouteDriver<'_> {
+    /// Handles PING. The PONG waits until all shards have processed the preceding operations.
+    pub(super) fn on_ping(&mut self, slot: ConnSlot) -> Result<(), Disconnect> {
+        let Some(route) = self.conns.sessions.route_mut(slot) else { return Ok(()) };
+        let concerned = std::mem::take(&mut route.publisher.touched_shards);
+        if concerned.is_empty() && route.pongs.is_empty() {
+            return self.send_pong(slot);
+        }
+        if route.pongs.len() >= PINGS_MAX {
+            // PINGs arrive faster than barriers complete; the pending PONGs suffice.
+            route.publisher.touched_shards = concerned;
+            return Ok(());
+        }
+        route.pongs.push_back(concerned);
+        let token = self.conns.links.token(slot);
+        self.barriers().post_barrier(concerned, token);
+        Ok(())
     }
-    if route.pongs.len() >= PINGS_MAX {
-        // PINGs arrive faster than barriers complete; the pending PONGs suffice.
-        route.publisher.touched_shards = concerned;
-        return Ok(());
-    }
-    route.pongs.push_back(concerned);
-    let token = engine.links.token(slot);
-    engine.post_barrier(concerned, token);
-    Ok(())
-}
 
-/// Sends PONG. Pending bytes do not close a route, so unread PONGs need their own bound.
-fn send_pong(engine: &mut Engine, slot: ConnSlot) -> Result<(), Disconnect> {
-    let Some(route) = engine.sessions.route_mut(slot) else { return Ok(()) };
-    let link = engine.links.at_mut(slot);
-    if link.is_some_and(|link| link.control_queue().pending_bytes() == 0) {
-        route.pongs_unread = 0;
+    /// Sends PONG. Pending bytes do not close a route, so unread PONGs need their own bound.
+    fn send_pong(&mut self, slot: ConnSlot) -> Result<(), Disconnect> {
+        let Some(route) = self.conns.sessions.route_mut(slot) else { return Ok(()) };
+        let link = self.conns.links.at_mut(slot);
+        if link.is_some_and(|link| link.control_queue().pending_bytes() == 0) {
+            route.pongs_unread = 0;
+        }
+        route.pongs_unread += 1;
+        if route.pongs_unread > PONGS_UNREAD_MAX {
+            return Err(CloseReason::SlowConsumerPendingBytes.into());
+        }
+        self.conns.send_static(slot, encode::PONG);
+        Ok(())
     }
-    route.pongs_unread += 1;
-    if route.pongs_unread > PONGS_UNREAD_MAX {
-        return Err(CloseReason::SlowConsumerPendingBytes.into());
-    }
-    engine.send_static(slot, encode::PONG);
-    Ok(())
-}
 
-/// Records that a shard has passed a PING's barrier, and sends the PONGs that are due.
-pub(crate) fn on_barrier_done(engine: &mut Engine, slot: ConnSlot, from: ShardId) {
-    let Some(route) = engine.sessions.route_mut(slot) else { return };
-    if let Some(waiting) = route.pongs.iter_mut().find(|waiting| waiting.contains(from)) {
-        waiting.remove(from);
-    }
-    let ready = route.pongs.iter().take_while(|waiting| waiting.is_empty()).count();
-    route.pongs.drain(..ready);
-    for _ in 0..ready {
-        engine.send_static(slot, encode::PONG);
-    }
-}
-
-pub(super) fn on_pong(engine: &mut Engine, slot: ConnSlot) {
-    let Some(route) = engine.sessions.route_mut(slot) else { return };
-    let Some(ping) = route.pings.pop_front() else { return };
-    route.rtt = engine.now - ping.at;
-    let (rtt, was_last) = (route.rtt, route.pings.is_empty());
-    if let Some(link) = engine.links.at_mut(slot) {
-        link.unconfirmed_fences.confirm(ping.at);
-        // These groups were added while the route was at its limit of PINGs.
-        if was_last && !link.unconfirmed_fences.is_empty() {
-            ping_for_fences(engine, slot);
+    /// Records that a shard has passed a PING's barrier, and sends the PONGs that are due.
+    pub(crate) fn on_barrier_done(&mut self, slot: ConnSlot, from: ShardId) {
+        let Some(route) = self.conns.sessions.route_mut(slot) else { return };
+        if let Some(waiting) = route.pongs.iter_mut().find(|waiting| waiting.contains(from)) {
+            waiting.remove(from);
+        }
+        let ready = route.pongs.iter().take_while(|waiting| waiting.is_empty()).count();
+        route.pongs.drain(..ready);
+        for _ in 0..ready {
+            self.conns.send_static(slot, encode::PONG);
         }
     }
-    if ping.is_probe {
-        return;
+
+    pub(super) fn on_pong(&mut self, slot: ConnSlot) {
+        let Some(route) = self.conns.sessions.route_mut(slot) else { return };
+        let Some(ping) = route.pings.pop_front() else { return };
+        route.rtt = self.cx.now - ping.at;
+        let (rtt, was_last) = (route.rtt, route.pings.is_empty());
+        if let Some(link) = self.conns.links.at_mut(slot) {
+            link.unconfirmed_fences.confirm(ping.at);
+            // These groups were added while the route was at its limit of PINGs.
+            if was_last && !link.unconfirmed_fences.is_empty() {
+                ping_for_fences(self.cx, self.conns, slot);
+            }
+        }
+        if ping.is_probe {
+            return;
+        }
+        if let Some(round) = ping.round {
+            return self.barriers().leave_barrier_round(round);
+        }
+        let conn = self.conns.conn_id(self.cx, slot);
+        emit(self.cx, RouteEvent::Pong { conn, rtt });
     }
-    if let Some(round) = ping.round {
-        return engine.leave_barrier_round(round);
+
+    /// Sends PING on each route that has none outstanding, so that later reports have a recent RTT, and
+    /// show a silent peer long before the keepalive closes its route.
+    pub(crate) fn probe_all(&mut self) {
+        let ping = PingSent { at: self.cx.now, round: None, is_probe: true };
+        for slot in self.peers.routes.registered().to_vec() {
+            if self.conns.sessions.route(slot).is_some_and(|route| route.pings.is_empty()) {
+                send(self.conns, slot, ping);
+            }
+        }
     }
-    let conn = engine.conn_id(slot);
-    emit(engine, RouteEvent::Pong { conn, rtt });
+
+    pub(super) fn schedule_first_ping(&mut self, token: Token) {
+        let delay = FIRST_PING.min(self.cx.options.routes.ping_interval);
+        let spread = delay.mul_f64(self.cx.random.f64() * 0.2);
+        self.conns.timers.schedule(self.cx.now + delay + spread, token, Timer::RoutePing);
+    }
+
+    /// Sends a keepalive if one is due. Fails if the route is stale.
+    pub(crate) fn on_ping_timer(&mut self, token: Token) -> Result<(), Disconnect> {
+        let slot = ConnSlot::of(token);
+        let interval = self.cx.options.routes.ping_interval;
+        let max = self.cx.options.routes.ping_max;
+        let Some(route) = self.conns.sessions.route(slot) else { return Ok(()) };
+        if route.phase != RoutePhase::Registered {
+            let is_silent = self.cx.now - route.publisher.last_read_at
+                >= interval.saturating_mul(max.saturating_add(1));
+            if is_silent || self.cx.now - route.start >= HANDSHAKE_TIMEOUT {
+                self.telemetry.counters.stale_routes += 1;
+                return Err(CloseReason::StaleConnection.into());
+            }
+            let soon = FIRST_PING.min(interval);
+            self.conns.timers.schedule(self.cx.now + soon, token, Timer::RoutePing);
+            return Ok(());
+        }
+        // A PING or PONG may be queued behind bulk data, so progress counts as liveness.
+        let now = self.cx.now;
+        let is_receiving = now - route.publisher.last_read_at < interval;
+        let drains = self.conns.links.at(slot).is_some_and(|link| link.drains(now, interval));
+        let outstanding = route.pings_outstanding();
+        if outstanding == 0 || !(is_receiving || drains) {
+            if outstanding >= max as usize {
+                self.telemetry.counters.stale_routes += 1;
+                return Err(CloseReason::StaleConnection.into());
+            }
+            send_ping(self.cx, self.conns, slot, None);
+        }
+        self.conns.timers.schedule(now + interval, token, Timer::RoutePing);
+        Ok(())
+    }
 }
 
 /// Sends the PING of a barrier round, as soon as the route has been sent all earlier interest.
-pub(crate) fn ping_for_barrier(engine: &mut Engine, slot: ConnSlot, round: Token) {
-    let Some(route) = engine.sessions.route_mut(slot) else { return };
+pub(crate) fn ping_for_barrier(
+    cx: &Context,
+    conns: &mut Connections,
+    slot: ConnSlot,
+    round: Token,
+) {
+    let Some(route) = conns.sessions.route_mut(slot) else { return };
     if !route.interest.defer_round(round) {
-        send_ping(engine, slot, Some(round));
+        send_ping(cx, conns, slot, Some(round));
     }
 }
 
 /// Sends the PING whose PONG confirms the fence groups of this turn, unless the turn has one.
-pub(crate) fn ping_for_fences(engine: &mut Engine, slot: ConnSlot) {
-    let Some(Route { pings, .. }) = engine.sessions.route(slot) else { return };
-    if pings.len() < PINGS_MAX && pings.back().is_none_or(|last| last.at < engine.now) {
-        send(engine, slot, PingSent { at: engine.now, round: None, is_probe: true });
+pub(crate) fn ping_for_fences(cx: &Context, conns: &mut Connections, slot: ConnSlot) {
+    let Some(Route { pings, .. }) = conns.sessions.route(slot) else { return };
+    if pings.len() < PINGS_MAX && pings.back().is_none_or(|last| last.at < cx.now) {
+        send(conns, slot, PingSent { at: cx.now, round: None, is_probe: true });
     }
 }
 
 /// Sends PING, for a barrier round or as a keepalive.
-pub(super) fn send_ping(engine: &mut Engine, slot: ConnSlot, round: Option<Token>) {
-    send(engine, slot, PingSent { at: engine.now, round, is_probe: false });
+pub(super) fn send_ping(
+    cx: &Context,
+    conns: &mut Connections,
+    slot: ConnSlot,
+    round: Option<Token>,
+) {
+    send(conns, slot, PingSent { at: cx.now, round, is_probe: false });
 }
 
-/// Sends PING on each route that has none outstanding, so that later reports have a recent RTT, and
-/// show a silent peer long before the keepalive closes its route.
-pub(crate) fn probe_all(engine: &mut Engine) {
-    let ping = PingSent { at: engine.now, round: None, is_probe: true };
-    for slot in engine.routes.registered().to_vec() {
-        if engine.sessions.route(slot).is_some_and(|route| route.pings.is_empty()) {
-            send(engine, slot, ping);
-        }
-    }
-}
-
-fn send(engine: &mut Engine, slot: ConnSlot, ping: PingSent) {
-    if let Some(route) = engine.sessions.route_mut(slot) {
+fn send(conns: &mut Connections, slot: ConnSlot, ping: PingSent) {
+    if let Some(route) = conns.sessions.route_mut(slot) {
         route.pings.push_back(ping);
-        engine.send_static(slot, encode::PING);
+        conns.send_static(slot, encode::PING);
     }
-}
-
-pub(super) fn schedule_first_ping(engine: &mut Engine, token: Token) {
-    let delay = FIRST_PING.min(engine.options.routes.ping_interval);
-    let spread = delay.mul_f64(engine.random.f64() * 0.2);
-    engine.timers.schedule(engine.now + delay + spread, token, Timer::RoutePing);
-}
-
-pub(crate) fn on_ping_timer(engine: &mut Engine, token: Token) {
-    let slot = ConnSlot::of(token);
-    let interval = engine.options.routes.ping_interval;
-    let max = engine.options.routes.ping_max;
-    let Some(route) = engine.sessions.route(slot) else { return };
-    if route.phase != RoutePhase::Registered {
-        let is_silent = engine.now - route.publisher.last_read_at
-            >= interval.saturating_mul(max.saturating_add(1));
-        if is_silent || engine.now - route.start >= HANDSHAKE_TIMEOUT {
-            return close_stale_route(engine, slot);
-        }
-        let soon = FIRST_PING.min(interval);
-        return engine.timers.schedule(engine.now + soon, token, Timer::RoutePing);
-    }
-    // A PING or PONG may be queued behind bulk data, so progress counts as liveness.
-    let now = engine.now;
-    let is_receiving = now - route.publisher.last_read_at < interval;
-    let drains = engine.links.at(slot).is_some_and(|link| link.drains(now, interval));
-    let outstanding = route.pings_outstanding();
-    if outstanding == 0 || !(is_receiving || drains) {
-        if outstanding >= max as usize {
-            return close_stale_route(engine, slot);
-        }
-        send_ping(engine, slot, None);
-    }
-    engine.timers.schedule(now + interval, token, Timer::RoutePing);
-}
-
-fn close_stale_route(engine: &mut Engine, slot: ConnSlot) {
-    engine.counters.stale_routes += 1;
-    engine.close(slot, CloseReason::StaleConnection.into());
 }

@@ -11,42 +11,41 @@ use ringmesh_routing::router::Origin;
 use ringmesh_routing::router::fence::Fencing;
 
 use super::interest::account_of;
-use crate::Engine;
+use crate::drivers::RouteDriver;
 
-/// Passes a complete route message to the publish pipeline.
-pub(crate) fn on_message(engine: &mut Engine, slot: ConnSlot, frame: &Frame<'_>) {
-    let routed = frame.routed;
-    engine.count_in(slot, 1, routed.size.into());
-    let Some(route) = engine.sessions.route_mut(slot) else { return };
-    route.publisher.active_at = engine.now;
-    if route.phase != RoutePhase::Registered {
-        return;
+impl RouteDriver<'_> {
+    /// Passes a complete route message to the publish pipeline.
+    pub(crate) fn on_message(&mut self, slot: ConnSlot, frame: &Frame<'_>) {
+        let routed = frame.routed;
+        self.recorder().count_in(slot, 1, routed.size.into());
+        let Some(route) = self.conns.sessions.route_mut(slot) else { return };
+        route.publisher.active_at = self.cx.now;
+        if route.phase != RoutePhase::Registered {
+            return;
+        }
+        let Some(account) = account_of(self.cx, self.conns, slot, routed.account) else { return };
+        self.telemetry.accounts.of(account).from_routes.count(1, routed.size.into());
+        let groups = routed.queues.raw();
+        let leaf_cluster = routed.origin.and_then(|name| Name::new(name).ok());
+        let names_fences =
+            self.conns.links.at(slot).is_some_and(|link| link.kind.supports_fences());
+        let is_redirected = routed.queues_only;
+        let fencing = Fencing::of(slot, names_fences);
+        let origin = Origin::Route { groups, is_redirected, leaf_cluster, fencing };
+        let Some(message) = frame.message(account, origin, Policy::ROUTE) else { return };
+        self.pipeline().ingest(slot, Policy::ROUTE, &message);
     }
-    let Some(account) = account_of(engine, slot, routed.account) else { return };
-    engine.account_counters.of(account).from_routes.count(1, routed.size.into());
-    let groups = routed.queues.raw();
-    let leaf_cluster = routed.origin.and_then(|name| Name::new(name).ok());
-    let names_fences = engine.links.at(slot).is_some_and(|link| link.kind.supports_fences());
-    let is_redirected = routed.queues_only;
-    let fencing = Fencing::of(slot, names_fences);
-    let origin = Origin::Route { groups, is_redirected, leaf_cluster, fencing };
-    let Some(message) = frame.message(account, origin, Policy::ROUTE) else { return };
-    engine.ingest(slot, Policy::ROUTE, &message);
-}
 
-/// Caches the control line of an ordinary message for the repeated-publish fast path.
-pub(super) fn cache_control_line(
-    engine: &mut Engine,
-    slot: ConnSlot,
-    routed: &Routed<'_>,
-    line: &[u8],
-) {
-    let has_gateway_prefix = |subject: &[u8]| subject::without_gateway_prefix(subject).is_some();
-    let crosses =
-        has_gateway_prefix(routed.subject) || routed.reply.is_some_and(has_gateway_prefix);
-    let is_ordinary = routed.header_len.is_none() && !routed.has_queue_list && !crosses;
-    let account = account_of(engine, slot, routed.account).filter(|account| {
-        is_ordinary && Namespace::of(*account, routed.subject) != Namespace::Replication
-    });
-    engine.cache_line(slot, line, routed.size, account);
+    /// Caches the control line of an ordinary message for the repeated-publish fast path.
+    pub(super) fn cache_control_line(&mut self, slot: ConnSlot, routed: &Routed<'_>, line: &[u8]) {
+        let has_gateway_prefix =
+            |subject: &[u8]| subject::without_gateway_prefix(subject).is_some();
+        let crosses =
+            has_gateway_prefix(routed.subject) || routed.reply.is_some_and(has_gateway_prefix);
+        let is_ordinary = routed.header_len.is_none() && !routed.has_queue_list && !crosses;
+        let account = account_of(self.cx, self.conns, slot, routed.account).filter(|account| {
+            is_ordinary && Namespace::of(*account, routed.subject) != Namespace::Replication
+        });
+        self.conns.cache_line(self.cx, slot, line, routed.size, account);
+    }
 }

@@ -7,35 +7,50 @@ use ringmesh_conn::route::{Route, RouteLane};
 use ringmesh_routing::sublist::{Owner, Subscription};
 use ringmesh_transport::{Level, Mode};
 
-use crate::Engine;
+use crate::drivers::Monitor;
+use crate::telemetry::report::Reporter;
 
 /// All registered routes.
-pub(crate) fn reports(engine: &Engine) -> Vec<RouteReport> {
-    engine.routes.registered().iter().filter_map(|slot| route_report(engine, *slot)).collect()
+pub(crate) fn reports(monitor: &Monitor<'_>) -> Vec<RouteReport> {
+    monitor
+        .peers
+        .routes
+        .registered()
+        .iter()
+        .filter_map(|slot| route_report(monitor, *slot))
+        .collect()
 }
 
 /// The number of subscriptions received over routes.
-pub(crate) fn subscription_count(engine: &Engine) -> u64 {
-    let routes = engine.routes.registered().iter().filter_map(|slot| engine.sessions.route(*slot));
+pub(crate) fn subscription_count(monitor: &Monitor<'_>) -> u64 {
+    let routes = monitor
+        .peers
+        .routes
+        .registered()
+        .iter()
+        .filter_map(|slot| monitor.conns.sessions.route(*slot));
     routes.map(|route| u64::from(route.subscriptions)).sum()
 }
 
 /// Reports the subscription with this id, if it belongs to a route.
-pub(crate) fn subscription_report(engine: &Engine, id: usize) -> Option<SubscriptionReport> {
+pub(crate) fn subscription_report(monitor: &Monitor<'_>, id: usize) -> Option<SubscriptionReport> {
     let subscription =
-        engine.router.subscriptions.get(id).filter(|entry| !entry.key().is_fence())?;
+        monitor.routing.router.subscriptions.get(id).filter(|entry| !entry.key().is_fence())?;
     let (Owner::Route(slot) | Owner::RouteLeafs(slot, _)) = subscription.owner else { return None };
-    let route = engine.sessions.route(slot)?;
-    let report = engine.subscription_report(subscription, route.rid);
-    let origin =
-        subscription.owner.leaf_cluster().and_then(|id| engine.router.origins.cluster_name(id));
+    let route = monitor.conns.sessions.route(slot)?;
+    let report = Reporter::new(monitor.cx, monitor.conns, monitor.routing)
+        .subscription(subscription, route.rid);
+    let origin = subscription
+        .owner
+        .leaf_cluster()
+        .and_then(|id| monitor.routing.router.origins.cluster_name(id));
     let sid = route_sid(route, subscription, &report.account, origin.as_deref());
     Some(SubscriptionReport { sid, ..report })
 }
 
-fn route_report(engine: &Engine, slot: ConnSlot) -> Option<RouteReport> {
-    let route = engine.sessions.route(slot)?;
-    let link = engine.links.at(slot)?;
+fn route_report(monitor: &Monitor<'_>, slot: ConnSlot) -> Option<RouteReport> {
+    let route = monitor.conns.sessions.route(slot)?;
+    let link = monitor.conns.links.at(slot)?;
     let registration = route.registration.as_deref()?;
     let (pool_index, account) = match &registration.lane {
         RouteLane::Pool(slot) => (Some(*slot), None),
@@ -55,7 +70,7 @@ fn route_report(engine: &Engine, slot: ConnSlot) -> Option<RouteReport> {
         start: route.start,
         last_activity: route.publisher.active_at.max(link.active_at),
         rtt: route.rtt,
-        silence: route.silence(engine.now),
+        silence: route.silence(monitor.cx.now),
         pending_bytes: link.pending_bytes() as u64,
         in_msgs: route.publisher.in_msgs,
         out_msgs: link.out_msgs,

@@ -11,7 +11,7 @@ pub(crate) struct Routes {
     /// Routes that have completed the handshake.
     pub(super) registered: Vec<ConnSlot>,
     /// Routes with more input than one turn may decode.
-    pub(super) undecoded: VecDeque<Token>,
+    pub(crate) undecoded: VecDeque<Token>,
     /// Routes with an interest sync in progress, in the order in which they are served.
     pub(super) syncing: VecDeque<Token>,
 }

@@ -6,79 +6,87 @@ use ringmesh_conn::route::RouteLane;
 use ringmesh_conn::{PauseReason, Publisher, ReadState, Timer};
 use ringmesh_ring::Token;
 
-use crate::Engine;
+use crate::drivers::{FlowControl, Reader};
+use crate::owners::{Context, Flow};
 use crate::scheduling::bulk_limit::SHORT_WORK;
 
-impl Engine {
+impl FlowControl<'_> {
     /// Charges the router's delivery work. Returns whether the current share is spent.
     pub(crate) fn is_share_used(&mut self) -> bool {
-        self.budget.spend(std::mem::take(&mut self.router.work) + work::take_incurred());
-        self.budget.is_share_used()
-    }
-
-    /// The most work that each kind of bulk work may do in this turn.
-    pub(crate) fn bulk_work(&self) -> u64 {
-        self.budget.bulk_work(self.now, self.options.work_per_turn)
+        self.flow
+            .budget
+            .spend(std::mem::take(&mut self.routing.router.work) + work::take_incurred());
+        self.flow.budget.is_share_used()
     }
 
     /// Whether turns are kept short for a connection while its rate is low. Connects come in
     /// storms, and the heartbeats and acknowledgements of replication never cease.
     fn may_shorten_turns(&self, slot: ConnSlot) -> bool {
-        if let Some(session) = self.sessions.get(slot) {
+        if let Some(session) = self.conns.sessions.get(slot) {
             return session.has_connected();
         }
-        let peer = self.sessions.route(slot).and_then(|route| route.registration.as_deref());
-        let system = self.options.accounts.name(AccountId::SYSTEM);
+        let peer = self.conns.sessions.route(slot).and_then(|route| route.registration.as_deref());
+        let system = self.cx.options.accounts.name(AccountId::SYSTEM);
         peer.is_some_and(|peer| !matches!(&peer.lane, RouteLane::Account(name) if name == system))
     }
 
     /// Records a receive of `len` bytes, from which the connection's rate is judged.
     pub(crate) fn note_receive(&mut self, token: Token, len: usize) {
-        if self.links.is_live(token)
+        if self.conns.links.is_live(token)
             && self.may_shorten_turns(ConnSlot::of(token))
-            && let Some(publisher) = self.sessions.publisher_mut(ConnSlot::of(token))
+            && let Some(publisher) = self.conns.sessions.publisher_mut(ConnSlot::of(token))
         {
-            self.budget.note_receive(self.now, len, &mut publisher.bulk_until);
+            self.flow.budget.note_receive(self.cx.now, len, &mut publisher.bulk_until);
         }
     }
 
     /// Adds a session to the run queue.
     pub(crate) fn await_turn(&mut self, slot: ConnSlot) {
-        if let Some(publisher) = self.sessions.publisher_mut(slot) {
+        if let Some(publisher) = self.conns.sessions.publisher_mut(slot) {
             publisher.state = ReadState::AwaitsTurn;
-            self.budget.enqueue(self.links.token(slot));
+            self.flow.budget.enqueue(self.conns.links.token(slot));
         }
     }
 
     /// Starts a client's cooldown if matching its last message took more than a short turn.
     #[inline]
     pub(crate) fn pause_if_expensive(&mut self, slot: ConnSlot) {
-        let work = self.router.load.excess_work;
+        let work = self.routing.router.load.excess_work;
         if work > SHORT_WORK
-            && let Some(client) = self.sessions.get_mut(slot)
+            && let Some(client) = self.conns.sessions.get_mut(slot)
             && !client.is_paused()
             && !client.kind.profile().is_multiplexed
-            && let Some(until) = self.budget.start_cooldown(self.now, work)
+            && let Some(until) = self.flow.budget.start_cooldown(self.cx.now, work)
         {
             client.publisher.pause(PauseReason::Cooldown(until));
-            self.timers.schedule(until, self.links.token(slot), Timer::Cooldown);
+            self.conns.timers.schedule(until, self.conns.links.token(slot), Timer::Cooldown);
         }
     }
 
     /// Resumes a client whose cooldown has ended.
     pub(crate) fn on_cooldown_end(&mut self, slot: ConnSlot) {
-        let reason = self.sessions.publisher(slot).and_then(Publisher::pause_reason);
-        if matches!(reason, Some(PauseReason::Cooldown(until)) if *until <= self.now) {
-            self.resume(slot);
+        let reason = self.conns.sessions.publisher(slot).and_then(Publisher::pause_reason);
+        if matches!(reason, Some(PauseReason::Cooldown(until)) if *until <= self.cx.now) {
+            self.conns.wake(slot);
         }
     }
+}
 
+impl Flow {
+    /// The most work that each kind of bulk work may do in this turn.
+    pub(crate) fn bulk_work(&self, cx: &Context) -> u64 {
+        self.budget.bulk_work(cx.now, cx.options.work_per_turn)
+    }
+}
+
+impl Reader<'_> {
     /// Whether to defer bulk input and JetStream, so that pending deliveries are flushed first.
     /// Never true twice in a row.
     pub(crate) fn should_yield(&mut self) -> bool {
-        let has_other_work =
-            !self.churn.is_empty() || !self.jetstream_host.is_idle(self.backpressure.full_routes());
-        let should_yield = self.budget.should_yield(has_other_work, self.counters.out_msgs);
+        let has_other_work = !self.flow.churn.is_empty()
+            || !self.services.jetstream_host.is_idle(self.flow.backpressure.full_routes());
+        let should_yield =
+            self.flow.budget.should_yield(has_other_work, self.telemetry.counters.out_msgs);
         if should_yield {
             self.defer_bulk();
         }
@@ -87,54 +95,54 @@ impl Engine {
 
     /// Moves this turn's bulk input to the run queue, copying it to release the ring's buffers.
     fn defer_bulk(&mut self) {
-        let mut chunks = self.budget.take_chunks();
+        let mut chunks = self.flow.budget.take_chunks();
         for (token, bytes) in chunks.drain(..) {
             self.received(token, &bytes);
             drop(bytes);
-            if self.links.is_live(token) && self.links.is_open(ConnSlot::of(token)) {
+            if self.conns.links.is_live(token) && self.conns.links.is_open(ConnSlot::of(token)) {
                 self.arm_unless_paused(ConnSlot::of(token));
             }
         }
-        self.budget.recycle(chunks);
+        self.flow.budget.recycle(chunks);
     }
 
     /// Serves the run queue, then this turn's bulk input.
     pub(crate) fn serve_waiting(&mut self) {
-        let work = self.options.work_per_turn;
-        let bulk_work = self.bulk_work();
-        let queued = self.budget.begin_bulk(work, bulk_work);
-        let dirty_before = self.links.dirty_count();
-        let mut chunks = self.budget.take_chunks();
+        let work = self.cx.options.work_per_turn;
+        let bulk_work = self.flow.bulk_work(self.cx);
+        let queued = self.flow.budget.begin_bulk(work, bulk_work);
+        let dirty_before = self.conns.links.dirty_count();
+        let mut chunks = self.flow.budget.take_chunks();
         let all = queued + chunks.len();
         for at in 0..queued {
-            let Some(token) = self.budget.next_waiting() else { break };
-            if self.links.is_live(token) {
-                self.budget.divide_among(all - at);
+            let Some(token) = self.flow.budget.next_waiting() else { break };
+            if self.conns.links.is_live(token) {
+                self.flow.budget.divide_among(all - at);
                 self.resume(ConnSlot::of(token));
             }
         }
         let bulk = chunks.len();
         for (at, (token, bytes)) in chunks.drain(..).enumerate() {
-            self.budget.divide_among(bulk - at);
+            self.flow.budget.divide_among(bulk - at);
             self.received(token, &bytes);
             let len = bytes.len();
             drop(bytes);
-            if self.links.is_live(token) && self.links.is_open(ConnSlot::of(token)) {
+            if self.conns.links.is_live(token) && self.conns.links.is_open(ConnSlot::of(token)) {
                 self.size_next_receive(ConnSlot::of(token), len);
                 self.arm_unless_paused(ConnSlot::of(token));
             }
         }
-        self.budget.recycle(chunks);
-        let sockets = all + self.links.dirty_count() - dirty_before;
-        self.budget.end_bulk(work, bulk_work, sockets);
+        self.flow.budget.recycle(chunks);
+        let sockets = all + self.conns.links.dirty_count() - dirty_before;
+        self.flow.budget.end_bulk(work, bulk_work, sockets);
     }
 
     /// Adapts the receive size to what the session's share could process.
     fn size_next_receive(&mut self, slot: ConnSlot, len: usize) {
         let awaits_turn = |publisher: &&Publisher| matches!(publisher.state, ReadState::AwaitsTurn);
-        let publisher = self.sessions.publisher(slot).filter(awaits_turn);
+        let publisher = self.conns.sessions.publisher(slot).filter(awaits_turn);
         let rest = publisher.map_or(0, |publisher| publisher.input.buffered());
-        if let Some(link) = self.links.at_mut(slot) {
+        if let Some(link) = self.conns.links.at_mut(slot) {
             link.receive_mode = link.receive_mode.adapted(len, rest);
         }
     }

@@ -3,40 +3,44 @@
 use ringmesh_base::ids::ConnSlot;
 use ringmesh_conn::ReadState;
 
-use crate::Engine;
+use crate::drivers::{FlowControl, Reader};
 use crate::scheduling::churn::Step;
 
-impl Engine {
-    /// Runs a step now if the turn allows it, and otherwise later.
-    pub(crate) fn pace(&mut self, step: Step) {
-        if self.churn.admit() { self.run_step(step) } else { self.churn.defer(step) }
-    }
-
+impl FlowControl<'_> {
     /// Pauses a session that is about to read its CONNECT, unless the turn allows that step.
     pub(crate) fn pace_connect(&mut self, slot: ConnSlot) {
-        if let Some(session) = self.sessions.get_mut(slot)
+        if let Some(session) = self.conns.sessions.get_mut(slot)
             && !session.has_connected()
             && !session.is_paused()
-            && !self.churn.admit()
+            && !self.flow.churn.admit()
         {
             session.publisher.state = ReadState::AwaitsTurn;
-            self.churn.defer(Step::Connect(self.links.token(slot)));
+            self.flow.churn.defer(Step::Connect(self.conns.links.token(slot)));
         }
+    }
+}
+
+impl Reader<'_> {
+    /// Runs a step now if the turn allows it, and otherwise later.
+    pub(crate) fn pace(&mut self, step: Step) {
+        if self.flow.churn.admit() { self.run_step(step) } else { self.flow.churn.defer(step) }
     }
 
     /// Runs the waiting steps that this turn allows.
     pub(crate) fn continue_churn(&mut self) {
-        while let Some(step) = self.churn.next_step() {
+        while let Some(step) = self.flow.churn.next_step() {
             self.run_step(step);
         }
     }
 
     fn run_step(&mut self, step: Step) {
         match step {
-            Step::Adopt { socket, peer, kind } => self.adopt(socket, peer, kind),
-            Step::Connect(token) if self.links.is_live(token) => self.resume(ConnSlot::of(token)),
+            Step::Adopt { socket, peer, kind } => self.handshaker().adopt(socket, peer, kind),
+            Step::Connect(token) if self.conns.links.is_live(token) => {
+                self.resume(ConnSlot::of(token))
+            }
             Step::Connect(_) => {}
-            Step::Close(socket) => self.close_socket(socket),
+            Step::Close(socket) => self.conns.close_socket(self.cx, socket),
         }
     }
 }

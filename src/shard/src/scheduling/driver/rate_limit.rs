@@ -9,7 +9,7 @@ use std::time::Duration;
 use ringmesh_base::ids::ConnSlot;
 use ringmesh_conn::{PauseReason, Timer};
 
-use crate::Engine;
+use crate::drivers::FlowControl;
 
 /// The shortest pause, so that a connection just above its limit does not pause for every message.
 const PAUSE_MIN: Duration = Duration::from_millis(1);
@@ -17,34 +17,34 @@ const PAUSE_MIN: Duration = Duration::from_millis(1);
 /// monitoring shows a long wait while it lasts.
 const PAUSE_MAX: Duration = Duration::from_millis(250);
 
-impl Engine {
+impl FlowControl<'_> {
     /// Pauses a connection that is in debt. Returns whether it did.
     #[cold]
     pub(crate) fn pause_if_over_rate(&mut self, slot: ConnSlot) -> bool {
-        let since = self.now;
-        let Some(client) = self.sessions.get_mut(slot) else { return false };
+        let since = self.cx.now;
+        let Some(client) = self.conns.sessions.get_mut(slot) else { return false };
         let debt = client.rate_limiter.as_mut().and_then(|limiter| limiter.time_in_debt(since));
         let Some(debt) = debt else { return false };
         let until = since + debt.clamp(PAUSE_MIN, PAUSE_MAX);
         client.publisher.pause(PauseReason::RateLimit { since, until });
-        self.timers.schedule(until, self.links.token(slot), Timer::RateLimit);
+        self.conns.timers.schedule(until, self.conns.links.token(slot), Timer::RateLimit);
         true
     }
 
     /// Resumes a connection whose pause has ended.
     pub(crate) fn on_rate_pause_end(&mut self, slot: ConnSlot) {
-        let Some(client) = self.sessions.get_mut(slot) else { return };
+        let Some(client) = self.conns.sessions.get_mut(slot) else { return };
         let waited = match client.publisher.pause_reason() {
-            Some(PauseReason::RateLimit { since, until }) if *until <= self.now => {
-                self.now - *since
+            Some(PauseReason::RateLimit { since, until }) if *until <= self.cx.now => {
+                self.cx.now - *since
             }
             Some(_) | None => return,
         };
         client.throttled += waited;
         // The peer's PONGs and keep-alives are queued behind its messages, so the pause must not
         // count as silence.
-        client.publisher.last_read_at = self.now;
-        self.account_counters.of(client.account).throttled += waited;
-        self.resume(slot);
+        client.publisher.last_read_at = self.cx.now;
+        self.telemetry.accounts.of(client.account).throttled += waited;
+        self.conns.wake(slot);
     }
 }

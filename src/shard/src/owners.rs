@@ -1,0 +1,237 @@
+//! The state of a shard, divided among a few *owners*, which [drivers](crate::drivers) borrow.
+//!
+//! The eighth owner is [`Telemetry`](crate::telemetry::Telemetry).
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::mpsc::Sender;
+
+use ringmesh_base::secrets::Secrets;
+use ringmesh_conn::leaf::Leafs;
+use ringmesh_conn::peer::InterestTables;
+use ringmesh_conn::{EngineOptions, SessionTable};
+use ringmesh_ring::{Clocks, Op, Time, Token, WallTime};
+use ringmesh_routing::mailbox::Mailboxes;
+use ringmesh_routing::outbound::LinkTable;
+use ringmesh_routing::router::Router;
+
+use crate::auth::reload::Rechecks;
+use crate::control::events::PendingEvents;
+use crate::handshake::accept::Accepting;
+use crate::handshake::descriptors::DescriptorGuard;
+use crate::handshake::dial::Dials;
+use crate::handshake::proxy_protocol::Proxied;
+use crate::handshake::tls::Handshakes;
+use crate::handshake::websocket::Upgrades;
+use crate::imports::Imports;
+use crate::io::flush::Sends;
+use crate::io::read::{InputSources, ReadMemory};
+use crate::io::receive::Starved;
+use crate::jetstream::JetStreamHost;
+use crate::mailbox::Incoming;
+use crate::pipeline::no_responders::Requests;
+use crate::protocols::gateway::Gateways;
+use crate::protocols::mqtt::MqttState;
+use crate::protocols::route::Routes;
+use crate::scheduling::backpressure::Backpressure;
+use crate::scheduling::budget::Budget;
+use crate::scheduling::churn::Churn;
+use crate::scheduling::memory_limit::MemoryLimit;
+use crate::scheduling::timers::Timers;
+use crate::subscriptions::cluster_barrier::Barriers;
+use crate::subscriptions::fences::OwnFences;
+use crate::subscriptions::shard_barrier::Relays;
+use crate::subscriptions::teardown::Teardowns;
+use crate::subscriptions::watches::Watches;
+use crate::{HashRequest, ShardCommand, Shared};
+
+/// What surrounds a shard: its options, the time, randomness, and the other threads.
+pub(crate) struct Context {
+    pub(crate) options: Arc<EngineOptions>,
+    pub(crate) shared: Arc<Shared>,
+    /// When this turn began.
+    pub(crate) now: Time,
+    /// The date of `now`.
+    pub(crate) wall: WallTime,
+    /// The secret key of hash tables whose keys peers choose.
+    pub(crate) seed: u64,
+    /// For choices that peers may predict.
+    pub(crate) random: fastrand::Rng,
+    pub(crate) secrets: Secrets,
+    /// The queues to and from the other shards, and from the control plane.
+    pub(crate) mail: Mailboxes<ShardCommand>,
+    /// The events for the control plane.
+    pub(crate) events: PendingEvents,
+}
+
+impl Context {
+    pub(crate) fn new(
+        options: Arc<EngineOptions>,
+        shared: Arc<Shared>,
+        mail: Mailboxes<ShardCommand>,
+        mut secrets: Secrets,
+        Clocks { now, wall }: Clocks,
+    ) -> Self {
+        let seed = secrets.number();
+        let random = fastrand::Rng::with_seed(secrets.number());
+        let events = PendingEvents::default();
+        Self { options, shared, now, wall, seed, random, secrets, mail, events }
+    }
+
+    /// Both clocks, as of the beginning of this turn.
+    pub(crate) const fn clocks(&self) -> Clocks {
+        Clocks { now: self.now, wall: self.wall }
+    }
+}
+
+/// The sockets of a shard, and their sessions.
+///
+/// Invariant: a connection's link and session have the same slot. A slot is freed only when no
+/// operation is in flight on its socket and no table refers to it.
+pub(crate) struct Connections {
+    /// The output side of each connection.
+    pub(crate) links: LinkTable,
+    /// The input side and the protocol state of each open connection.
+    pub(crate) sessions: SessionTable,
+    /// Operations to submit at the end of the turn.
+    pub(crate) ops: Vec<(Token, Op)>,
+    pub(crate) timers: Timers,
+    /// Connections whose pause has ended, in the order in which they continue.
+    pub(crate) woken: VecDeque<Token>,
+    pub(crate) starved: Starved,
+    pub(crate) memory: ReadMemory,
+    pub(crate) input_sources: InputSources,
+    pub(crate) sends: Sends,
+    pub(crate) accepting: Accepting,
+    pub(crate) descriptors: DescriptorGuard,
+    pub(crate) dials: Dials,
+}
+
+impl Connections {
+    pub(crate) fn new(cx: &Context) -> Self {
+        Self {
+            links: LinkTable::default(),
+            sessions: SessionTable::default(),
+            ops: Vec::new(),
+            timers: Timers::new(cx.now),
+            woken: VecDeque::new(),
+            starved: Starved::default(),
+            memory: ReadMemory::default(),
+            input_sources: InputSources::default(),
+            sends: Sends::default(),
+            accepting: Accepting::default(),
+            descriptors: DescriptorGuard::default(),
+            dials: Dials::default(),
+        }
+    }
+}
+
+/// What connections go through before their sessions open, in that order.
+pub(crate) struct Logins {
+    pub(crate) proxied: Proxied,
+    pub(crate) handshakes: Handshakes,
+    pub(crate) upgrades: Upgrades,
+    pub(crate) rechecks: Rechecks,
+}
+
+impl Logins {
+    pub(crate) fn new(cx: &Context, hashing: Sender<HashRequest>) -> Self {
+        Self {
+            proxied: Proxied::default(),
+            handshakes: Handshakes::new(cx.seed),
+            upgrades: Upgrades::new(cx.seed),
+            rechecks: Rechecks::new(cx.seed, hashing),
+        }
+    }
+}
+
+/// Who is interested in what, and the messages and barriers that are under way.
+pub(crate) struct Routing {
+    pub(crate) router: Router,
+    /// The interest that other shards and servers are told about.
+    pub(crate) interest: InterestTables,
+    /// The number of internal subscriptions.
+    pub(crate) internal_subscriptions: usize,
+    pub(crate) own_fences: OwnFences,
+    pub(crate) watches: Watches,
+    pub(crate) teardowns: Teardowns,
+    pub(crate) incoming: Incoming,
+    pub(crate) requests: Requests,
+    pub(crate) imports: Imports,
+    pub(crate) barriers: Barriers,
+    pub(crate) relays: Relays,
+}
+
+impl Routing {
+    pub(crate) fn new(cx: &mut Context) -> Self {
+        let options = &cx.options;
+        let marks = ringmesh_conn::watermarks::marks(&options.outbound);
+        let mut router = Router::new(marks, Arc::clone(&options.accounts), cx.seed);
+        router.seed_choices(cx.secrets.number());
+        options.apply_to(&mut router);
+        router.set_cached(options.sublist_cache);
+        Self {
+            router,
+            interest: InterestTables::new(cx.seed),
+            internal_subscriptions: 0,
+            own_fences: OwnFences::default(),
+            watches: Watches::default(),
+            teardowns: Teardowns::default(),
+            incoming: Incoming::default(),
+            requests: Requests::default(),
+            imports: Imports::default(),
+            barriers: Barriers::default(),
+            relays: Relays::default(),
+        }
+    }
+}
+
+/// The connections to other servers, by kind.
+pub(crate) struct Peers {
+    pub(crate) routes: Routes,
+    pub(crate) leafs: Leafs,
+    pub(crate) gateways: Gateways,
+}
+
+impl Peers {
+    pub(crate) fn new(cx: &Context) -> Self {
+        Self {
+            routes: Routes::default(),
+            leafs: Leafs::default(),
+            gateways: Gateways::new(cx.seed),
+        }
+    }
+}
+
+/// Flow control: how much work a turn does, and which connections wait.
+pub(crate) struct Flow {
+    pub(crate) budget: Budget,
+    pub(crate) churn: Churn,
+    pub(crate) backpressure: Backpressure,
+    pub(crate) memory_limit: MemoryLimit,
+}
+
+impl Flow {
+    pub(crate) fn new(cx: &Context) -> Self {
+        Self {
+            budget: Budget::new(),
+            churn: Churn::default(),
+            backpressure: Backpressure::new(cx.now),
+            memory_limit: MemoryLimit::default(),
+        }
+    }
+}
+
+/// The subscribers inside the server, with the messages that wait for them.
+pub(crate) struct Services {
+    pub(crate) jetstream_host: JetStreamHost,
+    pub(crate) mqtt: MqttState,
+}
+
+impl Services {
+    pub(crate) fn new(cx: &Context) -> Self {
+        let replicas = if cx.options.routes.enabled { 3 } else { 1 };
+        let mqtt = MqttState::new(replicas, &cx.options.server_name);
+        Self { jetstream_host: JetStreamHost::default(), mqtt }
+    }
+}

@@ -1,0 +1,115 @@
+use ringmesh_base::close::CloseReason;
+use ringmesh_base::ids::ConnSlot;
+use ringmesh_conn::EngineOptions;
+use ringmesh_conn::route::{Registration, RouteCommand, RouteEvent, RouteLane};
+use ringmesh_ring::Token;
+use ringmesh_transport::Mode;
+
+use crate::ShardEvent;
+use crate::testing::Rig;
+
+/// A shard of a cluster member, with a route that it has just accepted.
+fn accepted() -> (Rig, Token) {
+    let mut options = EngineOptions::default();
+    options.routes.enabled = true;
+    let mut rig = Rig::new(options);
+    let (socket, peer) = rig.socket();
+    rig.route().on_connected(socket, peer, None);
+    let Ok(ShardEvent::Route(RouteEvent::Accepted { conn, .. })) = rig.events.try_recv() else {
+        panic!("the control plane was not told");
+    };
+    (rig, conn.token)
+}
+
+/// Completes the handshake, as the control plane would.
+fn register(rig: &mut Rig, token: Token) -> ConnSlot {
+    let slot = ConnSlot::of(token);
+    rig.route_sends(slot, "CONNECT {}\r\nINFO {}\r\n").unwrap();
+    let registration = Box::new(Registration {
+        remote_id: "B".into(),
+        remote_name: "b".into(),
+        domain: "".into(),
+        lane: RouteLane::Unpooled,
+        pinned_accounts: Vec::new(),
+        headers: true,
+        is_ringmesh: true,
+        supports_queues_only: true,
+        supports_fences: true,
+        supports_trace_only: true,
+        solicited: false,
+        configured: false,
+        compression: Mode::Off,
+    });
+    rig.route().on_command(RouteCommand::Register { token, registration }).unwrap();
+    slot
+}
+
+fn quiet_client(rig: &mut Rig, input: &str) -> ConnSlot {
+    let client = rig.add_client();
+    rig.client_sends(client, &format!("CONNECT {{\"verbose\":false}}\r\n{input}")).unwrap();
+    client
+}
+
+#[test]
+fn an_inbound_route_must_begin_with_connect() {
+    for input in ["PING\r\n", "RS+ $G a\r\n", "RMSG $G a 0\r\n\r\n", "nonsense\r\n"] {
+        let (mut rig, token) = accepted();
+        let end = rig.route_sends(ConnSlot::of(token), input).unwrap_err();
+        assert_eq!(end.reason, CloseReason::AuthenticationFailure, "{input:?}");
+    }
+}
+
+#[test]
+fn a_route_waits_until_the_control_plane_has_checked_its_connect() {
+    let (mut rig, token) = accepted();
+    let slot = ConnSlot::of(token);
+    rig.route_sends(slot, "CONNECT {}\r\n").unwrap();
+    assert!(matches!(rig.events.try_recv(), Ok(ShardEvent::Route(RouteEvent::Connect { .. }))));
+    assert!(rig.conns.sessions.is_paused(slot) && rig.conns.woken.is_empty());
+
+    rig.route().on_command(RouteCommand::Continue { token }).unwrap();
+    assert_eq!(rig.conns.woken, [token]);
+}
+
+#[test]
+fn a_route_learns_the_interest_from_before_and_after_its_registration() {
+    let (mut rig, token) = accepted();
+    let client = quiet_client(&mut rig, "SUB before 1\r\n");
+    let route = register(&mut rig, token);
+    assert_eq!(rig.output(route), "RS+ $G before\r\n");
+
+    rig.client_sends(client, "SUB jobs workers 2\r\nUNSUB 1\r\n").unwrap();
+    assert_eq!(rig.output(route), "RS+ $G jobs workers 1\r\nRS- $G before\r\n");
+}
+
+#[test]
+fn messages_follow_the_interest_of_a_route_and_never_return_to_it() {
+    let (mut rig, token) = accepted();
+    let client = quiet_client(&mut rig, "SUB in 1\r\n");
+    let route = register(&mut rig, token);
+    rig.output(route);
+
+    rig.route_sends(route, "RS+ $G out\r\nRS+ $G in\r\nRMSG $G in 2\r\nhi\r\n").unwrap();
+    rig.client_sends(client, "PUB out 1\r\na\r\nPUB other 1\r\nb\r\n").unwrap();
+    rig.route_sends(route, "RS- $G out\r\n").unwrap();
+    rig.client_sends(client, "PUB out 1\r\nc\r\n").unwrap();
+
+    assert_eq!(rig.output(client), "MSG in 1 2\r\nhi\r\n");
+    assert_eq!(rig.output(route), "RMSG $G out 1\r\na\r\n");
+}
+
+#[test]
+fn a_route_is_stale_once_its_pings_go_unanswered() {
+    let (mut rig, token) = accepted();
+    let route = register(&mut rig, token);
+    let options = &rig.cx.options.routes;
+    let (interval, max) = (options.ping_interval, options.ping_max);
+    for _ in 0..max {
+        rig.cx.now = rig.cx.now + interval;
+        rig.route().on_ping_timer(token).unwrap();
+        assert_eq!(rig.output(route), "PING\r\n");
+    }
+    rig.cx.now = rig.cx.now + interval;
+    let end = rig.route().on_ping_timer(token).unwrap_err();
+    assert_eq!(end.reason, CloseReason::StaleConnection);
+}
