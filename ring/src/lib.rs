@@ -91,13 +91,6 @@ pub trait Ring {
     /// individual operations are in their [`Outcome`].
     fn turn(&mut self, wait: Duration, done: &mut Vec<Completion>) -> io::Result<()>;
 
-    /// Sets whether other threads of this process have work. If so, and the process has only one
-    /// CPU, the ring sleeps instead of busy polling.
-    fn set_yield(&mut self, _is_needed: bool) {}
-
-    /// Excludes the last turn's input from the arrival rate that drives [`BusyPoll::Auto`].
-    fn discount_arrival(&mut self) {}
-
     /// The ring's cumulative counters.
     fn counters(&self) -> Counters;
 
@@ -125,8 +118,6 @@ pub struct Counters {
     pub spins: u64,
     /// Waits that slept.
     pub sleeps: u64,
-    /// Times busy polling backed off because of CPU contention.
-    pub spin_backoffs: u64,
     /// System calls made to submit, poll or wait.
     pub enters: u64,
     /// [`SendMode::ZeroCopy`] sends submitted from the fixed buffer.

@@ -23,7 +23,7 @@ class Deployment:
         self.servers = {name: Server(binary, self.home, name) for name in plan.servers}
         shards = 3 if plan.topology == "sharded" else 1
         is_reference = pathlib.Path(binary).name == "nats-server"
-        extra = {} if is_reference else {"shards": shards, "busy_poll": "off"}
+        extra = {} if is_reference else {"shards": shards}
         self.config = Config(plan, tenants, self.home, self.address, extra)
 
     def address(self, server, listener):

@@ -390,25 +390,6 @@ fn monitoring_reports_tls_details(kind: Kind) {
     assert!(monitor_json("/connz")["connections"][0]["tls_peer_certs"].is_null());
 }
 
-/// With one CPU the ring never busy-polls.
-#[test]
-fn the_server_sleeps_between_the_messages_of_encrypted_clients() {
-    let ca = Authority::new();
-    let broker = start(&ca, Kind::Ringmesh { shards: 1 }, "", "http: \"127.0.0.1:-1\"");
-    let mut stream = connect_tls(&broker, &ca.client(None), "").unwrap();
-    line(&mut stream).unwrap();
-    for _ in 0..2000 {
-        stream.write_all(b"PING\r\n").unwrap();
-        // The server sends a PING of its own two seconds after CONNECT.
-        let mut lines = std::iter::repeat_with(|| line(&mut stream).unwrap());
-        assert_eq!(lines.find(|line| line != "PING\r\n").unwrap(), "PONG\r\n");
-    }
-    let text =
-        http::text(TcpStream::connect(broker.monitor_address()).unwrap(), "/metrics").unwrap();
-    let text = String::from_utf8(text).unwrap();
-    assert!(text.contains("ringmesh_spins_total{shard=\"0\"} 0\n"), "{text}");
-}
-
 fn monitoring_is_served_over_https(kind: Kind) {
     let ca = Authority::new();
     let broker = start(&ca, kind, "verify: true", "https: \"127.0.0.1:-1\"");

@@ -387,10 +387,6 @@ impl Epoll {
             if now >= until {
                 return Ok(now >= deadline);
             }
-            if !self.policy.keep_polling(now) {
-                self.counters.spin_backoffs += 1;
-                return Ok(false);
-            }
         }
     }
 
@@ -495,14 +491,6 @@ impl Ring for Epoll {
         self.now = clock();
         self.policy.end_turn(self.now, std::mem::take(&mut self.rung), done);
         Ok(())
-    }
-
-    fn set_yield(&mut self, is_needed: bool) {
-        self.policy.set_yield(is_needed);
-    }
-
-    fn discount_arrival(&mut self) {
-        self.policy.discount_arrival();
     }
 
     fn tcp_stats(&self, socket: Socket) -> Option<TcpStats> {

@@ -391,10 +391,6 @@ impl Uring {
             if now >= until {
                 return Ok(now >= deadline);
             }
-            if !self.policy.keep_polling(now) {
-                self.counters.spin_backoffs += 1;
-                return Ok(false);
-            }
             std::hint::spin_loop();
         }
     }
@@ -550,14 +546,6 @@ impl Ring for Uring {
         self.files.take_from_worker(done);
         self.policy.end_turn(self.now, std::mem::take(&mut self.rung), done);
         Ok(())
-    }
-
-    fn set_yield(&mut self, is_needed: bool) {
-        self.policy.set_yield(is_needed);
-    }
-
-    fn discount_arrival(&mut self) {
-        self.policy.discount_arrival();
     }
 
     fn registered_pool(&self) -> RegisteredPool {

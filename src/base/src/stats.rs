@@ -90,8 +90,6 @@ counters! {
     spins,
     /// Waits that slept.
     sleeps,
-    /// Times busy polling backed off because the core is shared.
-    spin_backoffs,
     /// System calls made to submit, poll or wait.
     enters,
     /// Sends submitted.

@@ -1,5 +1,5 @@
-//! The options for a host that is dedicated to the server: `shard_cpus`, `lock_memory` and
-//! `napi_busy_poll`.
+//! The options for a host that is dedicated to the server: `shard_cpus`, `lock_memory`,
+//! `busy_poll` and `napi_busy_poll`.
 
 use std::fmt;
 use std::time::Duration;
@@ -88,7 +88,7 @@ impl ConfigReader {
 }
 
 impl Settings {
-    /// Applies the options of this module, after `shards` and `busy_poll`.
+    /// Applies the options of this module, after `shards`.
     pub(super) fn dedicated(&self, mut options: Options) -> Result<Options, String> {
         options.lock_memory = self.lock_memory.unwrap_or(false);
         if let Some(cpus) = &self.shard_cpus {
@@ -106,13 +106,17 @@ impl Settings {
             options.shard_cpus = cpus.clone();
         }
         options.napi_busy_poll = self.napi_busy_poll;
-        if options.napi_busy_poll.is_some() {
-            // The kernel polls the network card only while the shard waits in a system call.
-            if !matches!(options.busy_poll, BusyPoll::Auto | BusyPoll::Off) {
+        // The kernel polls the network card only while the shard waits in a system call.
+        let is_kernel_polling = self.napi_busy_poll.is_some();
+        options.busy_poll = match self.busy_poll {
+            Some(BusyPoll::Always | BusyPoll::For(_)) if is_kernel_polling => {
                 return Err("napi_busy_poll replaces busy_poll: remove one of them".into());
             }
-            options.busy_poll = BusyPoll::Off;
-        }
+            Some(busy_poll) => busy_poll,
+            // A shard that has a CPU to itself takes nobody's time by polling.
+            None if self.shard_cpus.is_some() && !is_kernel_polling => BusyPoll::Always,
+            None => BusyPoll::Off,
+        };
         Ok(options)
     }
 }

@@ -371,7 +371,7 @@ impl Default for Options {
             server_tags: Vec::new(),
             server_metadata: BTreeMap::new(),
             shards: Shards::Auto,
-            busy_poll: BusyPoll::Auto,
+            busy_poll: BusyPoll::Off,
             shard_cpus: crate::CpuList::default(),
             lock_memory: false,
             napi_busy_poll: None,
@@ -536,10 +536,8 @@ impl fmt::Display for Shards {
 /// Whether a shard spins for a while before it sleeps.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum BusyPoll {
-    /// Spin only while the traffic makes the next arrival likely soon.
-    #[default]
-    Auto,
     /// Never spin.
+    #[default]
     Off,
     /// Never sleep; for dedicated cores.
     Always,
@@ -548,18 +546,15 @@ pub enum BusyPoll {
 }
 
 impl BusyPoll {
-    /// Reads `auto`, `off`, `always` or a duration.
+    /// Reads `off`, `always` or a duration.
     pub(super) fn parse(text: &str) -> Result<Self, String> {
         match text.to_ascii_lowercase().as_str() {
-            "auto" => Ok(Self::Auto),
             "off" | "false" | "no" => Ok(Self::Off),
             "always" => Ok(Self::Always),
             _ => match duration::parse(text).ok().and_then(|nanos| u64::try_from(nanos).ok()) {
                 Some(0) => Ok(Self::Off),
                 Some(nanos) => Ok(Self::For(Duration::from_nanos(nanos))),
-                None => Err("busy_poll must be 'auto', 'off', 'always' or a duration such as \
-                             '100us'"
-                    .into()),
+                None => Err("busy_poll must be 'off', 'always' or a duration such as '100us'".into()),
             },
         }
     }
@@ -568,7 +563,6 @@ impl BusyPoll {
 impl fmt::Display for BusyPoll {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Auto => f.write_str("auto"),
             Self::Off => f.write_str("off"),
             Self::Always => f.write_str("always"),
             Self::For(time) => f.write_str(&duration::show(*time)),

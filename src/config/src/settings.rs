@@ -207,9 +207,6 @@ impl Settings {
         if let Some(policy) = self.write_timeout {
             options.write_timeout = policy;
         }
-        if let Some(busy_poll) = self.busy_poll {
-            options.busy_poll = busy_poll;
-        }
         options.io = self.io.unwrap_or_default();
         Ok(options)
     }

@@ -180,16 +180,13 @@ impl Machine {
             Some(quota) => warning(
                 format!(
                     "The CPU quota is {quota:.1} CPUs: when it is exhausted, all messages wait for \
-                     the next period, up to 100 ms{}.",
-                    if quota <= 1.0 { ", and the broker never polls before it sleeps" } else { "" }
+                     the next period, up to 100 ms."
                 ),
                 "Remove the CPU limit, or give the broker dedicated CPUs (cpuset).",
             ),
             None if cpus == 1 => warning(
-                "There is one CPU: the broker sleeps after each message, and waking up takes longer than \
-                 delivering one."
-                    .to_owned(),
-                "Add a second CPU to enable busy polling.",
+                "There is one CPU: messages wait while another thread or process runs.".to_owned(),
+                "Add a second CPU.",
             ),
             None => ok(format!("{cpus} CPUs without a quota.")),
         }

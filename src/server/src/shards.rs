@@ -413,7 +413,6 @@ pub(super) fn shard_count(shards: ringmesh_config::Shards) -> u16 {
 
 fn busy_poll(option: ringmesh_config::BusyPoll) -> BusyPoll {
     match option {
-        ringmesh_config::BusyPoll::Auto => BusyPoll::Auto,
         ringmesh_config::BusyPoll::Off => BusyPoll::Off,
         ringmesh_config::BusyPoll::Always => BusyPoll::Always,
         ringmesh_config::BusyPoll::For(window) => BusyPoll::For(window),

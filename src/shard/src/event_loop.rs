@@ -98,7 +98,6 @@ impl<R: Ring> Shard<R> {
     pub fn turn(&mut self, timeout: Duration) -> io::Result<()> {
         self.arm_accept();
         let wait = self.wait().min(timeout);
-        self.ring.set_yield(self.engine.logins.handshakes.has_offloaded_steps());
         let before = self.ring.now();
         let sleeps_before = self.ring.counters().sleeps;
         self.ring.turn(wait, &mut self.done)?;
@@ -132,9 +131,6 @@ impl<R: Ring> Shard<R> {
         self.done = done;
         let ring = &self.ring;
         self.engine.end_turn(&|| ring.clock());
-        if self.engine.conns.received_only_tls() {
-            self.ring.discount_arrival();
-        }
         self.engine.telemetry.incidents.sample_sockets(|socket| self.ring.tcp_stats(socket));
         let ops = self.engine.take_ops();
         self.pushed = !ops.is_empty();

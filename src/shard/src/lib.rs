@@ -200,7 +200,6 @@ impl Engine {
         self.routing.router.load.now = now;
         self.telemetry.latency.begin_turn(arrived_at);
         self.telemetry.counters.turns += 1;
-        self.conns.input_sources = io::read::InputSources::default();
         self.flow.churn.begin_turn(self.flow.bulk_work(&self.cx));
         self.closer().continue_teardowns();
         self.reader().decode_deferred();
@@ -338,7 +337,6 @@ impl Engine {
     pub(crate) fn note_ring(&mut self, ring: &ringmesh_ring::Counters) {
         self.telemetry.counters.spins = ring.spins;
         self.telemetry.counters.sleeps = ring.sleeps;
-        self.telemetry.counters.spin_backoffs = ring.spin_backoffs;
         self.telemetry.counters.enters = ring.enters;
         self.telemetry.counters.fixed_buffer_sends = ring.fixed_sends;
         self.telemetry.counters.fallback_sends = ring.fallback_sends;

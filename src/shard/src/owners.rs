@@ -25,7 +25,7 @@ use crate::handshake::tls::Handshakes;
 use crate::handshake::websocket::Upgrades;
 use crate::imports::Imports;
 use crate::io::flush::Sends;
-use crate::io::read::{InputSources, ReadMemory};
+use crate::io::read::ReadMemory;
 use crate::io::receive::Starved;
 use crate::jetstream::JetStreamHost;
 use crate::mailbox::Incoming;
@@ -100,7 +100,6 @@ pub(crate) struct Connections {
     pub(crate) woken: VecDeque<Token>,
     pub(crate) starved: Starved,
     pub(crate) memory: ReadMemory,
-    pub(crate) input_sources: InputSources,
     pub(crate) sends: Sends,
     pub(crate) accepting: Accepting,
     pub(crate) descriptors: DescriptorGuard,
@@ -117,7 +116,6 @@ impl Connections {
             woken: VecDeque::new(),
             starved: Starved::default(),
             memory: ReadMemory::default(),
-            input_sources: InputSources::default(),
             sends: Sends::default(),
             accepting: Accepting::default(),
             descriptors: DescriptorGuard::default(),

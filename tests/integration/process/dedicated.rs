@@ -1,9 +1,9 @@
-//! `shard_cpus`: the affinities of the server's threads.
+//! `shard_cpus` and `busy_poll`: the affinities of the server's threads, and whether they poll.
 
 use std::fs;
 use std::path::Path;
 
-use ringmesh_test_support::{Broker, Kind, OnPanic, eventually, root};
+use ringmesh_test_support::{Listener, http, Broker, Kind, OnPanic, eventually, root};
 use serde_json::json;
 
 /// The CPUs on which a thread may run; `None` if it has ended.
@@ -45,6 +45,20 @@ fn a_shard_has_its_cpu_to_itself() {
             pinned.retain(|(_, cpus)| *cpus != others);
             matches!(&pinned[..], [(name, cpus)] if name.starts_with("shard") && *cpus == [cpu])
         });
+    }
+}
+
+#[test]
+fn the_server_polls_only_when_told_to() {
+    for (config, polls) in [("", false), ("busy_poll: always", true)] {
+        let broker = Broker::with_config(Kind::Ringmesh { shards: 1 }, config);
+        let mut client = broker.client();
+        for _ in 0..200 {
+            client.flush();
+        }
+        let metrics = http::text(broker.dial(Listener::Monitor), "/metrics").unwrap();
+        let metrics = String::from_utf8(metrics).unwrap();
+        assert_eq!(!metrics.contains("ringmesh_spins_total{shard=\"0\"} 0\n"), polls, "{config}");
     }
 }
 

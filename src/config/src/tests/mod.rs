@@ -384,12 +384,25 @@ fn parses_durations() {
     check("lame_duck_duration: \"30s\"", |o| o.lame_duck_duration, seconds(30));
     check("lame_duck_grace_period: \"5s\"", |o| o.lame_duck_grace_period, seconds(5));
     check("no_fast_producer_stall: on", |o| o.no_fast_producer_stall, true);
-    check("busy_poll: off", |o| o.busy_poll, BusyPoll::Off);
     check("busy_poll: always", |o| o.busy_poll, BusyPoll::Always);
     let spin = BusyPoll::For(Duration::from_micros(100));
     check("busy_poll: \"100us\"", |o| o.busy_poll, spin);
     check("io: epoll", |o| o.io, Io::Epoll);
     check("io: uring", |o| o.io, Io::Uring);
+}
+
+#[test]
+fn the_server_polls_only_when_told_to_or_on_dedicated_cores() {
+    for (text, expected) in [
+        ("", BusyPoll::Off),
+        ("shard_cpus: 1", BusyPoll::Always),
+        ("shard_cpus: 1, busy_poll: off", BusyPoll::Off),
+        ("shard_cpus: 1, busy_poll: \"1ms\"", BusyPoll::For(Duration::from_millis(1))),
+        ("shard_cpus: 1, napi_busy_poll: \"50us\"", BusyPoll::Off),
+    ] {
+        assert_eq!(options(text).map(|options| options.busy_poll), Ok(expected), "{text}");
+    }
+    assert!(diagnostics("busy_poll: auto").contains("must be 'off', 'always' or a duration"));
 }
 
 #[test]
@@ -658,7 +671,7 @@ fn one_change_that_needs_a_restart_refuses_the_whole_reload() {
         ("lame_duck_grace_period: 5s", "LameDuckGracePeriod: old=10s, new=5s"),
         ("no_auth_user: a\nauthorization { users: [{user: a}] }", "NoAuthUser: old=, new=a"),
         ("shards: 2", "Shards: old=auto, new=2"),
-        ("busy_poll: 100us", "BusyPoll: old=auto, new=100µs"),
+        ("busy_poll: 100us", "BusyPoll: old=off, new=100µs"),
         ("io: epoll", "IO: old=auto, new=epoll"),
     ] {
         let new = format!("{new}\ndebug: on");

@@ -151,8 +151,6 @@ pub type HandshakeOffload = Box<dyn Fn(HandshakeStep) + Send>;
 pub(crate) struct Handshakes {
     entries: HashMap<ConnSlot, Entry, FixedState>,
     pub(crate) offload: Option<HandshakeOffload>,
-    /// Steps that are on a worker.
-    offloaded_steps: usize,
 }
 
 struct Entry {
@@ -177,17 +175,12 @@ enum Stage {
 impl Handshakes {
     pub(crate) fn new(seed: u64) -> Self {
         let entries = HashMap::with_hasher(FixedState::with_seed(seed));
-        Self { entries, offload: None, offloaded_steps: 0 }
+        Self { entries, offload: None }
     }
 
     /// Whether a connection is in its handshake.
     pub(crate) fn has(&self, slot: ConnSlot) -> bool {
         self.entries.contains_key(&slot)
-    }
-
-    /// Whether any handshake step is on a worker.
-    pub(crate) const fn has_offloaded_steps(&self) -> bool {
-        self.offloaded_steps > 0
     }
 
     /// Drops the state of a connection.
@@ -367,7 +360,6 @@ impl Handshaker<'_> {
         let step = HandshakeStep { token, address: client.peer.ip(), tls, wire, time_left };
         match &self.logins.handshakes.offload {
             Some(offload) => {
-                self.logins.handshakes.offloaded_steps += 1;
                 offload(step);
                 TlsProgress::Pending
             }
@@ -377,7 +369,6 @@ impl Handshaker<'_> {
 
     /// Handles a step that a worker has completed.
     pub(crate) fn on_offloaded_step(&mut self, done: HandshakeStepDone) -> TlsProgress {
-        self.logins.handshakes.offloaded_steps -= 1;
         self.on_handshake_step(done)
     }
 

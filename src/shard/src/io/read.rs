@@ -61,15 +61,6 @@ impl ReadMemory {
     }
 }
 
-/// The kinds of connections that had input in this turn.
-#[derive(Default)]
-pub(crate) struct InputSources {
-    /// A TLS client had input.
-    encrypted: bool,
-    /// Any other connection had input.
-    others: bool,
-}
-
 impl Reader<'_> {
     /// Handles received bytes.
     pub(crate) fn received(&mut self, token: Token, bytes: &[u8]) {
@@ -80,16 +71,9 @@ impl Reader<'_> {
         }
         link.receive_mode = link.receive_mode.after(bytes.len());
         let is_wrapped = !matches!(link.wire, Wire::Plaintext);
-        let is_encrypted = link.wire.transport().is_some_and(Transport::is_tls);
         if link.receive == ReceiveState::Continuous && link.receive_mode != ReceiveMode::Light {
             // Rearm in bulk mode.
             self.conns.stop_receiving(slot);
-        }
-        // Routes also carry the messages of plaintext clients.
-        if is_encrypted && !self.conns.sessions.is_route(slot) {
-            self.conns.input_sources.encrypted = true;
-        } else {
-            self.conns.input_sources.others = true;
         }
         if self.logins.proxied.awaits(slot) {
             let Some(rest) = self.handshaker().read_proxy_header(slot, bytes) else { return };
@@ -332,12 +316,6 @@ impl Reader<'_> {
 }
 
 impl Connections {
-    /// Whether all input of this turn came from TLS clients, for which the ring does not busy-poll.
-    #[must_use]
-    pub(crate) const fn received_only_tls(&self) -> bool {
-        self.input_sources.encrypted && !self.input_sources.others
-    }
-
     /// Handles an incomplete payload: `rest` is the received part of `len` bytes, including CRLF.
     /// Returns the bytes consumed: all for a large payload, which gets its own block, and
     /// otherwise 0.
