@@ -347,7 +347,7 @@ fn requests_and_their_replies_allocate_nothing() {
     for size in SIZES {
         let Some(mut rig) = Rig::start() else { return };
         let mut asks = [rig.client("SUB _INBOX.a.* 1\r\n")];
-        // Two members make the balancer choose. They share a connection, which gets every request.
+        // The two members share a connection, which gets every request.
         let mut serves = [rig.client("SUB service workers 1\r\nSUB service workers 2\r\n")];
         rig.end_short_turns();
         let pairs: Vec<(Round, Round)> = (0..WARM_UP_ROUNDS + ROUNDS)

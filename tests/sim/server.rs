@@ -107,7 +107,7 @@ impl Config {
             work_per_turn: self.work_per_turn,
             info: InfoTemplate::new(&info),
             drop_for_slow: false,
-            balances_queues: true,
+            queue_balance: ringmesh_routing::balance::Policy::SkipStuck,
             jetstream: None,
             max_closed: 10_000,
             trace: None,

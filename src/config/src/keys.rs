@@ -374,9 +374,12 @@ impl<'de> Deserialize<'de> for WriteTimeout {
 impl<'de> Deserialize<'de> for QueueBalance {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         match <&str>::deserialize(deserializer)? {
-            "load" => Ok(Self::Load),
+            "skip_stuck" => Ok(Self::SkipStuck),
+            "least_requests" => Ok(Self::LeastRequests),
             "random" => Ok(Self::Random),
-            _ => Err(de::Error::custom("queue_balance must be 'load' or 'random'")),
+            _ => Err(de::Error::custom(
+                "queue_balance must be 'skip_stuck', 'random' or 'least_requests'",
+            )),
         }
     }
 }

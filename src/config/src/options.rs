@@ -378,7 +378,7 @@ impl Default for Options {
             unix_socket: None,
             io: Io::Auto,
             max_pending_total: MEMORY_BYTES_ASSUMED / PENDING_SHARE,
-            queue_balance: QueueBalance::Load,
+            queue_balance: QueueBalance::SkipStuck,
             sub_barrier: SubBarrier::Local,
             enforcement: Enforcement::Compatible,
         }
@@ -554,7 +554,9 @@ impl BusyPoll {
             _ => match duration::parse(text).ok().and_then(|nanos| u64::try_from(nanos).ok()) {
                 Some(0) => Ok(Self::Off),
                 Some(nanos) => Ok(Self::For(Duration::from_nanos(nanos))),
-                None => Err("busy_poll must be 'off', 'always' or a duration such as '100us'".into()),
+                None => {
+                    Err("busy_poll must be 'off', 'always' or a duration such as '100us'".into())
+                }
             },
         }
     }
@@ -573,17 +575,20 @@ impl fmt::Display for BusyPoll {
 /// How the member of a queue group is selected for a request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum QueueBalance {
-    /// By the members' backlogs and latencies.
+    /// At random, but not from a minority of members that are stuck.
     #[default]
-    Load,
+    SkipStuck,
     /// At random, as nats-server does.
     Random,
+    /// The member with the fewest outstanding requests.
+    LeastRequests,
 }
 
 impl fmt::Display for QueueBalance {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Load => "load",
+            Self::SkipStuck => "skip_stuck",
+            Self::LeastRequests => "least_requests",
             Self::Random => "random",
         })
     }

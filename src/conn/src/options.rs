@@ -69,8 +69,8 @@ pub struct EngineOptions {
     pub info: InfoTemplate,
     /// Drop messages for slow consumers instead of stalling publishers (`no_fast_producer_stall`).
     pub drop_for_slow: bool,
-    /// Whether requests to queue groups are balanced by load (`queue_balance`).
-    pub balances_queues: bool,
+    /// How the member of a queue group is selected for a request.
+    pub queue_balance: ringmesh_routing::balance::Policy,
     /// How many closed connections are kept for monitoring.
     pub max_closed: usize,
     /// Protocol tracing, if enabled.
@@ -148,7 +148,7 @@ impl Default for EngineOptions {
             work_per_turn: 1_000_000,
             info: InfoTemplate::new(&ServerInfo { headers: true, ..ServerInfo::default() }),
             drop_for_slow: false,
-            balances_queues: true,
+            queue_balance: ringmesh_routing::balance::Policy::default(),
             jetstream: None,
             max_closed: 0,
             closes_on_deadline: false,

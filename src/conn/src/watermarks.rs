@@ -87,7 +87,7 @@ impl EngineOptions {
         router.marks = marks(&self.outbound);
         router.route_marks = marks(&self.routes.outbound);
         router.drop_for_slow = self.drop_for_slow;
-        router.balancer.set_enabled(self.balances_queues);
+        router.balancer.set_policy(self.queue_balance);
         router.trace = self.trace.is_some();
         router.set_export_deny(&self.routes.export.deny);
         if let Some(rules) = &self.gateways {

@@ -17,7 +17,7 @@
 //! |---|---|
 //! | [`sublist`] | finds the subscriptions of one account that match a subject |
 //! | [`router`] | picks queue group members, applies the forwarding rules, and encodes |
-//! | [`balance`] | steers requests to the members of a queue group that keep up |
+//! | [`balance`] | steers requests away from the stuck members of a queue group |
 //! | [`outbound`] | queues each connection's bytes, and detects slow recipients |
 //! | [`mailbox`] | carries messages and interest to the other shards |
 //!

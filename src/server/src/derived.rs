@@ -23,6 +23,7 @@ use ringmesh_mesh::ClientUrls;
 use ringmesh_proto::info::{
     COMPATIBLE_VERSION, GIT_COMMIT, InfoTemplate, LANGUAGE, OWN_VERSION, ServerInfo,
 };
+use ringmesh_routing::balance;
 use ringmesh_routing::outbound::OutboundLimits;
 use rustix::fs::statvfs;
 
@@ -297,7 +298,11 @@ pub(super) fn engine(
         work_per_turn: TURN_BUDGET,
         info: InfoTemplate::new(&info),
         drop_for_slow: options.no_fast_producer_stall,
-        balances_queues: options.queue_balance == ringmesh_config::QueueBalance::Load,
+        queue_balance: match options.queue_balance {
+            ringmesh_config::QueueBalance::SkipStuck => balance::Policy::SkipStuck,
+            ringmesh_config::QueueBalance::Random => balance::Policy::Random,
+            ringmesh_config::QueueBalance::LeastRequests => balance::Policy::LeastRequests,
+        },
         // The limit is divided among the shards.
         max_closed: count(options.max_closed_clients)
             .div_ceil(usize::from(shard_count(options.shards))),

@@ -244,7 +244,7 @@ impl Engine {
             self.reader().resume_woken();
         }
         self.conns.timers.recycle(due);
-        self.routing.router.balancer.sweep(self.cx.now);
+        self.routing.router.sweep_requests();
         if (!should_yield || self.services.jetstream_host.is_overdue(self.cx.now))
             && let Some(status) = self.jetstream().run_jetstream()
         {
@@ -260,7 +260,6 @@ impl Engine {
         self.reader().resume_paused();
         self.reader().rearm_starved();
         self.notifier().emit_events();
-        self.subscriptions().update_watches();
         self.sync_interest();
         self.barriers().ping_for_barriers();
         self.reader().resume_woken();
@@ -292,8 +291,7 @@ impl Engine {
         ];
         let deadlines = deadlines
             .into_iter()
-            .chain([self.services.mqtt.next_deadline(), self.routing.router.balancer.next_sweep()])
-            .chain([self.routing.watches.next_deadline()]);
+            .chain([self.services.mqtt.next_deadline(), self.routing.router.balancer.next_sweep()]);
         let timer = deadlines.flatten().min().map_or(LONGEST, |at| at - self.cx.now);
         let is_polling =
             self.flow.backpressure.is_awaited() || self.conns.holds_much_memory(&self.cx);

@@ -42,7 +42,6 @@ use crate::subscriptions::cluster_barrier::Barriers;
 use crate::subscriptions::fences::OwnFences;
 use crate::subscriptions::shard_barrier::Relays;
 use crate::subscriptions::teardown::Teardowns;
-use crate::subscriptions::watches::Watches;
 use crate::{HashRequest, ShardCommand, Shared};
 
 /// What surrounds a shard: its options, the time, randomness, and the other threads.
@@ -151,7 +150,6 @@ pub(crate) struct Routing {
     /// The number of internal subscriptions.
     pub(crate) internal_subscriptions: usize,
     pub(crate) own_fences: OwnFences,
-    pub(crate) watches: Watches,
     pub(crate) teardowns: Teardowns,
     pub(crate) incoming: Incoming,
     pub(crate) requests: Requests,
@@ -173,7 +171,6 @@ impl Routing {
             interest: InterestTables::new(cx.seed),
             internal_subscriptions: 0,
             own_fences: OwnFences::default(),
-            watches: Watches::default(),
             teardowns: Teardowns::default(),
             incoming: Incoming::default(),
             requests: Requests::default(),

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use ringmesh_test_support::{Listener, http, Broker, Kind, OnPanic, eventually, root};
+use ringmesh_test_support::{Broker, Kind, Listener, OnPanic, eventually, http, root};
 use serde_json::json;
 
 /// The CPUs on which a thread may run; `None` if it has ended.

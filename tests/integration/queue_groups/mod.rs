@@ -1,15 +1,11 @@
-//! Load-aware queue groups, and the examples of `docs/queue-groups.md`. The choices themselves are
+//! Queue groups, and the examples of `docs/queue-groups.md`. The choices themselves are
 //! tested by the simulations in `ringmesh_routing::balance`.
 
 mod rust_example;
 
 use std::process::Command;
-use std::time::Duration;
 
-use ringmesh_test_support::client::await_interest_all;
-use ringmesh_test_support::{
-    Broker, Cluster, Listener, cli_home, eventually, nats_cli, python, root,
-};
+use ringmesh_test_support::{Broker, Listener, cli_home, eventually, nats_cli, python, root};
 
 /// Of the 60 requests of an example, random choice would give 15 to the frozen member.
 const TIMEOUTS_MAX: usize = 7;
@@ -62,7 +58,7 @@ fn imported_service_avoids_a_hung_member_until_balancing_is_turned_off() {
     // The members share a connection, so that the test can wait for each request.
     let mut members = broker.login("a", "p");
     let mut requester = broker.login("b", "p");
-    let [hung, _working] = [(); 2].map(|()| members.queue_subscribe("resize", "workers"));
+    let [hung, ..] = [(); 3].map(|()| members.queue_subscribe("resize", "workers"));
     members.flush();
     requester.subscribe("inbox.*");
     // Returns the number of requests that the hung member gets.
@@ -92,42 +88,12 @@ fn imported_service_avoids_a_hung_member_until_balancing_is_turned_off() {
     let labels = r#"{account="A",subject="resize",queue="workers"}"#;
     let series = format!("ringmesh_service_unanswered_total{labels} {lost}\n");
     assert!(String::from_utf8(metrics).unwrap().contains(&series));
-    let lost = offer(100);
-    assert!(lost <= 15, "{lost}");
+    // On a busy machine, a probe may be due each time the member has been skipped 16 times.
+    let lost = offer(200);
+    assert!(lost <= 200 / 16, "{lost}");
 
     broker.reload(&format!("{config}{}", example("conf")));
     eventually("the statistics are discarded", || service().is_null());
-    let lost = offer(100);
-    assert!(lost >= 20, "{lost}");
-}
-
-#[test]
-fn member_that_responds_through_another_server_keeps_its_share() {
-    let cluster = Cluster::new(3, "");
-    let mut clients = cluster.clients();
-    // The members share a connection, so that the test can wait for each request.
-    let [bypassing, _direct] = [(); 2].map(|()| clients[1].queue_subscribe("resize", "workers"));
-    clients[0].subscribe("inbox.*");
-    await_interest_all(&mut clients);
-    let [requester, members, other] = &mut clients[..] else { unreachable!() };
-    let mut sent = 0;
-    // Returns how many of 100 requests the bypassing member gets.
-    let mut offer = || {
-        let mut bypassed = 0;
-        for _ in 0..100 {
-            sent += 1;
-            requester.publish_with_reply("resize", &format!("inbox.{sent}"), "");
-            let request = members.message();
-            bypassed += usize::from(request.sid == bypassing);
-            let responder = if request.sid == bypassing { &mut *other } else { &mut *members };
-            responder.publish(&request.reply.unwrap(), "done");
-            requester.message();
-        }
-        bypassed
-    };
-    // A member counts as hung after 250 ms, and then gets no requests beyond its saved credit.
-    let started = ringmesh_test_support::now();
-    eventually("a spent credit", || offer() >= 40 && started.elapsed() > Duration::from_secs(1));
-    // A busy machine can make either member look slow for a while.
-    eventually("an even share", || (0..5).map(|_| offer()).sum::<usize>() >= 200);
+    let lost = offer(200);
+    assert!(lost >= 30, "{lost}");
 }

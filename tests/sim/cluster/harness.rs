@@ -389,7 +389,7 @@ impl Cluster {
             info: InfoTemplate::new(&info),
             closes_on_deadline: false,
             drop_for_slow: false,
-            balances_queues: true,
+            queue_balance: ringmesh_routing::balance::Policy::SkipStuck,
             jetstream: None,
             max_closed: 100,
             trace: None,

@@ -409,10 +409,11 @@ fn conflicting_cluster_options_are_rejected() {
 }
 
 #[test]
-fn queue_balance_is_load_or_random() {
+fn queue_balance_names_a_policy() {
+    check("queue_balance: least_requests", |o| o.queue_balance, QueueBalance::LeastRequests);
     check("queue_balance: random", |o| o.queue_balance, QueueBalance::Random);
-    assert_eq!(options("queue_balance: load"), Ok(Options::default()));
-    let output = "x.conf:1:0: queue_balance must be 'load' or 'random'";
+    assert_eq!(options("queue_balance: skip_stuck"), Ok(Options::default()));
+    let output = "x.conf:1:0: queue_balance must be 'skip_stuck', 'random' or 'least_requests'";
     assert_eq!(diagnostics("queue_balance: x"), output);
 }
 

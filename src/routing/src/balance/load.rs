@@ -1,179 +1,103 @@
-//! What a shard knows about one candidate. Latencies are in nanoseconds.
+//! What a shard knows about one member: how long its requests wait, and how many there are.
 
 use std::time::Duration;
 
 use ringmesh_ring::Time;
 
-/// The most requests that one response accounts for in [`Load::stride`].
-pub(super) const STRIDE_MAX: u64 = 16;
-/// How long measurements count after a candidate was last eligible.
-const CURRENT_FOR: Duration = Duration::from_secs(10);
-/// The shortest and the longest time between two watched requests, in nanoseconds. The first comes
-/// well before the candidate counts as silent.
-const WATCH_INTERVAL_MIN: u64 = 40_000_000;
-const WATCH_INTERVAL_MAX: u64 = 1_000_000_000;
+/// A skipped member gets a request once it has had none for this long, and has been skipped this
+/// often. One that has only lost a request would otherwise never show that it works.
+const PROBE_AFTER: Duration = Duration::from_secs(1);
+const PROBE_AFTER_SKIPS: u32 = 16;
 
-#[derive(Debug)]
+/// The requests of one member, which are numbered from 1.
+#[derive(Debug, Default)]
 pub(super) struct Load {
-    /// The number of requests sent.
+    /// The number of the last request.
     sent: u64,
-    /// The highest request number that has been answered.
+    sent_at: Time,
+    /// The highest number that has been answered.
     answered: u64,
-    /// The last response, or the first request after it.
-    waiting_since: Time,
-    /// `None` until the first response that is not an error.
-    pub(super) latency: Option<Latency>,
-    /// How much its slow responses [differ](super::likeness) from the others of its group.
-    pub(super) distance: Option<f32>,
-    /// The moving average of the fraction of responses that are errors.
-    pub(super) errors: f32,
-    pub(super) last_was_error: bool,
-    /// The moving average of the requests per response: 2 if every other request gets none.
-    pub(super) stride: f32,
-    /// The requests that the candidate has [earned](super::policy) and not yet won. It needs 1.
-    pub(super) credit: f32,
-    /// The requests that random choice would have given the candidate since it last won.
-    pub(super) missed: f32,
-    pub(super) chosen_at: Time,
-    pub(super) eligible_at: Time,
-    /// Whether the candidate had several members when it last won.
-    pub(super) is_aggregate: bool,
-    /// Only the responses to watched requests arrive, so the others bypass this shard.
-    pub(super) is_unseen: bool,
-    /// When the return path of one of the candidate's requests was last verified.
-    pub(super) watched_at: Time,
-    /// The slot of the candidate's group.
-    pub(super) service: usize,
-    /// Whether the candidate's responses count in the group's statistics.
-    pub(super) is_measured: bool,
-    /// The number of records that refer to this candidate.
-    pub(super) records: u32,
-    /// The subscription has ended, and only records keep this state alive.
-    pub(super) has_left: bool,
-}
-
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Latency {
-    /// A moving average, in which outliers count less.
-    pub(super) average: u64,
-    pub(super) last: u64,
-    /// A recent minimum. For a shard or server, it estimates the latency of its best member.
-    pub(super) low: u64,
-    /// A recent maximum.
-    pub(super) peak: u64,
+    /// Since when the requests after `answered` have waited; `None` if there are none.
+    ///
+    /// A request that a later one has overtaken does not count. It may need no response, or be a
+    /// long job of a member that works on several at once. Another shard or server is thus waited
+    /// for only while none of its members responds.
+    waiting_since: Option<Time>,
+    /// The requests that are neither answered nor overdue.
+    outstanding: u32,
+    /// The member's lowest latency: its distance, and the least work that a request takes.
+    fastest: Option<Duration>,
+    rested_at: Time,
+    /// The requests that the member was spared since its last one.
+    skips: u32,
 }
 
 impl Load {
-    pub(super) const fn new(service: usize, is_measured: bool, credit: f32, now: Time) -> Self {
-        Self {
-            sent: 0,
-            answered: 0,
-            waiting_since: now,
-            latency: None,
-            distance: None,
-            errors: 0.0,
-            last_was_error: false,
-            stride: 1.0,
-            credit,
-            missed: 0.0,
-            chosen_at: now,
-            eligible_at: now,
-            is_aggregate: false,
-            is_unseen: false,
-            watched_at: now,
-            service,
-            is_measured,
-            records: 0,
-            has_left: false,
-        }
-    }
-
-    /// The requests that were sent after the newest answered one.
-    ///
-    /// Earlier requests without a response are not queued in front of a new one. Counting them
-    /// would make requests that are never answered look like load.
+    /// How much longer the member's requests have waited than its fastest response took. A member
+    /// that is far away or steadily slow has no delay; one that hangs or builds a queue has.
     #[inline]
-    pub(super) const fn backlog(&self) -> u64 {
-        self.sent - self.answered
+    pub(super) fn delay(&self, now: Time) -> Duration {
+        let Some(since) = self.waiting_since else { return Duration::ZERO };
+        (now - since).saturating_sub(self.fastest.unwrap_or_default())
     }
 
-    /// For how long a candidate with a backlog has not responded.
-    pub(super) const fn silence(&self, now: Time) -> u64 {
-        now.nanos().saturating_sub(self.waiting_since.nanos())
-    }
-
-    /// Whether the candidate has not responded for a while, and no recent request was watched. A
-    /// response can overtake the interest in it, so one watch is not enough.
+    /// Whether the member's last request is unanswered.
     #[inline]
-    pub(super) fn is_watch_due(&self, now: Time) -> bool {
-        let silence = self.silence(now);
-        self.backlog() > 0
-            && silence >= WATCH_INTERVAL_MIN
-            && !self.is_unseen
-            && now.nanos().saturating_sub(self.watched_at.nanos())
-                >= (silence / 4).clamp(WATCH_INTERVAL_MIN, WATCH_INTERVAL_MAX)
+    pub(super) const fn is_waiting(&self) -> bool {
+        self.waiting_since.is_some()
     }
 
-    pub(super) const fn has_responded(&self) -> bool {
-        self.latency.is_some() || self.last_was_error
+    /// The number of outstanding requests. A member whose last request is overdue is not idle.
+    #[inline]
+    pub(super) fn outstanding(&self) -> u32 {
+        self.outstanding.max(self.is_waiting().into())
     }
 
-    pub(super) fn is_current(&self, now: Time) -> bool {
-        now - self.eligible_at < CURRENT_FOR
+    /// The time until the member has been idle for as long as its last request took.
+    #[inline]
+    pub(super) fn rest_left(&self, now: Time) -> Duration {
+        self.rested_at - now
+    }
+
+    /// Counts that the member is skipped, unless it is due for a probe. Returns whether it is
+    /// skipped.
+    pub(super) fn skip(&mut self, now: Time) -> bool {
+        self.skips = self.skips.saturating_add(1);
+        self.skips < PROBE_AFTER_SKIPS || now - self.sent_at < PROBE_AFTER
     }
 
     /// Counts a request and returns its number.
     #[inline]
-    pub(super) const fn send(&mut self, now: Time) -> u64 {
-        if self.backlog() == 0 {
-            self.waiting_since = now;
-        }
+    pub(super) fn send(&mut self, now: Time) -> u64 {
+        self.waiting_since.get_or_insert(now);
+        self.outstanding += 1;
+        self.skips = 0;
+        self.sent_at = now;
         self.sent += 1;
         self.sent
     }
 
-    /// Ends the wait for a request, without a sample.
+    /// Counts that a request is no longer outstanding. Call it once for each.
     #[inline]
-    pub(super) fn skip(&mut self, number: u64, now: Time) {
-        self.answered = self.answered.max(number);
-        self.waiting_since = now;
+    pub(super) const fn settle(&mut self) {
+        self.outstanding -= 1;
     }
 
-    /// Notes by which way a response has come, before it is [counted](Self::answer). A member that
-    /// was only stalled also responds to the requests before a watched one.
+    /// Ends the wait for a request and all earlier ones.
     #[inline]
-    pub(super) const fn note_path(&mut self, number: u64, is_watched: bool) {
-        self.is_unseen = is_watched && (self.is_unseen || number > self.answered + 1);
-        if self.is_unseen {
-            // Its backlog no longer restrains the candidate, so saved credit would become a burst.
-            self.credit = self.credit.min(1.0);
+    pub(super) fn advance(&mut self, number: u64, sent_at: Time) {
+        if number > self.answered {
+            self.answered = number;
+            // The next request was sent while this one was pending, so the error is below one
+            // latency. The exact time would take a queue for each member.
+            self.waiting_since = (number < self.sent).then_some(sent_at);
         }
     }
 
-    /// Counts a response. An error has no `latency`, because its speed says nothing about the work.
+    /// Records the latency of a response.
     #[inline]
-    pub(super) fn answer(&mut self, number: u64, latency: Option<u64>, now: Time) {
-        // A response that was overtaken advances by nothing, so reordering averages out.
-        let advance = number.saturating_sub(self.answered).min(STRIDE_MAX) as f32;
-        // Where responses are rare, an average that starts at 1 would take too long to show that.
-        self.stride += (advance - self.stride) / if self.answered == 0 { 1.0 } else { 32.0 };
-        self.skip(number, now);
-        self.last_was_error = latency.is_none();
-        let errors = self.errors + (f32::from(u8::from(self.last_was_error)) - self.errors) / 16.0;
-        // Rounding to zero avoids subnormal numbers, whose arithmetic is slow.
-        self.errors = if errors < 1e-3 { 0.0 } else { errors };
-        // Request and response can share a turn, and an average of zero could never grow.
-        let Some(sample) = latency.map(|nanos| nanos.max(1000)) else { return };
-        let first = Latency { average: sample, last: sample, low: sample, peak: sample };
-        let Latency { average, low, peak, .. } = self.latency.unwrap_or(first);
-        // One expensive request must not make a member slow. The responses of one slow member
-        // among several are rare, however, and have to count.
-        let counted = sample.min(average.saturating_mul(if self.is_aggregate { 32 } else { 4 }));
-        self.latency = Some(Latency {
-            average: average - average / 8 + counted / 8,
-            last: sample,
-            low: sample.min(low + low / 4),
-            peak: sample.max(peak - peak / 64),
-        });
+    pub(super) fn measure(&mut self, latency: Duration, now: Time) {
+        self.fastest = Some(self.fastest.map_or(latency, |fastest| fastest.min(latency)));
+        self.rested_at = now + latency;
     }
 }

@@ -1,30 +1,29 @@
-//! Load-aware selection of queue group members.
+//! Selects the queue group member for a request, by the responses to earlier ones.
 //!
 //! A response passes through every shard that chose a hop for its request. Each shard therefore
-//! learns from the responses that it routes and balances by itself, without any protocol. Its
-//! *candidates* are what a random draw selects from: its clients' subscriptions, and other shards
-//! and servers with the number of members behind them.
+//! learns from the responses that it routes and decides by itself, without any protocol. Its
+//! *members* are what a random draw selects from: its clients' subscriptions, and other shards and
+//! servers, whose weight is the number of members behind them. A stuck member among working ones is
+//! skipped by its own shard. If it has a shard or server to itself, the hop before that skips it.
 //!
-//! The exception is a member that responds through another connection. Before a shard gives up on a
-//! silent candidate, it therefore *watches* some requests: it subscribes to their reply subjects.
+//! The router draws a member and lets the balancer [`examine`](Balancer::examine) it. If that asks
+//! for it, the router offers the alternatives to a [`Comparison`]. It then delivers the request and
+//! has it [recorded](Balancer::record).
 //!
 //! | module | responsibility |
 //! |---|---|
+//! | `policy` | the rules: who is stuck, and who may stand in |
+//! | `load` | what is known about one member |
 //! | `requests` | the requests of one account that await a response |
-//! | `load` | what is known about one candidate |
-//! | `likeness` | whether slow responses look like the others |
-//! | `policy` | what is normal for a group, and which candidate gets a request |
 //! | `services` | the groups, and their statistics for monitoring |
 //! | `suspension` | stops tracking a group that responds to nothing |
 //!
 //! # Invariants
 //!
 //! - A request is never delayed, dropped or sent twice because of load.
-//! - Over time, no candidate gets more than twice its random share.
-//! - Speed alone earns no requests, because a member that fails may be the fastest.
-//! - Nothing but a watch allocates once the tables have grown.
+//! - No payload is read.
+//! - Nothing allocates once the tables have grown.
 
-mod likeness;
 mod load;
 mod policy;
 mod requests;
@@ -44,39 +43,22 @@ use ringmesh_base::report::ServiceReport;
 use ringmesh_ring::Time;
 use slab::Slab;
 
+use crate::sublist::Member;
 use load::Load;
-use policy::{Entry, Vote};
+pub use policy::Policy;
+use policy::{Health, Rank};
 use requests::{Record, RequestStatus, Requests};
 pub(crate) use services::ServiceKey;
 use services::Services;
-
-/// The id of an internal subscription that watches a reply subject. It delivers nothing.
-pub const WATCH_ID: u32 = crate::router::WITH_CRLF - 64;
 
 /// How often the requests of an account are checked for their age.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a request is remembered. A late response still proves that its member is alive.
 const RECORD_LIFETIME: Duration = Duration::from_secs(60);
-/// How long the return path of requests is verified after a shard or server was found silent.
+/// How long the return path of requests is verified after a shard or server was found stuck.
 const DOUBT_DURATION: Duration = Duration::from_secs(10);
 /// The groups that track one reply subject. The bound keeps lookups short.
 const GROUPS_PER_REPLY_MAX: usize = 4;
-
-/// A member, shard or server that may get a request.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Candidate<T> {
-    /// The candidate's subscription.
-    pub(crate) id: SubscriptionId,
-    /// The number of members behind the subscription.
-    pub(crate) weight: u32,
-    /// The number of members that the candidate stands for in this choice. It exceeds `weight` if
-    /// the candidate was sampled from a large group.
-    pub(crate) share: u32,
-    /// Whether the candidate is a client of this shard.
-    pub(crate) is_client: bool,
-    /// The caller's handle.
-    pub(crate) target: T,
-}
 
 /// A message whose response can be recognized.
 #[derive(Clone, Copy, Debug)]
@@ -94,68 +76,84 @@ pub(crate) struct ReplyKey {
     shape: u64,
 }
 
-/// The outcome of [`Balancer::choose`].
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Choice {
-    /// The position of the winner among the candidates.
-    pub(crate) index: usize,
-    /// Whether the caller must call [`Balancer::review`].
-    pub(crate) needs_review: bool,
-    load: usize,
-    service: usize,
+/// What to do with a request for which a member has been drawn.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Verdict {
+    /// The drawn member gets it, and it must not be recorded.
+    Untracked,
+    /// The drawn member gets it.
+    Keep,
+    /// The winner of a [`Comparison`] gets it, or the drawn member if there is none.
+    Compare,
 }
 
-/// The load balancing state of one shard.
+/// What a response says about its request, in the header of the NATS service API.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Outcome {
+    /// There is no error code.
+    Success,
+    /// The code is not 5xx.
+    Rejected,
+    /// The code is 5xx.
+    Failed,
+}
+
+/// A member that has been drawn for a request.
+struct Tracked {
+    load: Load,
+    /// The slot of the member's group.
+    service: usize,
+    /// Whether the member is a client, whose responses count in the group's statistics.
+    is_measured: bool,
+    /// The number of records that refer to the member.
+    records: u32,
+    /// The subscription has ended, and only records keep this state alive.
+    has_left: bool,
+}
+
+/// The requests and queue groups that one shard tracks.
 pub struct Balancer {
-    is_enabled: bool,
+    policy: Policy,
     hasher: FixedState,
     /// The pending requests, by account id.
     requests: Vec<Requests>,
     /// The accounts with pending requests, in the order of their next sweep.
     sweeps: VecDeque<(Time, AccountId)>,
-    loads: Slab<Load>,
-    /// Slots of `loads`, by subscription id.
+    members: Slab<Tracked>,
+    /// Slots of `members`, by subscription id.
     slots: Vec<Option<u32>>,
     services: Services,
-    /// The reply subjects to which the shard has yet to subscribe.
-    watches: Vec<(AccountId, Box<[u8]>)>,
-    /// Buffers, kept for their capacity.
-    entries: Vec<Entry>,
-    votes: Vec<Vote>,
 }
 
 impl Balancer {
     pub(crate) fn new(seed: u64) -> Self {
-        Self::with_hasher(FixedState::with_seed(seed), true)
+        Self::with_hasher(FixedState::with_seed(seed))
     }
 
-    fn with_hasher(hasher: FixedState, is_enabled: bool) -> Self {
+    fn with_hasher(hasher: FixedState) -> Self {
         Self {
-            is_enabled,
+            policy: Policy::default(),
             hasher,
             requests: Vec::new(),
             sweeps: VecDeque::new(),
-            loads: Slab::new(),
+            members: Slab::new(),
             slots: Vec::new(),
             services: Services::default(),
-            watches: Vec::new(),
-            entries: Vec::new(),
-            // The first votes are cast in a group's second review, long after its first request.
-            votes: Vec::with_capacity(16),
         }
     }
 
-    /// Turns balancing on or off. A change discards all state, including the statistics.
-    pub fn set_enabled(&mut self, is_enabled: bool) {
-        if is_enabled != self.is_enabled {
-            *self = Self::with_hasher(self.hasher.clone(), is_enabled);
+    /// Sets the policy. [`Policy::Random`] discards all state, including the statistics.
+    pub fn set_policy(&mut self, policy: Policy) {
+        if policy == Policy::Random {
+            *self = Self::with_hasher(self.hasher.clone());
         }
+        self.policy = policy;
     }
 
-    /// Describes a request; `None` if balancing is off.
+    /// Describes a request; `None` if requests are not tracked.
     #[inline]
     pub(crate) fn request(&self, account: AccountId, reply: &[u8], now: Time) -> Option<Request> {
-        self.is_enabled.then(|| Request { account, reply: self.key(reply), now })
+        (self.policy != Policy::Random).then(|| Request { account, reply: self.key(reply), now })
     }
 
     #[inline]
@@ -176,33 +174,42 @@ impl Balancer {
         self.requests.get(account.index()).is_some_and(|requests| now < requests.doubts_until)
     }
 
-    /// Selects a candidate, or returns `None` if the request cannot be tracked and the caller must
-    /// draw at random. `describe` is called for candidates that are new.
-    pub(crate) fn choose<'a, T>(
+    /// Judges the member that has been drawn for a request. `describe` is called if the member is
+    /// new, and `group` if it is stuck. The group includes the members that are not eligible for
+    /// this request: a shard with two members needs the others to tell whether one is a minority.
+    #[inline]
+    pub(crate) fn examine<'a, I: Iterator<Item = Member>>(
         &mut self,
         request: &Request,
-        candidates: &[Candidate<T>],
-        describe: impl Fn(SubscriptionId) -> ServiceKey<'a>,
-        random: u64,
-    ) -> Option<Choice> {
-        self.entries.clear();
-        for candidate in candidates {
-            let load = match self.slot(candidate.id) {
-                Some(load) => load,
-                None => self.add(candidate.id, &describe(candidate.id), request.now),
-            };
-            self.entries.push(Entry::new(load, candidate.weight, candidate.share));
+        drawn: SubscriptionId,
+        describe: impl FnOnce() -> ServiceKey<'a>,
+        group: impl FnOnce() -> I,
+    ) -> Verdict {
+        let now = request.now;
+        let slot = self.slot_or_add(drawn, describe, now);
+        let service = self.members[slot].service;
+        if !self.services.suspension_mut(service).admits(now) || !self.admits(request, service) {
+            return Verdict::Untracked;
         }
-        // A group that spans several filters keeps its norm with the first.
-        let service = self.loads[self.entries.first()?.load].service;
-        let is_heard = self.services.norm_mut(service).suspension.admits(request.now);
-        if !is_heard || !self.admits(request, service) {
-            return None;
+        let Self { members, slots, services, requests, .. } = self;
+        let health = services.health_mut(service);
+        let is_stuck = health.is_stuck(&members[slot].load, now);
+        if is_stuck && !members[slot].is_measured {
+            requests[request.account.index()].doubts_until = now + DOUBT_DURATION;
         }
-        let norm = self.services.norm_mut(service);
-        let index = norm.choose(&mut self.entries, &mut self.loads, request.now, random);
-        let needs_review = norm.count_choice(request.now);
-        Some(Choice { index, needs_review, load: self.entries[index].load, service })
+        if self.policy == Policy::LeastRequests {
+            return Verdict::Compare;
+        }
+        if !is_stuck {
+            return Verdict::Keep;
+        }
+        let load = |id| Some(&members[slot_of(slots, id)?].load);
+        let group = group().map(|member| (member.weight, load(member.id)));
+        if health.may_skip(group, now) && members[slot].load.skip(now) {
+            Verdict::Compare
+        } else {
+            Verdict::Keep
+        }
     }
 
     /// Whether a request can be recorded. If its reply subject already awaits a response of this
@@ -214,12 +221,13 @@ impl Balancer {
         let requests = &mut self.requests[request.account.index()];
         let mut groups = 0;
         for record in requests.find_mut(request.reply) {
-            let load = &mut self.loads[record.load as usize];
-            if load.service == service {
-                if record.state != RequestStatus::Shared {
-                    record.state = RequestStatus::Shared;
-                    load.skip(record.number, request.now);
+            let member = &mut self.members[record.member as usize];
+            if member.service == service {
+                if record.state == RequestStatus::Waiting {
+                    member.load.settle();
                 }
+                record.state = RequestStatus::Shared;
+                member.load.advance(record.number, record.sent_at);
                 return false;
             }
             groups += 1;
@@ -227,66 +235,47 @@ impl Balancer {
         groups < GROUPS_PER_REPLY_MAX && !requests.is_full()
     }
 
-    /// Updates what is normal for the group of a choice. `members` includes those that were not
-    /// eligible for it: a shard with two members needs the others to judge them.
-    pub(crate) fn review<T>(
-        &mut self,
+    /// Starts the comparison that [`examine`](Self::examine) has asked for.
+    pub(crate) fn compare<T>(
+        &self,
         request: &Request,
-        choice: Choice,
-        members: &[Candidate<T>],
-    ) {
-        let now = request.now;
-        let Self { loads, slots, services, votes, requests, .. } = self;
-        let known = members.iter().filter_map(|member| {
-            let slot = (*slots.get(member.id.index())?)?;
-            let load = &loads[slot as usize];
-            (member.is_client || load.is_current(now)).then_some((member, load))
-        });
-        let norm = services.norm_mut(choice.service);
-        norm.review(known.clone().map(|(member, load)| (load, member.share)), votes, now);
-        if known.into_iter().any(|(member, load)| !member.is_client && norm.is_silent(load, now)) {
-            requests[request.account.index()].doubts_until = now + DOUBT_DURATION;
+        drawn: SubscriptionId,
+        random: u64,
+    ) -> Comparison<'_, T> {
+        let slot = slot_of(&self.slots, drawn).expect("the drawn member has been examined");
+        Comparison {
+            balancer: self,
+            health: self.services.health(self.members[slot].service),
+            now: request.now,
+            random: fastrand::Rng::with_seed(random),
+            best: None,
+            tied: 0,
         }
     }
 
-    /// Records that the winner of the last choice has been given the request. `relayed_reply` is
-    /// the reply subject, unless the requester is connected to this shard.
+    /// Records that a member has been given a request that was [examined](Self::examine).
     #[inline]
     pub(crate) fn record<'a>(
         &mut self,
         request: &Request,
-        choice: Choice,
-        relayed_reply: impl FnOnce() -> Option<&'a [u8]>,
+        id: SubscriptionId,
+        describe: impl FnOnce() -> ServiceKey<'a>,
     ) {
-        let load = &mut self.loads[choice.load];
-        let mut is_watched = false;
-        if load.is_watch_due(request.now)
-            && self.entries.len() > 1
-            && self.services.norm(choice.service).is_suspect(load, request.now)
-            && let Some(reply) = relayed_reply()
-        {
-            is_watched = true;
-            load.watched_at = request.now;
-            self.watches.push((request.account, reply.into()));
-        }
-        load.records += 1;
+        let slot = self.slot_or_add(id, describe, request.now);
+        let member = &mut self.members[slot];
+        member.records += 1;
+        let may_have_queued = member.load.is_waiting();
         let record = Record {
             hash: request.reply.hash,
             sent_at: request.now,
-            number: load.send(request.now),
-            load: narrow(choice.load),
+            number: member.load.send(request.now),
+            member: narrow(slot),
             state: RequestStatus::Waiting,
-            is_watched,
+            may_have_queued,
         };
         if self.requests[request.account.index()].insert(request.reply, record) {
             self.sweeps.push_back((request.now + SWEEP_INTERVAL, request.account));
         }
-    }
-
-    /// A reply subject to which the shard must subscribe for a few seconds, with [`WATCH_ID`].
-    #[inline]
-    pub fn take_watch(&mut self) -> Option<(AccountId, Box<[u8]>)> {
-        self.watches.pop()
     }
 
     /// Completes the requests that await a message to this subject.
@@ -294,73 +283,85 @@ impl Balancer {
         &mut self,
         account: AccountId,
         subject: ReplyKey,
-        payload: &[u8],
-        is_error: impl Fn() -> bool,
+        outcome: impl Fn() -> Outcome,
         now: Time,
     ) {
-        let Self { requests, loads, services, .. } = self;
+        let Self { requests, members, services, .. } = self;
         let Some(requests) = requests.get_mut(account.index()) else { return };
         while let Some(record) = requests.take(subject) {
-            let load = &mut loads[record.load as usize];
-            let latency = now.nanos().saturating_sub(record.sent_at.nanos());
-            let is_error = is_error();
-            load.note_path(record.number, record.is_watched);
-            load.answer(record.number, (!is_error).then_some(latency), now);
-            if !is_error {
-                let likeness = &mut services.norm_mut(load.service).likeness;
-                likeness.observe(payload, latency, &mut load.distance);
+            let member = &mut members[record.member as usize];
+            let latency = now - record.sent_at;
+            let outcome = outcome();
+            if record.state == RequestStatus::Waiting {
+                member.load.settle();
             }
-            if load.is_measured {
-                services.count_response(load.service, latency, is_error);
+            member.load.advance(record.number, record.sent_at);
+            // The speed of an error says nothing about the work. Beside members that fail at once,
+            // those with long jobs would look stuck.
+            if outcome == Outcome::Success {
+                member.load.measure(latency, now);
+                services.health_mut(member.service).measure(latency, record.may_have_queued);
             }
-            services.norm_mut(load.service).suspension.end();
-            release(loads, services, &record);
+            if member.is_measured {
+                services.count_response(member.service, latency, outcome == Outcome::Failed);
+            }
+            services.suspension_mut(member.service).end();
+            release(members, services, &record);
         }
     }
 
     /// Forgets a subscription that has ended. Its pending requests still count in the statistics.
     pub(crate) fn remove(&mut self, id: SubscriptionId) {
         let Some(slot) = self.slots.get_mut(id.index()).and_then(Option::take) else { return };
-        self.loads[slot as usize].has_left = true;
-        free_if_unused(&mut self.loads, &mut self.services, slot as usize);
+        self.members[slot as usize].has_left = true;
+        free_if_unused(&mut self.members, &mut self.services, slot as usize);
     }
 
-    /// When [`sweep`](Self::sweep) has work.
+    /// When [`Router::sweep_requests`](crate::router::Router::sweep_requests) has work.
     #[must_use]
     #[inline]
     pub fn next_sweep(&self) -> Option<Time> {
-        self.sweeps.front().map(|(at, _)| *at)
+        self.sweeps.front().map(|(at, _)| *at).into_iter().chain(self.services.next_check()).min()
     }
 
-    /// Counts overdue requests as unanswered and drops old ones. To keep turns short, a call
-    /// handles one account at most.
+    /// Counts overdue requests as unanswered and drops old ones, for one account at most so that
+    /// turns stay short. Also drops the statistics of groups that have no members any more, for
+    /// which it calls `has_members` with an account, a filter and a queue name.
     #[inline]
-    pub fn sweep(&mut self, now: Time) {
-        if self.next_sweep().is_some_and(|at| at <= now) {
+    pub(crate) fn sweep(
+        &mut self,
+        now: Time,
+        has_members: impl Fn(AccountId, &[u8], &[u8]) -> bool,
+    ) {
+        if self.sweeps.front().is_some_and(|(at, _)| *at <= now) {
             self.sweep_next(now);
+        }
+        if self.services.next_check().is_some_and(|at| at <= now) {
+            self.services.expire(now, has_members);
         }
     }
 
     fn sweep_next(&mut self, now: Time) {
-        let Self { requests, sweeps, loads, services, .. } = self;
+        let Self { requests, sweeps, members, services, .. } = self;
         let Some((_, account)) = sweeps.pop_front() else { return };
         let requests = &mut requests[account.index()];
         let is_crowded = requests.is_crowded();
         let is_active = requests.sweep(|record| {
-            let load = &loads[record.load as usize];
+            let member = &mut members[record.member as usize];
             let age = now - record.sent_at;
             if record.state == RequestStatus::Waiting
-                && age >= services.norm(load.service).overdue_after(load).min(RECORD_LIFETIME)
+                && age >= services.health(member.service).overdue_after().min(RECORD_LIFETIME)
             {
                 record.state = RequestStatus::Overdue;
-                if load.is_measured && !load.is_unseen {
-                    services.count_unanswered(load.service);
+                member.load.settle();
+                if member.is_measured {
+                    services.count_unanswered(member.service);
                 }
             }
             let is_kept =
                 record.state == RequestStatus::Waiting || (age < RECORD_LIFETIME && !is_crowded);
             if !is_kept {
-                release(loads, services, record);
+                release(members, services, record);
             }
             is_kept
         });
@@ -369,7 +370,7 @@ impl Balancer {
         }
     }
 
-    /// The number of groups with statistics, where the slots of [`report`](Self::report) end.
+    /// Where the slots of [`report`](Self::report) end.
     #[must_use]
     pub fn report_slots(&self) -> usize {
         self.services.measured_len()
@@ -387,15 +388,24 @@ impl Balancer {
     }
 
     #[inline]
-    fn slot(&self, id: SubscriptionId) -> Option<usize> {
-        self.slots.get(id.index()).copied().flatten().map(|slot| slot as usize)
+    fn slot_or_add<'a>(
+        &mut self,
+        id: SubscriptionId,
+        describe: impl FnOnce() -> ServiceKey<'a>,
+        now: Time,
+    ) -> usize {
+        slot_of(&self.slots, id).unwrap_or_else(|| self.add(id, &describe(), now))
     }
 
     #[cold]
     fn add(&mut self, id: SubscriptionId, key: &ServiceKey<'_>, now: Time) -> usize {
-        let service = self.services.acquire(key, &self.hasher);
-        let credit = self.services.norm(service).initial_credit();
-        let slot = self.loads.insert(Load::new(service, key.is_measured, credit, now));
+        let slot = self.members.insert(Tracked {
+            load: Load::default(),
+            service: self.services.acquire(key, &self.hasher, now),
+            is_measured: key.is_measured,
+            records: 0,
+            has_left: false,
+        });
         if self.slots.len() <= id.index() {
             self.slots.resize(id.index() + 1, None);
         }
@@ -404,17 +414,65 @@ impl Balancer {
     }
 }
 
-/// Drops a record's reference to its candidate.
-#[inline]
-fn release(loads: &mut Slab<Load>, services: &mut Services, record: &Record) {
-    loads[record.load as usize].records -= 1;
-    free_if_unused(loads, services, record.load as usize);
+/// Finds the best of the members that are offered to it, and draws among equals. `T` is the
+/// caller's handle of a member.
+pub(crate) struct Comparison<'a, T> {
+    balancer: &'a Balancer,
+    health: &'a Health,
+    now: Time,
+    random: fastrand::Rng,
+    /// The lowest rank so far, and the member that is drawn among those that have it.
+    best: Option<(Rank, T)>,
+    /// The sum of their shares.
+    tied: u64,
+}
+
+impl<T> Comparison<'_, T> {
+    /// Offers a member. Its `share` of a draw is its weight, or more if it was sampled from a large
+    /// group.
+    pub(crate) fn offer(&mut self, member: Member, share: u32, handle: T) {
+        let Balancer { members, slots, policy, .. } = self.balancer;
+        let idle = Load::default();
+        let load = slot_of(slots, member.id).map_or(&idle, |slot| &members[slot].load);
+        let rank = match policy {
+            Policy::LeastRequests => policy::busyness(load, member.weight, self.now),
+            Policy::SkipStuck if self.health.keeps_up(load, self.now) => Rank::default(),
+            Policy::SkipStuck | Policy::Random => return,
+        };
+        if share == 0 || self.best.as_ref().is_some_and(|(best, _)| *best < rank) {
+            return;
+        }
+        if self.best.as_ref().is_some_and(|(best, _)| rank < *best) {
+            self.tied = 0;
+        }
+        self.tied += u64::from(share);
+        if self.random.u64(..self.tied) < u64::from(share) {
+            self.best = Some((rank, handle));
+        }
+    }
+
+    /// The winner; `None` if no member may stand in for the drawn one.
+    pub(crate) fn winner(self) -> Option<T> {
+        self.best.map(|(_, handle)| handle)
+    }
 }
 
 #[inline]
-fn free_if_unused(loads: &mut Slab<Load>, services: &mut Services, slot: usize) {
-    if loads[slot].has_left && loads[slot].records == 0 {
-        services.release(loads.remove(slot).service);
+fn slot_of(slots: &[Option<u32>], id: SubscriptionId) -> Option<usize> {
+    slots.get(id.index()).copied().flatten().map(|slot| slot as usize)
+}
+
+/// Drops a record's reference to its member.
+#[inline]
+fn release(members: &mut Slab<Tracked>, services: &mut Services, record: &Record) {
+    members[record.member as usize].records -= 1;
+    free_if_unused(members, services, record.member as usize);
+}
+
+#[inline]
+fn free_if_unused(members: &mut Slab<Tracked>, services: &mut Services, slot: usize) {
+    if members[slot].has_left && members[slot].records == 0 {
+        services.release(members.remove(slot).service);
     }
 }
 

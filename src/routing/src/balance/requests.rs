@@ -8,19 +8,19 @@ use super::ReplyKey;
 /// The most records per account. Further requests go to a random member.
 pub(super) const RECORDS_MAX: usize = 1 << 16;
 
-/// A request that was given to a candidate.
+/// A request that was given to a member.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Record {
     /// The hash of the reply subject.
     pub(super) hash: u64,
     pub(super) sent_at: Time,
-    /// The request's position among those of its candidate.
+    /// The request's position among those of its member.
     pub(super) number: u64,
-    /// The slot of the candidate's [`Load`](super::Load).
-    pub(super) load: u32,
+    /// The member's slot in the balancer.
+    pub(super) member: u32,
     pub(super) state: RequestStatus,
-    /// The shard has subscribed to the reply subject, to see a response that would bypass it.
-    pub(super) is_watched: bool,
+    /// The member had not yet answered its previous request.
+    pub(super) may_have_queued: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

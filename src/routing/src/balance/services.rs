@@ -1,31 +1,37 @@
 //! Services: the queue groups that get requests, by account, filter and name.
 //!
-//! A service exists while a candidate refers to it. One with statistics stays until its place is
-//! needed, so that its counters survive a restart of its members.
+//! A service exists while a member refers to it. Its statistics stay for another minute or two after
+//! the group has become empty, so that they survive a restart of its members and are scraped once
+//! more.
 
 use std::collections::BTreeMap;
 use std::hash::BuildHasher;
 use std::ops::Range;
+use std::time::Duration;
 
 use foldhash::quality::FixedState;
 use ringmesh_base::hist::Hist;
 use ringmesh_base::ids::AccountId;
 use ringmesh_base::report::{SERVICES_MAX, ServiceReport};
 use ringmesh_base::slot_index::{SlotIndex, hash_of};
+use ringmesh_ring::Time;
 use slab::Slab;
 
-use super::policy::Norm;
+use super::policy::Health;
+use super::suspension::Suspension;
 
 /// The longest filter and queue name, together, that get statistics. `/metrics` repeats them for
 /// every bucket.
 const LABEL_BYTES_MAX: usize = 256;
+/// How often the groups with statistics are checked for members, in nanoseconds.
+const CHECK_INTERVAL_NANOS: u64 = 60_000_000_000;
 
-/// The group of a candidate.
+/// The group of a member.
 pub(crate) struct ServiceKey<'a> {
     pub(crate) account: AccountId,
     pub(crate) filter: &'a [u8],
     pub(crate) queue: &'a [u8],
-    /// Whether the candidate's responses count in the statistics.
+    /// Whether the member's responses count in the statistics.
     pub(crate) is_measured: bool,
 }
 
@@ -37,9 +43,10 @@ struct Service {
     name: u64,
     /// The hash in the index.
     hash: u32,
-    /// The number of candidates that refer to the service.
+    /// The number of members that refer to the service.
     references: usize,
-    norm: Norm,
+    health: Health,
+    suspension: Suspension,
     statistics: Option<Statistics>,
 }
 
@@ -50,21 +57,30 @@ struct Statistics {
     latency: Hist,
     errors: u64,
     unanswered: u64,
+    /// The group had no members at the last check.
+    was_empty: bool,
 }
 
 #[derive(Default)]
 pub(super) struct Services {
     services: Slab<Service>,
     index: SlotIndex<usize>,
-    /// The services with statistics. An entry is only ever replaced, so reports can be paged.
-    measured: Vec<usize>,
+    /// The services with statistics. An entry never moves, so reports can be paged.
+    measured: Vec<Option<usize>>,
     /// The entries of `measured` by account.
     counts: BTreeMap<AccountId, usize>,
+    /// When to look for empty groups; `None` while there are no statistics.
+    next_check: Option<Time>,
 }
 
 impl Services {
     /// Adds a reference to a service, and returns its slot.
-    pub(super) fn acquire(&mut self, key: &ServiceKey<'_>, hasher: &FixedState) -> usize {
+    pub(super) fn acquire(
+        &mut self,
+        key: &ServiceKey<'_>,
+        hasher: &FixedState,
+        now: Time,
+    ) -> usize {
         let ServiceKey { account, filter, queue, is_measured } = *key;
         let name = hasher.hash_one((filter, queue));
         let hash = hash_of(hasher, (account, name));
@@ -78,18 +94,19 @@ impl Services {
                 name,
                 hash,
                 references: 0,
-                norm: Norm::default(),
+                health: Health::default(),
+                suspension: Suspension::default(),
                 statistics: None,
             });
             self.index.insert(hash, slot);
             slot
         });
         self.services[slot].references += 1;
-        if is_measured
-            && self.services[slot].statistics.is_none()
-            && filter.len() + queue.len() <= LABEL_BYTES_MAX
-        {
+        if let Some(statistics) = &mut self.services[slot].statistics {
+            statistics.was_empty = false;
+        } else if is_measured && filter.len() + queue.len() <= LABEL_BYTES_MAX {
             self.measure(slot, key);
+            self.next_check.get_or_insert_with(|| check_after(now));
         }
         slot
     }
@@ -99,7 +116,8 @@ impl Services {
         service.references -= 1;
         if service.references == 0 {
             // The next members may be of another version.
-            service.norm = Norm::default();
+            service.health = Health::default();
+            service.suspension = Suspension::default();
             self.remove_if_unused(slot);
         }
     }
@@ -115,16 +133,13 @@ impl Services {
     /// Gives a service statistics, if there is room for them.
     fn measure(&mut self, slot: usize, key: &ServiceKey<'_>) {
         let ServiceKey { account, filter, queue, .. } = *key;
-        if self.measured.len() < SERVICES_MAX {
-            self.measured.push(slot);
+        let vacant = self.measured.iter().position(Option::is_none);
+        if vacant.is_none() && self.measured.len() < SERVICES_MAX {
+            self.measured.push(Some(slot));
         } else {
-            let Some(position) = self.replaceable(account) else { return };
-            let replaced = std::mem::replace(&mut self.measured[position], slot);
-            let service = &mut self.services[replaced];
-            service.statistics = None;
-            self.counts.entry(service.account).and_modify(|count| *count -= 1);
-            self.counts.retain(|_, count| *count > 0);
-            self.remove_if_unused(replaced);
+            let Some(position) = vacant.or_else(|| self.replaceable(account)) else { return };
+            self.vacate(position);
+            self.measured[position] = Some(slot);
         }
         *self.counts.entry(account).or_default() += 1;
         self.services[slot].statistics = Some(Statistics {
@@ -134,31 +149,75 @@ impl Services {
         });
     }
 
+    /// Drops the statistics at a position in `measured`.
+    fn vacate(&mut self, position: usize) {
+        let Some(slot) = self.measured[position].take() else { return };
+        let service = &mut self.services[slot];
+        service.statistics = None;
+        self.counts.entry(service.account).and_modify(|count| *count -= 1);
+        self.counts.retain(|_, count| *count > 0);
+        self.remove_if_unused(slot);
+    }
+
     /// The position in `measured` that a service of `account` may take: that of a service without
     /// members, or else one of the account that has most, if that has more than its share.
     fn replaceable(&self, account: AccountId) -> Option<usize> {
-        let services = || self.measured.iter().map(|slot| &self.services[*slot]);
-        services().position(|service| service.references == 0).or_else(|| {
+        let services = || self.measured.iter().map(|slot| slot.map(|slot| &self.services[slot]));
+        let is_unused = |service: &Service| service.references == 0;
+        services().position(|service| service.is_some_and(is_unused)).or_else(|| {
             let own = self.counts.get(&account).copied().unwrap_or(0);
             let (largest, count) = self.counts.iter().max_by_key(|(_, count)| **count)?;
+            let is_of_largest = |service: &Service| service.account == *largest;
             (*count > own + 1)
-                .then(|| services().rposition(|service| service.account == *largest))?
+                .then(|| services().rposition(|service| service.is_some_and(is_of_largest)))?
         })
     }
 
-    pub(super) fn norm(&self, slot: usize) -> &Norm {
-        &self.services[slot].norm
+    #[inline]
+    pub(super) const fn next_check(&self) -> Option<Time> {
+        self.next_check
+    }
+
+    /// Drops the statistics of the groups that are empty now, and were at the last check.
+    ///
+    /// Monitoring adds up the statistics of all shards, and would take a sum that falls for a
+    /// restart. So members on other shards count too, and all shards check at the same time.
+    #[cold]
+    pub(super) fn expire(
+        &mut self,
+        now: Time,
+        has_members: impl Fn(AccountId, &[u8], &[u8]) -> bool,
+    ) {
+        for position in 0..self.measured.len() {
+            let Some(slot) = self.measured[position] else { continue };
+            let service = &mut self.services[slot];
+            let Some(statistics) = &mut service.statistics else { continue };
+            let is_empty = !has_members(service.account, &statistics.filter, &statistics.queue);
+            if std::mem::replace(&mut statistics.was_empty, is_empty) && is_empty {
+                self.vacate(position);
+            }
+        }
+        self.next_check = (!self.counts.is_empty()).then(|| check_after(now));
+    }
+
+    pub(super) fn health(&self, slot: usize) -> &Health {
+        &self.services[slot].health
     }
 
     #[inline]
-    pub(super) fn norm_mut(&mut self, slot: usize) -> &mut Norm {
-        &mut self.services[slot].norm
+    pub(super) fn health_mut(&mut self, slot: usize) -> &mut Health {
+        &mut self.services[slot].health
     }
 
     #[inline]
-    pub(super) fn count_response(&mut self, slot: usize, nanos: u64, is_error: bool) {
+    pub(super) fn suspension_mut(&mut self, slot: usize) -> &mut Suspension {
+        &mut self.services[slot].suspension
+    }
+
+    #[inline]
+    pub(super) fn count_response(&mut self, slot: usize, latency: Duration, is_error: bool) {
         if let Some(statistics) = &mut self.services[slot].statistics {
-            statistics.latency.record_nanos(nanos);
+            statistics.latency.record_nanos(u64::try_from(latency.as_nanos()).unwrap_or(u64::MAX));
             statistics.errors += u64::from(is_error);
         }
     }
@@ -178,8 +237,8 @@ impl Services {
         slots: Range<usize>,
         account_name: impl Fn(AccountId) -> String,
     ) -> Vec<ServiceReport> {
-        let report = |slot: &usize| {
-            let service = &self.services[*slot];
+        let report = |slot: &Option<usize>| {
+            let service = &self.services[(*slot)?];
             let statistics = service.statistics.as_ref()?;
             Some(ServiceReport {
                 account: account_name(service.account),
@@ -197,4 +256,9 @@ impl Services {
     pub(super) fn len(&self) -> usize {
         self.services.len()
     }
+}
+
+/// The first multiple of the check interval after `now`.
+const fn check_after(now: Time) -> Time {
+    Time::from_nanos((now.nanos() / CHECK_INTERVAL_NANOS + 1) * CHECK_INTERVAL_NANOS)
 }

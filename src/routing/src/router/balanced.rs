@@ -2,14 +2,12 @@
 
 use ringmesh_base::ids::SubscriptionId;
 use ringmesh_base::subject::{self, API_QUEUE, Name, RESERVED_QUEUE};
-use ringmesh_proto::encode::CRLF;
 use ringmesh_proto::headers;
 use slab::Slab;
 
-use super::publish::Publication;
 use super::{Message, Origin, Provenance, Router, fence};
-use crate::balance::{Balancer, Candidate, Choice, Request, ServiceKey};
-use crate::sublist::{Chosen, Eligible, Groups, Matches, Member, Owner, QueueMatch, Subscription};
+use crate::balance::{Balancer, Outcome, Request, ServiceKey};
+use crate::sublist::{Matches, Owner, Subscription};
 
 /// The header with which the NATS service API reports an error.
 const ERROR_CODE: &[u8] = b"Nats-Service-Error-Code";
@@ -56,14 +54,24 @@ pub(super) fn is_balanced(group: &Name) -> bool {
         || !(fence::is_group(group) || *group == *RESERVED_QUEUE || *group == *API_QUEUE)
 }
 
-/// The reply subject of a request from another shard or server. Its response can take another way.
-pub(super) fn relayed_reply<'a>(message: &Message<'a>) -> Option<&'a [u8]> {
-    let reply = message.reply?;
-    matches!(message.origin, Origin::Shard { .. } | Origin::Route { .. } | Origin::Gateway { .. })
-        .then(|| subject::without_gateway_prefix(reply).unwrap_or(reply))
+/// The group of a member, for the balancer.
+pub(super) fn service_of<'a>(
+    subscriptions: &'a Slab<Subscription>,
+    id: SubscriptionId,
+    queue: &'a Name,
+) -> ServiceKey<'a> {
+    let subscription = &subscriptions[id.index()];
+    ServiceKey {
+        account: subscription.account,
+        filter: &subscription.subject,
+        queue,
+        is_measured: matches!(subscription.owner, Owner::Client(_)),
+    }
 }
 
 /// Whether the subscribers of a reply subject, `inbox`, draw every response through this shard.
+/// A request may name the inbox of a client elsewhere. Other servers then respond to that directly,
+/// and would look stuck.
 pub(super) fn draws_responses(
     inbox: &Matches,
     subscriptions: &Slab<Subscription>,
@@ -88,65 +96,27 @@ impl Router {
     pub(super) fn note_response(&mut self, message: &Message<'_>) {
         let subject = subject::without_gateway_prefix(message.subject).unwrap_or(message.subject);
         if self.balancer.may_await(message.account, subject) {
-            let is_error = || {
-                message.header_len.is_some()
-                    && headers::value(message.headers(), ERROR_CODE)
-                        .is_some_and(|code| code.starts_with(b"5"))
+            let outcome = || {
+                let code =
+                    message.header_len.and_then(|_| headers::value(message.headers(), ERROR_CODE));
+                match code {
+                    None => Outcome::Success,
+                    Some(code) if code.starts_with(b"5") => Outcome::Failed,
+                    Some(_) => Outcome::Rejected,
+                }
             };
-            let body = &message.body[..message.body.len() - CRLF.len()];
-            let payload = headers::strip(body, message.header_len.unwrap_or(0));
             let key = self.balancer.key(subject);
-            self.balancer.complete(message.account, key, payload, is_error, self.now);
+            self.balancer.complete(message.account, key, outcome, self.now);
         }
     }
-}
 
-impl Publication<'_> {
-    /// Lists the eligible members of a group, or a sample of them, in `candidates`.
-    pub(super) fn list_candidates(
-        groups: &Groups,
-        queue: &QueueMatch,
-        eligible: &Eligible<impl Fn(Member) -> bool>,
-        random: u64,
-        candidates: &mut Vec<Candidate<Chosen>>,
-    ) {
-        candidates.clear();
-        groups.sample(queue, eligible, random, |chosen, share| {
-            let Member { id, weight } = chosen.member;
-            let is_client = chosen.client.is_some();
-            candidates.push(Candidate { id, weight, share, is_client, target: chosen });
+    /// Counts overdue requests, and drops the statistics of empty groups. Call it at
+    /// [`Balancer::next_sweep`] at the latest.
+    #[inline]
+    pub fn sweep_requests(&mut self) {
+        let sublists = &self.sublists;
+        self.balancer.sweep(self.now, |account, filter, queue| {
+            sublists.get(account.index()).is_some_and(|sublist| sublist.has_group(filter, queue))
         });
-    }
-
-    /// Selects one of `candidates` by load; `None` if the caller must draw at random.
-    pub(super) fn choose_by_load(
-        &mut self,
-        request: &Request,
-        (groups, queue): (&Groups, &QueueMatch),
-        candidates: &mut Vec<Candidate<Chosen>>,
-        random: u64,
-    ) -> Option<(Chosen, Choice)> {
-        // There is nothing to choose, and the member's own shard keeps the statistics.
-        if matches!(&candidates[..], [only] if !only.is_client) {
-            return None;
-        }
-        let subscriptions = &self.router.subscriptions;
-        let describe = |id: SubscriptionId| {
-            let subscription = &subscriptions[id.index()];
-            ServiceKey {
-                account: subscription.account,
-                filter: &subscription.subject,
-                queue: &queue.name,
-                is_measured: matches!(subscription.owner, Owner::Client(_)),
-            }
-        };
-        let choice = self.router.balancer.choose(request, candidates, describe, random)?;
-        let chosen = candidates[choice.index].target;
-        if choice.needs_review {
-            let all = Eligible { clients: true, except: None, others: |_| true };
-            Self::list_candidates(groups, queue, &all, random, candidates);
-            self.router.balancer.review(request, choice, candidates);
-        }
-        Some((chosen, choice))
     }
 }

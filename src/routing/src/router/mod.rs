@@ -42,7 +42,7 @@ use ringmesh_proto::headers;
 use ringmesh_ring::Block;
 use slab::Slab;
 
-use crate::balance::{Balancer, Candidate};
+use crate::balance::Balancer;
 use crate::outbound::PendingWatermarks;
 use crate::sublist::{Chosen, Sublist, SublistStats, Subscription};
 
@@ -460,8 +460,6 @@ pub struct Router {
     random: fastrand::Rng,
     /// The load of queue group members, and the statistics of their groups.
     pub balancer: Balancer,
-    /// A buffer for the members among which the balancer chooses.
-    candidates: Vec<Candidate<Chosen>>,
     /// Queue members that have rejected the current message.
     refused: Vec<Chosen>,
     /// A buffer for repeated messages that are copied to several recipients.
@@ -503,7 +501,6 @@ impl Router {
             export_deny: Vec::new(),
             random: fastrand::Rng::with_seed(seed),
             balancer: Balancer::new(seed),
-            candidates: Vec::new(),
             refused: Vec::new(),
             scratch: Vec::new(),
             seed,

@@ -10,7 +10,6 @@ use super::balanced::{BalancedRequest, draws_responses};
 use super::forward::Scope;
 use super::local_subjects::is_stored_here;
 use super::{Delivered, Message, Refusal, RemoteTarget, RemoteTargets, Router, WITH_CRLF, fence};
-use crate::balance::WATCH_ID;
 use crate::outbound::{Link, LinkTable, Pool, Queue, SHARE_BYTES_MIN, Unacked};
 use crate::sublist::{Matches, Member, Owner};
 
@@ -181,7 +180,7 @@ impl Publication<'_> {
                 Owner::Import(importer) => {
                     self.publish_to_importer(member.id, importer, message);
                 }
-                Owner::Internal(fence::INTEREST_ONLY | WATCH_ID) => {}
+                Owner::Internal(fence::INTEREST_ONLY) => {}
                 Owner::Internal(_) if is_gateway_reply(message) => {}
                 Owner::Internal(id) => {
                     self.publish_to_server(id, message);

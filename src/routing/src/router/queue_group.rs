@@ -1,18 +1,18 @@
 //! Queue group member selection.
 //!
 //! Selection is weighted random among eligible members. Skipping ineligible ones after the draw
-//! would bias it towards their neighbours. For a request, the [balancer](crate::balance) selects
-//! among the same members.
+//! would bias it towards their neighbours. For a request, the [balancer](crate::balance) may
+//! replace the drawn member with another of the same tier.
 
 use ringmesh_base::ids::{AccountId, ConnSlot};
 use ringmesh_base::subject::{API_QUEUE, Name, RESERVED_QUEUE};
 
-use super::balanced::{is_balanced, relayed_reply};
+use super::balanced::{is_balanced, service_of};
 use super::fence::Fencing;
 use super::forward::{may_cross, may_go_to_leaf};
 use super::publish::Publication;
 use super::{Message, Origin, RemoteTarget, Router, fence, is_named};
-use crate::balance::Choice;
+use crate::balance::{Request, Verdict};
 use crate::outbound::LinkTable;
 use crate::sublist::{Chosen, Eligible, Groups, Importer, Member, Owner, QueueMatch};
 
@@ -49,6 +49,19 @@ enum Rank {
     Gateway(Owner),
     /// Servers that seem to have failed; see [`is_avoided`].
     Silent,
+}
+
+impl Rank {
+    /// The tier of a member, other than [`Self::Server`].
+    fn of(owner: Owner, links: &LinkTable, group: &Name) -> Self {
+        match owner {
+            Owner::Gateway(_) | Owner::ShardGateway(..) => Self::Gateway(owner),
+            Owner::Route(slot) if is_avoided(links, slot, group) => Self::Silent,
+            Owner::Import(Importer::Leaf(..)) => Self::Leafs,
+            _ if owner.is_leaf() => Self::Leafs,
+            _ => Self::Clients,
+        }
+    }
 }
 
 /// Whether a route is the last choice for a group. The interest of a server that has failed
@@ -190,15 +203,15 @@ impl Publication<'_> {
     ) -> Option<Selected> {
         let mut taken = None;
         while self.router.refused.len() < REFUSALS_MAX {
-            let balanced = self.balance(groups, queue, message, allowed, random);
-            let drawn = || groups.choose(queue, &self.eligible(allowed, queue, message), random);
-            let Some(chosen) = balanced.map(|(chosen, _)| chosen).or_else(drawn) else { break };
+            let drawn = groups.choose(queue, &self.eligible(allowed, queue, message), random);
+            let Some(drawn) = drawn else { break };
+            let (chosen, request) = self.balance((groups, queue), drawn, message, allowed, random);
             taken = self.offer(&chosen, queue.is_permitted(), message);
             if taken.is_some() {
-                if let (Some((_, choice)), Some(request)) = (balanced, &self.request) {
-                    self.router
-                        .balancer
-                        .record(&request.request, choice, || relayed_reply(message));
+                if let Some(request) = request {
+                    let id = chosen.member.id;
+                    let describe = || service_of(&self.router.subscriptions, id, &queue.name);
+                    self.router.balancer.record(&request, id, describe);
                 }
                 break;
             }
@@ -218,40 +231,55 @@ impl Publication<'_> {
         taken
     }
 
-    /// Selects a member by load; `None` if it must be drawn at random.
+    /// Lets the balancer replace the drawn member. Returns who gets the message, and the request if
+    /// it must be recorded.
     #[inline]
     fn balance(
         &mut self,
-        groups: &Groups,
-        queue: &QueueMatch,
+        (groups, queue): (&Groups, &QueueMatch),
+        drawn: Chosen,
         message: &Message<'_>,
         allowed: Allowed,
         random: u64,
-    ) -> Option<(Chosen, Choice)> {
-        let request = self.request?;
+    ) -> (Chosen, Option<Request>) {
+        let Some(balanced) = self.request else { return (drawn, None) };
         if !matches!(allowed.rank, Rank::Clients | Rank::Leafs) || !is_balanced(&queue.name) {
-            return None;
+            return (drawn, None);
         }
-        // Without responses, the hop is drawn at random and only this shard's clients are compared.
-        // If the draw selects another hop, the caller repeats it with the same result.
-        if !request.sees_remote_response {
-            groups.choose(queue, &self.eligible(allowed, queue, message), random)?.client?;
+        let is_visible = |chosen: &Chosen| chosen.client.is_some() || balanced.sees_remote_response;
+        // A lone shard or server has no alternative, and the member's own shard keeps the statistics.
+        let is_lone_hop = drawn.client.is_none() && groups.members(queue).nth(1).is_none();
+        if !is_visible(&drawn) || is_lone_hop {
+            return (drawn, None);
         }
-        let mut candidates = std::mem::take(&mut self.router.candidates);
-        Self::list_candidates(
-            groups,
-            queue,
-            &self.eligible(allowed, queue, message),
-            random,
-            &mut candidates,
-        );
-        if !request.sees_remote_response {
-            candidates.retain(|candidate| candidate.is_client);
+        let request = balanced.request;
+        let id = drawn.member.id;
+        let subscriptions = &self.router.subscriptions;
+        let links = &*self.links;
+        let is_in_tier = move |member: &Member| {
+            let subscription = subscriptions.get(member.id.index());
+            subscription
+                .is_some_and(|found| Rank::of(found.owner, links, &queue.name) == allowed.rank)
+        };
+        let describe = || service_of(subscriptions, id, &queue.name);
+        let tier = || groups.members(queue).filter(is_in_tier);
+        match self.router.balancer.examine(&request, id, describe, tier) {
+            Verdict::Untracked => (drawn, None),
+            Verdict::Keep => (drawn, Some(request)),
+            Verdict::Compare => {
+                // The sample and the comparison each get a number of their own, so that neither
+                // depends on the draw.
+                let mut random = fastrand::Rng::with_seed(random);
+                let mut comparison = self.router.balancer.compare(&request, id, random.u64(..));
+                let eligible = self.eligible(allowed, queue, message);
+                groups.sample(queue, &eligible, random.u64(..), |chosen, share| {
+                    if is_visible(&chosen) {
+                        comparison.offer(chosen.member, share, chosen);
+                    }
+                });
+                (comparison.winner().unwrap_or(drawn), Some(request))
+            }
         }
-        let choice =
-            self.choose_by_load(&request.request, (groups, queue), &mut candidates, random);
-        self.router.candidates = candidates;
-        choice
     }
 
     /// The members of one tier that may get a message.
@@ -278,12 +306,8 @@ impl Publication<'_> {
     ) -> bool {
         let Some(owner) = self.owner(member) else { return false };
         let rank = match owner {
-            Owner::Gateway(_) | Owner::ShardGateway(..) => Rank::Gateway(owner),
             Owner::Internal(_) | Owner::Shard(_) if allowed.rank == Rank::Server => Rank::Server,
-            Owner::Route(slot) if is_avoided(self.links, slot, &queue.name) => Rank::Silent,
-            Owner::Import(Importer::Leaf(..)) => Rank::Leafs,
-            _ if owner.is_leaf() => Rank::Leafs,
-            _ => Rank::Clients,
+            _ => Rank::of(owner, self.links, &queue.name),
         };
         if rank != allowed.rank
             || owner.leaf_cluster().is_some_and(|cluster| self.scope.excluded.contains(cluster))

@@ -15,6 +15,7 @@ use ringmesh_ring::Block;
 
 use super::cached_publish::{CachedPublish, Recipient, RecipientGroup};
 use super::{Origin, Router, crosses_gateway, fence};
+use crate::balance::Outcome;
 use crate::outbound::{Cargo, Closing, LinkTable, SHARE_BYTES_MIN, Traffic};
 use crate::sublist::Owner;
 
@@ -242,8 +243,7 @@ impl Router {
         let mut delivered = RepeatedDelivery::default();
         let last = repeated.last;
         // A requester may use one inbox for all its requests. Messages with headers never get here.
-        let payload = repeated.bodies().next().map_or(&[][..], |body| &body[..last.size as usize]);
-        self.balancer.complete(last.account, last.subject, payload, || false, self.now);
+        self.balancer.complete(last.account, last.subject, || Outcome::Success, self.now);
         for group in &last.groups {
             let head = &last.heads[group.head.clone()];
             let members = &last.members[group.members.clone()];

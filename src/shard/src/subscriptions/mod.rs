@@ -7,4 +7,3 @@ pub(super) mod local;
 pub(super) mod shard_barrier;
 pub(super) mod teardown;
 mod unacked;
-pub(super) mod watches;

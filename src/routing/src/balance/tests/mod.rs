@@ -8,7 +8,7 @@ use ringmesh_base::report::{SERVICES_MAX, ServiceReport};
 use ringmesh_ring::Time;
 
 use super::requests::RECORDS_MAX;
-use super::{Balancer, Candidate, ServiceKey};
+use super::{Balancer, Outcome, Policy, ServiceKey, Verdict};
 
 const GLOBAL: AccountId = AccountId::GLOBAL;
 
@@ -29,19 +29,23 @@ fn send(
 ) -> bool {
     let request = balancer.request(account, reply.as_bytes(), at(millis)).unwrap();
     let id = SubscriptionId::at(member);
-    let candidates = [Candidate { id, weight: 1, share: 1, is_client: true, target: () }];
     let filter = format!("service.{member}");
-    let describe = |_| ServiceKey { account, ..key(filter.as_bytes()) };
-    let Some(choice) = balancer.choose(&request, &candidates, describe, 0) else { return false };
-    balancer.review(&request, choice, &candidates);
-    balancer.record(&request, choice, || None);
+    let describe = || ServiceKey { account, ..key(filter.as_bytes()) };
+    if balancer.examine(&request, id, describe, std::iter::empty) == Verdict::Untracked {
+        return false;
+    }
+    balancer.record(&request, id, describe);
     true
 }
 
 fn respond(balancer: &mut Balancer, account: AccountId, reply: &str, millis: u64) {
     if balancer.may_await(account, reply.as_bytes()) {
-        balancer.complete(account, balancer.key(reply.as_bytes()), b"", || false, at(millis));
+        balancer.complete(account, balancer.key(reply.as_bytes()), || Outcome::Success, at(millis));
     }
+}
+
+fn sweep(balancer: &mut Balancer, millis: u64) {
+    balancer.sweep(at(millis), |_, _, _| true);
 }
 
 fn reports(balancer: &Balancer) -> Vec<ServiceReport> {
@@ -74,13 +78,13 @@ fn overdue_request_counts_once_and_its_late_response_too() {
     respond(&mut balancer, GLOBAL, "inbox.1", 10);
     send(&mut balancer, (GLOBAL, 0), "inbox.2", 100);
     for (millis, unanswered) in [(1000, 0), (1500, 1), (2000, 1)] {
-        balancer.sweep(at(millis));
+        sweep(&mut balancer, millis);
         assert_eq!(counts(&balancer), [(1, unanswered)]);
     }
     respond(&mut balancer, GLOBAL, "inbox.2", 2100);
     assert_eq!(counts(&balancer), [(2, 1)]);
-    balancer.sweep(at(2500));
-    assert_eq!(balancer.next_sweep(), None, "an idle shard sleeps");
+    sweep(&mut balancer, 2500);
+    assert_eq!(balancer.next_sweep(), Some(at(60_000)), "an idle shard sleeps");
 }
 
 #[test]
@@ -91,9 +95,9 @@ fn reply_subject_of_concurrent_requests_is_not_tracked() {
         assert!(!send(&mut balancer, (GLOBAL, 0), "inbox", millis));
         respond(&mut balancer, GLOBAL, "inbox", millis);
     }
-    balancer.sweep(at(30_000));
+    sweep(&mut balancer, 30_000);
     assert_eq!((counts(&balancer), balancer.requests[0].len()), (vec![(0, 0)], 1));
-    balancer.sweep(at(60_000));
+    sweep(&mut balancer, 60_000);
     assert!(send(&mut balancer, (GLOBAL, 0), "inbox", 60_000));
 }
 
@@ -104,7 +108,7 @@ fn records_are_bounded_per_account() {
         |number| send(&mut balancer, (GLOBAL, 100 + number % 32), &format!("inbox.{number}"), 0);
     assert_eq!((0..RECORDS_MAX + 10).filter(|number| fill(*number)).count(), RECORDS_MAX);
     assert!(send(&mut balancer, (AccountId::SYSTEM, 1), "inbox", 0));
-    balancer.sweep(at(2000));
+    sweep(&mut balancer, 2000);
     assert_eq!(balancer.requests[0].len(), 0, "overdue requests make room");
     let tracked = (2..20).filter(|member| send(&mut balancer, (GLOBAL, *member), "inbox", 2000));
     assert_eq!(tracked.count(), super::GROUPS_PER_REPLY_MAX);
@@ -128,10 +132,10 @@ fn state_of_a_member_ends_with_its_last_request() {
     send(&mut balancer, (GLOBAL, 0), "inbox.2", 0);
     balancer.remove(SubscriptionId::at(0));
     respond(&mut balancer, GLOBAL, "inbox.1", 5);
-    assert_eq!(balancer.loads.len(), 1);
-    balancer.sweep(at(60_000));
-    assert_eq!((balancer.loads.len(), counts(&balancer)), (0, vec![(1, 1)]));
-    balancer.set_enabled(false);
+    assert_eq!(balancer.members.len(), 1);
+    sweep(&mut balancer, 60_000);
+    assert_eq!((balancer.members.len(), counts(&balancer)), (0, vec![(1, 1)]));
+    balancer.set_policy(Policy::Random);
     assert_eq!((balancer.services.len(), balancer.next_sweep()), (0, None));
     assert!(balancer.request(GLOBAL, b"inbox", at(0)).is_none());
 }
@@ -150,4 +154,20 @@ fn accounts_share_the_statistics() {
     send(&mut balancer, (GLOBAL, 5000), "inbox", 2);
     assert_eq!(balancer.services.len(), SERVICES_MAX);
     assert!(reports(&balancer).iter().any(|report| report.subject == "service.5000"));
+}
+
+#[test]
+fn statistics_of_an_empty_group_expire_and_leave_their_slot() {
+    let mut balancer = Balancer::new(7);
+    for member in 0..2 {
+        send(&mut balancer, (GLOBAL, member), "inbox", 0);
+        respond(&mut balancer, GLOBAL, "inbox", 1);
+    }
+    balancer.remove(SubscriptionId::at(0));
+    for (millis, groups) in [(60_000, 2), (119_000, 2), (120_000, 1)] {
+        balancer.sweep(at(millis), |_, filter, _| filter == b"service.1");
+        assert_eq!((reports(&balancer).len(), balancer.services.len()), (groups, groups));
+    }
+    send(&mut balancer, (GLOBAL, 2), "inbox", 120_000);
+    assert_eq!((reports(&balancer).len(), balancer.report_slots()), (2, 2));
 }

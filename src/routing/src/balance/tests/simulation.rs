@@ -1,17 +1,15 @@
 //! A discrete-event model of a queue group: members behind a tree of hops, each with a balancer.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeSet, BinaryHeap};
+use std::collections::BinaryHeap;
 use std::ops::Range;
 
 use ringmesh_base::ids::{AccountId, SubscriptionId};
 use ringmesh_ring::Time;
 
 use super::key;
-use crate::balance::{Balancer, Candidate};
-
-/// A requester gives up after this many milliseconds.
-const TIMEOUT: f64 = 2000.0;
+use crate::balance::{self, Balancer, Policy, Verdict};
+use crate::sublist::Member;
 
 /// How a member treats requests. Times are in milliseconds.
 #[derive(Clone, Copy, Debug)]
@@ -25,11 +23,9 @@ pub(super) enum Behaviour {
     /// Fails at once, with the error header.
     FailsOpenly,
     Hung,
-    /// Is not subscribed.
-    Absent,
 }
 
-/// A candidate of a hop.
+/// What a hop draws from.
 #[derive(Clone, Debug)]
 pub(super) enum Node {
     Member(usize),
@@ -42,7 +38,7 @@ pub(super) enum Node {
 #[derive(Clone, Debug)]
 pub(super) struct Scenario {
     pub(super) members: Vec<Behaviour>,
-    /// The candidates of the requester's shard.
+    /// The members of the requester's shard.
     pub(super) layout: Vec<Node>,
     /// When, in seconds, which member changes its behaviour; in order.
     pub(super) changes: Vec<(f64, usize, Behaviour)>,
@@ -55,20 +51,14 @@ pub(super) struct Scenario {
     pub(super) expensive: (f64, f64),
     /// The fraction of requests to which no member responds, by design.
     pub(super) one_way: f64,
-    /// The fraction of requests to which every member responds with the error header.
-    pub(super) invalid: f64,
-    /// The payload of a response. By default, a quiet failure looks like any other.
-    pub(super) payload: fn(Reply) -> String,
-    /// The members that respond through another connection, directly to the requester's shard.
-    pub(super) bypassing: Vec<usize>,
+    /// A requester gives up after this many milliseconds.
+    pub(super) timeout: f64,
 }
 
 /// A response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Reply {
-    pub(super) request: u64,
-    pub(super) member: usize,
-    pub(super) is_failure: bool,
+struct Reply {
+    request: u64,
     has_error_header: bool,
 }
 
@@ -88,10 +78,14 @@ type Response = Reverse<(Time, Reply)>;
 
 struct Hop {
     balancer: Balancer,
-    /// Each candidate's members, and its hop unless it is a member itself.
-    candidates: Vec<(Vec<usize>, Option<usize>)>,
-    /// The requests whose reply subjects the hop has subscribed to in time.
-    watched: BTreeSet<u64>,
+    /// What the hop draws from, with the number of members behind each.
+    targets: Vec<(Target, u32)>,
+}
+
+#[derive(Clone, Copy)]
+enum Target {
+    Member(usize),
+    Hop(usize),
 }
 
 impl Scenario {
@@ -106,16 +100,14 @@ impl Scenario {
             measured_from: 0.0,
             expensive: (0.0, 1.0),
             one_way: 0.0,
-            invalid: 0.0,
-            payload: |_| String::new(),
-            bypassing: Vec::new(),
+            timeout: 1000.0,
         }
     }
 
     /// Runs the scenario. The requests depend only on `seed`.
-    pub(super) fn run(&self, is_balanced: bool, seed: u64) -> Outcome {
+    pub(super) fn run(&self, policy: Policy, seed: u64) -> Outcome {
         let mut hops = Vec::new();
-        let root = build(&mut hops, &self.layout, is_balanced, is_balanced);
+        let root = build(&mut hops, &self.layout, policy, policy);
         let mut traffic = fastrand::Rng::with_seed(seed);
         let mut draws = traffic.fork();
         let mut members = self.members.clone();
@@ -131,19 +123,16 @@ impl Scenario {
             if now > self.seconds * 1000.0 {
                 break;
             }
-            self.deliver(&mut hops, &mut responses, time(now));
+            deliver(&mut hops, &mut responses, time(now));
             while let Some((_, member, behaviour)) = changes.next_if(|(at, ..)| at * 1000.0 <= now)
             {
                 members[*member] = *behaviour;
-                if matches!(behaviour, Behaviour::Absent) {
-                    unsubscribe(&mut hops, *member);
-                }
             }
-            let member = route(&mut hops, root, &members, (request, time(now)), &mut draws);
+            let member =
+                route(&mut hops, root, self.members.len(), (request, time(now)), &mut draws);
             let size = if traffic.f64() < self.expensive.0 { self.expensive.1 } else { 1.0 };
             let cost = size * (0.9 + 0.2 * traffic.f64());
             let is_one_way = traffic.f64() < self.one_way;
-            let is_invalid = traffic.f64() < self.invalid;
             let behaviour = members[member];
             let latency = match behaviour {
                 Behaviour::Serial(millis) => {
@@ -153,18 +142,17 @@ impl Scenario {
                 Behaviour::Concurrent(millis) => Some(millis * cost),
                 Behaviour::FailsQuietly(millis) => Some(millis),
                 Behaviour::FailsOpenly => Some(0.1),
-                Behaviour::Hung | Behaviour::Absent => None,
+                Behaviour::Hung => None,
             };
             if !is_one_way && let Some(latency) = latency {
-                let has_error_header = is_invalid || matches!(behaviour, Behaviour::FailsOpenly);
-                let is_failure = matches!(behaviour, Behaviour::FailsQuietly(_));
-                let reply = Reply { request, member, is_failure, has_error_header };
+                let has_error_header = matches!(behaviour, Behaviour::FailsOpenly);
+                let reply = Reply { request, has_error_header };
                 responses.push(Reverse((time(now + latency), reply)));
             }
             if now >= self.measured_from * 1000.0 {
                 counts[member] += 1.0;
                 let works = matches!(behaviour, Behaviour::Serial(_) | Behaviour::Concurrent(_));
-                match latency.filter(|latency| works && *latency < TIMEOUT) {
+                match latency.filter(|latency| works && *latency < self.timeout) {
                     Some(latency) => latencies.push(latency),
                     None => failed += 1.0,
                 }
@@ -179,24 +167,25 @@ impl Scenario {
             p99: latencies.get(latencies.len() * 99 / 100).copied().unwrap_or(0.0),
         }
     }
+}
 
-    /// Shows the hops the responses that have arrived by `now`. The last hop is the requester's.
-    fn deliver(&self, hops: &mut [Hop], responses: &mut BinaryHeap<Response>, now: Time) {
-        while let Some(Reverse((at, reply))) = responses.peek().copied()
-            && at <= now
-        {
-            responses.pop();
-            let payload = (self.payload)(reply);
-            let is_bypassing = self.bypassing.contains(&reply.member);
-            for (depth, Hop { balancer, watched, .. }) in hops.iter_mut().rev().enumerate() {
-                if depth == 0 || !is_bypassing || watched.contains(&reply.request) {
-                    let subject = balancer.key(&reply.request.to_le_bytes());
-                    let is_error = || reply.has_error_header;
-                    balancer.complete(AccountId::GLOBAL, subject, payload.as_bytes(), is_error, at);
-                }
-            }
+/// Shows the hops the responses that have arrived by `now`.
+fn deliver(hops: &mut [Hop], responses: &mut BinaryHeap<Response>, now: Time) {
+    while let Some(Reverse((at, reply))) = responses.peek().copied()
+        && at <= now
+    {
+        responses.pop();
+        let outcome = || match reply.has_error_header {
+            true => balance::Outcome::Rejected,
+            false => balance::Outcome::Success,
+        };
+        for Hop { balancer, .. } in &mut *hops {
+            let subject = balancer.key(&reply.request.to_le_bytes());
+            balancer.complete(AccountId::GLOBAL, subject, outcome, at);
         }
-        hops.iter_mut().for_each(|hop| hop.balancer.sweep(now));
+    }
+    for hop in hops {
+        hop.balancer.sweep(now, |_, _, _| true);
     }
 }
 
@@ -210,79 +199,59 @@ fn time(millis: f64) -> Time {
     Time::from_nanos((millis * 1e6) as u64)
 }
 
-/// Adds a hop and those behind it. Returns its index.
-fn build(hops: &mut Vec<Hop>, nodes: &[Node], is_enabled: bool, is_balanced: bool) -> usize {
-    let mut candidates = Vec::new();
+/// Adds a hop with the policy `own`, and those behind it. Returns its index.
+fn build(hops: &mut Vec<Hop>, nodes: &[Node], own: Policy, policy: Policy) -> usize {
+    let mut targets = Vec::new();
     for node in nodes {
         let hop = match node {
             Node::Member(member) => {
-                candidates.push((vec![*member], None));
+                targets.push((Target::Member(*member), 1));
                 continue;
             }
-            Node::Hop(nodes) => build(hops, nodes, is_balanced, is_balanced),
-            Node::Foreign(nodes) => build(hops, nodes, false, is_balanced),
+            Node::Hop(nodes) => build(hops, nodes, policy, policy),
+            Node::Foreign(nodes) => build(hops, nodes, Policy::Random, policy),
         };
-        let members = hops[hop].candidates.iter().flat_map(|(members, _)| members.clone());
-        candidates.push((members.collect(), Some(hop)));
+        targets.push((Target::Hop(hop), hops[hop].targets.iter().map(|(_, weight)| weight).sum()));
     }
     let mut balancer = Balancer::new(7);
-    balancer.set_enabled(is_enabled);
-    hops.push(Hop { balancer, candidates, watched: BTreeSet::new() });
+    balancer.set_policy(own);
+    hops.push(Hop { balancer, targets });
     hops.len() - 1
 }
 
-fn unsubscribe(hops: &mut [Hop], member: usize) {
-    for hop in hops {
-        if let Some(index) = hop.candidates.iter().position(|(members, _)| *members == [member]) {
-            hop.balancer.remove(SubscriptionId::at(index));
-        }
-    }
-}
-
-/// Passes a request from hop to hop, and returns the member that gets it.
+/// Passes a request from hop to hop, and returns the one of the `size` members that gets it.
 fn route(
     hops: &mut [Hop],
     from: usize,
-    members: &[Behaviour],
+    size: usize,
     (number, now): (u64, Time),
     draws: &mut fastrand::Rng,
 ) -> usize {
-    let is_relayed = from + 1 < hops.len();
-    let Hop { balancer, candidates: all, watched } = &mut hops[from];
-    let mut candidates = Vec::new();
-    for (index, (behind, hop)) in all.iter().enumerate() {
-        let present =
-            behind.iter().filter(|member| !matches!(members[**member], Behaviour::Absent));
-        let weight = u32::try_from(present.count()).unwrap();
-        let id = SubscriptionId::at(index);
-        let is_client = hop.is_none();
-        if weight > 0 {
-            candidates.push(Candidate { id, weight, share: weight, is_client, target: index });
+    let Hop { balancer, targets } = &mut hops[from];
+    let member = |index, weight| Member { id: SubscriptionId::at(index), weight };
+    let eligible = || targets.iter().enumerate().map(|(index, (_, weight))| member(index, *weight));
+    let tickets = eligible().flat_map(|member| (0..member.weight).map(move |_| member.id));
+    let tickets: Vec<_> = tickets.collect();
+    // A hop also knows of the members that the hops before it have chosen against.
+    let elsewhere = member(targets.len(), u32::try_from(size - tickets.len()).unwrap());
+    let mut winner = draws.choice(tickets).unwrap();
+    if let Some(request) = balancer.request(AccountId::GLOBAL, &number.to_le_bytes(), now) {
+        let describe = || key(b"service");
+        let verdict =
+            balancer.examine(&request, winner, describe, || eligible().chain([elsewhere]));
+        if verdict == Verdict::Compare {
+            let mut comparison = balancer.compare(&request, winner, draws.u64(..));
+            for member in eligible() {
+                comparison.offer(member, member.weight, member.id);
+            }
+            winner = comparison.winner().unwrap_or(winner);
+        }
+        if verdict != Verdict::Untracked {
+            balancer.record(&request, winner, describe);
         }
     }
-    let random = draws.u64(..);
-    let request = balancer.request(AccountId::GLOBAL, &number.to_le_bytes(), now);
-    let balanced = request.and_then(|request| {
-        let choice = balancer.choose(&request, &candidates, |_| key(b"service"), random)?;
-        if choice.needs_review {
-            balancer.review(&request, choice, &candidates);
-        }
-        balancer.record(&request, choice, || is_relayed.then_some(b"inbox"));
-        // Every third response overtakes the interest in it.
-        if balancer.take_watch().is_some() && !number.is_multiple_of(3) {
-            watched.insert(number);
-        }
-        Some(candidates[choice.index].target)
-    });
-    let winner = balanced.unwrap_or_else(|| {
-        let tickets = candidates.iter().flat_map(|one| (0..one.weight).map(|_| one.target));
-        draws.choice(tickets.collect::<Vec<_>>()).unwrap()
-    });
-    match &all[winner] {
-        (_, Some(next)) => {
-            let next = *next;
-            route(hops, next, members, (number, now), draws)
-        }
-        (behind, None) => behind[0],
+    match targets[winner.index()].0 {
+        Target::Hop(next) => route(hops, next, size, (number, now), draws),
+        Target::Member(member) => member,
     }
 }

@@ -5,6 +5,7 @@ use ringmesh_base::subject::valid;
 use ringmesh_ring::{OwnedSocket, Time};
 
 use super::{GROUP, SUBJECT, Shard, message};
+use crate::balance::Policy;
 use crate::outbound::{Link, LinkKind, RouteLink};
 use crate::router::repeat::{PublishTemplate, Repeated};
 use crate::router::{CachedPublish, InterestKey, Message, Origin, RemoteTarget};
@@ -60,7 +61,7 @@ impl Rig {
         let Shard { router, links } = &mut self.shard;
         self.sent += 1;
         router.now = Time::from_nanos(self.sent * 2_000_000);
-        router.balancer.sweep(router.now);
+        router.sweep_requests();
         let before: Vec<_> = links.iter().map(|(_, link)| link.out_msgs).collect();
         let origin = Origin::Client { slot: self.requester, echo: true };
         let reply = Some(valid::subject(reply.as_bytes()));
@@ -111,8 +112,12 @@ fn hung_client_shard_or_route_is_avoided() {
     for hung in 0..3 {
         let mut rig = Rig::new();
         let members = [rig.join(), rig.join_shard(2), rig.join_route(2), rig.join()];
-        assert_eq!(rig.share_of(&members[hung..=hung], OWN_INBOX), 0, "{hung}");
-        rig.shard.router.balancer.set_enabled(false);
+        assert!(rig.share_of(&members[hung..=hung], OWN_INBOX) <= 3, "{hung}");
+        for policy in [Policy::SkipStuck, Policy::LeastRequests] {
+            rig.shard.router.balancer.set_policy(policy);
+            assert_eq!(rig.share_of(&members[hung..=hung], OWN_INBOX), 0, "{hung}, {policy:?}");
+        }
+        rig.shard.router.balancer.set_policy(Policy::Random);
         assert!(rig.share_of(&members[hung..=hung], OWN_INBOX) >= 14, "{hung}");
     }
 }
@@ -139,12 +144,41 @@ fn servers_keep_their_share_if_responses_bypass_the_shard() {
     for inbox in ["_INBOX.elsewhere", "_GR_.NUmM6c.P6govl._INBOX.own"] {
         let mut rig = Rig::new();
         let [hung, ..] = [rig.join(), rig.join(), rig.join()];
-        let route = rig.join_route(3);
+        rig.join();
+        rig.join();
+        let route = rig.join_route(1);
         let share = rig.share_of(&[route], inbox);
-        assert!((44..=54).contains(&share), "{share} % with {inbox}");
+        assert!((13..=20).contains(&share), "{share} % with {inbox}");
         let share = rig.share_of(&[route, hung], inbox);
-        assert!((44..=56).contains(&share), "the clients are still balanced: {share} %");
+        assert!((13..=22).contains(&share), "the hung client is still skipped: {share} %");
     }
+}
+
+#[test]
+fn route_counts_as_the_members_behind_it() {
+    for (behind, expected) in [(2, 0..=3), (3, 45..=55)] {
+        let mut rig = Rig::new();
+        let [route, ..] = [rig.join_route(behind), rig.join(), rig.join(), rig.join()];
+        let share = rig.share_of(&[route], OWN_INBOX);
+        assert!(expected.contains(&share), "{share} % for {behind} of {} members", behind + 3);
+    }
+}
+
+#[test]
+fn statistics_stay_while_the_group_has_a_member_anywhere() {
+    let mut rig = Rig::new();
+    let id = rig.shard.add(rig.requester, SUBJECT, Some(GROUP));
+    rig.request("inbox");
+    rig.respond("inbox", "");
+    rig.join_shard(1);
+    rig.shard.router.unsubscribe(id);
+    for (minute, members, groups) in [(1, 1, 1), (2, 1, 1), (3, 0, 1), (4, 0, 0)] {
+        rig.shard.learn(ShardId(1), members);
+        rig.shard.router.now = Time::from_nanos(minute * 60_000_000_000);
+        rig.shard.router.sweep_requests();
+        assert_eq!(rig.measured().len(), groups, "minute {minute}");
+    }
+    assert_eq!(rig.shard.router.balancer.next_sweep(), None, "an idle shard sleeps");
 }
 
 #[test]
