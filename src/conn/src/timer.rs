@@ -19,6 +19,8 @@ pub enum Timer {
     RateLimit,
     /// Periodic PING on a route.
     RoutePing,
+    /// A tick of a route's [`Heartbeat`](crate::route::Heartbeat).
+    RouteHeartbeat,
     /// Retry of deferred requests.
     Deferred,
     /// Sweep of pull requests to other accounts.

@@ -219,8 +219,6 @@ pub(crate) struct View {
     pub(crate) is_observer: bool,
     /// The id and name of every registered server.
     pub(crate) servers: Vec<(NodeId, String)>,
-    /// The names of the members that send no heartbeats.
-    pub(crate) offline: Vec<String>,
 }
 
 /// Committed changes of the assignments that concern one shard.

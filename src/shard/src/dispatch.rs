@@ -312,6 +312,7 @@ impl Engine {
             Timer::RateLimit => self.flow_control().on_rate_pause_end(slot),
             Timer::Expiry => self.watchdog().on_expiry_timer(token),
             Timer::Mqtt(timer) => self.mqtt().on_timer(token, timer),
+            Timer::RouteHeartbeat => self.route().on_heartbeat(token),
             Timer::RoutePing => {
                 if let Err(end) = self.route().on_ping_timer(token) {
                     self.closer().close(slot, end);

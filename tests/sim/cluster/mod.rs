@@ -16,6 +16,7 @@ mod pressure;
 mod runs;
 mod scenarios;
 mod slow_routes;
+mod suspicion;
 
 use std::ops::Range;
 use std::panic::catch_unwind;

@@ -6,12 +6,14 @@
 
 mod command;
 mod event;
+mod heartbeat;
 mod interest;
 mod options;
 mod session;
 
 pub use command::RouteCommand;
 pub use event::RouteEvent;
+pub use heartbeat::{Heartbeat, Signs};
 pub use interest::{InterestView, Received, RouteInterest, SyncProgress, Update};
 pub use options::{RouteOptions, RouteTls};
 pub use session::{PINGS_MAX, PingSent, Registration, Route, RouteLane, RoutePhase, SubjectRule};

@@ -18,6 +18,7 @@ use ringmesh_proto::route::pool_index;
 use ringmesh_ring::{Time, Token};
 use ringmesh_transport::{Compression, Mode, Transport};
 
+use super::heartbeat::Heartbeat;
 use super::interest::{InterestView, RouteInterest, Update};
 use crate::Publisher;
 
@@ -129,7 +130,7 @@ pub struct PingSent {
     pub at: Time,
     /// The barrier round that waits for the PONG; `None` for a keepalive.
     pub round: Option<Token>,
-    /// The PING is for monitoring or a fence group, so it does not count towards `ping_max`.
+    /// The PING is a heartbeat, or for monitoring or a fence group. `ping_max` does not count it.
     pub is_probe: bool,
 }
 
@@ -163,6 +164,8 @@ pub struct Route {
     pub pongs_unread: u32,
     /// The last round trip measured.
     pub rtt: Duration,
+    /// Whether the peer has fallen silent.
+    pub heartbeat: Heartbeat,
     /// The outbound compression setting.
     pub compression: Compression,
     /// The number of remote subscriptions.
@@ -188,6 +191,7 @@ impl Route {
             pongs: VecDeque::new(),
             pongs_unread: 0,
             rtt: Duration::ZERO,
+            heartbeat: Heartbeat::default(),
             compression: Compression { mode: Mode::Off, thresholds: Vec::new() },
             subscriptions: 0,
         }

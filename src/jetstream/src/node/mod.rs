@@ -458,12 +458,6 @@ impl JetStream {
         self.ctx.streams.backlogs()
     }
 
-    /// The names of the cluster's members that send no heartbeats.
-    #[must_use]
-    pub fn offline_servers(&self) -> &[String] {
-        self.ctx.node.offline_servers()
-    }
-
     /// Packets for other shards of this server. They must arrive, and in order.
     pub fn take_packets(&mut self) -> impl Iterator<Item = (ShardId, Bytes)> {
         self.ctx.transport.local.drain(..)

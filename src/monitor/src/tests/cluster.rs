@@ -96,6 +96,7 @@ fn route(rid: u64, remote: &str, pool_index: Option<u16>, account: Option<&str>)
         last_activity: at(90),
         rtt: Duration::from_micros(459),
         silence: Duration::ZERO,
+        suspected_since: None,
         pending_bytes: 7,
         in_msgs: 1,
         out_msgs: 2,

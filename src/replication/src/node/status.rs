@@ -56,11 +56,6 @@ impl Node {
         self.shard.view.format_level
     }
 
-    /// The names of the members that send no heartbeats. Available on every shard.
-    pub fn offline_servers(&self) -> &[String] {
-        &self.shard.view.offline
-    }
-
     /// Whether the host should hold back writes to the group until [`Event::Committed`].
     pub fn is_congested(&self, group: GroupId) -> bool {
         self.shard.groups.is_congested(group)

@@ -278,8 +278,8 @@ pub struct Link {
     pub headers: bool,
     /// The shutdown state.
     pub closing: Closing,
-    /// Whether this is a route to a JetStream server that has stopped sending heartbeats.
-    pub is_silent: bool,
+    /// Whether this is a route whose peer has fallen silent. Queue groups prefer other members.
+    pub is_suspected: bool,
     /// Whether messages were queued in this turn.
     pub has_messages: bool,
     /// Whether the connection is closing and still has subscriptions to remove.
@@ -334,7 +334,7 @@ impl Link {
             out_bytes: 0,
             headers: false,
             closing: Closing::No,
-            is_silent: false,
+            is_suspected: false,
             has_messages: false,
             is_tearing_down: false,
             receive: ReceiveState::Idle,

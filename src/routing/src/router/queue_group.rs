@@ -47,8 +47,8 @@ enum Rank {
     Leafs,
     /// The cluster behind this gateway, which may be on another shard.
     Gateway(Owner),
-    /// Servers that seem to have failed; see [`is_avoided`].
-    Silent,
+    /// Members behind suspected routes; see [`is_avoided`].
+    Suspected,
 }
 
 impl Rank {
@@ -56,7 +56,9 @@ impl Rank {
     fn of(owner: Owner, links: &LinkTable, group: &Name) -> Self {
         match owner {
             Owner::Gateway(_) | Owner::ShardGateway(..) => Self::Gateway(owner),
-            Owner::Route(slot) if is_avoided(links, slot, group) => Self::Silent,
+            Owner::Route(slot) | Owner::RouteLeafs(slot, _) if is_avoided(links, slot, group) => {
+                Self::Suspected
+            }
             Owner::Import(Importer::Leaf(..)) => Self::Leafs,
             _ if owner.is_leaf() => Self::Leafs,
             _ => Self::Clients,
@@ -65,9 +67,10 @@ impl Rank {
 }
 
 /// Whether a route is the last choice for a group. The interest of a server that has failed
-/// silently stays until its routes time out, and would swallow a share of the direct gets.
+/// silently stays until its routes time out, and would swallow its share of the messages. A fence
+/// group has one member, and so no choice.
 pub(super) fn is_avoided(links: &LinkTable, route: ConnSlot, group: &Name) -> bool {
-    *group == *RESERVED_QUEUE && links.at(route).is_some_and(|link| link.is_silent)
+    links.at(route).is_some_and(|link| link.is_suspected) && !fence::is_group(group)
 }
 
 impl Router {
@@ -150,16 +153,12 @@ impl Publication<'_> {
         }
         let leafs = Allowed { rank: Rank::Leafs, ..allowed };
         let server = Allowed { rank: Rank::Server, ..allowed };
-        let is_get = *queue.name == *RESERVED_QUEUE;
-        let is_api = is_get || *queue.name == *API_QUEUE;
+        let is_api = *queue.name == *RESERVED_QUEUE || *queue.name == *API_QUEUE;
         let taken = is_api.then(|| self.draw(groups, queue, message, server, random)).flatten();
         let taken = taken.or_else(|| self.draw(groups, queue, message, allowed, random));
         let taken = taken.or_else(|| self.draw(groups, queue, message, leafs, random));
         let taken = taken.or_else(|| self.draw_cluster(groups, queue, message, allowed, random));
-        // Another shard's message is redirected instead, since that shard may have other routes.
-        let may_be_silent = is_get && !matches!(message.origin, Origin::Shard { .. });
-        let silent = may_be_silent.then_some(Allowed { rank: Rank::Silent, ..allowed });
-        let taken = taken.or_else(|| self.draw(groups, queue, message, silent?, random));
+        let taken = taken.or_else(|| self.draw_last(groups, queue, message, allowed, random));
         let Some(selected) = taken else { return };
         if !matches!(message.origin, Origin::Client { .. } | Origin::Internal) {
             self.targets.served.push(queue.name.clone());
@@ -167,6 +166,37 @@ impl Publication<'_> {
         if let Selected::Remote(target) = selected {
             self.targets.groups.push((target, queue.name.clone()));
         }
+    }
+
+    /// Finds a member if all the eligible ones are behind suspected routes.
+    ///
+    /// Other shards know only how many members this shard's routes have, and so keep sending their
+    /// share. Such a message goes to a client of this shard instead, or is left to be redirected to
+    /// another shard. That happens once, because the routes there may be suspected too.
+    #[cold]
+    fn draw_last(
+        &mut self,
+        groups: &mut Groups,
+        queue: &QueueMatch,
+        message: &Message<'_>,
+        allowed: Allowed,
+        random: u64,
+    ) -> Option<Selected> {
+        let suspected = Allowed { rank: Rank::Suspected, ..allowed };
+        groups.choose(queue, &self.eligible(suspected, queue, message), random)?;
+        if matches!(message.origin, Origin::Shard { .. }) {
+            let here = Allowed { here: true, ..allowed };
+            if let Some(selected) = self.draw(groups, queue, message, here, random) {
+                return Some(selected);
+            }
+            let is_on_other_shard = |member| {
+                matches!(self.owner(member), Some(Owner::Shard(_) | Owner::ShardRoutes(_)))
+            };
+            if !message.origin.is_redirected() && groups.others(queue).any(is_on_other_shard) {
+                return None;
+            }
+        }
+        self.draw(groups, queue, message, suspected, random)
     }
 
     /// Finds the nearest other cluster that has a member.

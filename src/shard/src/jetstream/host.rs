@@ -55,8 +55,6 @@ pub(crate) struct JetStreamHost {
     /// By barrier number, how many shards have not passed that barrier yet.
     barriers: BTreeMap<u32, usize>,
     phase: Phase,
-    /// The servers whose routes are marked as silent.
-    offline_servers: Vec<String>,
     /// The ring's registered buffers, kept in case a reload enables JetStream.
     registered_pool: Option<ringmesh_ring::RegisteredPool>,
 }
@@ -389,7 +387,6 @@ impl JetStreamDriver<'_> {
         self.serve_inbox(jetstream);
         jetstream.end_turn(self);
         self.update_backlogs(jetstream);
-        self.mark_silent_routes(jetstream.offline_servers());
         // Discard the remaining work, so that the next message or connection does not pay for it.
         jetstream.take_visits();
         work::take_incurred();
@@ -414,21 +411,6 @@ impl JetStreamDriver<'_> {
         } else {
             Schedule::Polling(jetstream.next_deadline())
         };
-    }
-
-    /// Steers direct gets away from the servers that JetStream knows to be offline.
-    fn mark_silent_routes(&mut self, offline: &[String]) {
-        if self.services.jetstream_host.offline_servers == offline {
-            return;
-        }
-        self.services.jetstream_host.offline_servers = offline.to_vec();
-        for slot in self.peers.routes.registered() {
-            let peer =
-                self.conns.sessions.route(*slot).and_then(|route| route.registration.as_deref());
-            if let (Some(peer), Some(link)) = (peer, self.conns.links.at_mut(*slot)) {
-                link.is_silent = offline.iter().any(|name| **name == *peer.remote_name);
-            }
-        }
     }
 
     /// Queues the requests that were forwarded to this shard. Each forwarding server bounds its

@@ -298,8 +298,6 @@ impl Metadata {
         // exchanges Raft messages.
         let membership =
             if self.peers.twin().is_none() { self.seat.identity().membership } else { None };
-        let members = self.feed.servers.values().filter(|server| server.state.is_member());
-        let offline = members.filter(|server| !self.peers.is_online(server.id));
         let view = View {
             node: shard.view.node,
             cluster: membership.map_or(0, |membership| membership.cluster),
@@ -307,7 +305,6 @@ impl Metadata {
             leader,
             is_observer: self.seat.is_observer(shard),
             servers: servers.collect(),
-            offline: offline.map(|server| server.profile.name.clone()).collect(),
         };
         if view.leader != shard.view.leader {
             shard.events.push(Event::MetadataLeaderChanged(view.leader));

@@ -162,6 +162,7 @@ impl RouteDriver<'_> {
         self.conns.lift_decompression_limit(slot);
         self.start_sync(slot);
         self.peers.routes.registered.push(slot);
+        self.schedule_heartbeat(token);
         set_peer(&mut self.subscriptions(), slot, peer);
         self.continue_sync();
         self.resume_parsing(slot);

@@ -1,10 +1,10 @@
-//! PING and PONG on routes: keepalive, RTT measurement and barriers.
+//! PING and PONG on routes: keepalive, heartbeats, RTT measurement and barriers.
 
 use std::time::Duration;
 
 use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::{ConnSlot, ShardId};
-use ringmesh_conn::route::{PINGS_MAX, PingSent, Route, RouteEvent, RoutePhase};
+use ringmesh_conn::route::{Heartbeat, PINGS_MAX, PingSent, Route, RouteEvent, RoutePhase, Signs};
 use ringmesh_conn::{Disconnect, Timer};
 use ringmesh_proto::encode;
 use ringmesh_ring::Token;
@@ -73,6 +73,7 @@ impl RouteDriver<'_> {
         let Some(route) = self.conns.sessions.route_mut(slot) else { return };
         let Some(ping) = route.pings.pop_front() else { return };
         route.rtt = self.cx.now - ping.at;
+        route.heartbeat.on_pong(route.rtt);
         let (rtt, was_last) = (route.rtt, route.pings.is_empty());
         if let Some(link) = self.conns.links.at_mut(slot) {
             link.unconfirmed_fences.confirm(ping.at);
@@ -91,8 +92,7 @@ impl RouteDriver<'_> {
         emit(self.cx, RouteEvent::Pong { conn, rtt });
     }
 
-    /// Sends PING on each route that has none outstanding, so that later reports have a recent RTT, and
-    /// show a silent peer long before the keepalive closes its route.
+    /// Sends PING on each route that has none outstanding, so that later reports have a recent RTT.
     pub(crate) fn probe_all(&mut self) {
         let ping = PingSent { at: self.cx.now, round: None, is_probe: true };
         for slot in self.peers.routes.registered().to_vec() {
@@ -100,6 +100,30 @@ impl RouteDriver<'_> {
                 send(self.conns, slot, ping);
             }
         }
+    }
+
+    pub(super) fn schedule_heartbeat(&mut self, token: Token) {
+        self.conns.timers.schedule(Heartbeat::next_tick(self.cx.now), token, Timer::RouteHeartbeat);
+    }
+
+    /// Probes a quiet route, and tells the router whether the route is suspected.
+    pub(crate) fn on_heartbeat(&mut self, token: Token) {
+        let slot = ConnSlot::of(token);
+        let now = self.cx.now;
+        let Some(link) = self.conns.links.get_mut(token) else { return };
+        let Some(route) = self.conns.sessions.route_mut(slot) else { return };
+        // A socket with room takes bytes even if the peer is gone. Only a full one shows progress.
+        let drains = link.refused && link.drains(now, Heartbeat::TICK);
+        let signs = Signs {
+            last_read_at: route.publisher.last_read_at,
+            is_excused: drains || route.is_behind(),
+        };
+        let needs_ping = route.heartbeat.on_tick(signs, now) && route.pings.is_empty();
+        link.is_suspected = route.heartbeat.suspected_since().is_some();
+        if needs_ping {
+            send(self.conns, slot, PingSent { at: now, round: None, is_probe: true });
+        }
+        self.schedule_heartbeat(token);
     }
 
     pub(super) fn schedule_first_ping(&mut self, token: Token) {

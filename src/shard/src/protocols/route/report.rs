@@ -71,6 +71,7 @@ fn route_report(monitor: &Monitor<'_>, slot: ConnSlot) -> Option<RouteReport> {
         last_activity: route.publisher.active_at.max(link.active_at),
         rtt: route.rtt,
         silence: route.silence(monitor.cx.now),
+        suspected_since: route.heartbeat.suspected_since(),
         pending_bytes: link.pending_bytes() as u64,
         in_msgs: route.publisher.in_msgs,
         out_msgs: link.out_msgs,
