@@ -50,11 +50,11 @@ counters! {
     total_routes,
     /// Clients closed as slow consumers.
     slow_consumers_clients,
-    /// Routes closed as slow consumers.
+    /// Times a route has missed its write deadline, shed, or been closed as a slow consumer.
     slow_consumers_routes,
-    /// Gateways closed as slow consumers.
+    /// Times a gateway has missed its write deadline, shed, or been closed as a slow consumer.
     slow_consumers_gateways,
-    /// Leaf nodes closed as slow consumers.
+    /// Times a leaf node has missed its write deadline, shed, or been closed as a slow consumer.
     slow_consumers_leafs,
     /// Clients closed as stale connections.
     stale_clients,
@@ -70,7 +70,7 @@ counters! {
     stale_leafs,
     /// Times backpressure has paused a publisher.
     stalled_clients,
-    /// Messages that a full route or gateway has dropped.
+    /// Messages that routes, gateways and leaf nodes have dropped as a last resort.
     shed_msgs,
     /// Messages matched against the subscriptions of this shard.
     routed_msgs,

@@ -48,7 +48,7 @@ pub enum ReadState {
 /// Why a connection is paused.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PauseReason {
-    /// All its recent recipients lag, and one of them is near its limit.
+    /// It fills a link to another server, or all its recent recipients lag and one is full.
     SlowRecipients,
     /// The mailboxes of these other shards are full.
     FullMailboxes(ShardSet),

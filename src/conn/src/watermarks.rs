@@ -24,6 +24,10 @@ const HARD_HIGH_WATER_MAX: usize = 24 << 20;
 /// One mailbox holds as much.
 const HEADROOM_MIN: usize = 8 << 20;
 
+/// The write deadlines without progress after which a link to a server is closed. nats-server gives
+/// up only after a whole attempt has moved no byte, which takes it between two and three.
+const SERVER_DEADLINES_MAX: u32 = 3;
+
 /// The watermarks for these limits.
 pub fn marks(limits: &OutboundLimits) -> PendingWatermarks {
     let max = limits.max_pending;
@@ -41,21 +45,28 @@ pub fn marks(limits: &OutboundLimits) -> PendingWatermarks {
 }
 
 impl EngineOptions {
-    fn limits_of(&self, link: &Link) -> &OutboundLimits {
-        if link.is_multiplexed() { &self.routes.outbound } else { &self.outbound }
-    }
-
     /// The `write_deadline` of a link.
     pub fn write_deadline_of(&self, link: &Link) -> Duration {
         match self.leaf_write_limit {
             Some(own) if link.kind.leaf().is_some() => own.deadline,
-            _ => self.limits_of(link).write_deadline,
+            _ if link.is_multiplexed() => self.routes.outbound.write_deadline,
+            _ => self.outbound.write_deadline,
         }
     }
 
     /// The watermarks of a link.
     pub fn marks_of(&self, link: &Link) -> PendingWatermarks {
-        marks(self.limits_of(link))
+        if link.leads_to_server() { self.server_marks() } else { marks(&self.outbound) }
+    }
+
+    /// The watermarks of routes, gateways and leaf nodes. As in nats-server, they are full at the
+    /// same size as a client, but hold more.
+    fn server_marks(&self) -> PendingWatermarks {
+        let max = self.routes.outbound.max_pending.min(self.max_pending_total / 2);
+        let max_pending = self.outbound.max_pending.min(max);
+        let marks = marks(&OutboundLimits { max_pending, ..self.outbound });
+        let drop = if self.drop_for_slow { marks.drop } else { usize::MAX };
+        PendingWatermarks { max, drop, ..marks }
     }
 
     /// Whether an open link is blocked and above its high-water mark.
@@ -65,27 +76,34 @@ impl EngineOptions {
             && link.pending_bytes() > self.marks_of(link).high_water_of(link)
     }
 
-    /// Whether a link exceeds `max_pending`, including protocol responses.
+    /// Whether a client exceeds `max_pending`, including protocol responses.
     pub fn is_overflowed(&self, link: &Link) -> bool {
-        let is_bounded = !link.is_multiplexed() && link.closing == Closing::No;
+        let is_bounded = !link.leads_to_server() && link.closing == Closing::No;
         is_bounded && link.queue.pending_bytes() > self.outbound.max_pending
     }
 
-    /// The start of the write deadline: the last progress or, if so configured, the start of the
-    /// batch.
-    pub fn late_since(&self, link: &Link) -> Time {
+    /// When the write deadline of a link began, and how many in a row it has to miss to be closed.
+    ///
+    /// Under `write_timeout: close` it begins with each batch, and otherwise with each progress.
+    pub fn write_patience(&self, link: &Link) -> (Time, u32) {
         let closes_on_deadline = match self.leaf_write_limit {
             Some(own) if link.kind.leaf().is_some() => own.closes_on_deadline,
             _ if link.is_multiplexed() => self.routes.closes_on_deadline,
             _ => self.closes_on_deadline,
         };
-        if closes_on_deadline { link.batch_at } else { link.progress_at }
+        if closes_on_deadline {
+            (link.batch_at, 1)
+        } else if link.leads_to_server() {
+            (link.progress_at, SERVER_DEADLINES_MAX)
+        } else {
+            (link.progress_at, 1)
+        }
     }
 
     /// Copies the options that the router reads per message.
     pub fn apply_to(&self, router: &mut Router) {
         router.marks = marks(&self.outbound);
-        router.route_marks = marks(&self.routes.outbound);
+        router.route_marks = self.server_marks();
         router.drop_for_slow = self.drop_for_slow;
         router.balancer.set_policy(self.queue_balance);
         router.trace = self.trace.is_some();

@@ -307,7 +307,7 @@ impl Engine {
             && self.flow.budget.is_empty()
             && self.flow.churn.is_empty()
             && self.routing.teardowns.is_empty()
-            && self.services.jetstream_host.is_idle(self.flow.backpressure.full_routes())
+            && self.services.jetstream_host.is_idle(&self.flow.backpressure.holds)
             && self.services.mqtt.is_idle()
             && self.flow.backpressure.is_idle();
         let is_sent = self.cx.events.is_empty()

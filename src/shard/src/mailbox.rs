@@ -8,7 +8,9 @@ use ringmesh_ring::{Time, Token};
 use ringmesh_routing::mailbox::{
     BatchedMessage, GroupLists, MessageBatch, RequestId, Run, ShardMessage, UnansweredRequest,
 };
-use ringmesh_routing::router::{CachedPublish, Message, Origin, RemoteTarget, Requester, names};
+use ringmesh_routing::router::{
+    CachedPublish, Message, Origin, Provenance, RemoteTarget, Requester, names,
+};
 
 use super::ShardEvent;
 use super::imports::responses::ImportedRequest;
@@ -84,7 +86,7 @@ impl MailboxDriver<'_> {
         let mut bodies_at = batch.bodies_read;
         self.routing.router.load.clear();
         while let Some((mut batched, run)) = batch.message(at, self.cx.mail.shard) {
-            let source = (batched.source, batched.message.account);
+            let source = (batched.source, batched.message.origin.provenance() != Provenance::Local);
             if last != Some(source) {
                 self.flow_control().report_load(last.replace(source));
             }
@@ -305,14 +307,14 @@ impl Engine {
             }
             ShardMessage::BarrierDone(token) => self.on_barrier_done(from, token),
             ShardMessage::UnansweredRequest(request) => self.mailbox().on_no_responders(&request),
-            ShardMessage::Backlog { publisher, fill } => {
-                self.flow_control().on_shard_backlog(from, publisher, fill)
+            ShardMessage::Recipients { publisher, all_lag } => {
+                self.flow_control().on_shard_recipients(from, publisher, all_lag);
             }
             ShardMessage::Throttle { publisher, is_throttled } => {
                 self.flow.backpressure.set_throttled(publisher, is_throttled);
             }
-            ShardMessage::FullRoutes { account, is_full } => {
-                self.flow.backpressure.on_full_routes(from, account, is_full);
+            ShardMessage::Hold { publisher, cause, is_held } => {
+                self.flow_control().on_hold(from, publisher, cause, is_held);
             }
             ShardMessage::OptionsApplied(applied) => {
                 self.routing.incoming.options_required =

@@ -78,7 +78,7 @@ fn cluster_name_cannot_inject_protocol_lines() {
 /// Its pending output is bounded and other connections are unaffected.
 #[test]
 fn a_leaf_node_that_reads_nothing_is_closed_as_a_slow_consumer() {
-    let hub = Hub::start(Kind::SHARDED, "", "max_pending: 2MB");
+    let hub = Hub::start(Kind::SHARDED, "write_deadline: 200ms", "max_pending: 2MB");
     let mut leaf = hub.raw("");
     leaf.send("LS+ x\r\nPING\r\n");
     leaf.await_text("PONG\r\n");
@@ -90,6 +90,40 @@ fn a_leaf_node_that_reads_nothing_is_closed_as_a_slow_consumer() {
         hub.broker.log().contains("Slow Consumer Detected").then_some(())
     });
     assert!(closed.is_some(), "{}", hub.broker.log());
+    hub.broker.await_log("Leafnode connection closed: Slow Consumer (Write Deadline)");
+}
+
+/// Whichever shard has the publisher, in the leaf node's account or one that it imports from.
+#[test]
+fn a_full_leaf_node_connection_slows_its_publishers_and_loses_nothing() {
+    const COUNT: usize = 60;
+    let accounts = "max_pending: 2MB\nmax_pending_total: 24MB\nwrite_deadline: 1h\naccounts {\n\
+        A { users: [{ user: a, password: a }], exports: [{ stream: x }] }\n\
+        B { users: [{ user: b, password: b }]\n\
+            imports: [{ stream { account: A, subject: x } }] } }";
+    for login in [r#""user":"a","pass":"a""#, r#""user":"b","pass":"b""#] {
+        let hub = Hub::start(Kind::SHARDED, "", accounts);
+        let mut leaf = hub.raw(r#","user":"b","pass":"b""#);
+        leaf.send("LS+ x\r\nPING\r\n");
+        leaf.await_text("PONG\r\n");
+        let publishers = [0, 1].map(|_| client_of(&hub.broker, login)).map(|mut publisher| {
+            // The publisher also has a recipient that keeps up.
+            publisher.subscribe("status");
+            std::thread::spawn(move || {
+                for _ in 0..COUNT {
+                    publisher.publish("status", "");
+                    publisher.message();
+                    publisher.publish("x", vec![b'x'; 250_000]);
+                }
+                publisher.flush();
+            })
+        });
+        let varz = || hub.broker.monitor("/varz");
+        assert!(poll(|| (varz()["stalled_clients"].as_u64() > Some(1)).then_some(())).is_some());
+        (0..2 * COUNT).for_each(|_| _ = leaf.await_text("xxxxxxxx\r\n"));
+        publishers.into_iter().for_each(|publisher| publisher.join().unwrap());
+        assert_eq!(varz()["slow_consumers"], 0);
+    }
 }
 
 /// A hub and the directory of its configuration.

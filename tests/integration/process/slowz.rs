@@ -58,15 +58,16 @@ fn a_route_to_a_stopped_server_stalls() {
 }
 
 #[test]
-fn a_full_route_sheds_only_the_account_that_fills_it() {
+fn a_route_sheds_only_the_account_that_fills_it() {
     let start = |name: &str, routes: &str| {
         let cluster = format!(
-            "cluster {{ name: c, listen: {{route}}, pool_size: 1, max_pending: 4MB, \
-             write_deadline: 1h, routes: [{routes}] }}"
+            "cluster {{ name: c, listen: {{route}}, pool_size: 1, write_deadline: 1h, \
+             routes: [{routes}] }}"
         );
         let accounts = "accounts { A { users: [{ user: ann, password: pw }] }, \
                         B { users: [{ user: bob, password: pw }] } }";
-        Broker::new(&format!("{LIMITS}server_name: {name}\n{cluster}\n{accounts}"))
+        let limits = format!("{LIMITS}max_pending_total: 16MB");
+        Broker::new(&format!("{limits}\nserver_name: {name}\n{cluster}\n{accounts}"))
     };
     let near = start("near", "");
     let far = start("far", &format!("nats://{}", near.address(Listener::Route)));
@@ -77,22 +78,26 @@ fn a_full_route_sheds_only_the_account_that_fills_it() {
         (publisher, subscriber)
     });
     far.signal("STOP");
-    // The publisher cannot be paused, because its own subscription keeps up.
-    ann.subscribe("feed");
+    // Pausing does not help against publishers that send one message each.
+    let mut publishers = Vec::new();
     let shed = poll(|| {
-        for _ in 0..4 {
-            ann.publish("feed", vec![b'x'; 100_000]);
-            assert_eq!(ann.message().payload.len(), 100_000);
-        }
+        let mut publisher = near.login("ann", "pw");
+        publisher.publish("feed", vec![b'x'; 1_000_000]);
+        publishers.push(publisher);
         Some(near.monitor("/slowz")["incidents"][0].clone()).filter(|last| last["type"] == "shed")
     });
     let shed = shed.expect("the route sheds");
     assert_eq!([&shed["kind"], &shed["name"], &shed["account"]], ["Router", "far", "A"]);
     assert!(shed["shed_msgs"].as_u64() > Some(0), "{shed}");
     near.await_log("sheds messages of account A");
+    assert!(near.monitor("/varz")["slow_consumer_stats"]["routes"].as_u64() > Some(0));
+    // The request is shed, but it has a responder. A status would arrive before the next message.
+    ann.subscribe("inbox");
+    ann.publish_with_reply("feed", "inbox", "");
+    ann.publish("inbox", "next");
+    assert_eq!(ann.message().text(), "next");
     bob.publish("feed", "kept");
     bob.flush();
-    assert_eq!(near.monitor("/varz")["stalled_clients"], 0);
     far.signal("CONT");
     assert_eq!(far_bob.message().text(), "kept");
 }

@@ -36,8 +36,9 @@ pub struct Cluster {
     /// Counts server starts.
     incarnations: u64,
     pub dials: u64,
-    /// The limit of each connection, and that of a whole server, for the servers that start next.
+    /// The limits of a client, a route and a whole server, for the servers that start next.
     pub max_pending: usize,
+    pub route_max_pending: usize,
     pub max_pending_total: usize,
 }
 
@@ -71,6 +72,7 @@ impl Cluster {
             incarnations: 0,
             dials: 0,
             max_pending: 64 << 20,
+            route_max_pending: 512 << 20,
             max_pending_total: 1 << 30,
         }
     }
@@ -400,7 +402,7 @@ impl Cluster {
             accounts: Arc::default(),
             routes: RouteOptions {
                 enabled: true,
-                outbound,
+                outbound: OutboundLimits { max_pending: self.route_max_pending, ..outbound },
                 ping_interval: self.shape.ping_interval,
                 pool_size: self.shape.pool_size.unwrap_or(1),
                 barrier: self.shape.barrier,

@@ -1,5 +1,6 @@
-//! Backpressure with random rates and topologies. A recipient that keeps up never waits for one
-//! that does not, and a producer whose recipients are all slower loses nothing.
+//! Backpressure with random rates and topologies. A recipient that keeps up never waits for a slow
+//! client, a producer whose recipients are all slower loses nothing, and neither does one that
+//! fills a route.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -15,6 +16,7 @@ use super::{range, replay_hint};
 use crate::wire::{self, ServerOp};
 
 const MAX_PENDING: usize = 512 << 10;
+const ROUTE_MAX_PENDING: usize = 2 << 20;
 /// Publishers write and subscribers read once per step. Rates are in bytes per step.
 const STEP: Duration = Duration::from_millis(1);
 const DELAY_MAX: Duration = Duration::from_millis(3);
@@ -54,6 +56,7 @@ impl World {
         };
         let mut cluster = Cluster::new(shape, options);
         cluster.max_pending = MAX_PENDING;
+        cluster.route_max_pending = ROUTE_MAX_PENDING;
         cluster.max_pending_total = memory_limits[rng.below(memory_limits.len())];
         (0..cluster.shape.nodes).for_each(|node| cluster.start(node));
         while cluster.defect().is_some() {
@@ -64,7 +67,12 @@ impl World {
 
     /// Connects to a random shard of one of the first `nodes` servers.
     fn connect(&mut self, nodes: usize) -> Peer {
-        let address = self.cluster.client_address(self.rng.below(nodes));
+        let node = self.rng.below(nodes);
+        self.connect_to(node)
+    }
+
+    fn connect_to(&mut self, node: usize) -> Peer {
+        let address = self.cluster.client_address(node);
         for _ in 0..self.rng.below(3) {
             self.cluster.sim.world().dial(address).finish();
         }
@@ -75,7 +83,12 @@ impl World {
 
     /// Adds a subscriber, and returns its index. `interest` may include a queue group.
     fn subscribe(&mut self, nodes: usize, interest: &str, rate: Option<usize>) -> usize {
-        let peer = self.connect(nodes);
+        let node = self.rng.below(nodes);
+        self.subscribe_at(node, interest, rate)
+    }
+
+    fn subscribe_at(&mut self, node: usize, interest: &str, rate: Option<usize>) -> usize {
+        let peer = self.connect_to(node);
         peer.send(format!("SUB {interest} 1\r\n").as_bytes());
         self.cluster.run_for(STEP);
         let unread = Vec::new();
@@ -139,9 +152,6 @@ struct Source {
 fn run_beside_slow_recipients(seed: u64) -> Counters {
     let mut world = World::new(seed, &[1 << 30, MAX_PENDING]);
     let nodes = world.cluster.shape.nodes;
-    // The routes to the last server may be the slow recipients, and then its clients are too.
-    let has_slow_routes = world.rng.below(3) == 0;
-    let near = nodes - usize::from(has_slow_routes);
     let mut sources = Vec::new();
     for number in 0..=world.rng.below(2) {
         let len = [200, 1_500, 9_000][world.rng.below(3)];
@@ -153,31 +163,20 @@ fn run_beside_slow_recipients(seed: u64) -> Counters {
         }
         let healthy = match world.rng.below(4) {
             0 => None,
-            1 => Some((world.subscribe(near, &format!("bulk.{number}"), None), None)),
+            1 => Some((world.subscribe(nodes, &format!("bulk.{number}"), None), None)),
             _ => {
                 let interval = 1 + world.rng.below(150);
-                Some((world.subscribe(near, &format!("tick.{number}"), None), Some(interval)))
+                Some((world.subscribe(nodes, &format!("tick.{number}"), None), Some(interval)))
             }
         };
-        sources.push(Source { peer: world.connect(near), len, per_step, healthy, sent: 0 });
+        sources.push(Source { peer: world.connect(nodes), len, per_step, healthy, sent: 0 });
     }
     // A quiet client starts late. It also writes to the slow subscribers, before its first tick.
-    let quiet = world.connect(near);
-    let listener = world.subscribe(near, "quiet", None);
+    let quiet = world.connect(nodes);
+    let listener = world.subscribe(nodes, "quiet", None);
     let quiet_from = 50 + world.rng.below(100);
     let steps = 200;
-    // A slow route sends its whole backlog whenever it is healed, so only a lasting cut fills it.
-    let cut_from = if seed.is_multiple_of(4) { steps } else { 40 };
     for step in 0..steps {
-        if has_slow_routes {
-            for node in 0..near {
-                if step % 10 == 0 && step < cut_from {
-                    world.cluster.heal(node, near);
-                } else {
-                    world.cluster.partition(node, near);
-                }
-            }
-        }
         for (number, source) in sources.iter_mut().enumerate() {
             match source.healthy {
                 Some((_, None)) => source.sent += source.per_step,
@@ -204,7 +203,6 @@ fn run_beside_slow_recipients(seed: u64) -> Counters {
         assert!(received >= sent, "reader {reader} has {received} of {sent} messages");
     }
     let counters = world.counters();
-    world.cluster.sim.world().heal_all();
     world.cluster.end();
     counters
 }
@@ -213,19 +211,66 @@ fn run_beside_slow_recipients(seed: u64) -> Counters {
 fn a_recipient_that_keeps_up_does_not_wait_for_one_that_lags() {
     let seeds = range("SEED");
     let mut sum = Counters::default();
-    // With this seed, a route in a shard's first slot must not displace a subscriber that keeps up.
-    let regression = seeds.is_none().then_some(136);
-    for seed in seeds.clone().unwrap_or(0..30).chain(regression) {
+    for seed in seeds.clone().unwrap_or(0..30) {
         let _hint = replay_hint("a_recipient_that_keeps_up_does_not_wait_for_one_that_lags", seed);
         sum.merge(&run_beside_slow_recipients(seed));
     }
-    let outcomes = [sum.stalled_clients, sum.slow_consumers_clients, sum.shed_msgs];
-    assert!(seeds.is_some() || !outcomes.contains(&0), "paused, closed, shed: {outcomes:?}");
+    let outcomes = [sum.stalled_clients, sum.slow_consumers_clients];
+    assert!(seeds.is_some() || !outcomes.contains(&0), "paused, closed: {outcomes:?}");
 }
 
 #[test]
 fn a_producer_whose_recipients_are_all_slower_loses_nothing() {
     run_with_only_slow_recipients(range("SEED").unwrap_or(0..10));
+}
+
+#[test]
+fn a_full_link_slows_only_the_publishers_that_fill_it() {
+    for seed in range("SEED").unwrap_or(0..10) {
+        let _hint = replay_hint("a_full_link_slows_only_the_publishers_that_fill_it", seed);
+        run_with_a_cut_route(seed);
+    }
+}
+
+/// The routes to the last server carry nothing for a while. A publisher of bulk data and one of
+/// small messages both feed a subscriber behind them, and one of their own that keeps up.
+fn run_with_a_cut_route(seed: u64) {
+    const STEPS: usize = 600;
+    let mut world = World::new(seed, &[4 * ROUTE_MAX_PENDING]);
+    let far = world.cluster.shape.nodes - 1;
+    let remote = world.subscribe_at(far, "far.*", None);
+    let [status, local] = ["status", "local"].map(|subject| world.subscribe_at(0, subject, None));
+    let [heavy, light] = [(); 2].map(|()| world.connect(1));
+    world.cluster.run_for(STEP);
+    world.cluster.partition(0, far);
+    let len = [500, 9_000, 40_000][world.rng.below(3)];
+    let mut bulk = 0;
+    for step in 0..STEPS {
+        // Unless it is slowed, this is more than the memory limit.
+        for _ in 0..40_000 / len {
+            if heavy.unsent() < 100_000 {
+                world.publish(&heavy, "far.bulk", len);
+                bulk += 1;
+            }
+        }
+        if step % 100 == 0 {
+            world.publish(&heavy, "status", 8);
+            world.publish(&light, "far.small", 8);
+        }
+        // What a client sends elsewhere does not count against it.
+        world.publish(&light, "local", 8_000);
+        world.step();
+    }
+    let Reader { received, longest_delay, .. } = world.readers[local];
+    assert!(received == STEPS && longest_delay <= DELAY_MAX, "{received}, {longest_delay:?}");
+    assert!(bulk * len > ROUTE_MAX_PENDING, "the publisher was stopped before the limit");
+    assert!(bulk * len < 2 * ROUTE_MAX_PENDING, "{bulk} messages of {len} bytes");
+    world.cluster.heal(0, far);
+    (0..200).for_each(|_| world.step());
+    assert_eq!(world.readers[remote].received, bulk + STEPS / 100);
+    assert_eq!(world.readers[status].received, STEPS / 100);
+    assert_eq!(world.counters().slow_consumers(), 0);
+    world.cluster.end();
 }
 
 #[test]

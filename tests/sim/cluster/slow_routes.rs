@@ -132,6 +132,11 @@ fn stalled_route_is_closed_at_the_write_deadline_and_redialled() {
         pair.cluster.partition(0, 1);
         pair.flood();
         pair.advance(LONGER_THAN_THE_DEADLINE);
+        if !closes_on_deadline {
+            pair.advance(LONGER_THAN_THE_DEADLINE);
+            assert_eq!(pair.ended(), [], "only two deadlines have passed");
+            pair.advance(SHORTER_THAN_THE_DEADLINE);
+        }
         assert_eq!(pair.ended(), [CloseReason::SlowConsumerWriteDeadline]);
         pair.cluster.heal(0, 1);
         pair.advance_until("a mesh", |pair| pair.cluster.defect().is_none());
@@ -140,6 +145,16 @@ fn stalled_route_is_closed_at_the_write_deadline_and_redialled() {
         pair.publisher.publish(&mut pair.history, "a.b", 0);
         pair.advance_until("a message", |pair| pair.has_everything());
     }
+}
+
+#[test]
+fn route_loses_nothing_in_pauses_of_two_write_deadlines() {
+    let mut pair = Pair::new(false, RARELY);
+    pair.flood();
+    (0..2).for_each(|_| pair.trickle(2 * LONGER_THAN_THE_DEADLINE));
+    pair.advance_until("the messages", |pair| pair.has_everything());
+    assert_eq!(pair.ended(), []);
+    assert_eq!(pair.cluster.reports(0)[0].counters.slow_consumers_routes, 4);
 }
 
 #[test]

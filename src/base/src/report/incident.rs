@@ -16,7 +16,7 @@ pub enum IncidentKind {
     Stall,
     /// The recipient was closed.
     SlowConsumer(CloseReason),
-    /// A route or gateway has dropped this many messages since its previous incident of this kind.
+    /// A link to a server has dropped this many messages since its previous incident of this kind.
     Shed(u64),
 }
 

@@ -136,7 +136,7 @@ pub const PING_INTERVAL_MAX: Duration = Duration::from_secs(30);
 /// Must equal nats-server's default, because both ends of a route have to agree.
 pub(super) const POOL_SIZE_DEFAULT: u16 = 3;
 
-/// Four times the client default, because a route carries the traffic of many clients.
-pub(super) const MAX_PENDING_DEFAULT: u64 = 256 << 20;
+/// Eight times the client default, because a route carries the traffic of many clients.
+pub(super) const MAX_PENDING_DEFAULT: u64 = 512 << 20;
 
 pub(super) const AUTH_TIMEOUT_DEFAULT: Duration = Duration::from_secs(2);

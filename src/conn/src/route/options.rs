@@ -16,7 +16,7 @@ impl Default for RouteOptions {
         Self {
             enabled: false,
             outbound: OutboundLimits {
-                max_pending: 256 << 20,
+                max_pending: 512 << 20,
                 write_deadline: Duration::from_secs(10),
             },
             closes_on_deadline: false,

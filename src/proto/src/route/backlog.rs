@@ -1,56 +1,68 @@
-//! The line by which a server tells a peer that the recipients of its messages are lagging.
+//! The lines by which a server asks a peer to slow down its publishers.
 //!
 //! ```text
-//! +OK BACKLOG 7     all recipients lag, and the fullest queue is at 7/16 of its pause mark
-//! +OK BACKLOG -     a recipient keeps up
+//! +OK BACKLOG lag     all recent recipients of this connection's messages lag
+//! +OK BACKLOG full    so they do, and one is about to overflow
+//! +OK BACKLOG -       one of them keeps up
+//! +OK HOLD ACC        the messages of account ACC go on to a link that is at its limit
+//! +OK RELEASE ACC     that link has room again
 //! ```
 //!
 //! nats-server ignores the rest of a line that begins with `+OK`, so nothing is negotiated.
 
 use super::RouteOp;
 
-/// How far a lagging recipient's queue has grown, in sixteenths of the size at which publishers
-/// wait for it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Fill(u8);
-
-impl Fill {
-    /// The recipient is no reason to wait.
-    pub const EMPTY: Self = Self(0);
-    /// The recipient is at its pause mark, or beyond.
-    pub const FULL: Self = Self(16);
-
-    /// This many sixteenths, or [`FULL`](Self::FULL) if that is less.
-    #[must_use]
-    pub fn new(sixteenths: usize) -> Self {
-        u8::try_from(sixteenths).map_or(Self::FULL, Self).min(Self::FULL)
-    }
-
-    /// The number of sixteenths.
-    #[must_use]
-    pub const fn get(self) -> usize {
-        self.0 as usize
-    }
+/// What a server tells a peer about the messages that it gets from it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Backlog<'a> {
+    /// How the recipients of the whole connection are doing.
+    Recipients(Recipients),
+    /// Whether the publishers of one account must wait, whomever else they feed.
+    Hold {
+        /// The account's name, not validated.
+        account: &'a [u8],
+        /// False ends the hold.
+        is_held: bool,
+    },
 }
 
-/// Appends the line that reports the fill of the peer's recipients; `None` if one keeps up.
-pub fn encode_backlog(out: &mut Vec<u8>, fill: Option<Fill>) {
-    out.extend_from_slice(b"+OK BACKLOG ");
-    match fill {
-        None => out.push(b'-'),
-        Some(Fill(digit @ 0..10)) => out.push(b'0' + digit),
-        Some(Fill(number)) => out.extend_from_slice(&[b'0' + number / 10, b'0' + number % 10]),
-    }
+/// How the recent recipients of a connection's messages are doing.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Recipients {
+    /// At least one keeps up.
+    #[default]
+    KeepUp,
+    /// All of them lag.
+    Lag,
+    /// All of them lag, and one is about to overflow.
+    Full,
+}
+
+/// Appends the line for a report.
+pub fn encode_backlog(out: &mut Vec<u8>, backlog: Backlog<'_>) {
+    let (verb, argument): (&[u8], &[u8]) = match backlog {
+        Backlog::Recipients(Recipients::KeepUp) => (b"+OK BACKLOG ", b"-"),
+        Backlog::Recipients(Recipients::Lag) => (b"+OK BACKLOG ", b"lag"),
+        Backlog::Recipients(Recipients::Full) => (b"+OK BACKLOG ", b"full"),
+        Backlog::Hold { account, is_held: true } => (b"+OK HOLD ", account),
+        Backlog::Hold { account, is_held: false } => (b"+OK RELEASE ", account),
+    };
+    out.extend_from_slice(verb);
+    out.extend_from_slice(argument);
     out.extend_from_slice(b"\r\n");
 }
 
 /// Parses the arguments of `+OK`; `None` if they are no report.
-pub(super) fn parse(args: &[u8]) -> Option<RouteOp<'static>> {
-    let fill = match args.trim_ascii().strip_prefix(b"BACKLOG ")? {
-        b"-" => None,
-        digits => Some(Fill::new(str::from_utf8(digits).ok()?.parse().ok()?)),
-    };
-    Some(RouteOp::Backlog(fill))
+pub(super) fn parse(args: &[u8]) -> Option<RouteOp<'_>> {
+    let mut words = args.trim_ascii().splitn(2, |byte| *byte == b' ');
+    Some(RouteOp::Backlog(match (words.next()?, words.next()?) {
+        (b"BACKLOG", b"-") => Backlog::Recipients(Recipients::KeepUp),
+        (b"BACKLOG", b"lag") => Backlog::Recipients(Recipients::Lag),
+        (b"BACKLOG", b"full") => Backlog::Recipients(Recipients::Full),
+        (b"HOLD", account) => Backlog::Hold { account, is_held: true },
+        (b"RELEASE", account) => Backlog::Hold { account, is_held: false },
+        _ => return None,
+    }))
 }
 
 #[cfg(test)]
@@ -60,13 +72,14 @@ mod tests {
 
     #[test]
     fn reports_are_parsed_and_other_arguments_ignored() {
-        for fill in (0..=16).map(Fill::new).map(Some).chain([None]) {
+        let recipients = [Recipients::KeepUp, Recipients::Lag, Recipients::Full];
+        let holds = [true, false].map(|is_held| Backlog::Hold { account: b"$G", is_held });
+        for backlog in recipients.map(Backlog::Recipients).into_iter().chain(holds) {
             let mut line = Vec::new();
-            encode_backlog(&mut line, fill);
-            let expected = Step::Op { op: RouteOp::Backlog(fill), line_len: line.len() };
+            encode_backlog(&mut line, backlog);
+            let expected = Step::Op { op: RouteOp::Backlog(backlog), line_len: line.len() };
             assert_eq!([next(&line, true), next_of_leaf(&line)], [expected; 2]);
         }
-        assert_eq!(parse(b"BACKLOG 1000"), Some(RouteOp::Backlog(Some(Fill::FULL))));
-        assert_eq!([parse(b""), parse(b"BACKLOG"), parse(b"BACKLOG x")], [None; 3]);
+        assert_eq!([parse(b""), parse(b"HOLD"), parse(b"BACKLOG x")], [None; 3]);
     }
 }

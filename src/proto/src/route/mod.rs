@@ -26,7 +26,7 @@ mod leaf;
 mod naming;
 mod queues;
 
-pub use backlog::{Fill, encode_backlog};
+pub use backlog::{Backlog, Recipients, encode_backlog};
 pub use encode::{RoutedHead, encode_interest, encode_leaf_interest, interest_len_max};
 pub use leaf::next_of_leaf;
 pub use naming::{node_hash, pool_index};
@@ -49,8 +49,8 @@ pub enum RouteOp<'a> {
     Pong,
     /// `+OK`, ignored.
     Ok,
-    /// `+OK BACKLOG`, a Ringmesh extension: see [`encode_backlog`].
-    Backlog(Option<Fill>),
+    /// `+OK` with a report, a Ringmesh extension.
+    Backlog(Backlog<'a>),
     /// `-ERR text`, which closes the connection with [`CloseReason::ParseError`].
     Err(&'a [u8]),
     /// `SUB`, `A+` or `A-`, which mean something to clients and gateways only.

@@ -20,7 +20,6 @@ use ringmesh_auth::permissions::Principal;
 use ringmesh_base::ids::{AccountId, ConnSlot, ShardId, ShardSet};
 use ringmesh_base::report::{MessageTrace, Step};
 use ringmesh_base::subject::{NameBuf, Subject, SubjectBuf};
-use ringmesh_proto::route::Fill;
 use ringmesh_ring::{Doorbell, OwnedSocket, Time, Token};
 use rtrb::{Consumer, Producer, PushError, RingBuffer};
 
@@ -87,12 +86,12 @@ pub enum ShardMessage {
     BarrierDone(Token),
     /// A request from the receiver's client had no responder.
     UnansweredRequest(UnansweredRequest),
-    /// How a publisher's recipients on the sending shard are doing.
-    Backlog {
+    /// How a publisher's recent recipients on the sending shard are doing.
+    Recipients {
         /// A connection of the receiving shard.
         publisher: Token,
-        /// The largest backlog, if all of them lag; `None` withdraws that report.
-        fill: Option<Fill>,
+        /// Whether none of them keeps up.
+        all_lag: bool,
     },
     /// A publisher must wait for its account's JetStream queue, or may continue.
     Throttle {
@@ -101,12 +100,14 @@ pub enum ShardMessage {
         /// Whether the publisher must wait.
         is_throttled: bool,
     },
-    /// An account's JetStream has filled a route of the sending shard, or that route has drained.
-    FullRoutes {
-        /// The account.
-        account: AccountId,
-        /// Whether the account's JetStream must wait.
-        is_full: bool,
+    /// A publisher has added too much to a full queue of the sending shard, or may continue.
+    Hold {
+        /// A connection of the receiving shard, or the token of the server's own messages.
+        publisher: Token,
+        /// The queue.
+        cause: HoldCause,
+        /// False ends the hold.
+        is_held: bool,
     },
     /// The sender has applied this many option updates. Its later messages may name accounts that
     /// the latest one added.
@@ -123,6 +124,15 @@ pub enum ShardMessage {
         /// The events.
         steps: Vec<Step>,
     },
+}
+
+/// The queue for which a publisher is asked to wait.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum HoldCause {
+    /// The slowest of its recipients. The publisher waits only if none of the others keeps up.
+    Slowest,
+    /// An account's backlog on a link to another server. The publisher waits in any case.
+    Link(ConnSlot, AccountId),
 }
 
 /// Correlates the no-responders reports for one request.

@@ -8,7 +8,8 @@
 
 use std::time::Duration;
 
-use ringmesh_proto::route::Fill;
+use ringmesh_base::ids::AccountId;
+use ringmesh_proto::route::Recipients;
 use ringmesh_ring::Time;
 
 /// The time for which a recipient lags after catching up, as a multiple of the time that it was
@@ -24,8 +25,10 @@ pub struct Lag {
     behind_since: Option<Time>,
     /// The end of the lag that follows from earlier backlogs.
     until: Time,
-    /// The latest report of a peer server about the recipients behind it; `None` if one keeps up.
-    pub reported: Option<Fill>,
+    /// The latest report of a peer server about the recipients behind it.
+    pub reported: Recipients,
+    /// The accounts whose messages the peer server passes on to a link that is at its limit.
+    pub held_accounts: Vec<AccountId>,
     /// The peer server has sent a report, so it also acts on those of this server.
     pub peer_reports: bool,
 }
@@ -51,7 +54,7 @@ impl Lag {
     #[must_use]
     #[inline]
     pub fn keeps_up(&self, now: Time) -> bool {
-        self.behind_since.is_none() && self.until <= now && self.reported.is_none()
+        self.behind_since.is_none() && self.until <= now && self.reported == Recipients::KeepUp
     }
 }
 

@@ -39,11 +39,14 @@ const SEALED_EXTRA_BYTES: usize = 1 << 10;
 /// The batch size of a route whose socket keeps up. At least what one turn receives; otherwise the
 /// queue would outgrow the CPU cache despite spare bandwidth.
 const ROUTE_BATCH_BYTES_UNBLOCKED: usize = 1 << 20;
+/// The time without progress after which a peer has stopped reading. It covers a garbage
+/// collection, and the large steps in which a socket's send buffer becomes free.
+const STOPPED_AFTER: Duration = Duration::from_millis(500);
 
 /// Slow consumer limits of a connection.
 #[derive(Clone, Copy, Debug)]
 pub struct OutboundLimits {
-    /// Bytes above which the connection is closed as a slow consumer.
+    /// Bytes above which a client is closed, or the publishers of a link to a server wait.
     pub max_pending: usize,
     /// How long pending output may make no progress.
     pub write_deadline: Duration,
@@ -58,11 +61,11 @@ pub struct PendingWatermarks {
     pub high_water: usize,
     /// Above this, a recipient is slow regardless of its socket.
     pub hard_high_water: usize,
-    /// From this size, publishers that feed only lagging recipients wait.
+    /// From this size, a queue is full and slows its publishers.
     pub pause: usize,
-    /// Above this, `no_fast_producer_stall` drops a client's messages.
+    /// Above this, `no_fast_producer_stall` drops messages.
     pub drop: usize,
-    /// Above this, a client or leaf node is disconnected, and a route or gateway sheds.
+    /// Above this, a client is disconnected, and the publishers of a link to a server wait.
     pub max: usize,
     /// On a low-bandwidth route, the high-water mark is this many milliseconds of traffic.
     pub low_bandwidth_millis: u64,
@@ -246,7 +249,7 @@ pub struct Link {
     pub estimator: Option<Box<BandwidthEstimator>>,
     /// Whether the peer keeps up.
     pub lag: Lag,
-    /// What a route or gateway drops; `None` until it has been behind.
+    /// What a link to a server drops; `None` until it has had to.
     pub shedding: Option<Box<Shedding>>,
     /// The transport layers.
     pub wire: Wire,
@@ -449,10 +452,17 @@ impl Link {
         self.estimator.as_ref().and_then(|estimator| estimator.low_bandwidth())
     }
 
-    /// Whether this is a route or an outbound gateway, which sheds instead of overflowing.
+    /// Whether this is a route or an outbound gateway, which accounts share.
     #[must_use]
     pub const fn is_multiplexed(&self) -> bool {
         self.account_queues.is_some() || self.kind.is_outbound_gateway()
+    }
+
+    /// Whether this is a route, an outbound gateway or a leaf node connection. Many clients depend
+    /// on such a link, so it slows its publishers instead of overflowing.
+    #[must_use]
+    pub fn leads_to_server(&self) -> bool {
+        self.is_multiplexed() || self.kind.leaf().is_some()
     }
 
     /// Whether to wait for writability before building the next batch. A batch takes long on a
@@ -621,11 +631,10 @@ impl Link {
         self.pending_bytes() > 0 && now - self.progress_at < within
     }
 
-    /// How long the socket has been blocked without progress.
+    /// Whether the peer has stopped reading, rather than reading slowly.
     #[must_use]
-    pub fn stuck_for(&self, now: Time) -> Duration {
-        let is_stuck = self.refused || self.is_sending();
-        if is_stuck { now - self.progress_at } else { Duration::ZERO }
+    pub fn has_stopped(&self, now: Time) -> bool {
+        (self.refused || self.is_sending()) && now - self.progress_at >= STOPPED_AFTER
     }
 }
 

@@ -25,5 +25,5 @@ pub use pool::Pool;
 pub use queue::{Queue, SHARE_BYTES_MIN};
 pub use registered::{Eviction, RegisteredBlocks, RegisteredCounters};
 pub use shedding::Shedding;
-pub(crate) use shedding::{Admission, Cargo, Traffic};
+pub(crate) use shedding::{Cargo, Traffic};
 pub use unacked::{ACK_GONE, HOLDER_HEADER, Unacked};

@@ -12,7 +12,7 @@ use super::local_subjects::crosses_gateway;
 use super::origin::{Excluded, Provenance};
 use super::publish::{Delivery, Publication, headers_for, is_replication, size_of_body, write};
 use super::{Message, RemoteTarget, RemoteTargets, Router, fence};
-use crate::outbound::{Cargo, Closing, Link, LinkTable, Traffic};
+use crate::outbound::{Cargo, Closing, LinkTable, Traffic};
 use crate::sublist::Owner;
 
 /// The servers that a message must not reach.
@@ -149,6 +149,7 @@ impl Publication<'_> {
             let groups = leaf.groups.iter().map(|name| &**name);
             let audience = Audience { groups, plain: Plain::of(&message, leaf.has_plain) };
             self.router.send(self.links, leaf.slot, &imported, audience, &mut self.delivery);
+            self.router.load.note_import(leaf.slot);
         }
     }
 }
@@ -167,7 +168,7 @@ impl Router {
     }
 
     /// Queues a message on a route, gateway or leaf node connection, and counts it in `delivery`,
-    /// unless the link is closed or refuses it.
+    /// unless the link is closed. One that is shed counts too: it must not cause "no responders".
     pub(super) fn send<'g>(
         &mut self,
         links: &mut LinkTable,
@@ -180,17 +181,12 @@ impl Router {
         let Some((link, pool)) = links.writer(slot) else { return };
         let is_leaf = link.kind.leaf().is_some();
         let is_gateway = link.kind.is_outbound_gateway();
-        let is_admitted = if is_leaf {
-            self.admit_to_leaf(slot, link, message)
-        } else {
-            self.load.admit_to_route(slot, link, account, &self.route_marks, || cargo(message))
-        };
-        if !is_admitted {
-            return;
-        }
         delivery.routes += 1;
         delivery.leafs += u32::from(is_leaf);
         delivery.gateways += u32::from(is_gateway);
+        if !self.load.admit_to_server(slot, link, account, &self.route_marks, || cargo(message)) {
+            return;
+        }
         // A leaf node's clients respond to the reply subject that they see.
         if let Some(guard) = &mut link.guard
             && let (_, Some(reply)) = subject.delivered_as(reply)
@@ -231,19 +227,9 @@ impl Router {
             }
         }
     }
-
-    /// Records a delivery to a leaf node. Returns false if its queue overflows.
-    fn admit_to_leaf(&mut self, slot: ConnSlot, link: &Link, message: &Message<'_>) -> bool {
-        if link.queue.pending_bytes() + message.body.len() > self.marks.max {
-            self.overflowed.push(slot);
-            return false;
-        }
-        self.load.note(slot, link, message.account, link.is_slow(message.account, &self.marks));
-        true
-    }
 }
 
-/// A message as a route or gateway with a backlog sees it.
+/// A message as a link with a backlog sees it.
 fn cargo(message: &Message<'_>) -> Cargo {
     let traffic = match message.principal {
         _ if is_replication(message) => Traffic::Replication,

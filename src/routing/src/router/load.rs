@@ -1,14 +1,16 @@
-//! What the router observes about recipients while it delivers, for the engine's backpressure.
+//! What the router observes about recipients while it delivers, for the shard's backpressure.
 
 use ringmesh_base::ids::{AccountId, ConnSlot};
-use ringmesh_proto::route::Fill;
+use ringmesh_proto::route::Recipients;
 use ringmesh_ring::Time;
 
-use crate::outbound::{Admission, Cargo, Link, PendingWatermarks};
+use crate::outbound::{Cargo, Link, LinkTable, PendingWatermarks, Traffic};
 
-/// The maximum numbers of recipients that are recorded at a time.
+/// The recipients that keep up which are recorded at a time.
 const HEALTHY_MAX: usize = 4;
-const LAGGING_MAX: usize = 16;
+/// Backlogs are compared in steps of this size. Subscribers of one subject have nearly the same,
+/// and would otherwise take turns as the slowest with every message.
+const BACKLOG_STEP_BYTES: usize = 64 << 10;
 
 /// The recipients that the current publisher has reached.
 #[derive(Debug, Default)]
@@ -17,31 +19,53 @@ pub struct RecipientLoad {
     pub now: Time,
     /// The first few recipients that [keep up](crate::outbound::Lag::keeps_up).
     pub healthy: Vec<(ConnSlot, AccountId)>,
-    /// Some of the other recipients, including the one with the largest backlog.
-    pub lagging: Vec<(ConnSlot, AccountId)>,
-    /// That backlog, in bytes.
-    largest: usize,
+    /// The one among the others that is closest to overflowing.
+    slowest: Option<Slowest>,
     /// A lagging recipient has room for more at the moment.
     has_room: bool,
     /// A stream that keeps up has received a message.
     pub has_stored: bool,
-    /// Routes and gateways that the server's own messages have filled.
-    pub over: Vec<ConnSlot>,
+    /// What the publisher has added to links to other servers that have a backlog.
+    pub to_servers: Vec<Addition>,
     /// An account whose JetStream queue the publisher's messages have filled beyond its high-water
     /// mark.
     pub congested: Option<AccountId>,
     /// The [`work`](ringmesh_base::work) by which matching the last message exceeded its
     /// deliveries.
     pub excess_work: u64,
-    /// The messages that routes and gateways have shed since the start. Never cleared.
+    /// The messages that links have shed since the start. Never cleared.
     pub shed_msgs: u64,
+}
+
+/// Messages that a publisher has added to one queue.
+#[derive(Clone, Copy, Debug)]
+pub struct Addition {
+    /// The recipient.
+    pub slot: ConnSlot,
+    /// The account in which the recipient gets them.
+    pub account: AccountId,
+    /// Their number.
+    pub messages: u64,
+    /// Their size in the queue.
+    pub bytes: usize,
+    /// The recipient is a leaf node of another account, which imports them.
+    pub is_imported: bool,
+}
+
+/// A lagging recipient, and its counters before the publisher's messages.
+#[derive(Clone, Copy, Debug)]
+struct Slowest {
+    slot: ConnSlot,
+    account: AccountId,
+    urgency: usize,
+    out_msgs: u64,
+    pending_bytes: usize,
 }
 
 impl RecipientLoad {
     /// Starts over, for another publisher.
     pub fn clear(&mut self) {
         self.clear_recipients();
-        self.over.clear();
         self.congested = None;
         self.excess_work = 0;
     }
@@ -49,19 +73,41 @@ impl RecipientLoad {
     /// Forgets the recipients, once they have been recorded elsewhere.
     pub fn clear_recipients(&mut self) {
         self.healthy.clear();
-        self.lagging.clear();
-        self.largest = 0;
+        self.slowest = None;
         self.has_room = false;
         self.has_stored = false;
+        self.to_servers.clear();
     }
 
     /// Whether any recipient was reached.
     #[must_use]
     pub const fn has_recipients(&self) -> bool {
-        !self.healthy.is_empty() || !self.lagging.is_empty() || self.has_stored
+        !self.healthy.is_empty() || self.slowest.is_some() || self.has_stored
     }
 
-    /// Records a delivery. `is_slow` is the result of [`Link::is_slow`].
+    /// Whether nothing on this shard can be a reason for the publisher to wait.
+    #[must_use]
+    pub const fn is_light(&self) -> bool {
+        self.slowest.is_none() && self.to_servers.is_empty() && self.congested.is_none()
+    }
+
+    /// Whether there were recipients, and all of them are slow at the moment.
+    #[must_use]
+    pub const fn all_slow(&self) -> bool {
+        self.healthy.is_empty() && !self.has_room && self.slowest.is_some()
+    }
+
+    /// What the publisher has added to the lagging recipient that is closest to overflowing.
+    #[must_use]
+    pub fn to_slowest(&self, links: &LinkTable) -> Option<Addition> {
+        let Slowest { slot, account, out_msgs, pending_bytes, .. } = self.slowest?;
+        let link = links.at(slot)?;
+        let messages = link.out_msgs.saturating_sub(out_msgs);
+        let bytes = link.pending_of(account).saturating_sub(pending_bytes);
+        Some(Addition { slot, account, messages, bytes, is_imported: false })
+    }
+
+    /// Records a delivery, before it is queued. `is_slow` is the result of [`Link::is_slow`].
     #[inline]
     pub(super) fn note(&mut self, slot: ConnSlot, link: &Link, account: AccountId, is_slow: bool) {
         if is_slow || !link.lag.keeps_up(self.now) {
@@ -72,20 +118,32 @@ impl RecipientLoad {
     }
 
     fn note_lagging(&mut self, slot: ConnSlot, link: &Link, account: AccountId, is_slow: bool) {
-        self.has_room |= !is_slow && link.lag.reported <= Some(Fill::EMPTY);
-        let pending = link.pending_of(account);
-        let is_largest = pending > self.largest;
-        self.largest = self.largest.max(pending);
-        let is_full = self.lagging.len() == LAGGING_MAX;
-        if (is_largest || !is_full) && !self.lagging.contains(&(slot, account)) {
-            self.lagging.truncate(LAGGING_MAX - 1);
-            self.lagging.push((slot, account));
+        self.has_room |= !is_slow && link.lag.reported != Recipients::Full;
+        let pending_bytes = link.pending_of(account);
+        let urgency = match link.lag.reported {
+            _ if link.has_stopped(self.now) => 0,
+            // A link to a server does not overflow, but a client behind it can.
+            Recipients::KeepUp if link.leads_to_server() => usize::from(is_slow),
+            Recipients::KeepUp => pending_bytes / BACKLOG_STEP_BYTES,
+            // The client's own queue, on the other server, may hold as much again.
+            Recipients::Lag => 2 * pending_bytes / BACKLOG_STEP_BYTES,
+            Recipients::Full => usize::MAX,
+        };
+        match &mut self.slowest {
+            Some(known) if (known.slot, known.account) == (slot, account) => {
+                known.urgency = urgency
+            }
+            Some(known) if known.urgency >= urgency => {}
+            Some(_) | None => {
+                let out_msgs = link.out_msgs;
+                self.slowest = Some(Slowest { slot, account, urgency, out_msgs, pending_bytes });
+            }
         }
     }
 
-    /// Records a delivery to a route or gateway. Returns false if the messages are shed.
+    /// Records a delivery to a route, gateway or leaf node. Returns false if it is shed.
     #[inline]
-    pub(super) fn admit_to_route(
+    pub(super) fn admit_to_server(
         &mut self,
         slot: ConnSlot,
         link: &mut Link,
@@ -95,42 +153,45 @@ impl RecipientLoad {
     ) -> bool {
         let is_slow = link.is_slow(account, marks);
         self.note(slot, link, account, is_slow);
-        !(is_slow || link.lag.is_behind()) || self.admit_to_backlog(slot, link, marks, cargo())
+        if !is_slow && !link.lag.held_accounts.contains(&account) {
+            return true;
+        }
+        let cargo = cargo();
+        if cargo.traffic != Traffic::Replication {
+            self.add(slot, cargo);
+        }
+        let is_shedding = link.pending_of(account) > marks.drop
+            || link.shedding.as_ref().is_some_and(|shedding| shedding.is_active(self.now));
+        let is_shed = is_slow && is_shedding && cargo.traffic == Traffic::BestEffort;
+        if is_shed {
+            link.shedding.get_or_insert_default().count(cargo);
+            self.shed_msgs += cargo.messages;
+        }
+        !is_shed
     }
 
-    fn admit_to_backlog(
-        &mut self,
-        slot: ConnSlot,
-        link: &mut Link,
-        marks: &PendingWatermarks,
-        cargo: Cargo,
-    ) -> bool {
-        let has_backlog = link.pending_of(cargo.account) > marks.high_water_of(link);
-        let pending = link.pending_bytes();
-        match link.shedding.get_or_insert_default().admit(cargo, has_backlog, pending, marks.max) {
-            Admission::Queue => true,
-            Admission::QueueAndWait => {
-                if !self.over.contains(&slot) {
-                    self.over.push(slot);
-                }
-                true
+    fn add(&mut self, slot: ConnSlot, Cargo { account, messages, bytes, .. }: Cargo) {
+        match self.to_servers.last_mut() {
+            Some(last) if (last.slot, last.account) == (slot, account) => {
+                last.messages += messages;
+                last.bytes += bytes;
             }
-            Admission::Shed => {
-                self.shed_msgs += cargo.messages;
-                false
+            Some(_) | None => {
+                self.to_servers.push(Addition {
+                    slot,
+                    account,
+                    messages,
+                    bytes,
+                    is_imported: false,
+                });
             }
         }
     }
 
-    /// Whether nothing on this shard can be a reason for the publisher to wait.
-    #[must_use]
-    pub const fn is_light(&self) -> bool {
-        self.lagging.is_empty() && self.congested.is_none()
-    }
-
-    /// Whether there were recipients, and all of them are slow at the moment.
-    #[must_use]
-    pub const fn all_slow(&self) -> bool {
-        self.healthy.is_empty() && !self.has_room && !self.lagging.is_empty()
+    /// Records that the latest delivery, to the leaf node in `slot`, has crossed an import.
+    pub(super) fn note_import(&mut self, slot: ConnSlot) {
+        if let Some(last) = self.to_servers.last_mut() {
+            last.is_imported |= last.slot == slot;
+        }
     }
 }

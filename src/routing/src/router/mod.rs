@@ -50,7 +50,7 @@ pub use adapter::{Adapter, Outlet};
 pub use cached_publish::{CachedPublish, Recipient};
 pub use directory::{Directory, Peer};
 pub use interest::{InterestKey, WeightedInterest};
-pub use load::RecipientLoad;
+pub use load::{Addition, RecipientLoad};
 pub use local::{LocalInterest, Part, Sum, must_announce};
 pub use local_subjects::{
     SESSIONS, crosses_gateway, is_jetstream_subject, is_mqtt_session_subject, jetstream_subjects,
@@ -417,9 +417,9 @@ pub struct Router {
     hasher: FixedState,
     /// Shadow subscriptions for stream imports.
     shadows: shadows::Shadows,
-    /// The watermarks of clients and leaf nodes.
+    /// The watermarks of clients.
     pub marks: PendingWatermarks,
-    /// The watermarks of routes and gateways.
+    /// The watermarks of routes, gateways and leaf nodes.
     pub route_marks: PendingWatermarks,
     /// The recipients that the current publisher reached.
     pub load: RecipientLoad,

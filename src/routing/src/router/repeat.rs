@@ -367,7 +367,7 @@ impl Router {
         if to.is_route {
             // Only the messages of connections take the fast path, and never replication.
             let cargo = || Cargo { account, traffic: Traffic::BestEffort, messages: count, bytes };
-            if !self.load.admit_to_route(to.slot, link, account, &self.route_marks, cargo) {
+            if !self.load.admit_to_server(to.slot, link, account, &self.route_marks, cargo) {
                 // The flush reports the loss.
                 links.touch(to.slot);
                 return false;

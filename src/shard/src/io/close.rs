@@ -38,7 +38,7 @@ impl Closer<'_> {
         if link.closing != Closing::No {
             return;
         }
-        if link.lag.is_behind() || link.lag.reported.is_some() {
+        if !link.lag.keeps_up(self.cx.now) {
             self.flow.backpressure.note_progress();
         }
         let has_close_frame =

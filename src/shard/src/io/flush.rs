@@ -116,7 +116,7 @@ impl Writer<'_> {
 
     fn flush_link(&mut self, slot: ConnSlot, clock: &dyn Fn() -> Time) {
         let token = self.conns.links.token(slot);
-        let Some((link, pool)) = self.conns.links.with_pool(slot) else { return };
+        let Some(link) = self.conns.links.at_mut(slot) else { return };
         link.dirty = false;
         if std::mem::take(&mut link.has_messages) {
             link.active_at = self.cx.now;
@@ -136,7 +136,9 @@ impl Writer<'_> {
         {
             let recipient = Recipient { slot, link, sessions, accounts };
             incidents.on_shed(&recipient, self.cx.now, account, messages);
+            self.closer().count_slow_consumer(slot);
         }
+        let Some((link, pool)) = self.conns.links.with_pool(slot) else { return };
         if link.is_sending() {
             return;
         }
@@ -276,9 +278,6 @@ fn update_lag(link: &mut Link, options: &EngineOptions, now: Time) {
     // The lower mark of a low-bandwidth route is exceeded by a single large message.
     let is_behind = link.pending_bytes() > options.marks_of(link).high_water;
     link.lag.update(now, is_behind);
-    if !is_behind && let Some(shedding) = &mut link.shedding {
-        shedding.on_caught_up();
-    }
 }
 
 fn send_mode(link: &Link, batch: &Batch, is_writable: bool) -> SendMode {

@@ -19,7 +19,7 @@ use crate::JetStreamOpener;
 use crate::drivers::{FlowControl, JetStreamDriver, Pipeline};
 use crate::owners::Connections;
 use crate::scheduling::PublisherId;
-use crate::scheduling::full_routes::FullRoutes;
+use crate::scheduling::stalls::Holds;
 
 /// The JetStream of a shard. A build without the `jetstream` feature has none.
 pub enum JetStream {}
@@ -65,7 +65,7 @@ impl JetStreamHost {
         false
     }
 
-    pub(crate) fn is_idle(&self, _: &FullRoutes) -> bool {
+    pub(crate) fn is_idle(&self, _: &Holds) -> bool {
         true
     }
 }

@@ -32,7 +32,7 @@ use crate::drivers::{FlowControl, JetStreamDriver, Pipeline};
 use crate::imports::rules::ImportRules;
 use crate::owners::Connections;
 use crate::scheduling::PublisherId;
-use crate::scheduling::full_routes::FullRoutes;
+use crate::scheduling::stalls::Holds;
 use crate::subscriptions::cluster_barrier::BarrierWaiter;
 use crate::subscriptions::shard_barrier::JETSTREAM_BARRIER;
 use crate::{JetStreamOpener, ShardEvent};
@@ -111,9 +111,9 @@ fn is_audited(subject: &[u8]) -> bool {
 }
 
 /// Whether an account's messages must stay queued: JetStream cannot take them now, or the account's
-/// responses and deliveries fill a route. A small request could add a large response to that route.
-fn is_blocked(jetstream: &JetStream, full_routes: &FullRoutes, account: AccountId) -> bool {
-    jetstream.is_blocked(account) || full_routes.contains(account)
+/// responses and deliveries overfill a link. A small request could add a large response to it.
+fn is_blocked(jetstream: &JetStream, holds: &Holds, account: AccountId) -> bool {
+    jetstream.is_blocked(account) || holds.blocks_jetstream(account)
 }
 
 impl JetStreamHost {
@@ -137,12 +137,12 @@ impl JetStreamHost {
 
     /// Whether a run would find anything to do. JetStream also polls what other shards publish,
     /// such as the state of the disk, so a shard that is awake anyway runs it now and then.
-    fn is_due(&self, now: Time, full_routes: &FullRoutes) -> bool {
+    fn is_due(&self, now: Time, holds: &Holds) -> bool {
         let Schedule::Idle(deadline) = self.schedule else { return true };
         deadline.is_some_and(|at| at <= now)
             || now.since(self.ran_at) >= OVERDUE_AFTER
             || !matches!(self.phase, Phase::Running)
-            || !self.is_idle(full_routes)
+            || !self.is_idle(holds)
     }
 
     /// Whether JetStream must run even in a turn that yields to core NATS traffic. On a busy
@@ -191,14 +191,14 @@ impl JetStreamHost {
     }
 
     /// Whether any queued message can be processed now.
-    pub(crate) fn has_messages(&self, full_routes: &FullRoutes) -> bool {
+    pub(crate) fn has_messages(&self, holds: &Holds) -> bool {
         let Some(jetstream) = &self.jetstream else { return false };
-        self.inbox.has_work(|account| is_blocked(jetstream, full_routes, account))
+        self.inbox.has_work(|account| is_blocked(jetstream, holds, account))
     }
 
     /// Whether nothing is left for another turn.
-    pub(crate) fn is_idle(&self, full_routes: &FullRoutes) -> bool {
-        !self.has_messages(full_routes)
+    pub(crate) fn is_idle(&self, holds: &Holds) -> bool {
+        !self.has_messages(holds)
             && self.packets.is_empty()
             && !self.barriers.values().any(|left| *left == 0)
             && (self.jetstream.is_none() || !matches!(self.schedule, Schedule::Busy))
@@ -354,7 +354,7 @@ impl JetStreamDriver<'_> {
     pub(crate) fn run_jetstream(&mut self) -> Option<ExtensionStatus> {
         let host = &self.services.jetstream_host;
         let is_due = host.jetstream.is_some()
-            && (host.is_due(self.cx.now, self.flow.backpressure.full_routes())
+            && (host.is_due(self.cx.now, &self.flow.backpressure.holds)
                 || self.routing.router.has_new_interest());
         if !is_due {
             return None;
@@ -406,7 +406,7 @@ impl JetStreamDriver<'_> {
         self.advance_phase(jetstream);
         self.services.jetstream_host.schedule = if !jetstream.is_idle() {
             Schedule::Busy
-        } else if self.flow.backpressure.full_routes().is_empty() {
+        } else if !self.flow.backpressure.holds.blocks_any_jetstream() {
             Schedule::Idle(jetstream.next_deadline())
         } else {
             Schedule::Polling(jetstream.next_deadline())
@@ -431,8 +431,7 @@ impl JetStreamDriver<'_> {
         let budget = self.flow.bulk_work(self.cx);
         // Messages queued during the loop wait for the next turn.
         for _ in 0..self.services.jetstream_host.inbox.len() {
-            let waits =
-                |account| is_blocked(jetstream, self.flow.backpressure.full_routes(), account);
+            let waits = |account| is_blocked(jetstream, &self.flow.backpressure.holds, account);
             let Some(message) = self.services.jetstream_host.inbox.pop(waits) else { break };
             jetstream.handle(message, self);
             visits += work::MESSAGE + jetstream.take_visits() + work::take_incurred();
@@ -560,7 +559,7 @@ impl MessageBus for JetStreamDriver<'_> {
         {
             delivery.add(&self.pipeline().export_advisory(message));
         }
-        self.flow_control().note_full_routes(message.account);
+        self.flow_control().charge_jetstream();
         let is_backlogged = self.is_backlogged(message.account);
         let fills_inbox = self
             .routing
@@ -584,7 +583,7 @@ impl MessageBus for JetStreamDriver<'_> {
     }
 
     fn is_backlogged(&self, account: AccountId) -> bool {
-        self.flow.backpressure.full_routes().contains(account)
+        self.flow.backpressure.holds.blocks_jetstream(account)
     }
 
     fn max_pending(&self) -> usize {

@@ -1,24 +1,20 @@
-//! Backpressure without head-of-line blocking.
+//! Which publishers wait, and for what. docs/back-pressure.md has the rule.
 //!
 //! A paused connection is not read at all, so a pause delays everything that it sends, to anyone.
-//! A connection is therefore paused for slow recipients only if *all* its recent recipients lag:
+//! That is worth it for a full link to another server, on which many clients depend. For a slow
+//! client it is worth it only if *all* recent recipients of the connection lag.
 //!
 //! | module | question |
 //! |---|---|
-//! | [`Lag`](ringmesh_routing::outbound::Lag) | does a recipient keep up? |
-//! | [`queues`](super::queues) | what is the [`Fill`] of one that lags? |
-//! | [`feed`](super::feed) | whom has a publisher fed lately, and does one of them keep up? |
-//! | [`pacing`](super::pacing) | at which fill does the publisher wait? |
+//! | [`queues`](super::queues) | how full is a queue? |
+//! | [`pacing`](super::pacing) | how fast may a publisher add to it? |
+//! | [`stalls`](super::stalls) | which publishers are faster than that, and so are *held*? |
+//! | [`feed`](super::feed) | has a publisher lately fed a recipient that keeps up? |
 //!
-//! The fill travels towards the publisher: to its shard in a `Backlog` message, and to its server
-//! in a [control line](ringmesh_proto::route::encode_backlog). A route or gateway is thus never
-//! paused for a recipient; the server at its other end pauses the publishers that can afford it.
-//! The same goes for a leaf node connection, unless the peer ignores the line.
-//!
-//! If the publishers cannot wait, the recipient pays: a client or leaf node is closed at
-//! `max_pending`, and a route or gateway [sheds](ringmesh_routing::outbound::Shedding). So does the
-//! largest backlog at the server's [memory limit](super::memory_limit). `no_fast_producer_stall`
-//! makes every fill empty, and drops messages for clients above three quarters of `max_pending`.
+//! A route or gateway is never paused for a recipient. Its holds are passed on in a
+//! [control line](ringmesh_proto::route::Backlog), and the server at its other end pauses the
+//! publishers. A leaf node connection is paused for a link that is at its limit, and for a slow
+//! client if the peer ignores that line.
 //!
 //! The other [reasons](PauseReason) here wait for this server, not for a peer:
 //! - The publisher has filled another shard's mailbox. It resumes when that is half empty.
@@ -26,21 +22,23 @@
 //! - The publisher adds to an account's JetStream backlog; see `jetstream::inbox`.
 //!   This does not apply to routes and gateways.
 //!
-//! Invariant: a publisher that has recently fed a recipient that keeps up does not wait for one
-//! that lags.
+//! Invariant: a publisher that has recently fed a recipient that keeps up does not wait for a
+//! client.
 
 use std::collections::{BTreeSet, VecDeque};
+use std::time::Duration;
 
-use ringmesh_base::ids::{AccountId, ConnSlot, ShardId, ShardSet};
+use ringmesh_base::ids::{ConnSlot, ShardId, ShardSet};
 use ringmesh_conn::{PauseReason, Publisher, SessionTable};
-use ringmesh_proto::route::Fill;
+use ringmesh_proto::route::Recipients;
 use ringmesh_ring::{Time, Token};
+use ringmesh_routing::mailbox::HoldCause;
+use ringmesh_routing::router::RecipientLoad;
 
-use super::TICK;
 use super::feed::Feeds;
-use super::full_routes::FullRoutes;
-use super::queues::Queues;
-use crate::scheduling::PublisherId;
+use super::queues::{Queues, Source};
+use super::stalls::{Holds, Stalls};
+use super::{PublisherId, TICK};
 
 /// Publishers resumed per turn. Each may publish all its buffered input at once.
 pub(super) const RESUMES_PER_TURN: usize = 16;
@@ -48,31 +46,27 @@ pub(super) const RESUMES_PER_TURN: usize = 16;
 const MESSAGE_OVERHEAD: u64 = 32;
 /// The input of a publisher between two assessments of its recipients, within one read.
 const ASSESS_BYTES: u64 = 4 << 10;
+/// How long a publisher counts as paced after it has had to wait.
+const PACED_FOR: Duration = Duration::from_secs(1);
 
 /// Paused publishers, and what decides about pausing.
 pub(crate) struct Backpressure {
     /// The paused publishers of this shard, oldest first.
     paused: VecDeque<Token>,
     pub(super) feeds: Feeds,
-    /// The publishers whose shard or server was told that their recipients lag.
-    told: BTreeSet<PublisherId>,
+    pub(super) stalls: Stalls,
+    pub(crate) holds: Holds,
     /// The publishers of this shard that the JetStream inbox has throttled and not yet released.
     throttled: BTreeSet<Token>,
-    full_routes: FullRoutes,
     checked_at: Time,
     /// A lagging recipient has made progress in this turn.
     has_progress: bool,
     /// The shards that the current publisher has posted to in this turn.
     reached_shards: ShardSet,
-    /// What the current publisher will have [`sent`] at its next assessment.
+    /// What the current publisher will have sent at its next assessment.
     next_assessment: u64,
     /// The current operation has changed interest.
     has_changed_interest: bool,
-}
-
-/// About how many bytes a publisher's messages have taken in the queue of a recipient.
-pub(super) const fn sent(publisher: &Publisher) -> u64 {
-    publisher.in_bytes + publisher.in_msgs * MESSAGE_OVERHEAD
 }
 
 impl Backpressure {
@@ -80,9 +74,9 @@ impl Backpressure {
         Self {
             paused: VecDeque::new(),
             feeds: Feeds::default(),
-            told: BTreeSet::new(),
+            stalls: Stalls::default(),
+            holds: Holds::default(),
             throttled: BTreeSet::new(),
-            full_routes: FullRoutes::default(),
             checked_at: now,
             has_progress: false,
             reached_shards: ShardSet::NONE,
@@ -101,9 +95,10 @@ impl Backpressure {
     /// Whether to assess the recipients of the current publisher now. Doing so for every small
     /// message would cost as much as delivering it.
     pub(super) const fn is_assessment_due(&mut self, publisher: &Publisher) -> bool {
-        let is_due = sent(publisher) >= self.next_assessment;
+        let sent = publisher.in_bytes + publisher.in_msgs * MESSAGE_OVERHEAD;
+        let is_due = sent >= self.next_assessment;
         if is_due {
-            self.next_assessment = sent(publisher) + ASSESS_BYTES;
+            self.next_assessment = sent + ASSESS_BYTES;
         }
         is_due
     }
@@ -138,14 +133,15 @@ impl Backpressure {
         self.throttled.contains(&publisher)
     }
 
-    /// Whether a connection of this shard has lately been paused for its recipients.
+    /// Whether a connection of this shard is paused for its recipients, or has been lately.
     pub(super) fn is_paced(&self, shard: ShardId, token: Token, now: Time) -> bool {
-        self.feeds.get(PublisherId { shard, token }).is_some_and(|feed| feed.pacing.is_paced(now))
+        let held_at = self.feeds.get(PublisherId { shard, token }).and_then(|feed| feed.held_at);
+        held_at.is_some_and(|at| now - at < PACED_FOR)
     }
 
     /// Whether a publisher may be waiting: here, on another shard or on another server.
     pub(crate) fn is_awaited(&self) -> bool {
-        !self.paused.is_empty() || !self.told.is_empty() || self.full_routes.is_watching()
+        !self.paused.is_empty() || !self.stalls.is_empty()
     }
 
     /// Whether no paused publisher needs to be checked immediately.
@@ -158,19 +154,66 @@ impl Backpressure {
         self.paused.len()
     }
 
-    /// The accounts that have filled a route.
-    pub(crate) const fn full_routes(&self) -> &FullRoutes {
-        &self.full_routes
+    /// Records the recipients of a publisher's latest messages, and the `shards` that they were
+    /// posted to. Charges it for what it has added to full queues.
+    pub(super) fn record(
+        &mut self,
+        (publisher, source): (PublisherId, Source),
+        load: &RecipientLoad,
+        shards: ShardSet,
+        queues: &Queues<'_>,
+    ) {
+        if source != Source::Internal {
+            self.feeds.entry(publisher).record(load, shards, queues);
+            if let Some(added) = load.to_slowest(queues.links) {
+                self.stalls.charge((publisher, source), HoldCause::Slowest, &added, queues);
+            }
+        }
+        for added in &load.to_servers {
+            // An importer must not be able to stop the exporter's streams or routes.
+            if source == Source::Client || !added.is_imported {
+                let cause = HoldCause::Link(added.slot, added.account);
+                self.stalls.charge((publisher, source), cause, added, queues);
+            }
+        }
     }
 
-    pub(super) const fn full_routes_mut(&mut self) -> &mut FullRoutes {
-        &mut self.full_routes
+    /// Whether a connection of this shard has to wait for its recipients.
+    pub(super) fn must_wait(&mut self, token: Token, queues: &Queues<'_>) -> bool {
+        let mut holds = self.holds.of(token).peekable();
+        let session = queues.sessions.get(ConnSlot::of(token));
+        if holds.peek().is_none() || session.is_none_or(|it| it.kind.profile().is_multiplexed) {
+            return false;
+        }
+        let feed = self.feeds.entry(PublisherId { shard: queues.mail.shard, token });
+        let heeds_reports = queues.open_link(token).is_some_and(|link| link.lag.peer_reports);
+        let must_wait = holds.any(|cause| match cause {
+            HoldCause::Link(..) => true,
+            HoldCause::Slowest => !heeds_reports && !feed.keeps_up(queues),
+        });
+        if must_wait {
+            feed.held_at = Some(queues.now);
+        }
+        must_wait
     }
 
-    /// Handles another shard's report that an account has filled a route, or no longer does.
-    pub(crate) fn on_full_routes(&mut self, from: ShardId, account: AccountId, is_full: bool) {
-        self.full_routes.set(from, account, is_full);
-        self.note_progress();
+    /// How a publisher's recipients are doing, if that is news to its shard or server.
+    pub(super) fn take_report(
+        &mut self,
+        publisher: PublisherId,
+        queues: &Queues<'_>,
+    ) -> Option<Recipients> {
+        let feed = self.feeds.entry(publisher);
+        let report = if feed.keeps_up(queues) {
+            Recipients::KeepUp
+        } else if publisher.shard == queues.mail.shard
+            && self.holds.of(publisher.token).any(|cause| cause == HoldCause::Slowest)
+        {
+            Recipients::Full
+        } else {
+            Recipients::Lag
+        };
+        (std::mem::replace(&mut feed.told, report) != report).then_some(report)
     }
 
     /// The shards that the current publisher has posted to in this turn.
@@ -196,26 +239,13 @@ impl Backpressure {
     }
 
     /// Whether the cause for which a publisher was paused has cleared.
-    pub(super) fn may_resume(
-        &mut self,
-        token: Token,
-        sessions: &SessionTable,
-        queues: &Queues<'_>,
-    ) -> bool {
-        let Some(publisher) = sessions.publisher(ConnSlot::of(token)) else { return true };
+    pub(super) fn may_resume(&mut self, token: Token, queues: &Queues<'_>) -> bool {
+        let Some(publisher) = queues.sessions.publisher(ConnSlot::of(token)) else { return true };
         match publisher.pause_reason() {
             Some(PauseReason::InterestBacklog) => !queues.mail.has_backlog(),
             Some(PauseReason::JetStreamBacklog) => !self.is_throttled(token),
             Some(PauseReason::FullMailboxes(full)) => queues.full_mailboxes(*full).is_empty(),
-            Some(PauseReason::SlowRecipients) => {
-                let feed = self.feeds.entry(PublisherId { shard: queues.mail.shard, token });
-                let Some(fill) = feed.assess(queues) else {
-                    feed.pacing.on_healthy(queues.now);
-                    return true;
-                };
-                let marks = ringmesh_conn::watermarks::marks(&queues.options.outbound);
-                feed.pacing.resumes(fill, sent(publisher), &marks, queues.now)
-            }
+            Some(PauseReason::SlowRecipients) => !self.must_wait(token, queues),
             Some(
                 PauseReason::Cooldown(_)
                 | PauseReason::RateLimit { .. }
@@ -251,35 +281,6 @@ impl Backpressure {
         self.paused = paused;
         // At the limit, the check continues in the next turn, without sleeping.
         self.has_progress |= resumed == RESUMES_PER_TURN;
-    }
-
-    /// Records what a publisher's shard or server should know. Returns whether that is news.
-    pub(super) fn tell(&mut self, publisher: PublisherId, fill: Option<Fill>) -> bool {
-        let earlier = std::mem::replace(&mut self.feeds.entry(publisher).told, fill);
-        if earlier.is_none() && fill.is_some() {
-            self.told.insert(publisher);
-        }
-        earlier != fill
-    }
-
-    /// Lowers or withdraws the reports whose recipients have caught up, and returns the new ones. A
-    /// report rises only with a message of its publisher, so that the reports cannot outnumber
-    /// those.
-    pub(super) fn revise_reports(
-        &mut self,
-        queues: &Queues<'_>,
-    ) -> Vec<(PublisherId, Option<Fill>)> {
-        let mut revised = Vec::new();
-        self.told.retain(|publisher| {
-            let Some(feed) = self.feeds.get_mut(*publisher) else { return false };
-            let fill = feed.assess(queues);
-            if fill < feed.told {
-                feed.told = fill;
-                revised.push((*publisher, fill));
-            }
-            feed.told.is_some()
-        });
-        revised
     }
 }
 

@@ -1,6 +1,6 @@
 //! `max_pending_total`: at the server's limit, the connections with the largest backlogs pay.
 //!
-//! A client or leaf node is closed. A route or gateway sheds until its backlog has shrunk, and is
+//! A client is closed. A link to a server sheds while the total is above the limit, and is
 //! closed only if the total still reaches one and a half times the limit.
 //!
 //! Each shard that holds much of the memory publishes its largest backlog, and acts only if no
@@ -89,7 +89,7 @@ fn backlogs(links: &LinkTable, may_shed: bool) -> Vec<Backlog> {
         let bytes = link.pending_bytes() + link.held_bytes();
         let is_blocked = link.refused || link.is_sending() || link.held_bytes() > 0;
         let payment = match link.closing {
-            Closing::No if is_blocked && may_shed && link.is_multiplexed() => Some(Payment::Shed),
+            Closing::No if is_blocked && may_shed && link.leads_to_server() => Some(Payment::Shed),
             Closing::No | Closing::Draining if is_blocked => Some(Payment::Close),
             Closing::No
             | Closing::Draining

@@ -10,11 +10,11 @@ mod bulk_limit;
 pub(super) mod churn;
 mod driver;
 mod feed;
-pub(super) mod full_routes;
 mod keep_alive;
 pub(super) mod memory_limit;
 mod pacing;
 mod queues;
+pub(super) mod stalls;
 pub(super) mod timers;
 
 use ringmesh_base::ids::ShardId;

@@ -1,182 +1,122 @@
-//! When a publisher whose recipients all lag has to wait.
+//! How fast a publisher may add to a queue that is full.
 //!
-//! At first it waits only for a [full](Fill::FULL) recipient, so that a burst is simply queued. If
-//! it goes on, the threshold falls as it sends, down to the high-water mark. A sustained producer
-//! then causes short queues, which stay in the CPU cache, delay little else on a route, and leave
-//! room for the next burst.
-//!
-//! A route can stay full for good, because it sheds. Each hiccup of another recipient would then
-//! stop the publisher for as long as that lags. So if a full recipient makes no room before another
-//! keeps up again, or within a second, the publisher *overruns* it and no longer waits.
+//! There are two rates. Each is a leaky bucket, kept as the time at which it will be empty: what a
+//! publisher adds costs time, and it waits while it owes more than a burst. One that stays below
+//! the rate never waits.
 
 use std::time::Duration;
 
-use ringmesh_proto::route::Fill;
 use ringmesh_ring::Time;
 use ringmesh_routing::outbound::PendingWatermarks;
+use ringmesh_routing::router::Addition;
 
-use super::feed::RECENT;
+/// A full queue takes [`SLOWED_BYTES`] in this time, or one message if that is larger. That is the
+/// rate to which nats-server's stalls reduce a publisher.
+const SLOWED_PERIOD: Duration = Duration::from_millis(5);
+const SLOWED_BYTES: usize = 32 << 10;
+/// Longer than a [`TICK`](super::TICK), so that resuming late does not lower the rate.
+const SLOWED_BURST: Duration = Duration::from_millis(20);
+/// A queue at its limit takes this fraction of the high-water mark per second, 64 KiB by default.
+const TRICKLE_DIVISOR: usize = 32;
+const TRICKLE_BURST: Duration = Duration::from_secs(1);
+/// The most that a publisher can owe, in bursts. One that need not wait goes on running up a debt,
+/// which would otherwise stop it for good once it does have to.
+const BURSTS_OWED_MAX: u32 = 64;
 
-/// The time without a pause after which a publisher starts afresh.
-const WINDOW: Duration = Duration::from_secs(1);
-/// A publisher is never paused while it sends less than the high-water mark divided by this per
-/// [`WINDOW`]. Pausing it would gain little, and delay whatever else it is about to send.
-const LIGHT_DIVISOR: usize = 32;
-
-/// The flow control of one publisher. `sent` is always the total that it has sent, in bytes.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Pacing {
-    /// When this state expires.
-    until: Time,
-    /// The publisher's total at its first pause, or before that at the start of the window.
-    sent_before: u64,
-    /// The publisher has been paused.
-    is_paced: bool,
-    fullness: Fullness,
-    /// Until this time it is remembered that one recipient kept up while another lagged.
-    healthy_until: Time,
+/// How urgently a queue needs its publishers to slow down.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Pressure {
+    /// Nobody waits for the queue.
+    Low,
+    /// Publishers that have filled the queue stay slowed, but others are not.
+    Draining,
+    /// Publishers are slowed.
+    Full,
+    /// Publishers get only a trickle.
+    AtLimit,
 }
 
-/// The publisher's fullest recipient, when it was last looked at.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Fullness {
-    #[default]
-    HasRoom,
-    /// The recipient is full, and the publisher waits for it.
-    Awaited,
-    /// The recipient is full, and waiting has only delayed another.
-    Overrun,
+/// What one publisher owes to one queue.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Pacing {
+    slowed_until: Time,
+    trickles_until: Time,
 }
 
 impl Pacing {
-    /// Whether the publisher has been paused lately.
-    pub(super) fn is_paced(&self, now: Time) -> bool {
-        self.is_paced && now < self.until
-    }
-
-    /// Records that one recipient keeps up, although another may lag.
-    pub(super) fn on_healthy(&mut self, now: Time) {
-        let fullness = match self.fullness {
-            Fullness::HasRoom => Fullness::HasRoom,
-            Fullness::Awaited | Fullness::Overrun => Fullness::Overrun,
+    /// Charges what the publisher has added to a queue under this pressure.
+    pub(super) fn charge(
+        &mut self,
+        added: &Addition,
+        pressure: Pressure,
+        marks: &PendingWatermarks,
+        now: Time,
+    ) {
+        let cost = |period: Duration, bytes_per_period: usize| {
+            period.saturating_mul(saturating_u32(added.bytes))
+                / saturating_u32(bytes_per_period).max(1)
         };
-        *self = Self { fullness, healthy_until: now + RECENT, ..Self::default() };
+        if pressure > Pressure::Low {
+            let per_message = SLOWED_PERIOD * saturating_u32(added.messages);
+            let cost = cost(SLOWED_PERIOD, SLOWED_BYTES).min(per_message);
+            self.slowed_until = self.slowed_until.max(now) + cost;
+        }
+        if pressure == Pressure::AtLimit {
+            let cost = cost(TRICKLE_BURST, marks.high_water / TRICKLE_DIVISOR);
+            self.trickles_until = self.trickles_until.max(now) + cost;
+        }
     }
 
-    /// Records the fill. Returns whether the publisher ignores it.
-    fn overruns(&mut self, fill: Fill, now: Time) -> bool {
-        let is_overrun = self.fullness == Fullness::Overrun;
-        if fill < Fill::FULL || (is_overrun && now >= self.healthy_until) {
-            self.fullness = Fullness::HasRoom;
-        }
-        self.fullness == Fullness::Overrun
+    /// Whether the publisher must wait. A debt is forgiven once its cause has gone, but the bucket
+    /// stays full: otherwise every publisher would get a new burst whenever the queue has room.
+    pub(super) fn must_wait(&mut self, pressure: Pressure, now: Time) -> bool {
+        let owes = |until: &mut Time, burst: Duration, applies: bool| {
+            *until = (*until).min(now + if applies { burst * BURSTS_OWED_MAX } else { burst });
+            *until > now + burst
+        };
+        let is_slowed = owes(&mut self.slowed_until, SLOWED_BURST, pressure > Pressure::Low);
+        owes(&mut self.trickles_until, TRICKLE_BURST, pressure == Pressure::AtLimit) || is_slowed
     }
+}
 
-    /// Whether a running publisher must pause for a recipient with this `fill`.
-    pub(super) fn pauses(
-        &mut self,
-        fill: Fill,
-        sent: u64,
-        marks: &PendingWatermarks,
-        now: Time,
-    ) -> bool {
-        if self.overruns(fill, now) {
-            return false;
-        }
-        if now >= self.until {
-            *self = Self { until: now + WINDOW, sent_before: sent, is_paced: false, ..*self };
-        }
-        let is_light = !self.is_paced && self.since(sent) < marks.high_water / LIGHT_DIVISOR;
-        if is_light || fill < self.threshold(sent, marks) {
-            return false;
-        }
-        if !std::mem::replace(&mut self.is_paced, true) {
-            self.sent_before = sent;
-        }
-        if fill == Fill::FULL {
-            self.fullness = Fullness::Awaited;
-        }
-        self.until = now + WINDOW;
-        true
-    }
-
-    /// Whether a paused publisher may resume.
-    pub(super) fn resumes(
-        &mut self,
-        fill: Fill,
-        sent: u64,
-        marks: &PendingWatermarks,
-        now: Time,
-    ) -> bool {
-        if now >= self.until {
-            if self.fullness == Fullness::Awaited && now < self.healthy_until {
-                self.fullness = Fullness::Overrun;
-            }
-            // Other publishers may keep the queue above a low threshold for ever.
-            *self = Self { until: now + WINDOW, sent_before: sent, is_paced: true, ..*self };
-        }
-        self.overruns(fill, now) || fill < self.threshold(sent, marks)
-    }
-
-    fn since(&self, sent: u64) -> usize {
-        usize::try_from(sent.saturating_sub(self.sent_before)).unwrap_or(usize::MAX)
-    }
-
-    /// The queue shrinks by as much as the publisher sends, so that gets half the recipient's rate
-    /// until the threshold is at its minimum.
-    fn threshold(&self, sent: u64, marks: &PendingWatermarks) -> Fill {
-        let full = Fill::FULL.get();
-        let steps = if self.is_paced { self.since(sent) / (marks.pause / full).max(1) } else { 0 };
-        Fill::new(full.saturating_sub(steps).max(1))
-    }
+fn saturating_u32(count: impl TryInto<u32>) -> u32 {
+    count.try_into().unwrap_or(u32::MAX)
 }
 
 #[cfg(test)]
 mod tests {
+    use ringmesh_base::ids::{AccountId, ConnSlot};
     use ringmesh_routing::outbound::OutboundLimits;
 
     use super::*;
 
     #[test]
-    fn a_burst_is_queued_and_a_sustained_producer_is_held_at_a_short_queue() {
+    fn a_publisher_gets_the_rate_of_the_pressure_unless_it_offers_less() {
         let limits = OutboundLimits { max_pending: 64 << 20, write_deadline: Duration::ZERO };
         let marks = &ringmesh_conn::watermarks::marks(&limits);
-        let now = Time::ZERO + WINDOW;
-        let mut pacing = Pacing::default();
-        for (fill, sent, expected) in [
-            (16, 0, false),
-            (16, 1_000, false),
-            (15, 47 << 20, false),
-            (16, 48 << 20, true),
-            (15, 49 << 20, false),
-            (8, 72 << 20, true),
-            (1, 500 << 20, true),
-            (0, 500 << 20, false),
+        // Messages are offered for ten seconds. The burst comes on top of the rate.
+        for (pressure, bytes, interval_millis, expected) in [
+            (Pressure::Low, 1 << 20, 1, 10_000),
+            (Pressure::Full, 16 << 10, 1, 4_000 + 8),
+            (Pressure::Full, 1 << 20, 1, 2_000 + 4),
+            (Pressure::Full, 1 << 20, 5, 2_000),
+            (Pressure::Full, 4 << 10, 1, 10_000),
+            (Pressure::AtLimit, 16 << 10, 1, 40 + 4),
+            (Pressure::AtLimit, 1 << 10, 20, 500),
         ] {
-            assert_eq!(pacing.pauses(Fill::new(fill), sent, marks, now), expected, "{sent}");
-        }
-        assert!(!pacing.resumes(Fill::new(5), 500 << 20, marks, now));
-        assert!(pacing.resumes(Fill::new(5), 500 << 20, marks, now + WINDOW));
-    }
-
-    #[test]
-    fn a_recipient_that_stays_full_is_overrun_while_another_keeps_up_at_times() {
-        let limits = OutboundLimits { max_pending: 64 << 20, write_deadline: Duration::ZERO };
-        let marks = &ringmesh_conn::watermarks::marks(&limits);
-        let start = Time::ZERO + WINDOW;
-        for has_healthy in [false, true] {
+            let (slot, account) = (ConnSlot::at(0), AccountId::GLOBAL);
+            let added = Addition { slot, account, messages: 1, bytes, is_imported: false };
             let mut pacing = Pacing::default();
-            if has_healthy {
-                pacing.on_healthy(start);
+            let mut passed = 0;
+            for millis in (0..10_000).step_by(interval_millis) {
+                let now = Time::ZERO + Duration::from_millis(millis);
+                if !pacing.must_wait(pressure, now) {
+                    pacing.charge(&added, pressure, marks, now);
+                    passed += 1;
+                }
             }
-            assert!(!pacing.pauses(Fill::FULL, 0, marks, start));
-            assert!(pacing.pauses(Fill::FULL, 1 << 20, marks, start));
-            let now = start + WINDOW;
-            assert_eq!(pacing.resumes(Fill::FULL, 1 << 20, marks, now), has_healthy);
-            assert_eq!(pacing.pauses(Fill::FULL, 2 << 20, marks, now), !has_healthy);
-            // The next recipient to fill up gets flow control again.
-            assert!(!pacing.pauses(Fill::new(1), 3 << 20, marks, now));
-            assert!(pacing.pauses(Fill::FULL, 4 << 20, marks, now));
+            assert_eq!(passed, expected, "{pressure:?}, {bytes} bytes per {interval_millis} ms");
+            assert!(!pacing.must_wait(Pressure::Low, Time::ZERO + Duration::from_secs(10)));
         }
     }
 }

@@ -1,29 +1,27 @@
 //! A read-only view of the queues that publishers wait for: sockets and mailboxes.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
 
 use ringmesh_base::ids::{AccountId, ConnSlot, ShardSet};
-use ringmesh_conn::EngineOptions;
-use ringmesh_proto::route::Fill;
+use ringmesh_conn::{EngineOptions, SessionTable};
+use ringmesh_proto::route::Recipients;
 use ringmesh_ring::{Time, Token};
-use ringmesh_routing::mailbox::Mailboxes;
+use ringmesh_routing::mailbox::{HoldCause, Mailboxes};
 use ringmesh_routing::outbound::{Closing, Link, LinkTable};
 
-use super::memory_limit;
+use super::memory_limit::is_near;
+use super::pacing::Pressure;
 use crate::ShardCommand;
 use crate::owners::{Connections, Context};
 
-/// The time without progress after which publishers stop waiting for a recipient. It covers a
-/// garbage collection, and the large steps in which a socket's send buffer becomes free.
-const STALLED_AFTER: Duration = Duration::from_millis(500);
-
-/// How a recipient is doing.
+/// What kind of publisher adds to a queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Health {
-    KeepsUp,
-    Lags(Fill),
-    Closed,
+pub(super) enum Source {
+    Client,
+    /// A route, gateway or leaf node, which passes on the messages of many clients.
+    Server,
+    /// This server itself, mostly JetStream.
+    Internal,
 }
 
 /// The outbound queues of a shard at one moment.
@@ -31,6 +29,7 @@ pub(super) struct Queues<'a> {
     pub(super) now: Time,
     pub(super) options: &'a EngineOptions,
     pub(super) links: &'a LinkTable,
+    pub(super) sessions: &'a SessionTable,
     pub(super) mail: &'a Mailboxes<ShardCommand>,
     /// The pending bytes of the whole server.
     pub(super) pending_bytes: &'a AtomicUsize,
@@ -42,6 +41,7 @@ impl<'a> Queues<'a> {
             now: cx.now,
             options: &cx.options,
             links: &conns.links,
+            sessions: &conns.sessions,
             mail: &cx.mail,
             pending_bytes: &cx.shared.pending_bytes,
         }
@@ -59,55 +59,73 @@ impl<'a> Queues<'a> {
         link.filter(|link| link.closing == Closing::No && self.links.is_live(token))
     }
 
-    /// Whether JetStream may send more over a route.
-    pub(super) fn has_route_capacity(&self, route: Token) -> bool {
-        let configured = self.options.routes.outbound.max_pending;
-        self.open_link(route).is_none_or(|link| {
-            let shedding = link.shedding.as_ref();
-            shedding.is_none_or(|shedding| link.pending_bytes() <= shedding.wait_mark(configured))
+    /// Whether a recipient of an account's messages keeps up.
+    pub(super) fn keeps_up(&self, token: Token, account: AccountId) -> bool {
+        self.open_link(token).is_some_and(|link| {
+            link.lag.keeps_up(self.now) && !link.is_slow(account, &self.options.marks_of(link))
         })
     }
 
-    /// How a recipient of an account's messages is doing.
-    pub(super) fn health(&self, token: Token, account: AccountId) -> Health {
-        let Some(link) = self.open_link(token) else { return Health::Closed };
-        if link.lag.keeps_up(self.now) && !link.is_slow(account, &self.options.marks_of(link)) {
-            Health::KeepsUp
-        } else if self.options.drop_for_slow {
-            Health::Lags(Fill::EMPTY)
-        } else {
-            Health::Lags(self.fill(link, account))
+    /// The pressure of a queue on a publisher that adds an account's messages to it.
+    pub(super) fn pressure(
+        &self,
+        token: Token,
+        account: AccountId,
+        source: Source,
+        cause: HoldCause,
+    ) -> Pressure {
+        let Some(link) = self.open_link(token) else { return Pressure::Low };
+        match cause {
+            _ if self.options.drop_for_slow && source != Source::Internal => Pressure::Low,
+            HoldCause::Link(..) => self.of_link(link, account, source),
+            HoldCause::Slowest => self.of_slowest(link, account, source),
         }
     }
 
-    fn fill(&self, link: &Link, account: AccountId) -> Fill {
+    /// The pressure of a route, gateway or leaf node connection on all that feed it.
+    fn of_link(&self, link: &Link, account: AccountId, source: Source) -> Pressure {
         let marks = self.options.marks_of(link);
-        let pending = link.pending_of(account);
-        // The peer's report omits what is in the sockets, so it counts a quarter more.
-        let reported = link.lag.reported.map_or(0, |fill| fill.get() + fill.get() / 4);
-        if pending <= marks.high_water_of(link) {
-            return Fill::new(reported);
+        let own = link.pending_of(account);
+        // JetStream waits with all the streams of the account. It does so only beyond the size at
+        // which connections stop, so that their messages alone cannot cause that.
+        let discounted = |bytes| if source == Source::Internal { bytes / 5 * 4 } else { bytes };
+        let is_at_limit = discounted(link.pending_bytes()) >= marks.max
+            || is_near(discounted(self.memory_used()), self.options.max_pending_total);
+        if link.lag.held_accounts.contains(&account) || (is_at_limit && own > marks.high_water) {
+            Pressure::AtLimit
+        } else if own >= marks.pause && source == Source::Client {
+            Pressure::Full
+        } else {
+            // A server cannot tell which of its publishers feed this link, and would slow them all.
+            // It is asked to only if the alternative is to lose messages.
+            Pressure::Low
         }
-        let limit = link.shedding.as_ref().map_or(marks.max, |shedding| shedding.limit(marks.max));
-        let mut mark = marks.pause.min(limit - limit / 4);
+    }
+
+    /// The pressure of a recipient on a publisher that has no other which keeps up.
+    fn of_slowest(&self, link: &Link, account: AccountId, source: Source) -> Pressure {
+        // Nobody waits for a client that has stopped, which only loses its own connection.
+        if link.has_stopped(self.now) {
+            return Pressure::Low;
+        }
+        let marks = self.options.marks_of(link);
+        let own = link.pending_of(account);
+        // What a link holds may all be for one client behind it, and arrive faster than that reads.
+        // The queues on the two sides of the link therefore get half the room each.
+        let is_shared = source == Source::Server || link.lag.reported == Recipients::Lag;
+        let is_full = own >= if is_shared { marks.pause / 2 } else { marks.pause }
+            || is_near(self.memory_used(), self.options.max_pending_total);
+        match link.lag.reported {
+            Recipients::Full => Pressure::AtLimit,
+            _ if own <= marks.high_water_of(link) => Pressure::Low,
+            _ if !is_full => Pressure::Draining,
+            Recipients::KeepUp if link.leads_to_server() => Pressure::Full,
+            Recipients::KeepUp | Recipients::Lag => Pressure::AtLimit,
+        }
+    }
+
+    fn memory_used(&self) -> usize {
         // Relaxed: the counter synchronizes nothing.
-        let used = self.pending_bytes.load(Ordering::Relaxed);
-        let is_near_limit =
-            pending >= mark || memory_limit::is_near(used, self.options.max_pending_total);
-        if link.stuck_for(self.now) >= STALLED_AFTER {
-            // A client that has stopped only loses its own connection. A route would shed the
-            // messages of other publishers too, so it is worth waiting for.
-            return if is_near_limit && link.is_multiplexed() { Fill::FULL } else { Fill::EMPTY };
-        }
-        if is_near_limit {
-            return Fill::FULL;
-        }
-        if link.is_multiplexed() {
-            // The backlog may all be for one client of the peer, and arrive faster than that reads.
-            let of_client = ringmesh_conn::watermarks::marks(&self.options.outbound).pause;
-            mark = mark.min(of_client - of_client / 8);
-        }
-        let own = pending.saturating_mul(Fill::FULL.get()) / mark.max(1);
-        Fill::new(own.max(1) + reported)
+        self.pending_bytes.load(Ordering::Relaxed)
     }
 }

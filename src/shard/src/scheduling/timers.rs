@@ -70,28 +70,38 @@ impl Timers {
         }
     }
 
-    /// Handles the write deadline timer of a link, and restarts it if the link has made progress.
-    /// Returns the deadline if the link has missed it.
+    /// Handles the write deadline timer of a link, and restarts it unless the link is to be closed.
     pub(super) fn check_progress(
         &mut self,
         token: Token,
         link: &mut Link,
         options: &EngineOptions,
         now: Time,
-    ) -> Option<Duration> {
+    ) -> Option<MissedDeadline> {
         link.timed = false;
         // A closing connection is bounded by the linger timeout instead.
         let is_open = link.closing == Closing::No;
         if !is_open || link.pending_bytes() == 0 || !(link.refused || link.is_sending()) {
             return None;
         }
-        let waited = now - options.late_since(link);
         let deadline = options.write_deadline_of(link);
-        if waited >= deadline {
-            return Some(deadline);
+        let (since, misses_max) = options.write_patience(link);
+        let end_of = |count: u32| since + deadline.saturating_mul(count);
+        let misses = (1..=misses_max).rfind(|count| end_of(*count) <= now).unwrap_or(0);
+        let is_last = misses == misses_max;
+        if !is_last {
+            link.timed = true;
+            self.schedule(end_of(misses + 1), token, Timer::Write);
         }
-        link.timed = true;
-        self.schedule(now + (deadline - waited), token, Timer::Write);
-        None
+        (misses > 0).then_some(MissedDeadline { deadline, is_first: misses == 1, is_last })
     }
+}
+
+/// A write deadline that has passed.
+pub(super) struct MissedDeadline {
+    pub(super) deadline: Duration,
+    /// The link has met the previous one.
+    pub(super) is_first: bool,
+    /// The link is to be closed.
+    pub(super) is_last: bool,
 }

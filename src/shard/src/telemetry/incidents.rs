@@ -60,7 +60,7 @@ impl Incidents {
         self.record(recipient, now, IncidentKind::SlowConsumer(reason), subjects);
     }
 
-    /// Records and logs that a route or gateway has shed messages, the last of them in `account`.
+    /// Records and logs that a link to a server has shed messages, the last of them in `account`.
     pub(crate) fn on_shed(
         &mut self,
         recipient: &Recipient<'_>,

@@ -98,6 +98,8 @@ impl<'a> Log<'a> {
     pub(crate) fn notice(self, slot: ConnSlot, text: &str) {
         if let Some(client) = self.sessions.get(slot) {
             tracing::info!("{} - {text}", self.label(client));
+        } else if let Some(route) = self.sessions.route(slot) {
+            tracing::info!("{} - rid:{} - {text}", route.peer, route.rid);
         }
     }
 

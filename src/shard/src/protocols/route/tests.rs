@@ -1,8 +1,12 @@
+use std::sync::Arc;
+
 use ringmesh_base::close::CloseReason;
-use ringmesh_base::ids::ConnSlot;
+use ringmesh_base::ids::{AccountId, ConnSlot};
 use ringmesh_conn::EngineOptions;
 use ringmesh_conn::route::{Registration, RouteCommand, RouteEvent, RouteLane};
 use ringmesh_ring::Token;
+use ringmesh_routing::outbound::LinkKind;
+use ringmesh_routing::router::Addition;
 use ringmesh_transport::Mode;
 
 use crate::ShardEvent;
@@ -112,4 +116,57 @@ fn a_route_is_stale_once_its_pings_go_unanswered() {
     rig.cx.now = rig.cx.now + interval;
     let end = rig.route().on_ping_timer(token).unwrap_err();
     assert_eq!(end.reason, CloseReason::StaleConnection);
+}
+
+/// A leaf node with this many bytes queued for it and a full socket.
+fn leaf_with_backlog(rig: &mut Rig, bytes: usize) -> ConnSlot {
+    let slot = rig.add_client();
+    let (link, pool) = rig.conns.links.writer(slot).unwrap();
+    link.kind = LinkKind::Leaf(Box::default());
+    link.refused = true;
+    link.queue.copy(pool, &vec![b'x'; bytes]);
+    slot
+}
+
+#[test]
+fn a_route_is_asked_to_hold_an_account_while_its_messages_find_a_link_at_its_limit() {
+    const LIMIT: usize = 1 << 20;
+    for (backlog, is_imported, expected) in
+        [(LIMIT - 1, false, ""), (LIMIT, true, ""), (LIMIT, false, "+OK HOLD $G\r\n")]
+    {
+        let (mut rig, token) = accepted();
+        Arc::get_mut(&mut rig.cx.options).unwrap().routes.outbound.max_pending = LIMIT;
+        let route = register(&mut rig, token);
+        let slot = leaf_with_backlog(&mut rig, backlog);
+        rig.output(route);
+        let load = &mut rig.routing.router.load;
+        let account = AccountId::GLOBAL;
+        load.to_servers.push(Addition { slot, account, messages: 1, bytes: 10_000, is_imported });
+        // A recipient that keeps up makes no difference.
+        load.has_stored = true;
+        rig.route().flow_control().end_publisher(route);
+        assert_eq!(rig.output(route), expected);
+        assert_eq!(rig.flow.backpressure.paused(), 0);
+
+        rig.output(slot);
+        rig.route().flow_control().revise_holds();
+        assert_eq!(rig.output(route), expected.replace("HOLD", "RELEASE"));
+    }
+}
+
+#[test]
+fn a_client_that_adds_much_waits_while_the_peer_holds_its_account() {
+    let (mut rig, token) = accepted();
+    let route = register(&mut rig, token);
+    rig.route_sends(route, "RS+ $G x\r\n+OK HOLD $G\r\n+OK HOLD unknown\r\n").unwrap();
+    let light = quiet_client(&mut rig, "PUB x 0\r\n\r\n");
+    rig.flow.backpressure.begin_publisher();
+    let heavy = quiet_client(&mut rig, &format!("PUB x 100000\r\n{}\r\n", "x".repeat(100_000)));
+    assert_eq!([light, heavy].map(|slot| rig.conns.sessions.is_paused(slot)), [false, true]);
+
+    let heavy = rig.conns.links.token(heavy);
+    assert!(rig.flow.backpressure.holds.has_account(heavy, AccountId::GLOBAL));
+    rig.route_sends(route, "+OK RELEASE $G\r\n").unwrap();
+    rig.route().flow_control().revise_holds();
+    assert!(!rig.flow.backpressure.holds.has_account(heavy, AccountId::GLOBAL));
 }

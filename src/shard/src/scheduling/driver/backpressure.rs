@@ -1,19 +1,19 @@
-//! Pauses and resumes publishers, reports backlogs to their shards and servers, and closes slow
-//! consumers.
+//! Pauses and resumes publishers, passes their holds on to their shards and servers, and closes
+//! slow consumers.
 
 use ringmesh_base::close::CloseReason;
-use ringmesh_base::ids::{AccountId, ConnSlot, ShardId, ShardSet};
-use ringmesh_conn::{Disconnect, PauseReason, Protocol};
-use ringmesh_proto::route::{Fill, encode_backlog};
+use ringmesh_base::ids::{ConnSlot, ShardId, ShardSet};
+use ringmesh_conn::{Disconnect, PauseReason};
+use ringmesh_proto::route::{Backlog, Recipients, encode_backlog};
 use ringmesh_ring::Token;
-use ringmesh_routing::mailbox::{MessageSource, ShardMessage};
+use ringmesh_routing::mailbox::{HoldCause, MessageSource, ShardMessage};
 use ringmesh_routing::outbound::ReceiveMode;
 
 use crate::drivers::{Closer, FlowControl, Reader};
 use crate::pipeline::NO_PUBLISHER;
 use crate::scheduling::PublisherId;
-use crate::scheduling::backpressure::{RESUMES_PER_TURN, sent};
-use crate::scheduling::queues::Queues;
+use crate::scheduling::backpressure::RESUMES_PER_TURN;
+use crate::scheduling::queues::{Queues, Source};
 
 impl FlowControl<'_> {
     /// Pauses a connection if it must wait for the recipients of its last message.
@@ -57,48 +57,29 @@ impl FlowControl<'_> {
         PublisherId { shard: self.cx.mail.shard, token: self.conns.links.token(slot) }
     }
 
-    /// Records the current publisher's latest recipients. If all its recipients lag, it may have to
-    /// wait, or is told so if it is a server.
+    /// Records the current publisher's latest recipients. It waits if it is held, or is told how
+    /// they are doing if it is a server.
     fn assess_recipients(&mut self, slot: ConnSlot) {
-        let id = self.publisher_id(slot);
-        let shards = self.flow.backpressure.reached_shards();
-        let feed = self.flow.backpressure.feeds.entry(id);
-        feed.record(&mut self.routing.router.load, shards, &self.conns.links);
-        if feed.is_calm() {
-            return;
-        }
+        let publisher = self.publisher_id(slot);
+        let source = if self.is_server(slot) { Source::Server } else { Source::Client };
+        let (load, backpressure) = (&mut self.routing.router.load, &mut self.flow.backpressure);
         let queues = Queues::new(self.cx, self.conns);
-        let fill = feed.assess(&queues);
-        let Some(publisher) = self.conns.sessions.publisher(slot) else { return };
-        let protocol = self.conns.sessions.get(slot).map(|session| session.kind.protocol());
-        let may_pause = match protocol {
-            Some(Protocol::Client | Protocol::Mqtt) => true,
-            Some(Protocol::Leaf) => {
-                self.conns.links.at(slot).is_some_and(|link| !link.lag.peer_reports)
+        backpressure.record((publisher, source), load, backpressure.reached_shards(), &queues);
+        let mut links = load.to_servers.iter().filter_map(|added| queues.links.at(added.slot));
+        let has_low_bandwidth = links.any(|link| link.low_bandwidth().is_some());
+        load.clear_recipients();
+        self.send_holds();
+        let queues = Queues::new(self.cx, self.conns);
+        if self.flow.backpressure.must_wait(publisher.token, &queues)
+            && !self.conns.sessions.is_paused(slot)
+        {
+            if has_low_bandwidth && let Some(link) = self.conns.links.at_mut(slot) {
+                link.receive_mode = ReceiveMode::LowBandwidth;
             }
-            Some(Protocol::Gateway) | None => false,
-        };
-        match fill {
-            None => feed.pacing.on_healthy(self.cx.now),
-            Some(fill) if may_pause && !publisher.is_paused() => {
-                if feed.pacing.pauses(
-                    fill,
-                    sent(publisher),
-                    &self.routing.router.marks,
-                    self.cx.now,
-                ) {
-                    if feed.has_low_bandwidth(&queues)
-                        && let Some(link) = self.conns.links.at_mut(slot)
-                    {
-                        link.receive_mode = ReceiveMode::LowBandwidth;
-                    }
-                    self.pause(slot, PauseReason::SlowRecipients);
-                }
-            }
-            Some(_) => {}
+            self.pause(slot, PauseReason::SlowRecipients);
         }
-        if self.is_server(slot) {
-            self.report_backlog(id, fill);
+        if source == Source::Server {
+            self.report_to_peer(publisher.token);
         }
     }
 
@@ -108,46 +89,91 @@ impl FlowControl<'_> {
         self.conns.sessions.is_route(slot) || self.conns.sessions.get(slot).is_some_and(is_peer)
     }
 
-    /// Tells a publisher's shard, or the server that it is, how its recipients are doing.
-    fn report_backlog(&mut self, publisher: PublisherId, fill: Option<Fill>) {
-        if self.flow.backpressure.tell(publisher, fill) {
-            self.send_backlog(publisher, fill);
+    /// Tells a publisher that is a server how its recipients are doing, if that has changed.
+    fn report_to_peer(&mut self, token: Token) {
+        let slot = ConnSlot::of(token);
+        let publisher = PublisherId { shard: self.cx.mail.shard, token };
+        if self.is_server(slot)
+            && self.conns.links.is_live(token)
+            && let Some(report) =
+                self.flow.backpressure.take_report(publisher, &Queues::new(self.cx, self.conns))
+        {
+            self.conns.send(slot, |out| encode_backlog(out, Backlog::Recipients(report)));
         }
     }
 
-    fn send_backlog(&mut self, PublisherId { shard, token }: PublisherId, fill: Option<Fill>) {
-        if shard != self.cx.mail.shard {
-            self.cx.mail.post(shard, ShardMessage::Backlog { publisher: token, fill });
-        } else if self.conns.links.is_live(token) {
-            self.conns.send(ConnSlot::of(token), |out| encode_backlog(out, fill));
+    /// Passes the holds that have begun or ended to the shards of their publishers.
+    fn send_holds(&mut self) {
+        let own = self.cx.mail.shard;
+        while let Some((PublisherId { shard, token }, cause, is_held)) =
+            self.flow.backpressure.stalls.changes.pop_front()
+        {
+            let message = || ShardMessage::Hold { publisher: token, cause, is_held };
+            if token == NO_PUBLISHER {
+                // An account's JetStream runs on every shard.
+                self.cx.mail.post_all(self.cx.mail.others(), message);
+            }
+            if shard == own {
+                self.on_hold(own, token, cause, is_held);
+            } else {
+                self.cx.mail.post(shard, message());
+            }
+        }
+    }
+
+    /// Handles a shard's verdict about a publisher of this shard. A client is paused after its next
+    /// message, and a route or gateway passes the verdict on.
+    pub(crate) fn on_hold(&mut self, from: ShardId, token: Token, cause: HoldCause, is_held: bool) {
+        self.flow.backpressure.holds.set(token, (from, cause), is_held);
+        if !is_held {
+            self.flow.backpressure.note_progress();
+        }
+        let slot = ConnSlot::of(token);
+        let HoldCause::Link(_, account) = cause else { return self.report_to_peer(token) };
+        let is_gateway =
+            self.conns.sessions.get(slot).is_some_and(|session| session.kind.is_gateway());
+        if self.conns.links.is_live(token) && (is_gateway || self.conns.sessions.is_route(slot)) {
+            // Another link may still hold the account.
+            let is_held = self.flow.backpressure.holds.has_account(token, account);
+            let account = self.cx.options.accounts.wire_name(account).as_bytes();
+            self.conns.send(slot, |out| encode_backlog(out, Backlog::Hold { account, is_held }));
         }
     }
 
     /// Handles another shard's report about the recipients of a connection of this shard.
-    pub(crate) fn on_shard_backlog(&mut self, from: ShardId, token: Token, fill: Option<Fill>) {
-        if !self.conns.links.is_live(token) {
-            return;
-        }
-        let publisher = PublisherId { shard: self.cx.mail.shard, token };
-        let feed = self.flow.backpressure.feeds.entry(publisher);
-        feed.set_report(from, fill);
-        let fill = feed.assess(&Queues::new(self.cx, self.conns));
-        self.flow.backpressure.note_progress();
-        if self.is_server(ConnSlot::of(token)) {
-            self.report_backlog(publisher, fill);
+    pub(crate) fn on_shard_recipients(&mut self, from: ShardId, token: Token, all_lag: bool) {
+        if self.conns.links.is_live(token) {
+            let publisher = PublisherId { shard: self.cx.mail.shard, token };
+            self.flow.backpressure.feeds.entry(publisher).set_report(from, all_lag);
+            self.flow.backpressure.note_progress();
+            self.report_to_peer(token);
         }
     }
 
-    /// Handles another server's report about the recipients of what this server sends it.
-    pub(crate) fn on_peer_backlog(&mut self, slot: ConnSlot, fill: Option<Fill>) {
+    /// Handles another server's report about what this server sends it.
+    pub(crate) fn on_peer_backlog(&mut self, slot: ConnSlot, backlog: Backlog<'_>) {
         let Some(link) = self.conns.links.at_mut(slot) else { return };
-        link.lag.reported = fill;
         self.flow.backpressure.note_progress();
-        // The peer pauses a leaf node connection unless it learns that its reports are heeded.
-        if !std::mem::replace(&mut link.lag.peer_reports, true) && link.kind.leaf().is_some() {
-            let publisher = self.publisher_id(slot);
-            let told = self.flow.backpressure.feeds.entry(publisher).told;
-            self.send_backlog(publisher, told);
+        match backlog {
+            Backlog::Recipients(report) => {
+                link.lag.reported = report;
+                // The peer pauses a leaf node connection unless it learns that it is heeded.
+                if link.kind.leaf().is_some()
+                    && !std::mem::replace(&mut link.lag.peer_reports, true)
+                {
+                    let publisher = self.publisher_id(slot);
+                    let told = self.flow.backpressure.feeds.entry(publisher).told;
+                    self.conns.send(slot, |out| encode_backlog(out, Backlog::Recipients(told)));
+                }
+            }
+            Backlog::Hold { account, is_held } => {
+                if let Some(account) = self.cx.options.accounts.find(account)
+                    && link.is_multiplexed()
+                {
+                    link.lag.held_accounts.retain(|held| *held != account);
+                    link.lag.held_accounts.extend(is_held.then_some(account));
+                }
+            }
         }
     }
 
@@ -181,37 +207,51 @@ impl FlowControl<'_> {
         self.telemetry.counters.stalled_clients += 1;
     }
 
-    /// Records the recipients of messages from another shard, and reports a change to it.
-    pub(crate) fn report_load(&mut self, source: Option<(MessageSource, AccountId)>) {
-        if let Some((source, account)) = source {
+    /// Records the recipients of messages from another shard, and reports a change to it. The flag
+    /// says whether they came from another server.
+    pub(crate) fn report_load(&mut self, from: Option<(MessageSource, bool)>) {
+        if let Some((source, is_relayed)) = from {
             let publisher = PublisherId { shard: source.home, token: source.publisher };
             if let Some(account) = self.routing.router.load.congested {
                 self.throttle(publisher, account);
             }
+            let (load, backpressure) = (&self.routing.router.load, &mut self.flow.backpressure);
             if publisher.token == NO_PUBLISHER {
-                self.note_full_routes(account);
-            } else if source.hops == 0 && self.routing.router.load.has_recipients() {
-                let feed = self.flow.backpressure.feeds.entry(publisher);
-                feed.record(&mut self.routing.router.load, ShardSet::NONE, &self.conns.links);
-                if !feed.is_calm() {
-                    let fill = feed.assess(&Queues::new(self.cx, self.conns));
-                    self.report_backlog(publisher, fill);
+                self.charge_jetstream();
+            } else if load.has_recipients() {
+                let source = if is_relayed { Source::Server } else { Source::Client };
+                let queues = Queues::new(self.cx, self.conns);
+                backpressure.record((publisher, source), load, ShardSet::NONE, &queues);
+                // A redirected message can return to its publisher's shard.
+                if publisher.shard != self.cx.mail.shard
+                    && let Some(report) = backpressure.take_report(publisher, &queues)
+                {
+                    let all_lag = report != Recipients::KeepUp;
+                    let message = ShardMessage::Recipients { publisher: publisher.token, all_lag };
+                    self.cx.mail.post(publisher.shard, message);
                 }
+                self.send_holds();
             }
         }
         self.routing.router.load.clear();
     }
 
-    /// Records the routes that JetStream's latest messages in `account` found full.
-    pub(crate) fn note_full_routes(&mut self, account: AccountId) {
-        if self.routing.router.load.over.is_empty() {
-            return;
+    /// Charges JetStream for what this server's latest messages have added to full links.
+    pub(crate) fn charge_jetstream(&mut self) {
+        let load = &self.routing.router.load;
+        if !load.to_servers.is_empty() {
+            let publisher = PublisherId { shard: self.cx.mail.shard, token: NO_PUBLISHER };
+            let queues = Queues::new(self.cx, self.conns);
+            let from = (publisher, Source::Internal);
+            self.flow.backpressure.record(from, load, ShardSet::NONE, &queues);
+            self.send_holds();
         }
-        let routes = self.routing.router.load.over.iter().map(|slot| self.conns.links.token(*slot));
-        if self.flow.backpressure.full_routes_mut().note(self.cx.mail.shard, account, routes) {
-            let message = || ShardMessage::FullRoutes { account, is_full: true };
-            self.cx.mail.post_all(self.cx.mail.others(), message);
-        }
+    }
+
+    /// Ends the holds of publishers that have waited long enough, or whose queues have drained.
+    pub(crate) fn revise_holds(&mut self) {
+        self.flow.backpressure.stalls.revise(&Queues::new(self.cx, self.conns));
+        self.send_holds();
     }
 }
 
@@ -221,18 +261,7 @@ impl Reader<'_> {
         if !self.flow.backpressure.begin_check(self.cx.now) {
             return;
         }
-        let queues = Queues::new(self.cx, self.conns);
-        let revised = self.flow.backpressure.revise_reports(&queues);
-        let full_routes = self.flow.backpressure.full_routes_mut();
-        let released =
-            full_routes.release(self.cx.mail.shard, |route| queues.has_route_capacity(route));
-        for (publisher, fill) in revised {
-            self.flow_control().send_backlog(publisher, fill);
-        }
-        for account in released {
-            let message = || ShardMessage::FullRoutes { account, is_full: false };
-            self.cx.mail.post_all(self.cx.mail.others(), message);
-        }
+        self.flow_control().revise_holds();
         let mut resumed = 0;
         let mut paused = self.flow.backpressure.take_paused();
         paused.retain(|&token| {
@@ -240,11 +269,7 @@ impl Reader<'_> {
                 return false;
             }
             if resumed < RESUMES_PER_TURN
-                && self.flow.backpressure.may_resume(
-                    token,
-                    &self.conns.sessions,
-                    &Queues::new(self.cx, self.conns),
-                )
+                && self.flow.backpressure.may_resume(token, &Queues::new(self.cx, self.conns))
             {
                 resumed += 1;
                 self.resume(ConnSlot::of(token));

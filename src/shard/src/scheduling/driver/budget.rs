@@ -84,7 +84,7 @@ impl Reader<'_> {
     /// Never true twice in a row.
     pub(crate) fn should_yield(&mut self) -> bool {
         let has_other_work = !self.flow.churn.is_empty()
-            || !self.services.jetstream_host.is_idle(self.flow.backpressure.full_routes());
+            || !self.services.jetstream_host.is_idle(&self.flow.backpressure.holds);
         let should_yield =
             self.flow.budget.should_yield(has_other_work, self.telemetry.counters.out_msgs);
         if should_yield {

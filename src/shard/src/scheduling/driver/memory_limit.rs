@@ -30,7 +30,7 @@ impl Watchdog<'_> {
         let Some(link) = self.conns.links.at_mut(slot) else { return };
         let pending = link.pending_bytes() + link.held_bytes();
         match payment {
-            Payment::Shed => link.shedding.get_or_insert_default().cap_below(pending),
+            Payment::Shed => link.shedding.get_or_insert_default().begin(self.cx.now),
             Payment::Close if is_open => {
                 let max = self.cx.options.max_pending_total;
                 let text = format!(

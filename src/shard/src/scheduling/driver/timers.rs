@@ -12,6 +12,7 @@ use ringmesh_routing::outbound::Closing;
 use crate::drivers::Watchdog;
 use crate::owners::{Connections, Context};
 use crate::scheduling::keep_alive::{self, KeepAlive, Liveness};
+use crate::scheduling::timers::MissedDeadline;
 
 impl Watchdog<'_> {
     pub(crate) fn on_ping_timer(&mut self, token: Token, after_connect: bool) {
@@ -54,22 +55,25 @@ impl Watchdog<'_> {
         }
     }
 
-    /// Closes a connection that has missed its write deadline, or restarts the timer.
+    /// Counts and logs a missed write deadline as nats-server does, and closes at the last one.
     pub(crate) fn on_write_deadline(&mut self, token: Token) {
         let slot = ConnSlot::of(token);
         let Some(link) = self.conns.links.get_mut(token) else { return };
         let missed = self.conns.timers.check_progress(token, link, &self.cx.options, self.cx.now);
-        let Some(deadline) = missed else { return };
-        let chunks = link.chunks();
-        let bytes = link.pending_bytes();
-        if let Some(client) = self.conns.sessions.get(slot) {
-            tracing::info!(
-                "{} - Slow Consumer Detected: WriteDeadline of {deadline:?} exceeded with {chunks} \
-                 chunks of {bytes} total bytes.",
-                self.conns.log(self.cx).label(client)
-            );
+        let Some(MissedDeadline { deadline, is_first, is_last }) = missed else { return };
+        let text = format!(
+            "Slow Consumer {}: WriteDeadline of {deadline:?} exceeded with {} chunks of {} total \
+             bytes.",
+            if is_first { "Detected" } else { "State" },
+            link.chunks(),
+            link.pending_bytes()
+        );
+        self.conns.log(self.cx).notice(slot, &text);
+        if is_last {
+            self.closer().close_slow(slot, CloseReason::SlowConsumerWriteDeadline);
+        } else {
+            self.closer().count_slow_consumer(slot);
         }
-        self.closer().close_slow(slot, CloseReason::SlowConsumerWriteDeadline);
     }
 
     pub(crate) fn on_linger_timeout(&mut self, token: Token) {

@@ -1,0 +1,171 @@
+//! Who adds to the full queues of this shard, and who is asked to wait for them.
+//!
+//! Only the shard of a queue sees what each publisher adds to it, so that shard keeps the
+//! [`Stalls`]. It sends each change of a verdict to the publisher's shard, which keeps the
+//! [`Holds`] and pauses the connection. Both are empty unless a queue is full.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use ringmesh_base::ids::{AccountId, ShardId};
+use ringmesh_ring::{Time, Token};
+use ringmesh_routing::mailbox::HoldCause;
+use ringmesh_routing::router::Addition;
+
+use super::PublisherId;
+use super::pacing::{Pacing, Pressure};
+use super::queues::{Queues, Source};
+use crate::pipeline::NO_PUBLISHER;
+
+/// The time without pressure after which a publisher starts afresh.
+const FORGET_AFTER: Duration = Duration::from_secs(1);
+
+/// The publishers, on any shard, that have lately added to a full queue of this shard.
+#[derive(Default)]
+pub(super) struct Stalls {
+    stalls: BTreeMap<(PublisherId, HoldCause), Stall>,
+    /// The verdicts that the publishers' shards have yet to be told.
+    pub(super) changes: VecDeque<(PublisherId, HoldCause, bool)>,
+}
+
+struct Stall {
+    source: Source,
+    queue: Token,
+    account: AccountId,
+    pacing: Pacing,
+    is_held: bool,
+    has_been_held: bool,
+    expires_at: Time,
+}
+
+impl Stall {
+    fn pressure(&self, cause: HoldCause, queues: &Queues<'_>) -> Pressure {
+        match (cause, queues.pressure(self.queue, self.account, self.source, cause)) {
+            // A link that is slower than a slowed publisher would grow to its limit. That is only
+            // worth it for the sake of another recipient, which keeps up.
+            (HoldCause::Slowest, Pressure::Full) if self.has_been_held => Pressure::AtLimit,
+            (_, pressure) => pressure,
+        }
+    }
+
+    /// Decides whether the publisher waits. Returns the verdict if it has changed.
+    fn revise(&mut self, pressure: Pressure, now: Time) -> Option<bool> {
+        let was_held = std::mem::replace(&mut self.is_held, self.pacing.must_wait(pressure, now));
+        if self.is_held {
+            self.has_been_held = true;
+            self.expires_at = now + FORGET_AFTER;
+        }
+        (self.is_held != was_held).then_some(self.is_held)
+    }
+}
+
+impl Stalls {
+    pub(super) fn is_empty(&self) -> bool {
+        self.stalls.is_empty()
+    }
+
+    /// Charges a publisher for what it has added to a queue with a backlog.
+    pub(super) fn charge(
+        &mut self,
+        (publisher, source): (PublisherId, Source),
+        cause: HoldCause,
+        added: &Addition,
+        queues: &Queues<'_>,
+    ) {
+        let Addition { slot, account, .. } = *added;
+        let queue = queues.links.token(slot);
+        let pressure = queues.pressure(queue, account, source, cause);
+        let key = (publisher, cause);
+        if pressure < Pressure::Full && !self.stalls.contains_key(&key) {
+            return;
+        }
+        let stall = self.stalls.entry(key).or_insert_with(|| Stall {
+            source,
+            queue,
+            account,
+            pacing: Pacing::default(),
+            is_held: false,
+            has_been_held: false,
+            expires_at: Time::ZERO,
+        });
+        // A publisher that takes turns between slow recipients waits for the fullest.
+        if pressure < queues.pressure(stall.queue, stall.account, source, cause) {
+            return;
+        }
+        stall.queue = queue;
+        stall.account = account;
+        let pressure = stall.pressure(cause, queues);
+        if pressure > Pressure::Low {
+            stall.expires_at = queues.now + FORGET_AFTER;
+        }
+        let marks = ringmesh_conn::watermarks::marks(&queues.options.outbound);
+        stall.pacing.charge(added, pressure, &marks, queues.now);
+        let change = stall.revise(pressure, queues.now);
+        self.changes.extend(change.map(|is_held| (publisher, cause, is_held)));
+    }
+
+    /// Releases the publishers that have waited long enough, or whose queues have drained.
+    pub(super) fn revise(&mut self, queues: &Queues<'_>) {
+        self.stalls.retain(|&(publisher, cause), stall| {
+            let change = stall.revise(stall.pressure(cause, queues), queues.now);
+            self.changes.extend(change.map(|is_held| (publisher, cause, is_held)));
+            queues.now < stall.expires_at
+        });
+    }
+}
+
+/// The publishers of this shard that a shard has asked to wait. No list is empty.
+#[derive(Default)]
+pub(crate) struct Holds(BTreeMap<Token, Vec<(ShardId, HoldCause)>>);
+
+impl Holds {
+    /// Records the verdict of a shard, which may be this one.
+    pub(super) fn set(&mut self, publisher: Token, hold: (ShardId, HoldCause), is_held: bool) {
+        let holds = self.0.entry(publisher).or_default();
+        holds.retain(|other| *other != hold);
+        holds.extend(is_held.then_some(hold));
+        if holds.is_empty() {
+            self.0.remove(&publisher);
+        }
+    }
+
+    pub(super) fn of(&self, publisher: Token) -> impl Iterator<Item = HoldCause> {
+        self.0.get(&publisher).into_iter().flatten().map(|(_, cause)| *cause)
+    }
+
+    /// Whether a link holds the messages that a publisher sends in one account.
+    pub(crate) fn has_account(&self, publisher: Token, account: AccountId) -> bool {
+        self.of(publisher).any(|cause| matches!(cause, HoldCause::Link(_, of) if of == account))
+    }
+
+    /// Whether an account's JetStream must wait, because its output has overfilled a link.
+    pub(crate) fn blocks_jetstream(&self, account: AccountId) -> bool {
+        self.has_account(NO_PUBLISHER, account)
+    }
+
+    /// Whether the JetStream of any account must wait.
+    pub(crate) fn blocks_any_jetstream(&self) -> bool {
+        self.0.contains_key(&NO_PUBLISHER)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use ringmesh_base::ids::ConnSlot;
+
+    use super::*;
+
+    #[test]
+    fn an_account_waits_until_its_links_have_drained_on_every_shard() {
+        let account = AccountId::GLOBAL;
+        let links = [(0, 1), (0, 2), (1, 1)]
+            .map(|(shard, slot)| (ShardId(shard), HoldCause::Link(ConnSlot::at(slot), account)));
+        let mut holds = Holds::default();
+        links.iter().for_each(|link| holds.set(NO_PUBLISHER, *link, true));
+        for link in links {
+            assert!(holds.blocks_jetstream(account) && !holds.blocks_jetstream(AccountId::SYSTEM));
+            holds.set(NO_PUBLISHER, link, false);
+        }
+        assert!(!holds.blocks_any_jetstream());
+    }
+}
