@@ -7,6 +7,7 @@
 )]
 
 mod auth;
+mod certificates;
 mod clients;
 mod cluster;
 mod compatibility;

@@ -5,6 +5,7 @@
 //! message, plus 64 KiB of output during the handshake. Between records it holds no buffer.
 
 mod chain;
+mod host;
 pub mod names;
 mod options;
 mod roots;

@@ -16,14 +16,12 @@ use rustls::server::{ClientHello, NoServerSessionStorage, ResolvesServerCert};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{ClientConfig, InconsistentKeys, ServerConfig, SupportedProtocolVersion};
 use rustls_pki_types::pem::{self, PemObject as _};
-use rustls_pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
+use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 
-use super::names;
 use super::roots::Roots;
 use super::stand_in::parsable;
-use super::verify::{
-    Anchors, ClientPaths, ClientVerifier, Pins, ServerVerifier, check_key, is_for_name,
-};
+use super::verify::{Anchors, ClientPaths, ClientVerifier, Pins, ServerVerifier, check_key};
+use super::{host, names};
 
 /// A `tls {}` block.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -242,9 +240,10 @@ struct CertResolver(Vec<Arc<CertifiedKey>>);
 
 impl ResolvesServerCert for CertResolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        let name = hello.server_name().and_then(|name| ServerName::try_from(name).ok());
         let usable = |certified: &&Arc<CertifiedKey>| {
             certified.key.choose_scheme(hello.signature_schemes()).is_some()
-                && hello.server_name().is_none_or(|name| is_for_name(&certified.cert, name))
+                && name.as_ref().is_none_or(|name| host::verify(&certified.cert[0], name).is_ok())
         };
         self.0.iter().find(usable).or_else(|| self.0.first()).cloned()
     }

@@ -126,8 +126,8 @@ fn is_refused(extension: &X509Extension<'_>) -> bool {
     }
 }
 
-/// The certificate in a form from which rustls can read the key and the names. It must not be sent,
-/// since the signature of a stand-in is invalid.
+/// The certificate in a form from which rustls can read the key. It must not be sent, since
+/// the signature of a stand-in is invalid.
 pub(super) fn parsable<'a>(certificate: &'a CertificateDer<'_>) -> CertificateDer<'a> {
     StandIn::parse(certificate).map_or_else(|| (**certificate).into(), |parsed| parsed.der)
 }

@@ -16,6 +16,8 @@ use x509_parser::asn1_rs::Tag;
 use x509_parser::prelude::{FromDer as _, GeneralName, X509Certificate, X509Name};
 use x509_parser::x509::AttributeTypeAndValue;
 
+use super::host;
+
 /// The supported DN attributes, by OID.
 const KNOWN: &[(&str, &str)] = &[
     ("2.5.4.5", "SERIALNUMBER"),
@@ -64,16 +66,8 @@ impl ServerNames {
         let alternatives = certificate.subject_alternative_name().ok().flatten();
         alternatives.iter().flat_map(|extension| &extension.value.general_names).any(|name| {
             matches!(name, GeneralName::DNSName(name)
-                if self.hosts.iter().any(|host| is_name_of(name, host)))
+                if self.hosts.iter().any(|host| host::matches(name, host)))
         })
-    }
-}
-
-/// Whether a DNS name matches a host. A wildcard stands for the whole first label (RFC 6125).
-fn is_name_of(name: &str, host: &str) -> bool {
-    match (name.strip_prefix("*."), host.split_once('.')) {
-        (Some(parent), Some((_, rest))) => parent.eq_ignore_ascii_case(rest),
-        _ => name.eq_ignore_ascii_case(host),
     }
 }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use ringmesh_base::report::CertificateReport;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
+use rustls::client::verify_server_cert_signed_by_trust_anchor;
 use rustls::crypto::{
     CryptoProvider, WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature,
 };
@@ -24,7 +24,7 @@ use x509_parser::public_key::PublicKey;
 
 use super::roots::Roots;
 use super::stand_in::{StandIn, parsable};
-use super::{TlsFileError, user};
+use super::{TlsFileError, host, user};
 
 /// The length of a hex SHA-256 digest.
 const PIN_LEN: usize = 64;
@@ -167,14 +167,6 @@ impl Anchors {
         });
         if is_permitted { Ok(true) } else { Err(CertificateError::InvalidPurpose.into()) }
     }
-}
-
-/// Whether the chain's leaf certificate is valid for `name`.
-pub(super) fn is_for_name(chain: &[CertificateDer<'_>], name: &str) -> bool {
-    let leaf = chain.first().map(parsable);
-    let parsed = leaf.as_ref().map(ParsedCertificate::try_from);
-    let name = ServerName::try_from(name);
-    matches!((parsed, name), (Some(Ok(parsed)), Ok(name)) if verify_server_name(&parsed, &name).is_ok())
 }
 
 /// Reports a bad signature as an unknown issuer. It occurs when an untrusted CA has the same name
@@ -405,10 +397,6 @@ impl ServerCertVerifier for ServerVerifier {
         // The signature of the handshake would fail too, but without a remedy.
         check_key(end_entity)?;
         if let Some(ServerTrust { roots, anchors }) = &self.trust {
-            let verify_name = || {
-                let leaf = parsable(end_entity);
-                verify_server_name(&ParsedCertificate::try_from(&leaf)?, server_name)
-            };
             let verify_path = |roots: &Arc<RootCertStore>| {
                 let algorithms = &self.algorithms;
                 if let Some(leaf) = StandIn::parse(end_entity) {
@@ -419,12 +407,11 @@ impl ServerCertVerifier for ServerVerifier {
                 let all = algorithms.all;
                 verify_server_cert_signed_by_trust_anchor(&leaf, roots, intermediates, now, all)
             };
-            let verified = if anchors.trusts(end_entity, now, false)? {
-                verify_name()
-            } else {
-                roots.verify(now, verify_path).and_then(|()| verify_name())
-            };
-            verified.map_err(|error| anchors.explain(error, end_entity, intermediates))?;
+            if !anchors.trusts(end_entity, now, false)? {
+                let verified = roots.verify(now, verify_path);
+                verified.map_err(|error| anchors.explain(error, end_entity, intermediates))?;
+            }
+            host::verify(end_entity, server_name)?;
         }
         self.pins.check(end_entity)?;
         Ok(ServerCertVerified::assertion())
