@@ -6,7 +6,7 @@
 FROM rust:1-bookworm AS build
 WORKDIR /source
 COPY . .
-# For `ringmesh -v`: --build-arg RINGMESH_COMMIT=$(git rev-parse HEAD)
+# For `ringmesh -v` and INFO: --build-arg RINGMESH_COMMIT=$(git rev-parse HEAD)
 ARG RINGMESH_COMMIT
 RUN scripts/build-static /nats-server \
  && scripts/packaging/image-root /nats-server /image \

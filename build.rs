@@ -1,5 +1,5 @@
-//! Finds the commit that `ringmesh -v` prints. Only this package depends on it, so a commit
-//! rebuilds none of the crates below.
+//! Finds the commit for `ringmesh -v`, INFO and `/varz`. Only this package depends on it, so a
+//! commit rebuilds none of the crates below.
 
 use std::path::Path;
 use std::process::Command;

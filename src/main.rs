@@ -37,6 +37,7 @@ mod migrate {
 fn main() -> ExitCode {
     ALLOCATOR.enable_trim();
     let program = program();
+    let commit = option_env!("RINGMESH_COMMIT").filter(|commit| !commit.is_empty());
     // The tool is a client, and shares neither options nor threads with the server.
     if std::env::args_os().nth(1).is_some_and(|word| word == "migrate") {
         return ExitCode::from(migrate::run(&program, std::env::args_os().skip(2)));
@@ -46,7 +47,7 @@ fn main() -> ExitCode {
             for warning in &loaded.warnings {
                 print(&mut std::io::stderr(), &format!("{warning}\n"));
             }
-            ringmesh_server::run(*loaded, &program).unwrap_or_else(|text| {
+            ringmesh_server::run(*loaded, &program, commit).unwrap_or_else(|text| {
                 print(&mut std::io::stderr(), &format!("{text}\n"));
                 1
             })
@@ -57,7 +58,6 @@ fn main() -> ExitCode {
             code
         }
         Invocation::Version => {
-            let commit = option_env!("RINGMESH_COMMIT").filter(|commit| !commit.is_empty());
             let commit = commit.map(|commit| format!(" ({commit})")).unwrap_or_default();
             let version = env!("CARGO_PKG_VERSION");
             print(&mut std::io::stdout(), &format!("ringmesh: v{version}{commit}\n"));

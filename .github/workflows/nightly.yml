@@ -18,7 +18,8 @@ jobs:
       fail-fast: false
       matrix:
         step:
-          [full, epoll, features, simulations, mutants, differential, fuzz, soak, asan, loom, msrv, deny]
+          [full, epoll, older, features, simulations, mutants, differential, fuzz, soak, asan,
+           loom, msrv, deny]
     runs-on: ubuntu-24.04
     timeout-minutes: 240
     steps:

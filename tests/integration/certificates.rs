@@ -133,7 +133,8 @@ impl Connection {
                 format!("cluster {{ name: a, {listen}, routes: [\"tls://{address}\"] }}")
             }
             Self::Gateway => format!(
-                "gateway {{ name: b, {listen}, gateways: [{{ name: a, url: \"tls://{address}\" }}] }}"
+                "gateway {{ name: b, {listen}
+                 gateways: [{{ name: a, url: \"tls://{address}\" }}] }}"
             ),
             Self::Leaf => remote("tls"),
             Self::LeafByWebSocket => remote("wss"),

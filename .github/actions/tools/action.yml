@@ -17,4 +17,5 @@ runs:
         sudo apt-get install -y --no-install-recommends prometheus promtool
         scripts/tools python
         scripts/tools cli
+        scripts/tools oldest
         echo RINGMESH_REQUIRE_TOOLS=1 >>"$GITHUB_ENV"

@@ -682,13 +682,6 @@ impl Login {
 }
 
 impl Credentials<'_> {
-    /// The display name of a client that is not a configured user.
-    #[must_use]
-    pub fn display_name(&self) -> Option<&str> {
-        let user = self.user.filter(|user| !user.is_empty());
-        user.or_else(|| self.token.filter(|token| !token.is_empty()).map(|_| "[REDACTED]"))
-    }
-
     fn is_empty(&self) -> bool {
         [self.user, self.pass, self.token].iter().flatten().all(|text| text.is_empty())
     }

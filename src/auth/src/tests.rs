@@ -284,13 +284,6 @@ fn debug_output_redacts_secrets() {
 }
 
 #[test]
-fn display_name_redacts_tokens() {
-    assert_eq!(token("t").display_name(), Some("[REDACTED]"));
-    assert_eq!(Credentials { token: Some("t"), ..login("u", "") }.display_name(), Some("u"));
-    assert_eq!(login("", "x").display_name(), None);
-}
-
-#[test]
 fn invalid_nkey_matches_no_client() {
     let unreadable = User { has_nkey: true, ..user("bob", "") };
     let authenticator = authenticator(AuthMethod::Users(vec![unreadable]), None);

@@ -45,7 +45,8 @@ pub(super) struct OperatorSettings {
     options: OperatorOptions,
     /// The accounts of `resolver_preload`.
     accounts: Vec<AccountOptions>,
-    has_resolver: bool,
+    /// Whether a resolver is required, and none is configured.
+    lacks_resolver: bool,
     /// A deferred error, such as a failed server version assertion.
     error: Option<String>,
     /// The keys of the system accounts that the operators name.
@@ -186,8 +187,10 @@ impl ConfigReader {
         let conflict = "conflicting options for 'TrustedKeys' and 'TrustedOperators'";
         let named = operators.iter().map(|operator| operator.claims.system_account.to_string());
         let resolver = keys.resolver.or_else(|| account_server(&operators));
+        // nats-server starts with `trusted_keys` alone, although it then knows no account.
+        let has_only_keys = resolver.is_none() && operators.is_empty() && accounts.is_empty();
         let mut settings = OperatorSettings {
-            has_resolver: resolver.is_some(),
+            lacks_resolver: resolver.is_none() && !has_only_keys,
             options: OperatorOptions {
                 is_strict: operators
                     .iter()
@@ -209,6 +212,10 @@ impl ConfigReader {
             notices: operators.iter().flat_map(log_lines).collect(),
             ..OperatorSettings::default()
         };
+        if has_only_keys {
+            let text = "No resolver is configured for trusted_keys, so no user can log in";
+            settings.notices.push(text.into());
+        }
         let text = |node: &Node| match &node.value {
             Value::Text(text) => Some(text.clone()),
             _ => None,
@@ -424,7 +431,7 @@ impl OperatorSettings {
 
     /// Rejects options that conflict with operator mode, with nats-server's messages.
     pub(super) fn into_options(self, options: &mut Options) -> Result<(), String> {
-        if !self.has_resolver {
+        if self.lacks_resolver {
             return Err("operators require an account resolver to be configured: set resolver: \
                         MEMORY, and the accounts in resolver_preload"
                 .into());

@@ -83,6 +83,18 @@ pub struct ClientMetadata {
     pub forwarded_for: Option<IpAddr>,
 }
 
+impl ClientMetadata {
+    /// The user as monitoring and events show it. A token is shown as `[REDACTED]`.
+    #[must_use]
+    pub fn reported_user(&self) -> &str {
+        if self.user.is_empty() && self.claim == Some(Claim::Token) {
+            ringmesh_proto::redact::REDACTED
+        } else {
+            &self.user
+        }
+    }
+}
+
 /// PINGs that the server sends.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Pings {

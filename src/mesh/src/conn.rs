@@ -28,6 +28,8 @@ pub(super) struct Conn {
     pub(super) lane: Option<Lane>,
     /// Whether this retries a refused dedicated route. Retries are logged at debug level.
     pub(super) is_retry: bool,
+    /// The capability `lnocu` according to CONNECT. It applies if the peer sends no INFO.
+    pub(super) connect_keeps_origins: bool,
     /// Whether the registering INFO has been sent. Solicited routes only.
     pub(super) info_sent: bool,
     /// Whether the next PONG triggers the dial of the next pooled route.
@@ -76,6 +78,7 @@ impl Conn {
             remote_id: String::new(),
             lane: None,
             is_retry: false,
+            connect_keeps_origins: false,
             info_sent: false,
             is_probing: false,
             solicited: false,

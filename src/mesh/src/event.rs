@@ -211,12 +211,8 @@ pub struct Registration {
     pub headers: bool,
     /// The peer's protocol level.
     pub proto: i64,
-    /// Whether the peer supports `LS+`.
-    pub lnoc: bool,
-    /// Whether the peer supports `LS-` with an origin cluster.
-    pub lnocu: bool,
-    /// Whether the peer supports leaf interest without an origin cluster.
-    pub ln: bool,
+    /// Whether the peer keeps the interest of its clients and of each leaf node cluster apart.
+    pub keeps_origins: bool,
     /// Whether the peer has JetStream enabled.
     pub jetstream: bool,
     /// The subjects for which the peer sends interest.

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use ringmesh_auth::{Credentials, Verdict};
 use ringmesh_base::close::{CloseReason, ErrorText};
 use ringmesh_base::ids::ConnId;
+use ringmesh_proto::leaf_handshake::Version;
 use ringmesh_proto::route_info::{RouteConnect, RouteInfo};
 use ringmesh_transport::Mode;
 
@@ -209,6 +210,7 @@ impl Mesh {
             server_id: conn.remote_id.clone(),
             server_name: conn.remote_id.clone(),
             gossip_mode: GOSSIP_DISABLED,
+            lnocu: conn.connect_keeps_origins,
             ..RouteInfo::default()
         };
         let next = self.handle_handshake_info(id, &info, step);
@@ -276,6 +278,7 @@ impl Mesh {
         if let Some(conn) = self.conns.get_mut(&id) {
             conn.stage = Stage::AwaitInfo;
             conn.remote_id.clone_from(&connect.name);
+            conn.connect_keeps_origins = connect.lnocu || connect.ln;
         }
         Ok(Next::Continue)
     }
@@ -303,6 +306,7 @@ impl Mesh {
         if !is_token(&info.server_id) {
             return Err(Refusal::silent(CloseReason::ProtocolViolation));
         }
+        check_version(info)?;
         self.check_name_in_info(info, step)?;
         if is_acceptor && info.server_name == self.options.server_name {
             tracing::error!("Remote server has a duplicate name: \"{}\"", info.server_name);
@@ -439,6 +443,21 @@ fn mismatch(theirs: &str, own: &str) -> String {
     format!("Rejecting connection, cluster name \"{theirs}\" does not match \"{own}\"")
 }
 
+/// Refuses a server that is too old. One that states no version is judged by its capabilities.
+fn check_version(info: &RouteInfo) -> Result<(), Refusal> {
+    match Version::parse(&info.version) {
+        Some(version) if version < VERSION_MIN => {
+            let text = format!(
+                "Rejecting route from server \"{}\" with version {version}: upgrade it to \
+                 nats-server {VERSION_MIN} or later",
+                info.server_id
+            );
+            Err(Refusal::with(CloseReason::MinimumVersionRequired, text))
+        }
+        Some(_) | None => Ok(()),
+    }
+}
+
 /// Authenticates a route. Returns a job if a bcrypt hash must still be verified.
 fn check_credentials(
     authenticator: &ringmesh_auth::Authenticator,
@@ -466,6 +485,9 @@ pub(super) fn is_token(text: &str) -> bool {
         && text.len() <= ID_BYTES_MAX
         && text.bytes().all(|b| b.is_ascii_graphic() && !matches!(b, b'.' | b'*' | b'>'))
 }
+
+/// The oldest nats-server that can be a member of the cluster.
+const VERSION_MIN: Version = Version([2, 10, 0]);
 
 /// Maximum length of a server id; several times the usual length.
 const ID_BYTES_MAX: usize = 256;

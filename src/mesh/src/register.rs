@@ -299,9 +299,8 @@ impl Mesh {
             pinned_accounts: self.pinned_accounts(remote),
             headers: self.options.headers && info.headers,
             proto: info.proto,
-            lnoc: info.lnoc,
-            lnocu: info.lnocu,
-            ln: info.ln,
+            // Without `ln`, a peer takes `_` for the name of a cluster, which has the same effect.
+            keeps_origins: info.lnocu,
             jetstream: info.jetstream,
             import: info.import.clone(),
             export: info.export.clone(),

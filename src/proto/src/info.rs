@@ -17,12 +17,6 @@ pub const COMPATIBLE_VERSION: &str = "2.15.1";
 /// This server's own version.
 pub const OWN_VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// The commit that this server was built from, as `RINGMESH_GIT_COMMIT` names it to the compiler.
-pub const GIT_COMMIT: &str = match option_env!("RINGMESH_GIT_COMMIT") {
-    Some(commit) => commit,
-    None => "unknown",
-};
-
 /// The value of the field `go`: the language of this server.
 pub const LANGUAGE: &str = "rust";
 
@@ -39,6 +33,8 @@ pub struct ServerInfo {
     pub server_id: String,
     /// The configured name; the id if there is none.
     pub server_name: String,
+    /// The commit that the server was built from.
+    pub git_commit: String,
     /// The advertised host.
     pub host: String,
     /// The advertised port.
@@ -59,6 +55,8 @@ pub struct ServerInfo {
     pub jetstream: bool,
     /// The cluster's name; left out if empty.
     pub cluster: String,
+    /// The JetStream domain; left out if empty.
+    pub domain: String,
     /// Where the cluster's servers can be reached, this one first; left out if empty.
     pub connect_urls: Vec<String>,
     /// Whether the server is in lame duck mode.
@@ -165,7 +163,7 @@ fn head(info: &ServerInfo) -> Box<[u8]> {
     text_field(&mut out, "server_name", &info.server_name);
     text_field(&mut out, "version", COMPATIBLE_VERSION);
     number_field(&mut out, "proto", PROTOCOL);
-    text_field(&mut out, "git_commit", GIT_COMMIT);
+    text_field(&mut out, "git_commit", &info.git_commit);
     text_field(&mut out, "go", LANGUAGE);
     text_field(&mut out, "host", &info.host);
     number_field(&mut out, "port", info.port.into());
@@ -187,6 +185,7 @@ fn limits_end(info: &ServerInfo) -> Box<[u8]> {
 fn middle(info: &ServerInfo) -> Box<[u8]> {
     let mut out = Vec::new();
     text_if_set(&mut out, "cluster", &info.cluster);
+    text_if_set(&mut out, "domain", &info.domain);
     list_if_any(&mut out, "connect_urls", &info.connect_urls);
     flag_if_set(&mut out, "ldm", info.lame_duck);
     out.into()
@@ -290,6 +289,7 @@ mod tests {
         ServerInfo {
             server_id: "NID".into(),
             server_name: "n1".into(),
+            git_commit: "abc".into(),
             host: "0.0.0.0".into(),
             port: 4222,
             headers: true,
@@ -315,12 +315,10 @@ mod tests {
 
     #[test]
     fn the_first_info_has_the_fields_that_clients_expect_in_their_order() {
-        let expected = format!(
-            "INFO {{\"server_id\":\"NID\",\"server_name\":\"n1\",\"version\":\"2.15.1\",\"proto\":1,\
-             \"git_commit\":\"{GIT_COMMIT}\",\"go\":\"rust\",\"host\":\"0.0.0.0\",\"port\":4222,\"headers\":true,\
+        let expected = "INFO {\"server_id\":\"NID\",\"server_name\":\"n1\",\"version\":\"2.15.1\",\"proto\":1,\
+             \"git_commit\":\"abc\",\"go\":\"rust\",\"host\":\"0.0.0.0\",\"port\":4222,\"headers\":true,\
              \"max_payload\":1048576,\"client_id\":5,\"client_ip\":\"127.0.0.1\",\
-             \"api_lvl\":5,\"xkey\":\"XKEY\"}} \r\n"
-        );
+             \"api_lvl\":5,\"xkey\":\"XKEY\"} \r\n";
         assert_eq!(line(&server(), Ipv4Addr::LOCALHOST.into(), InfoExtra::default()), expected);
     }
 
@@ -340,12 +338,13 @@ mod tests {
         let info = ServerInfo {
             auth_required: true,
             cluster: "cc".into(),
+            domain: "hub".into(),
             connect_urls: vec!["10.0.0.1:4222".into(), "[::1]:4222".into()],
             lame_duck: true,
             ..server()
         };
         let extra = InfoExtra { nonce: Some("t2SlfVzS_1pxKV0"), ..InfoExtra::default() };
-        let expected = ",\"nonce\":\"t2SlfVzS_1pxKV0\",\"cluster\":\"cc\",\
+        let expected = ",\"nonce\":\"t2SlfVzS_1pxKV0\",\"cluster\":\"cc\",\"domain\":\"hub\",\
                         \"connect_urls\":[\"10.0.0.1:4222\",\"[::1]:4222\"],\"ldm\":true";
         check(&info, extra, expected);
         let line = line(&info, Ipv4Addr::LOCALHOST.into(), extra);

@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::info::{API_LEVEL, COMPATIBLE_VERSION, GIT_COMMIT, LANGUAGE};
+use super::info::{API_LEVEL, COMPATIBLE_VERSION, LANGUAGE};
 use super::route_info::{MESSAGE_TRACES, SubjectRules, is_default, lenient, line};
 
 /// The version of a server.
@@ -157,6 +157,9 @@ pub struct LeafInfo {
     /// The fields that are the same for all servers.
     #[serde(flatten)]
     pub version: LeafVersion,
+    /// The commit that the server was built from.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub git_commit: String,
     /// The advertised host.
     pub host: String,
     /// The advertised port.
@@ -206,7 +209,6 @@ pub struct LeafInfo {
 pub struct LeafVersion {
     version: &'static str,
     proto: i64,
-    git_commit: &'static str,
     go: &'static str,
     api_lvl: u64,
     info_on_connect: bool,
@@ -217,7 +219,6 @@ impl Default for LeafVersion {
         Self {
             version: COMPATIBLE_VERSION,
             proto: MESSAGE_TRACES,
-            git_commit: GIT_COMMIT,
             go: LANGUAGE,
             api_lvl: API_LEVEL,
             info_on_connect: true,

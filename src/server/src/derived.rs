@@ -20,9 +20,7 @@ use ringmesh_config::{
 use ringmesh_conn::route::{RouteOptions, RouteTls, SubjectRule};
 use ringmesh_conn::{ClientLimits, EngineOptions, TraceOptions};
 use ringmesh_mesh::ClientUrls;
-use ringmesh_proto::info::{
-    COMPATIBLE_VERSION, GIT_COMMIT, InfoTemplate, LANGUAGE, OWN_VERSION, ServerInfo,
-};
+use ringmesh_proto::info::{COMPATIBLE_VERSION, InfoTemplate, LANGUAGE, OWN_VERSION, ServerInfo};
 use ringmesh_routing::balance;
 use ringmesh_routing::outbound::OutboundLimits;
 use rustix::fs::statvfs;
@@ -56,12 +54,13 @@ pub(super) struct Identity {
 
 impl Identity {
     /// A new identity; the name is the id where none is configured.
-    pub(super) fn new(name: Option<String>) -> Self {
+    pub(super) fn new(name: Option<String>, commit: Option<&str>) -> Self {
         let keys = Arc::new(ServerKeys::default());
         let server_id = keys.id();
         let server_name = name.unwrap_or_else(|| server_id.clone());
+        let git_commit = commit.unwrap_or("unknown").to_owned();
         Self {
-            info: ServerInfo { server_id, server_name, ..ServerInfo::default() },
+            info: ServerInfo { server_id, server_name, git_commit, ..ServerInfo::default() },
             keys,
             io: IoChoice::default(),
             default_max_storage: OnceLock::new(),
@@ -91,6 +90,7 @@ impl Identity {
             max_payload: options.max_payload,
             jetstream: options.jetstream.is_some(),
             cluster: cluster.name.clone(),
+            domain: options.jetstream.as_ref().map(|js| js.domain.clone()).unwrap_or_default(),
             connect_urls: without(&cluster.urls.nats, &own.nats),
             lame_duck,
             ..self.info.clone()
@@ -402,6 +402,7 @@ fn routes(options: &Options, tls: Option<Arc<RouteTls>>) -> RouteOptions {
         ping_interval: cluster.ping_interval,
         ping_max: cluster.ping_max,
         pool_size: cluster.pool_size.unwrap_or(1),
+        has_system_account: options.has_system_account(),
         import: rule(|permissions| permissions.import.as_ref()),
         export: rule(|permissions| permissions.export.as_ref()),
         compression: cluster.compression,
@@ -428,7 +429,7 @@ pub(super) fn monitoring(
         io: identity.io.name().to_owned(),
         io_reason: identity.io.reason.clone(),
         runtime: LANGUAGE.to_owned(),
-        git_commit: GIT_COMMIT.to_owned(),
+        git_commit: identity.info.git_commit.clone(),
         host,
         port,
         auth_required: authenticator(options, &derived.accounts, ConnectionTypes::STANDARD)

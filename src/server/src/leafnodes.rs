@@ -42,6 +42,7 @@ pub(super) fn rules(
     let info = LeafInfo {
         server_id: info.server_id.clone(),
         server_name: info.server_name.clone(),
+        git_commit: info.git_commit.clone(),
         host,
         port,
         headers: info.headers,
@@ -51,10 +52,7 @@ pub(super) fn rules(
         max_payload: info.max_payload,
         jetstream: info.jetstream,
         cluster: derived.cluster.name.clone(),
-        domain: options
-            .jetstream
-            .as_ref()
-            .map_or_else(String::new, |jetstream| jetstream.domain.clone()),
+        domain: info.domain.clone(),
         leafnode_urls: urls,
         ws_connect_urls: ws_urls,
         ..LeafInfo::default()

@@ -100,17 +100,18 @@ use tls::Certificates;
 pub use embedded::Embedded;
 pub use streams::run_store_command;
 
-/// Runs a server until shutdown. Returns the exit code.
+/// Runs a server until shutdown. Returns the exit code. `commit` is the one that the program was
+/// built from, if that is known.
 ///
 /// # Errors
 /// `shard_cpus` or logging cannot be set up. The caller prints the message and exits with 1.
-pub fn run(loaded: Loaded, program: &str) -> Result<u8, String> {
+pub fn run(loaded: Loaded, program: &str, commit: Option<&str>) -> Result<u8, String> {
     // Parsing has freed a syntax tree as large as the options themselves. Return its pages now:
     // once they are reused, they stay resident however sparsely they are filled.
     ringmesh_ring::trim_heap();
     dedicated::leave_shard_cpus(&loaded.options)?;
     let logging = Logging::install(log_options(&loaded.options))?;
-    let ended = serve(loaded, Host::Process { program, logging: &logging });
+    let ended = serve(loaded, Host::Process { program, commit, logging: &logging });
     if let Err(text) = &ended {
         tracing::error!(target: FATAL, "{text}");
     }
@@ -121,7 +122,7 @@ pub fn run(loaded: Loaded, program: &str) -> Result<u8, String> {
 /// What a server runs in.
 enum Host<'a> {
     /// A process of its own, whose log, signals and descriptor limit the server manages.
-    Process { program: &'a str, logging: &'a Logging },
+    Process { program: &'a str, commit: Option<&'a str>, logging: &'a Logging },
     /// Another program. The server changes nothing that is process-wide.
     Embedded {
         /// Receives a request to shut down.
@@ -134,13 +135,17 @@ enum Host<'a> {
 /// Starts the server, and runs its control plane on this thread until it has shut down.
 fn serve(mut loaded: Loaded, host: Host<'_>) -> Result<(), String> {
     let secrets = Secrets::from_os().map_err(|error| error.to_string())?;
-    let mut identity = Identity::new(loaded.options.server_name.clone());
+    let commit = match host {
+        Host::Process { commit, .. } => commit,
+        Host::Embedded { .. } => None,
+    };
+    let mut identity = Identity::new(loaded.options.server_name.clone(), commit);
     announce(&loaded, &identity);
     dedicated::check_memory_limit(&loaded.options)?;
     identity.io = IoChoice::make(loaded.options.io)?;
     tracing::info!("Using {} for sockets: {}", identity.io.name(), identity.io.reason);
     let (program, logging, signals, stop, ready) = match host {
-        Host::Process { program, logging } => {
+        Host::Process { program, logging, .. } => {
             let _ = socket::raise_descriptor_limit();
             (program, Some(logging), Signals::start()?, mpsc::unbounded_channel().1, None)
         }
@@ -244,7 +249,7 @@ pub fn derive_options(
     options: &Options,
     id: &str,
 ) -> (EngineOptions, Option<ringmesh_mesh::MeshOptions>) {
-    let mut identity = Identity::new(options.server_name.clone());
+    let mut identity = Identity::new(options.server_name.clone(), None);
     id.clone_into(&mut identity.info.server_id);
     let derived = DerivedOptions {
         accounts: Arc::new(derived::accounts(options, None)),
@@ -326,7 +331,7 @@ fn announce(loaded: &Loaded, identity: &Identity) {
     let details = &identity.info;
     tracing::info!("Starting nats-server");
     tracing::info!("  Version:  {}", ringmesh_proto::info::COMPATIBLE_VERSION);
-    tracing::info!("  Git:      [{}]", ringmesh_proto::info::GIT_COMMIT);
+    tracing::info!("  Git:      [{}]", details.git_commit);
     tracing::info!("  Ringmesh: {}", ringmesh_proto::info::OWN_VERSION);
     // A generated name is logged once the cluster agrees on it.
     if let Some(cluster) = loaded.options.cluster.as_ref().and_then(|cluster| cluster.name.as_ref())

@@ -22,6 +22,8 @@ fn info_has_the_fields_and_values_of_nats_server() {
         "authorization { token: t }",
         "accounts { A { users: [ { user: a, password: a } ] } }",
         "no_header_support: true",
+        #[cfg(feature = "jetstream")]
+        "jetstream { domain: hub, store_dir: store }",
     ] {
         let dir = tempfile::tempdir().unwrap();
         let servers = both(config, &[], dir.path());

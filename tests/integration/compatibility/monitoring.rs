@@ -1,5 +1,6 @@
 //! HTTP monitoring responses.
 
+use ringmesh_test_support::{Broker, Kind};
 use serde_json::Value;
 
 use super::run::{Server, both};
@@ -45,6 +46,16 @@ fn no_field_is_missing_in_monitoring() {
             .filter(|field| !ours.contains(field) && !field.starts_with(FLAGS))
             .collect();
         assert!(missing.is_empty(), "{path} lacks {missing:?}");
+    }
+}
+
+#[test]
+fn a_token_is_reported_as_a_redacted_user() {
+    for kind in [Kind::NatsServer, Kind::DEFAULT] {
+        let broker = Broker::with_args(kind, "authorization { token: secret }", &["-m", "-1"]);
+        let _client = broker.client_with(r#""auth_token":"secret""#);
+        let connz = broker.monitor("/connz?auth=1");
+        assert_eq!(connz["connections"][0]["authorized_user"], "[REDACTED]", "{kind}");
     }
 }
 

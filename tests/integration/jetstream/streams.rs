@@ -86,8 +86,8 @@ fn audit_advisories_describe_the_client_on_every_shard() {
         let mut client = broker.client_with(&format!(r#""name":"{name}","lang":"go""#));
         client.js_ok(&format!("STREAM.CREATE.{name}"), json!({"name": name}));
         let advisory = auditor.message().json();
-        let fields = ["host", "name", "lang"].map(|field| &advisory["client"][field]);
-        assert_eq!(fields, ["127.0.0.1", name, "go"]);
+        let fields = ["acc", "host", "name", "lang"].map(|field| &advisory["client"][field]);
+        assert_eq!(fields, ["$G", "127.0.0.1", name, "go"]);
     }
 }
 

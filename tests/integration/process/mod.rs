@@ -175,6 +175,20 @@ fn binary_named_ringmesh_prints_its_own_version() {
 }
 
 #[test]
+fn info_varz_and_the_log_name_the_commit() {
+    let commit = match env!("RINGMESH_COMMIT") {
+        "" => "unknown",
+        commit => commit,
+    };
+    let broker = Broker::new("leafnodes { listen: {leaf} }");
+    for listener in [Listener::Client, Listener::Leaf] {
+        assert_eq!(broker.connect(listener).info["git_commit"], commit, "{listener:?}");
+    }
+    assert_eq!(broker.monitor("/varz")["git_commit"], commit);
+    broker.await_log(&format!("Git:      [{commit}]"));
+}
+
+#[test]
 fn help_about_tls_is_no_error() {
     for kind in [Kind::NatsServer, RINGMESH] {
         let dir = tempfile::tempdir().unwrap();

@@ -42,7 +42,8 @@ pub use mutate::mutate;
 pub use node::NodePlan;
 pub use process::{Log, run, send_signal, wait_exit};
 pub use tools::{
-    cli_home, has_program, installed_nats_server, nats_cli, nats_server, python, root, run_nats_py,
+    cli_home, has_program, installed_nats_server, nats_cli, nats_server, oldest_nats_server,
+    python, root, run_nats_py,
 };
 
 /// Deadline for an event that must occur. Generous, so that a loaded machine does not reach it.

@@ -37,10 +37,24 @@ fn tool(args: &[&str]) -> Option<PathBuf> {
     output.status.success().then(|| PathBuf::from(path.trim()))
 }
 
-/// The nats-server executable, which is installed on first use.
+/// The nats-server executable, which is installed on first use. `NATS_SERVER_BIN` overrides it.
 pub fn nats_server() -> PathBuf {
     static PATH: OnceLock<PathBuf> = OnceLock::new();
+    if let Some(path) = std::env::var_os("NATS_SERVER_BIN") {
+        return path.into();
+    }
     PATH.get_or_init(|| tool(&["server"]).expect("scripts/tools makes nats-server")).clone()
+}
+
+/// A nats-server of the oldest supported series; `None`, and a skip, where Go is not installed.
+#[track_caller]
+pub fn oldest_nats_server() -> Option<PathBuf> {
+    static PATH: OnceLock<Option<PathBuf>> = OnceLock::new();
+    let path = PATH.get_or_init(|| tool(&["oldest"])).clone();
+    if path.is_none() {
+        report_missing("Go");
+    }
+    path
 }
 
 /// The nats-server executable, if `scripts/tools` has already installed it. This is for the tests

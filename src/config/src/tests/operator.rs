@@ -153,6 +153,14 @@ fn options_conflicting_with_operator_mode_are_rejected() {
 }
 
 #[test]
+fn trusted_keys_without_a_resolver_admit_nobody() {
+    let text = format!("trusted_keys: [{}]", key(KeyPairType::Operator).public_key());
+    let loaded = load_text(text.as_bytes()).unwrap();
+    assert!(loaded.options.auth_required());
+    assert!(loaded.notices.last().unwrap().ends_with("no user can log in"));
+}
+
+#[test]
 fn a_reload_cannot_remove_the_operator() {
     let signer = key(KeyPairType::Operator);
     let rest = preload(&signer, &json!({}));

@@ -276,6 +276,12 @@ impl Outbound {
             out.push(Action::log_error("attempted to connect to wrong port"));
             return Err(close_silently(CloseReason::IncorrectPort));
         }
+        if !info.info_on_connect && !info.connect_info {
+            // The handshake would wait for that INFO until it times out.
+            let text = "The hub does not confirm CONNECT, which requires version 2.3 or later";
+            out.push(Action::log_error(text));
+            return Err(close_silently(CloseReason::MinimumVersionRequired));
+        }
         let mut timeout = CONNECT_TIMEOUT;
         // TLS lies below WebSocket, so it cannot start after the upgrade.
         let may_start_tls = !self.has_tls && self.hub.websocket.is_none();

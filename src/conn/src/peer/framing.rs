@@ -16,6 +16,8 @@ pub enum Dialect {
     Route {
         /// Whether control lines include the account.
         names_accounts: bool,
+        /// Whether `LS-` names an origin cluster.
+        keeps_origins: bool,
     },
     /// A leaf node connection, which is bound to one account.
     Leaf,
@@ -27,7 +29,7 @@ impl Dialect {
     /// The dialect of a connection, or `None` if its peer is not a server.
     pub fn of(sessions: &SessionTable, slot: ConnSlot) -> Option<Self> {
         if let Some(route) = sessions.route(slot) {
-            return Some(Self::Route { names_accounts: route.names_accounts() });
+            return Some(route.dialect());
         }
         let kind = sessions.get(slot)?.kind;
         if kind.is_gateway() { Some(Self::Gateway) } else { kind.is_leaf().then_some(Self::Leaf) }
@@ -37,7 +39,12 @@ impl Dialect {
     #[inline]
     pub fn parse(self, bytes: &[u8]) -> Step<'_> {
         match self {
-            Self::Route { names_accounts } => route::next(bytes, names_accounts),
+            Self::Route { names_accounts, keeps_origins: true } => {
+                route::next(bytes, names_accounts)
+            }
+            Self::Route { names_accounts, keeps_origins: false } => {
+                route::next_of_merged_route(bytes, names_accounts)
+            }
             Self::Leaf => route::next_of_leaf(bytes),
             Self::Gateway => route::next(bytes, true),
         }

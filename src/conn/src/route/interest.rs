@@ -6,6 +6,18 @@
 //! ```
 //!
 //! Nothing outlives a route: after a reconnect, both servers send all their interest again.
+//!
+//! # Peers that merge origins
+//!
+//! Servers normally advertise the interest of their clients (`RS+`) and of each leaf node cluster
+//! (`LS+`) separately. nats-server up to 2.10.22 has only one entry for a subject and queue group,
+//! in both directions. It sends `LS+` or `RS+` according to who subscribed first, and `LS-` or
+//! `RS-` according to who left last, so the origin says nothing about the present subscribers.
+//! Likewise, any unsubscription from us would remove the entry although others still need it.
+//!
+//! With such a peer, all interest counts as that of clients, and we send the sum over all origins.
+//! A leaf node cluster that is connected to both servers then sees its own interest again. That
+//! duplicates nothing, because messages still name their origin, and never return to it.
 
 use std::collections::VecDeque;
 
@@ -24,8 +36,19 @@ pub struct InterestView<'a> {
     pub clients: &'a LocalInterest,
     /// The interest of leaf nodes, by origin cluster.
     pub origins: &'a OriginClusters,
+    /// The sum of all tables in `origins`.
+    pub leafs: &'a LocalInterest,
     /// The route permission that filters it.
     pub import: &'a SubjectRule,
+}
+
+impl InterestView<'_> {
+    /// The number of subscribers among this server's clients and leaf nodes. The interest of hubs
+    /// is not advertised, because each member of the cluster has its own connection to them.
+    fn merged_weight(&self, key: InterestKey<'_>) -> u32 {
+        let leafs = self.leafs.sum(key).own.saturating_sub(self.origins.hubs().sum(key).own);
+        self.clients.sum(key).all().saturating_add(leafs)
+    }
 }
 
 /// A subscription or unsubscription to send to the peer.
@@ -40,8 +63,8 @@ pub struct Update<'a> {
 }
 
 impl<'a> Update<'a> {
-    /// The update for a change in the number of local subscribers, if routes need one. It goes to
-    /// each route that [sends](RouteInterest::sends) its key.
+    /// The update for a change in the number of local subscribers, if routes need one. Each route
+    /// then [adapts](RouteInterest::adapt) it.
     pub fn of_change(
         leafs: Option<&'a Name>,
         key: InterestKey<'a>,
@@ -95,7 +118,20 @@ pub struct RouteInterest {
     phase: Phase,
     /// By account index, whether the account is in the route's lane.
     carried: Box<[bool]>,
-    supports_fences: bool,
+    exchange: Exchange,
+}
+
+/// Which kinds of interest two servers exchange.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Exchange {
+    /// The fence groups of streams. The clients of a server that does not know them must not
+    /// compete with a stream for its messages.
+    pub(super) has_fences: bool,
+    /// The interest of the system account. With `no_system_account` it exists only for the traffic
+    /// between Ringmesh servers. A nats-server with that option would log an error about it.
+    pub(super) has_system_account: bool,
+    /// The origin clusters of leaf node interest; see the module's documentation.
+    pub(super) keeps_origins: bool,
 }
 
 #[derive(Default)]
@@ -133,12 +169,12 @@ enum Source {
 
 impl RouteInterest {
     /// Starts the exchange on a route that was just registered.
-    pub(super) fn open(&mut self, carried: Box<[bool]>, supports_fences: bool) {
+    pub(super) fn open(&mut self, carried: Box<[bool]>, exchange: Exchange) {
         if matches!(self.phase, Phase::Closed) {
             self.phase = Phase::Current;
         }
         self.carried = carried;
-        self.supports_fences = supports_fences;
+        self.exchange = exchange;
     }
 
     /// Whether an account is in the route's lane.
@@ -146,15 +182,27 @@ impl RouteInterest {
         is_set(&self.carried, account)
     }
 
-    /// Whether this route is the one that tells the peer about some interest.
-    pub fn sends(&self, key: &InterestKey<'_>) -> bool {
-        self.carries(key.account) && self.understands(key)
+    /// The form in which this route sends an update, or `None` if it sends nothing. `view` must
+    /// already include the change.
+    pub fn adapt<'a>(&self, update: Update<'a>, view: &InterestView<'_>) -> Option<Update<'a>> {
+        let key = update.key;
+        if !self.carries(key.account) || !self.understands(&key) {
+            return None;
+        }
+        if self.exchange.keeps_origins {
+            return Some(update);
+        }
+        // If another origin has the same plain interest, the peer knows of it already, and would
+        // count a second `RS+` twice towards its leaf nodes. But a sync may not have reached that
+        // origin yet.
+        let weight = view.merged_weight(key);
+        let is_needed = key.queue.is_some() || weight == update.weight || self.is_syncing();
+        is_needed.then_some(Update { leafs: None, key, weight })
     }
 
-    /// Fence groups are exchanged only with peers that support them. The clients of other servers
-    /// must not compete with a stream for its messages.
     fn understands(&self, key: &InterestKey<'_>) -> bool {
-        self.supports_fences || !key.is_fence()
+        (self.exchange.has_fences || !key.is_fence())
+            && (self.exchange.has_system_account || key.account != AccountId::SYSTEM)
     }
 
     /// Decides on `RS+`, `RS-`, `LS+` or `LS-`. `account` is `None` if this server does not know
@@ -179,7 +227,7 @@ impl RouteInterest {
             return Received::Ignored;
         }
         let weight = weight_of(interest, 0..=u32::MAX);
-        if interest.leaf {
+        if interest.leaf && self.exchange.keeps_origins {
             Received::Leafs { key, weight }
         } else {
             Received::Clients { key, weight }
@@ -253,10 +301,10 @@ impl RouteInterest {
             let weight = if leafs.is_some() { sum.own } else { sum.all() };
             if weight > 0
                 && (leafs.is_some() || key.is_fence() == (pass.source == Source::Fences))
-                && self.sends(&key)
                 && view.import.permits(key.subject)
+                && let Some(update) = self.adapt(Update { leafs, key, weight }, view)
             {
-                send(Update { leafs, key, weight });
+                send(update);
             }
         }
         batch.is_last
@@ -298,6 +346,11 @@ impl RouteInterest {
             let was_sent = is_set(&carried_before, key.account) && previous.permits(key.subject);
             let is_sent = self.carries(key.account) && view.import.permits(key.subject);
             if weight > 0 && was_sent != is_sent && self.understands(&key) {
+                let (leafs, weight) = if self.exchange.keeps_origins {
+                    (leafs, weight)
+                } else {
+                    (None, view.merged_weight(key))
+                };
                 send(Update { leafs, key, weight: if is_sent { weight } else { 0 } });
             }
         }
@@ -330,9 +383,13 @@ mod tests {
         (0..=account.index()).map(|index| index == account.index()).collect()
     }
 
-    fn opened(supports_fences: bool) -> RouteInterest {
+    fn opened(has_fences: bool) -> RouteInterest {
+        opened_with(Exchange { has_fences, has_system_account: true, keeps_origins: true })
+    }
+
+    fn opened_with(exchange: Exchange) -> RouteInterest {
         let mut interest = RouteInterest::default();
-        interest.open(lane(ACCOUNT), supports_fences);
+        interest.open(lane(ACCOUNT), exchange);
         interest
     }
 
@@ -373,8 +430,12 @@ mod tests {
         let mut clients = table(&["a", "s _js_fence_1", "denied", "b q", "b q"]);
         clients.change(Part::Own, InterestKey { account: AccountId::SYSTEM, ..key("other") }, 1);
         let origins = OriginClusters::new(7);
-        let view =
-            InterestView { clients: &clients, origins: &origins, import: &denying("denied") };
+        let view = InterestView {
+            clients: &clients,
+            origins: &origins,
+            leafs: &table(&[]),
+            import: &denying("denied"),
+        };
         for (supports_fences, expected) in [(true, "s=1 a=1 b=2"), (false, "a=1 b=2")] {
             let mut interest = opened(supports_fences);
             interest.start_sync(ROUTE, &origins, true);
@@ -390,18 +451,50 @@ mod tests {
         leafs.change(Part::Own, key("ours"), 1);
         leafs.change(Part::Own, key("s _js_fence_1"), 1);
         leafs.change(Part::Others, key("theirs"), 1);
-        let view =
-            InterestView { clients: &table(&["a"]), origins: &origins, import: &denying("x") };
+        let view = InterestView {
+            clients: &table(&["a"]),
+            origins: &origins,
+            leafs: &table(&[]),
+            import: &denying("x"),
+        };
         let mut interest = opened(true);
         interest.start_sync(ROUTE, &origins, false);
         assert_eq!(drain(&mut interest, &view).0, "a=1 edge:ours=1 edge:s=1");
     }
 
     #[test]
+    fn a_peer_that_merges_origins_gets_the_sum_without_that_of_hubs() {
+        let mut origins = OriginClusters::new(7);
+        let mut leafs = table(&[]);
+        for (name, text) in [(Some("edge"), "a"), (Some("edge"), "b q"), (None, "b q"), (None, "c")]
+        {
+            let id = origins.acquire(name.map(Name::from_static));
+            origins.get_mut(id).unwrap().interest.change(Part::Own, key(text), 1);
+            leafs.change(Part::Own, key(text), 1);
+        }
+        let clients = table(&["b q", "b q"]);
+        let import = &denying("x");
+        let view = InterestView { clients: &clients, origins: &origins, leafs: &leafs, import };
+        let mut interest = opened_with(Exchange::default());
+        let clients_left = |interest: &RouteInterest, text| {
+            interest.adapt(Update { leafs: None, key: key(text), weight: 0 }, &view).map(describe)
+        };
+        interest.start_sync(ROUTE, &origins, false);
+        assert_eq!(clients_left(&interest, "a").as_deref(), Some("a=1"));
+        assert_eq!(drain(&mut interest, &view).0, "b=3 a=1 b=3");
+        assert_eq!(clients_left(&interest, "a"), None);
+        assert_eq!(clients_left(&interest, "c").as_deref(), Some("c=0"));
+    }
+
+    #[test]
     fn a_barrier_waits_for_every_sync_or_for_the_close() {
         let origins = OriginClusters::new(7);
-        let view =
-            InterestView { clients: &table(&["a"]), origins: &origins, import: &denying("x") };
+        let view = InterestView {
+            clients: &table(&["a"]),
+            origins: &origins,
+            leafs: &table(&[]),
+            import: &denying("x"),
+        };
         let mut interest = opened(true);
         assert!(!interest.defer_round(ROUND));
         interest.start_sync(ROUTE, &origins, false);
@@ -432,7 +525,12 @@ mod tests {
     fn a_reload_sends_the_difference() {
         let origins = OriginClusters::new(7);
         let clients = table(&["a", "b", "c", "s _js_fence_1"]);
-        let view = InterestView { clients: &clients, origins: &origins, import: &denying("b") };
+        let view = InterestView {
+            clients: &clients,
+            origins: &origins,
+            leafs: &table(&[]),
+            import: &denying("b"),
+        };
         for (account, expected) in [(ACCOUNT, "a=1 b=0"), (AccountId::SYSTEM, "b=0 c=0")] {
             let mut sent = Vec::new();
             opened(false).reassign(lane(account), &view, &denying("a"), |update| {
@@ -489,6 +587,6 @@ mod tests {
     fn nothing_is_sent_before_the_registration() {
         let mut interest = RouteInterest::default();
         interest.start_sync(ROUTE, &OriginClusters::new(7), false);
-        assert!(!interest.is_syncing() && !interest.sends(&key("a")));
+        assert!(!interest.is_syncing() && !interest.carries(ACCOUNT));
     }
 }

@@ -24,6 +24,7 @@ impl Default for RouteOptions {
             ping_interval: Duration::from_secs(30),
             ping_max: 2,
             pool_size: 1,
+            has_system_account: true,
             import: SubjectRule::default(),
             export: SubjectRule::default(),
             compression: Mode::Accept,
@@ -51,6 +52,8 @@ pub struct RouteOptions {
     pub ping_max: u32,
     /// The number of pooled routes per peer.
     pub pool_size: u16,
+    /// False with `no_system_account`.
+    pub has_system_account: bool,
     /// Filters the interest that is sent.
     pub import: SubjectRule,
     /// Filters the interest that is accepted.

@@ -19,8 +19,10 @@ use ringmesh_ring::{Time, Token};
 use ringmesh_transport::{Compression, Mode, Transport};
 
 use super::heartbeat::Heartbeat;
-use super::interest::{InterestView, RouteInterest, Update};
+use super::interest::{Exchange, InterestView, RouteInterest, Update};
+use super::options::RouteOptions;
 use crate::Publisher;
+use crate::peer::Dialect;
 
 /// The maximum number of outstanding PINGs of a route, in each direction.
 pub const PINGS_MAX: usize = 1024;
@@ -87,6 +89,8 @@ pub struct Registration {
     pub supports_queues_only: bool,
     /// The peer supports the fence groups of streams.
     pub supports_fences: bool,
+    /// The peer keeps the interest of its clients and of each leaf node cluster apart.
+    pub keeps_origins: bool,
     /// The peer supports trace-only messages.
     pub supports_trace_only: bool,
     /// This server is responsible for reconnecting.
@@ -210,10 +214,20 @@ impl Route {
     }
 
     /// Completes the handshake with the parameters that the control plane has negotiated.
-    pub fn register(&mut self, registration: Registration, accounts: &Accounts, pool_size: u16) {
+    pub fn register(
+        &mut self,
+        registration: Registration,
+        accounts: &Accounts,
+        options: &RouteOptions,
+    ) {
         self.phase = RoutePhase::Registered;
         self.account = registration.dedicated_account(accounts);
-        self.interest.open(registration.carried(accounts, pool_size), registration.supports_fences);
+        let exchange = Exchange {
+            has_fences: registration.supports_fences,
+            has_system_account: options.has_system_account || registration.is_ringmesh,
+            keeps_origins: registration.keeps_origins,
+        };
+        self.interest.open(registration.carried(accounts, options.pool_size), exchange);
         self.registration = Some(Box::new(registration));
     }
 
@@ -248,6 +262,14 @@ impl Route {
     pub fn silence(&self, now: Time) -> Duration {
         let since = self.pings.front().map_or(now, |ping| ping.at.max(self.publisher.last_read_at));
         now.since(since)
+    }
+
+    /// The variant of the wire protocol that the peer sends.
+    #[must_use]
+    #[inline]
+    pub fn dialect(&self) -> Dialect {
+        let keeps_origins = self.registration.as_ref().is_none_or(|peer| peer.keeps_origins);
+        Dialect::Route { names_accounts: self.names_accounts(), keeps_origins }
     }
 
     /// Whether control lines include the account.

@@ -8,6 +8,7 @@ pub(super) mod streams;
 
 use std::cell::{Cell, RefCell};
 
+use ringmesh_auth::account::Accounts;
 use ringmesh_base::api::{self, Call, JsOp, Object};
 
 use ringmesh_proto::headers;
@@ -121,7 +122,7 @@ impl<'a> Request<'a> {
     }
 
     /// The requesting client, for advisories.
-    pub(crate) fn client(&self) -> Client {
+    pub(crate) fn client(&self, accounts: &Accounts) -> Client {
         let block = &self.message.body[..self.message.header_len as usize];
         let disclosed = headers::value(block, headers::REQUEST_INFO.as_bytes());
         if let Some(disclosed) = disclosed {
@@ -132,6 +133,7 @@ impl<'a> Request<'a> {
         let requester = self.message.requester.clone().unwrap_or_default();
         Client::Own {
             id: requester.cid,
+            acc: accounts.name(self.message.account).into(),
             user: requester.user,
             details: requester.details,
             kind: "Client",
@@ -361,7 +363,7 @@ impl Streams {
         }
         let audit = Audit {
             server: &self.core.options.server_name.clone(),
-            client: request.client(),
+            client: request.client(&self.core.accounts),
             subject: &String::from_utf8_lossy(&message.subject),
             request: &String::from_utf8_lossy(request.body),
             response: &String::from_utf8_lossy(response),
@@ -547,6 +549,7 @@ pub(crate) enum Client {
     Own {
         #[serde(skip_serializing_if = "is_default")]
         id: u64,
+        acc: Box<str>,
         #[serde(skip_serializing_if = "str::is_empty")]
         user: Box<str>,
         #[serde(flatten)]

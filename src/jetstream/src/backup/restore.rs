@@ -142,7 +142,7 @@ pub(crate) fn begin(
         Ok((state, permit.ok_or(TOO_MANY_REQUESTS)?))
     });
     let (state, permit) = checked.inspect_err(|_| core.events.push(Event::RestoreFailed(group)))?;
-    let client = request.client();
+    let client = request.client(&core.accounts);
     let name = &stream.config.name;
     let advisory = RestoreAdvisory { stream: name, client: &client };
     let subject = format!("ADVISORY.STREAM.RESTORE_CREATE.{name}");

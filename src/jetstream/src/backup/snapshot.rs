@@ -145,7 +145,7 @@ pub(crate) fn begin(
     }
     let entry = jobs.snapshots.vacant_entry();
     let slot = u32::try_from(entry.key()).expect("slots fit in u32");
-    let client = request.client();
+    let client = request.client(&core.accounts);
     let snapshot = Snapshot::new(core, bus, slot, stream, &params, client);
     let advisory = SnapshotAdvisory {
         stream: &stream.config.name,

@@ -125,6 +125,11 @@ fn invalid_info_is_rejected_with_nats_server_errors() {
     };
     check(|i| i.server_id = US.to_owned(), "close Duplicate Route");
     check(|i| i.server_id = "a.b".to_owned(), "close Protocol Violation");
+    check(
+        |i| i.version = "2.9.25".to_owned(),
+        "close Minimum Version Required: Rejecting route from server \"NX\" with version 2.9.25: \
+         upgrade it to nats-server 2.10.0 or later",
+    );
     check(|i| i.cluster = "_".to_owned(), "close Cluster Name Conflict");
     check(|i| i.cluster = "D".to_owned(), "close Cluster Name Conflict");
     check(|i| i.server_name = "us".to_owned(), "close Duplicate Server Name");

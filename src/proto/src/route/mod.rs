@@ -186,6 +186,17 @@ pub fn next(bytes: &[u8], accounts_in_lines: bool) -> Step<'_> {
     }
 }
 
+/// Like [`next`], for a route without the capability `lnocu`: nats-server up to 2.10.22. Its `LS-`
+/// names no origin cluster, and so is parsed as `RS-`.
+pub fn next_of_merged_route(bytes: &[u8], accounts_in_lines: bool) -> Step<'_> {
+    const UNSUBSCRIBE: VerbName<Verb> = (b"LS-", Verb::Interest { add: false, leaf: false }, true);
+    if bytes.get(..3).is_some_and(|verb| verb.eq_ignore_ascii_case(UNSUBSCRIBE.0)) {
+        line_with(bytes, &[UNSUBSCRIBE], accounts_in_lines)
+    } else {
+        next(bytes, accounts_in_lines)
+    }
+}
+
 /// Checks for the CRLF after a payload.
 ///
 /// Returns true if it is present, and false if more input is needed.

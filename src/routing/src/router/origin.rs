@@ -236,6 +236,12 @@ impl OriginClusters {
             .and_then(|cluster| Some((cluster.name.as_deref()?, &cluster.interest)))
     }
 
+    /// The interest of all hubs.
+    #[must_use]
+    pub fn hubs(&self) -> &LocalInterest {
+        &self.get(HUBS).interest
+    }
+
     /// The ids of the origin clusters that are advertised over routes.
     pub fn clusters(&self) -> impl Iterator<Item = u32> {
         self.ids.values().copied()

@@ -168,6 +168,7 @@ impl Subscriptions<'_> {
 
     /// Applies an interest change of the leaf nodes of any shard.
     fn apply_leaf_interest(&mut self, cluster: u32, key: InterestKey<'_>, change: i32) {
+        self.routing.interest.leafs.change(Part::Own, key, change);
         if let Some(known) = self.routing.router.origins.get_mut(cluster) {
             let (before, after) = known.interest.change(Part::Own, key, change);
             if let Some(name) = known.name.clone() {
@@ -180,7 +181,6 @@ impl Subscriptions<'_> {
                 );
             }
         }
-        self.routing.interest.leafs.change(Part::Own, key, change);
         self.update_total_interest(key, change, InterestSource::Leafs(cluster));
     }
 

@@ -113,7 +113,7 @@ impl<'a> Reporter<'a> {
                 .transport()
                 .and_then(|transport| transport.tls_layer())
                 .map(|tls| Box::new(tls.report())),
-            authorized_user: string(|metadata| &metadata.user),
+            authorized_user: string(ringmesh_conn::ClientMetadata::reported_user),
             account: self.options.accounts.name(client.account).to_owned(),
             account_display_name: self.options.accounts.title(client.account).to_owned(),
             issuer: string(|metadata| &metadata.issuer),

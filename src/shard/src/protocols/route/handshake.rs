@@ -149,7 +149,7 @@ impl RouteDriver<'_> {
             name: (*registration.remote_name).into(),
         });
         self.cx.shared.cluster_domains.insert(&registration.domain);
-        route.register(registration, &self.cx.options.accounts, self.cx.options.routes.pool_size);
+        route.register(registration, &self.cx.options.accounts, &self.cx.options.routes);
         if let Some(link) = self.conns.links.at_mut(slot) {
             link.headers = headers;
             link.kind = LinkKind::Route(RouteLink {

@@ -83,8 +83,11 @@ pub(crate) fn send_interest(
     }
     let import = &subscriptions.cx.options.routes.import;
     let Some(update) = Update::of_change(leafs, key, before, after, import) else { return };
+    let routing = &subscriptions.routing;
+    let view = interest_view(&routing.interest, &routing.router, &subscriptions.cx.options);
     for slot in &subscriptions.peers.routes.registered {
-        if subscriptions.conns.sessions.route(*slot).is_some_and(|route| route.interest.sends(&key))
+        if let Some(route) = subscriptions.conns.sessions.route(*slot)
+            && let Some(update) = route.interest.adapt(update, &view)
             && let Some((link, pool)) = subscriptions.conns.links.writer(*slot)
         {
             write_interest(link, pool, &subscriptions.cx.options.accounts, update);
@@ -101,6 +104,7 @@ pub(super) fn interest_view<'a>(
     InterestView {
         clients: &tables.local,
         origins: &router.origins,
+        leafs: &tables.leafs,
         import: &options.routes.import,
     }
 }

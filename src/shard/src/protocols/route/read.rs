@@ -3,7 +3,6 @@
 use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::ConnSlot;
 use ringmesh_conn::Disconnect;
-use ringmesh_conn::peer::Dialect;
 use ringmesh_conn::route::{RouteEvent, RoutePhase};
 use ringmesh_proto::route::{RouteOp, Step};
 
@@ -21,7 +20,7 @@ impl RouteDriver<'_> {
         let awaits_connect = route.phase == RoutePhase::Greeted;
         let is_registered = route.phase == RoutePhase::Registered;
         let awaits_info = route.awaits_info;
-        let dialect = Dialect::Route { names_accounts: route.names_accounts() };
+        let dialect = route.dialect();
         match dialect.parse(bytes) {
             Step::Incomplete => Ok(0),
             Step::Failed(error) if !awaits_connect => Err(error.into()),

@@ -39,6 +39,7 @@ fn register(rig: &mut Rig, token: Token) -> ConnSlot {
         is_ringmesh: true,
         supports_queues_only: true,
         supports_fences: true,
+        keeps_origins: true,
         supports_trace_only: true,
         solicited: false,
         configured: false,
