@@ -15,6 +15,7 @@ mod routing;
 mod server;
 mod standalone;
 mod streams;
+mod topology;
 mod wire;
 
 use ::arbitrary;

@@ -77,6 +77,9 @@ pub struct HubInfo {
     /// The hub confirms [`HubConnect::ringmesh_fences`].
     #[serde(deserialize_with = "lenient")]
     pub ringmesh_fences: bool,
+    /// The hub confirms [`HubConnect::ringmesh_queues_only`].
+    #[serde(deserialize_with = "lenient")]
+    pub ringmesh_queues_only: bool,
 }
 
 impl HubInfo {
@@ -152,6 +155,9 @@ pub struct HubConnect {
     /// This server wants to exchange the fence groups of streams.
     #[serde(skip_serializing_if = "is_default")]
     pub ringmesh_fences: bool,
+    /// This server understands messages that are marked as being for queue groups only.
+    #[serde(skip_serializing_if = "is_default")]
+    pub ringmesh_queues_only: bool,
 }
 
 impl Default for HubConnect {
@@ -178,6 +184,7 @@ impl Default for HubConnect {
             protocol: MESSAGE_TRACES,
             ringmesh_extension: None,
             ringmesh_fences: false,
+            ringmesh_queues_only: true,
         }
     }
 }

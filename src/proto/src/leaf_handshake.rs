@@ -80,6 +80,9 @@ pub struct LeafConnect {
     /// The server wants to exchange the fence groups of streams.
     #[serde(deserialize_with = "lenient")]
     pub ringmesh_fences: bool,
+    /// The server understands messages that are marked as being for queue groups only.
+    #[serde(deserialize_with = "lenient")]
+    pub ringmesh_queues_only: bool,
 }
 
 /// A leaf node's request to extend the JetStream of its hub.
@@ -247,6 +250,9 @@ pub struct LeafBinding {
     /// Confirms [`LeafConnect::ringmesh_fences`].
     #[serde(skip_serializing_if = "is_default")]
     pub ringmesh_fences: bool,
+    /// Confirms [`LeafConnect::ringmesh_queues_only`].
+    #[serde(skip_serializing_if = "is_default")]
+    pub ringmesh_queues_only: bool,
 }
 
 impl LeafInfo {

@@ -9,7 +9,7 @@ use ringmesh_routing::mailbox::{
     BatchedMessage, GroupLists, MessageBatch, RequestId, Run, ShardMessage, UnansweredRequest,
 };
 use ringmesh_routing::router::{
-    CachedPublish, Message, Origin, Provenance, RemoteTarget, Requester, names,
+    CachedPublish, Message, Origin, Outcome, Provenance, RemoteTarget, Requester, names,
 };
 
 use super::ShardEvent;
@@ -124,10 +124,11 @@ impl MailboxDriver<'_> {
             .traced
             .map(|traced| self.trace_recorder().trace_for_shard(from, traced, message));
         let message = Message { traced, ..*message };
-        let delivery = self.pipeline().deliver(batched.source.publisher, false, &message);
+        let outcome = self.pipeline().fan_out(batched.source.publisher, false, &message);
         self.trace_recorder().close_trace(traced);
-        let redirected = self.redirect_unserved(from, batched);
-        let is_unanswered = delivery.has_no_recipient() && !redirected;
+        let redirected = self.redirect_unserved(from, batched, &outcome);
+        let is_unanswered = outcome.delivery.has_no_recipient() && !redirected;
+        self.routing.router.recycle(outcome);
         if is_unanswered {
             crate::protocols::mqtt::on_undelivered(&mut self.pipeline(), &message);
         }
@@ -140,21 +141,26 @@ impl MailboxDriver<'_> {
     /// Redirects a message for queue groups that have no local member any more. The target shard
     /// has already received that interest update, because mailboxes are FIFO. Returns whether the
     /// message was redirected.
-    fn redirect_unserved(&mut self, from: ShardId, batched: &BatchedMessage<'_>) -> bool {
+    fn redirect_unserved(
+        &mut self,
+        from: ShardId,
+        batched: &BatchedMessage<'_>,
+        outcome: &Outcome,
+    ) -> bool {
         let Origin::Shard { groups, route_groups, .. } = batched.message.origin else {
             return false;
         };
         if usize::from(batched.source.hops) >= self.cx.mail.shards() + 2 * SPARE_HOPS {
             return false;
         }
-        if batched.message.traced.is_some_and(|traced| traced.is_trace_only) {
+        if batched.message.is_trace_only() {
             return false;
         }
         let message = Message { traced: None, ..batched.message };
         let batched = &BatchedMessage { source: batched.source, message };
         let mut redirected = false;
         for group in names(groups).chain(names(route_groups)) {
-            if self.routing.router.targets.is_served(group) {
+            if outcome.is_served(group) {
                 continue;
             }
             let target = self.redirect_group(batched, group);
@@ -350,24 +356,24 @@ impl Reloader<'_> {
 }
 
 impl Pipeline<'_> {
-    /// Posts the message that was just matched to the interested shards. With `needs_responder`,
+    /// Posts a message to the interested shards. With `needs_responder`,
     /// they report back if they have no responder.
     pub(super) fn post_to_shards(
         &mut self,
         publisher: Token,
         needs_responder: bool,
         message: &Message<'_>,
+        outcome: &Outcome,
     ) {
         let requester = self.conns.audited_client(message);
-        let targets = &self.routing.router.targets;
-        let shards = targets.all_shards();
+        let shards = outcome.delivery.shards;
         let request_id = needs_responder.then(|| self.routing.requests.register(shards.len()));
         let mut clients = Vec::new();
         let mut routes = Vec::new();
         for shard in shards.iter() {
             clients.clear();
             routes.clear();
-            for (target, name) in &targets.groups {
+            for (target, name) in &outcome.groups {
                 let list = match target {
                     RemoteTarget::Shard(of) if *of == shard => &mut clients,
                     RemoteTarget::ShardRoutes(of) if *of == shard => &mut routes,

@@ -589,7 +589,8 @@ fn leaf_node_identifies_itself_to_the_hub(kind: Kind) {
     let (_, tail) = rest.split_once('"').unwrap();
     assert_eq!(before, "CONNECT {\"version\":\"2.15.1\",\"user\":\"a\",\"pass\":\"p\",");
     let expected = ",\"name\":\"SP\",\"cluster\":\"SP\",\"headers\":true,\"deny_pub\":[\"in.\\u003e\"],\
-                    \"compress_mode\":\"off\",\"remote_account\":\"$G\",\"protocol\":3}\r\n";
+                    \"compress_mode\":\"off\",\"remote_account\":\"$G\",\"protocol\":3,\
+                    \"ringmesh_queues_only\":true}\r\n";
     assert_eq!(tail, expected);
     raw.send(JOINED);
     raw.await_text("LS+ $LDS.");

@@ -26,6 +26,8 @@ use crate::cluster::node::{ControlLoop, ShardHandles};
 pub const CLIENT_PORT: u16 = 4222;
 pub const MQTT_PORT: u16 = 1883;
 pub const ROUTE_PORT: u16 = 6222;
+pub const GATEWAY_PORT: u16 = 7222;
+pub const LEAF_PORT: u16 = 7422;
 
 pub type Sim = Simulation<Thread>;
 
@@ -83,7 +85,8 @@ pub struct Process {
     threads: Vec<RingId>,
     /// The threads, while the process is paused.
     paused: Vec<(RingId, Thread)>,
-    handles: ShardHandles,
+    pub handles: ShardHandles,
+    pub options: Arc<EngineOptions>,
     has_mesh_ended: Arc<AtomicBool>,
     shutdown: Shutdown,
 }
@@ -104,6 +107,17 @@ impl Process {
         stores: Vec<Store>,
         rng: &mut Rng,
     ) -> Self {
+        Self::start_shards(sim, ip, config, stores.into_iter().map(Some).collect(), rng)
+    }
+
+    /// Starts one shard for each entry of `stores`, which are `None` without JetStream.
+    pub fn start_shards(
+        sim: &mut Sim,
+        ip: IpAddr,
+        config: &str,
+        stores: Vec<Option<Store>>,
+        rng: &mut Rng,
+    ) -> Self {
         let (id, shards) = (rng.any(), u16::try_from(stores.len()).unwrap());
         let (options, mesh) = derive_options(config, id, ip);
         let ring = sim.world().ring_at(ip);
@@ -114,20 +128,20 @@ impl Process {
         let (control, (events, notices)) = (ring.sibling(), mpsc::channel());
         let startup = Rc::new(Startup { shards, started: Cell::new(0), first: bells[0].clone() });
         let (shared, state) = (Arc::new(Shared::default()), SharedState::new(shards, id));
-        let mut listeners = listen(&ring, mesh.is_some());
+        // A leaf node takes the connection id 0 for a sign that it has dialled the wrong port.
+        shared.next_cid.store(1, Relaxed);
+        let mut listeners = listen(&ring, &options);
         let mut threads: Vec<_> = rings.iter().map(SimRing::id).collect();
         for ((mut mail, ring), store) in mailboxes.into_iter().zip(rings).zip(stores) {
             let (shard, clocks) = (mail.shard, ring.clocks());
             let others = ShardId::first(shards).zip(&bells).filter(|(other, _)| *other != shard);
             others.for_each(|(other, bell)| mail.set_bell(other, bell.clone()));
-            let (own, place) = (options.jetstream.clone().unwrap(), (Arc::clone(&state), shard));
-            let jetstream = JetStream::open(
-                own,
-                place,
-                store,
-                &options.cluster_name,
-                (Secrets::simulated(rng.any()), clocks),
-            );
+            let jetstream = store.map(|store| {
+                let own = options.jetstream.clone().unwrap();
+                let place = (Arc::clone(&state), shard);
+                let secrets = Secrets::simulated(rng.any());
+                JetStream::open(own, place, store, &options.cluster_name, (secrets, clocks))
+            });
             // No client has a hashed password.
             let (hashing, shared) = (mpsc::channel().0, Arc::clone(&shared));
             let mut engine = Engine::new(
@@ -144,7 +158,9 @@ impl Process {
                 let _ = events.send(event);
                 bell.ring();
             }));
-            engine.start_jetstream(jetstream.expect("the store has a catalog"));
+            if let Some(jetstream) = jetstream {
+                engine.start_jetstream(jetstream.expect("the store has a catalog"));
+            }
             let (ring_id, shard) = (ring.id(), Shard::new(ring, engine));
             let (listeners, startup) = (std::mem::take(&mut listeners), Rc::clone(&startup));
             let thread = ShardThread { shard, listeners, has_started: false, startup };
@@ -160,7 +176,7 @@ impl Process {
             sim.add(control.ring.id(), Thread::Control(Box::new(control)));
         }
         let (paused, shutdown) = (Vec::new(), Shutdown::No);
-        Self { id, ring, threads, paused, handles, has_mesh_ended, shutdown }
+        Self { id, ring, threads, paused, handles, options, has_mesh_ended, shutdown }
     }
 
     pub fn kill(self, sim: &mut Sim, loses_power: bool) {
@@ -268,11 +284,13 @@ fn derive_options(config: &str, id: u64, ip: IpAddr) -> (Arc<EngineOptions>, Opt
     (Arc::new(engine), mesh.map(|mesh| MeshOptions { interfaces: vec![ip], ..mesh }))
 }
 
-fn listen(ring: &SimRing, has_routes: bool) -> Vec<(OwnedSocket, ListenerKind)> {
-    let routes = has_routes.then_some((ROUTE_PORT, ListenerKind::Routes));
+fn listen(ring: &SimRing, options: &EngineOptions) -> Vec<(OwnedSocket, ListenerKind)> {
+    let routes = options.routes.enabled.then_some((ROUTE_PORT, ListenerKind::Routes));
+    let gateways = options.has_gateways().then_some((GATEWAY_PORT, ListenerKind::Gateways));
+    let leafs = options.leafnodes.is_some().then_some((LEAF_PORT, ListenerKind::Leafnodes));
     let all = [(CLIENT_PORT, ListenerKind::Clients), (MQTT_PORT, ListenerKind::Mqtt)]
         .into_iter()
-        .chain(routes);
+        .chain([routes, gateways, leafs].into_iter().flatten());
     all.map(|(port, kind)| (ring.listen(SocketAddr::new(ring.ip(), port)).unwrap().0, kind))
         .collect()
 }

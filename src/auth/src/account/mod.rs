@@ -252,20 +252,14 @@ pub struct Accounts {
     by_name: Arc<BTreeMap<Arc<str>, AccountId>>,
     /// Whether there may be further accounts.
     pub discovery: Discovery,
-    /// How many accounts have mappings or services.
-    with_rules: usize,
 }
 
 impl Accounts {
     /// The two accounts that every server has.
     #[must_use]
     pub fn new(system: &str) -> Self {
-        let mut accounts = Self {
-            list: Vec::new(),
-            by_name: Arc::default(),
-            discovery: Discovery::default(),
-            with_rules: 0,
-        };
+        let mut accounts =
+            Self { list: Vec::new(), by_name: Arc::default(), discovery: Discovery::default() };
         // This order gives the two accounts the ids `AccountId::GLOBAL` and `AccountId::SYSTEM`.
         accounts.add(GLOBAL, false);
         accounts.add(system, false);
@@ -381,7 +375,7 @@ impl Accounts {
 
     /// Sets an account's subject mappings.
     pub fn map(&mut self, id: AccountId, mappings: Vec<Mapping>) {
-        self.change_rules(id, |account| account.mappings = mappings);
+        Arc::make_mut(&mut self.list[id.index()]).mappings = mappings;
     }
 
     /// Sets the imports.
@@ -391,25 +385,9 @@ impl Accounts {
         streams: Vec<Arc<StreamImport>>,
         services: Vec<Arc<ServiceImport>>,
     ) {
-        self.change_rules(id, |account| {
-            account.streams = streams;
-            account.services = services;
-        });
-    }
-
-    fn change_rules(&mut self, id: AccountId, change: impl FnOnce(&mut Account)) {
-        let has_rules =
-            |account: &Account| !account.mappings.is_empty() || !account.services.is_empty();
         let account = Arc::make_mut(&mut self.list[id.index()]);
-        self.with_rules -= usize::from(has_rules(account));
-        change(account);
-        self.with_rules += usize::from(has_rules(account));
-    }
-
-    /// Whether any account has mappings or service imports. Called for every message.
-    #[must_use]
-    pub const fn has_rules(&self) -> bool {
-        self.with_rules > 0
+        account.streams = streams;
+        account.services = services;
     }
 
     /// The account of that name.

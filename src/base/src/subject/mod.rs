@@ -45,6 +45,12 @@ pub fn token_count(subject: &[u8]) -> usize {
 /// [valid](is_valid_filter).
 pub fn matches(filter: &[u8], subject: &[u8]) -> bool {
     incur_comparison(filter, subject);
+    // Most subjects differ before the first wildcard, which shows without splitting them.
+    let mut literal =
+        filter.iter().zip(subject).take_while(|(byte, _)| !matches!(byte, b'*' | b'>'));
+    if literal.any(|(wanted, byte)| wanted != byte) {
+        return false;
+    }
     let mut wanted = filter.split(|&b| b == b'.');
     let mut tokens = subject.split(|&b| b == b'.');
     loop {

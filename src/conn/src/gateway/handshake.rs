@@ -74,6 +74,8 @@ pub enum Action {
         headers: bool,
         /// Whether the peer supports trace-only messages.
         supports_trace_only: bool,
+        /// Whether the peer understands messages that are marked for queue groups only.
+        supports_queues_only: bool,
     },
     /// Log a notice.
     Log(String),
@@ -277,6 +279,8 @@ impl Handshake {
                 shares_jetstream: boundary.is_none(),
                 headers: info.headers,
                 supports_trace_only: info.proto >= MESSAGE_TRACES,
+                // Every Ringmesh server states its role, and no nats-server does.
+                supports_queues_only: info.ringmesh_jetstream.is_some(),
             },
             Action::Log(format!("Outbound gateway connection to {name:?} ({id}) registered")),
         ];

@@ -38,7 +38,10 @@ pub(super) fn send_binding(
         binding.export = subject_rules(&permissions.rules().publish);
     }
     binding.ringmesh_extension = verdict;
-    binding.ringmesh_fences = session.state.leaf().is_some_and(|leaf| leaf.connect.ringmesh_fences);
+    if let Some(leaf) = session.state.leaf() {
+        binding.ringmesh_fences = leaf.connect.ringmesh_fences;
+        binding.ringmesh_queues_only = leaf.connect.ringmesh_queues_only;
+    }
     send_info(session, view, out, |info| info.joined = Some(binding));
 }
 

@@ -359,6 +359,7 @@ impl Outbound {
         let leaf = session.state.init_leaf();
         leaf.granted = granted_subscriptions(&info);
         leaf.connect.ringmesh_fences = info.ringmesh_fences;
+        leaf.connect.ringmesh_queues_only = info.ringmesh_queues_only;
         set_jetstream_scope(leaf, view);
         let name = if info.cluster.is_empty() { &info.server_name } else { &info.cluster };
         let name = Name::parse(name.as_bytes()).unwrap_or(UNNAMED);

@@ -26,6 +26,8 @@ pub enum LinkKind {
         shares_jetstream: bool,
         /// Whether the peer understands trace-only messages, and so does not deliver them.
         supports_trace_only: bool,
+        /// Whether the peer understands messages that are flagged for queue groups only.
+        supports_queues_only: bool,
     },
     /// A connection from another cluster. It carries the peer's messages and our interest.
     InboundGateway {
@@ -88,10 +90,16 @@ impl LinkKind {
         )
     }
 
-    /// See [`RouteLink::supports_queues_only`].
+    /// Whether the peer is a server that understands messages that are flagged for queue groups
+    /// only. Any other would deliver them to its plain subscribers too.
     #[must_use]
-    pub const fn supports_queues_only(&self) -> bool {
-        matches!(self, Self::Route(RouteLink { supports_queues_only: true, .. }))
+    pub fn supports_queues_only(&self) -> bool {
+        match self {
+            Self::Leaf(leaf) => leaf.supports_queues_only,
+            Self::Route(route) => route.supports_queues_only,
+            Self::OutboundGateway { supports_queues_only, .. } => *supports_queues_only,
+            Self::Client | Self::Adapted(_) | Self::InboundGateway { .. } => false,
+        }
     }
 
     /// Whether the peer is a route that [supports fences](RouteLink::supports_fences).
@@ -158,6 +166,8 @@ pub struct LeafLink {
     pub replication: Option<Box<str>>,
     /// Whether the remote understands the fence groups of streams.
     pub supports_fences: bool,
+    /// Whether the remote understands messages that are flagged for queue groups only.
+    pub supports_queues_only: bool,
     /// The PINGs that a hub [without fences](crate::router::fence::Unconfirmed) has not answered.
     pub pings: VecDeque<HubPing>,
     /// Whether the remote understands trace-only messages, and so does not deliver them.

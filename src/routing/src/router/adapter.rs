@@ -152,10 +152,10 @@ impl Publication<'_> {
             let size = outlet.payload().len() as u64;
             outlet.link.count_out(1, size);
             self.router.subscriptions[id.index()].delivered += 1;
-            self.delivery.local_bytes += size;
+            self.outcome.delivery.local_bytes += size;
             self.note_offer(id, None, message);
         }
-        self.delivery.local += u32::from(is_recipient);
+        self.outcome.delivery.local += u32::from(is_recipient);
         is_recipient
     }
 }

@@ -10,8 +10,8 @@ use ringmesh_proto::route::RoutedHead;
 
 use super::local_subjects::crosses_gateway;
 use super::origin::{Excluded, Provenance};
-use super::publish::{Delivery, Publication, headers_for, is_replication, size_of_body, write};
-use super::{Message, RemoteTarget, RemoteTargets, Router, fence};
+use super::publish::{Publication, headers_for, is_replication, size_of_body, write};
+use super::{Delivery, Message, Outcome, RemoteTarget, Router, fence};
 use crate::outbound::{Cargo, Closing, LinkTable, Traffic};
 use crate::sublist::Owner;
 
@@ -95,17 +95,16 @@ impl Publication<'_> {
     /// Sends one copy to each server that has been selected, and completes the set of shards.
     #[inline]
     pub(super) fn publish_to_servers(&mut self, message: &Message<'_>) {
-        if !self.targets.routes.is_empty() || !self.targets.groups.is_empty() {
+        if !self.outcome.links.is_empty() || !self.outcome.groups.is_empty() {
             self.publish_to_links(message);
         }
-        if !self.targets.importing_leafs.is_empty() {
+        if !self.outcome.importing_leafs.is_empty() {
             self.publish_to_importing_leafs(message);
         }
-        self.targets.shards = self.delivery.shards;
     }
 
     fn publish_to_links(&mut self, message: &Message<'_>) {
-        let RemoteTargets { routes, groups, .. } = &mut *self.targets;
+        let Outcome { links: routes, groups, delivery, hops, .. } = &mut *self.outcome;
         // Servers that only serve queue groups are appended, so the first `with_plain` entries are
         // the ones with plain interest.
         let with_plain = routes.len();
@@ -114,7 +113,7 @@ impl Publication<'_> {
                 RemoteTarget::Route(slot) if routes.contains(&slot) => {}
                 RemoteTarget::Route(slot) => routes.push(slot),
                 RemoteTarget::Shard(shard) | RemoteTarget::ShardRoutes(shard) => {
-                    self.delivery.shards.insert(shard);
+                    delivery.shards.insert(shard);
                 }
             }
         }
@@ -122,7 +121,7 @@ impl Publication<'_> {
             let link = self.links.at(slot);
             let (hop_body, with_hop);
             let message = if message.traced.is_some() {
-                hop_body = self.router.hops.add_hop(slot, link, message);
+                hop_body = self.router.hops.add_hop(slot, link, message, hops);
                 if hop_body.is_none() {
                     continue;
                 }
@@ -134,7 +133,7 @@ impl Publication<'_> {
             let own = groups.iter().filter(|(target, _)| *target == RemoteTarget::Route(slot));
             let plain = Plain::of(message, index < with_plain);
             let audience = Audience { groups: own.map(|(_, name)| &**name), plain };
-            self.router.send(self.links, slot, message, audience, &mut self.delivery);
+            self.router.send(self.links, slot, message, audience, delivery);
         }
     }
 
@@ -144,11 +143,12 @@ impl Publication<'_> {
         // The trace destination was authorized in the exporting account only.
         let untraced = headers::requests_trace(message.headers()).then(|| message.untraced_body());
         let message = message.with_body(untraced.as_ref());
-        for leaf in &self.targets.importing_leafs {
+        for leaf in &self.outcome.importing_leafs {
             let imported = Message { account: leaf.account, subject: &leaf.subject, ..message };
             let groups = leaf.groups.iter().map(|name| &**name);
             let audience = Audience { groups, plain: Plain::of(&message, leaf.has_plain) };
-            self.router.send(self.links, leaf.slot, &imported, audience, &mut self.delivery);
+            let delivery = &mut self.outcome.delivery;
+            self.router.send(self.links, leaf.slot, &imported, audience, delivery);
             self.router.load.note_import(leaf.slot);
         }
     }

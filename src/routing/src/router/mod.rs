@@ -19,6 +19,7 @@ mod load;
 mod local;
 mod local_subjects;
 mod origin;
+mod outcome;
 mod permission_cache;
 mod publish;
 mod queue_group;
@@ -35,9 +36,9 @@ use std::sync::Arc;
 use foldhash::quality::FixedState;
 use ringmesh_auth::account::Accounts;
 use ringmesh_auth::permissions::{Permissions, Principal};
-use ringmesh_base::ids::{AccountId, ConnSlot, ShardId, ShardSet, SubscriptionId};
+use ringmesh_base::ids::{AccountId, ConnSlot, ShardId, SubscriptionId};
 use ringmesh_base::slot_index::SlotIndex;
-use ringmesh_base::subject::{self, Name, SharedName, Subject};
+use ringmesh_base::subject::{self, Name, Subject};
 use ringmesh_proto::headers;
 use ringmesh_ring::Block;
 use slab::Slab;
@@ -57,7 +58,7 @@ pub use local_subjects::{
     stays_in_domain,
 };
 pub use origin::{Cluster, OriginClusters, Provenance, UNNAMED};
-pub use publish::Delivery;
+pub use outcome::{Delivery, Outcome};
 pub use replies::Replies;
 pub use shadows::ImportingStream;
 pub use traced::{Hop, Hops, Offer, Refusal, Traced};
@@ -149,6 +150,8 @@ pub enum Origin<'a> {
         cluster: Option<&'a Name>,
         /// The queue groups to serve, separated by spaces; `None` for all.
         groups: Option<&'a [u8]>,
+        /// Whether the message was redirected, in which case only the named groups receive it.
+        is_redirected: bool,
         /// The [`fence`] groups that take the message.
         fencing: fence::Fencing,
     },
@@ -163,6 +166,8 @@ pub enum Origin<'a> {
     Gateway {
         /// The queue groups to serve, separated by spaces.
         groups: &'a [u8],
+        /// Whether the message was redirected, in which case only the named groups receive it.
+        is_redirected: bool,
     },
     /// Another shard. The message is not forwarded to further shards.
     Shard {
@@ -212,11 +217,12 @@ impl<'a> Origin<'a> {
     }
 
     /// The origin after a mapping has changed the subject. A leaf node has chosen its queue groups
-    /// for the old subject, and has served none of the new one.
+    /// for the old subject, and has served none of the new one. The first copy of a message serves
+    /// all of those, so a redirected one serves none.
     #[must_use]
     pub const fn after_mapping(mut self) -> Self {
-        if let Self::Leaf { groups, .. } = &mut self {
-            *groups = None;
+        if let Self::Leaf { groups, is_redirected, .. } = &mut self {
+            *groups = if *is_redirected { Some(&[]) } else { None };
         }
         self
     }
@@ -225,12 +231,11 @@ impl<'a> Origin<'a> {
     #[must_use]
     pub const fn is_redirected(&self) -> bool {
         match self {
-            Self::Route { is_redirected, .. } | Self::Shard { is_redirected, .. } => *is_redirected,
-            Self::Client { .. }
-            | Self::Leaf { .. }
-            | Self::HubRequest { .. }
-            | Self::Gateway { .. }
-            | Self::Internal => false,
+            Self::Route { is_redirected, .. }
+            | Self::Leaf { is_redirected, .. }
+            | Self::Gateway { is_redirected, .. }
+            | Self::Shard { is_redirected, .. } => *is_redirected,
+            Self::Client { .. } | Self::HubRequest { .. } | Self::Internal => false,
         }
     }
 
@@ -248,11 +253,9 @@ impl<'a> Origin<'a> {
         )
     }
 
-    /// Whether the message may go to other clusters. A gateway cannot restrict a message to queue
-    /// groups, so a redirected one would reach plain subscribers twice.
+    /// Whether the message may go to other clusters.
     const fn may_leave_cluster(&self) -> bool {
         matches!(self.provenance(), Provenance::Local | Provenance::Leaf(_))
-            && !self.is_redirected()
     }
 
     /// Whether the message may go to other shards.
@@ -285,22 +288,6 @@ impl<'a> Origin<'a> {
     }
 }
 
-/// The remote destinations of the last message.
-#[derive(Debug, Default)]
-pub struct RemoteTargets {
-    shards: ShardSet,
-    /// This shard's routes, leaf nodes and gateways with plain interest.
-    pub routes: Vec<ConnSlot>,
-    /// Queue groups that are served elsewhere.
-    pub groups: Vec<(RemoteTarget, SharedName)>,
-    /// The queue groups named by the message for which a member was found.
-    pub served: Vec<SharedName>,
-    /// Streams of other accounts that import the message, for the caller to deliver to.
-    pub importing_streams: Vec<ImportingStream>,
-    /// This shard's leaf nodes in other accounts that import the message.
-    importing_leafs: Vec<shadows::ImportingLeaf>,
-}
-
 /// A remote destination for a queue group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RemoteTarget {
@@ -310,28 +297,6 @@ pub enum RemoteTarget {
     ShardRoutes(ShardId),
     /// A route, gateway or leaf node of this shard.
     Route(ConnSlot),
-}
-
-impl RemoteTargets {
-    fn clear(&mut self) {
-        self.routes.clear();
-        self.groups.clear();
-        self.served.clear();
-        self.importing_streams.clear();
-        self.importing_leafs.clear();
-    }
-
-    /// Whether a member was found for a queue group that the message named.
-    #[must_use]
-    pub fn is_served(&self, group: &[u8]) -> bool {
-        self.served.iter().any(|name| **name == *group)
-    }
-
-    /// All other shards that get the message.
-    #[must_use]
-    pub const fn all_shards(&self) -> ShardSet {
-        self.shards
-    }
 }
 
 /// Internal subscriptions with this id or above receive bodies with their CRLF.
@@ -404,7 +369,7 @@ pub struct ClientDetails {
     pub ver: Box<str>,
 }
 
-/// The subscriptions of a shard, and the state of the current delivery.
+/// The subscriptions of a shard, and the delivery of messages to them.
 pub struct Router {
     /// One sublist per account.
     sublists: Vec<Sublist>,
@@ -428,19 +393,13 @@ pub struct Router {
     pub work: u64,
     /// Links that have exceeded `max_pending`, for the caller to close.
     pub overflowed: Vec<ConnSlot>,
-    /// Subscriptions at their auto-unsubscribe limit, for the caller to remove.
-    pub exhausted: Vec<SubscriptionId>,
-    /// The remote destinations of the last message.
-    pub targets: RemoteTargets,
-    /// Messages for internal subscriptions.
-    pub inbox: Vec<Delivered>,
+    /// The buffers of an earlier message, for the next.
+    spare: Option<Box<Outcome>>,
     /// When this turn began.
     pub now: ringmesh_ring::Time,
     /// Whether to record deliveries for protocol tracing.
     pub trace: bool,
-    /// The delivery attempts of the last message, if it is traced.
-    pub offers: Vec<Offer>,
-    /// The hops of the last traced message.
+    /// Numbers the hops of a traced message.
     pub hops: Hops,
     /// Whether to drop messages for slow recipients (`no_fast_producer_stall`).
     pub drop_for_slow: bool,
@@ -485,12 +444,9 @@ impl Router {
             load: RecipientLoad::default(),
             work: 0,
             overflowed: Vec::new(),
-            exhausted: Vec::new(),
-            targets: RemoteTargets::default(),
-            inbox: Vec::new(),
+            spare: None,
             now: ringmesh_ring::Time::ZERO,
             trace: false,
-            offers: Vec::new(),
             hops: Hops::default(),
             drop_for_slow: false,
             dropped: 0,

@@ -1,7 +1,7 @@
 //! The publication of one message: match its subject, select the recipients, and deliver to them.
 
 use ringmesh_auth::permissions::namespace::Namespace;
-use ringmesh_base::ids::{AccountId, ConnSlot, ShardSet, SubscriptionId};
+use ringmesh_base::ids::{AccountId, ConnSlot, SubscriptionId};
 use ringmesh_base::subject::{self, Name, Subject};
 use ringmesh_base::work;
 use ringmesh_proto::encode::{CRLF, MsgHead};
@@ -9,48 +9,11 @@ use ringmesh_proto::encode::{CRLF, MsgHead};
 use super::balanced::{BalancedRequest, draws_responses};
 use super::forward::Scope;
 use super::local_subjects::is_stored_here;
-use super::{Delivered, Message, Refusal, RemoteTarget, RemoteTargets, Router, WITH_CRLF, fence};
+use super::{
+    Delivered, Delivery, Message, Outcome, Refusal, RemoteTarget, Router, WITH_CRLF, fence,
+};
 use crate::outbound::{Link, LinkTable, Pool, Queue, SHARE_BYTES_MIN, Unacked};
 use crate::sublist::{Matches, Member, Owner};
-
-/// The outcome of a message's delivery.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Delivery {
-    /// Deliveries to this shard's clients.
-    pub local: u32,
-    /// The total size of those deliveries, which excludes headers for clients without header
-    /// support.
-    pub local_bytes: u64,
-    /// Deliveries to internal subscriptions, which the statistics do not count.
-    pub own: u32,
-    /// Deliveries to this shard's routes, leaf nodes and gateways.
-    pub routes: u32,
-    /// The part of `routes` that went to gateways.
-    pub gateways: u32,
-    /// The part of `routes` that went to leaf nodes.
-    pub leafs: u32,
-    /// The shards to which the message must be posted.
-    pub shards: ShardSet,
-}
-
-impl Delivery {
-    /// Adds the outcome of another delivery of the same message.
-    pub fn add(&mut self, other: &Self) {
-        self.local += other.local;
-        self.local_bytes += other.local_bytes;
-        self.own += other.own;
-        self.routes += other.routes;
-        self.gateways += other.gateways;
-        self.leafs += other.leafs;
-        self.shards |= other.shards;
-    }
-
-    /// Whether the message had no recipient.
-    #[must_use]
-    pub const fn has_no_recipient(&self) -> bool {
-        self.local == 0 && self.own == 0 && self.routes == 0 && self.shards.is_empty()
-    }
-}
 
 /// One call of [`Router::publish`], after the subject has been matched.
 pub(super) struct Publication<'a> {
@@ -58,29 +21,27 @@ pub(super) struct Publication<'a> {
     pub(super) router: &'a mut Router,
     pub(super) links: &'a mut LinkTable,
     pub(super) scope: Scope,
-    pub(super) targets: &'a mut RemoteTargets,
-    pub(super) delivery: Delivery,
+    pub(super) outcome: &'a mut Outcome,
     /// Set if the message is a request whose queue groups are balanced.
     pub(super) request: Option<BalancedRequest>,
     /// A subscriber's permissions were checked, so there is a result to cache.
     is_checked: bool,
 }
 
-/// The capacity of the router's inbox. Further internal deliveries are dropped.
-const INBOX_MAX: usize = 1024;
+/// The most internal subscriptions that one message is delivered to.
+const COPIES_MAX: usize = 1024;
 /// Bytes of one message's copies for the internal subscriptions of one account. Only sources that
 /// share a deliver subject need more than a few copies, and they detect the gap.
 const COPIED_BYTES_MAX: usize = 64 << 20;
 
 impl Router {
     /// Delivers a message to every matching plain subscription and to one member of each queue
-    /// group. Destinations on other shards are left in `targets`.
+    /// group. The caller completes the outcome, and then [recycles](Self::recycle) it.
     ///
     /// A client gets the message as soon as it is selected. Other servers get it last, because one
     /// copy serves all their plain subscriptions and names all their queue groups.
-    pub fn publish(&mut self, links: &mut LinkTable, message: &Message<'_>) -> Delivery {
-        let mut targets = std::mem::take(&mut self.targets);
-        targets.clear();
+    pub fn publish(&mut self, links: &mut LinkTable, message: &Message<'_>) -> Box<Outcome> {
+        let mut outcome = self.spare.take().unwrap_or_default();
         if let Some(reply) = message.reply
             && subject::without_gateway_prefix(reply).is_some()
         {
@@ -105,8 +66,7 @@ impl Router {
             scope: self.scope(message),
             router: self,
             links,
-            targets: &mut targets,
-            delivery: Delivery::default(),
+            outcome: &mut outcome,
             request,
             is_checked: false,
         };
@@ -124,14 +84,20 @@ impl Router {
         }
         publication.publish_to_servers(message);
 
-        let Publication { delivery, is_checked, .. } = publication;
+        let is_checked = publication.is_checked;
         self.sublists = sublists;
-        self.targets = targets;
         if is_checked {
             self.cache_permitted(links, message);
         }
-        self.charge(matching, &delivery, message.body.len() as u64);
-        delivery
+        self.charge(matching, &outcome.delivery, message.body.len() as u64);
+        outcome
+    }
+
+    /// Takes back the buffers of an outcome, so that the next message needs no allocation.
+    #[inline]
+    pub fn recycle(&mut self, mut outcome: Box<Outcome>) {
+        outcome.clear();
+        self.spare = Some(outcome);
     }
 
     /// Counts the work of one message, whose body has `size` bytes.
@@ -204,13 +170,13 @@ impl Publication<'_> {
             return;
         }
         match self.scope.target(self.links, owner, message, None) {
-            Some(RemoteTarget::Route(slot)) if !self.targets.routes.contains(&slot) => {
-                self.targets.routes.push(slot);
+            Some(RemoteTarget::Route(slot)) if !self.outcome.links.contains(&slot) => {
+                self.outcome.links.push(slot);
             }
             Some(RemoteTarget::Shard(shard) | RemoteTarget::ShardRoutes(shard))
                 if message.origin.may_cross_shards() =>
             {
-                self.delivery.shards.insert(shard);
+                self.outcome.delivery.shards.insert(shard);
             }
             Some(_) | None => {}
         }
@@ -272,7 +238,7 @@ impl Publication<'_> {
         }
         subscription.delivered += 1;
         if subscription.delivered == subscription.max {
-            router.exhausted.push(id);
+            self.outcome.exhausted.push(id);
         }
         router.load.note(slot, link, message.account, slow && !router.drop_for_slow);
         if let Some(reply) = reply {
@@ -298,9 +264,9 @@ impl Publication<'_> {
         self.accept(id, size.into(), message)
     }
 
-    /// Whether the inbox has capacity.
+    /// Whether another internal subscription may get the message.
     pub(super) fn has_capacity(&self) -> bool {
-        self.router.inbox.len() < INBOX_MAX
+        self.outcome.internal.len() < COPIES_MAX
     }
 
     /// Delivers to an internal subscription. Returns whether it did.
@@ -311,16 +277,16 @@ impl Publication<'_> {
             return false;
         }
         // This cheap upper bound avoids counting the account's entries in the common case.
-        if self.router.inbox.len() * message.body.len() > COPIED_BYTES_MAX {
+        if self.outcome.internal.len() * message.body.len() > COPIED_BYTES_MAX {
             let copies =
-                self.router.inbox.iter().filter(|queued| queued.account == message.account);
+                self.outcome.internal.iter().filter(|queued| queued.account == message.account);
             if copies.count() * message.body.len() > COPIED_BYTES_MAX {
                 return false;
             }
         }
         let line_end = if id >= WITH_CRLF { 0 } else { CRLF.len() };
         let body = &message.body[..message.body.len() - line_end];
-        self.router.inbox.push(Delivered {
+        self.outcome.internal.push(Delivered {
             subscription: id,
             account: message.account,
             subject: message.subject.into(),
@@ -331,7 +297,7 @@ impl Publication<'_> {
             principal: message.principal,
             traced: if is_for_stream { message.traced } else { None },
         });
-        self.delivery.own += 1;
+        self.outcome.delivery.own += 1;
         true
     }
 }

@@ -101,7 +101,8 @@ impl Allowed {
         let origin = &message.origin;
         let leaves = !skips_routes && (origin.may_leave() || origin.is_redirected());
         // Only Ringmesh routes and hubs can name fence groups.
-        let is_fence = fence::is_group(name);
+        // A redirected message is a second copy, which no stream may take unless it is named.
+        let is_fence = fence::is_group(name) && !origin.is_redirected();
         let is_for_group = |groups, fencing| match fencing {
             Fencing::ByPing(slot) if is_fence => {
                 links.at(slot).is_none_or(|link| !link.unconfirmed_fences.refuses(name, message))
@@ -117,7 +118,7 @@ impl Allowed {
                 let named = is_for_group(groups, fencing);
                 (named, named, named && leaves, named && leaves)
             }
-            Origin::Gateway { groups } => {
+            Origin::Gateway { groups, .. } => {
                 let named = is_fence || is_named(groups, name);
                 (named, named, named && leaves, named && leaves)
             }
@@ -161,10 +162,10 @@ impl Publication<'_> {
         let taken = taken.or_else(|| self.draw_last(groups, queue, message, allowed, random));
         let Some(selected) = taken else { return };
         if !matches!(message.origin, Origin::Client { .. } | Origin::Internal) {
-            self.targets.served.push(queue.name.clone());
+            self.outcome.served.push(queue.name.clone());
         }
         if let Selected::Remote(target) = selected {
-            self.targets.groups.push((target, queue.name.clone()));
+            self.outcome.groups.push((target, queue.name.clone()));
         }
     }
 
@@ -405,7 +406,7 @@ impl Publication<'_> {
 /// The location of the selected member.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Selected {
-    /// A client, an internal subscription or an importer of this shard, which has taken the message.
+    /// A client, an internal subscription or an importer of this shard, which has the message.
     Here,
     /// Another shard or server, to which the message has yet to be sent.
     Remote(RemoteTarget),

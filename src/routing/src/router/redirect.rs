@@ -64,7 +64,7 @@ impl Router {
                 repeats: link_of(owner).is_some_and(repeats),
                 is_gateway: matches!(owner, Owner::Gateway(_) | Owner::ShardGateway(..)),
             };
-            (is_candidate(target) && !drawbacks.is_gateway).then_some((drawbacks, target))
+            is_candidate(target).then_some((drawbacks, target))
         };
         let least = groups.others(queue).filter_map(assess).map(|(found, _)| found).min()?;
         let others = |member| assess(member).is_some_and(|(found, _)| found == least);

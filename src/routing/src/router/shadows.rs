@@ -150,7 +150,7 @@ impl Router {
 
 impl Publication<'_> {
     /// Handles a message that matched a shadow. Returns whether the importer takes it. A client
-    /// gets it immediately; streams and leaf nodes are recorded in the targets.
+    /// gets it immediately; streams and leaf nodes are recorded in the outcome.
     pub(super) fn publish_to_importer(
         &mut self,
         id: SubscriptionId,
@@ -169,8 +169,8 @@ impl Publication<'_> {
                 let account = shadow.account;
                 let import = Arc::clone(&shadow.import);
                 let stream = ImportingStream { subscription, account, subject, import };
-                self.targets.importing_streams.push(stream);
-                self.delivery.own += 1;
+                self.outcome.importing_streams.push(stream);
+                self.outcome.delivery.own += 1;
                 self.router.work += work::bytes(message.body.len() as u64);
                 true
             }
@@ -187,7 +187,7 @@ impl Publication<'_> {
         let message = Message { subject: &subject, ..*message };
         let is_delivered = self.publish_to_client(shadow.of, slot, &message, false);
         if message.traced.is_some()
-            && let Some(offer) = self.router.offers.last_mut()
+            && let Some(offer) = self.outcome.offers.last_mut()
         {
             offer.subscription = id;
             offer.imported_as = Some(subject.as_bytes().into());
@@ -225,7 +225,7 @@ impl Publication<'_> {
         }
         let renamed = self.rename_for_leaf((id, slot), message, queue);
         let Some((account, subject)) = renamed else { return false };
-        let leafs = &mut self.targets.importing_leafs;
+        let leafs = &mut self.outcome.importing_leafs;
         let known = leafs.iter().position(|leaf| leaf.slot == slot && leaf.subject == subject);
         let index = known.unwrap_or_else(|| {
             let groups = Vec::new();

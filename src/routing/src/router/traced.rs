@@ -59,15 +59,13 @@ impl Refusal {
     }
 }
 
-/// The servers to which a traced message is forwarded.
+/// The numbering of the servers to which a traced message is forwarded.
 #[derive(Debug, Default)]
 pub struct Hops {
     /// The id of the incoming hop; empty on the first server.
-    pub from: String,
+    from: String,
     /// The number of outgoing hops so far.
-    pub count: u32,
-    /// The servers that the message went to.
-    pub sent: Vec<Hop>,
+    count: u32,
 }
 
 /// One outgoing hop.
@@ -88,13 +86,14 @@ impl Hops {
         self.count = 0;
     }
 
-    /// Records a hop. Returns the header length and body with `Nats-Trace-Hop` set, or `None` if
-    /// the message is withheld.
+    /// Records a hop in `sent`. Returns the header length and body with `Nats-Trace-Hop` set, or
+    /// `None` if the message is withheld.
     pub(super) fn add_hop(
         &mut self,
         slot: ConnSlot,
         link: Option<&Link>,
         message: &Message<'_>,
+        sent: &mut Vec<Hop>,
     ) -> Option<(u32, Vec<u8>)> {
         self.count += 1;
         let dot = if self.from.is_empty() { "" } else { "." };
@@ -103,7 +102,7 @@ impl Hops {
             message.is_trace_only() && link.is_none_or(|link| !link.kind.supports_trace_only());
         let header_len = message.header_len.unwrap_or(0);
         let hop_body = headers::with(message.body, header_len, headers::TRACE_HOP, name.as_bytes());
-        self.sent.push(Hop { slot, name, is_withheld });
+        sent.push(Hop { slot, name, is_withheld });
         (!is_withheld).then_some(hop_body)
     }
 }
@@ -112,8 +111,8 @@ impl Publication<'_> {
     /// Counts a delivery of `size` bytes to a client, and returns true.
     #[inline]
     pub(super) fn accept(&mut self, id: SubscriptionId, size: u64, message: &Message<'_>) -> bool {
-        self.delivery.local += 1;
-        self.delivery.local_bytes += size;
+        self.outcome.delivery.local += 1;
+        self.outcome.delivery.local_bytes += size;
         self.note_offer(id, None, message);
         true
     }
@@ -138,7 +137,7 @@ impl Publication<'_> {
         message: &Message<'_>,
     ) {
         if self.router.trace || message.traced.is_some() {
-            self.router.offers.push(Offer { subscription, refusal, imported_as: None });
+            self.outcome.offers.push(Offer { subscription, refusal, imported_as: None });
         }
     }
 }

@@ -4,7 +4,7 @@ use ringmesh_auth::permissions::Principal;
 use ringmesh_base::ids::{AccountId, ConnSlot};
 use ringmesh_base::subject::Subject;
 use ringmesh_base::system::Scope;
-use ringmesh_routing::router::{ClientDetails, InterestKey, Message, Origin, Requester};
+use ringmesh_routing::router::{ClientDetails, Delivered, InterestKey, Message, Origin, Requester};
 
 use crate::drivers::Pipeline;
 use crate::imports::{latency, responses};
@@ -85,13 +85,13 @@ impl Pipeline<'_> {
     }
 
     /// Passes the router's copies of a message to their internal subscribers.
-    pub(crate) fn dispatch_internal(&mut self, message: &Message<'_>) {
+    pub(crate) fn dispatch_internal(&mut self, message: &Message<'_>, copies: &mut Vec<Delivered>) {
         let client = message.origin.client();
-        self.enqueue_for_jetstream(message);
-        if self.routing.router.inbox.is_empty() {
+        self.enqueue_for_jetstream(message, copies);
+        if copies.is_empty() {
             return;
         }
-        let mut inbox = std::mem::take(&mut self.routing.router.inbox);
+        let mut inbox = std::mem::take(copies);
         self.services.mqtt.take_responses(&mut inbox);
         for response in inbox.extract_if(.., |one| one.subscription == responses::RESPONSES) {
             self.forward_response(&response);

@@ -100,7 +100,7 @@ impl JetStreamDriver<'_> {
 }
 
 impl Pipeline<'_> {
-    pub(crate) fn enqueue_for_jetstream(&mut self, _: &Message<'_>) {}
+    pub(crate) fn enqueue_for_jetstream(&mut self, _: &Message<'_>, _: &mut Vec<Delivered>) {}
     pub(crate) fn enqueue_imported(&mut self, _: Delivered) {}
 }
 

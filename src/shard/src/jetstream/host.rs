@@ -453,14 +453,16 @@ impl JetStreamDriver<'_> {
 
 impl Pipeline<'_> {
     /// Queues the copies of one message that the router has made for JetStream.
-    pub(crate) fn enqueue_for_jetstream(&mut self, message: &Message<'_>) {
+    pub(crate) fn enqueue_for_jetstream(
+        &mut self,
+        message: &Message<'_>,
+        copies: &mut Vec<Delivered>,
+    ) {
         let is_shared = message.origin.provenance().is_multiplexed();
         let ingress = if is_shared { Ingress::Shared } else { Ingress::Local };
         let requester =
             self.routing.incoming.requester.take().or_else(|| self.conns.audited_client(message));
-        for mut message in
-            self.routing.router.inbox.extract_if(.., |copy| copy.subscription >= WITH_CRLF)
-        {
+        for mut message in copies.extract_if(.., |copy| copy.subscription >= WITH_CRLF) {
             let account = message.account;
             message.requester.clone_from(&requester);
             let is_for_stream = ringmesh_jetstream::is_stream_id(message.subscription);

@@ -13,6 +13,7 @@ use ringmesh_conn::{Sender, Trust};
 use ringmesh_proto::encode::Violation;
 use ringmesh_routing::router::Message;
 
+use super::Stages;
 use crate::auth::rule::Rule;
 use crate::drivers::Authorizer;
 use crate::imports::rules::ImportRules;
@@ -84,20 +85,21 @@ impl Authorizer<'_> {
     #[inline]
     pub(super) fn authorize_reply<'a>(
         &mut self,
-        sender: Sender,
+        stages: &Stages,
         message: &Message<'a>,
     ) -> Result<(), Denial<'a>> {
         let Some(reply) = message.reply else { return Ok(()) };
+        let sender = stages.sender;
         let is_server = sender.policy.trust != Trust::Client;
         if !is_server && subject::is_reserved_reply(reply) {
             return Err(Denial::Reserved(Violation::Reply(reply)));
         }
         let broken_rule = match Namespace::of(sender.account, reply) {
             Namespace::Application => {
-                if self.cx.options.accounts.has_rules() && self.is_api_alias(sender, reply) {
+                if (stages.maps || stages.imports) && self.is_api_alias(sender, reply) {
                     Some(Rule::ApiReply)
                 } else {
-                    self.is_reply_denied(sender, message.subject, reply)
+                    (stages.is_restricted && self.is_reply_denied(sender, message.subject, reply))
                         .then_some(Rule::UnrelatedReply)
                 }
             }

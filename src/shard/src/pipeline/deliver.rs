@@ -23,7 +23,7 @@ use ringmesh_ring::{Block, Token};
 use ringmesh_routing::mailbox::{GroupLists, Run};
 use ringmesh_routing::router::fence::Fencing;
 use ringmesh_routing::router::repeat::{PublishTemplate, Repeated};
-use ringmesh_routing::router::{CachedPublish, Delivery, Message, Origin, names};
+use ringmesh_routing::router::{CachedPublish, Delivery, Message, Origin, Outcome, names};
 
 use crate::drivers::{Pipeline, Recorder};
 use crate::imports::latency::is_tracked;
@@ -227,14 +227,15 @@ impl Pipeline<'_> {
         route: Token,
         message: &Message<'_>,
         groups: &[u8],
+        outcome: &Outcome,
     ) -> ShardSet {
         let mut shards = ShardSet::NONE;
-        if message.traced.is_some_and(|traced| traced.is_trace_only) {
+        if groups.is_empty() || message.is_trace_only() {
             return shards;
         }
         let message = &Message { traced: None, ..*message };
         for group in names(groups) {
-            if self.routing.router.targets.is_served(group) {
+            if outcome.is_served(group) {
                 continue;
             }
             let target = self.routing.router.redirect(&mut self.conns.links, message, group);
@@ -258,26 +259,45 @@ impl Pipeline<'_> {
         wants_responders: bool,
         message: &Message<'_>,
     ) -> Delivery {
+        let outcome = self.fan_out(publisher, wants_responders, message);
+        let delivery = outcome.delivery;
+        self.routing.router.recycle(outcome);
+        delivery
+    }
+
+    /// Like [`deliver`](Self::deliver), for a caller that redirects what no queue member has taken.
+    /// It then recycles the outcome.
+    pub(crate) fn fan_out(
+        &mut self,
+        publisher: Token,
+        wants_responders: bool,
+        message: &Message<'_>,
+    ) -> Box<Outcome> {
         if !message.principal.may_address(message.account, message.subject) {
-            return Delivery::default();
+            return Box::default();
         }
         // Copy a large body once, into a block that all recipients share.
         let block = message.block.is_none().then(|| self.share(message.body)).flatten();
-        let delivery = match block {
+        let mut outcome = match block {
             Some(block) => {
                 let message = Message { block: Some(&block), ..*message };
-                let delivery = self.routing.router.publish(&mut self.conns.links, &message);
+                let outcome = self.routing.router.publish(&mut self.conns.links, &message);
                 self.conns.links.pool.recycle_shared(block);
-                delivery
+                outcome
             }
             None => self.routing.router.publish(&mut self.conns.links, message),
         };
+        let delivery = &outcome.delivery;
         if let Some(traced) = message.traced {
-            self.trace_recorder().note_recipients(traced, message);
+            self.trace_recorder().note_recipients(traced, message, &outcome);
         }
-        if !self.routing.router.offers.is_empty() {
-            self.conns.tracer(self.cx).deliveries(message, &self.routing.router, &self.conns.links);
-            self.routing.router.offers.clear();
+        if !outcome.offers.is_empty() {
+            self.conns.tracer(self.cx).deliveries(
+                message,
+                &outcome.offers,
+                &self.routing.router,
+                &self.conns.links,
+            );
         }
         if let Some(reply) = message.reply.filter(|reply| delivery.local > 0 && is_tracked(reply)) {
             self.routing.imports.note_tracked_delivery(message.account, reply, self.cx.now);
@@ -288,19 +308,19 @@ impl Pipeline<'_> {
         self.recorder().count_forwarded(message.account, forwarded, size);
         if !delivery.shards.is_empty() {
             let needs_responder = wants_responders
-                && Delivery { shards: ShardSet::NONE, ..delivery }.has_no_recipient();
-            self.post_to_shards(publisher, needs_responder, message);
+                && Delivery { shards: ShardSet::NONE, ..*delivery }.has_no_recipient();
+            self.post_to_shards(publisher, needs_responder, message, &outcome);
         }
-        if !self.routing.router.targets.importing_streams.is_empty() {
-            self.deliver_to_importing_streams(message);
+        if !outcome.importing_streams.is_empty() {
+            self.deliver_to_importing_streams(message, &outcome.importing_streams);
         }
-        while let Some(id) = self.routing.router.exhausted.pop() {
+        while let Some(id) = outcome.exhausted.pop() {
             self.subscriptions().end_exhausted(id);
         }
-        if !self.routing.router.inbox.is_empty() {
-            self.dispatch_internal(message);
+        if !outcome.internal.is_empty() {
+            self.dispatch_internal(message, &mut outcome.internal);
         }
-        delivery
+        outcome
     }
 
     /// Handles a client's message without subscribers: retries it or sends status 503, if enabled.

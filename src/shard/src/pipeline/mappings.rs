@@ -2,7 +2,7 @@
 
 use ringmesh_auth::account::mapping;
 use ringmesh_base::close::ErrorText;
-use ringmesh_base::ids::{AccountId, ConnSlot};
+use ringmesh_base::ids::AccountId;
 use ringmesh_base::subject::{Subject, SubjectBuf};
 use ringmesh_conn::{Sender, Trust};
 use ringmesh_proto::route::node_hash;
@@ -43,9 +43,8 @@ impl Pipeline<'_> {
     }
 
     /// Maps the subject of a client's message; `None` if no mapping applies.
-    #[cold]
-    pub(crate) fn map_subject(&mut self, slot: ConnSlot, subject: &[u8]) -> Option<SubjectBuf> {
-        let account = self.conns.sessions.get(slot)?.account;
+    pub(super) fn map_subject(&mut self, sender: Sender, subject: &[u8]) -> Option<SubjectBuf> {
+        let Sender { slot, account, .. } = sender;
         let mapping = mapping::find(&self.cx.options.accounts.get(account).mappings, subject)?;
         if let Some(publisher) = self.conns.sessions.publisher_mut(slot) {
             // The fast path would skip the mapping, which may also be weighted.

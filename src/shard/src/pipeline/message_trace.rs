@@ -21,7 +21,7 @@ use ringmesh_proto::client::Publish;
 use ringmesh_proto::encode::{self, Violation};
 use ringmesh_proto::headers;
 use ringmesh_routing::mailbox::{Inbound, ShardMessage};
-use ringmesh_routing::router::{Message, Origin, Provenance, Refusal, Traced};
+use ringmesh_routing::router::{Message, Offer, Origin, Outcome, Provenance, Refusal, Traced};
 use ringmesh_routing::sublist::{Importer, Owner};
 
 use crate::drivers::{Pipeline, TraceRecorder};
@@ -192,23 +192,27 @@ impl TraceRecorder<'_> {
     }
 
     /// Records the egress events of the message that was just delivered.
-    pub(crate) fn note_recipients(&mut self, traced: Traced, message: &Message<'_>) {
-        let hops = std::mem::take(&mut self.routing.router.hops.sent);
+    pub(crate) fn note_recipients(
+        &mut self,
+        traced: Traced,
+        message: &Message<'_>,
+        outcome: &Outcome,
+    ) {
         let Some(open) = self.telemetry.traces.get(traced.number) else { return };
-        let streams = self.routing.router.inbox.iter().filter(|one| one.traced.is_some()).count();
-        open.missing += self.routing.router.targets.all_shards().len();
+        let streams = outcome.internal.iter().filter(|one| one.traced.is_some()).count();
+        open.missing += outcome.delivery.shards.len();
         open.missing += u32::try_from(streams).unwrap_or(0);
-        let mut steps = self.steps_to_clients();
+        let mut steps = self.steps_to_clients(&outcome.offers);
         if !matches!(message.origin, Origin::Shard { .. }) {
             steps.extend(self.cx.own_service(message));
         }
-        for hop in hops {
+        for hop in &outcome.hops {
             let leaf = self.conns.sessions.get(hop.slot).filter(|session| session.kind.is_leaf());
             let acc = leaf.map_or("", |leaf| self.cx.options.accounts.name(leaf.account));
             steps.push(Step::Egress {
                 ts: self.cx.wall,
                 peer: self.conns.peer(hop.slot),
-                hop: hop.name,
+                hop: hop.name.clone(),
                 acc: acc.to_owned(),
                 sub: String::new(),
                 queue: String::new(),
@@ -219,9 +223,9 @@ impl TraceRecorder<'_> {
     }
 
     /// The egress events for clients.
-    fn steps_to_clients(&self) -> Vec<Step> {
+    fn steps_to_clients(&self, offers: &[Offer]) -> Vec<Step> {
         let mut steps = Vec::new();
-        for offer in self.routing.router.offers.iter().take(CLIENTS_MAX) {
+        for offer in offers.iter().take(CLIENTS_MAX) {
             let subscription = self.routing.router.subscriptions.get(offer.subscription.index());
             let Some(subscription) = subscription else { continue };
             let (Owner::Client(slot) | Owner::Import(Importer::Client(slot))) = subscription.owner

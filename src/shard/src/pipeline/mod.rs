@@ -9,19 +9,23 @@
 //! Each protocol parses and validates its own framing, then calls [`Pipeline::ingest`] with its
 //! [`Policy`]. As in nats-server, a client's permissions apply to the mapped subject, and a
 //! leaf node's to the one that it has sent.
+//!
+//! Every message takes this path, unless it repeats a control line (see [`deliver`]). A stage runs
+//! if the connection's [`Stages`] include it, or if the message names something reserved.
 
 mod authorize;
 pub(super) mod deliver;
 pub(super) mod mappings;
 pub(super) mod message_trace;
 pub(super) mod no_responders;
-mod ordinary;
+mod stages;
 
 use ringmesh_auth::account::crossing::Disclosure;
+use ringmesh_auth::permissions::namespace::may_have_prefix;
 use ringmesh_base::close::ErrorText;
 use ringmesh_base::ids::{ConnSlot, ShardSet};
 use ringmesh_base::subject;
-use ringmesh_conn::{HeaderSupport, Ingested, Policy, Sender, Trust};
+use ringmesh_conn::{Ingested, Policy, Sender, Trust};
 use ringmesh_proto::encode::{CRLF, Violation};
 use ringmesh_proto::headers;
 use ringmesh_ring::Token;
@@ -29,10 +33,10 @@ use ringmesh_routing::router::{Delivery, Message, Origin};
 
 use self::authorize::Denial;
 use self::mappings::ACK_PREFIX;
+pub(crate) use self::stages::Stages;
 use super::imports::latency::is_tracked;
 use super::imports::request_info::RequestInfo;
 use crate::drivers::Pipeline;
-use crate::owners::Connections;
 use message_trace::{TraceDecision, TraceRequest};
 
 /// The publisher of the server's own messages: a token that names no link.
@@ -47,7 +51,6 @@ impl Pipeline<'_> {
         policy: Policy,
         message: &Message<'_>,
     ) -> Ingested {
-        debug_assert_eq!(message.principal, policy.principal);
         let sender = Sender { slot, account: message.account, policy };
         if policy.trust == Trust::Peer
             && self.cx.options.has_gateways()
@@ -55,23 +58,23 @@ impl Pipeline<'_> {
         {
             return Ingested::Published { mapped: None };
         }
-        if message.header_len.is_some() && self.has_directives(message) {
-            return self.ingest_with_directives(sender, message);
-        }
-        self.map_and_authorize(sender, message, false)
+        self.ingest_with(&Stages::of(self.cx, self.conns, sender), message)
     }
 
-    fn has_directives(&self, message: &Message<'_>) -> bool {
-        if self.cx.options.accounts.get(message.account).msg_trace.is_some() {
-            headers::has_directives(message.headers())
-        } else {
-            headers::has_nats_directives(message.headers())
+    /// Publishes one of several consecutive messages from a client.
+    #[inline]
+    pub(super) fn ingest_with(&mut self, stages: &Stages, message: &Message<'_>) -> Ingested {
+        debug_assert_eq!(message.principal, stages.sender.policy.principal);
+        if message.header_len.is_some() && stages.has_directives(message.headers()) {
+            return self.ingest_with_directives(stages, message);
         }
+        self.map_and_authorize(stages, message, false)
     }
 
     /// Normalizes the headers that servers act on, and traces the message if they request it.
     #[cold]
-    fn ingest_with_directives(&mut self, sender: Sender, message: &Message<'_>) -> Ingested {
+    fn ingest_with_directives(&mut self, stages: &Stages, message: &Message<'_>) -> Ingested {
+        let sender = stages.sender;
         let identified = self.replace_request_info(sender, message);
         let message = &message.with_body(identified.as_ref());
         let request = TraceRequest {
@@ -81,7 +84,7 @@ impl Pipeline<'_> {
         };
         match self.start_trace(sender, &request) {
             TraceDecision::Publish(traced) => {
-                let outcome = self.map_and_authorize(sender, &Message { traced, ..*message }, true);
+                let outcome = self.map_and_authorize(stages, &Message { traced, ..*message }, true);
                 self.trace_recorder().close_trace(traced);
                 outcome
             }
@@ -94,19 +97,19 @@ impl Pipeline<'_> {
             }
             TraceDecision::Denied(dest) => {
                 self.conns.log(self.cx).violation(sender.slot, Violation::Publish(&dest), b"");
-                self.ingest_untraced(sender, message)
+                self.ingest_untraced(stages, message)
             }
-            TraceDecision::Disabled => self.ingest_untraced(sender, message),
+            TraceDecision::Disabled => self.ingest_untraced(stages, message),
         }
     }
 
     /// Publishes a message with its trace disabled, unless it is only meant to be traced.
-    fn ingest_untraced(&mut self, sender: Sender, message: &Message<'_>) -> Ingested {
+    fn ingest_untraced(&mut self, stages: &Stages, message: &Message<'_>) -> Ingested {
         if headers::is_trace_only(message.headers()) {
             return Ingested::Dropped;
         }
         let body = message.untraced_body();
-        self.map_and_authorize(sender, &message.with_body(Some(&body)), true)
+        self.map_and_authorize(stages, &message.with_body(Some(&body)), true)
     }
 
     /// Services trust `Nats-Request-Info`, so senders cannot assert it. A leaf node's header names
@@ -136,27 +139,26 @@ impl Pipeline<'_> {
     #[inline]
     fn map_and_authorize(
         &mut self,
-        sender: Sender,
+        stages: &Stages,
         message: &Message<'_>,
         has_directives: bool,
     ) -> Ingested {
+        let sender = stages.sender;
         if sender.policy.trust == Trust::Peer {
-            self.forward(sender, message);
+            self.forward(stages, message);
             return Ingested::Published { mapped: None };
         }
         let slot = sender.slot;
         let original_subject = message.subject;
-        let has_rules = self.cx.options.accounts.has_rules();
-        let is_ack = original_subject.starts_with(ACK_PREFIX);
-        if is_ack {
+        let mut mapped = None;
+        if original_subject.starts_with(ACK_PREFIX) {
             self.conns.note_ack(slot, message);
+            mapped = self.short_ack_subject(sender, original_subject);
         }
-        let short = if is_ack { self.short_ack_subject(sender, original_subject) } else { None };
-        let mapped = if has_rules {
-            self.map_subject(slot, short.as_deref().unwrap_or(original_subject)).or(short)
-        } else {
-            short
-        };
+        if stages.maps {
+            let subject = mapped.as_deref().unwrap_or(original_subject);
+            mapped = self.map_subject(sender, subject).or(mapped);
+        }
         let renamed;
         let message = if let Some(subject) = &mapped {
             self.trace_recorder().record_trace_step(message.traced, |cx| cx.mapped(subject));
@@ -167,15 +169,15 @@ impl Pipeline<'_> {
         } else {
             message
         };
-        let is_pedantic =
-            self.conns.sessions.get(slot).is_some_and(|session| session.options.pedantic);
-        if is_pedantic && !subject::is_valid_literal(original_subject) {
+        if stages.is_pedantic && !subject::is_valid_literal(original_subject) {
             self.responder().refuse(slot, ErrorText::InvalidPublishSubject);
         }
-        let mut verdict = self
-            .authorizer()
-            .authorize_subject(sender, original_subject, message.subject)
-            .and_then(|()| self.authorizer().authorize_reply(sender, message));
+        let mut verdict = Ok(());
+        if stages.is_restricted || may_have_prefix(message.subject) {
+            verdict =
+                self.authorizer().authorize_subject(sender, original_subject, message.subject);
+        }
+        verdict = verdict.and_then(|()| self.authorizer().authorize_reply(stages, message));
         if has_directives {
             verdict =
                 verdict.and_then(|()| self.authorizer().authorize_stream_headers(sender, message));
@@ -183,7 +185,7 @@ impl Pipeline<'_> {
         if let Err(denial) = verdict {
             return self.reject(sender, message, denial);
         }
-        self.import_and_deliver(sender, message);
+        self.import_and_deliver(stages, message);
         Ingested::Published { mapped }
     }
 
@@ -215,10 +217,11 @@ impl Pipeline<'_> {
 
     /// Delivers an authorized message to imported services and in its own account.
     #[inline]
-    fn import_and_deliver(&mut self, sender: Sender, message: &Message<'_>) {
+    fn import_and_deliver(&mut self, stages: &Stages, message: &Message<'_>) {
+        let sender = stages.sender;
         let slot = sender.slot;
         let is_client = sender.policy.trust == Trust::Client;
-        if is_client {
+        if is_client && stages.is_verbose {
             // `+OK` precedes the deliveries, which may include one to the publisher.
             self.responder().acknowledge(slot);
         }
@@ -244,24 +247,30 @@ impl Pipeline<'_> {
             rewritten = Message { reply: Some(reply), ..*message };
             message = &rewritten;
         }
-        let wants_responders = message.reply.is_some() && self.conns.wants_no_responders(slot);
-        let imported = self.import(slot, wants_responders, message);
-        let needs_responder = wants_responders && imported.has_no_recipient();
-        let delivery = self.deliver(self.conns.links.token(slot), needs_responder, message);
-        if is_client && imported.has_no_recipient() && delivery.has_no_recipient() {
+        let wants_responders = stages.wants_no_responders && message.reply.is_some();
+        let mut is_imported = false;
+        let mut shards = ShardSet::NONE;
+        if stages.imports || may_have_prefix(message.subject) {
+            let imported = self.import(slot, wants_responders, message);
+            is_imported = !imported.has_no_recipient();
+            shards = imported.shards;
+        }
+        let delivery = self.deliver(stages.token, wants_responders && !is_imported, message);
+        if is_client && !is_imported && delivery.has_no_recipient() {
             self.on_no_subscriber(slot, wants_responders, message);
         }
-        self.finish_ingest(sender, delivery.shards | imported.shards);
+        self.finish_ingest(sender, shards | delivery.shards);
     }
 
     /// Delivers a message from a route or gateway.
-    fn forward(&mut self, sender: Sender, message: &Message<'_>) {
-        let token = self.conns.links.token(sender.slot);
-        let mut shards = self.deliver(token, false, message).shards;
+    fn forward(&mut self, stages: &Stages, message: &Message<'_>) {
+        let outcome = self.fan_out(stages.token, false, message);
+        let mut shards = outcome.delivery.shards;
         if let Origin::Route { groups, .. } = message.origin {
-            shards |= self.redirect_routed(token, message, groups);
+            shards |= self.redirect_routed(stages.token, message, groups, &outcome);
         }
-        self.finish_ingest(sender, shards);
+        self.routing.router.recycle(outcome);
+        self.finish_ingest(stages.sender, shards);
     }
 
     #[inline]
@@ -289,14 +298,5 @@ impl Pipeline<'_> {
             return self.deliver(NO_PUBLISHER, false, &message.with_body(Some(&body)));
         }
         self.deliver(NO_PUBLISHER, false, message)
-    }
-}
-
-impl Connections {
-    /// Whether a client has opted in to status 503 for requests without a responder.
-    pub(super) fn wants_no_responders(&self, slot: ConnSlot) -> bool {
-        self.sessions
-            .get(slot)
-            .is_some_and(|session| session.options.headers == HeaderSupport::NoResponders)
     }
 }

@@ -13,7 +13,7 @@ use ringmesh_proto::encode::{self, Violation};
 use ringmesh_proto::quote::{Quoted, Unquoted};
 use ringmesh_proto::{client, redact};
 use ringmesh_routing::outbound::{Link, LinkTable};
-use ringmesh_routing::router::{InterestKey, Message, Router};
+use ringmesh_routing::router::{InterestKey, Message, Offer, Router};
 use ringmesh_routing::sublist::Owner;
 
 use crate::owners::{Connections, Context};
@@ -153,12 +153,17 @@ impl<'a> Tracer<'a> {
     }
 
     /// Logs the deliveries of the message that the router has just published.
-    pub(crate) fn deliveries(self, message: &Message<'_>, router: &Router, links: &LinkTable) {
-        if self.options.trace.is_none() || message.traced.is_some_and(|traced| traced.is_trace_only)
-        {
+    pub(crate) fn deliveries(
+        self,
+        message: &Message<'_>,
+        offers: &[Offer],
+        router: &Router,
+        links: &LinkTable,
+    ) {
+        if self.options.trace.is_none() || message.is_trace_only() {
             return;
         }
-        for offer in router.offers.iter().filter(|offer| offer.refusal.is_none()) {
+        for offer in offers.iter().filter(|offer| offer.refusal.is_none()) {
             let subscription = router.subscriptions.get(offer.subscription.index());
             let Some(subscription) = subscription else { continue };
             let Owner::Client(slot) = subscription.owner else { continue };

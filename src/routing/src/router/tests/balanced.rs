@@ -65,9 +65,10 @@ impl Rig {
         let before: Vec<_> = links.iter().map(|(_, link)| link.out_msgs).collect();
         let origin = Origin::Client { slot: self.requester, echo: true };
         let reply = Some(valid::subject(reply.as_bytes()));
-        let delivery = router.publish(links, &Message { reply, ..message(origin) });
-        assert_eq!(delivery.local as usize + router.targets.groups.len(), 1);
-        if let Some((target, _)) = router.targets.groups.first() {
+        let outcome = router.publish(links, &Message { reply, ..message(origin) });
+        let delivery = outcome.delivery;
+        assert_eq!(delivery.local as usize + outcome.groups.len(), 1);
+        if let Some((target, _)) = outcome.groups.first() {
             return Recipient::Remote(*target);
         }
         let changed = links.iter().zip(before).find(|((_, link), before)| link.out_msgs > *before);

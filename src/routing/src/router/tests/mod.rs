@@ -81,7 +81,7 @@ impl Shard {
     }
 
     fn deliver(&mut self, origin: Origin<'_>) -> u32 {
-        self.router.publish(&mut self.links, &message(origin)).local
+        self.router.publish(&mut self.links, &message(origin)).delivery.local
     }
 
     fn received(&self) -> impl Iterator<Item = u64> {
@@ -131,8 +131,10 @@ fn shards(members: &[u32], seed: u64) -> Vec<Shard> {
 fn check_shares(members: &[u32], publisher: usize, seed: u64) {
     let mut shards = shards(members, seed);
     for _ in 0..MESSAGES {
-        let mut taken = shards[publisher].deliver(Origin::Client { slot: NOBODY, echo: true });
-        for (target, name) in std::mem::take(&mut shards[publisher].router.targets.groups) {
+        let Shard { router, links } = &mut shards[publisher];
+        let outcome = router.publish(links, &message(Origin::Client { slot: NOBODY, echo: true }));
+        let mut taken = outcome.delivery.local;
+        for (target, name) in outcome.groups {
             let RemoteTarget::Shard(shard) = target else {
                 panic!("{target:?}: there are only shards")
             };
@@ -234,6 +236,7 @@ fn a_fence_group_must_be_named_only_by_ringmesh_routes_and_hubs() {
         slot: NOBODY,
         cluster: None,
         groups: Some(groups),
+        is_redirected: false,
         fencing: fence::Fencing::of(NOBODY, names_fences),
     };
     for (origin, deliveries) in [
@@ -241,14 +244,15 @@ fn a_fence_group_must_be_named_only_by_ringmesh_routes_and_hubs() {
         (route(earlier.as_bytes(), true), 0),
         (route(b"", true), 0),
         (route(b"", false), 1),
-        (Origin::Gateway { groups: b"" }, 1),
+        (Origin::Gateway { groups: b"", is_redirected: false }, 1),
+        (Origin::Gateway { groups: GROUP, is_redirected: true }, 0),
         (hub(current.as_bytes(), true), 1),
         (hub(earlier.as_bytes(), true), 0),
         (hub(b"", true), 0),
         (hub(b"", false), 1),
         (Origin::Internal, 1),
     ] {
-        let delivery = shard.router.publish(&mut shard.links, &message(origin));
+        let delivery = shard.router.publish(&mut shard.links, &message(origin)).delivery;
         assert_eq!(delivery.own, deliveries, "{origin:?}");
     }
 }
@@ -286,6 +290,34 @@ fn check_redirected(supports_queues_only: bool, expected: &str) {
 fn redirect_is_marked_queues_only_if_the_peer_supports_it() {
     check_redirected(true, "RMSG $G q.share || g 1\r\nx\r\n");
     check_redirected(false, "RMSG $G q.share | g 1\r\nx\r\n");
+}
+
+#[test]
+fn redirect_prefers_servers_that_do_not_repeat_it_and_then_this_cluster() {
+    let mut shard = Shard::new(7);
+    let gateway = LinkKind::OutboundGateway {
+        shares_jetstream: false,
+        supports_trace_only: true,
+        supports_queues_only: true,
+    };
+    let nats_server = || LinkKind::Route(RouteLink::default());
+    // From the last choice to the first: each server replaces the one before.
+    for (kind, has_plain) in [(nats_server(), true), (gateway, true), (nats_server(), false)] {
+        let owner = if kind.is_outbound_gateway() { Owner::Gateway } else { Owner::Route };
+        let mut link = Link::new(OwnedSocket::simulated(0), Time::ZERO, false);
+        link.kind = kind;
+        let slot = ConnSlot::of(shard.links.insert(link));
+        for (queue, weight) in [(None, has_plain.into()), (Some(valid::name(GROUP)), 1)] {
+            let subject = valid::filter(SUBJECT);
+            let key = InterestKey { account: AccountId::GLOBAL, subject, queue };
+            shard.router.set_interest(owner(slot), key, weight);
+        }
+        for _ in 0..20 {
+            let message = message(Origin::Internal);
+            let target = shard.router.redirect(&mut shard.links, &message, valid::name(GROUP));
+            assert_eq!(target, Some(RemoteTarget::Route(slot)));
+        }
+    }
 }
 
 /// A client link with a subscribe deny rule.
@@ -381,7 +413,7 @@ fn leaf_with_response_permission_can_acknowledge() {
     shard.router.set_interest(Owner::Leaf(slot), key, 1);
     let reply = &b"$JS.ACK.S.C.1.1.1.1.0@stored"[..];
     let message = Message { reply: Some(valid::subject(reply)), ..message(Origin::Internal) };
-    assert_eq!(shard.router.publish(&mut shard.links, &message).routes, 1);
+    assert_eq!(shard.router.publish(&mut shard.links, &message).delivery.routes, 1);
     let guard = shard.links.at_mut(slot).unwrap().guard.as_mut().unwrap();
     assert_eq!(guard.publish(b"$JS.ACK.S.C.1.1.1.1.0", Time::ZERO), Publishing::Response);
 }
@@ -420,7 +452,8 @@ fn export_denied_subject_reaches_no_route() {
         }
     }
     let origin = Origin::Client { slot: NOBODY, echo: true };
-    let deliver = |shard: &mut Shard| shard.router.publish(&mut shard.links, &message(origin));
+    let deliver =
+        |shard: &mut Shard| shard.router.publish(&mut shard.links, &message(origin)).delivery;
     let generation = shard.router.generation(account);
     shard.router.set_export_deny(&["q.share".to_owned()]);
     assert_ne!(shard.router.generation(account), generation, "kept lines are of no use any more");

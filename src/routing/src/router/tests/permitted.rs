@@ -116,7 +116,7 @@ impl Model {
             self.subscriptions.iter().filter(wanted).partition(|entry| entry.3.is_none());
         let before: Vec<u64> = links.iter().map(|(_, link)| link.out_msgs).collect();
         let message = Message { subject: valid::subject(bytes), ..message(Origin::Internal) };
-        let delivery = router.publish(links, &message);
+        let delivery = router.publish(links, &message).delivery;
         let expected = plain.len() + usize::from(!grouped.is_empty());
         assert_eq!(delivery.local as usize, expected, "{subject}");
         for (user, (_, link)) in links.iter().enumerate() {

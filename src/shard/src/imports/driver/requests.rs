@@ -39,7 +39,10 @@ impl Pipeline<'_> {
         wants_responders: bool,
         message: &Message<'_>,
     ) -> Delivery {
-        if message.subject.first() != Some(&b'$') && !self.cx.options.accounts.has_rules() {
+        let may_match = message.subject.starts_with(b"$")
+            || ImportRules::of(&self.cx.options).imports_service(message.account, message.subject);
+        // Like a plain subscriber, a service has had its copy of a redirected message.
+        if !may_match || message.origin.is_redirected() {
             return Delivery::default();
         }
         let serves_api = self.services.jetstream_host.serves_api();

@@ -9,7 +9,7 @@ use ringmesh_auth::account::crossing::{self, Admission};
 use ringmesh_base::ids::{ConnSlot, SubscriptionId};
 use ringmesh_base::subject;
 use ringmesh_conn::EngineOptions;
-use ringmesh_routing::router::{Delivered, InterestKey, Message};
+use ringmesh_routing::router::{Delivered, ImportingStream, InterestKey, Message};
 use ringmesh_routing::sublist::{Importer, Owner};
 
 use crate::drivers::{Pipeline, Subscriptions};
@@ -91,15 +91,18 @@ impl Subscriptions<'_> {
 }
 
 impl Pipeline<'_> {
-    /// Queues the message that was just matched for the streams that import it.
+    /// Queues a message for the streams that import it.
     ///
     /// The message loses its reply subject: a PubAck would be published in the importing account,
     /// on a subject of the exporter's choice.
     #[cold]
-    pub(crate) fn deliver_to_importing_streams(&mut self, message: &Message<'_>) {
+    pub(crate) fn deliver_to_importing_streams(
+        &mut self,
+        message: &Message<'_>,
+        streams: &[ImportingStream],
+    ) {
         let header_len = message.header_len.unwrap_or(0);
-        let mut streams = std::mem::take(&mut self.routing.router.targets.importing_streams);
-        for stream in streams.drain(..) {
+        for stream in streams {
             let imported = stream.import.local().as_bytes();
             let is_imported = |filter: &[u8]| subject::covers(imported, filter);
             let (header_len, body) =
@@ -121,6 +124,5 @@ impl Pipeline<'_> {
                 traced: None,
             });
         }
-        self.routing.router.targets.importing_streams = streams;
     }
 }

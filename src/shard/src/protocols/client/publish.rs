@@ -1,95 +1,126 @@
-//! PUB and HPUB. The publish pipeline, entered through `ingest`, authorizes each message.
+//! PUB and HPUB. The publish pipeline, entered through `ingest_with`, authorizes each message.
 
 use std::sync::Arc;
 
 use ringmesh_auth::permissions::namespace;
 use ringmesh_base::ids::ConnSlot;
-use ringmesh_conn::{Disconnect, Policy};
-use ringmesh_proto::client::{self, ClientOp, ParseError, Publish};
+use ringmesh_conn::{Disconnect, Policy, Sender};
+use ringmesh_proto::client::{self, ClientOp, ParseError, Publish, PublishLimits};
 use ringmesh_proto::encode::CRLF;
 use ringmesh_ring::Block;
 use ringmesh_routing::router::{Message, Origin};
 
 use crate::drivers::ClientDriver;
+use crate::pipeline::Stages;
 use crate::telemetry::protocol_trace::Direction;
 
+/// What consecutive messages of a client have in common.
+struct Publisher {
+    stages: Stages,
+    limits: PublishLimits,
+    echo: bool,
+    /// Its rate limit is checked before each operation.
+    is_rate_limited: bool,
+}
+
 impl ClientDriver<'_> {
-    /// Handles the PUB or HPUB at the start of `bytes`. Returns the bytes consumed, or 0 if more input
-    /// is needed.
-    pub(super) fn on_publish(
+    /// Handles the PUB or HPUB at the start of `bytes`, and those that follow it directly, within
+    /// the budget. `publish` is the first control line, which takes `line_len` bytes. Returns the
+    /// bytes consumed, or 0 if more input is needed.
+    pub(super) fn on_publish<'a>(
         &mut self,
         slot: ConnSlot,
-        publish: &Publish<'_>,
-        line_len: usize,
-        bytes: &[u8],
+        mut publish: Publish<'a>,
+        mut line_len: usize,
+        bytes: &'a [u8],
     ) -> Result<usize, Disconnect> {
-        match self.pipeline().ingest_ordinary(slot, *publish, line_len, bytes) {
-            0 => {}
-            used => return Ok(used),
-        }
-        let (line, rest) = bytes.split_at(line_len);
-        if let Err(error) = publish.check(&self.conns.publish_limits(self.cx, slot)) {
-            if matches!(error, ParseError::PayloadTooLarge { .. }) {
-                self.pipeline().trace_too_large(slot, publish, rest);
+        let Some(publisher) = self.publisher(slot) else { return Ok(0) };
+        let may_cache = !publisher.stages.responds() && !publisher.is_rate_limited;
+        let account = publisher.stages.sender.account;
+        let mut previous_line: &[u8] = &[];
+        let mut used = 0;
+        loop {
+            let (line, rest) = bytes[used..].split_at(line_len);
+            if let Err(error) = publish.check(&publisher.limits) {
+                if matches!(error, ParseError::PayloadTooLarge { .. }) {
+                    self.pipeline().trace_too_large(slot, &publish, rest);
+                }
+                return Err(self.conns.reject_line(self.cx, slot, error, &bytes[used..]));
             }
-            return Err(self.conns.reject_line(self.cx, slot, error, bytes));
+            let size = publish.size as usize;
+            let len = size + CRLF.len();
+            let Some(body) = rest.get(..len) else {
+                return Ok(used + self.conns.await_payload(self.cx, slot, line, rest, len)?);
+            };
+            if self.cx.options.trace.is_some() {
+                self.conns.tracer(self.cx).line(slot, line);
+            }
+            self.conns.check_payload_end(self.cx, slot, line_len + size, &rest[size..])?;
+            // A line that repeats may qualify for the fast path. It is cached before the pipeline
+            // runs, because a stage that must see every such message removes it again.
+            let is_cached = line == previous_line
+                && may_cache
+                && publish.header_len.is_none()
+                && !namespace::may_have_prefix(publish.subject)
+                && self.conns.cache_line(self.cx, slot, line, publish.size, Some(account));
+            self.publish_message(&publisher, &publish, body, None);
+            previous_line = line;
+            used += line_len + len;
+            if is_cached
+                || publisher.is_rate_limited
+                || self.conns.sessions.is_paused(slot)
+                || self.flow_control().is_share_used()
+            {
+                return Ok(used);
+            }
+            let next = client::next(&bytes[used..], self.cx.options.limits.max_control_line);
+            let client::Step::Op { op: ClientOp::Publish(next), line_len: next_len } = next else {
+                return Ok(used);
+            };
+            publish = next;
+            line_len = next_len;
         }
-        let len = publish.size as usize + CRLF.len();
-        let Some(body) = rest.get(..len) else {
-            return self.conns.await_payload(self.cx, slot, line, rest, len);
-        };
-        self.conns.tracer(self.cx).line(slot, line);
-        self.conns.check_payload_end(
-            self.cx,
-            slot,
-            line_len + len - CRLF.len(),
-            &rest[len - CRLF.len()..],
-        )?;
-        self.cache_publish(slot, publish, line);
-        self.publish_message(slot, publish, body, None);
-        Ok(line_len + len)
+    }
+
+    #[inline]
+    fn publisher(&self, slot: ConnSlot) -> Option<Publisher> {
+        let client = self.conns.sessions.get(slot)?;
+        let sender = Sender { slot, account: client.account, policy: Policy::CLIENT };
+        Some(Publisher {
+            stages: Stages::of(self.cx, self.conns, sender),
+            limits: self.conns.publish_limits(self.cx, slot),
+            echo: client.options.echo,
+            is_rate_limited: client.rate_limiter.is_some(),
+        })
     }
 
     /// Publishes a complete message. `body` holds the headers, payload and CRLF.
+    #[inline(always)]
     fn publish_message(
         &mut self,
-        slot: ConnSlot,
+        publisher: &Publisher,
         publish: &Publish<'_>,
         body: &[u8],
         block: Option<&Arc<Block>>,
     ) {
-        self.conns.tracer(self.cx).payload(
-            slot,
-            Direction::In,
-            body,
-            publish.header_len.unwrap_or(0),
-        );
-        self.recorder().count_in(slot, 1, publish.size.into());
-        let Some(client) = self.conns.sessions.get(slot) else { return };
+        let Sender { slot, account, policy } = publisher.stages.sender;
+        let Publish { subject, reply, header_len, size } = *publish;
+        if self.cx.options.trace.is_some() {
+            self.conns.tracer(self.cx).payload(slot, Direction::In, body, header_len.unwrap_or(0));
+        }
+        self.recorder().count_in(slot, 1, size.into());
         let message = Message {
-            account: client.account,
-            subject: publish.subject,
-            reply: publish.reply,
-            header_len: publish.header_len,
+            account,
+            subject,
+            reply,
+            header_len,
             body,
             block,
-            origin: Origin::Client { slot, echo: client.options.echo },
-            principal: Policy::CLIENT.principal,
+            origin: Origin::Client { slot, echo: publisher.echo },
+            principal: policy.principal,
             traced: None,
         };
-        self.pipeline().ingest(slot, Policy::CLIENT, &message);
-    }
-
-    /// Caches the control line if the message qualifies for the repeated-publish fast path.
-    fn cache_publish(&mut self, slot: ConnSlot, publish: &Publish<'_>, line: &[u8]) {
-        let Some(client) = self.conns.sessions.get(slot) else { return };
-        let is_ordinary = !client.options.verbose
-            && !client.options.pedantic
-            && client.rate_limiter.is_none()
-            && publish.header_len.is_none()
-            && !namespace::may_have_prefix(publish.subject);
-        let account = is_ordinary.then_some(client.account);
-        self.conns.cache_line(self.cx, slot, line, publish.size, account);
+        self.pipeline().ingest_with(&publisher.stages, &message);
     }
 
     /// Publishes a large message whose payload was assembled from several reads.
@@ -101,10 +132,11 @@ impl ClientDriver<'_> {
     ) -> Result<(), Disconnect> {
         if let client::Step::Op { op: ClientOp::Publish(publish), .. } =
             client::next(line, self.cx.options.limits.max_control_line)
+            && let Some(publisher) = self.publisher(slot)
         {
             let size = publish.size as usize;
             self.conns.check_payload_end(self.cx, slot, line.len() + size, &body[size..])?;
-            self.publish_message(slot, &publish, body, Some(body));
+            self.publish_message(&publisher, &publish, body, Some(body));
         }
         Ok(())
     }

@@ -10,7 +10,8 @@ use ringmesh_proto::quote::Unquoted;
 use crate::drivers::ClientDriver;
 
 impl ClientDriver<'_> {
-    /// Handles one operation. Returns its length, or 0 if it is incomplete or has to wait.
+    /// Handles one operation, or consecutive publishes. Returns the bytes consumed, or 0 if the
+    /// operation is incomplete or has to wait.
     pub(crate) fn read_operation(
         &mut self,
         slot: ConnSlot,
@@ -20,7 +21,7 @@ impl ClientDriver<'_> {
             client::Step::Incomplete => Ok(0),
             client::Step::Failed(error) => Err(self.conns.reject_line(self.cx, slot, error, bytes)),
             client::Step::Op { op: ClientOp::Publish(publish), line_len } => {
-                self.on_publish(slot, &publish, line_len, bytes)
+                self.on_publish(slot, publish, line_len, bytes)
             }
             client::Step::Op { op: ClientOp::Connect(_), .. } if !self.may_connect(slot) => Ok(0),
             client::Step::Op { op, line_len } => {

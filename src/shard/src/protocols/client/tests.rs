@@ -69,3 +69,15 @@ fn an_oversized_message_is_refused_before_its_payload_arrives() {
     let end = rig.client_sends(client, "PUB a 5\r\n").unwrap_err();
     assert_eq!(end.reason, CloseReason::MaxPayloadExceeded);
 }
+
+#[test]
+fn messages_ahead_of_an_oversized_or_incomplete_one_are_published() {
+    for (last, is_fatal) in [("PUB a 5\r\n", true), ("PUB a 4\r\nhe", false)] {
+        let mut rig = with_limits(|limits| limits.max_payload = 4);
+        let client = rig.add_client();
+        let ahead = "CONNECT {\"verbose\":false}\r\nSUB * 1\r\nPUB a 0\r\n\r\nPUB b 0\r\n\r\n";
+        let used = rig.client_sends(client, &format!("{ahead}{last}"));
+        assert_eq!(used.ok(), (!is_fatal).then_some(ahead.len()));
+        assert!(rig.output(client).starts_with("MSG a 1 0\r\n\r\nMSG b 1 0\r\n\r\n"));
+    }
+}

@@ -141,8 +141,13 @@ impl GatewayDriver<'_> {
                 shares_jetstream,
                 headers,
                 supports_trace_only,
+                supports_queues_only,
             } => {
-                let kind = LinkKind::OutboundGateway { shares_jetstream, supports_trace_only };
+                let kind = LinkKind::OutboundGateway {
+                    shares_jetstream,
+                    supports_trace_only,
+                    supports_queues_only,
+                };
                 self.join(slot, server_name, kind);
                 self.open_outbound(slot, headers);
             }

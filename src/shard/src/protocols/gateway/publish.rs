@@ -16,7 +16,8 @@ impl GatewayDriver<'_> {
         let account = routed.account.and_then(|name| self.cx.options.accounts.find(name));
         let Some(account) = account else { return };
         self.telemetry.accounts.of(account).from_gateways.count(1, routed.size.into());
-        let origin = Origin::Gateway { groups: routed.queues.raw() };
+        let origin =
+            Origin::Gateway { groups: routed.queues.raw(), is_redirected: routed.queues_only };
         let Some(message) = frame.message(account, origin, Policy::GATEWAY) else { return };
         if !crosses_gateway(&self.conns.links, slot, account, message.subject) {
             return;

@@ -55,7 +55,9 @@ impl LeafDriver<'_> {
         // A hub is the peer without an origin cluster.
         let fencing = Fencing::of(slot, leaf.supports_fences && cluster.is_none());
         let groups = Some(routed.queues.raw());
-        let origin = Origin::Leaf { slot, cluster: cluster.as_deref(), groups, fencing };
+        let is_redirected = routed.queues_only;
+        let origin =
+            Origin::Leaf { slot, cluster: cluster.as_deref(), groups, is_redirected, fencing };
         let Some(message) = frame.message(session.account, origin, policy) else {
             self.responder().refuse(slot, ErrorText::InvalidPublishSubject);
             return Ok(());
