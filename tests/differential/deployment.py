@@ -1,5 +1,6 @@
 """The server processes of one implementation."""
 
+import contextlib
 import pathlib
 import re
 import shutil
@@ -14,6 +15,8 @@ from .plan import is_leaf
 from .polling import TIMEOUT_SECONDS, Stalled, poll_until
 
 LISTENERS = ("client", "monitor", "websocket", "route", "leaf", "gateway")
+# The state of a listening socket in /proc/net/tcp.
+TCP_LISTEN = "0A"
 
 
 class Deployment:
@@ -45,6 +48,9 @@ class Deployment:
             poll_until(
                 lambda: hub.monitor("leafz").get("leafnodes") == leaves, "leaf nodes are missing"
             )
+
+    def listeners(self):
+        return {name: server.listeners() for name, server in self.servers.items()}
 
     def restart(self, name):
         self.servers[name].stop()
@@ -93,6 +99,20 @@ class Server(launcher.Server):
         poll_until(lambda: len(outcomes()) > before, f"{self.name} does not reload")
         if (outcome := outcomes()[-1]).startswith("Failed"):
             raise Stalled(outcome)
+
+    def listeners(self):
+        """The listening TCP sockets, each as its host and the purpose of its port."""
+        purposes = {self.port(listener): listener for listener in LISTENERS}
+        process, files, found = pathlib.Path(f"/proc/{self.process.pid}"), set(), set()
+        for descriptor in (process / "fd").iterdir():
+            with contextlib.suppress(FileNotFoundError):
+                files.add(str(descriptor.readlink()))
+        for table in (process / "net").glob("tcp*"):
+            for fields in map(str.split, table.read_text().splitlines()):
+                if fields[3] == TCP_LISTEN and f"socket:[{fields[9]}]" in files:
+                    host, port = fields[1].split(":")
+                    found.add(f"{host} {purposes.get(int(port, 16), int(port, 16))}")
+        return sorted(found)
 
     def monitor(self, endpoint):
         self.check_running()

@@ -80,6 +80,10 @@ class Runner:
         try:
             if not self.tenants:
                 self.deploy()
+            listeners = [deployment.listeners() for deployment in self.deployments]
+            if differences := self.compare("listeners", *listeners):
+                outcome.differences = differences
+                return outcome
             tenant = self.tenants.pop()
             sessions = [Session(deployment, tenant) for deployment in self.deployments]
             self.run_steps(sessions, program, outcome, LAG_SECONDS[purpose])
@@ -162,7 +166,7 @@ class Runner:
 
     def has_reference_adopted(self, outcome, again):
         """Whether the reference, run again, has the very result for which ours was reported."""
-        if outcome.differences[0].path.startswith("stalled/"):
+        if outcome.differences[0].path.startswith(("stalled/", "listeners")):
             return False
         last = next(reversed(outcome.results))
         return last in again.results and not self.compare(

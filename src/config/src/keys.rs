@@ -16,7 +16,7 @@ use super::monitoring;
 use super::operator::OperatorKeys;
 use super::options::{BusyPoll, QueueBalance, Shards, SubBarrier, WriteTimeout};
 use super::settings::{NAME_HAS_SPACES, Settings, split_host_port};
-use super::syntax::tree::{ConfigError, Map, Node, Value, ValueKind, in_file_order};
+use super::syntax::tree::{ConfigError, Map, Node, Position, Value, ValueKind, in_file_order};
 use super::tls;
 use super::unsupported::{self, KeyStatus, Unsupported};
 
@@ -31,6 +31,8 @@ pub(super) struct ConfigReader {
     pub(super) ignored: Vec<ConfigError>,
     /// Warnings about settings that behave differently here. Only `-t` prints them, and succeeds.
     pub(super) differences: Vec<ConfigError>,
+    /// Where the `cluster` block is, for warnings about it as a whole.
+    pub(super) cluster_position: Option<Position>,
     /// The operator mode keys, whose JWTs are decoded after all other keys are read.
     pub(super) operator: OperatorKeys,
     /// Whether one of the errors is for a key that has no effect without an operator.

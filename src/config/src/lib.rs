@@ -103,6 +103,7 @@ pub use websocket::WebSocketOptions;
 use clap::FromArgMatches as _;
 use ringmesh_base::encryption::{Algorithm, Encryption};
 
+use cluster::exposure::{self, DefaultPort};
 use flags::{CommandLine, StoreCli};
 pub use foreign::store_dir_of;
 use settings::{Environment, Settings};
@@ -150,9 +151,17 @@ pub struct Loaded {
     /// The file, as named on the command line.
     pub config_file: Option<PathBuf>,
     environment: Environment,
+    /// `None` if the route listener is off or has its port from the configuration.
+    default_port: Option<DefaultPort>,
 }
 
 impl Loaded {
+    /// The warning to log if the server runs standalone in spite of its `cluster` block.
+    #[must_use]
+    pub fn standalone_warning(&self) -> Option<&'static str> {
+        (self.default_port == Some(DefaultPort::Withheld)).then_some(exposure::WITHHELD)
+    }
+
     /// Options that come from no file and no flag.
     #[must_use]
     pub(crate) fn with_options(options: Options) -> Self {
@@ -164,6 +173,7 @@ impl Loaded {
             digest: None,
             config_file: None,
             environment: Environment::default(),
+            default_port: None,
         }
     }
 }
@@ -267,7 +277,9 @@ fn run(program: &str, flags: Flags, config: Option<String>, check: bool) -> Invo
 fn check_file(program: &str, path: &str, flags: &Flags) -> Invocation {
     let file = flags.check_features().and_then(|()| read_file(path, flags.credentials()));
     let found = file.and_then(|file| match file.diagnostics() {
-        diagnostics if diagnostics.is_empty() => Ok((file.differences(), file.digest)),
+        diagnostics if diagnostics.is_empty() => {
+            Ok((file.differences() + &file.exposure(flags).unwrap_or_default(), file.digest))
+        }
         diagnostics => Err(diagnostics),
     });
     match found {
@@ -356,8 +368,16 @@ fn finish(
     flags.apply(&mut settings)?;
     let mut notices = settings.cluster.notices(environment.as_nats_server);
     notices.extend(settings.operator.iter().flat_map(|operator| operator.notices.clone()));
+    let needs_default_port = settings.cluster.needs_default_port();
     let options = settings.into_options(environment)?;
-    Ok(Loaded { flags: flags.clone(), notices, environment, ..Loaded::with_options(options) })
+    let outcome = if options.has_routes() { DefaultPort::Open } else { DefaultPort::Withheld };
+    Ok(Loaded {
+        flags: flags.clone(),
+        notices,
+        environment,
+        default_port: needs_default_port.then_some(outcome),
+        ..Loaded::with_options(options)
+    })
 }
 
 /// A file that could be parsed.
@@ -394,6 +414,17 @@ impl File {
     fn differences(&self) -> String {
         let all = self.reader.ignored.iter().chain(&self.reader.differences);
         all.map(|warning| warning.to_string() + "\n").collect()
+    }
+
+    /// The line about a route listener that is, or would be, more open than the client listener.
+    /// That depends on the flags and on other blocks, so options that do not load have none.
+    fn exposure(&self, flags: &Flags) -> Option<String> {
+        let loaded = finish(self.reader.settings.clone(), flags, Environment::default()).ok()?;
+        let text = loaded.standalone_warning().or_else(|| exposure::warning(&loaded.options))?;
+        Some(match &self.reader.cluster_position {
+            Some(position) => format!("{position}: warning: {text}\n"),
+            None => format!("warning: {text}\n"),
+        })
     }
 
     /// All warnings, then all errors, each on a line with its newline.

@@ -12,6 +12,7 @@ use ringmesh_base::duration;
 
 use super::accounts::AccountOptions;
 use super::authorization::callout::{self, CalloutOptions};
+use super::cluster::exposure;
 use super::cluster::settings::{ClusterSettings, ParentSettings};
 use super::gateway::GatewaySettings;
 use super::io::Io;
@@ -161,13 +162,22 @@ impl Settings {
         }
         validate(&options)?;
         let system = options.has_system_account().then_some(options.system_account.as_str());
-        options.cluster = cluster.into_options(&ParentSettings {
+        let needs_default_port = cluster.needs_default_port();
+        let mut cluster = cluster.into_options(&ParentSettings {
             ping_interval: options.ping_interval,
             ping_max: options.ping_max,
             write_deadline: options.write_deadline,
             system_account: system,
             as_nats_server: environment.as_nats_server,
         })?;
+        if let Some(cluster) = &mut cluster
+            && needs_default_port
+            && exposure::bypasses_login(&options, cluster)
+        {
+            cluster.disable_routes();
+        }
+        options.cluster =
+            cluster.filter(|cluster| cluster.port.is_some() || cluster.name.is_some());
         let websocket = websocket.map(|websocket| websocket.into_options(&options)).transpose()?;
         options.websocket = websocket.flatten();
         options.mqtt = mqtt.map(|mqtt| mqtt.into_options(&options)).transpose()?.flatten();

@@ -24,8 +24,9 @@ use ringmesh_proto::route_info::RouteInfo;
 use super::close::CloseCause;
 use super::conn::{PoolFallback, Remote};
 use super::event::Action;
+use super::retry::{REDIAL_JITTER, jitter};
 use super::state::{Mesh, Step};
-use super::target::{DialKey, REDIAL_JITTER, jitter};
+use super::target::DialKey;
 
 impl Mesh {
     /// Whether this server accepts a dedicated route for `account`.
@@ -214,8 +215,7 @@ impl Mesh {
 
     /// Whether the peer has already refused this dedicated route.
     pub(super) fn is_refused(&self, key: &DialKey) -> bool {
-        let remote = self.targets.get(&key.endpoint).and_then(|target| target.remote.as_ref());
-        let remote = remote.and_then(|id| self.remotes.get(id));
+        let remote = self.targets.get(&key.target).and_then(|target| self.remote_at(target));
         let (Some(account), Some(remote)) = (&key.account, remote) else { return false };
         remote.pooled.get(account) == Some(&PoolFallback::Refused)
     }

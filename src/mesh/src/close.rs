@@ -8,11 +8,10 @@ use ringmesh_ring::Time;
 
 use super::conn::{Conn, Role, Stage};
 use super::event::{Action, Lane};
+use super::links::{LinkState, LinkStatus};
+use super::retry::{REDIAL_JITTER, RETRY_DELAY, Retry, backoff, jitter};
 use super::state::{Mesh, Step};
-use super::target::{
-    DialKey, Endpoint, GOSSIP_TARGET_TTL, Origin, REDIAL_DELAY, REDIAL_JITTER, REPAIR_DELAY,
-    SHUTDOWN_WINDOW, backoff, jitter,
-};
+use super::target::{DialKey, GOSSIP_TARGET_TTL, REPAIR_DELAY, SHUTDOWN_WINDOW, TargetId, TlsName};
 
 /// Why a route closed, which determines whether and when it is redialled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,7 +53,11 @@ impl Mesh {
         let peer = conn.peer;
         let rid = conn.rid;
         let remote = conn.remote_id.clone();
-        let account = conn.key().and_then(|key| key.account.clone());
+        let key = conn.key().cloned();
+        if let Some(key) = &key {
+            self.mark_refused(&key.target);
+        }
+        let account = key.and_then(|key| key.account);
         let is_first_refusal = match (RouteError::parse(text), account) {
             (RouteError::AccountRejected, Some(account)) => {
                 self.account_refused(&remote, &account, step)
@@ -140,7 +143,9 @@ impl Mesh {
             CloseCause::Replaced { .. } => return self.schedule_repair(&conn.remote_id, step.now),
             CloseCause::Reconfigured => None,
             CloseCause::Lost | CloseCause::Refused if !conn.solicited => None,
-            CloseCause::Lost | CloseCause::Refused => Some(self.delay_after_loss(conn, lifetime)),
+            CloseCause::Lost | CloseCause::Refused => {
+                Some(self.record_loss(conn, lifetime, step.now))
+            }
         };
         if !has_conns {
             return self.remote_left(&conn.remote_id, delay, step);
@@ -154,24 +159,30 @@ impl Mesh {
         self.schedule_repair(&conn.remote_id, step.now);
     }
 
-    /// The delay before a lost route is redialled.
-    fn delay_after_loss(&mut self, conn: &Conn, lifetime: Duration) -> Duration {
-        let key = if conn.rtt.is_none() && !conn.configured { conn.key() } else { None };
-        let target = key.and_then(|key| self.targets.get_mut(&key.endpoint));
-        let delay = match (key, target) {
-            // A gossiped peer that never sent a PONG probably rejected our credentials: INFO
-            // arrives before the rejection, so registration alone does not prove success.
-            (Some(key), Some(target)) => {
-                // Only pooled routes count towards the backoff.
-                let rejections = target.failures.saturating_add(u32::from(key.account.is_none()));
-                target.failures = rejections;
-                backoff(REDIAL_DELAY, rejections.saturating_sub(1))
+    /// Updates the backoff after the loss of a route. Returns how long its replacement must wait
+    /// even if there is no backoff.
+    fn record_loss(&mut self, conn: &Conn, lifetime: Duration, now: Time) -> Duration {
+        if conn.is_confirmed() && lifetime >= STABLE_LIFETIME {
+            let targets = self.targets.values_mut();
+            for target in targets.filter(|target| target.remote.as_ref() == Some(&conn.remote_id)) {
+                target.retry = Retry::NOW;
             }
-            // Avoid a tight reconnect loop with a peer that closes immediately.
-            _ if conn.configured || lifetime < REDIAL_DELAY => REDIAL_DELAY,
-            _ => Duration::ZERO,
-        };
-        delay + jitter(&mut self.rng, REDIAL_JITTER)
+        } else if let Some(key) = conn.key() {
+            // The refusal of one account says nothing about the target's other routes.
+            if self.is_refused(key) {
+                return RETRY_DELAY + jitter(&mut self.rng, REDIAL_JITTER);
+            }
+            self.back_off(&key.target, now);
+        }
+        // A Ringmesh server redials its own routes at once, whereas nats-server waits.
+        let is_ringmesh = self.remotes.get(&conn.remote_id).is_some_and(|peer| peer.is_ringmesh);
+        if conn.is_acceptor() && is_ringmesh { self.head_start() } else { Duration::ZERO }
+    }
+
+    /// How long a dial waits for another that is more likely to replace a lost route. If both
+    /// succeeded, one of the two routes would be closed with the messages that it carries.
+    fn head_start(&mut self) -> Duration {
+        HEAD_START + jitter(&mut self.rng, REDIAL_JITTER)
     }
 
     /// Removes a peer whose last route has closed, but keeps its addresses for redialling.
@@ -181,9 +192,11 @@ impl Mesh {
         let repair = REPAIR_DELAY + jitter(&mut self.rng, REPAIR_DELAY);
         let has_shut_down =
             remote.shutdown_at.is_some_and(|at| step.now.since(at) < SHUTDOWN_WINDOW);
-        let mut wanted: Vec<(Endpoint, Time)> = Vec::new();
+        let best = self.target_of(id);
+        let head_start = self.head_start();
+        let mut wanted: Vec<(TargetId, Duration)> = Vec::new();
         let mut left = Vec::new();
-        for (endpoint, target) in &mut self.targets {
+        for (target_id, target) in &mut self.targets {
             if target.remote.as_deref() != Some(id) {
                 continue;
             }
@@ -194,25 +207,26 @@ impl Mesh {
             target.is_ringmesh = remote.is_ringmesh;
             target.has_shut_down = has_shut_down;
             target.lost_at = remote.unconfirmed_gossip.map(|(since, _)| since);
-            match target.origin {
-                Origin::Configured | Origin::Hostname(_) => {
-                    target.gossip_mode = 0;
-                    let delay = delay.unwrap_or(REDIAL_DELAY).max(REDIAL_DELAY);
-                    wanted.push((endpoint.clone(), step.now + delay));
-                }
-                Origin::Gossiped if remote.is_lame_duck => left.push(endpoint.clone()),
-                Origin::Gossiped => {
-                    target.expires_at = step.now + GOSSIP_TARGET_TTL;
-                    wanted.push((endpoint.clone(), step.now + delay.unwrap_or(repair)));
-                }
+            if remote.status.is_some() {
+                target.status = LinkStatus { state: LinkState::Disconnected, since: step.now };
+            }
+            if target_id.is_configured() {
+                target.gossip_mode = 0;
+                wanted.push((target_id.clone(), delay.unwrap_or(head_start)));
+            } else if remote.is_lame_duck {
+                left.push(target_id.clone());
+            } else {
+                target.expires_at = step.now + GOSSIP_TARGET_TTL;
+                wanted.push((target_id.clone(), delay.unwrap_or(repair)));
             }
         }
-        for endpoint in left {
-            self.drop_target(&endpoint);
+        for target in left {
+            self.drop_target(&target);
         }
-        for (endpoint, until) in wanted {
-            self.refresh_dns(&endpoint, step.now);
-            self.schedule(DialKey { endpoint, account: None }, until);
+        for (target, delay) in wanted {
+            let delay = if best.as_ref() == Some(&target) { delay } else { delay + head_start };
+            self.refresh_dns(&target, step.now);
+            self.schedule(DialKey::pooled(&target), step.now + delay);
         }
     }
 
@@ -230,7 +244,7 @@ impl Mesh {
         if !is_ours {
             return;
         }
-        self.attempts.remove(key);
+        let tls_name = self.attempts.remove(key).map(|attempt| attempt.tls_name);
         // Retrying a duplicate route or a protocol violation by a known peer would fail the same
         // way, so those are left to the repair timer. An unknown server's failure may be transient.
         let is_known = key.account.is_some() || self.remotes.contains_key(&conn.remote_id);
@@ -240,7 +254,25 @@ impl Mesh {
         if is_permanent || cause == CloseCause::Reconfigured {
             return self.schedule_repair(&conn.remote_id, step.now);
         }
+        let has_untried_name = reason == CloseReason::TlsHandshakeFailure
+            && tls_name.is_some_and(|failed| self.switch_tls_name(&key.target, failed));
+        if !has_untried_name {
+            self.mark_refused(&key.target);
+        }
         self.attempt_failed(key.clone(), step.now);
+    }
+
+    /// Selects the other [`TlsName`] for the next dial. Returns whether that changes the name from
+    /// the first choice to the second.
+    fn switch_tls_name(&mut self, id: &TargetId, failed: TlsName) -> bool {
+        let next = match failed {
+            TlsName::Seed => TlsName::Address,
+            TlsName::Address => TlsName::Seed,
+        };
+        if let Some(target) = self.targets.get_mut(id) {
+            target.tls_name = next;
+        }
+        failed == TlsName::Seed && self.tls_name_for(id, failed) != self.tls_name_for(id, next)
     }
 
     /// Arms the repair timer. The side that is responsible gets time to dial first; then this
@@ -294,6 +326,12 @@ impl RouteError {
         }
     }
 }
+
+/// A route that closes sooner counts as a failed dial.
+const STABLE_LIFETIME: Duration = Duration::from_secs(1);
+
+/// Enough for a handshake within one region.
+const HEAD_START: Duration = Duration::from_millis(200);
 
 /// The gossip mode of a route that must not be announced to other servers.
 pub(super) const GOSSIP_DISABLED: i64 = 1;

@@ -10,6 +10,7 @@ use ringmesh_ring::Time;
 use ringmesh_transport::Mode;
 
 use super::event::Lane;
+use super::links::LinkStatus;
 use super::target::{DialKey, Endpoint};
 use super::urls::ClientUrls;
 
@@ -30,8 +31,6 @@ pub(super) struct Conn {
     pub(super) is_retry: bool,
     /// The capability `lnocu` according to CONNECT. It applies if the peer sends no INFO.
     pub(super) connect_keeps_origins: bool,
-    /// Whether the registering INFO has been sent. Solicited routes only.
-    pub(super) info_sent: bool,
     /// Whether the next PONG triggers the dial of the next pooled route.
     pub(super) is_probing: bool,
     /// Whether this server redials on loss, because it dialled this route or a duplicate of it.
@@ -79,7 +78,6 @@ impl Conn {
             lane: None,
             is_retry: false,
             connect_keeps_origins: false,
-            info_sent: false,
             is_probing: false,
             solicited: false,
             configured: false,
@@ -93,6 +91,12 @@ impl Conn {
 
     pub(super) fn is_registered(&self) -> bool {
         matches!(self.stage, Stage::Registered { .. })
+    }
+
+    /// Whether both servers have accepted this registered route. One that this server dialled is
+    /// registered on the peer's INFO, which the peer sends before it checks the credentials.
+    pub(super) fn is_confirmed(&self) -> bool {
+        self.is_acceptor() || self.rtt.is_some()
     }
 
     /// The dial that created this connection, or `None` if it was accepted.
@@ -145,6 +149,8 @@ pub(super) struct Remote {
     pub(super) endpoint: Endpoint,
     /// The peer's URLs that are advertised to clients.
     pub(super) client_urls: ClientUrls,
+    /// `None` until one of the routes is [confirmed](Conn::is_confirmed).
+    pub(super) status: Option<LinkStatus>,
     /// When the peer first joined. Preserved across reconnects.
     pub(super) joined: Time,
     /// `(since, resent_at)`: gossip sent after `since` may have been lost with a route, and was

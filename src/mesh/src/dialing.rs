@@ -1,5 +1,6 @@
 //! Outbound dials: scheduling, retries and backoff.
 
+use std::cmp::Reverse;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -8,36 +9,38 @@ use ringmesh_proto::route;
 use ringmesh_proto::route_info::RouteInfo;
 use ringmesh_ring::Time;
 
-use super::conn::Conn;
+use super::conn::{Conn, Remote};
 use super::event::{Action, Lane};
+use super::options::RouteAuth;
+use super::retry::{Persistence, RETRY_DELAY, Retry, jitter};
 use super::state::{Mesh, Step};
 use super::target::{
-    Attempt, AttemptStage, DialKey, Endpoint, GOSSIP_TARGET_TTL, LookupStage, Origin,
-    REDIAL_JITTER, RETRY_DELAY, Target, jitter,
+    Attempt, AttemptStage, DialKey, Endpoint, GOSSIP_TARGET_TTL, LookupStage, Target, TargetId,
+    TlsName,
 };
 
 impl Mesh {
-    /// Schedules a dial no later than `until`, unless one is already in flight.
+    /// Schedules a dial for `until` or the end of the target's backoff, whichever is later, unless
+    /// one is in flight or scheduled earlier.
     pub(super) fn schedule(&mut self, key: DialKey, until: Time) {
-        let is_first = self.targets.get(&key.endpoint).is_some_and(|target| !target.reached);
-        let attempt = self
-            .attempts
-            .entry(key)
-            .or_insert(Attempt { stage: AttemptStage::Waiting { until }, is_first });
+        let Some(target) = self.targets.get(&key.target) else { return };
+        let until = until.max(target.retry.not_before());
+        let attempt = self.attempts.entry(key).or_insert(Attempt {
+            stage: AttemptStage::Waiting { until },
+            is_first: !target.reached,
+            tls_name: target.tls_name,
+        });
         if let AttemptStage::Waiting { until: planned } = &mut attempt.stage {
             *planned = until.min(*planned);
         }
     }
 
-    /// Schedules dials to `endpoint` for the pool and for each pinned account.
-    pub(super) fn schedule_all(&mut self, endpoint: &Endpoint, until: Time) {
-        self.schedule(DialKey { endpoint: endpoint.clone(), account: None }, until);
+    /// Schedules dials to `target` for the pool and for each pinned account.
+    pub(super) fn schedule_all(&mut self, target: &TargetId, until: Time) {
+        self.schedule(DialKey::pooled(target), until);
         if self.options.pool_size.is_some() {
             for account in self.options.accounts.clone() {
-                self.schedule(
-                    DialKey { endpoint: endpoint.clone(), account: Some(account) },
-                    until,
-                );
+                self.schedule(DialKey { target: target.clone(), account: Some(account) }, until);
             }
         }
     }
@@ -49,26 +52,16 @@ impl Mesh {
         if remote.free_slot().is_some() && !self.is_probing(id) {
             accounts.insert(0, None);
         }
-        self.ensure_target(id);
-        let Some(endpoint) = self.target_of(id) else { return };
+        self.ensure_target(id, until);
+        let Some(target) = self.target_of(id) else { return };
         for account in accounts {
-            let key = DialKey { endpoint: endpoint.clone(), account };
-            // The same route may already be dialled at another address of the peer.
-            let is_duplicate = self.attempts.keys().any(|other| {
-                other.account == key.account
-                    && *other != key
-                    && self.targets.get(&other.endpoint).and_then(|t| t.remote.as_deref())
-                        == Some(id)
-            });
-            if !is_duplicate {
-                self.schedule(key, until);
-            }
+            self.schedule(DialKey { target: target.clone(), account }, until);
         }
     }
 
     /// Dials the remaining routes to a peer after one has registered.
     pub(super) fn after_registration(&mut self, id: &str, is_solicitor: bool, step: &mut Step<'_>) {
-        self.ensure_target(id);
+        self.ensure_target(id, step.now);
         self.schedule_repair(id, step.now);
         let is_pooled = self.remotes.get(id).is_some_and(|r| r.first_pooled().is_some());
         if is_solicitor && is_pooled {
@@ -85,9 +78,9 @@ impl Mesh {
     }
 
     pub(super) fn schedule_accounts(&mut self, id: &str, missing: Vec<String>, until: Time) {
-        let Some(endpoint) = self.target_of(id) else { return };
+        let Some(target) = self.target_of(id) else { return };
         for account in missing {
-            self.schedule(DialKey { endpoint: endpoint.clone(), account: Some(account) }, until);
+            self.schedule(DialKey { target: target.clone(), account: Some(account) }, until);
         }
     }
 
@@ -98,10 +91,13 @@ impl Mesh {
         let probed = std::mem::take(&mut conn.is_probing);
         let id = conn.remote_id.clone();
         let lane = conn.lane.clone();
-        // A PONG proves that authentication succeeded, whichever side dialled.
+        // The peer's INFO precedes its check of our credentials, but a PONG follows it.
+        if let Some(target) = conn.key().and_then(|key| self.targets.get_mut(&key.target)) {
+            target.is_working = true;
+        }
         for target in self.targets.values_mut().filter(|target| target.remote.as_ref() == Some(&id))
         {
-            target.failures = 0;
+            target.retry.on_response(step.now);
             target.expires_at = Time::MAX;
         }
         if let Some(remote) = self.remotes.get_mut(&id) {
@@ -128,82 +124,71 @@ impl Mesh {
         pooled.filter_map(|id| self.conns.get(id)).any(|conn| conn.is_probing)
     }
 
-    /// The address to dial for a connected peer. Prefers configured over gossiped addresses.
-    fn target_of(&self, id: &str) -> Option<Endpoint> {
-        let found = |configured: bool| {
-            self.targets.iter().find(|(_, target)| {
-                target.remote.as_deref() == Some(id) && target.is_configured() == configured
-            })
-        };
-        found(true).or_else(|| found(false)).map(|(endpoint, _)| endpoint.clone())
+    /// The connected peer to which a target leads.
+    pub(super) fn remote_at(&self, target: &Target) -> Option<&Remote> {
+        self.remotes.get(target.remote.as_ref()?)
     }
 
-    /// Records a dial target for a connected peer, whichever side dialled.
-    fn ensure_target(&mut self, id: &str) {
-        if self.target_of(id).is_some() {
-            return;
-        }
+    /// The most promising of the targets that lead to server `id`. Some may have a password that
+    /// it does not accept, or an address that is no longer reachable.
+    pub(super) fn target_of(&self, id: &str) -> Option<TargetId> {
+        let targets =
+            self.targets.iter().filter(|(_, target)| target.remote.as_deref() == Some(id));
+        let best = targets.max_by_key(|(target_id, target)| {
+            (target.is_working, Reverse(target.retry.failures()), target_id.is_configured())
+        });
+        best.map(|(target_id, _)| target_id.clone())
+    }
+
+    /// Records a dial target for a connected peer, whichever side dialled. A configured route to
+    /// its address is not assigned to it: that is still being dialled, and may lead elsewhere.
+    fn ensure_target(&mut self, id: &str, now: Time) {
         let Some(remote) = self.remotes.get(id) else { return };
-        let endpoint = remote.endpoint.clone();
-        let info = remote.info.clone();
-        if endpoint.port == 0 {
+        if remote.endpoint.port == 0 || self.target_of(id).is_some() || self.is_listed(&remote.info)
+        {
             return;
         }
-        match self.configured_for(&info) {
-            Some(configured) => {
-                if let Some(target) = self.targets.get_mut(&configured)
-                    && target.remote.is_none()
-                {
-                    target.remote = Some(id.to_owned());
-                }
-            }
-            None => {
-                self.gossiped_target(&endpoint, &info);
-            }
-        }
+        let target = TargetId::gossiped(&remote.endpoint);
+        let info = remote.info.clone();
+        self.gossiped_target(&target, &info, now);
     }
 
-    /// The configured route that matches the server described by `info`.
-    pub(super) fn configured_for(&self, info: &RouteInfo) -> Option<Endpoint> {
-        let port = u16::try_from(info.port).ok()?;
-        let advertised = Endpoint::new(&info.host, port);
-        let observed = Endpoint::parse(&info.ip).map(|observed| Endpoint { port, ..observed });
-        [Some(advertised), observed]
-            .into_iter()
-            .flatten()
-            .find(|endpoint| self.names.contains_key(endpoint) || self.is_configured(endpoint))
-    }
-
-    pub(super) fn is_configured(&self, endpoint: &Endpoint) -> bool {
-        self.targets.get(endpoint).is_some_and(Target::is_configured)
+    /// Whether a configured route has the name or address of the server that `info` describes.
+    pub(super) fn is_listed(&self, info: &RouteInfo) -> bool {
+        let claimed = Endpoint::claimed_by(info);
+        self.names.keys().any(|seed| claimed.contains(&seed.endpoint))
+            || self.targets.keys().any(|id| id.is_configured_at(&claimed))
     }
 
     /// Gets or creates the target for a gossiped address. Returns `None` at [`TARGETS_MAX`].
-    pub(super) fn gossiped_target(
+    fn gossiped_target(
         &mut self,
-        endpoint: &Endpoint,
+        id: &TargetId,
         info: &RouteInfo,
+        now: Time,
     ) -> Option<&mut Target> {
-        if !self.targets.contains_key(endpoint) {
-            if self.targets.len() >= TARGETS_MAX {
-                tracing::warn!("Too many route addresses, ignoring {endpoint}");
-                return None;
-            }
-            let auth = info.auth_required.then(|| self.gossip_auth()).flatten();
-            let tls_name = self.tls_name_for(endpoint);
-            let target = Target::new(Origin::Gossiped, auth, tls_name);
-            self.targets.insert(endpoint.clone(), target);
+        if !self.targets.contains_key(id) && self.targets.len() >= TARGETS_MAX {
+            tracing::warn!("Too many route addresses, ignoring {}", id.endpoint);
+            return None;
         }
-        let target = self.targets.get_mut(endpoint)?;
-        if !target.is_configured() {
-            target.set_remote(&info.server_id);
-        }
+        let target = self.targets.entry(id.clone()).or_insert_with(|| Target::new(now));
+        target.requires_auth = info.auth_required;
+        target.set_remote(&info.server_id);
         Some(target)
+    }
+
+    /// The credentials to present at a target.
+    pub(super) fn auth_for(&self, id: &TargetId) -> Option<RouteAuth> {
+        match &id.seed {
+            Some(seed) => seed.auth.clone(),
+            None if self.targets.get(id)?.requires_auth => self.gossip_auth(),
+            None => None,
+        }
     }
 
     /// The credentials to present to gossiped peers: this server's own. If the password is a bcrypt
     /// hash, the plaintext is taken from a configured route URL with the same user.
-    pub(super) fn gossip_auth(&self) -> Option<super::RouteAuth> {
+    fn gossip_auth(&self) -> Option<RouteAuth> {
         let own = self.options.auth.as_ref()?;
         if !ringmesh_auth::is_bcrypt(&own.password) {
             return Some(own.clone());
@@ -212,14 +197,14 @@ impl Mesh {
         others.find(|auth| auth.user == own.user).cloned().or_else(|| Some(own.clone()))
     }
 
-    pub(super) fn tls_name_for(&self, endpoint: &Endpoint) -> Option<String> {
-        if !self.options.tls {
-            return None;
-        }
-        match self.options.tls_name() {
-            Some(configured) if endpoint.address().is_some() => Some(configured.to_owned()),
-            _ => Some(endpoint.host.clone()),
-        }
+    /// The name against which the certificate at a target is verified; `None` without TLS.
+    pub(super) fn tls_name_for(&self, id: &TargetId, choice: TlsName) -> Option<String> {
+        let named = id.named();
+        let name = match choice {
+            TlsName::Seed if named.address().is_some() => self.options.tls_name(),
+            TlsName::Seed | TlsName::Address => None,
+        };
+        self.options.tls.then(|| name.unwrap_or(&named.host).to_owned())
     }
 
     /// The time of the next scheduled dial or DNS lookup.
@@ -253,7 +238,7 @@ impl Mesh {
 
     /// Whether the route that `key` describes is still missing.
     fn is_needed(&self, key: &DialKey) -> bool {
-        let Some(target) = self.targets.get(&key.endpoint) else { return false };
+        let Some(target) = self.targets.get(&key.target) else { return false };
         if target.is_self || self.is_lame_duck {
             return false;
         }
@@ -262,8 +247,7 @@ impl Mesh {
         {
             return false;
         }
-        let remote = target.remote.as_ref().and_then(|id| self.remotes.get(id));
-        match (remote, &key.account) {
+        match (self.remote_at(target), &key.account) {
             (None, _) => true,
             (Some(remote), None) => remote.free_slot().is_some(),
             (Some(remote), Some(account)) => {
@@ -277,11 +261,11 @@ impl Mesh {
         let stage = if in_flight >= DIALS_MAX {
             AttemptStage::Waiting { until: step.now + jitter(&mut self.rng, RETRY_DELAY) }
         } else {
-            match key.endpoint.address() {
+            match key.target.endpoint.address() {
                 Some(address) => self.dial(key, address, step),
                 None => {
                     let lookup = self.next_id();
-                    let Endpoint { host, port } = key.endpoint.clone();
+                    let Endpoint { host, port } = key.target.endpoint.clone();
                     step.out.push(Action::Resolve { lookup, host, port });
                     AttemptStage::Resolving { lookup }
                 }
@@ -293,10 +277,10 @@ impl Mesh {
     }
 
     fn dial(&mut self, key: &DialKey, address: SocketAddr, step: &mut Step<'_>) -> AttemptStage {
-        tracing::debug!("Trying to connect to route on {}", key.endpoint);
+        tracing::debug!("Trying to connect to route on {}", key.target.endpoint);
         let dial = self.next_id();
-        let target = self.targets.get(&key.endpoint);
-        let remote = target.and_then(|t| t.remote.as_ref()).and_then(|id| self.remotes.get(id));
+        let target = self.targets.get(&key.target);
+        let remote = target.and_then(|target| self.remote_at(target));
         let index = match (&key.account, remote) {
             (Some(account), _) => {
                 route::pool_index(account.as_bytes(), self.options.pool_size.unwrap_or(1))
@@ -304,7 +288,11 @@ impl Mesh {
             (None, Some(remote)) => remote.free_slot().map_or(0, |i| u16::try_from(i).unwrap_or(0)),
             (None, None) => 0,
         };
-        let tls_name = target.and_then(|target| target.tls_name.clone());
+        let choice = target.map_or(TlsName::Seed, |target| target.tls_name);
+        if let Some(attempt) = self.attempts.get_mut(key) {
+            attempt.tls_name = choice;
+        }
+        let tls_name = self.tls_name_for(&key.target, choice);
         step.out.push(Action::Dial { dial, address, tls_name, shard_hint: index });
         AttemptStage::Dialing { dial }
     }
@@ -343,9 +331,9 @@ impl Mesh {
 
     fn dial_failed(&mut self, key: DialKey, error: &str, step: &mut Step<'_>) {
         let is_first = self.attempts.remove(&key).is_some_and(|attempt| attempt.is_first);
-        let Some(target) = self.targets.get(&key.endpoint) else { return };
-        let number = target.failures.saturating_add(1);
-        let is_reconnect = !is_first && target.is_configured();
+        let Some(target) = self.targets.get(&key.target) else { return };
+        let number = target.retry.failures().saturating_add(1);
+        let is_reconnect = !is_first && key.target.is_configured();
         let every = if is_reconnect {
             self.options.reconnect_error_reports
         } else {
@@ -356,35 +344,49 @@ impl Mesh {
         } else {
             tracing::debug!("Error trying to connect to route (attempt {number}): {error}");
         }
+        self.mark_refused(&key.target);
         self.attempt_failed(key, step.now);
+    }
+
+    pub(super) fn mark_refused(&mut self, id: &TargetId) {
+        if let Some(target) = self.targets.get_mut(id) {
+            target.has_refused = true;
+        }
     }
 
     /// Schedules a retry according to the target's backoff.
     pub(super) fn attempt_failed(&mut self, key: DialKey, now: Time) {
         self.attempts.remove(&key);
-        self.refresh_dns(&key.endpoint, now);
-        let has_sibling = self.has_connected_sibling(&key.endpoint);
-        let Some(target) = self.targets.get_mut(&key.endpoint) else { return };
-        target.failures = target.failures.saturating_add(1);
-        let pooled = DialKey { endpoint: key.endpoint.clone(), account: None };
-        if key.account.is_some() && self.attempts.contains_key(&pooled) {
-            // Dedicated routes are dialled once the pool connects.
-            return;
+        self.refresh_dns(&key.target, now);
+        self.back_off(&key.target, now);
+        // Dedicated routes are dialled once the pool connects.
+        if key.account.is_none() || !self.attempts.contains_key(&DialKey::pooled(&key.target)) {
+            self.schedule(key, now);
         }
-        let options = &self.options;
-        let mut delay = target.delay_after_failure(
-            options.connect_retries,
-            options.connect_backoff || has_sibling,
-            &mut self.rng,
-        );
-        delay += jitter(&mut self.rng, REDIAL_JITTER);
-        self.schedule(key, now + delay);
+    }
+
+    /// Postpones the dials of a target at which a dial has failed, or a route did not last.
+    pub(super) fn back_off(&mut self, id: &TargetId, now: Time) {
+        let Some(target) = self.targets.get(id) else { return };
+        let persistence = if self.options.connect_backoff || self.is_spare_address(id, target) {
+            Persistence::Retries(0)
+        } else if id.is_configured() {
+            Persistence::Forever
+        } else {
+            // nats-server then abandons a gossiped peer, so a partition between just two members
+            // would never heal. Keep retrying slowly until the target expires.
+            Persistence::Retries(self.options.connect_retries)
+        };
+        if let Some(target) = self.targets.get_mut(id) {
+            target.is_working = false;
+            target.retry.on_failure(now, persistence, &mut self.rng);
+        }
     }
 
     /// Records which server responded at a dialled address.
     pub(super) fn record_remote(&mut self, conn: ConnId, info: &RouteInfo) {
         let Some(key) = self.conns.get(&conn).and_then(Conn::key) else { return };
-        if let Some(target) = self.targets.get_mut(&key.endpoint) {
+        if let Some(target) = self.targets.get_mut(&key.target) {
             target.set_remote(&info.server_id);
             target.reached = true;
         }
@@ -398,21 +400,19 @@ impl Mesh {
         }
     }
 
-    pub(super) fn drop_target(&mut self, endpoint: &Endpoint) {
-        self.targets.remove(endpoint);
-        self.attempts.retain(|key, _| key.endpoint != *endpoint);
+    pub(super) fn drop_target(&mut self, id: &TargetId) {
+        self.targets.remove(id);
+        self.attempts.retain(|key, _| key.target != *id);
     }
 
-    /// Removes the targets that match `is_stale`, except those of connected peers.
+    /// Removes the gossiped targets that match `is_stale`, except those of connected peers.
     pub(super) fn prune_targets(&mut self, is_stale: impl Fn(&Target) -> bool) {
-        let is_connected = |target: &Target| {
-            target.remote.as_ref().is_some_and(|id| self.remotes.contains_key(id))
-        };
-        let stale = self.targets.iter();
-        let stale = stale.filter(|(_, target)| is_stale(target) && !is_connected(target));
-        let stale: Vec<_> = stale.map(|(endpoint, _)| endpoint.clone()).collect();
-        for endpoint in stale {
-            self.drop_target(&endpoint);
+        let gossiped = self.targets.iter().filter(|(id, _)| !id.is_configured());
+        let stale =
+            gossiped.filter(|(_, target)| is_stale(target) && self.remote_at(target).is_none());
+        let stale: Vec<_> = stale.map(|(id, _)| id.clone()).collect();
+        for id in stale {
+            self.drop_target(&id);
         }
     }
 
@@ -423,14 +423,32 @@ impl Mesh {
         info: &RouteInfo,
         step: &mut Step<'_>,
     ) {
-        let Some(target) = self.gossiped_target(endpoint, info) else { return };
+        let id = TargetId::gossiped(endpoint);
+        let Some(target) = self.gossiped_target(&id, info, step.now) else { return };
         target.gossip_mode = info.gossip_mode;
-        target.failures = 0;
+        target.retry = Retry::NOW;
         target.expires_at = step.now + GOSSIP_TARGET_TTL;
         if info.route_pool_size > 0 {
-            self.schedule_all(endpoint, step.now);
+            self.schedule_all(&id, step.now);
         } else {
-            self.schedule(DialKey { endpoint: endpoint.clone(), account: None }, step.now);
+            self.schedule(DialKey::pooled(&id), step.now);
+        }
+        self.expire_attempts(step);
+    }
+
+    /// Ends the backoff of the configured routes that may lead to a server that was just gossiped,
+    /// and so is known to be up.
+    pub(super) fn dial_listed(&mut self, info: &RouteInfo, step: &mut Step<'_>) {
+        let claimed = Endpoint::claimed_by(info);
+        for (key, attempt) in &mut self.attempts {
+            if key.account.is_none()
+                && key.target.is_configured_at(&claimed)
+                && let AttemptStage::Waiting { until } = &mut attempt.stage
+                && let Some(target) = self.targets.get_mut(&key.target)
+            {
+                *until = step.now;
+                target.retry = Retry::NOW;
+            }
         }
         self.expire_attempts(step);
     }

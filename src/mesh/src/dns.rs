@@ -9,59 +9,39 @@ use std::net::SocketAddr;
 use ringmesh_ring::Time;
 
 use super::event::Action;
-use super::options::RouteUrl;
+use super::retry::{REDIAL_JITTER, RETRY_DELAY, backoff, jitter};
 use super::state::{Mesh, Step};
-use super::target::{
-    Endpoint, Hostname, LookupStage, Origin, REDIAL_JITTER, RETRY_DELAY, Target, backoff, jitter,
-};
+use super::target::{Endpoint, Hostname, LookupStage, Seed, Target, TargetId};
 
 impl Mesh {
     pub(super) fn add_configured_routes(&mut self, now: Time) {
         for url in self.options.routes.clone() {
-            self.add_configured_route(&url, now);
+            self.add_configured_route(url.seed(), now);
         }
     }
 
-    pub(super) fn add_configured_route(&mut self, url: &RouteUrl, now: Time) {
-        let endpoint = url.endpoint();
-        if let Some(address) = endpoint.address() {
-            if !self.is_own(address) {
-                self.add_configured_target(endpoint, Origin::Configured, url.auth.clone(), now);
-            }
+    pub(super) fn add_configured_route(&mut self, seed: Seed, now: Time) {
+        if let Some(address) = seed.endpoint.address() {
+            self.add_configured_target(&seed, address, now);
         } else {
-            let stage = LookupStage::Waiting { until: now };
-            let name = Hostname {
-                auth: url.auth.clone(),
+            self.names.entry(seed).or_insert(Hostname {
+                since: now,
                 addresses: BTreeSet::new(),
                 unchanged_lookups: 0,
                 failures: 0,
-                stage,
-            };
-            self.names.entry(endpoint).or_insert(name);
+                stage: LookupStage::Waiting { until: now },
+            });
         }
     }
 
-    fn add_configured_target(
-        &mut self,
-        endpoint: Endpoint,
-        origin: Origin,
-        auth: Option<super::RouteAuth>,
-        now: Time,
-    ) {
-        let named = match &origin {
-            Origin::Hostname(name) => name.clone(),
-            Origin::Configured | Origin::Gossiped => endpoint.clone(),
-        };
-        let tls_name = self.tls_name_for(&named);
-        let target = self
-            .targets
-            .entry(endpoint.clone())
-            .or_insert_with(|| Target::new(Origin::Gossiped, None, None));
-        if target.is_configured() {
+    fn add_configured_target(&mut self, seed: &Seed, address: SocketAddr, now: Time) {
+        let id = TargetId { endpoint: address.into(), seed: Some(seed.clone()) };
+        if self.is_own(address) || self.targets.contains_key(&id) {
             return;
         }
-        *target = Target { remote: target.remote.take(), ..Target::new(origin, auth, tls_name) };
-        self.schedule_all(&endpoint, now);
+        self.drop_target(&TargetId::gossiped(&id.endpoint));
+        self.targets.insert(id.clone(), Target::new(now));
+        self.schedule_all(&id, now);
     }
 
     /// Whether an address is known to be this server's route listener. Any other address that leads
@@ -74,13 +54,13 @@ impl Mesh {
     pub(super) fn expire_names(&mut self, step: &mut Step<'_>) {
         let is_due = |stage: LookupStage| matches!(stage, LookupStage::Waiting { until } if until <= step.now);
         let due = self.names.iter().filter(|(_, name)| is_due(name.stage));
-        let due: Vec<_> = due.map(|(endpoint, _)| endpoint.clone()).collect();
-        for endpoint in due {
+        let due: Vec<_> = due.map(|(seed, _)| seed.clone()).collect();
+        for seed in due {
             let lookup = self.next_id();
-            if let Some(name) = self.names.get_mut(&endpoint) {
+            if let Some(name) = self.names.get_mut(&seed) {
                 name.stage = LookupStage::Resolving { lookup };
             }
-            let Endpoint { host, port } = endpoint;
+            let Endpoint { host, port } = seed.endpoint;
             step.out.push(Action::Resolve { lookup, host, port });
         }
     }
@@ -93,21 +73,21 @@ impl Mesh {
     ) {
         let resolving = LookupStage::Resolving { lookup };
         let found = self.names.iter().find(|(_, name)| name.stage == resolving);
-        match found.map(|(endpoint, _)| endpoint.clone()) {
-            Some(endpoint) => self.name_resolved(&endpoint, addresses, step),
+        match found.map(|(seed, _)| seed.clone()) {
+            Some(seed) => self.name_resolved(&seed, addresses, step),
             None => self.attempt_resolved(lookup, addresses, step),
         }
     }
 
     fn name_resolved(
         &mut self,
-        endpoint: &Endpoint,
+        seed: &Seed,
         addresses: Result<Vec<SocketAddr>, String>,
         step: &mut Step<'_>,
     ) {
         let slack = jitter(&mut self.rng, REDIAL_JITTER);
         let has_backoff = self.options.connect_backoff;
-        let Some(name) = self.names.get_mut(endpoint) else { return };
+        let Some(name) = self.names.get_mut(seed) else { return };
         let addresses = match addresses {
             Ok(addresses) if !addresses.is_empty() => addresses,
             Ok(_) | Err(_) => {
@@ -133,44 +113,41 @@ impl Mesh {
             }
         };
         name.addresses.clone_from(&found);
-        let auth = name.auth.clone();
-        let others: Vec<_> = found.into_iter().filter(|address| !self.is_own(*address)).collect();
-        for address in others {
-            let origin = Origin::Hostname(endpoint.clone());
-            self.add_configured_target(address.into(), origin, auth.clone(), step.now);
+        for address in found {
+            self.add_configured_target(seed, address, step.now);
         }
         self.expire_attempts(step);
     }
 
     /// Resolves the hostname behind an unreachable address again, and drops the address if the last
     /// lookup no longer returned it.
-    pub(super) fn refresh_dns(&mut self, endpoint: &Endpoint, now: Time) {
-        let Some(target) = self.targets.get(endpoint) else { return };
-        let Origin::Hostname(parent) = target.origin.clone() else { return };
-        let is_listed = self.names.get(&parent).is_some_and(|name| {
-            name.addresses.iter().any(|address| Endpoint::from(*address) == *endpoint)
-        });
-        if !is_listed {
-            self.drop_target(endpoint);
-        }
-        let slack = jitter(&mut self.rng, REDIAL_JITTER);
-        if let Some(name) = self.names.get_mut(&parent)
-            && name.stage == LookupStage::Stable
-        {
+    pub(super) fn refresh_dns(&mut self, id: &TargetId, now: Time) {
+        let Some(name) = id.seed.as_ref().and_then(|seed| self.names.get_mut(seed)) else { return };
+        if name.stage == LookupStage::Stable {
             name.unchanged_lookups = 0;
-            name.stage = LookupStage::Waiting { until: now + RETRY_DELAY + slack };
+            let until = now + RETRY_DELAY + jitter(&mut self.rng, REDIAL_JITTER);
+            name.stage = LookupStage::Waiting { until };
+        }
+        if !name.addresses.iter().any(|address| Endpoint::from(*address) == id.endpoint) {
+            self.drop_target(id);
         }
     }
 
-    /// Whether another address of the same hostname reaches a connected peer. A hostname may have
-    /// addresses with no listener, such as an IPv6 address.
-    pub(super) fn has_connected_sibling(&self, endpoint: &Endpoint) -> bool {
-        let Some(target) = self.targets.get(endpoint) else { return false };
-        let Origin::Hostname(parent) = &target.origin else { return false };
-        self.targets.values().any(|sibling| {
-            matches!(&sibling.origin, Origin::Hostname(other) if other == parent)
-                && sibling.remote.as_ref().is_some_and(|id| self.remotes.contains_key(id))
-        })
+    /// Whether a configured target is presumably an address without a listener, such as the IPv6
+    /// address of a host whose server listens on IPv4. No server has been lost there, and its
+    /// hostname leads to a connected peer or, in the other address family, to this server.
+    pub(super) fn is_spare_address(&self, id: &TargetId, target: &Target) -> bool {
+        let Some(name) = id.seed.as_ref().and_then(|seed| self.names.get(seed)) else {
+            return false;
+        };
+        let has_moved = || self.remotes.values().any(|remote| remote.name == target.name);
+        let is_ipv4 = id.endpoint.address().is_some_and(|address| address.is_ipv4());
+        let is_ours = |address: &SocketAddr| address.is_ipv4() != is_ipv4 && self.is_own(*address);
+        let leads_to_peer = |(sibling, target): (&TargetId, &Target)| {
+            sibling.named() == id.named() && self.remote_at(target).is_some()
+        };
+        (target.remote.is_none() || has_moved())
+            && (name.addresses.iter().any(is_ours) || self.targets.iter().any(leads_to_peer))
     }
 }
 

@@ -15,13 +15,13 @@ use super::gateways::handle_gateway_gossip;
 use super::handshake::{Refusal, is_token};
 use super::name::{self, NameVerdict};
 use super::state::{Mesh, Step};
-use super::target::{DialKey, Endpoint};
+use super::target::Endpoint;
 
 impl Mesh {
     /// Gossips a peer whose first pooled route, or a dedicated route, has just registered.
     pub(super) fn forward(&mut self, id: ConnId, info: &RouteInfo, step: &mut Step<'_>) {
         let Some(conn) = self.conns.get(&id) else { return };
-        let is_configured = conn.key().is_some_and(|key| self.is_configured(&key.endpoint));
+        let is_configured = conn.key().is_some_and(|key| key.target.is_configured());
         let is_acceptor = conn.is_acceptor();
         let is_from_gossip = match conn.role {
             Role::Acceptor => false,
@@ -133,23 +133,12 @@ impl Mesh {
         if is_known || !has_lane {
             return;
         }
-        if let Some(configured) = self.configured_for(info) {
-            // Configured routes are retried anyway, but the peer is now known to be up.
-            self.dial_now(&configured, step);
-            return;
+        if self.is_listed(info) {
+            return self.dial_listed(info, step);
         }
         match Endpoint::parse(&info.ip) {
             Some(endpoint) => self.dial_gossiped(&endpoint, info, step),
             None => tracing::error!("Error parsing URL from INFO: \"{}\"", info.ip),
-        }
-    }
-
-    /// Starts a scheduled dial immediately.
-    fn dial_now(&mut self, endpoint: &Endpoint, step: &mut Step<'_>) {
-        let key = DialKey { endpoint: endpoint.clone(), account: None };
-        if self.attempts.contains_key(&key) {
-            self.schedule(key, step.now);
-            self.expire_attempts(step);
         }
     }
 

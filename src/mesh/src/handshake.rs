@@ -90,9 +90,8 @@ impl Mesh {
         };
         *attempt = Attempt { stage: AttemptStage::Handshake { conn: id }, ..*attempt };
         let key = key.clone();
-        let target = self.targets.get(&key.endpoint);
-        let gossip_mode = target.map_or(0, |target| target.gossip_mode);
-        let auth = target.and_then(|target| target.auth.clone());
+        let gossip_mode = self.targets.get(&key.target).map_or(0, |target| target.gossip_mode);
+        let auth = self.auth_for(&key.target);
         let is_retry = self.is_refused(&key);
         if is_retry {
             tracing::debug!("{peer} - rid:{rid} - Route connection created");
@@ -120,12 +119,6 @@ impl Mesh {
 
         let mut conn = Conn::new(rid, peer, Role::Solicitor { key, gossip_mode });
         conn.is_retry = is_retry;
-        let is_pooled = conn.key().is_some_and(|key| key.account.is_none());
-        // Our INFO can follow CONNECT at once only if it depends on neither a pool index nor a
-        // negotiated compression mode. The peer's INFO determines both.
-        if !self.options.mode().negotiates() && (!is_pooled || self.options.pool_size.is_none()) {
-            self.send_registering_info(&mut conn, id, 0, step);
-        }
         self.conns.insert(id, conn);
     }
 
@@ -377,17 +370,19 @@ impl Mesh {
     }
 
     /// Sends the INFO that lets the acceptor register a solicited route.
+    ///
+    /// It waits until this server has registered the route. Another URL may lead to a peer that is
+    /// already connected, and that peer would give up its working route for the duplicate.
     pub(super) fn send_registering_info(
         &mut self,
-        conn: &mut Conn,
+        conn: &Conn,
         id: ConnId,
         index: u16,
         step: &mut Step<'_>,
     ) {
-        if conn.info_sent || conn.is_acceptor() {
+        if conn.is_acceptor() {
             return;
         }
-        conn.info_sent = true;
         let mut info = self.first_info(conn.compression.unwrap_or_else(|| self.options.mode()));
         info.route_pool_idx = index.into();
         info.gossip_mode = conn.gossip_mode();
@@ -411,12 +406,10 @@ impl Mesh {
 
     /// Marks a target as this server's own address, so that it is not dialled again.
     fn mark_self(&mut self, id: ConnId) {
-        let endpoint = self.conns.get(&id).and_then(Conn::key).map(|key| key.endpoint.clone());
-        if let Some(endpoint) = endpoint {
-            tracing::debug!("Route to {endpoint} leads to this server");
-            if let Some(target) = self.targets.get_mut(&endpoint) {
-                target.is_self = true;
-            }
+        let Some(key) = self.conns.get(&id).and_then(Conn::key) else { return };
+        tracing::debug!("Route to {} leads to this server", key.target.named());
+        if let Some(target) = self.targets.get_mut(&key.target) {
+            target.is_self = true;
         }
     }
 

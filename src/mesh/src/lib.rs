@@ -28,14 +28,17 @@
 //!   `options` and `reload` its [`MeshOptions`].
 //! - `handshake`, `register` and `close` follow a route through its life. `conn` has the state of
 //!   routes and peers, `name` negotiates the cluster name, and `accounts` pins accounts.
-//! - `dialing`, `target` and `dns` decide which address to dial and when. `gossip` and `gateways`
-//!   spread the addresses of peers and of other clusters.
+//! - `dialing`, `target`, `dns` and `retry` decide which address to dial and when. `gossip` and
+//!   `gateways` spread the addresses of peers and of other clusters.
+//! - `startup` decides when a starting server greets clients.
 //! - `urls`, `links` and `jetstream` derive the views for clients ([`ClientUrls`]), monitoring
 //!   ([`Link`]) and the JetStream metadata group.
 //!
 //! # Invariants
 //!
 //! - Two servers have at most one registered route per [`Lane`].
+//! - A peer is identified by its server id. An address never decides that a configured route need
+//!   not be dialled, unless it is this server's own.
 //! - All tables stay bounded regardless of peer input.
 
 #![forbid(unsafe_code)]
@@ -55,6 +58,8 @@ mod name;
 mod options;
 mod register;
 mod reload;
+mod retry;
+mod startup;
 mod state;
 mod target;
 mod tasks;
@@ -65,7 +70,7 @@ mod tests;
 
 pub use event::{Action, Event, Lane, Registration};
 pub use gateways::RemoteGateways;
-pub use links::{Link, LinkConn};
+pub use links::{Link, LinkConn, LinkState, LinkStatus};
 pub use options::{MeshOptions, RouteAuth, RouteUrl};
 pub use state::Mesh;
 pub use tasks::Task;

@@ -1,13 +1,17 @@
 //! Cluster topology for monitoring: known servers, their routes, and missing routes.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use ringmesh_base::ids::ConnId;
 use ringmesh_proto::route_info::SubjectRules;
+use ringmesh_ring::Time;
 use ringmesh_transport::Mode;
 
+use super::conn::{Conn, Remote};
 use super::event::Lane;
 use super::state::Mesh;
+use super::target::{Endpoint, Target, TargetId};
 
 /// A server of the cluster, connected or expected.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -20,6 +24,8 @@ pub struct Link {
     pub ringmesh: bool,
     /// The server's route URL.
     pub url: String,
+    /// How well the server is connected, and since when.
+    pub status: LinkStatus,
     /// Whether the local server dials this one.
     pub solicited: bool,
     /// Whether the server is a configured route.
@@ -34,6 +40,28 @@ pub struct Link {
     pub conns: Vec<LinkConn>,
     /// The lowest RTT among the routes to the server.
     pub rtt: Option<Duration>,
+}
+
+/// The state of a [`Link`], and when it began.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LinkStatus {
+    /// The state.
+    pub state: LinkState,
+    /// When the link entered it.
+    pub since: Time,
+}
+
+/// Which of the routes to a server exist. Only their shards know whether they carry data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LinkState {
+    /// No server has accepted a route at this URL yet.
+    Unreached,
+    /// Some routes are missing, and with them the messages of their accounts.
+    Partial,
+    /// All routes are registered.
+    Connected,
+    /// The last route has closed.
+    Disconnected,
 }
 
 /// A registered route to a server.
@@ -75,38 +103,107 @@ impl Mesh {
     /// Every server that is connected, or should be.
     #[must_use]
     pub fn links(&self) -> Vec<Link> {
-        let mut links: Vec<_> = self.remotes.keys().map(|id| self.link(id)).collect();
-        let pool_expected = self.options.pool_size.unwrap_or(1);
-        let accounts_expected: Vec<_> = match self.options.pool_size {
-            Some(_) => self.options.accounts.iter().cloned().collect(),
-            None => Vec::new(),
-        };
-        let mut absent: Vec<&str> = Vec::new();
-        for (endpoint, target) in &self.targets {
-            let remote = target.remote.as_deref();
-            let is_counted = target.is_self
-                || (target.has_shut_down && !target.is_configured())
-                || remote.is_some_and(|id| self.remotes.contains_key(id) || absent.contains(&id))
-                || self.has_connected_sibling(endpoint);
-            if is_counted {
-                continue;
+        let connected = self.remotes.keys().map(|id| self.link(id));
+        connected.chain(self.absent_servers()).chain(self.unresolved_routes()).collect()
+    }
+
+    /// The servers that have an address but no route. Each is listed once: by its id or, if it has
+    /// never responded, by its URL.
+    fn absent_servers(&self) -> Vec<Link> {
+        let mut seen = BTreeSet::new();
+        let mut links = Vec::new();
+        for (id, target) in self.targets.iter().filter(|(id, target)| self.is_absent(id, target)) {
+            if seen.insert(target.remote.as_deref().ok_or(id.named())) {
+                links.push(Link {
+                    id: target.remote.clone().unwrap_or_default(),
+                    name: target.name.clone(),
+                    ringmesh: target.is_ringmesh,
+                    configured: id.is_configured(),
+                    ..self.link_without_routes(id.named(), target.status)
+                });
             }
-            absent.extend(remote);
-            links.push(Link {
-                id: remote.unwrap_or_default().to_owned(),
-                name: target.name.clone(),
-                ringmesh: target.is_ringmesh,
-                url: endpoint.url(),
-                solicited: true,
-                configured: target.is_configured(),
-                lame_duck: false,
-                pool_expected,
-                accounts_expected: accounts_expected.clone(),
-                conns: Vec::new(),
-                rtt: None,
-            });
         }
         links
+    }
+
+    fn is_absent(&self, id: &TargetId, target: &Target) -> bool {
+        if target.is_self || self.remote_at(target).is_some() {
+            return false;
+        }
+        if !id.is_configured() {
+            return !target.has_shut_down;
+        }
+        // The server may have dialled this one, and a firewall may keep us from dialling it. An
+        // address that several hostnames share does not tell which of them that server has.
+        let is_shared =
+            |other: &TargetId| other.endpoint == id.endpoint && other.named() != id.named();
+        let has_dialled_us = self.is_claimed(id.named())
+            || (self.is_claimed(&id.endpoint) && !self.targets.keys().any(is_shared));
+        !has_dialled_us && !self.is_spare_address(id, target)
+    }
+
+    /// Whether a connected peer has this name or address, by its own account.
+    fn is_claimed(&self, endpoint: &Endpoint) -> bool {
+        self.remotes.values().any(|remote| Endpoint::claimed_by(&remote.info).contains(endpoint))
+    }
+
+    /// The configured routes whose hostname has never had an address.
+    fn unresolved_routes(&self) -> Vec<Link> {
+        let mut seen = BTreeSet::new();
+        let mut links = Vec::new();
+        for (seed, name) in self.names.iter().filter(|(_, name)| name.addresses.is_empty()) {
+            if !self.is_claimed(&seed.endpoint) && seen.insert(&seed.endpoint) {
+                let status = LinkStatus { state: LinkState::Unreached, since: name.since };
+                links.push(self.link_without_routes(&seed.endpoint, status));
+            }
+        }
+        links
+    }
+
+    /// The link of a configured route about whose server nothing is known.
+    fn link_without_routes(&self, endpoint: &Endpoint, status: LinkStatus) -> Link {
+        Link {
+            id: String::new(),
+            name: String::new(),
+            ringmesh: false,
+            url: endpoint.url(),
+            status,
+            solicited: true,
+            configured: true,
+            lame_duck: false,
+            pool_expected: self.options.pool_size.unwrap_or(1),
+            accounts_expected: match self.options.pool_size {
+                Some(_) => self.options.accounts.iter().cloned().collect(),
+                None => Vec::new(),
+            },
+            conns: Vec::new(),
+            rtt: None,
+        }
+    }
+
+    /// Records the time at which the state of a peer's link has changed.
+    pub(super) fn update_link_states(&mut self, now: Time) {
+        let states: Vec<_> = self.remotes.values().map(|remote| self.state_of(remote)).collect();
+        for (remote, state) in self.remotes.values_mut().zip(states) {
+            if let Some(state) = state
+                && remote.status.is_none_or(|status| status.state != state)
+            {
+                remote.status = Some(LinkStatus { state, since: now });
+            }
+        }
+    }
+
+    /// `None` while the peer may still reject all routes. Otherwise a wrong password would look
+    /// like a link that comes and goes every second.
+    fn state_of(&self, remote: &Remote) -> Option<LinkState> {
+        let mut conns = remote.conns().filter_map(|id| self.conns.get(&id));
+        if remote.status.is_none() && !conns.any(Conn::is_confirmed) {
+            None
+        } else if self.is_fully_connected(remote) {
+            Some(LinkState::Connected)
+        } else {
+            Some(LinkState::Partial)
+        }
     }
 
     /// How many connections are missing between this server and all others.
@@ -133,16 +230,18 @@ impl Mesh {
                 })
             })
             .collect();
-        let any = |pick: fn(&super::conn::Conn) -> bool| {
-            remote.conns().filter_map(|id| self.conns.get(&id)).any(pick)
-        };
+        let any =
+            |pick: fn(&Conn) -> bool| remote.conns().filter_map(|id| self.conns.get(&id)).any(pick);
+        let before = || Some(self.targets.get(&self.target_of(id)?)?.status);
+        let unreached = LinkStatus { state: LinkState::Unreached, since: remote.joined };
         Link {
             id: id.to_owned(),
             name: remote.name.clone(),
             ringmesh: remote.is_ringmesh,
             url: remote.endpoint.url(),
-            solicited: any(super::conn::Conn::is_solicited),
-            configured: any(super::conn::Conn::is_configured),
+            status: remote.status.or_else(before).unwrap_or(unreached),
+            solicited: any(Conn::is_solicited),
+            configured: any(Conn::is_configured),
             lame_duck: remote.is_lame_duck,
             pool_expected: remote.pool_size.unwrap_or(1),
             accounts_expected: self.expected_accounts(remote).into_iter().collect(),

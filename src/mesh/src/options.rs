@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use ringmesh_proto::route_info::SubjectRules;
 use ringmesh_transport::Mode;
 
-use super::target::Endpoint;
+use super::target::{Endpoint, Seed};
 use super::urls::ClientUrls;
 
 /// The local server's identity and cluster settings. The caller validates them.
@@ -36,7 +36,7 @@ pub struct MeshOptions {
     pub routes: Vec<RouteUrl>,
     /// The credentials required of inbound routes.
     pub auth: Option<RouteAuth>,
-    /// Retries of a gossiped peer before switching to a slower backoff.
+    /// Retries of a gossiped peer, a second apart, before their delay grows.
     pub connect_retries: u32,
     /// Whether retries back off exponentially, up to 30 seconds.
     pub connect_backoff: bool,
@@ -82,7 +82,7 @@ pub struct RouteUrl {
 }
 
 /// A user and a password.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RouteAuth {
     /// The user.
     pub user: String,
@@ -104,7 +104,7 @@ impl MeshOptions {
         }
     }
 
-    /// The TLS server name to verify when dialling an IP address.
+    /// The TLS server name to try first when dialling an IP address.
     pub(super) fn tls_name(&self) -> Option<&str> {
         let mut names = self.routes.iter().map(|url| url.host.as_str());
         names.find(|host| host.parse::<IpAddr>().is_err())
@@ -112,15 +112,15 @@ impl MeshOptions {
 }
 
 impl RouteUrl {
-    pub(super) fn endpoint(&self) -> Endpoint {
-        Endpoint::new(&self.host, self.port)
+    pub(super) fn seed(&self) -> Seed {
+        Seed { endpoint: Endpoint::new(&self.host, self.port), auth: self.auth.clone() }
     }
 }
 
 /// Omits the password.
 impl fmt::Debug for RouteUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "nats-route://{}", self.endpoint())
+        write!(f, "nats-route://{}", Endpoint::new(&self.host, self.port))
     }
 }
 

@@ -159,8 +159,8 @@ impl Mesh {
 
     /// Transfers the responsibility for redialling from a closed duplicate to the surviving routes.
     fn inherit_solicited(&mut self, from: ConnId, to: ConnId, remote: &str, step: &mut Step<'_>) {
-        let Some(key) = self.conns.get(&from).and_then(Conn::key).cloned() else { return };
-        let is_configured = self.is_configured(&key.endpoint);
+        let Some(key) = self.conns.get(&from).and_then(Conn::key) else { return };
+        let is_configured = key.target.is_configured();
         let pooled = self.remotes.get(remote).into_iter().flat_map(|remote| &remote.slots);
         let survivors: Vec<_> = pooled.flatten().copied().chain([to]).collect();
         for survivor in survivors {
@@ -179,7 +179,7 @@ impl Mesh {
     /// Recomputes which connected peers are listed in the configured routes.
     pub(super) fn mark_listed(&mut self, step: &mut Step<'_>) {
         let of_remote = |remote: &Remote| {
-            let is_listed = self.configured_for(&remote.info).is_some();
+            let is_listed = self.is_listed(&remote.info);
             remote.conns().map(move |conn| (conn, is_listed)).collect::<Vec<_>>()
         };
         let conns: Vec<_> = self.remotes.values().flat_map(of_remote).collect();
@@ -204,17 +204,17 @@ impl Mesh {
     fn install(&mut self, id: ConnId, lane: Lane, mut info: RouteInfo, step: &mut Step<'_>) {
         let Some(mut conn) = self.conns.remove(&id) else { return };
         let is_solicitor = !conn.is_acceptor();
-        let is_configured = conn.key().is_some_and(|key| self.is_configured(&key.endpoint));
+        let is_configured = conn.key().is_some_and(|key| key.target.is_configured());
         conn.stage = Stage::Registered { since: step.now };
         conn.last_seen = step.now;
         conn.lane = Some(lane.clone());
         conn.import = info.import.clone();
         conn.export = info.export.clone();
         conn.solicited |= is_solicitor;
-        conn.listed = self.configured_for(&info).is_some();
+        conn.listed = self.is_listed(&info);
         conn.configured |= is_configured;
         let index = if let Lane::Pool(index) = lane { index } else { 0 };
-        self.send_registering_info(&mut conn, id, index, step);
+        self.send_registering_info(&conn, id, index, step);
 
         let is_new = !self.remotes.contains_key(&info.server_id);
         let pool_size = self.pool_size_with(&info);
@@ -225,13 +225,16 @@ impl Mesh {
             self.remotes.insert(info.server_id.clone(), remote);
             self.drop_previous_incarnation(&info);
         }
-        let is_unconfirmed = self.confirm_account(&info.server_id, &lane, is_solicitor, step);
+        if let (Lane::Account(account), false) = (&lane, is_solicitor) {
+            self.account_confirmed(&info.server_id, account, step);
+        }
         let Some(remote) = self.remotes.get_mut(&info.server_id) else { return };
         let is_first_pooled = !matches!(lane, Lane::Account(_)) && remote.first_pooled().is_none();
         remote.set(&lane, Some(id));
         conn.is_probing =
             is_solicitor && matches!(lane, Lane::Pool(_)) && remote.free_slot().is_some();
-        let needs_ping = conn.is_probing || is_unconfirmed;
+        // The PONG shows that the peer has accepted the route, and has sent its interest.
+        let needs_ping = is_solicitor || self.is_starting();
         let registration = self.registration(&conn, &lane, &info);
         self.conns.insert(id, conn);
         if is_new {
@@ -265,25 +268,9 @@ impl Mesh {
         self.after_registration(&info.server_id, is_solicitor, step);
     }
 
-    /// Confirms a pinned account if the peer dialled its route. Returns whether it is still
-    /// unconfirmed, in which case the caller probes with a PING.
-    fn confirm_account(
-        &mut self,
-        id: &str,
-        lane: &Lane,
-        is_solicitor: bool,
-        step: &mut Step<'_>,
-    ) -> bool {
-        let Lane::Account(account) = lane else { return false };
-        if !is_solicitor {
-            self.account_confirmed(id, account, step);
-        }
-        self.remotes.get(id).is_some_and(|remote| remote.pooled.contains_key(account))
-    }
-
     fn registration(&self, conn: &Conn, lane: &Lane, info: &RouteInfo) -> Registration {
         let remote = &self.remotes[&info.server_id];
-        let url = conn.key().map_or_else(|| remote.endpoint.url(), |key| key.endpoint.url());
+        let url = conn.key().map_or_else(|| remote.endpoint.url(), |key| key.target.endpoint.url());
         Registration {
             remote_id: info.server_id.clone(),
             remote_name: info.server_name.clone(),
@@ -337,7 +324,7 @@ impl Mesh {
 
     /// Drops the gossiped addresses of a server that has restarted with the same name and a new id.
     fn drop_previous_incarnation(&mut self, info: &RouteInfo) {
-        self.prune_targets(|target| !target.is_configured() && target.name == info.server_name);
+        self.prune_targets(|target| target.name == info.server_name);
     }
 
     fn apply_client_urls(&mut self, info: &RouteInfo, step: &mut Step<'_>) {
@@ -369,6 +356,7 @@ impl Remote {
             pooled,
             endpoint: endpoint.unwrap_or_else(|| Endpoint::new(&info.host, 0)),
             client_urls: ClientUrls::default(),
+            status: None,
             joined,
             unconfirmed_gossip: None,
             is_lame_duck: false,

@@ -8,7 +8,7 @@ use super::close::CloseCause;
 use super::event::Action;
 use super::options::{MeshOptions, RouteUrl};
 use super::state::{ClusterName, Mesh, Step, authenticator};
-use super::target::{Endpoint, Origin};
+use super::target::Seed;
 
 impl Mesh {
     pub(super) fn handle_options(&mut self, options: MeshOptions, step: &mut Step<'_>) {
@@ -18,7 +18,6 @@ impl Mesh {
             self.rename(step);
         }
         self.change_routes(&before, step);
-        self.refresh_targets();
         let reason = self.reconnect_reason(&before);
         if let Some(reason) = reason {
             self.reconnect(reason, |_, _| true, step);
@@ -51,48 +50,29 @@ impl Mesh {
         let new = self.options.routes.clone();
         let differs = |url: &&RouteUrl, others: &[RouteUrl]| !others.contains(url);
         for url in old.iter().filter(|url| differs(url, &new)) {
-            self.remove_configured_route(&url.endpoint(), step);
+            self.remove_configured_route(&url.seed(), step);
         }
         for url in new.iter().filter(|url| differs(url, &old)) {
-            self.add_configured_route(url, step.now);
+            self.add_configured_route(url.seed(), step.now);
         }
         self.mark_listed(step);
     }
 
-    /// Updates the targets' TLS names and the credentials presented to gossiped peers.
-    fn refresh_targets(&mut self) {
-        let auth = self.gossip_auth();
-        let names: Vec<_> = self
-            .targets
-            .iter()
-            .map(|(endpoint, target)| match &target.origin {
-                Origin::Hostname(name) => self.tls_name_for(name),
-                Origin::Configured | Origin::Gossiped => self.tls_name_for(endpoint),
-            })
-            .collect();
-        for (target, tls_name) in self.targets.values_mut().zip(names) {
-            target.tls_name = tls_name;
-            if target.auth.is_some() && !target.is_configured() {
-                target.auth.clone_from(&auth);
-            }
+    /// Closes the routes to the servers behind `seed`, unless another URL leads to them too, as at
+    /// the end of a password rotation.
+    fn remove_configured_route(&mut self, seed: &Seed, step: &mut Step<'_>) {
+        self.names.remove(seed);
+        let targets = self.targets.iter().filter(|(id, _)| id.seed.as_ref() == Some(seed));
+        let (ids, remotes): (Vec<_>, Vec<_>) =
+            targets.map(|(id, target)| (id.clone(), target.remote.clone())).unzip();
+        for id in ids {
+            self.drop_target(&id);
         }
-    }
-
-    fn remove_configured_route(&mut self, endpoint: &Endpoint, step: &mut Step<'_>) {
-        self.names.remove(endpoint);
-        let targets: Vec<_> = self
-            .targets
-            .iter()
-            .filter(|(own, target)| match &target.origin {
-                Origin::Configured => *own == endpoint,
-                Origin::Hostname(name) => name == endpoint,
-                Origin::Gossiped => false,
-            })
-            .map(|(endpoint, target)| (endpoint.clone(), target.remote.clone()))
-            .collect();
-        for (endpoint, remote) in targets {
-            self.drop_target(&endpoint);
-            let Some(remote) = remote else { continue };
+        for remote in remotes.into_iter().flatten() {
+            let mut configured = self.targets.iter().filter(|(id, _)| id.is_configured());
+            if configured.any(|(_, target)| target.remote.as_ref() == Some(&remote)) {
+                continue;
+            }
             let conns: Vec<_> =
                 self.remotes.get(&remote).into_iter().flat_map(|remote| remote.conns()).collect();
             for conn in conns {

@@ -16,7 +16,8 @@ use super::conn::{Conn, Remote, Role};
 use super::event::{Action, Event};
 use super::gateways::RemoteGateways;
 use super::options::MeshOptions;
-use super::target::{Attempt, DialKey, Endpoint, Hostname, Target};
+use super::startup::Startup;
+use super::target::{Attempt, DialKey, Endpoint, Hostname, Seed, Target, TargetId};
 use super::urls::KnownUrls;
 
 /// This server's view of cluster membership.
@@ -30,18 +31,19 @@ pub struct Mesh {
     pub(super) conns: BTreeMap<ConnId, Conn>,
     /// The connected peers, by server id.
     pub(super) remotes: BTreeMap<String, Remote>,
-    /// The addresses that may be dialled, whether or not their server is connected.
-    pub(super) targets: BTreeMap<Endpoint, Target>,
+    /// What may be dialled, whether or not its server is connected.
+    pub(super) targets: BTreeMap<TargetId, Target>,
     /// The dials that are scheduled or in flight.
     pub(super) attempts: BTreeMap<DialKey, Attempt>,
     /// The configured routes that have a hostname instead of an IP address.
-    pub(super) names: BTreeMap<Endpoint, Hostname>,
+    pub(super) names: BTreeMap<Seed, Hostname>,
     pub(super) urls: KnownUrls,
     pub(super) gateways: RemoteGateways,
     /// Accounts pinned at a peer's request, whether or not they are also pinned locally.
     pub(super) peer_pinned: BTreeSet<String>,
     /// Pin requests sent since the last reload: account by request id.
     pub(super) pin_requests: BTreeMap<String, String>,
+    pub(super) startup: Startup,
     pub(super) is_lame_duck: bool,
     /// The last value of [`Action::JetStreamPeers`].
     pub(super) jetstream_peers: Option<ringmesh_base::jetstream::Peers>,
@@ -85,6 +87,7 @@ impl Mesh {
             gateways: RemoteGateways::new(),
             peer_pinned: BTreeSet::new(),
             pin_requests: BTreeMap::new(),
+            startup: if options.routes.is_empty() { Startup::Done } else { Startup::Pending },
             is_lame_duck: false,
             jetstream_peers: None,
             last_id: 0,
@@ -122,7 +125,7 @@ impl Mesh {
             Event::PeerShutdown { id } => self.handle_peer_shutdown(&id, step.now),
             Event::Options(options) => self.handle_options(*options, step),
         }
-        self.update_jetstream_peers(step);
+        self.finish_step(step);
     }
 
     fn handle_route(&mut self, event: RouteEvent, step: &mut Step<'_>) {
@@ -147,7 +150,7 @@ impl Mesh {
     #[must_use]
     pub fn deadline(&self) -> Option<Time> {
         let repairs = self.remotes.values().filter_map(|remote| remote.repair_at);
-        self.dialing_deadline().into_iter().chain(repairs).min()
+        self.dialing_deadline().into_iter().chain(repairs).chain(self.startup_deadline()).min()
     }
 
     /// Runs the timers that are due.
@@ -158,6 +161,13 @@ impl Mesh {
         self.expire_attempts(step);
         // Expire gossiped addresses that have been unreachable for too long.
         self.prune_targets(|target| target.expires_at <= step.now);
+        self.finish_step(step);
+    }
+
+    /// Updates what is derived from the routes as a whole.
+    fn finish_step(&mut self, step: &mut Step<'_>) {
+        self.update_startup(step.now);
+        self.update_link_states(step.now);
         self.update_jetstream_peers(step);
     }
 

@@ -1,15 +1,22 @@
-//! Dial targets and their retry policy.
+//! Dial targets: the ways in which other servers may be reached.
+//!
+//! An address does not identify a server. Behind a proxy that selects its backend by the TLS name,
+//! one address leads to many servers, and during a password rotation several URLs lead to one
+//! server that accepts only some of them. So every URL is dialled by itself, and only a handshake
+//! tells which server is behind it. Duplicate routes are closed by server id.
 
 use std::collections::BTreeSet;
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use fastrand::Rng;
 use ringmesh_base::ids::ConnId;
+use ringmesh_proto::route_info::RouteInfo;
 use ringmesh_ring::Time;
 
+use super::links::{LinkState, LinkStatus};
 use super::options::RouteAuth;
+use super::retry::Retry;
 
 /// A host and a port, as configured or gossiped.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -35,6 +42,13 @@ impl Endpoint {
             && host.bytes().all(|byte| byte.is_ascii_graphic());
         let port = port.parse().ok().filter(|port| *port != 0)?;
         is_host.then(|| Self::new(host, port))
+    }
+
+    /// Where the server that `info` describes says that it listens, and where it was seen.
+    pub(super) fn claimed_by(info: &RouteInfo) -> Vec<Self> {
+        let Ok(port) = u16::try_from(info.port) else { return Vec::new() };
+        let observed = Self::parse(&info.ip).map(|observed| Self { port, ..observed });
+        [Self::new(&info.host, port)].into_iter().chain(observed).collect()
     }
 
     /// The socket address, if the host is an IP literal.
@@ -69,14 +83,49 @@ impl fmt::Debug for Endpoint {
     }
 }
 
-/// An address to dial, with its retry state.
+/// A configured route: its whole URL.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Seed {
+    pub(super) endpoint: Endpoint,
+    pub(super) auth: Option<RouteAuth>,
+}
+
+/// Identifies a target.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct TargetId {
+    /// The address to dial. Only a gossiped one can be a hostname.
+    pub(super) endpoint: Endpoint,
+    /// The configured route that has this address, or resolves to it. `None` if the address comes
+    /// from gossip, or from the INFO of an inbound route.
+    pub(super) seed: Option<Seed>,
+}
+
+impl TargetId {
+    pub(super) fn gossiped(endpoint: &Endpoint) -> Self {
+        Self { endpoint: endpoint.clone(), seed: None }
+    }
+
+    /// Whether the target is configured, and therefore retried indefinitely.
+    pub(super) fn is_configured(&self) -> bool {
+        self.seed.is_some()
+    }
+
+    /// The host and port as they were configured or gossiped.
+    pub(super) fn named(&self) -> &Endpoint {
+        self.seed.as_ref().map_or(&self.endpoint, |seed| &seed.endpoint)
+    }
+
+    /// Whether the target is configured, with one of `endpoints` as its name or its address.
+    pub(super) fn is_configured_at(&self, endpoints: &[Endpoint]) -> bool {
+        self.is_configured()
+            && (endpoints.contains(&self.endpoint) || endpoints.contains(self.named()))
+    }
+}
+
+/// What is known about a target.
 #[derive(Debug)]
 pub(super) struct Target {
-    pub(super) origin: Origin,
-    pub(super) auth: Option<RouteAuth>,
-    /// The name in the peer's certificate.
-    pub(super) tls_name: Option<String>,
-    /// The id of the server last seen or gossiped at this address.
+    /// The id of the server that last responded here, or that was gossiped with this address.
     pub(super) remote: Option<String>,
     /// The name of the server that disconnected from this address, or empty.
     pub(super) name: String,
@@ -88,8 +137,17 @@ pub(super) struct Target {
     pub(super) is_self: bool,
     /// The gossip mode to send on the first route to this target.
     pub(super) gossip_mode: i64,
-    /// Consecutive failed dials.
-    pub(super) failures: u32,
+    /// Whether the gossiped server requires credentials.
+    pub(super) requires_auth: bool,
+    /// What the certificate must name, if the target was given as an IP address.
+    pub(super) tls_name: TlsName,
+    pub(super) retry: Retry,
+    /// Whether the server accepted the latest route that was dialled here.
+    pub(super) is_working: bool,
+    /// Whether a dial has ever been turned away, by the network or by the server.
+    pub(super) has_refused: bool,
+    /// The status to report while the server is not connected.
+    pub(super) status: LinkStatus,
     /// Whether a handshake has ever completed at this address.
     pub(super) reached: bool,
     /// When a gossiped address expires.
@@ -100,30 +158,32 @@ pub(super) struct Target {
     pub(super) joined: Option<Time>,
 }
 
-/// How an address was learned.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Origin {
-    /// A configured IP address.
-    Configured,
-    /// Resolved from this configured hostname.
-    Hostname(Endpoint),
-    /// From gossip, or from the INFO of an inbound route.
-    Gossiped,
+/// What the certificate of a server that is dialled by its IP address is verified against.
+///
+/// Servers gossip each other by address, but a certificate may list a name that the whole cluster
+/// shares, the server's own address, or both. After a failed handshake the other form is tried.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum TlsName {
+    /// The first hostname among the configured routes.
+    Seed,
+    Address,
 }
 
 impl Target {
-    pub(super) fn new(origin: Origin, auth: Option<RouteAuth>, tls_name: Option<String>) -> Self {
+    pub(super) fn new(now: Time) -> Self {
         Self {
-            origin,
-            auth,
-            tls_name,
             remote: None,
             name: String::new(),
             is_ringmesh: false,
             has_shut_down: false,
             is_self: false,
             gossip_mode: 0,
-            failures: 0,
+            requires_auth: false,
+            tls_name: TlsName::Seed,
+            retry: Retry::NOW,
+            is_working: false,
+            has_refused: false,
+            status: LinkStatus { state: LinkState::Unreached, since: now },
             reached: false,
             expires_at: Time::MAX,
             lost_at: None,
@@ -140,35 +200,6 @@ impl Target {
             self.has_shut_down = false;
         }
     }
-
-    /// Whether the target is configured, and therefore retried indefinitely.
-    pub(super) fn is_configured(&self) -> bool {
-        match self.origin {
-            Origin::Configured | Origin::Hostname(_) => true,
-            Origin::Gossiped => false,
-        }
-    }
-
-    /// How long to wait after another dial has failed.
-    pub(super) fn delay_after_failure(
-        &self,
-        retries: u32,
-        has_backoff: bool,
-        rng: &mut Rng,
-    ) -> Duration {
-        let doublings = self.failures.saturating_sub(1);
-        let has_retries = self.is_configured() || self.failures <= retries;
-        match (has_retries, has_backoff) {
-            (true, false) => RETRY_DELAY,
-            (true, true) => backoff(RETRY_DELAY, doublings),
-            // nats-server abandons a gossiped peer at this point, so a partition between just two
-            // members would never heal. Keep retrying slowly until the target expires.
-            (false, _) => {
-                let slow = backoff(SLOW_RETRY_DELAY, doublings.saturating_sub(retries));
-                slow + jitter(rng, slow / 4)
-            }
-        }
-    }
 }
 
 /// One connection attempt, from the initial delay to the end of the handshake.
@@ -177,6 +208,8 @@ pub(super) struct Attempt {
     pub(super) stage: AttemptStage,
     /// Whether the target has never been reached. Selects the error reporting interval.
     pub(super) is_first: bool,
+    /// The target's choice when the dial began, which a parallel dial may have changed since.
+    pub(super) tls_name: TlsName,
 }
 
 /// The state of an attempt.
@@ -188,17 +221,24 @@ pub(super) enum AttemptStage {
     Handshake { conn: ConnId },
 }
 
-/// Identifies an attempt: an address and a pinned account, or `None` for the pool.
+/// Identifies an attempt: a target and a pinned account, or `None` for the pool.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct DialKey {
-    pub(super) endpoint: Endpoint,
+    pub(super) target: TargetId,
     pub(super) account: Option<String>,
+}
+
+impl DialKey {
+    pub(super) fn pooled(target: &TargetId) -> Self {
+        Self { target: target.clone(), account: None }
+    }
 }
 
 /// DNS state of a configured route's hostname.
 #[derive(Debug)]
 pub(super) struct Hostname {
-    pub(super) auth: Option<RouteAuth>,
+    /// When the route was configured.
+    pub(super) since: Time,
     /// The result of the last lookup.
     pub(super) addresses: BTreeSet<SocketAddr>,
     /// Consecutive lookups with an unchanged result.
@@ -218,31 +258,6 @@ pub(super) enum LookupStage {
     /// A lookup is in flight.
     Resolving { lookup: u64 },
 }
-
-pub(super) fn backoff(delay: Duration, doublings: u32) -> Duration {
-    // One second doubled five times already exceeds the maximum delay.
-    delay.saturating_mul(1 << doublings.min(5)).min(RETRY_DELAY_MAX)
-}
-
-pub(super) fn jitter(rng: &mut Rng, max: Duration) -> Duration {
-    let nanos = u64::try_from(max.as_nanos()).unwrap_or(u64::MAX);
-    Duration::from_nanos(rng.u64(..=nanos))
-}
-
-/// The delay after a failed dial.
-pub(super) const RETRY_DELAY: Duration = Duration::from_secs(1);
-
-/// The backoff limit.
-pub(super) const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
-
-/// The initial delay once a gossiped peer has exhausted `connect_retries`.
-pub(super) const SLOW_RETRY_DELAY: Duration = Duration::from_secs(4);
-
-/// The delay before redialling a lost configured route, as in nats-server.
-pub(super) const REDIAL_DELAY: Duration = Duration::from_secs(1);
-
-/// Maximum jitter, which makes simultaneous dials unlikely.
-pub(super) const REDIAL_JITTER: Duration = Duration::from_millis(100);
 
 /// How long the soliciting side has to open a missing route before the other side dials.
 pub(super) const REPAIR_DELAY: Duration = Duration::from_secs(2);
@@ -274,22 +289,5 @@ mod tests {
         for bad in ["", "a", "a:", "a:0", "a:70000", ":1", "a b:1", "nats-route:///x"] {
             check(bad, None);
         }
-    }
-
-    #[test]
-    fn configured_targets_retry_every_second_and_gossiped_ones_back_off() {
-        let mut rng = Rng::with_seed(1);
-        let mut seconds = |origin: Origin, failures, retries, backoff| {
-            let target = Target { failures, ..Target::new(origin, None, None) };
-            target.delay_after_failure(retries, backoff, &mut rng).as_secs()
-        };
-        assert_eq!([1, 2, 99].map(|n| seconds(Origin::Configured, n, 0, false)), [1, 1, 1]);
-        assert_eq!(
-            [1, 2, 3, 6, 99].map(|n| seconds(Origin::Configured, n, 0, true)),
-            [1, 2, 4, 30, 30]
-        );
-        assert_eq!([1, 2].map(|n| seconds(Origin::Gossiped, n, 2, false)), [1, 1]);
-        assert!((4..=5).contains(&seconds(Origin::Gossiped, 3, 2, false)));
-        assert!((30..=38).contains(&seconds(Origin::Gossiped, 99, 2, false)));
     }
 }

@@ -6,7 +6,7 @@ use tokio::time::timeout;
 
 use super::format::json_compact;
 use super::query::Query;
-use super::{ContentType, HttpReply, Monitor, jsz};
+use super::{ContentType, HttpReply, Monitor, jsz, routez};
 
 /// The parameters of a request.
 #[derive(Debug, Default, Deserialize)]
@@ -22,6 +22,8 @@ pub(super) struct Params {
     /// Check the disk and the metadata group, but no stream.
     #[serde(rename = "js-meta-only")]
     js_meta_only: bool,
+    /// Also check that the server reaches one of its peers (Ringmesh only).
+    peers: bool,
 }
 
 impl Params {
@@ -36,6 +38,7 @@ impl Params {
         Ok(Self {
             js_meta_only: query.boolean("js-meta-only")?,
             js_server_only,
+            peers: query.boolean("peers")?,
             details: query.boolean("details")?,
             account: query.text("account").into(),
             stream: query.text("stream").into(),
@@ -68,7 +71,11 @@ impl Monitor {
     /// Runs the health checks.
     pub(super) async fn health(&self, params: &Params) -> Health {
         let problems = match check_request(self.source.readiness_error(), params) {
-            None => self.check_shards(params).await,
+            None => {
+                let (shards, peers) =
+                    tokio::join!(self.check_shards(params), self.check_peers(params));
+                peers.into_iter().chain(shards).collect()
+            }
             Some(problem) => vec![problem],
         };
         let Some(first) = problems.first() else {
@@ -86,6 +93,20 @@ impl Monitor {
         let error = if params.details { None } else { errors.next().map(|first| first.error) };
         let errors = if params.details { errors.collect() } else { Vec::new() };
         Health { status, status_code: Some(code), error, errors }
+    }
+
+    /// Fails if the request asks for peers, and the server is cut off from all of them. Its clients
+    /// would then reach only each other.
+    async fn check_peers(&self, params: &Params) -> Option<Problem> {
+        if !params.peers {
+            return None;
+        }
+        // `check_shards` reports a shard that does not answer.
+        let routes = routez::routes(&*self.source, false);
+        let routes = timeout(self.limits.health_timeout, routes).await.ok()?;
+        let error = "the server reaches none of its peers";
+        let is_isolated = self.source.mesh()?.is_isolated(&routes);
+        is_isolated.then(|| Problem::new(503, "CONNECTION", error.to_owned()))
     }
 
     /// Fails if a shard is unresponsive or JetStream reports a problem, such as having no leader.

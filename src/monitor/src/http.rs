@@ -271,6 +271,8 @@ impl Monitor {
             first.jetstream.clone_from(&jetstream.totals);
         }
         let accounts = StatsParams::for_metrics(info).stats(&*self.source, &reports);
+        let routes = reports.iter().flat_map(|report| &report.routes);
+        let mesh = self.source.mesh().map(|mesh| mesh.with_routes(routes));
         self.with_varz(info, &reports, |varz| {
             Scrape {
                 server_id: &info.server_id,
@@ -281,7 +283,7 @@ impl Monitor {
                 jetstream: &jetstream,
                 services: &services,
                 healthy: self.source.readiness_error().is_none(),
-                missing_links: self.source.mesh().map(|mesh| mesh.missing_links()),
+                mesh: mesh.as_ref(),
                 prefix: self.source.monitoring_options().metrics_prefix,
                 clocks: self.source.clocks(),
             }

@@ -71,7 +71,7 @@ pub use account_stats::{AccountStats, Traffic};
 pub use body::{Body, Refused};
 pub use http::{Monitor, MonitorLimits};
 pub use jsz::jetstream_statsz;
-pub use mesh::{Member, MeshView, RouteRules};
+pub use mesh::{Member, MemberState, MeshView, RouteRules};
 pub use process::{ProcessMeter, cores, resident_bytes};
 
 /// The monitor's interface to the server.

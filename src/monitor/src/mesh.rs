@@ -1,8 +1,10 @@
-//! Cluster topology for `/routez`.
+//! Cluster topology for `/routez`, `/metrics` and `/healthz`.
 
 use std::collections::BTreeMap;
 
+use ringmesh_base::report::RouteReport;
 use ringmesh_proto::route_info::SubjectRules;
+use ringmesh_ring::Time;
 use serde::Serialize;
 
 /// The cluster as one of its servers sees it.
@@ -16,8 +18,8 @@ pub struct MeshView {
     pub remote_rules: BTreeMap<u64, RouteRules>,
 }
 
-/// A cluster member, as serialized in `/routez`.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+/// A cluster member.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Member {
     /// The server id; empty if it has never responded.
     pub id: String,
@@ -35,6 +37,49 @@ pub struct Member {
     pub lame_duck: bool,
     /// The member's route URL.
     pub url: String,
+    /// How well the member is connected.
+    #[serde(skip)]
+    pub state: MemberState,
+    /// When that state began.
+    #[serde(skip)]
+    pub since: Time,
+}
+
+/// The state of the routes between this server and a member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MemberState {
+    /// All routes are up.
+    Connected,
+    /// Some routes are missing.
+    Partial,
+    /// A route is open, but the member has stopped responding on it.
+    Suspected,
+    /// The last route has closed.
+    Disconnected,
+    /// No server has accepted a route at the member's URL yet.
+    Unreached,
+}
+
+impl MemberState {
+    pub(super) const ALL: [Self; 5] =
+        [Self::Connected, Self::Partial, Self::Suspected, Self::Disconnected, Self::Unreached];
+
+    pub(super) const fn as_str(self) -> &'static str {
+        match self {
+            Self::Connected => "connected",
+            Self::Partial => "partial",
+            Self::Suspected => "suspected",
+            Self::Disconnected => "disconnected",
+            Self::Unreached => "unreached",
+        }
+    }
+
+    const fn has_routes(self) -> bool {
+        match self {
+            Self::Connected | Self::Partial | Self::Suspected => true,
+            Self::Disconnected | Self::Unreached => false,
+        }
+    }
 }
 
 /// Route permissions.
@@ -49,6 +94,40 @@ pub struct RouteRules {
 }
 
 impl MeshView {
+    /// Adds what only the shards know: that a registered route carries nothing. A member takes the
+    /// state of the route that has been impaired for the longest time.
+    pub(super) fn with_routes<'a>(
+        mut self,
+        routes: impl IntoIterator<Item = &'a RouteReport>,
+    ) -> Self {
+        let mut impaired = BTreeMap::new();
+        for route in routes {
+            if let Some(found) = impairment(route) {
+                let longest = impaired.entry(route.remote_id.as_str()).or_insert(found);
+                if found.1 < longest.1 {
+                    *longest = found;
+                }
+            }
+        }
+        for member in self.members.iter_mut().filter(|member| member.state.has_routes()) {
+            if let Some((state, since)) = impaired.get(member.id.as_str()) {
+                member.state = *state;
+                member.since = *since;
+            }
+        }
+        self
+    }
+
+    /// Whether this server should have peers, but has no working route to any of them.
+    pub(super) fn is_isolated(&self, routes: &[RouteReport]) -> bool {
+        let is_reached = |member: &Member| {
+            let works =
+                |route: &RouteReport| route.remote_id == member.id && impairment(route).is_none();
+            member.state.has_routes() && routes.iter().any(works)
+        };
+        !self.members.is_empty() && !self.members.iter().any(is_reached)
+    }
+
     /// How many servers are connected.
     #[must_use]
     pub fn remotes(&self) -> usize {
@@ -60,4 +139,9 @@ impl MeshView {
     pub fn missing_links(&self) -> usize {
         self.members.iter().map(|member| member.missing).sum()
     }
+}
+
+/// Why a registered route carries nothing, and since when.
+fn impairment(route: &RouteReport) -> Option<(MemberState, Time)> {
+    route.suspected_since.map(|since| (MemberState::Suspected, since))
 }

@@ -59,7 +59,7 @@ pub(super) async fn routez(source: &dyn Source, params: &Params) -> Routez {
     };
     let info = source.details();
     let clocks = source.clocks();
-    let mesh = source.mesh();
+    let mesh = source.mesh().map(|mesh| mesh.with_routes(&reports));
     let rules = |rid| mesh.as_ref().and_then(|mesh| mesh.remote_rules.get(&rid)).cloned();
     let routes = reports.into_iter().map(|report| {
         let of_route = subscriptions.remove(&report.rid).unwrap_or_default();
@@ -74,12 +74,13 @@ pub(super) async fn routez(source: &dyn Source, params: &Params) -> Routez {
         num_routes: routes.len(),
         routes,
         missing_links: mesh.as_ref().map(MeshView::missing_links),
-        mesh: mesh.map(|mesh| mesh.members),
+        mesh: mesh
+            .map(|mesh| mesh.members.into_iter().map(|member| Pair::new(member, clocks)).collect()),
     }
 }
 
 /// All routes of all shards.
-async fn routes(source: &dyn Source, probe_routes: bool) -> Vec<RouteReport> {
+pub(super) async fn routes(source: &dyn Source, probe_routes: bool) -> Vec<RouteReport> {
     let request = ReportRequest { routes: true, probe_routes, ..ReportRequest::default() };
     let reports = source.reports(request).await;
     reports.into_iter().flat_map(|report: ShardReport| report.routes).collect()
@@ -126,9 +127,24 @@ pub(super) struct Routez {
     num_routes: usize,
     routes: Vec<Route>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    mesh: Option<Vec<Member>>,
+    mesh: Option<Vec<Pair>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     missing_links: Option<usize>,
+}
+
+/// The routes between this server and one other.
+#[derive(Debug, Serialize)]
+struct Pair {
+    #[serde(flatten)]
+    member: Member,
+    state: &'static str,
+    since: String,
+}
+
+impl Pair {
+    fn new(member: Member, clocks: Clocks) -> Self {
+        Self { state: member.state.as_str(), since: time(clocks.wall_at(member.since)), member }
+    }
 }
 
 /// One route. `ringmesh` is an extension.

@@ -11,8 +11,8 @@ use ringmesh_auth::HashJob;
 use ringmesh_base::files;
 use ringmesh_base::ids::{ConnId, ShardId};
 use ringmesh_config::{Advertise, ClusterOptions, GatewayOptions, Options};
-use ringmesh_mesh::{Action, ClientUrls, Event, Mesh, MeshOptions, Task};
-use ringmesh_monitor::{Member, MeshView, RouteRules};
+use ringmesh_mesh::{Action, ClientUrls, Event, LinkState, Mesh, MeshOptions, Task};
+use ringmesh_monitor::{Member, MemberState, MeshView, RouteRules};
 use ringmesh_proto::info::COMPATIBLE_VERSION;
 use ringmesh_proto::route_info;
 use ringmesh_ring::{Clocks, Time};
@@ -118,9 +118,21 @@ impl Cluster {
                     ringmesh: link.ringmesh,
                     lame_duck: link.lame_duck,
                     url: link.url,
+                    state: match link.status.state {
+                        LinkState::Unreached => MemberState::Unreached,
+                        LinkState::Partial => MemberState::Partial,
+                        LinkState::Connected => MemberState::Connected,
+                        LinkState::Disconnected => MemberState::Disconnected,
+                    },
+                    since: link.status.since,
                 })
                 .collect(),
         }
+    }
+
+    /// Whether clients should still wait for the first exchange of interest.
+    pub(super) fn is_starting(&self) -> bool {
+        self.mesh.borrow().is_starting()
     }
 
     /// The mesh's next timer deadline.

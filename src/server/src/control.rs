@@ -271,14 +271,18 @@ impl Control {
         self.lookups.subscribe(self);
         self.subscribe_dashboard();
         self.start_system_events().await;
-        tracing::info!("Server is ready");
-        on_ready();
+        let mut on_ready = Some(on_ready);
         self.save_bindings();
         self.hubs.reconcile(self);
         self.dial_gateways();
         let mut certificates = CertificateWatch::new();
         let mut checked = self.details.borrow().start;
         loop {
+            if let Some(on_ready) = on_ready.take_if(|_| !self.is_starting()) {
+                self.shards.borrow().admit_clients();
+                tracing::info!("Server is ready");
+                on_ready();
+            }
             let has_operator = self.options().operator.is_some();
             let has_tls_files = self.derived().tls.fingerprint.is_some();
             let outdated_at =
@@ -307,6 +311,11 @@ impl Control {
         self.publish_shutdown().await;
         self.shards.borrow_mut().end();
         *self.files.ports_file.borrow_mut() = None;
+    }
+
+    /// Whether clients wait until this server knows the subscriptions of the others.
+    fn is_starting(&self) -> bool {
+        self.cluster.as_ref().is_some_and(|cluster| cluster.is_starting())
     }
 
     /// Dispatches a shard event.
@@ -761,7 +770,7 @@ impl Source for Control {
     fn readiness_error(&self) -> Option<String> {
         // nats-server's message for a closed listener.
         let text = "failed to be ready for connections after 1ms: server";
-        self.lame_duck.get().then(|| text.to_owned())
+        (self.lame_duck.get() || self.is_starting()).then(|| text.to_owned())
     }
 
     fn accounts(&self) -> Arc<Accounts> {

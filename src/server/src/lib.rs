@@ -346,6 +346,9 @@ fn announce(loaded: &Loaded, identity: &Identity) {
     for notice in &loaded.notices {
         tracing::info!("{notice}");
     }
+    if let Some(warning) = loaded.standalone_warning() {
+        tracing::warn!("Routes are off: {warning}");
+    }
     if loaded.options.has_plaintext_password() {
         tracing::warn!("Plaintext passwords detected, use nkeys or bcrypt");
     }

@@ -1,7 +1,7 @@
 //! Starts the shard threads and sends them commands.
 
 use std::panic::{self, AssertUnwindSafe};
-use std::sync::atomic::{AtomicU16, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
 use std::sync::mpsc;
 use std::sync::{Arc, Barrier, Mutex, PoisonError};
 use std::thread::{self, JoinHandle};
@@ -36,6 +36,7 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) struct Shards {
     handles: ShardHandles,
     shared: Arc<Shared>,
+    holds_clients: Arc<AtomicBool>,
     threads: Vec<JoinHandle<()>>,
     /// Holds the lock of a store that a reload has opened.
     store_dir: Option<Arc<StoreDir>>,
@@ -99,6 +100,8 @@ struct Start {
     store_dir: Option<StoreDir>,
     /// Shards that are still loading their streams.
     recovering: AtomicU16,
+    /// Whether clients wait for the first exchange of interest.
+    holds_clients: Arc<AtomicBool>,
     /// Doorbells by shard; complete once all threads have passed `gate`.
     bells: Mutex<Vec<(ShardId, Doorbell)>>,
     failure: Mutex<Option<String>>,
@@ -130,9 +133,11 @@ impl Shards {
         let (boxes, controls) = mailbox::connect(count);
         let (hash_requests, hash_receiver) = mpsc::channel();
         let (handshakes, steps) = Handshakers::new();
+        let has_seeds = options.cluster.as_ref().is_some_and(|cluster| !cluster.routes.is_empty());
         let start = Arc::new(Start {
             store_dir,
             recovering: AtomicU16::new(count),
+            holds_clients: Arc::new(AtomicBool::new(has_seeds)),
             options: engine_options,
             shared: Arc::new(Shared::default()),
             hash_requests,
@@ -193,7 +198,18 @@ impl Shards {
         handshakers::start(steps, move |shard, done| {
             handshakers.send_to(shard, ShardCommand::Handshake(Box::new(done)));
         })?;
-        Ok(Self { handles, shared: Arc::clone(&start.shared), threads, store_dir: None })
+        Ok(Self {
+            handles,
+            shared: Arc::clone(&start.shared),
+            holds_clients: Arc::clone(&start.holds_clients),
+            threads,
+            store_dir: None,
+        })
+    }
+
+    /// Lets the first shard accept clients. A server without configured routes does so anyway.
+    pub(super) fn admit_clients(&self) {
+        self.holds_clients.store(false, Ordering::Relaxed);
     }
 
     /// Starts JetStream on the running shards, from a store that has passed [`StoreDir::check`].
@@ -343,14 +359,18 @@ fn run_shard<R: Ring>(
         engine.start_jetstream(jetstream);
     }
     let mut loop_ = Shard::new(ring, engine);
-    let recovered = await_recovery(start, &mut loop_, listeners.is_some());
+    let mut started = await_recovery(start, &mut loop_, listeners.is_some());
     if let Some(listeners) = listeners {
         let Listeners { clients, routes, mqtt, websockets, leafnodes, gateways, unix } = listeners;
         // Servers are accepted first, because a backlog of clients takes all free descriptors until
         // the next turn closes those in the reserve.
+        for (socket, kind) in [(routes, ListenerKind::Routes), (gateways, ListenerKind::Gateways)] {
+            if let Some(socket) = socket {
+                loop_.listen(socket.into_socket(), kind, shards);
+            }
+        }
+        started = started.and_then(|()| await_admission(start, &mut loop_));
         for (socket, kind) in [
-            (routes, ListenerKind::Routes),
-            (gateways, ListenerKind::Gateways),
             (Some(clients), ListenerKind::Clients),
             (websockets, ListenerKind::WebSockets),
             (mqtt, ListenerKind::Mqtt),
@@ -364,7 +384,7 @@ fn run_shard<R: Ring>(
             loop_.listen(socket.into_socket(), kind, shards);
         }
     }
-    if let Err(error) = recovered.and_then(|()| loop_.run()) {
+    if let Err(error) = started.and_then(|()| loop_.run()) {
         // Abort so that all clients fail over, rather than leave this shard's clients hanging.
         tracing::error!(target: crate::logging::FATAL, "The ring of shard {shard} is broken: {error}");
         std::process::abort();
@@ -378,7 +398,6 @@ fn await_recovery<R: Ring>(
     shard: &mut Shard<R>,
     accepts: bool,
 ) -> std::io::Result<()> {
-    const POLL_INTERVAL: Duration = Duration::from_millis(1);
     if start.store_dir.is_none() {
         return Ok(());
     }
@@ -394,6 +413,18 @@ fn await_recovery<R: Ring>(
     }
     Ok(())
 }
+
+/// Runs the first shard until [`Shards::admit_clients`]. Clients that connect meanwhile wait in the
+/// backlog of their listener, and so get their greeting late instead of being refused.
+fn await_admission<R: Ring>(start: &Start, shard: &mut Shard<R>) -> std::io::Result<()> {
+    while start.holds_clients.load(Ordering::Relaxed) && !shard.engine_mut().has_ended() {
+        shard.turn(POLL_INTERVAL)?;
+    }
+    Ok(())
+}
+
+/// How often a starting shard checks whether it may go on.
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Locks a mutex, ignoring poisoning.
 pub(super) fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {

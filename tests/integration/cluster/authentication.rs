@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use ringmesh_test_support::certificates::{Authority, self_signed};
 use ringmesh_test_support::client::await_interest_all;
 use ringmesh_test_support::poll;
-use ringmesh_test_support::{Cluster, Plan, on_each_layout};
+use ringmesh_test_support::{Cluster, Kind, Layout, NodePlan, Plan, on_each_layout};
 
 /// A minimum-cost bcrypt hash of `secret`.
 fn hashed(secret: &str) -> String {
@@ -269,5 +269,45 @@ fn a_node_that_dials_itself_stops_doing_so() {
         });
         let cluster = plan.start();
         assert_connected(&cluster);
+    });
+}
+
+#[test]
+fn route_password_is_rotated_by_two_rolling_restarts() {
+    let dial_with = |node: &mut NodePlan, passwords: &[&str]| {
+        let urls = |password| (0..3).map(move |to| format!("nats://route:{password}@{{{to}}}"));
+        node.routes = passwords.iter().flat_map(urls).collect();
+        node.cluster = authorization(passwords[passwords.len() - 1]);
+    };
+    let layout = Layout(vec![Kind::DEFAULT; 3]);
+    let mut cluster = Plan::new(&layout).each(|_, node| dial_with(node, &["old"])).start();
+    for passwords in [&["old", "new"][..], &["new"]] {
+        for node in 0..3 {
+            cluster.stop(node);
+            let mut plan = cluster.nodes[node].plan.clone();
+            dial_with(&mut plan, passwords);
+            let addresses = [0, 1, 2].map(|node| cluster.route_address(node).to_owned());
+            cluster.nodes[node].rewrite(plan, &addresses);
+            cluster.restart(node);
+            cluster.await_full_mesh();
+            assert_connected(&cluster);
+        }
+    }
+}
+
+#[test]
+fn a_gossiped_server_may_have_only_its_own_name_and_address_in_its_certificate() {
+    on_each_layout(3, |layout| {
+        let dir = tempfile::tempdir().unwrap();
+        let ca = Authority::new(dir.path(), "authority");
+        let plan = Plan::new(layout).each(|index, node| {
+            let name = if index == 0 { "localhost" } else { "member.example" };
+            node.cluster = ca.tls(dir.path(), &node.name, &[name, "127.0.0.1"]);
+            if index > 0 {
+                node.routes = vec!["nats://localhost:{0.port}".to_owned()];
+                node.cluster += "\nconnect_retries: 5";
+            }
+        });
+        assert_connected(&plan.start());
     });
 }

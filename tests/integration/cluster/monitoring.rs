@@ -232,3 +232,26 @@ fn accstatz_counts_messages_to_routes_and_leaf_nodes() {
     let parts = [sent, &sent["routes"], &sent["leafs"], &sent["gateways"]];
     assert_eq!(parts.map(|part| part["bytes"].as_u64().unwrap() / 10_000), [11, 10, 1, 0]);
 }
+
+#[test]
+fn a_server_without_its_peers_says_so() {
+    let mut cluster = Cluster::new(2, "");
+    let await_state = |cluster: &Cluster, state: &str, health: &str| {
+        let holds = || {
+            let status = cluster.nodes[1].try_monitor("/healthz?peers=true")?["status"].take();
+            (cluster.routez(1)["mesh"][0]["state"] == state && status == health).then_some(())
+        };
+        assert!(poll(holds).is_some(), "{state}: {}", cluster.routez(1));
+        assert_eq!(cluster.nodes[1].monitor("/healthz")["status"], "ok");
+    };
+    await_state(&cluster, "connected", "ok");
+    cluster.nodes[0].signal("STOP");
+    await_state(&cluster, "suspected", "unavailable");
+    cluster.kill(0);
+    await_state(&cluster, "disconnected", "unavailable");
+    cluster.kill(1);
+    cluster.restart(1);
+    await_state(&cluster, "unreached", "unavailable");
+    cluster.restart(0);
+    await_state(&cluster, "connected", "ok");
+}

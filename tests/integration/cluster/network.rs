@@ -287,10 +287,12 @@ fn route_with_a_one_way_partition_is_closed_and_reconnects() {
     on_each_layout(2, |layout| {
         for way in [Direction::Out, Direction::Back] {
             let (cluster, relay) = with_relay(layout, FAST_PINGS);
+            let routes = [0, 1].map(|node| cluster.route_ids(node));
             relay.set_flow(way, Flow::Drop);
-            let alone =
-                poll(|| (cluster.links(0).is_empty() && cluster.links(1).is_empty()).then_some(()));
-            assert!(alone.is_some(), "{:?} {:?}", cluster.links(0), cluster.links(1));
+            // The second node redials at once, so it may never be seen without a route.
+            eventually("all routes to close", || {
+                (0..2).all(|node| routes[node].is_disjoint(&cluster.route_ids(node)))
+            });
             relay.set_flow(way, Flow::Pass);
             cluster.await_full_mesh();
             await_interest_all(&mut cluster.clients());

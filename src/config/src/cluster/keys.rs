@@ -21,6 +21,7 @@ impl ConfigReader {
             return;
         }
         self.settings.cluster = ClusterSettings::default();
+        self.cluster_position = Some(node.position.clone());
         for (key, value) in node.entries() {
             self.cluster_key(key, value);
         }

@@ -1,6 +1,7 @@
 //! Cluster options, with defaults applied. A loaded [`ClusterOptions`] is fully validated,
 //! including constraints between options.
 
+pub(super) mod exposure;
 pub(super) mod keys;
 pub(super) mod permissions;
 pub(super) mod reload;
@@ -83,6 +84,12 @@ impl ClusterOptions {
     #[must_use]
     pub fn maps_certificates(&self) -> bool {
         self.tls.as_ref().is_some_and(TlsOptions::maps_servers)
+    }
+
+    /// Makes the server neither listen for routes nor dial them. Only the name stays in effect.
+    pub(crate) fn disable_routes(&mut self) {
+        self.port = None;
+        self.routes.clear();
     }
 }
 

@@ -63,6 +63,11 @@ impl ClusterSettings {
         !self.off && (host || routes || self.port.is_some_and(|port| port != 0))
     }
 
+    /// Whether clustering is enabled without a port.
+    pub(crate) fn needs_default_port(&self) -> bool {
+        self.listens() && self.port.is_none_or(|port| port == 0)
+    }
+
     /// Log lines about valid but surprising settings.
     pub(crate) fn notices(&self, as_nats_server: bool) -> Vec<String> {
         if self.pool_size == Some(-1) && !as_nats_server {

@@ -10,6 +10,8 @@ use std::fmt;
 use ringmesh_base::duration::show;
 
 use super::accounts::SYSTEM_ACCOUNT_DEFAULT;
+use super::cluster::ClusterOptions;
+use super::cluster::exposure::DefaultPort;
 use super::options::Options;
 use super::resolver::Resolver;
 use super::settings::Settings;
@@ -162,6 +164,7 @@ pub fn reload(current: &Loaded) -> Result<Reloaded, String> {
         // Keep the ephemeral port that is already bound.
         loaded.options.port = current.options.port;
     }
+    keep_route_listener(current, &mut loaded)?;
     let bound = current.options.cluster.as_ref().and_then(|cluster| cluster.port);
     if let Some(cluster) = &mut loaded.options.cluster
         && cluster.port == Some(0)
@@ -191,6 +194,23 @@ pub fn reload(current: &Loaded) -> Result<Reloaded, String> {
     }
     let changes = compare(&current.options, &loaded.options)?;
     Ok(Reloaded { loaded, changes })
+}
+
+/// Whether the default route port is open depends on the credentials, which a reload can change.
+/// The listener itself opens and closes only with a restart.
+fn keep_route_listener(current: &Loaded, new: &mut Loaded) -> Result<(), String> {
+    if current.options.has_routes() && new.default_port == Some(DefaultPort::Withheld) {
+        return Err(
+            "routes would need no credentials although clients do: give the cluster block \
+                    authorization or tls, or its current port"
+                .into(),
+        );
+    }
+    if current.default_port == Some(DefaultPort::Withheld) && new.default_port.is_some() {
+        new.options.cluster.iter_mut().for_each(ClusterOptions::disable_routes);
+        new.default_port = current.default_port;
+    }
+    Ok(())
 }
 
 /// If a flag set the server name, the file must have the same name or none.

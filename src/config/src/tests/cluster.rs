@@ -737,3 +737,42 @@ const WRONG_VALUES: &[(&str, &str)] = &[
         "Expected subject permissions to be a subject, or array of subjects, got a number",
     ),
 ];
+
+#[test]
+fn the_default_port_stays_closed_if_routes_would_bypass_the_login_of_clients() {
+    let port = |text: String| {
+        let loaded = load_text(text.as_bytes()).unwrap();
+        let port = loaded.options.cluster.as_ref().and_then(|cluster| cluster.port);
+        assert_eq!(loaded.standalone_warning().is_some(), port.is_none(), "{text}");
+        port
+    };
+    let routes = "routes: [\"nats://a:1\"]";
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, certificate_and_key()).unwrap();
+    let files = format!("cert_file: {0:?}, key_file: {0:?}", file.path());
+    for login in [
+        "authorization { user: u, password: p }",
+        "authorization { token: t }",
+        "accounts { A { users: [{user: u, password: p}] } }",
+        "accounts { A { users: [{user: u}] } }, no_auth_user: u",
+        "accounts { \"$SYS\" { users: [{user: u, password: p}] } }",
+        &format!("tls {{ {files}, verify: true }}"),
+    ] {
+        for (block, expected) in [
+            (routes.to_owned(), None),
+            ("name: c, host: h".to_owned(), None),
+            (format!("{routes}, port: 0"), None),
+            (format!("{routes}, authorization {{ timeout: 5 }}"), None),
+            (format!("{routes}, port: 6222"), Some(6222)),
+            (format!("{routes}, authorization {{ user: r, password: p }}"), Some(6222)),
+            (format!("{routes}, tls {{ {files} }}"), Some(6222)),
+        ] {
+            assert_eq!(
+                port(format!("{login}\ncluster {{ {block} }}")),
+                expected,
+                "{login} {block}"
+            );
+        }
+    }
+    assert_eq!(port(format!("cluster {{ {routes} }}")), Some(6222));
+}

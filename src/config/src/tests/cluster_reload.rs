@@ -140,3 +140,13 @@ fn reload_reports_each_changed_option() {
     assert_eq!(changed("tls {}"), [O::ClusterAuthorization, O::ClusterTls, O::Cluster]);
     assert_eq!(changed("routes: [\"nats://a:1\"]"), [O::ClusterRoutes]);
 }
+
+#[test]
+fn a_reload_neither_opens_the_default_port_nor_leaves_it_open_behind_a_login() {
+    let open = "cluster { name: c, routes: [\"nats://a:1\"] }";
+    let guarded = format!("{open}\nauthorization {{ token: t }}");
+    let lines = reloaded(&[], &guarded, open).unwrap();
+    assert!(!lines.iter().any(|line| line.contains("cluster")), "{lines:?}");
+    let error = reloaded(&[], open, &guarded).unwrap_err();
+    assert!(error.starts_with("routes would need no credentials"), "{error}");
+}

@@ -56,3 +56,23 @@ fn the_check_names_each_setting_that_differs() {
         assert_eq!(named, keys, "{text}");
     }
 }
+
+#[test]
+fn the_check_warns_of_a_route_listener_that_is_more_open_than_that_of_clients() {
+    let login = "authorization { user: u, password: p }";
+    for (text, expected) in [
+        (format!("{login}\ncluster {{ port: 6000 }}"), Some("whoever reaches the route port")),
+        (format!("{login}\ncluster {{ host: h }}"), Some("runs standalone")),
+        (format!("{login}\ncluster {{ port: 6000, {login} }}"), None),
+        (format!("{login}\ncluster {{ name: c }}"), None),
+        ("host: 127.0.0.1\ncluster { port: 6000 }".into(), Some("routes from other hosts")),
+        ("host: localhost\ncluster { listen: \"[::1]:6000\" }".into(), None),
+        ("cluster { port: 6000 }".into(), None),
+    ] {
+        match (&check(&text)[..], expected) {
+            ([], None) => {}
+            ([warning], Some(expected)) if warning.contains(expected) => {}
+            (warnings, _) => panic!("{text}: {warnings:?}"),
+        }
+    }
+}

@@ -162,7 +162,8 @@ pub struct Route {
     pub account: Option<AccountId>,
     /// Outstanding PINGs, oldest first.
     pub pings: VecDeque<PingSent>,
-    /// Deferred PONGs, oldest first, each with the shards whose barrier is pending.
+    /// Deferred PONGs, oldest first, each with the shards whose barrier is pending. All of them
+    /// also wait for the end of an interest sync.
     pub pongs: VecDeque<ShardSet>,
     /// PONGs queued since the control queue was last empty.
     pub pongs_unread: u32,

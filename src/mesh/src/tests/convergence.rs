@@ -280,7 +280,9 @@ fn large_partition_heals_without_a_dial_storm() {
         let square = nodes * nodes;
         let dials = world.dials - dials;
         let gossip = world.gossip - gossip;
-        assert!(dials <= 4 * square, "{nodes}: {dials} dials");
+        // A quarter of n² pairs were cut. Each side of one fails about ten times in 20 seconds, and
+        // may then dial all four routes.
+        assert!(dials <= 2 * (10 + 4) * square / 4, "{nodes}: {dials} dials");
         assert!(gossip <= 4 * square, "{nodes}: {gossip} INFOs");
     }
 }

@@ -174,18 +174,18 @@ fn solicitor_takes_lowest_free_index_and_probes_for_the_next() {
     assert_eq!(summaries(&out), ["INFO NM off", "joined NX", "register Pool(0)", "PING"]);
     assert!(registration(&out).solicited && registration(&out).configured);
     let out = harness.info(system, &announced);
-    assert_eq!(summaries(&out), ["INFO NM off acc=$SYS", "register Account(\"$SYS\")"]);
-    for (index, more) in [(1, true), (2, false)] {
+    assert_eq!(summaries(&out), ["INFO NM off acc=$SYS", "register Account(\"$SYS\")", "PING"]);
+    for index in [1, 2] {
         let last = ConnId { shard: ShardId(0), token: Token::new(harness.conns, 0) };
         let probe = if index == 1 { conn } else { last };
         let out = harness.handle(RouteEvent::Pong { conn: probe, rtt: Duration::from_millis(1) });
         assert_eq!(summaries(&out), ["dial 10.0.0.1:6222"]);
         let next = harness.dialed(&out)[0].0;
-        let mut expected =
-            vec![format!("INFO NM off idx={index}"), format!("register Pool({index})")];
-        expected.extend(more.then(|| "PING".to_owned()));
+        let expected =
+            [&format!("INFO NM off idx={index}"), &format!("register Pool({index})"), "PING"];
         assert_eq!(summaries(&harness.info(next, &announced)), expected);
     }
+    assert!(harness.wait(Duration::from_secs(2)).is_empty());
     assert_eq!((harness.mesh.missing_links(), harness.mesh.deadline()), (0, None));
 }
 
@@ -211,20 +211,20 @@ fn compression_starts_after_the_correct_line() {
 }
 
 #[test]
-fn dedicated_route_sends_info_immediately_without_compression() {
-    let routes = vec![route("10.0.0.1", 6222)];
-    let off = MeshOptions { compression: Some(Mode::Off), routes, ..options() };
-    let mut harness = Harness::new(off.clone());
+fn solicitor_sends_info_only_for_a_route_that_it_keeps() {
+    let routes = vec![route("10.0.0.1", 6222), route("10.0.0.2", 6222)];
+    let mut harness = Harness::new(MeshOptions {
+        compression: Some(Mode::Off),
+        pool_size: None,
+        routes,
+        ..options()
+    });
     let out = harness.wait(Duration::ZERO);
     let dialed = harness.dialed(&out);
-    assert_eq!(summaries(&dialed[0].1), ["CONNECT"]);
-    assert_eq!(summaries(&dialed[1].1), ["CONNECT", "INFO NM off acc=$SYS"]);
-    let mut harness = Harness::new(MeshOptions { pool_size: None, ..off });
-    let out = harness.wait(Duration::ZERO);
-    assert_eq!(out.len(), 1, "no pool, no accounts");
-    let (conn, out) = harness.dialed(&out).remove(0);
-    assert_eq!(summaries(&out), ["CONNECT", "INFO NM off"]);
-    assert_eq!(summaries(&harness.info(conn, &info("NX"))), ["joined NX", "register Unpooled"]);
+    assert!(dialed.iter().all(|(_, out)| summaries(out) == ["CONNECT"]));
+    let out = summaries(&harness.info(dialed[0].0, &info("NX")));
+    assert_eq!(out, ["INFO NM off", "joined NX", "register Unpooled", "PING"]);
+    assert_eq!(summaries(&harness.info(dialed[1].0, &info("NX"))), ["close Duplicate Route"]);
 }
 
 #[test]
@@ -238,7 +238,7 @@ fn older_duplicate_route_to_nats_server_is_kept() {
 #[test]
 fn smaller_server_id_wins_simultaneous_dials() {
     for (id, expected) in [
-        ("NA", vec!["close Duplicate Route", "register Pool(0)"]),
+        ("NA", vec!["close Duplicate Route", "register Pool(0)", "PING"]),
         ("NZ", vec!["close Duplicate Route"]),
     ] {
         let routes = vec![route("10.0.0.1", 6222)];
@@ -276,8 +276,7 @@ fn full_pool_rejects_extra_routes_without_redialling() {
     // The surviving routes inherit the responsibility for redialling.
     let out = harness.handle(RouteEvent::Closed { conn, reason: R::ClientClosed });
     assert!(out.is_empty());
-    assert!(harness.wait(Duration::from_millis(999)).is_empty());
-    assert_eq!(summaries(&harness.wait(Duration::from_millis(200))), ["dial 10.0.0.1:6222"]);
+    assert_eq!(summaries(&harness.wait(Duration::ZERO)), ["dial 10.0.0.1:6222"]);
 }
 
 #[test]
@@ -402,7 +401,7 @@ fn new_peer_is_gossiped_according_to_gossip_mode() {
     assert!(out.contains(&"INFO NX gossip=2".to_owned()), "{out:?}");
     let third = harness.connected(3);
     let out = summaries(&harness.info(third, &info("NZ")));
-    assert_eq!(out[2..], ["INFO NZ gossip=2", "INFO NZ gossip=1"]);
+    assert_eq!(out[3..], ["INFO NZ gossip=2", "INFO NZ gossip=1"]);
 }
 
 #[test]
@@ -558,9 +557,10 @@ fn rejection_by_gossiped_peer_backs_off() {
         let ip = "nats-route://10.0.0.2:6222/".to_owned();
         let out = harness.info(conn, &RouteInfo { ip, auth_required: true, ..info("NY") });
         let dials = count_rejected_dials(harness, out, silently);
-        // After 1, 2, 4, 8, 16 seconds and then each 30; for the pool, and for the system account.
+        // Five quick retries, then after 1, 2, 4, 8 and 16 seconds, and then every 30; for the
+        // pool, and for the system account.
         let lanes = if pool_size.is_some() { 2 } else { 1 };
-        let expected = 20 * lanes..=25 * lanes;
+        let expected = 20 * lanes..=35 * lanes;
         assert!(expected.contains(&dials), "{pool_size:?}, {silently}: {dials}");
     }
 }

@@ -21,6 +21,7 @@ use ringmesh_base::stats::Counters;
 
 use super::account_stats::AccountStats;
 use super::inventory::Inventory;
+use super::mesh::{Member, MemberState, MeshView};
 use super::subsz::{self, Subsz};
 use super::varz::Varz;
 use super::{ContentType, HttpReply, LIST_DEFAULT};
@@ -43,8 +44,8 @@ pub(super) struct Scrape<'a> {
     pub(super) services: &'a [ServiceReport],
     /// Whether clients are served.
     pub(super) healthy: bool,
-    /// The number of missing routes; `None` outside a cluster.
-    pub(super) missing_links: Option<usize>,
+    /// The other servers; `None` outside a cluster.
+    pub(super) mesh: Option<&'a MeshView>,
     /// `metrics_prefix`.
     pub(super) prefix: Option<String>,
     /// The time.
@@ -61,6 +62,7 @@ impl Scrape<'_> {
         self.endpoint(&mut text, "gnatsd_subsz", &subsz);
         self.connz(&mut text);
         self.routez(&mut text);
+        self.mesh(&mut text);
         self.accstatz(&mut text);
         self.healthz(&mut text);
         self.jetstream.write(&mut text, self.server_id, self.server_name);
@@ -149,10 +151,6 @@ impl Scrape<'_> {
         self.string(text, "gnatsd_routez", "server_id", self.server_id);
         self.string(text, "gnatsd_routez", "server_name", self.server_name);
         self.gauge(text, MetricName::new("gnatsd_routez_num_routes"), "num_routes", &open);
-        if let Some(missing) = self.missing_links {
-            let help = "Expected routes that are not connected.";
-            self.gauge(text, MetricName::new("ringmesh_mesh_missing_links"), help, &missing);
-        }
         let routes: Vec<_> = self.reports.iter().flat_map(|report| &report.routes).collect();
         if routes.is_empty() {
             return;
@@ -190,6 +188,34 @@ impl Scrape<'_> {
                 ];
                 family.sample(&Labels::new(&labels), of(route, self.clocks.now));
             }
+        }
+    }
+
+    /// Writes the state of the routes to each other server.
+    fn mesh(&self, text: &mut Text) {
+        let Some(mesh) = self.mesh else { return };
+        let name = MetricName::new("ringmesh_mesh_missing_links");
+        self.gauge(text, name, "Expected routes that are not connected.", &mesh.missing_links());
+        if mesh.members.is_empty() {
+            return;
+        }
+        // Only the id tells two servers behind one URL apart, and only the URL two unreached ones.
+        let labels = |Member { id, name, url, .. }: &Member| {
+            self.labels(&[("remote_id", id), ("remote_name", name), ("url", url)])
+        };
+        let name = MetricName::new("ringmesh_mesh_peer_state");
+        let mut family = text.gauge(name, "1 for the state of the routes to a server.");
+        for member in &mesh.members {
+            for state in MemberState::ALL {
+                let labels = labels(member).with(&[("state", state.as_str())]);
+                family.sample(&labels, u8::from(member.state == state));
+            }
+        }
+        let name = MetricName::new("ringmesh_mesh_peer_state_seconds");
+        let mut family =
+            text.gauge(name, "How long the routes to a server have been in their state.");
+        for member in &mesh.members {
+            family.sample(&labels(member), self.clocks.now.since(member.since).as_secs_f64());
         }
     }
 

@@ -12,7 +12,7 @@ use ringmesh_proto::route_info::SubjectRules;
 use serde_json::{Value, json};
 
 use super::{FakeServer, Running, at, server, subscription};
-use crate::{Member, MeshView, RouteRules};
+use crate::{Member, MemberState, MeshView, RouteRules};
 
 /// The keys of nats-server's responses in a two-server cluster, in order.
 const ROUTEZ_KEYS: &[&str] =
@@ -143,16 +143,9 @@ fn clustered() -> FakeServer {
             ..ShardReport::default()
         },
     ]);
-    let member = |name: &str, actual, missing| Member {
-        name: name.into(),
-        expected: actual + missing,
-        actual,
-        missing,
-        ..Member::default()
-    };
     let remote = RouteRules { import: rules(&["foo.>"]), export: rules(&[">"]) };
     server.mesh = Some(MeshView {
-        members: vec![member("b", 3, 1), member("", 0, 4)],
+        members: vec![member("b", 3, MemberState::Partial), member("", 0, MemberState::Unreached)],
         own_rules: RouteRules { import: rules(&["a"]), export: rules(&["b"]) },
         remote_rules: [7, 8, 9].map(|rid| (rid, remote.clone())).into(),
     });
@@ -172,6 +165,22 @@ fn clustered() -> FakeServer {
     });
     server.info.accounts.push("A".into());
     server
+}
+
+/// A member that should have four routes, and has been in its state for ten seconds.
+fn member(name: &str, actual: usize, state: MemberState) -> Member {
+    Member {
+        id: if name.is_empty() { String::new() } else { format!("N{name}") },
+        name: name.into(),
+        ringmesh: false,
+        expected: 4,
+        actual,
+        missing: 4 - actual,
+        lame_duck: false,
+        url: "u".into(),
+        state,
+        since: route(7, name, None, None).last_activity,
+    }
 }
 
 #[test]
@@ -222,13 +231,42 @@ fn routes_report_compression_ratio_and_cost() {
 fn routez_reports_missing_routes() {
     let routez = Running::start(clustered()).json("/routez");
     assert_eq!(routez["missing_links"], 5);
-    let member = |name: &str, expected: u64, actual: u64| {
+    let since = &routez["routes"][0]["last_activity"];
+    let member = |id: &str, name: &str, actual: u64, state: &str| {
         json!({
-            "id": "", "name": name, "ringmesh": false, "expected": expected, "actual": actual,
-            "missing": expected - actual, "lame_duck": false, "url": "",
+            "id": id, "name": name, "ringmesh": false, "expected": 4, "actual": actual,
+            "missing": 4 - actual, "lame_duck": false, "url": "u", "state": state, "since": since,
         })
     };
-    assert_eq!(routez["mesh"], json!([member("b", 4, 3), member("", 4, 0)]));
+    let expected = json!([member("Nb", "b", 3, "partial"), member("", "", 0, "unreached")]);
+    assert_eq!(routez["mesh"], expected);
+}
+
+#[test]
+fn healthz_fails_on_request_while_no_peer_is_reached() {
+    use MemberState as S;
+    let working = || route(7, "b", Some(0), None);
+    let silent = || RouteReport { suspected_since: Some(working().start), ..working() };
+    for (routes, states, state, status) in [
+        (vec![], vec![], None, "ok"),
+        (vec![working()], vec![S::Connected, S::Disconnected], Some("connected"), "ok"),
+        (vec![working(), silent()], vec![S::Connected], Some("suspected"), "ok"),
+        (vec![silent(), silent()], vec![S::Connected], Some("suspected"), "unavailable"),
+        (vec![], vec![S::Disconnected, S::Unreached], Some("disconnected"), "unavailable"),
+        // The peer is about to reject this route.
+        (vec![working()], vec![S::Unreached], Some("unreached"), "unavailable"),
+    ] {
+        let actual = routes.len();
+        let mut server = server(vec![ShardReport { routes, ..ShardReport::default() }]);
+        let members = ["b", "c"].into_iter().zip(&states);
+        let members = members.map(|(name, state)| member(name, actual, *state)).collect();
+        server.mesh = Some(MeshView { members, ..MeshView::default() });
+        let running = Running::start(server);
+        assert_eq!(running.json("/routez")["mesh"][0]["state"].as_str(), state);
+        let body = running.get("/healthz?peers=true").body;
+        assert!(body.contains(&format!("{status:?}")), "{states:?} {state:?}: {body}");
+        assert_eq!(running.json("/healthz")["status"], "ok");
+    }
 }
 
 #[test]
@@ -288,6 +326,10 @@ fn metrics_of_routes_have_the_exporters_names() {
     check(r#"gnatsd_routez_route_uptime_seconds{server_id="NID",rid="8"} 100"#);
     check(r#"gnatsd_routez_route_out_msgs{server_id="NID",rid="7"} 2"#);
     check(r#"ringmesh_mesh_missing_links{server_id="NID"} 5"#);
+    let peer = r#"server_id="NID",remote_id="Nb",remote_name="b",url="u""#;
+    check(&format!(r#"ringmesh_mesh_peer_state{{{peer},state="partial"}} 1"#));
+    check(&format!(r#"ringmesh_mesh_peer_state{{{peer},state="connected"}} 0"#));
+    check(&format!("ringmesh_mesh_peer_state_seconds{{{peer}}} 10"));
     check(r#"ringmesh_route_pending_bytes{rid="8",remote_name="b",pool_index="0",account=""} 7"#);
     check(
         r#"ringmesh_route_rtt_seconds{rid="9",remote_name="b",pool_index="",account="A"} 0.000459"#,

@@ -94,6 +94,12 @@ function serverState(answer, health) {
   return health.status === "ok" ? state("good", "healthy") : state("warn", "unhealthy", `is unhealthy: ${health.error ?? health.status}`);
 }
 
+// nats-server reports no state, and lists only the peers that are connected.
+function pairState({ state: name = "connected", missing, expected }) {
+  if (name === "connected") return state("good", name);
+  return state("bad", name === "partial" ? `${missing} of ${expected} missing` : name);
+}
+
 // The servers, and through its methods everything on them, as of one rendering.
 export class Cluster {
   // Health checks and totals visit every stream, and on a follower every consumer.
@@ -161,11 +167,8 @@ export class Cluster {
       return peers.map((peer) => {
         const own = routes.filter((route) => route.remote_id === peer.id);
         const traffic = (field) => sum(own, (route) => rate(answer, before.get(route.rid)?.[field], route[field]));
-        // A route whose packets are dropped stays open until its keepalive times out.
-        const silence = Math.max(0, ...own.map((route) => parseDuration(route.ringmesh?.silence) || 0));
-        const problem = (peer.missing > 0 && `${peer.missing} of ${peer.expected} missing`) || (silence > 0 && `silent for ${duration(silence)}`);
         return {
-          peer: peer.name || peer.url, state: problem ? state("bad", problem) : state("good", "connected"),
+          peer: peer.name || peer.url, state: pairState(peer), stateSeconds: (Date.parse(answer.data.now) - Date.parse(peer.since)) / 1000,
           connections: own.length, rtt: Math.min(...own.map((route) => parseDuration(route.rtt)).filter(Number.isFinite)),
           pending: sum(own, (route) => route.pending_size), sent: traffic("out_msgs"), bytesSent: traffic("out_bytes"),
           compression: own[0]?.compression,

@@ -140,6 +140,7 @@ export function routeTable(rows, options) {
     serverColumn("From"),
     text("To", "peer", (row) => row.peer),
     STATE,
+    number("For", "since", (row) => row.stateSeconds, age, { help: "How long the routes have been in this state" }),
     number("Round trip", "rtt", (row) => row.rtt, duration),
     number("Connections", "connections", (row) => row.connections, exact, { hide: 2 }),
     number("Sent/s", "sent", (row) => row.sent, count, { hide: 1 }),

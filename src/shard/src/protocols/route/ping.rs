@@ -24,10 +24,13 @@ const FIRST_PING: Duration = Duration::from_secs(1);
 
 impl RouteDriver<'_> {
     /// Handles PING. The PONG waits until all shards have processed the preceding operations.
+    ///
+    /// It also waits until the route has been sent all existing interest, as with nats-server. A
+    /// starting peer takes it as the sign that it may greet its clients.
     pub(super) fn on_ping(&mut self, slot: ConnSlot) -> Result<(), Disconnect> {
         let Some(route) = self.conns.sessions.route_mut(slot) else { return Ok(()) };
         let concerned = std::mem::take(&mut route.publisher.touched_shards);
-        if concerned.is_empty() && route.pongs.is_empty() {
+        if concerned.is_empty() && route.pongs.is_empty() && !route.interest.is_syncing() {
             return self.send_pong(slot);
         }
         if route.pongs.len() >= PINGS_MAX {
@@ -61,6 +64,15 @@ impl RouteDriver<'_> {
         let Some(route) = self.conns.sessions.route_mut(slot) else { return };
         if let Some(waiting) = route.pongs.iter_mut().find(|waiting| waiting.contains(from)) {
             waiting.remove(from);
+        }
+        self.send_due_pongs(slot);
+    }
+
+    /// Sends the deferred PONGs that no longer wait for anything.
+    pub(super) fn send_due_pongs(&mut self, slot: ConnSlot) {
+        let Some(route) = self.conns.sessions.route_mut(slot) else { return };
+        if route.interest.is_syncing() {
+            return;
         }
         let ready = route.pongs.iter().take_while(|waiting| waiting.is_empty()).count();
         route.pongs.drain(..ready);

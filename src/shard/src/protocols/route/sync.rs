@@ -47,6 +47,7 @@ impl RouteDriver<'_> {
             match progress {
                 SyncProgress::Pending => self.peers.routes.syncing.push_back(token),
                 SyncProgress::Complete { rounds } => {
+                    self.send_due_pongs(slot);
                     for round in rounds {
                         send_ping(self.cx, self.conns, slot, Some(round));
                     }

@@ -3,6 +3,7 @@ use std::sync::Arc;
 use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::{AccountId, ConnSlot};
 use ringmesh_conn::EngineOptions;
+use ringmesh_conn::peer::SYNC_BATCH_SIZE;
 use ringmesh_conn::route::{Registration, RouteCommand, RouteEvent, RouteLane};
 use ringmesh_ring::Token;
 use ringmesh_routing::outbound::LinkKind;
@@ -85,6 +86,21 @@ fn a_route_learns_the_interest_from_before_and_after_its_registration() {
 
     rig.client_sends(client, "SUB jobs workers 2\r\nUNSUB 1\r\n").unwrap();
     assert_eq!(rig.output(route), "RS+ $G jobs workers 1\r\nRS- $G before\r\n");
+}
+
+#[test]
+fn a_pong_follows_all_existing_interest() {
+    let (mut rig, token) = accepted();
+    let count = 2 * SYNC_BATCH_SIZE + 1;
+    let client = quiet_client(&mut rig, "");
+    for sid in 0..count {
+        rig.client_sends(client, &format!("SUB s{sid} {sid}\r\n")).unwrap();
+    }
+    let route = register(&mut rig, token);
+    rig.route_sends(route, "PING\r\n").unwrap();
+    (0..2).for_each(|_| rig.route().continue_sync());
+    let output = rig.output(route);
+    assert_eq!(output.lines().position(|line| line == "PONG"), Some(count));
 }
 
 #[test]
