@@ -48,12 +48,10 @@ pub enum ReadState {
 /// Why a connection is paused.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PauseReason {
-    /// It fills a link to another server, or all its recent recipients lag and one is full.
-    SlowRecipients,
+    /// It adds too much to a full queue: a link's, JetStream's, or that of a slow client.
+    Held,
     /// The mailboxes of these other shards are full.
     FullMailboxes(ShardSet),
-    /// The JetStream queue that it publishes to is above its high-water mark.
-    JetStreamBacklog,
     /// The connection has changed interest faster than the other shards apply it.
     InterestBacklog,
     /// The connection's last message was expensive to match, so it waits until this time.

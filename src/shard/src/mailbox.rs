@@ -316,9 +316,6 @@ impl Engine {
             ShardMessage::Recipients { publisher, all_lag } => {
                 self.flow_control().on_shard_recipients(from, publisher, all_lag);
             }
-            ShardMessage::Throttle { publisher, is_throttled } => {
-                self.flow.backpressure.set_throttled(publisher, is_throttled);
-            }
             ShardMessage::Hold { publisher, cause, is_held } => {
                 self.flow_control().on_hold(from, publisher, cause, is_held);
             }

@@ -93,13 +93,6 @@ pub enum ShardMessage {
         /// Whether none of them keeps up.
         all_lag: bool,
     },
-    /// A publisher must wait for its account's JetStream queue, or may continue.
-    Throttle {
-        /// A connection of the receiving shard.
-        publisher: Token,
-        /// Whether the publisher must wait.
-        is_throttled: bool,
-    },
     /// A publisher has added too much to a full queue of the sending shard, or may continue.
     Hold {
         /// A connection of the receiving shard, or the token of the server's own messages.
@@ -133,6 +126,8 @@ pub enum HoldCause {
     Slowest,
     /// An account's backlog on a link to another server. The publisher waits in any case.
     Link(ConnSlot, AccountId),
+    /// Its account's JetStream queue. A client or leaf node waits in any case.
+    JetStream,
 }
 
 /// Correlates the no-responders reports for one request.

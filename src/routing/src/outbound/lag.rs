@@ -29,8 +29,6 @@ pub struct Lag {
     pub reported: Recipients,
     /// The accounts whose messages the peer server passes on to a link that is at its limit.
     pub held_accounts: Vec<AccountId>,
-    /// The peer server has sent a report, so it also acts on those of this server.
-    pub peer_reports: bool,
 }
 
 impl Lag {

@@ -24,7 +24,7 @@ use ringmesh_base::report::{
 use ringmesh_base::work;
 use ringmesh_jetstream::{JetStream, MessageBus, PublishOutcome, SharedState};
 use ringmesh_ring::{FileOutcome, Time, Token};
-use ringmesh_routing::mailbox::ShardMessage;
+use ringmesh_routing::mailbox::{HoldCause, ShardMessage};
 use ringmesh_routing::router::{Delivered, InterestKey, Message, Requester, WITH_CRLF};
 
 use super::inbox::{Inbox, Ingress};
@@ -446,7 +446,7 @@ impl JetStreamDriver<'_> {
     fn update_backlogs(&mut self, jetstream: &JetStream) {
         self.services.jetstream_host.inbox.set_backlogs(jetstream.backlogs());
         for publisher in self.services.jetstream_host.inbox.take_released() {
-            self.flow_control().notify_throttled(publisher, false);
+            self.flow_control().send_hold(publisher, HoldCause::JetStream, false);
         }
     }
 }
@@ -498,16 +498,7 @@ impl FlowControl<'_> {
     /// Makes a publisher wait for the congested queue of `account`.
     pub(crate) fn throttle(&mut self, publisher: PublisherId, account: AccountId) {
         if self.services.jetstream_host.inbox.throttle(publisher, account) {
-            self.notify_throttled(publisher, true);
-        }
-    }
-
-    fn notify_throttled(&mut self, publisher: PublisherId, is_throttled: bool) {
-        let PublisherId { shard, token } = publisher;
-        if shard == self.cx.mail.shard {
-            self.flow.backpressure.set_throttled(token, is_throttled);
-        } else {
-            self.cx.mail.post(shard, ShardMessage::Throttle { publisher: token, is_throttled });
+            self.send_hold(publisher, HoldCause::JetStream, true);
         }
     }
 }

@@ -13,8 +13,8 @@
 //!
 //! A route or gateway is never paused for a recipient. Its holds are passed on in a
 //! [control line](ringmesh_proto::route::Backlog), and the server at its other end pauses the
-//! publishers. A leaf node connection is paused for a link that is at its limit, and for a slow
-//! client if the peer ignores that line.
+//! publishers. A leaf node connection is told about slow clients too, but paused for a link that is
+//! at its limit.
 //!
 //! The other [reasons](PauseReason) here wait for this server, not for a peer:
 //! - The publisher has filled another shard's mailbox. It resumes when that is half empty.
@@ -25,7 +25,7 @@
 //! Invariant: a publisher that has recently fed a recipient that keeps up does not wait for a
 //! client.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use ringmesh_base::ids::{ConnSlot, ShardId, ShardSet};
@@ -56,8 +56,6 @@ pub(crate) struct Backpressure {
     pub(super) feeds: Feeds,
     pub(super) stalls: Stalls,
     pub(crate) holds: Holds,
-    /// The publishers of this shard that the JetStream inbox has throttled and not yet released.
-    throttled: BTreeSet<Token>,
     checked_at: Time,
     /// A lagging recipient has made progress in this turn.
     has_progress: bool,
@@ -76,7 +74,6 @@ impl Backpressure {
             feeds: Feeds::default(),
             stalls: Stalls::default(),
             holds: Holds::default(),
-            throttled: BTreeSet::new(),
             checked_at: now,
             has_progress: false,
             reached_shards: ShardSet::NONE,
@@ -118,22 +115,7 @@ impl Backpressure {
         self.has_progress = true;
     }
 
-    /// Pauses a publisher after its next message, or lets it resume.
-    pub(crate) fn set_throttled(&mut self, publisher: Token, is_throttled: bool) {
-        if is_throttled {
-            self.throttled.insert(publisher);
-        } else {
-            self.throttled.remove(&publisher);
-            self.note_progress();
-        }
-    }
-
-    /// Whether the JetStream inbox has throttled a publisher.
-    pub(super) fn is_throttled(&self, publisher: Token) -> bool {
-        self.throttled.contains(&publisher)
-    }
-
-    /// Whether a connection of this shard is paused for its recipients, or has been lately.
+    /// Whether a connection of this shard is paused by a hold, or has been lately.
     pub(super) fn is_paced(&self, shard: ShardId, token: Token, now: Time) -> bool {
         let held_at = self.feeds.get(PublisherId { shard, token }).and_then(|feed| feed.held_at);
         held_at.is_some_and(|at| now - at < PACED_FOR)
@@ -178,23 +160,21 @@ impl Backpressure {
         }
     }
 
-    /// Whether a connection of this shard has to wait for its recipients.
+    /// Whether a hold pauses a connection of this shard.
     pub(super) fn must_wait(&mut self, token: Token, queues: &Queues<'_>) -> bool {
-        let mut holds = self.holds.of(token).peekable();
+        // Pausing a route or gateway for one account would stall the others.
         let session = queues.sessions.get(ConnSlot::of(token));
-        if holds.peek().is_none() || session.is_none_or(|it| it.kind.profile().is_multiplexed) {
+        let Some(session) = session.filter(|session| !session.kind.profile().is_multiplexed) else {
             return false;
-        }
-        let feed = self.feeds.entry(PublisherId { shard: queues.mail.shard, token });
-        let heeds_reports = queues.open_link(token).is_some_and(|link| link.lag.peer_reports);
-        let must_wait = holds.any(|cause| match cause {
-            HoldCause::Link(..) => true,
-            HoldCause::Slowest => !heeds_reports && !feed.keeps_up(queues),
-        });
-        if must_wait {
+        };
+        self.holds.of(token).any(|cause| {
+            let feed = self.feeds.entry(PublisherId { shard: queues.mail.shard, token });
+            if cause == HoldCause::Slowest && (session.kind.is_leaf() || feed.keeps_up(queues)) {
+                return false;
+            }
             feed.held_at = Some(queues.now);
-        }
-        must_wait
+            true
+        })
     }
 
     /// How a publisher's recipients are doing, if that is news to its shard or server.
@@ -243,9 +223,8 @@ impl Backpressure {
         let Some(publisher) = queues.sessions.publisher(ConnSlot::of(token)) else { return true };
         match publisher.pause_reason() {
             Some(PauseReason::InterestBacklog) => !queues.mail.has_backlog(),
-            Some(PauseReason::JetStreamBacklog) => !self.is_throttled(token),
             Some(PauseReason::FullMailboxes(full)) => queues.full_mailboxes(*full).is_empty(),
-            Some(PauseReason::SlowRecipients) => !self.must_wait(token, queues),
+            Some(PauseReason::Held) => !self.must_wait(token, queues),
             Some(
                 PauseReason::Cooldown(_)
                 | PauseReason::RateLimit { .. }
@@ -295,7 +274,7 @@ mod tests {
     fn publishers_are_checked_after_progress_or_a_tick() {
         let mut backpressure = Backpressure::new(Time::ZERO);
         assert!(!backpressure.begin_check(Time::ZERO));
-        backpressure.set_throttled(FIRST, false);
+        backpressure.note_progress();
         assert!(backpressure.begin_check(Time::ZERO));
         assert!(!backpressure.begin_check(Time::ZERO + TICK / 2));
         assert!(backpressure.begin_check(Time::ZERO + TICK));

@@ -46,7 +46,7 @@ pub(super) struct Feed {
     lagging_shards: ShardSet,
     /// The last report to the publisher's shard, or to the publisher if it is a server.
     pub(super) told: Recipients,
-    /// When the publisher last had to wait for a recipient.
+    /// When a hold last paused the publisher.
     pub(super) held_at: Option<Time>,
 }
 

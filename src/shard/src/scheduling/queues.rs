@@ -79,6 +79,8 @@ impl<'a> Queues<'a> {
             _ if self.options.drop_for_slow && source != Source::Internal => Pressure::Low,
             HoldCause::Link(..) => self.of_link(link, account, source),
             HoldCause::Slowest => self.of_slowest(link, account, source),
+            // The JetStream inbox decides about its own holds.
+            HoldCause::JetStream => Pressure::Low,
         }
     }
 

@@ -145,7 +145,7 @@ impl Holds {
 
     /// Whether the JetStream of any account must wait.
     pub(crate) fn blocks_any_jetstream(&self) -> bool {
-        self.0.contains_key(&NO_PUBLISHER)
+        self.of(NO_PUBLISHER).any(|cause| matches!(cause, HoldCause::Link(..)))
     }
 }
 

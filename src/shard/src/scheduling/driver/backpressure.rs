@@ -22,20 +22,13 @@ impl FlowControl<'_> {
         if self.routing.router.load.is_light() && shards.is_empty() {
             return;
         }
-        let publisher = self.publisher_id(slot);
-        if let Some(account) = self.routing.router.load.congested.take() {
-            self.throttle(publisher, account);
+        let congested = self.routing.router.load.congested.take();
+        if let Some(account) = congested {
+            self.throttle(self.publisher_id(slot), account);
         }
-        let Some(client) = self.conns.sessions.get(slot) else {
-            return self.pause_if_mailbox_full(slot);
-        };
-        // Pausing a gateway for one account's streams would stall the other accounts.
-        if self.flow.backpressure.is_throttled(publisher.token)
-            && !client.kind.profile().is_multiplexed
+        if let Some(client) = self.conns.sessions.get(slot)
+            && (self.flow.backpressure.is_assessment_due(&client.publisher) || congested.is_some())
         {
-            return self.pause(slot, PauseReason::JetStreamBacklog);
-        }
-        if self.flow.backpressure.is_assessment_due(&client.publisher) {
             self.assess_recipients(slot);
         }
         if !self.conns.sessions.is_paused(slot) {
@@ -76,7 +69,7 @@ impl FlowControl<'_> {
             if has_low_bandwidth && let Some(link) = self.conns.links.at_mut(slot) {
                 link.receive_mode = ReceiveMode::LowBandwidth;
             }
-            self.pause(slot, PauseReason::SlowRecipients);
+            self.pause(slot, PauseReason::Held);
         }
         if source == Source::Server {
             self.report_to_peer(publisher.token);
@@ -104,20 +97,24 @@ impl FlowControl<'_> {
 
     /// Passes the holds that have begun or ended to the shards of their publishers.
     fn send_holds(&mut self) {
-        let own = self.cx.mail.shard;
-        while let Some((PublisherId { shard, token }, cause, is_held)) =
+        while let Some((publisher, cause, is_held)) =
             self.flow.backpressure.stalls.changes.pop_front()
         {
-            let message = || ShardMessage::Hold { publisher: token, cause, is_held };
-            if token == NO_PUBLISHER {
-                // An account's JetStream runs on every shard.
-                self.cx.mail.post_all(self.cx.mail.others(), message);
-            }
-            if shard == own {
-                self.on_hold(own, token, cause, is_held);
-            } else {
-                self.cx.mail.post(shard, message());
-            }
+            self.send_hold(publisher, cause, is_held);
+        }
+    }
+
+    pub(crate) fn send_hold(&mut self, publisher: PublisherId, cause: HoldCause, is_held: bool) {
+        let PublisherId { shard, token } = publisher;
+        let message = || ShardMessage::Hold { publisher: token, cause, is_held };
+        if token == NO_PUBLISHER && cause != HoldCause::JetStream {
+            // An account's JetStream runs on every shard.
+            self.cx.mail.post_all(self.cx.mail.others(), message);
+        }
+        if shard == self.cx.mail.shard {
+            self.on_hold(shard, token, cause, is_held);
+        } else {
+            self.cx.mail.post(shard, message());
         }
     }
 
@@ -155,17 +152,7 @@ impl FlowControl<'_> {
         let Some(link) = self.conns.links.at_mut(slot) else { return };
         self.flow.backpressure.note_progress();
         match backlog {
-            Backlog::Recipients(report) => {
-                link.lag.reported = report;
-                // The peer pauses a leaf node connection unless it learns that it is heeded.
-                if link.kind.leaf().is_some()
-                    && !std::mem::replace(&mut link.lag.peer_reports, true)
-                {
-                    let publisher = self.publisher_id(slot);
-                    let told = self.flow.backpressure.feeds.entry(publisher).told;
-                    self.conns.send(slot, |out| encode_backlog(out, Backlog::Recipients(told)));
-                }
-            }
+            Backlog::Recipients(report) => link.lag.reported = report,
             Backlog::Hold { account, is_held } => {
                 if let Some(account) = self.cx.options.accounts.find(account)
                     && link.is_multiplexed()
