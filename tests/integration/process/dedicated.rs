@@ -51,7 +51,8 @@ fn a_shard_has_its_cpu_to_itself() {
 #[test]
 fn the_server_polls_only_when_told_to() {
     for (config, polls) in [("", false), ("busy_poll: always", true)] {
-        let broker = Broker::with_config(Kind::Ringmesh { shards: 1 }, config);
+        let config = format!("http: \"127.0.0.1:-1\"\n{config}");
+        let broker = Broker::with_config(Kind::Ringmesh { shards: 1 }, &config);
         let mut client = broker.client();
         for _ in 0..200 {
             client.flush();

@@ -117,7 +117,7 @@ pub struct Flags {
     /// Event loop threads: auto (default), or 1 to 64
     #[arg(long, value_name = "N", value_parser = Shards::parse, help_heading = SERVER)]
     pub(super) shards: Option<Shards>,
-    /// Busy polling: off (default without --shard_cpus), always or a duration
+    /// Busy polling: off (default), always or a duration
     #[arg(long, value_name = "WHEN", value_parser = BusyPoll::parse, help_heading = SERVER)]
     pub(super) busy_poll: Option<BusyPoll>,
     /// Dedicate each of these CPUs to one shard, such as 2-3

@@ -2,9 +2,9 @@
 //!
 //! By default a member is drawn at random. It is *stuck* if its [delay](Load::delay) exceeds 250 ms
 //! and four times the group's usual latency. While the stuck members are a minority, their requests
-//! go to a member that *keeps up*, whose delay is at most 25 ms or twice the usual latency. If there
-//! is none, the stuck member gets the request: it is better that some requests fail than that the
-//! working members collapse.
+//! go to a member that *keeps up*, whose delay is at most 25 ms or twice the usual latency. If
+//! there is none, the stuck member gets the request: it is better that some requests fail than that
+//! the working members collapse.
 
 use std::time::Duration;
 
@@ -53,7 +53,7 @@ impl Health {
     pub(super) fn measure(&mut self, latency: Duration, may_have_queued: bool) {
         let usual = self.usual.unwrap_or(latency);
         let latency = if may_have_queued { latency.min(usual) } else { latency };
-        // A request and its response can share a turn, and an estimate of zero must be able to grow.
+        // A request and its response can share a turn, and an estimate of zero must still grow.
         let step = usual / 8 + Duration::from_micros(1);
         self.usual = Some(latency.clamp(usual.saturating_sub(step), usual + step));
     }

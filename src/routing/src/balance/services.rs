@@ -1,8 +1,8 @@
 //! Services: the queue groups that get requests, by account, filter and name.
 //!
-//! A service exists while a member refers to it. Its statistics stay for another minute or two after
-//! the group has become empty, so that they survive a restart of its members and are scraped once
-//! more.
+//! A service exists while a member refers to it. Its statistics stay for another minute or two
+//! after the group has become empty, so that they survive a restart of its members and are scraped
+//! once more.
 
 use std::collections::BTreeMap;
 use std::hash::BuildHasher;

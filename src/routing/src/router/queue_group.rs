@@ -278,7 +278,7 @@ impl Publication<'_> {
             return (drawn, None);
         }
         let is_visible = |chosen: &Chosen| chosen.client.is_some() || balanced.sees_remote_response;
-        // A lone shard or server has no alternative, and the member's own shard keeps the statistics.
+        // A lone shard or server has no alternative, and the member's shard keeps the statistics.
         let is_lone_hop = drawn.client.is_none() && groups.members(queue).nth(1).is_none();
         if !is_visible(&drawn) || is_lone_hop {
             return (drawn, None);
