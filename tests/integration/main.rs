@@ -28,6 +28,7 @@ mod older_peers;
 mod process;
 mod protocol;
 mod queue_groups;
+mod resumption;
 mod service_latency;
 mod shards;
 mod tls;

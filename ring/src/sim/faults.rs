@@ -42,6 +42,8 @@ pub struct Faults {
     pub reset: u32,
     /// A connection becomes half-open: all further packets are dropped.
     pub vanish: u32,
+    /// [`reset`](Self::reset) and [`vanish`](Self::vanish) hit only connections between servers.
+    pub spares_peers: bool,
     /// A dial is refused although there is a listener.
     pub connect_refused: u32,
     /// A SYN is lost.
@@ -104,6 +106,7 @@ impl Faults {
         accept_ends: 0,
         reset: 0,
         vanish: 0,
+        spares_peers: false,
         connect_refused: 0,
         connect_silent: 0,
         spurious_wake: 0,

@@ -134,7 +134,9 @@ impl SimRing {
 
     /// Ends the server's process: the kernel closes all its sockets. Its rings turn no more.
     pub fn kill(&self) {
-        self.world.write().bring_down(self.server, false);
+        let mut world = self.world.write();
+        world.servers[self.server].is_killed = true;
+        world.bring_down(self.server, false);
     }
 
     /// Simulates a power failure. Peers are not notified, and the server's rings stop.

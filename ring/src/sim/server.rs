@@ -22,6 +22,8 @@ use crate::{
 pub(super) struct Server {
     pub(super) ip: IpAddr,
     pub(super) is_up: bool,
+    /// Its process was killed. The host is still there, and refuses connections.
+    pub(super) is_killed: bool,
     table: Vec<Option<Descriptor>>,
     /// How far the server's clock has jumped ahead of the world's.
     pub(super) clock_ahead: Duration,
@@ -170,7 +172,7 @@ impl LeasePool for LeaseCount {
 
 impl Server {
     pub(super) const fn new(ip: IpAddr) -> Self {
-        Self { ip, is_up: true, table: Vec::new(), clock_ahead: Duration::ZERO }
+        Self { ip, is_up: true, is_killed: false, table: Vec::new(), clock_ahead: Duration::ZERO }
     }
 
     pub(super) fn listener(&mut self, number: usize) -> Option<&mut Listener> {

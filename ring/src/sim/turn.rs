@@ -529,7 +529,7 @@ impl World {
         let count = if cut { self.network.between(1, max) } else { max };
         leases.take();
         let bytes = self.read(end, count);
-        if self.network.happens(self.options.faults.reset) {
+        if self.happens_to(end, self.options.faults.reset) {
             self.break_connection(end);
         }
         ReadResult::Bytes(Lease::own(bytes, Some(Rc::clone(leases) as _)))
@@ -610,7 +610,7 @@ impl World {
             bytes.extend_from_slice(&slice[..part]);
         }
         self.transmit(end, Packet::Data(bytes));
-        if self.network.happens(self.options.faults.reset) {
+        if self.happens_to(end, self.options.faults.reset) {
             self.break_connection(end);
         }
         count

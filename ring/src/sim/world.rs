@@ -242,7 +242,7 @@ impl World {
     }
 
     fn on_arrive(&mut self, to: EndId) {
-        if self.network.happens(self.options.faults.vanish) {
+        if self.happens_to(to, self.options.faults.vanish) {
             self.vanish(to);
         }
         if self.is_blocked(to) {
@@ -257,6 +257,15 @@ impl World {
             }
         }
         self.pump(to.other());
+    }
+
+    /// Draws whether a fault with this rate hits a connection.
+    pub(super) fn happens_to(&mut self, end: EndId, rate: u32) -> bool {
+        let is_of_server =
+            |end: &End| self.servers.iter().any(|server| server.ip == end.address.ip());
+        self.network.happens(rate)
+            && (!self.options.faults.spares_peers
+                || self.conns[end.conn].ends.iter().all(is_of_server))
     }
 
     /// Silently drops all further packets of a connection.
@@ -447,7 +456,8 @@ impl World {
 
     /// Whether a host is up at `ip`.
     fn is_reachable(&self, ip: IpAddr) -> bool {
-        self.servers.iter().any(|server| server.is_up && server.ip == ip)
+        let latest = self.servers.iter().rfind(|server| server.ip == ip);
+        latest.is_some_and(|server| server.is_up || server.is_killed)
             || self.listeners.keys().any(|address| address.ip() == ip)
     }
 

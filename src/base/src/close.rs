@@ -83,11 +83,15 @@ pub enum CloseReason {
     ProxyNotTrusted,
     /// The connection must come through a proxy.
     ProxyRequired,
+    /// The connection has taken over a session whose previous connection had failed.
+    SessionResumed,
+    /// The connection was to resume a session that has ended, or that is not the peer's.
+    UnknownSession,
 }
 
 impl CloseReason {
     /// Every reason, in order of declaration.
-    pub const ALL: [Self; 37] = [
+    pub const ALL: [Self; 39] = [
         Self::ClientClosed,
         Self::AuthenticationTimeout,
         Self::AuthenticationFailure,
@@ -125,6 +129,8 @@ impl CloseReason {
         Self::Kicked,
         Self::ProxyNotTrusted,
         Self::ProxyRequired,
+        Self::SessionResumed,
+        Self::UnknownSession,
     ];
 
     /// The text that `connz` reports.
@@ -167,6 +173,8 @@ impl CloseReason {
             Self::Kicked => "Kicked",
             Self::ProxyNotTrusted => "Proxy Not Trusted",
             Self::ProxyRequired => "Proxy Required",
+            Self::SessionResumed => "Session Resumed",
+            Self::UnknownSession => "Unknown Session",
         }
     }
 
@@ -196,6 +204,7 @@ impl CloseReason {
             Self::MissingAccount => Some(ErrorText::FailedAccountRegistration),
             Self::CredentialsRevoked => Some(ErrorText::UserAuthenticationRevoked),
             Self::NoRespondersRequiresHeaders => Some(ErrorText::NoRespondersRequiresHeaders),
+            Self::UnknownSession => Some(ErrorText::UnknownSession),
             Self::ClientClosed
             | Self::TlsHandshakeFailure
             | Self::SlowConsumerPendingBytes
@@ -218,7 +227,8 @@ impl CloseReason {
             | Self::MinimumVersionRequired
             | Self::ClusterNamesIdentical
             | Self::Kicked
-            | Self::ProxyNotTrusted => None,
+            | Self::ProxyNotTrusted
+            | Self::SessionResumed => None,
         }
     }
 }
@@ -278,6 +288,10 @@ pub enum ErrorText {
     LeafNodePort,
     /// A client dialled the gateway port.
     GatewayPort,
+    /// A server asked to resume a session that has ended, or that is not its own.
+    UnknownSession,
+    /// A server reported an offset in its session that cannot be right.
+    InvalidSessionOffset,
 }
 
 impl ErrorText {
@@ -318,6 +332,8 @@ impl ErrorText {
             Self::RoutePort => "attempted to connect to route port",
             Self::LeafNodePort => "attempted to connect to leaf node port",
             Self::GatewayPort => "attempted to connect to gateway port",
+            Self::UnknownSession => "Unknown Session",
+            Self::InvalidSessionOffset => "Invalid Session Offset",
         }
     }
 }

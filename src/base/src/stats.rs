@@ -68,6 +68,12 @@ counters! {
     stale_gateways,
     /// Leaf nodes closed as stale connections.
     stale_leafs,
+    /// Times a session with another server has continued on a new connection.
+    sessions_resumed,
+    /// Sessions with other servers that ended while they had no working connection.
+    sessions_abandoned,
+    /// The output of those sessions that was queued, or sent and not acknowledged.
+    session_bytes_abandoned,
     /// Times backpressure has paused a publisher.
     stalled_clients,
     /// Messages that routes, gateways and leaf nodes have dropped as a last resort.

@@ -179,6 +179,9 @@ pub struct Options {
     pub io: Io,
     /// `max_pending_total` (Ringmesh only): maximum pending bytes over all connections.
     pub max_pending_total: u64,
+    /// `resume_window` (Ringmesh only): the longest network fault that a route, gateway or leaf
+    /// node connection to another Ringmesh server outlasts. Zero turns that off.
+    pub resume_window: Duration,
     /// `queue_balance` (Ringmesh only).
     pub queue_balance: QueueBalance,
     /// `sub_barrier` (Ringmesh only).
@@ -378,6 +381,7 @@ impl Default for Options {
             unix_socket: None,
             io: Io::Auto,
             max_pending_total: MEMORY_BYTES_ASSUMED / PENDING_SHARE,
+            resume_window: Duration::from_secs(30),
             queue_balance: QueueBalance::SkipStuck,
             sub_barrier: SubBarrier::Local,
             enforcement: Enforcement::Compatible,

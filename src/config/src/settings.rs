@@ -107,6 +107,7 @@ pub(super) struct Settings {
     pub(super) unix_socket: Option<crate::UnixSocket>,
     pub(super) io: Option<Io>,
     pub(super) max_pending_total: Option<i64>,
+    pub(super) resume_window: Option<Duration>,
     pub(super) queue_balance: Option<QueueBalance>,
     pub(super) sub_barrier: Option<SubBarrier>,
     pub(super) strict_permissions: Option<bool>,
@@ -214,6 +215,7 @@ impl Settings {
             "lame_duck_grace_period",
             self.lame_duck_grace_period,
         )?;
+        options.resume_window = self.resume_window.unwrap_or(options.resume_window);
         if let Some(policy) = self.write_timeout {
             options.write_timeout = policy;
         }

@@ -39,6 +39,10 @@ pub enum Timer {
     Throttled,
     /// Connect timeout.
     Dial,
+    /// A heartbeat, an attempt or the end of the window of a resumable session.
+    Resume,
+    /// Timeout of a connection that was dialled for a resumable session.
+    ResumeAttempt,
     /// A timer of an MQTT session.
     Mqtt(ringmesh_base::mqtt::Timer),
     /// Credential expiry check.

@@ -76,8 +76,13 @@ impl EngineOptions {
             && link.pending_bytes() > self.marks_of(link).high_water_of(link)
     }
 
-    /// Whether a client exceeds `max_pending`, including protocol responses.
+    /// Whether a client exceeds `max_pending`, including protocol responses. A link to a server
+    /// overflows only while it is down.
     pub fn is_overflowed(&self, link: &Link) -> bool {
+        if link.is_down() {
+            let bytes = link.pending_bytes() + link.retained_bytes();
+            return link.closing == Closing::No && bytes >= self.marks_of(link).max;
+        }
         let is_bounded = !link.leads_to_server() && link.closing == Closing::No;
         is_bounded && link.queue.pending_bytes() > self.outbound.max_pending
     }

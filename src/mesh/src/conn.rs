@@ -21,6 +21,8 @@ pub(super) struct Conn {
     pub(super) peer: SocketAddr,
     pub(super) role: Role,
     pub(super) stage: Stage,
+    /// The CONNECT that this server has sent, if it has dialled.
+    pub(super) connect: Option<Box<RouteConnect>>,
     /// The compression mode; `None` until it is negotiated.
     pub(super) compression: Option<Mode>,
     /// The peer's server id; empty until the peer identifies itself.
@@ -73,6 +75,7 @@ impl Conn {
             peer,
             role,
             stage,
+            connect: None,
             compression: None,
             remote_id: String::new(),
             lane: None,

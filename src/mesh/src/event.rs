@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use ringmesh_auth::HashJob;
 use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::ConnId;
-use ringmesh_conn::route::RouteEvent;
+use ringmesh_conn::route::{Redial, RouteEvent};
 use ringmesh_proto::route_info::SubjectRules;
 use ringmesh_transport::Mode;
 
@@ -227,6 +227,8 @@ pub struct Registration {
     pub url: String,
     /// The negotiated compression.
     pub compression: Mode,
+    /// What the shard dials if it has to resume the route.
+    pub redial: Option<Redial>,
 }
 
 /// The accounts that a connection carries.

@@ -6,6 +6,7 @@ use ringmesh_auth::{Credentials, Verdict};
 use ringmesh_base::close::{CloseReason, ErrorText};
 use ringmesh_base::ids::ConnId;
 use ringmesh_proto::leaf_handshake::Version;
+use ringmesh_proto::resume::Request;
 use ringmesh_proto::route_info::{RouteConnect, RouteInfo};
 use ringmesh_transport::Mode;
 
@@ -111,6 +112,11 @@ impl Mesh {
             cluster_dynamic: self.cluster.is_dynamic,
             lnoc: true,
             ln: true,
+            ringmesh_session: if self.options.is_resumable {
+                Request::New.encode()
+            } else {
+                String::new()
+            },
             ..RouteConnect::default()
         };
         let mut bytes = Vec::new();
@@ -119,6 +125,7 @@ impl Mesh {
 
         let mut conn = Conn::new(rid, peer, Role::Solicitor { key, gossip_mode });
         conn.is_retry = is_retry;
+        conn.connect = Some(Box::new(connect));
         self.conns.insert(id, conn);
     }
 
@@ -250,6 +257,11 @@ impl Mesh {
                 connect.gateway
             );
             return Err(Refusal::with(CloseReason::WrongGateway, text));
+        }
+        // The shard now passes the connection to a route that is registered already. The CONNECT
+        // is a copy of that route's, whose generated cluster name may have been replaced since.
+        if matches!(Request::parse(&connect.ringmesh_session), Some(Request::Resume(_))) {
+            return Ok(Next::Continue);
         }
         let theirs = NameClaim { name: &connect.cluster, is_dynamic: connect.cluster_dynamic };
         if theirs.name == RESERVED {

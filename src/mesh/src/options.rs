@@ -62,6 +62,8 @@ pub struct MeshOptions {
     pub client_urls: ClientUrls,
     /// Whether messages may have headers.
     pub headers: bool,
+    /// Whether dialled routes ask for a resumable session.
+    pub is_resumable: bool,
     /// The maximum client payload, in bytes.
     pub max_payload: u32,
     /// Whether JetStream is enabled.

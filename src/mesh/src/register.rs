@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::ConnId;
+use ringmesh_conn::route::Redial;
 use ringmesh_proto::route_info::RouteInfo;
 use ringmesh_ring::Time;
 use ringmesh_transport::Mode;
@@ -14,7 +15,7 @@ use super::conn::{Conn, PoolFallback, Remote, Stage};
 use super::event::{Action, Lane, Registration};
 use super::handshake::Refusal;
 use super::state::{CAP_FENCES, CAP_QUEUES_ONLY, Mesh, REMOTES_MAX, Step};
-use super::target::Endpoint;
+use super::target::{Endpoint, TargetId, TlsName};
 use super::urls::ClientUrls;
 
 impl Mesh {
@@ -295,6 +296,11 @@ impl Mesh {
             configured: conn.is_configured(),
             url,
             compression: conn.compression.unwrap_or(Mode::Off),
+            redial: conn.connect.clone().map(Redial::Resume).or_else(|| {
+                let tls_name =
+                    self.tls_name_for(&TargetId::gossiped(&remote.endpoint), TlsName::Seed);
+                Some(Redial::Probe { address: remote.endpoint.address()?, tls_name })
+            }),
         }
     }
 

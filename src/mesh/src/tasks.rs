@@ -171,5 +171,6 @@ fn session_registration(registration: Registration) -> ringmesh_conn::route::Reg
         solicited: registration.solicited,
         configured: registration.configured,
         compression: registration.compression,
+        redial: registration.redial,
     }
 }

@@ -54,6 +54,8 @@ pub enum MemberState {
     Partial,
     /// A route is open, but the member has stopped responding on it.
     Suspected,
+    /// The connection of a route has failed, and its session waits for a new one.
+    Resuming,
     /// The last route has closed.
     Disconnected,
     /// No server has accepted a route at the member's URL yet.
@@ -61,14 +63,21 @@ pub enum MemberState {
 }
 
 impl MemberState {
-    pub(super) const ALL: [Self; 5] =
-        [Self::Connected, Self::Partial, Self::Suspected, Self::Disconnected, Self::Unreached];
+    pub(super) const ALL: [Self; 6] = [
+        Self::Connected,
+        Self::Partial,
+        Self::Suspected,
+        Self::Resuming,
+        Self::Disconnected,
+        Self::Unreached,
+    ];
 
     pub(super) const fn as_str(self) -> &'static str {
         match self {
             Self::Connected => "connected",
             Self::Partial => "partial",
             Self::Suspected => "suspected",
+            Self::Resuming => "resuming",
             Self::Disconnected => "disconnected",
             Self::Unreached => "unreached",
         }
@@ -76,7 +85,7 @@ impl MemberState {
 
     const fn has_routes(self) -> bool {
         match self {
-            Self::Connected | Self::Partial | Self::Suspected => true,
+            Self::Connected | Self::Partial | Self::Suspected | Self::Resuming => true,
             Self::Disconnected | Self::Unreached => false,
         }
     }
@@ -143,5 +152,6 @@ impl MeshView {
 
 /// Why a registered route carries nothing, and since when.
 fn impairment(route: &RouteReport) -> Option<(MemberState, Time)> {
-    route.suspected_since.map(|since| (MemberState::Suspected, since))
+    let resuming = route.resuming_since.map(|since| (MemberState::Resuming, since));
+    resuming.or_else(|| route.suspected_since.map(|since| (MemberState::Suspected, since)))
 }

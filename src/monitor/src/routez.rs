@@ -194,6 +194,9 @@ struct RouteExtensions {
     /// How long a PING has been outstanding without any input; absent below [`SILENCE_MIN`].
     #[serde(skip_serializing_if = "Option::is_none")]
     silence: Option<String>,
+    /// How long the route has been without a working connection; absent while it has one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    resuming: Option<String>,
 }
 
 impl Route {
@@ -221,13 +224,13 @@ impl Route {
             lists,
             account: report.account.clone(),
             compression: report.compression,
-            ringmesh: RouteExtensions::new(report),
+            ringmesh: RouteExtensions::new(report, clocks),
         }
     }
 }
 
 impl RouteExtensions {
-    fn new(report: &RouteReport) -> Self {
+    fn new(report: &RouteReport, clocks: Clocks) -> Self {
         let wire = &report.wire;
         let sealing = &report.sealing;
         let none = wire.wire_out == 0;
@@ -241,6 +244,7 @@ impl RouteExtensions {
             ns_per_byte: ratio(sealing.nanos, sealing.bytes).rounded(),
             added_delay_us: Float(sealing.delay().as_secs_f64() * 1e6).rounded(),
             silence: (report.silence >= SILENCE_MIN).then(|| duration(report.silence)),
+            resuming: report.resuming_since.map(|since| duration(clocks.now.since(since))),
         }
     }
 }

@@ -158,6 +158,9 @@ pub struct HubConnect {
     /// This server understands messages that are marked as being for queue groups only.
     #[serde(skip_serializing_if = "is_default")]
     pub ringmesh_queues_only: bool,
+    /// The [request](crate::resume::Request) for a resumable session; empty for none.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub ringmesh_session: String,
 }
 
 impl Default for HubConnect {
@@ -185,6 +188,7 @@ impl Default for HubConnect {
             ringmesh_extension: None,
             ringmesh_fences: false,
             ringmesh_queues_only: true,
+            ringmesh_session: String::new(),
         }
     }
 }

@@ -19,6 +19,7 @@
 //! | [`route`] | the operations that routes, leaf nodes and gateways exchange |
 //! | [`route_info`], [`gateway_handshake`] | the handshakes of routes and gateways |
 //! | [`leaf_handshake`], [`hub_handshake`] | inbound and outbound leaf node handshakes |
+//! | [`resume`] | the handshakes of resumable sessions between Ringmesh servers |
 //! | [`mqtt`] | MQTT 3.1.1 packets, topics and stored sessions |
 //! | [`diagnostics`], [`quote`], [`redact`] | logging of peer input: escaped, and without secrets |
 //!
@@ -46,5 +47,6 @@ mod line;
 pub mod mqtt;
 pub mod quote;
 pub mod redact;
+pub mod resume;
 pub mod route;
 pub mod route_info;

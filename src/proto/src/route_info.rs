@@ -227,6 +227,9 @@ pub struct RouteConnect {
     /// Obsolete, and rejected.
     #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
     pub new_account: bool,
+    /// The [request](crate::resume::Request) for a resumable session; empty for none.
+    #[serde(deserialize_with = "lenient", skip_serializing_if = "String::is_empty")]
+    pub ringmesh_session: String,
 }
 
 /// Invalid JSON, which closes the connection without `-ERR`.

@@ -19,6 +19,7 @@
 //! | [`router`] | picks queue group members, applies the forwarding rules, and encodes |
 //! | [`balance`] | steers requests away from the stuck members of a queue group |
 //! | [`outbound`] | queues each connection's bytes, and detects slow recipients |
+//! | [`resume`] | keeps the bytes for another server until it has them, across connections |
 //! | [`mailbox`] | carries messages and interest to the other shards |
 //!
 //! Start reading at [`Router::publish`](router::Router::publish). [`router::repeat`] is the fast
@@ -38,5 +39,6 @@
 pub mod balance;
 pub mod mailbox;
 pub mod outbound;
+pub mod resume;
 pub mod router;
 pub mod sublist;

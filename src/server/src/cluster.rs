@@ -277,6 +277,7 @@ pub(super) fn mesh_options(
         export,
         client_urls: client_urls(options),
         headers: !options.no_header_support,
+        is_resumable: !options.resume_window.is_zero(),
         max_payload: options.max_payload,
         has_jetstream: options.jetstream.is_some(),
         domain: options

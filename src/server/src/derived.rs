@@ -408,6 +408,7 @@ fn routes(options: &Options, tls: Option<Arc<RouteTls>>) -> RouteOptions {
         compression: cluster.compression,
         thresholds: cluster.rtt_thresholds.clone(),
         barrier: options.sub_barrier == SubBarrier::Cluster,
+        resume_window: options.resume_window,
         tls,
     }
 }

@@ -48,6 +48,9 @@ impl Reader<'_> {
         bytes: &[u8],
     ) -> Result<usize, Disconnect> {
         if self.conns.sessions.is_route(slot) {
+            if self.conns.resumptions.is_attempt(slot) {
+                return self.resumer().read_attempt(slot, bytes);
+            }
             return self.route().read_operation(slot, bytes);
         }
         let Some(client) = self.conns.sessions.get(slot) else { return Ok(0) };
@@ -61,6 +64,9 @@ impl Reader<'_> {
         }
         match kind.protocol() {
             Protocol::Client => self.client().read_operation(slot, bytes),
+            Protocol::Leaf | Protocol::Gateway if self.conns.resumptions.is_attempt(slot) => {
+                self.resumer().read_attempt(slot, bytes)
+            }
             Protocol::Leaf => self.leaf().read_operation(slot, bytes),
             Protocol::Gateway => self.gateway().read_operation(slot, bytes),
             Protocol::Mqtt => self.mqtt().read_packet(slot, bytes),
@@ -308,6 +314,8 @@ impl Engine {
             Timer::FirstPing => self.watchdog().on_ping_timer(token, true),
             Timer::Write => self.watchdog().on_write_deadline(token),
             Timer::Linger => self.watchdog().on_linger_timeout(token),
+            Timer::Resume => self.resumer().on_timer(token),
+            Timer::ResumeAttempt => self.closer().close(slot, CloseReason::ReadError.into()),
             Timer::Cooldown => self.flow_control().on_cooldown_end(slot),
             Timer::RateLimit => self.flow_control().on_rate_pause_end(slot),
             Timer::Expiry => self.watchdog().on_expiry_timer(token),
@@ -412,9 +420,12 @@ impl Closer<'_> {
 
     /// Reports a closing connection while its session still exists.
     pub(super) fn on_closing(&mut self, slot: ConnSlot, end: Disconnect) {
-        protocols::route::on_closing(self, slot, end.reason);
         protocols::leaf::on_closing(self, slot, end.reason);
-        protocols::gateway::on_closing(self, slot, end.reason);
+        if !self.conns.resumptions.is_attempt(slot) {
+            protocols::route::on_closing(self, slot, end.reason);
+            protocols::gateway::on_closing(self, slot, end.reason);
+        }
+        self.end_resumable(slot, end.reason);
         peer::set_peer(&mut self.subscriptions(), slot, None);
         if end.reason.is_authentication_failure() {
             self.telemetry.counters.auth_errors += 1;

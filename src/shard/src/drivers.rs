@@ -126,6 +126,12 @@ driver! {
 }
 
 driver! {
+    /// Starts resumable sessions, reads their frames, and keeps them through a fault (`resume`).
+    keeper: SessionKeeper borrows [cx, conns, routing, flow, telemetry, services]
+    calls [flow_control]
+}
+
+driver! {
     /// Publishes messages (`pipeline`, `imports`).
     pipeline: Pipeline borrows [cx, conns, routing, peers, flow, telemetry, services]
     calls [responder, recorder, notifier, trace_recorder, authorizer, subscriptions, flow_control]
@@ -146,7 +152,7 @@ driver! {
 driver! {
     /// Serves routes (`protocols::route`).
     route: RouteDriver borrows [cx, conns, routing, peers, flow, telemetry, services]
-    calls [recorder, dialer, subscriptions, barriers, flow_control, pipeline]
+    calls [recorder, dialer, subscriptions, barriers, flow_control, keeper, pipeline]
 }
 
 driver! {
@@ -177,7 +183,7 @@ driver! {
 driver! {
     /// Sends the outbound queues (`io::flush`).
     writer: Writer borrows [cx, conns, logins, routing, peers, flow, telemetry, services]
-    calls [closer]
+    calls [keeper, closer]
 }
 
 driver! {
@@ -189,15 +195,21 @@ driver! {
 driver! {
     /// Serves leaf node connections (`protocols::leaf`).
     leaf: LeafDriver borrows [cx, conns, logins, routing, peers, flow, telemetry, services]
-    calls [responder, recorder, notifier, subscriptions, barriers, flow_control, pipeline, login,
-           closer]
+    calls [responder, recorder, notifier, subscriptions, barriers, flow_control, keeper, pipeline,
+           login, closer]
 }
 
 driver! {
     /// Serves gateways (`protocols::gateway`).
     gateway: GatewayDriver borrows [cx, conns, logins, routing, peers, flow, telemetry, services]
-    calls [responder, recorder, notifier, subscriptions, barriers, flow_control, pipeline, login,
-           closer]
+    calls [responder, recorder, notifier, subscriptions, barriers, flow_control, keeper, pipeline,
+           login, closer]
+}
+
+driver! {
+    /// Finds a new connection for a resumable session (`resume`).
+    resumer: Resumer borrows [cx, conns, logins, routing, peers, flow, telemetry, services]
+    calls [dialer, keeper, closer, leaf]
 }
 
 driver! {
@@ -216,7 +228,8 @@ driver! {
 driver! {
     /// Decodes input, and passes each operation to the driver of its protocol (`io`).
     reader: Reader borrows [cx, conns, logins, routing, peers, flow, telemetry, services]
-    calls [flow_control, pipeline, route, login, client, closer, leaf, gateway, mqtt, handshaker]
+    calls [flow_control, keeper, pipeline, route, login, client, closer, leaf, gateway, resumer,
+           mqtt, handshaker]
 }
 
 driver! {
@@ -246,6 +259,7 @@ impl Engine {
     watchdog!();
     leaf!();
     gateway!();
+    resumer!();
     mqtt!();
     handshaker!();
     reader!();

@@ -15,6 +15,7 @@
 //! | `protocols` | one driver per protocol, which feeds a state machine of [`ringmesh_conn`] |
 //! | `handshake`, `auth` | connection setup and authentication |
 //! | `io` | reads, writes and closes |
+//! | `resume` | keeps links to other Ringmesh servers through the failure of their connection |
 //! | `scheduling` | the budget of a turn, backpressure and timers |
 //! | `pipeline` | the publish path |
 //! | `imports` | requests, responses and streams that cross accounts |
@@ -49,6 +50,7 @@ mod mailbox;
 mod owners;
 mod pipeline;
 mod protocols;
+mod resume;
 mod scheduling;
 mod subscriptions;
 mod telemetry;
@@ -60,7 +62,7 @@ use std::sync::Arc;
 use std::sync::mpsc::Sender;
 use std::time::Duration;
 
-use ringmesh_base::ids::{AccountId, ShardId};
+use ringmesh_base::ids::{AccountId, ConnSlot, ShardId};
 use ringmesh_base::report::{MessageTrace, ReportRequest, ShardReport};
 use ringmesh_base::secrets::Secrets;
 use ringmesh_base::system::ClientEvent;
@@ -209,7 +211,9 @@ impl Engine {
     /// Handles a completion from the ring.
     pub fn complete(&mut self, completion: Completion) {
         let Completion { token, outcome } = completion;
-        if let Outcome::Received { bytes } = &outcome {
+        if let Outcome::Received { bytes } = &outcome
+            && !self.conns.links.has_framed_input(ConnSlot::of(token))
+        {
             self.flow_control().note_receive(token, bytes.len());
         }
         match outcome {
@@ -259,6 +263,7 @@ impl Engine {
         self.watchdog().enforce_memory_limit();
         self.reader().resume_paused();
         self.reader().rearm_starved();
+        self.resumer().continue_handovers();
         self.notifier().emit_events();
         self.sync_interest();
         self.barriers().ping_for_barriers();
@@ -293,8 +298,9 @@ impl Engine {
             .into_iter()
             .chain([self.services.mqtt.next_deadline(), self.routing.router.balancer.next_sweep()]);
         let timer = deadlines.flatten().min().map_or(LONGEST, |at| at - self.cx.now);
-        let is_polling =
-            self.flow.backpressure.is_awaited() || self.conns.holds_much_memory(&self.cx);
+        let is_polling = self.flow.backpressure.is_awaited()
+            || self.conns.holds_much_memory(&self.cx)
+            || self.conns.resumptions.has_handovers();
         if is_polling { timer.min(scheduling::TICK) } else { timer }
     }
 

@@ -289,6 +289,7 @@ impl Engine {
             ShardMessage::Adopt { socket, peer, kind } => {
                 self.reader().pace(Step::Adopt { socket, peer, kind });
             }
+            ShardMessage::Resume(handover) => self.resumer().on_handover(*handover),
             ShardMessage::Interest(side, interest) => {
                 self.flow.budget.spend_change();
                 self.subscriptions().on_shard_interest(from, side, &interest);

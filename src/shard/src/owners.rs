@@ -33,6 +33,7 @@ use crate::pipeline::no_responders::Requests;
 use crate::protocols::gateway::Gateways;
 use crate::protocols::mqtt::MqttState;
 use crate::protocols::route::Routes;
+use crate::resume::Resumptions;
 use crate::scheduling::backpressure::Backpressure;
 use crate::scheduling::budget::Budget;
 use crate::scheduling::churn::Churn;
@@ -103,6 +104,7 @@ pub(crate) struct Connections {
     pub(crate) accepting: Accepting,
     pub(crate) descriptors: DescriptorGuard,
     pub(crate) dials: Dials,
+    pub(crate) resumptions: Resumptions,
 }
 
 impl Connections {
@@ -119,6 +121,7 @@ impl Connections {
             accepting: Accepting::default(),
             descriptors: DescriptorGuard::default(),
             dials: Dials::default(),
+            resumptions: Resumptions::default(),
         }
     }
 }

@@ -330,6 +330,16 @@ impl Transport {
         Ok(progress)
     }
 
+    /// Takes over the compression and the counts of the connection that this one replaces. Both
+    /// directions start a new S2 stream, whose sender is trusted.
+    pub fn succeed(&mut self, previous: Self) {
+        self.s2 = previous.s2.map(|s2| Box::new(S2 { decoder: Decoder::new(usize::MAX), ..*s2 }));
+        self.counts.wire_in += previous.counts.wire_in;
+        self.counts.protocol_in += previous.counts.protocol_in;
+        self.counts.protocol_out += previous.counts.protocol_out;
+        self.counts.wire_out += previous.counts.wire_out;
+    }
+
     /// Sets the level for subsequent flushes. If `is_adaptive`, a lower level is used while the CPU
     /// cost is not justified. Has no effect without S2.
     pub(crate) fn set_level(&mut self, level: Level, is_adaptive: bool) {

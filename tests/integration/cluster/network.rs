@@ -17,8 +17,11 @@ const FAST_PINGS: &str = "ping_interval: \"1s\"\nping_max: 1";
 
 /// Two nodes; the second dials the first through a relay.
 fn with_relay(layout: &Layout, cluster_lines: &str) -> (Cluster, Relay) {
+    relayed(Plan::new(layout).cluster(cluster_lines))
+}
+
+fn relayed(plan: Plan) -> (Cluster, Relay) {
     let relay = Relay::new();
-    let plan = Plan::new(layout).cluster(cluster_lines);
     let plan = plan.each(|index, node| {
         if index == 1 {
             node.routes = vec![format!("nats://{}", relay.address)];
@@ -173,7 +176,8 @@ fn high_latency_causes_no_loss_or_reordering() {
 #[test]
 fn stalled_route_is_closed_and_reconnects() {
     on_each_layout(2, |layout| {
-        let (cluster, relay) = with_relay(layout, "write_deadline: \"2s\"");
+        let (cluster, relay) =
+            relayed(Plan::new(layout).cluster("write_deadline: \"2s\"").resume_window(1));
         let mut publisher = cluster.client(0);
         let (mut near, mut far) = (cluster.client(0), cluster.client(1));
         near.subscribe("bulk");
@@ -262,14 +266,15 @@ fn producers_wait_for_a_stalled_route() {
 #[test]
 fn silent_route_is_closed_and_reconnects() {
     on_each_layout(2, |layout| {
-        let (cluster, relay) = with_relay(layout, FAST_PINGS);
+        let (cluster, relay) = relayed(Plan::new(layout).cluster(FAST_PINGS).resume_window(1));
+        let routes = [0, 1].map(|node| cluster.route_ids(node));
         for way in [Direction::Out, Direction::Back] {
             relay.set_flow(way, Flow::Drop);
         }
-        for node in 0..2 {
-            let alone = poll(|| cluster.links(node).is_empty().then_some(()));
-            assert!(alone.is_some(), "node {node} still has {:?}", cluster.links(node));
-        }
+        // The first node may dial past the relay before the second has given up its routes.
+        eventually("all routes to close", || {
+            (0..2).all(|node| routes[node].is_disjoint(&cluster.route_ids(node)))
+        });
         // The node that notices first closes, and the other one sees that.
         eventually("the reason in a log", || {
             cluster.nodes.iter().any(|node| node.log().contains("Stale Connection"))
@@ -286,7 +291,7 @@ fn silent_route_is_closed_and_reconnects() {
 fn route_with_a_one_way_partition_is_closed_and_reconnects() {
     on_each_layout(2, |layout| {
         for way in [Direction::Out, Direction::Back] {
-            let (cluster, relay) = with_relay(layout, FAST_PINGS);
+            let (cluster, relay) = relayed(Plan::new(layout).cluster(FAST_PINGS).resume_window(1));
             let routes = [0, 1].map(|node| cluster.route_ids(node));
             relay.set_flow(way, Flow::Drop);
             // The second node redials at once, so it may never be seen without a route.
@@ -319,7 +324,8 @@ fn mesh_recovers_after_a_network_partition() {
         let (plan, switch) = on_a_switch(layout, FAST_PINGS);
         // Implicit routes are dialled only once, so configure those that must recover.
         let everybody = ["{0}", "{1}", "{2}"].map(|address| format!("nats://{address}"));
-        let cluster = plan.each(|_, node| node.routes = everybody.to_vec()).start();
+        let cluster =
+            plan.resume_window(1).each(|_, node| node.routes = everybody.to_vec()).start();
         let mut clients = cluster.clients();
         clients[2].subscribe("news");
         await_interest_all(&mut clients);

@@ -35,7 +35,8 @@ fn behind_relay(layout: &Layout, top: &str) -> (Cluster, Relay) {
             node.cluster = "advertise: \"127.0.0.1:1\"".to_owned();
         }
     });
-    let cluster = plan.launch();
+    // These tests are about routes that are established anew.
+    let cluster = plan.resume_window(0).launch();
     relay.forward_to(cluster.route_address(0));
     cluster.await_full_mesh();
     (cluster, relay)

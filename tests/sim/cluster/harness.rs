@@ -40,6 +40,7 @@ pub struct Cluster {
     pub max_pending: usize,
     pub route_max_pending: usize,
     pub max_pending_total: usize,
+    pub resume_window: Duration,
 }
 
 /// A host, and its server while that is running.
@@ -74,6 +75,7 @@ impl Cluster {
             max_pending: 64 << 20,
             route_max_pending: 512 << 20,
             max_pending_total: 1 << 30,
+            resume_window: RouteOptions::default().resume_window,
         }
     }
 
@@ -170,6 +172,18 @@ impl Cluster {
         }
     }
 
+    /// Begins the graceful shutdown of a server.
+    pub fn stop(&self, node: usize) {
+        let up = self.nodes[node].up.as_ref().expect("a server that is up");
+        up.has_ended.store(true, Relaxed);
+        up.handles.broadcast(|| ShardCommand::End);
+    }
+
+    /// The memory that a server holds for output.
+    pub fn pending_bytes(&self, node: usize) -> usize {
+        self.nodes[node].up.as_ref().map_or(0, |up| up.shared.pending_bytes.load(Relaxed))
+    }
+
     pub fn is_up(&self, node: usize) -> bool {
         self.nodes[node].up.is_some()
     }
@@ -261,11 +275,7 @@ impl Cluster {
         for node in 0..self.shape.nodes {
             self.dials += self.control(node).dials;
         }
-        for up in self.nodes.iter().filter_map(|node| node.up.as_ref()) {
-            up.has_ended.store(true, Relaxed);
-            ShardId::first(self.shape.shards)
-                .for_each(|shard| up.handles.send(shard, ShardCommand::End));
-        }
+        (0..self.shape.nodes).for_each(|node| self.stop(node));
         let has_ended = |sim: &mut Simulation<SimNode>| {
             sim.nodes().all(|node| match node {
                 SimNode::Shard(shard) => {
@@ -336,6 +346,7 @@ impl Cluster {
             },
             headers: true,
             max_payload: 1 << 20,
+            is_resumable: !self.resume_window.is_zero(),
             ..MeshOptions::default()
         };
         let modes = &self.shape.compressions;
@@ -406,6 +417,7 @@ impl Cluster {
                 ping_interval: self.shape.ping_interval,
                 pool_size: self.shape.pool_size.unwrap_or(1),
                 barrier: self.shape.barrier,
+                resume_window: self.resume_window,
                 closes_on_deadline: self.shape.closes_on_deadline,
                 ..RouteOptions::default()
             },

@@ -13,6 +13,7 @@ mod history;
 pub mod node;
 mod plan;
 mod pressure;
+mod resumption;
 mod runs;
 mod scenarios;
 mod slow_routes;

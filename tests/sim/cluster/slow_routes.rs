@@ -55,6 +55,8 @@ impl Pair {
             ..SimOptions::default()
         };
         let mut cluster = Cluster::new(shape, world);
+        // No deadline would end a session before its window does.
+        cluster.resume_window = Duration::ZERO;
         (0..2).for_each(|node| cluster.start(node));
         let client = |cluster: &Cluster, node| {
             let peer = cluster.sim.world().dial(cluster.client_address(node));

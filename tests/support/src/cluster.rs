@@ -51,6 +51,15 @@ impl Plan {
         self.each(|_, node| append(&mut node.top, lines))
     }
 
+    /// Sets the `resume_window` of the Ringmesh nodes, before which no fault closes their routes.
+    pub fn resume_window(self, seconds: u32) -> Self {
+        self.each(|_, node| {
+            if node.kind != Kind::NatsServer {
+                append(&mut node.top, &format!("resume_window: \"{seconds}s\""));
+            }
+        })
+    }
+
     /// Starts the nodes and waits for the full mesh.
     #[track_caller]
     pub fn start(self) -> Cluster {

@@ -122,6 +122,11 @@ impl Relay {
         });
     }
 
+    /// Resets all connections, which loses what is on its way. New ones are forwarded.
+    pub fn reset(&self) {
+        self.control.change(|state| state.streams.drain(..).for_each(|stream| reset(&stream)));
+    }
+
     /// Starts recording.
     pub fn record(&self) {
         self.control.change(|state| state.recording = Some(BTreeMap::new()));
@@ -231,6 +236,12 @@ impl Control {
             }
         }
     }
+}
+
+/// Resets a connection, even while other threads use it.
+pub fn reset(stream: &TcpStream) {
+    // This fails if the other end was faster.
+    let _ = rustix::net::connect_unspec(stream);
 }
 
 /// Writes each chunk when it is due, and closes the socket when the queue ends.

@@ -32,6 +32,8 @@ pub struct RouteReport {
     pub silence: Duration,
     /// Since when the route has been suspected for its silence; `None` if it is not.
     pub suspected_since: Option<Time>,
+    /// When the connection failed, while the route is being resumed.
+    pub resuming_since: Option<Time>,
     /// Bytes queued for the route.
     pub pending_bytes: u64,
     /// Messages that came in.

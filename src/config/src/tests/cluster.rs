@@ -409,6 +409,18 @@ fn conflicting_cluster_options_are_rejected() {
 }
 
 #[test]
+fn resume_window_is_a_duration_or_zero() {
+    check("resume_window: \"5s\"", |o| o.resume_window, Duration::from_secs(5));
+    check("resume_window: 0", |o| o.resume_window, Duration::ZERO);
+    assert_eq!(options("resume_window: \"30s\""), Ok(Options::default()));
+    let output =
+        "x.conf:1:0: resume_window must be a duration such as \"30s\", or 0 to turn it off";
+    for value in ["30", "\"-1s\"", "soon"] {
+        assert_eq!(diagnostics(&format!("resume_window: {value}")), output);
+    }
+}
+
+#[test]
 fn queue_balance_names_a_policy() {
     check("queue_balance: least_requests", |o| o.queue_balance, QueueBalance::LeastRequests);
     check("queue_balance: random", |o| o.queue_balance, QueueBalance::Random);

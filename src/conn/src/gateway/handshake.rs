@@ -9,6 +9,7 @@ use ringmesh_proto::client::ParseError;
 use ringmesh_proto::connect::Connect;
 use ringmesh_proto::encode;
 use ringmesh_proto::gateway_handshake::{GatewayInfo, JetStreamRole};
+use ringmesh_proto::resume::Request;
 use ringmesh_proto::route_info::{MESSAGE_TRACES, RouteConnect};
 use ringmesh_routing::router::Peer;
 
@@ -23,6 +24,8 @@ pub struct Handshake {
     phase: Phase,
     cluster: String,
     server_id: String,
+    /// What the CONNECT of an outbound connection asks of resumable sessions.
+    request: Option<Request>,
 }
 
 #[derive(Debug, Default)]
@@ -117,7 +120,14 @@ impl Handshake {
             cluster: remote.name.clone(),
             server_id: String::new(),
             phase: Phase::Dialled(remote),
+            request: None,
         }
+    }
+
+    /// Asks for a resumable session in the CONNECT that is still to be sent. The shard handles the
+    /// response.
+    pub const fn request_session(&mut self) {
+        self.request = Some(Request::New);
     }
 
     /// The name of the peer's cluster; empty before the CONNECT of an inbound connection.
@@ -267,7 +277,8 @@ impl Handshake {
         self.phase = Phase::Outbound { is_configured: remote.is_configured };
         self.server_id.clone_from(&info.server_id);
         let mut greeting = Vec::new();
-        remote.connect.encode_line(&mut greeting);
+        let ringmesh_session = self.request.map(Request::encode).unwrap_or_default();
+        RouteConnect { ringmesh_session, ..remote.connect.clone() }.encode_line(&mut greeting);
         local.info.encode(&mut greeting);
         greeting.extend_from_slice(encode::PING);
         let boundary = local.info.jetstream_boundary(info);

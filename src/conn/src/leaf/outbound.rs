@@ -18,6 +18,7 @@ use ringmesh_base::close::CloseReason;
 use ringmesh_base::subject::Name;
 use ringmesh_proto::hub_handshake::{HubConnect, HubInfo};
 use ringmesh_proto::leaf_handshake::{LeafConnect, LeafInfo};
+use ringmesh_proto::resume::Request;
 use ringmesh_proto::route::RouteOp;
 use ringmesh_proto::route_info::{MESSAGE_TRACES, SubjectRules};
 use ringmesh_ring::Time;
@@ -109,6 +110,10 @@ pub struct Outbound {
     /// The `Sec-WebSocket-Key` of the upgrade request.
     key: Key,
     reconnect_delay: Option<Duration>,
+    /// What CONNECT asks of resumable sessions.
+    request: Option<Request>,
+    /// The hub's server id; empty until the handshake is complete.
+    hub_id: String,
     urls: Vec<String>,
 }
 
@@ -146,7 +151,27 @@ impl Outbound {
             out.push(Action::RequestUpgrade(handshake.clone(), key));
         }
         let phase = Phase::Dialled { deadline };
-        Self { hub, phase, has_tls, key, reconnect_delay: None, urls: Vec::new() }
+        Self {
+            hub,
+            phase,
+            has_tls,
+            key,
+            request: None,
+            hub_id: String::new(),
+            reconnect_delay: None,
+            urls: Vec::new(),
+        }
+    }
+
+    /// Adds a request for a resumable session to the CONNECT that is still to be sent. The shard
+    /// handles the response.
+    pub const fn request_session(&mut self, request: Request) {
+        self.request = Some(request);
+    }
+
+    /// The hub's server id; empty until the handshake is complete.
+    pub fn hub_id(&self) -> &str {
+        &self.hub_id
     }
 
     pub(super) fn index(&self) -> usize {
@@ -294,6 +319,10 @@ impl Outbound {
         self.phase = if let Phase::Compressed { mode, .. } = self.phase {
             self.send_connect(mode, info, session, view, out);
             Phase::Connecting { deadline }
+        } else if matches!(self.request, Some(Request::Resume(_))) {
+            // The session brings its compression along.
+            self.send_connect(Mode::Off, info, session, view, out);
+            Phase::Connecting { deadline }
         } else {
             let compression =
                 negotiate_with_hub(&self.hub.compression, info, session, view.now, out)?;
@@ -333,6 +362,7 @@ impl Outbound {
             compress_mode: mode.as_str(),
             // A hub that sees JetStream here keeps MQTT sessions from crossing.
             jetstream: view.account.has_local_mqtt_store,
+            ringmesh_session: self.request.map(Request::encode).unwrap_or_default(),
             ..self.hub.connect.clone()
         };
         out.push(Action::send(|bytes| connect.encode(bytes)));
@@ -390,6 +420,7 @@ impl Outbound {
             extension::reconcile_extension(session, view, out)?;
         }
         out.push(Action::PublishConnectEvent);
+        self.hub_id = info.server_id;
         self.phase = Phase::Joined { import: info.import, export: info.export };
         Ok(())
     }

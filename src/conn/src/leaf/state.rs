@@ -24,7 +24,7 @@ use crate::{Disconnect, Session};
 pub struct Leafs {
     /// An inbound connection gets its entry with its first operation.
     inbound: BTreeMap<ConnSlot, Inbound>,
-    /// There is at most one outbound connection per configured remote.
+    /// A configured remote has at most one, and one more while that is being resumed.
     outbound: BTreeMap<ConnSlot, Outbound>,
     /// Sends interest to the connections that have completed their handshake.
     pub advertiser: Advertiser,
@@ -41,6 +41,11 @@ impl Leafs {
     /// The handshake of an outbound connection.
     pub fn outbound(&self, slot: ConnSlot) -> Option<&Outbound> {
         self.outbound.get(&slot)
+    }
+
+    /// The handshake of an outbound connection.
+    pub fn outbound_mut(&mut self, slot: ConnSlot) -> Option<&mut Outbound> {
+        self.outbound.get_mut(&slot)
     }
 
     /// Adds an outbound connection.

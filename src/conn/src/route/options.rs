@@ -30,6 +30,7 @@ impl Default for RouteOptions {
             compression: Mode::Accept,
             thresholds: Vec::new(),
             barrier: false,
+            resume_window: Duration::from_secs(30),
             tls: None,
         }
     }
@@ -64,6 +65,9 @@ pub struct RouteOptions {
     pub thresholds: Vec<Duration>,
     /// A client's PONG waits until its subscriptions have reached the whole cluster.
     pub barrier: bool,
+    /// The longest fault that a link to another Ringmesh server outlasts; zero for none. It applies
+    /// to gateways and leaf nodes too.
+    pub resume_window: Duration,
     /// The TLS configuration, if TLS is enabled.
     pub tls: Option<Arc<RouteTls>>,
 }

@@ -15,6 +15,7 @@ use ringmesh_auth::account::Accounts;
 use ringmesh_base::ids::{AccountId, ShardSet};
 use ringmesh_base::subject;
 use ringmesh_proto::route::pool_index;
+use ringmesh_proto::route_info::RouteConnect;
 use ringmesh_ring::{Time, Token};
 use ringmesh_transport::{Compression, Mode, Transport};
 
@@ -68,6 +69,20 @@ impl SubjectRule {
     }
 }
 
+/// What a resumable route dials after a fault.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Redial {
+    /// This server has dialled the route with this CONNECT, and repeats that at the same address.
+    Resume(Box<RouteConnect>),
+    /// The peer has dialled the route. Its listener tells whether it is still running.
+    Probe {
+        /// The address of that listener.
+        address: SocketAddr,
+        /// The server name to verify, if TLS is used.
+        tls_name: Option<String>,
+    },
+}
+
 /// The parameters that the control plane negotiated for a route.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Registration {
@@ -99,6 +114,8 @@ pub struct Registration {
     pub configured: bool,
     /// How the connection is compressed.
     pub compression: Mode,
+    /// `None` if the peer has dialled the route, and advertises no IP address.
+    pub redial: Option<Redial>,
 }
 
 impl Registration {

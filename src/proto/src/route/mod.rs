@@ -19,6 +19,7 @@ use super::line::{
     Opening, Sizes, TooLong, VerbName, Words, canonical_size, canonical_sizes, find_line_end,
     find_verb, is_blank_or_cr, parse_size, space_after_word,
 };
+use super::resume::SessionLine;
 
 mod backlog;
 mod encode;
@@ -51,6 +52,8 @@ pub enum RouteOp<'a> {
     Ok,
     /// `+OK` with a report, a Ringmesh extension.
     Backlog(Backlog<'a>),
+    /// `+OK SESSION` or `+OK RESUMED`, a Ringmesh extension: see [`resume`](crate::resume).
+    Session(SessionLine),
     /// `-ERR text`, which closes the connection with [`CloseReason::ParseError`].
     Err(&'a [u8]),
     /// `SUB`, `A+` or `A-`, which mean something to clients and gateways only.
@@ -413,7 +416,9 @@ fn operation(verb: Verb, args: &[u8], accounts: bool) -> Result<RouteOp<'_>, Rou
         Verb::Pong => Ok(RouteOp::Pong),
         Verb::Info => Ok(RouteOp::Info(args.trim_ascii())),
         Verb::Connect => Ok(RouteOp::Connect(args.trim_ascii())),
-        Verb::Ok => Ok(backlog::parse(args).unwrap_or(RouteOp::Ok)),
+        Verb::Ok => Ok(backlog::parse(args)
+            .or_else(|| SessionLine::parse(args).map(RouteOp::Session))
+            .unwrap_or(RouteOp::Ok)),
         Verb::Err => Ok(RouteOp::Err(args.trim_ascii())),
         Verb::Ignored => Ok(RouteOp::Ignored),
     }

@@ -23,6 +23,7 @@ use ringmesh_base::subject::{NameBuf, Subject, SubjectBuf};
 use ringmesh_ring::{Doorbell, OwnedSocket, Time, Token};
 use rtrb::{Consumer, Producer, PushError, RingBuffer};
 
+use crate::resume::Handover;
 use crate::router::{
     Delivered, Message, Origin, Peer, Provenance, RemoteTarget, Requester, Traced, WeightedInterest,
 };
@@ -50,6 +51,8 @@ pub enum ShardMessage {
         /// The listener that accepted the connection.
         kind: ListenerKind,
     },
+    /// A new connection for a resumable session of the receiver.
+    Resume(Box<Handover>),
     /// An interest update.
     Interest(Side, WeightedInterest),
     /// An interest change of one leaf node, route or gateway.

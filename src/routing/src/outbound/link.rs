@@ -7,10 +7,12 @@
 //! To *seal* output is to pass it through the connection's [`Transport`]: compression, WebSocket
 //! framing and TLS.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use ringmesh_auth::permissions::Guard;
 use ringmesh_base::ids::{AccountId, ConnSlot};
+use ringmesh_proto::resume::SessionLine;
 use ringmesh_ring::{
     BULK_RECEIVE_BYTES_MAX, Batch, Op, OwnedSocket, RECEIVE_BYTES_MAX, Segment, Socket, Time, Token,
 };
@@ -25,6 +27,7 @@ use super::queue::Queue;
 use super::registered::Eviction;
 use super::shedding::Shedding;
 use super::unacked::Unacked;
+use crate::resume::{Connection, Resumable};
 use crate::router::Adapter;
 use crate::router::fence::Unconfirmed;
 
@@ -101,6 +104,8 @@ pub enum Closing {
     No,
     /// Flushing queued output before shutting down the write side.
     Draining,
+    /// Flushing queued output before the connection is passed to a [`Resumable`] session.
+    Leaving,
     /// The write side is shut down; further input is read and discarded.
     Lingering,
     /// Both sides are shut down; waiting for outstanding completions.
@@ -253,6 +258,8 @@ pub struct Link {
     pub shedding: Option<Box<Shedding>>,
     /// The transport layers.
     pub wire: Wire,
+    /// The session with another Ringmesh server, which outlives the socket and the transport.
+    pub resumable: Option<Box<Resumable>>,
     /// The permissions of a client's user, if it has any.
     pub guard: Option<Box<Guard>>,
     /// The deliveries to report to their consumers if a client disconnects.
@@ -323,6 +330,7 @@ impl Link {
             lag: Lag::default(),
             shedding: None,
             wire: Wire::Plaintext,
+            resumable: None,
             guard: None,
             unacked: None,
             unconfirmed_fences: Unconfirmed::default(),
@@ -383,6 +391,28 @@ impl Link {
     pub fn pending_bytes(&self) -> usize {
         self.queue.pending_bytes()
             + self.account_queues.as_ref().map_or(0, |queues| queues.pending_bytes())
+            + self.resumable.as_deref().map_or(0, Resumable::unsent_bytes)
+    }
+
+    /// Bytes that were sent, and are kept until the peer of a resumable session has them.
+    #[must_use]
+    pub fn retained_bytes(&self) -> usize {
+        self.resumable.as_deref().map_or(0, Resumable::retained_bytes)
+    }
+
+    /// Forgets the oldest [retained](Self::retained_bytes) bytes until they fit `limit` together
+    /// with the pending ones. A link that is down needs them all, and overflows instead.
+    pub fn trim_retained(&mut self, pool: &mut Pool, limit: usize) {
+        let room = limit.saturating_sub(self.pending_bytes());
+        if let Some(resumable) = self.resumable.as_mut().filter(|resumable| !resumable.is_down()) {
+            resumable.trim(pool, room);
+        }
+    }
+
+    /// Whether this is a resumable session whose connection has failed.
+    #[must_use]
+    pub fn is_down(&self) -> bool {
+        self.resumable.as_deref().is_some_and(Resumable::is_down)
     }
 
     /// The number of pending segments. The batch in flight counts as one.
@@ -414,6 +444,7 @@ impl Link {
         self.queue.own_bytes()
             + self.account_queues.as_ref().map_or(0, |queues| queues.own_bytes())
             + self.held_bytes()
+            + self.resumable.as_deref().map_or(0, Resumable::own_bytes)
     }
 
     /// The bytes that the link's [adapter](Adapter::held_bytes) holds outside the queue.
@@ -479,6 +510,7 @@ impl Link {
     pub fn has_work(&self) -> bool {
         self.queue.has_work()
             || self.account_queues.as_ref().is_some_and(|queues| queues.has_work())
+            || self.resumable.as_deref().is_some_and(Resumable::has_work)
     }
 
     /// Records a send of `bytes`; `complete` is false for a short write. Returns whether the
@@ -495,10 +527,10 @@ impl Link {
     /// `queue` is empty, so that control traffic keeps its priority. `clock` times the sealing.
     pub fn refill(&mut self, pool: &mut Pool, clock: &dyn Fn() -> Time) {
         let bandwidth = self.low_bandwidth();
-        let Some(account_queues) = &mut self.account_queues else {
+        if self.account_queues.is_none() {
             return self.seal_and_measure(pool, clock);
-        };
-        if self.queue.has_work() || !account_queues.has_work() {
+        }
+        if self.queue.has_work() || !self.has_work() {
             return;
         }
         let mut segments = pool.list();
@@ -506,7 +538,7 @@ impl Link {
         // The estimated bandwidth is in wire bytes, but the account queues hold plaintext.
         let ratio = self.wire.transport().map_or(1, |transport| transport.compression_ratio());
         let max = bandwidth.map_or(usual, |bandwidth| usual.min(bandwidth.batch_bytes() * ratio));
-        account_queues.take(pool, max, &mut segments);
+        self.dequeue(pool, max, &mut segments);
         if self.wire.transport().is_none_or(|transport| transport.is_passthrough()) {
             return self.append_sealed(pool, segments);
         }
@@ -520,6 +552,30 @@ impl Link {
         }
         if let (Some(transport), Some(before)) = (self.wire.transport_mut(), before) {
             transport.record_compression(ended, before, ended - started);
+        }
+    }
+
+    /// Takes the batch that [`refill`](Self::refill) has prepared.
+    pub fn take_batch(&mut self, pool: &mut Pool) -> Option<Batch> {
+        // A session that awaits the peer's offset frames nothing, and leaves its output in `queue`.
+        let is_unframed = self.resumable.is_some()
+            && self.account_queues.is_none()
+            && !self.queue.has_partial_batch();
+        if is_unframed { None } else { self.queue.take(pool) }
+    }
+
+    /// Moves about `bytes` of the protocol's output to the empty `out`: as it is, or as a frame of
+    /// a resumable session.
+    fn dequeue(&mut self, pool: &mut Pool, bytes: usize, out: &mut Vec<Segment>) {
+        if self.resumable.as_deref().is_none_or(Resumable::takes_output) {
+            match (&mut self.account_queues, self.wire.transport()) {
+                (Some(account_queues), _) => account_queues.take(pool, bytes, out),
+                (None, Some(_)) => _ = self.queue.drain_to(pool, bytes, out),
+                (None, None) => self.queue.drain_batch(pool, out),
+            }
+        }
+        if let Some(resumable) = &mut self.resumable {
+            resumable.frame(pool, bytes, out);
         }
     }
 
@@ -546,17 +602,25 @@ impl Link {
 
     /// Seals a client's next batch. The rest of the queue stays in plaintext.
     fn seal_next(&mut self, pool: &mut Pool) {
-        let Some(transport) = self.wire.transport_mut() else { return };
+        let is_plain = self.wire.transport().is_none();
         // The partial batch is already sealed, and has to be sent before anything is sealed after
         // it.
-        if self.queue.has_partial_batch() {
+        if (is_plain && self.resumable.is_none()) || self.queue.has_partial_batch() {
             return;
         }
         let mut sealed = pool.list();
+        if is_plain {
+            self.dequeue(pool, SEALED_BATCH_BYTES, &mut sealed);
+            return self.queue.prepend(pool, sealed);
+        }
         let mut unsealed = pool.list();
         let mut taken = 0;
-        while taken < SEALED_BATCH_BYTES && self.queue.has_work() {
-            let chunk = self.queue.drain_to(pool, SEALED_CHUNK_BYTES, &mut unsealed);
+        while taken < SEALED_BATCH_BYTES && self.has_work() {
+            self.dequeue(pool, SEALED_CHUNK_BYTES, &mut unsealed);
+            let Some(transport) = self.wire.transport_mut().filter(|_| !unsealed.is_empty()) else {
+                break;
+            };
+            let chunk: usize = unsealed.iter().map(Segment::len).sum();
             let mut block = pool.block(chunk + SEALED_EXTRA_BYTES);
             let slices = unsealed.iter().map(Segment::as_slice);
             // Fails only if the TLS keys are exhausted; then nothing more is sent.
@@ -566,7 +630,8 @@ impl Link {
             sealed.push(Segment::Own(block));
             taken += chunk;
         }
-        let is_last = self.closing != Closing::No && !self.queue.has_work();
+        let is_last = !matches!(self.closing, Closing::No | Closing::Leaving) && !self.has_work();
+        let Some(transport) = self.wire.transport_mut() else { return };
         if is_last || transport.wants_write() {
             let mut block = pool.block(0);
             if is_last {
@@ -623,6 +688,69 @@ impl Link {
         if let Some(account_queues) = &mut self.account_queues {
             account_queues.discard(pool);
         }
+        if let Some(resumable) = &mut self.resumable {
+            resumable.discard(pool);
+        }
+    }
+
+    /// Removes the output that must precede the start of a resumable session: all of it, except
+    /// the messages of a route, which may follow its control lines at any time.
+    pub fn take_plain_lines(&mut self, pool: &mut Pool) -> Vec<u8> {
+        let mut segments = pool.list();
+        self.control_queue().drain_to(pool, usize::MAX, &mut segments);
+        let lines = segments.iter().map(Segment::as_slice).collect::<Vec<_>>().concat();
+        pool.recycle(Batch::new(segments));
+        lines
+    }
+
+    /// Takes the socket and its transport, once they are [leaving](Closing::Leaving) and idle.
+    pub fn take_connection(&mut self, peer: SocketAddr) -> Option<Connection> {
+        if self.is_sending() || self.is_receiving() || self.has_work() {
+            return None;
+        }
+        Some(Connection { socket: self.owned.take()?, peer, wire: std::mem::take(&mut self.wire) })
+    }
+
+    /// Replaces the failed connection of a resumable session, on which nothing may be in flight.
+    /// `line` is sent before compression starts again. Returns the old socket, to be closed.
+    pub fn replace_connection(
+        &mut self,
+        pool: &mut Pool,
+        connection: Connection,
+        line: Option<SessionLine>,
+        now: Time,
+    ) -> Option<OwnedSocket> {
+        debug_assert!(!self.is_sending() && !self.is_receiving(), "a completion would be misread");
+        // What was sealed for the old connection is of no use. The session has its plaintext.
+        if self.account_queues.is_some() {
+            self.queue.discard(pool);
+        } else {
+            self.queue.discard_partial_batch(pool);
+        }
+        let previous = std::mem::replace(&mut self.wire, connection.wire);
+        if let Some(line) = line {
+            let mut block = pool.block(0);
+            line.encode(&mut block);
+            if let Some(transport) = self.wire.transport_mut() {
+                let line = std::mem::take(&mut block);
+                // Fails only if the TLS keys are exhausted; then nothing more is sent.
+                let _ = transport.seal(&mut pool.scratch, [&line[..]], &mut block);
+            }
+            self.queue.prepend(pool, vec![Segment::Own(block)]);
+        }
+        if let Wire::Sealed(previous) = previous {
+            self.wire.add_layers();
+            if let Some(transport) = self.wire.transport_mut() {
+                transport.succeed(*previous);
+            }
+        }
+        self.send = SendState::Idle;
+        self.receive_mode = ReceiveMode::Light;
+        self.refused = false;
+        self.progress_at = now;
+        self.batch_at = now;
+        self.socket = connection.socket.id();
+        self.owned.replace(connection.socket)
     }
 
     /// Whether output is pending and has made progress in the last `within`.
@@ -717,6 +845,14 @@ impl LinkTable {
         self.at(slot).is_some_and(|link| link.closing == Closing::No)
     }
 
+    /// Whether the link in a slot is a resumable session whose input is framed.
+    #[must_use]
+    pub fn has_framed_input(&self, slot: ConnSlot) -> bool {
+        self.at(slot)
+            .and_then(|link| link.resumable.as_deref())
+            .is_some_and(Resumable::has_framed_input)
+    }
+
     /// Borrows a link and the pool for writing, and schedules a flush at the end of the turn.
     /// Returns `None` if the link is closing or gone.
     pub fn writer(&mut self, slot: ConnSlot) -> Option<(&mut Link, &mut Pool)> {
@@ -784,6 +920,9 @@ impl LinkTable {
             link.queue.evict(&mut self.pool, &mut eviction);
             if let Some(account_queues) = &mut link.account_queues {
                 account_queues.evict(&mut self.pool, &mut eviction);
+            }
+            if let Some(resumable) = &mut link.resumable {
+                resumable.evict(&mut self.pool, &mut eviction);
             }
         }
     }

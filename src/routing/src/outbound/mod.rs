@@ -22,6 +22,7 @@ pub use link::{
     SendState, Wire,
 };
 pub use pool::Pool;
+pub(crate) use queue::BATCH_SEGMENTS_MAX;
 pub use queue::{Queue, SHARE_BYTES_MIN};
 pub use registered::{Eviction, RegisteredBlocks, RegisteredCounters};
 pub use shedding::Shedding;

@@ -33,6 +33,8 @@ pub struct Pool {
     large: Vec<Vec<u8>>,
     shared: Vec<Arc<Block>>,
     lists: Vec<Vec<Segment>>,
+    /// Empty blocks, kept for the allocations of their reference counts.
+    thawed: Vec<Arc<Block>>,
     /// The total capacity of the shared blocks in use.
     shared_bytes_in_use: usize,
     /// The source of blocks for large payloads.
@@ -93,6 +95,25 @@ impl Pool {
         };
         self.shared_bytes_in_use += block.capacity();
         block
+    }
+
+    /// Makes a filled block shareable without copying it.
+    pub(crate) fn freeze(&mut self, bytes: Vec<u8>) -> Arc<Block> {
+        let mut block = self.thawed.pop().unwrap_or_else(|| Arc::new(Block::Heap(Vec::new())));
+        *Arc::get_mut(&mut block).expect("a thawed block is unique") = Block::Heap(bytes);
+        self.count(&block);
+        block
+    }
+
+    /// Drops a reference to a [frozen](Self::freeze) block. If it was the last, the memory becomes
+    /// an ordinary block again.
+    pub(crate) fn thaw(&mut self, mut block: Arc<Block>) {
+        let Some(Block::Heap(bytes)) = Arc::get_mut(&mut block) else { return };
+        self.shared_bytes_in_use = self.shared_bytes_in_use.saturating_sub(bytes.capacity());
+        self.recycle_block(std::mem::take(bytes));
+        if self.thawed.len() < LARGE_FREE_MAX {
+            self.thawed.push(block);
+        }
     }
 
     /// Excludes a block from memory accounting until [`count`](Self::count) is called.

@@ -18,7 +18,7 @@ use super::registered::Eviction;
 /// queues would grow while their sockets are writable.
 const BATCH_BYTES_MAX: usize = 1 << 20;
 /// Maximum segments per batch.
-const BATCH_SEGMENTS_MAX: usize = 256;
+pub(crate) const BATCH_SEGMENTS_MAX: usize = 256;
 /// The size from which sharing a block between recipients is cheaper than copying.
 pub const SHARE_BYTES_MIN: usize = 2 << 10;
 
@@ -166,6 +166,17 @@ impl Queue {
         if self.segments.is_empty() {
             return None;
         }
+        let count = self.batch_segments();
+        if count == self.segments.len() {
+            return Some(Batch::new(std::mem::take(&mut self.segments).into()));
+        }
+        let mut list = pool.list();
+        list.extend(self.segments.drain(..count));
+        Some(Batch::new(list))
+    }
+
+    /// How many segments the next batch has.
+    fn batch_segments(&self) -> usize {
         let mut bytes = 0;
         let mut count = 0;
         for segment in &self.segments {
@@ -175,12 +186,17 @@ impl Queue {
             bytes += segment.len();
             count += 1;
         }
-        if count == self.segments.len() {
-            return Some(Batch::new(std::mem::take(&mut self.segments).into()));
+        count
+    }
+
+    /// Moves as much to `out` as one send can take. That may end within a message.
+    pub(crate) fn drain_batch(&mut self, pool: &mut Pool, out: &mut Vec<Segment>) {
+        self.close_tail(pool);
+        for segment in self.segments.drain(..self.batch_segments()) {
+            self.pending_bytes -= segment.len();
+            self.shared_bytes -= shared_len(&segment);
+            out.push(segment);
         }
-        let mut list = pool.list();
-        list.extend(self.segments.drain(..count));
-        Some(Batch::new(list))
     }
 
     /// The minimum number of bytes that [`drain_to`](Self::drain_to) moves.
@@ -259,6 +275,14 @@ impl Queue {
             self.shared_bytes -= pool.recycle(batch);
         } else {
             self.rest = Some(Box::new(batch));
+        }
+    }
+
+    /// Drops the remainder of a partial send, and keeps what follows it.
+    pub(crate) fn discard_partial_batch(&mut self, pool: &mut Pool) {
+        if let Some(rest) = self.rest.take() {
+            self.pending_bytes -= rest.remaining();
+            self.shared_bytes -= pool.recycle(*rest);
         }
     }
 

@@ -108,7 +108,7 @@ pub struct Eviction {
 
 impl Eviction {
     /// Replaces `block` with its copy, if it is registered.
-    pub(super) fn evict(&mut self, pool: &mut Pool, block: &mut Arc<Block>) {
+    pub(crate) fn evict(&mut self, pool: &mut Pool, block: &mut Arc<Block>) {
         if !block.is_registered() {
             return;
         }

@@ -70,7 +70,8 @@ impl Rank {
 /// silently stays until its routes time out, and would swallow its share of the messages. A fence
 /// group has one member, and so no choice.
 pub(super) fn is_avoided(links: &LinkTable, route: ConnSlot, group: &Name) -> bool {
-    links.at(route).is_some_and(|link| link.is_suspected) && !fence::is_group(group)
+    links.at(route).is_some_and(|link| link.is_suspected || link.is_down())
+        && !fence::is_group(group)
 }
 
 impl Router {

@@ -51,7 +51,7 @@ impl Engine {
                 self.dialer().dial_hub(dial, address, hub)
             }
             ShardCommand::AdoptHub { socket, hub } => {
-                self.leaf().on_connected(socket, ringmesh_ring::socket::UNIX_PEER, hub);
+                self.leaf().on_connected(socket, ringmesh_ring::socket::UNIX_PEER, hub, None);
             }
             ShardCommand::CloseHub { index } => self.closer().close_hub(index),
             ShardCommand::DialGateway { dial, address, cluster } => {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ringmesh_base::close::CloseReason;
+use ringmesh_base::ids::ConnSlot;
 use ringmesh_conn::Timer;
 use ringmesh_conn::gateway::{GatewayEvent, RemoteCluster};
 use ringmesh_conn::leaf::{Hub, HubEvent};
@@ -14,6 +15,7 @@ use ringmesh_ring::{Errno, Op, OwnedSocket, Token};
 use crate::drivers::{Closer, Dialer, Handshaker};
 use crate::owners::{Connections, Context};
 use crate::protocols::route::RouteDial;
+use crate::resume::Destination;
 use crate::{NO_CONNECTION, ShardEvent};
 
 /// Pending connection attempts.
@@ -31,11 +33,13 @@ struct Dial {
     target: Target,
     /// The attempt timed out and was already reported as failed.
     timed_out: bool,
+    /// The resumable session that has dialled; `None` if the control plane has.
+    session: Option<Token>,
 }
 
 /// The kind of server that is dialled.
 #[derive(Clone)]
-enum Target {
+pub(crate) enum Target {
     /// Another member of the cluster.
     Route,
     /// A leaf node remote.
@@ -66,17 +70,45 @@ impl Dial {
 
 impl Dialer<'_> {
     pub(crate) fn dial(&mut self, id: u64, address: SocketAddr, tls_name: Option<String>) {
-        self.begin_dial(Dial { id, address, tls_name, target: Target::Route, timed_out: false });
+        self.begin_dial(Dial {
+            id,
+            address,
+            tls_name,
+            target: Target::Route,
+            timed_out: false,
+            session: None,
+        });
     }
 
     pub(crate) fn dial_gateway(&mut self, id: u64, address: SocketAddr, to: Arc<RemoteCluster>) {
         let target = Target::Cluster(to);
-        self.begin_dial(Dial { id, address, tls_name: None, target, timed_out: false });
+        self.begin_dial(Dial {
+            id,
+            address,
+            tls_name: None,
+            target,
+            timed_out: false,
+            session: None,
+        });
     }
 
     pub(crate) fn dial_hub(&mut self, id: u64, address: SocketAddr, hub: Arc<Hub>) {
         let target = Target::Hub(hub);
-        self.begin_dial(Dial { id, address, tls_name: None, target, timed_out: false });
+        self.begin_dial(Dial {
+            id,
+            address,
+            tls_name: None,
+            target,
+            timed_out: false,
+            session: None,
+        });
+    }
+
+    /// Dials the peer of a resumable session.
+    pub(crate) fn dial_for_session(&mut self, session: Token, destination: Destination) {
+        let Destination { address, tls_name, target } = destination;
+        let (id, session) = (self.cx.random.u64(..), Some(session));
+        self.begin_dial(Dial { id, address, tls_name, target, timed_out: false, session });
     }
 
     fn begin_dial(&mut self, dial: Dial) {
@@ -101,8 +133,10 @@ impl Dialer<'_> {
         {
             dial.timed_out = true;
             self.conns.ops.push((token, Op::CancelConnect));
-            let event = dial.failed("i/o timeout");
-            self.cx.emit(event);
+            match dial.session {
+                Some(session) => self.conns.on_attempt_failed(session),
+                None => self.cx.emit(dial.failed("i/o timeout")),
+            }
         }
     }
 }
@@ -115,7 +149,7 @@ impl Closer<'_> {
         if let Some(token) = dial.map(|(at, dial)| dial_token(at, dial.id)) {
             self.dialer().on_dial_timeout(token);
         }
-        if let Some(slot) = self.peers.leafs.slot_of_hub(index) {
+        while let Some(slot) = self.peers.leafs.slot_of_hub(index) {
             self.close(slot, CloseReason::ClientClosed.into());
         }
     }
@@ -126,24 +160,31 @@ impl Handshaker<'_> {
         let Some(dial) = self.conns.dials.0.try_remove((token.index - DIALS) as usize) else {
             return;
         };
+        let session = dial.session;
+        let has_ended = session.is_some_and(|session| {
+            !self.conns.links.is_live(session) || !self.conns.links.is_open(ConnSlot::of(session))
+        });
         match outcome {
-            Ok(socket) if dial.timed_out => self.conns.close_socket(self.cx, socket),
+            Ok(socket) if dial.timed_out || has_ended => self.conns.close_socket(self.cx, socket),
             Ok(socket) => {
                 let address = dial.address;
                 match dial.target.clone() {
-                    Target::Hub(hub) => self.leaf().on_connected(socket, address, hub),
+                    Target::Hub(hub) => self.leaf().on_connected(socket, address, hub, session),
                     Target::Cluster(cluster) => {
-                        self.gateway().on_connected(socket, address, cluster)
+                        self.gateway().on_connected(socket, address, cluster, session)
                     }
                     Target::Route => self.route().on_connected(
                         socket,
                         address,
-                        Some(RouteDial { id: dial.id, tls_name: dial.tls_name }),
+                        Some(RouteDial { id: dial.id, tls_name: dial.tls_name, session }),
                     ),
                 }
             }
             Err(_) if dial.timed_out => {}
-            Err(error) => self.cx.emit(dial.failed(&format!("connect: {error}"))),
+            Err(error) => match session {
+                Some(session) => self.closer().on_dial_failed(session, error),
+                None => self.cx.emit(dial.failed(&format!("connect: {error}"))),
+            },
         }
     }
 }

@@ -259,6 +259,8 @@ pub(crate) const fn status(reason: CloseReason) -> u16 {
         | CloseReason::ClusterNamesIdentical
         | CloseReason::Kicked
         | CloseReason::ProxyNotTrusted
-        | CloseReason::ProxyRequired => 1011,
+        | CloseReason::ProxyRequired
+        | CloseReason::SessionResumed
+        | CloseReason::UnknownSession => 1011,
     }
 }

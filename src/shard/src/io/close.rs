@@ -44,7 +44,8 @@ impl Closer<'_> {
         let has_close_frame =
             link.wire.transport().is_some_and(|transport| transport.has_pending_close());
         let dead = end.reason == CloseReason::WriteError
-            || (end.reason == CloseReason::ReadError && !has_close_frame);
+            || (end.reason == CloseReason::ReadError && !has_close_frame)
+            || link.resumable.as_ref().is_some_and(|session| !session.can_send());
         let slow = matches!(
             end.reason,
             CloseReason::SlowConsumerPendingBytes | CloseReason::SlowConsumerWriteDeadline
@@ -60,8 +61,12 @@ impl Closer<'_> {
             self.conns.tracer(self.cx).error(slot, error);
             self.conns.send_error(slot, error);
         }
+        let leaving = self.conns.leaving(slot, end.reason);
         self.on_closing(slot, end);
         self.remove_session(slot);
+        if let Some(leaving) = leaving {
+            return self.conns.leave(self.cx, leaving);
+        }
         let token = self.conns.links.token(slot);
         let Some((link, pool)) = self.conns.links.with_pool(slot) else { return };
         link.closing = Closing::Draining;

@@ -7,6 +7,7 @@ use ringmesh_base::ids::ConnSlot;
 use ringmesh_conn::EngineOptions;
 use ringmesh_ring::{Batch, Errno, Op, SendMode, Time, Token};
 use ringmesh_routing::outbound::{Closing, Link, SendState};
+use ringmesh_routing::resume::Loss;
 
 use crate::drivers::Writer;
 use crate::io::evict;
@@ -116,10 +117,13 @@ impl Writer<'_> {
 
     fn flush_link(&mut self, slot: ConnSlot, clock: &dyn Fn() -> Time) {
         let token = self.conns.links.token(slot);
-        let Some(link) = self.conns.links.at_mut(slot) else { return };
+        let Some((link, pool)) = self.conns.links.with_pool(slot) else { return };
         link.dirty = false;
         if std::mem::take(&mut link.has_messages) {
             link.active_at = self.cx.now;
+        }
+        if link.resumable.is_some() {
+            link.trim_retained(pool, self.cx.options.marks_of(link).max);
         }
         self.conns.sends.count_pending(link);
         update_lag(link, &self.cx.options, self.cx.now);
@@ -145,6 +149,9 @@ impl Writer<'_> {
         if matches!(link.closing, Closing::Ending | Closing::Gone) {
             return self.closer().advance_closing(slot, false);
         }
+        if link.is_down() {
+            return;
+        }
         if link.awaits_writable() {
             return self.await_writable(token);
         }
@@ -154,7 +161,7 @@ impl Writer<'_> {
         if !is_rest {
             link.batch_at = self.cx.now;
         }
-        let Some(batch) = link.queue.take(pool) else {
+        let Some(batch) = link.take_batch(pool) else {
             if link.closing != Closing::No {
                 self.closer().advance_closing(slot, false);
             }
@@ -245,8 +252,6 @@ impl Writer<'_> {
         self.telemetry.counters.short_sends += u64::from(!whole && error.is_none());
         self.telemetry.counters.zero_copy_copied += u64::from(copied);
         if let Some(error) = error {
-            link.discard(pool);
-            self.conns.sends.count_pending(link);
             return self.send_failed(slot, error);
         }
         let has_more = link.has_work() || link.closing != Closing::No;
@@ -259,6 +264,16 @@ impl Writer<'_> {
     }
 
     fn send_failed(&mut self, slot: ConnSlot, error: Errno) {
+        // The pipe breaks if the peer had closed the connection before.
+        let loss =
+            Loss { reason: CloseReason::WriteError, is_orderly: error == Errno::BROKEN_PIPE };
+        if self.keeper().on_connection_lost(slot, loss) {
+            return;
+        }
+        if let Some((link, pool)) = self.conns.links.with_pool(slot) {
+            link.discard(pool);
+            self.conns.sends.count_pending(link);
+        }
         if !self.conns.links.is_open(slot) {
             return self.closer().abort(slot);
         }

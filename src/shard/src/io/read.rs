@@ -70,6 +70,9 @@ impl Reader<'_> {
             return;
         }
         link.receive_mode = link.receive_mode.after(bytes.len());
+        if let Some(session) = &mut link.resumable {
+            session.on_input(self.cx.now);
+        }
         let is_wrapped = !matches!(link.wire, Wire::Plaintext);
         if link.receive == ReceiveState::Continuous && link.receive_mode != ReceiveMode::Light {
             // Rearm in bulk mode.
@@ -95,6 +98,9 @@ impl Reader<'_> {
 
     /// Processes buffered and new input, and buffers the remainder.
     pub(crate) fn read(&mut self, slot: ConnSlot, bytes: &[u8]) {
+        if self.conns.links.has_framed_input(slot) {
+            return self.read_frames(slot, bytes);
+        }
         let is_route = self.conns.sessions.is_route(slot);
         let Some(publisher) = self.conns.sessions.publisher_mut(slot) else { return };
         // A lone PONG does not count as activity, or it would suppress the next PING.
@@ -110,6 +116,50 @@ impl Reader<'_> {
             return self.finish_read(slot, Ok(()));
         }
         self.begin_publisher();
+        let outcome = self.execute(slot, bytes);
+        self.flow_control().end_publisher(slot);
+        self.finish_read(slot, outcome);
+    }
+
+    /// Like [`read`](Self::read), for a resumable session. All frames of one receive share the
+    /// connection's budget.
+    fn read_frames(&mut self, slot: ConnSlot, mut input: &[u8]) {
+        let mut len = 0;
+        self.begin_publisher();
+        let outcome = loop {
+            let data = match self.keeper().next_data(slot, &mut input) {
+                Ok(Some(data)) => data,
+                other => break other.map(drop),
+            };
+            let is_out_of_time = if len == 0 {
+                self.flow.budget.is_turn_over()
+            } else {
+                self.flow_control().is_share_used()
+            };
+            if is_out_of_time && !self.conns.sessions.is_paused(slot) {
+                self.flow_control().await_turn(slot);
+            }
+            len += data.len();
+            if self.conns.sessions.is_paused(slot) {
+                self.buffer_input(slot, data);
+            } else if let Err(end) = self.execute(slot, data) {
+                break Err(end);
+            }
+        };
+        // Acknowledgements are no activity. They would make a link that only sends look like a
+        // low-rate source, for which the shard shortens its turns.
+        if let Some(publisher) = self.conns.sessions.publisher_mut(slot).filter(|_| len > 0) {
+            publisher.last_read_at = self.cx.now;
+            let token = self.conns.links.token(slot);
+            self.flow_control().note_receive(token, len);
+        }
+        self.flow_control().end_publisher(slot);
+        self.finish_read(slot, outcome);
+    }
+
+    /// Executes the buffered input and `bytes` as far as possible, and buffers the remainder.
+    #[inline]
+    fn execute(&mut self, slot: ConnSlot, bytes: &[u8]) -> Result<(), Disconnect> {
         let used = match self
             .conns
             .sessions
@@ -119,9 +169,7 @@ impl Reader<'_> {
             0 => self.read_ops(slot, bytes),
             _ => self.read_continuation(slot, bytes),
         };
-        let outcome = used.map(|used| self.buffer_rest(slot, &bytes[used..]));
-        self.flow_control().end_publisher(slot);
-        self.finish_read(slot, outcome);
+        used.map(|used| self.buffer_rest(slot, &bytes[used..]))
     }
 
     /// Executes complete operations until the input ends or the connection exhausts its budget,
@@ -240,7 +288,11 @@ impl Reader<'_> {
     pub(crate) fn finish_read(&mut self, slot: ConnSlot, outcome: Result<(), Disconnect>) {
         match outcome {
             Err(end) => self.closer().close(slot, end),
-            Ok(()) if self.conns.sessions.is_behind(slot) => self.limit_buffered_input(slot),
+            Ok(()) if self.conns.sessions.is_behind(slot) => match self.keeper().switch_input(slot)
+            {
+                Ok(()) => self.limit_buffered_input(slot),
+                Err(end) => self.closer().close(slot, end),
+            },
             Ok(()) => {}
         }
         self.closer().close_overflowed();

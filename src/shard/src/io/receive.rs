@@ -6,6 +6,7 @@ use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::ConnSlot;
 use ringmesh_ring::{EndReason, Op, Token};
 use ringmesh_routing::outbound::{Closing, ReceiveMode, ReceiveState};
+use ringmesh_routing::resume::Loss;
 
 use crate::drivers::Reader;
 use crate::owners::Connections;
@@ -86,7 +87,10 @@ impl Reader<'_> {
 
     fn close_ended(&mut self, slot: ConnSlot) {
         let failure = self.conns.sessions.publisher(slot).and_then(|publisher| publisher.failure);
-        self.closer().close(slot, failure.unwrap_or(CloseReason::ClientClosed).into());
+        let reason = failure.unwrap_or(CloseReason::ClientClosed);
+        if !self.keeper().on_connection_lost(slot, Loss { reason, is_orderly: failure.is_none() }) {
+            self.closer().close(slot, reason.into());
+        }
     }
 
     /// Continues receiving after a pause, or closes the connection if it had sent EOF.

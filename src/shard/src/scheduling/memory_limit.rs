@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use ringmesh_base::ids::{ConnSlot, ShardId};
 use ringmesh_ring::Time;
-use ringmesh_routing::outbound::{Closing, LinkTable};
+use ringmesh_routing::outbound::{Closing, Link, LinkTable};
 
 use super::TICK;
 
@@ -30,6 +30,8 @@ pub(super) const fn is_near(used: usize, limit: usize) -> bool {
 pub(super) enum Payment {
     Close,
     Shed,
+    /// Forget what a resumable session has sent, which harms it only if its connection then fails.
+    Trim,
 }
 
 /// The pending output of a connection.
@@ -84,15 +86,19 @@ impl MemoryLimit {
 }
 
 fn backlogs(links: &LinkTable, may_shed: bool) -> Vec<Backlog> {
-    let pending = links.iter().filter(|(_, link)| link.pending_bytes() + link.held_bytes() > 0);
+    let bytes_of = |link: &Link| link.pending_bytes() + link.held_bytes() + link.retained_bytes();
+    let pending = links.iter().filter(|(_, link)| bytes_of(link) > 0);
     let backlogs = pending.map(|(slot, link)| {
-        let bytes = link.pending_bytes() + link.held_bytes();
+        let bytes = bytes_of(link);
         let is_blocked = link.refused || link.is_sending() || link.held_bytes() > 0;
         let payment = match link.closing {
+            Closing::No if link.is_down() => Some(Payment::Close),
+            Closing::No if link.retained_bytes() > link.pending_bytes() => Some(Payment::Trim),
             Closing::No if is_blocked && may_shed && link.leads_to_server() => Some(Payment::Shed),
             Closing::No | Closing::Draining if is_blocked => Some(Payment::Close),
             Closing::No
             | Closing::Draining
+            | Closing::Leaving
             | Closing::Lingering
             | Closing::Ending
             | Closing::Gone => None,

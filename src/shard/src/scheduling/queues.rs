@@ -76,6 +76,8 @@ impl<'a> Queues<'a> {
     ) -> Pressure {
         let Some(link) = self.open_link(token) else { return Pressure::Low };
         match cause {
+            // Its peer may be gone for good. The session ends instead if the link reaches its limit.
+            _ if link.is_down() => Pressure::Low,
             _ if self.options.drop_for_slow && source != Source::Internal => Pressure::Low,
             HoldCause::Link(..) => self.of_link(link, account, source),
             HoldCause::Slowest => self.of_slowest(link, account, source),

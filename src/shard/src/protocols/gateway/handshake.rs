@@ -11,7 +11,7 @@ use ringmesh_conn::gateway::{
     RemoteCluster,
 };
 use ringmesh_conn::{ConnectionKind, Disconnect, HandshakeProgress, ProtocolState, Timer};
-use ringmesh_ring::OwnedSocket;
+use ringmesh_ring::{OwnedSocket, Token};
 use ringmesh_routing::mailbox::ListenerKind;
 use ringmesh_routing::outbound::LinkKind;
 
@@ -19,7 +19,9 @@ use super::gateway_mut;
 use crate::ShardEvent;
 use crate::auth::login::LoginProgress;
 use crate::drivers::GatewayDriver;
+use crate::handshake::dial::Target;
 use crate::protocols::peer::set_peer;
+use crate::resume::Destination;
 
 /// The timeout for the first INFO on an outbound gateway.
 const FIRST_INFO_TIMEOUT: Duration = Duration::from_secs(2);
@@ -39,12 +41,14 @@ impl GatewayDriver<'_> {
         }
     }
 
-    /// Creates the session of an outbound gateway, which then waits for the peer's INFO.
+    /// Creates the session of an outbound gateway, which then waits for the peer's INFO. `resumes`
+    /// is the link that it was dialled for, if any.
     pub(crate) fn on_connected(
         &mut self,
         socket: OwnedSocket,
         peer: SocketAddr,
         cluster: Arc<RemoteCluster>,
+        resumes: Option<Token>,
     ) {
         if self.conns.accepting.has_stopped(ListenerKind::Gateways) {
             return self.conns.close_socket(self.cx, socket);
@@ -52,7 +56,12 @@ impl GatewayDriver<'_> {
         let (token, mut session) = self.conns.new_outbound(self.cx, socket, peer);
         let slot = ConnSlot::of(token);
         let cid = session.cid;
-        let handshake = Handshake::outbound(Arc::clone(&cluster));
+        let mut handshake = Handshake::outbound(Arc::clone(&cluster));
+        let target = Target::Cluster(Arc::clone(&cluster));
+        let destination = Destination { address: peer, tls_name: None, target };
+        if self.conns.on_dialled(self.cx, token, destination, resumes) {
+            handshake.request_session();
+        }
         session.kind = ConnectionKind::OutboundGateway;
         session.state =
             ProtocolState::Gateway(Box::new(Gateway { handshake, ..Gateway::default() }));
@@ -76,6 +85,7 @@ impl GatewayDriver<'_> {
         let connect = connect.map_err(|rejection| self.reject(slot, rejection))?;
         let names = self.cx.options.gateways.as_ref().and_then(|rules| rules.names.as_ref());
         self.conns.check_certificate_names(slot, names)?;
+        self.keeper().on_connect(slot, json);
         let Some(session) = self.conns.sessions.get_mut(slot) else { return Ok(()) };
         session.connect(&connect, self.cx.options.headers, self.cx.now);
         match self.login().authenticate(slot, connect)? {
@@ -90,7 +100,8 @@ impl GatewayDriver<'_> {
         let Some(gateway) = gateway_mut(&mut self.conns.sessions, slot) else { return Ok(()) };
         let admitted =
             gateway.handshake.on_authenticated(&rules.info.gateway, rules.known.as_deref());
-        admitted.map_err(|rejection| self.reject(slot, rejection))
+        admitted.map_err(|rejection| self.reject(slot, rejection))?;
+        self.conns.hand_over(slot)
     }
 
     pub(super) fn on_info(&mut self, slot: ConnSlot, json: &[u8]) -> Result<(), Disconnect> {
@@ -134,6 +145,7 @@ impl GatewayDriver<'_> {
             Action::Send(bytes) => self.conns.send(slot, |out| out.extend_from_slice(&bytes)),
             Action::OpenInbound { server_name, shares_jetstream } => {
                 self.join(slot, server_name, LinkKind::InboundGateway { shares_jetstream });
+                self.keeper().start(slot, None);
                 self.start_sync(slot);
             }
             Action::OpenOutbound {

@@ -54,6 +54,10 @@ impl GatewayDriver<'_> {
             {
                 Ok(0)
             }
+            // This line has a secret, so it is not traced.
+            Step::Op { op: RouteOp::Session(line), line_len } => {
+                self.keeper().on_line(slot, line).map(|()| line_len)
+            }
             Step::Op { op, line_len } => {
                 self.conns.tracer(self.cx).line(slot, &bytes[..line_len]);
                 self.on_operation(slot, &op)?;
@@ -80,7 +84,7 @@ impl GatewayDriver<'_> {
                 return Err(CloseReason::ProtocolViolation.into());
             }
             RouteOp::Backlog(fill) => self.flow_control().on_peer_backlog(slot, fill),
-            RouteOp::Ok | RouteOp::Ignored => {}
+            RouteOp::Ok | RouteOp::Ignored | RouteOp::Session(_) => {}
         }
         Ok(())
     }

@@ -103,7 +103,10 @@ impl LeafDriver<'_> {
                 }
             }
             Action::Join { origin, link } => self.join(slot, origin.as_deref(), link),
-            Action::Advertise => self.register(slot),
+            Action::Advertise => {
+                self.keeper().start(slot, None);
+                self.register(slot);
+            }
             Action::Extend(extended) => {
                 if let Some(link) =
                     self.conns.links.at_mut(slot).and_then(|link| link.kind.leaf_mut())

@@ -9,16 +9,27 @@ use ringmesh_base::ids::{ConnId, ConnSlot};
 use ringmesh_base::jetstream::ExtensionStatus;
 use ringmesh_conn::ConnectionKind;
 use ringmesh_conn::leaf::{self, Hub, Outbound};
-use ringmesh_ring::OwnedSocket;
+use ringmesh_proto::resume::Request;
+use ringmesh_proto::route::RouteOp;
+use ringmesh_ring::{OwnedSocket, Token};
 use ringmesh_routing::mailbox::ListenerKind;
 
 use crate::ShardEvent;
 use crate::drivers::{Closer, LeafDriver};
+use crate::handshake::dial::Target;
+use crate::resume::Destination;
 use ringmesh_conn::Disconnect;
 
 impl LeafDriver<'_> {
-    /// Creates the session of an outbound connection, and starts its handshake.
-    pub(crate) fn on_connected(&mut self, socket: OwnedSocket, peer: SocketAddr, hub: Arc<Hub>) {
+    /// Creates the session of an outbound connection, and starts its handshake. `resumes` is the
+    /// link that it was dialled for, if any.
+    pub(crate) fn on_connected(
+        &mut self,
+        socket: OwnedSocket,
+        peer: SocketAddr,
+        hub: Arc<Hub>,
+        resumes: Option<Token>,
+    ) {
         if self.conns.accepting.has_stopped(ListenerKind::Leafnodes) {
             return self.conns.close_socket(self.cx, socket);
         }
@@ -32,10 +43,32 @@ impl LeafDriver<'_> {
         self.conns.sessions.insert(slot, session);
         self.conns.arm(slot);
         let key = self.cx.secrets.bytes();
+        let target = Target::Hub(Arc::clone(&hub));
+        let destination = Destination { address: peer, tls_name: None, target };
+        let is_resumable = self.conns.on_dialled(self.cx, token, destination, resumes);
         self.run_or_close(slot, |leafs, session, view, out| {
-            leafs.insert_outbound(slot, Outbound::start(hub, key, session, view, out));
+            let mut outbound = Outbound::start(hub, key, session, view, out);
+            if is_resumable {
+                outbound.request_session(Request::New);
+            }
+            leafs.insert_outbound(slot, outbound);
             Ok(())
         });
+    }
+
+    /// Responds to the hub's first INFO on a connection that is to resume a session.
+    pub(crate) fn greet_again(
+        &mut self,
+        slot: ConnSlot,
+        request: Request,
+        info: &RouteOp<'_>,
+    ) -> Result<(), Disconnect> {
+        self.run(slot, |leafs, session, view, out| {
+            if let Some(outbound) = leafs.outbound_mut(slot) {
+                outbound.request_session(request);
+            }
+            leafs.on_operation(slot, Some(info), session, view, out)
+        })
     }
 
     /// Closes an outbound connection if its current handshake step has timed out.
@@ -76,6 +109,7 @@ impl LeafDriver<'_> {
 
     /// Admits or rejects an inbound leaf node whose credentials were accepted.
     pub(crate) fn on_authenticated(&mut self, slot: ConnSlot) -> Result<(), Disconnect> {
+        self.conns.hand_over(slot)?;
         self.run(slot, |leafs, session, view, out| {
             leafs.inbound(slot).on_authenticated(session, view, out)
         })?;
@@ -109,7 +143,7 @@ pub(crate) fn on_closing(closer: &mut Closer<'_>, slot: ConnSlot, reason: CloseR
     let Some(session) = session.filter(|session| session.kind.is_leaf()) else { return };
     let conn = ConnId { shard: closer.cx.mail.shard, token: closer.conns.links.token(slot) };
     let ended = closer.peers.leafs.on_closing(conn, session, &closer.cx.shared.leafs, reason);
-    if let Some((index, event)) = ended {
+    if let Some((index, event)) = ended.filter(|_| !closer.conns.resumptions.is_attempt(slot)) {
         closer.cx.emit(ShardEvent::Hub { index, event });
     }
 }

@@ -29,6 +29,10 @@ impl LeafDriver<'_> {
             Step::Op { op: RouteOp::Message(message), line_len } => {
                 self.read_publish(slot, &message, line_len, bytes)
             }
+            // This line has a secret, so it is not traced.
+            Step::Op { op: RouteOp::Session(line), line_len } => {
+                self.keeper().on_line(slot, line).map(|()| line_len)
+            }
             Step::Op { op, line_len } => {
                 self.conns.tracer(self.cx).line(slot, &bytes[..line_len]);
                 self.on_operation(slot, &op)?;
@@ -51,6 +55,8 @@ impl LeafDriver<'_> {
                 // The handshake of an inbound leaf node contains its credentials.
                 if kind == ConnectionKind::OutboundLeaf {
                     self.conns.tracer(self.cx).line(slot, &bytes[..line_len]);
+                } else if let RouteOp::Connect(json) = op {
+                    self.keeper().on_connect(slot, json);
                 }
                 self.feed_handshake(slot, Some(&op)).map(|()| line_len)
             }
@@ -84,7 +90,7 @@ impl LeafDriver<'_> {
                 return self.feed_handshake(slot, Some(op));
             }
             RouteOp::Backlog(fill) => self.flow_control().on_peer_backlog(slot, *fill),
-            RouteOp::Ok | RouteOp::Ignored | RouteOp::Message(_) => {}
+            RouteOp::Ok | RouteOp::Ignored | RouteOp::Message(_) | RouteOp::Session(_) => {}
         }
         Ok(())
     }

@@ -18,6 +18,7 @@ impl RouteDriver<'_> {
         }
         let names = self.cx.options.routes.tls.as_ref().and_then(|tls| tls.names.as_ref());
         self.conns.check_certificate_names(slot, names)?;
+        self.keeper().on_connect(slot, json);
         if let Some(route) = self.conns.sessions.route_mut(slot) {
             route.phase = RoutePhase::Introduced;
             route.awaits_info = true;

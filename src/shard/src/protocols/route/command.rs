@@ -35,7 +35,10 @@ impl RouteDriver<'_> {
             RouteCommand::Register { token, registration } => self.register(token, *registration),
             RouteCommand::Continue { token } => {
                 if self.conns.links.is_live(token) {
-                    self.resume_parsing(ConnSlot::of(token));
+                    let slot = ConnSlot::of(token);
+                    // The first such command confirms the credentials in CONNECT.
+                    self.conns.hand_over(slot).map_err(|end| (slot, end))?;
+                    self.resume_parsing(slot);
                 }
             }
             RouteCommand::Ping { token } => {

@@ -6,7 +6,7 @@ use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::ConnSlot;
 use ringmesh_conn::Timer;
 use ringmesh_conn::peer::name_hash;
-use ringmesh_conn::route::{Registration, Route, RouteEvent, RoutePhase};
+use ringmesh_conn::route::{Redial, Registration, Route, RouteEvent, RoutePhase};
 use ringmesh_ring::{OwnedSocket, Token};
 use ringmesh_routing::mailbox::ListenerKind;
 use ringmesh_routing::outbound::{AccountQueues, Link, LinkKind, RouteLink, Wire};
@@ -16,7 +16,9 @@ use ringmesh_transport::{Compression, Transport};
 
 use super::emit;
 use crate::drivers::RouteDriver;
+use crate::handshake::dial::Target;
 use crate::protocols::peer::{next_connection_id, set_peer};
+use crate::resume::Destination;
 use ringmesh_conn::Disconnect;
 
 /// The connection attempt that created an outbound route.
@@ -25,6 +27,8 @@ pub(crate) struct RouteDial {
     pub(crate) id: u64,
     /// The TLS server name to verify; the peer's IP address if `None`.
     pub(crate) tls_name: Option<String>,
+    /// The resumable session that has dialled; `None` if the control plane has.
+    pub(crate) session: Option<Token>,
 }
 
 impl RouteDriver<'_> {
@@ -73,6 +77,14 @@ impl RouteDriver<'_> {
             self.conns.timers.schedule(self.cx.now + timeout, token, Timer::Login);
         }
         self.schedule_first_ping(token);
+        if let Some(RouteDial { tls_name, session, .. }) = &dial {
+            let tls_name = tls_name.clone();
+            let destination = Destination { address: peer, tls_name, target: Target::Route };
+            self.conns.on_dialled(self.cx, token, destination, *session);
+            if session.is_some() {
+                return;
+            }
+        }
         let conn = self.conns.conn_id(self.cx, slot);
         emit(
             self.cx,
@@ -148,6 +160,12 @@ impl RouteDriver<'_> {
             hash: name_hash(&registration.remote_id).into(),
             name: (*registration.remote_name).into(),
         });
+        let listener = match registration.redial.clone() {
+            Some(Redial::Probe { address, tls_name }) => {
+                Some(Destination { address, tls_name, target: Target::Route })
+            }
+            Some(Redial::Resume(_)) | None => None,
+        };
         self.cx.shared.cluster_domains.insert(&registration.domain);
         route.register(registration, &self.cx.options.accounts, &self.cx.options.routes);
         if let Some(link) = self.conns.links.at_mut(slot) {
@@ -160,6 +178,7 @@ impl RouteDriver<'_> {
             });
         }
         self.conns.lift_decompression_limit(slot);
+        self.keeper().start(slot, listener);
         self.start_sync(slot);
         self.peers.routes.registered.push(slot);
         self.schedule_heartbeat(token);

@@ -167,11 +167,12 @@ impl RouteDriver<'_> {
         let drains = self.conns.links.at(slot).is_some_and(|link| link.drains(now, interval));
         let outstanding = route.pings_outstanding();
         if outstanding == 0 || !(is_receiving || drains) {
-            if outstanding >= max as usize {
+            if outstanding < max as usize {
+                send_ping(self.cx, self.conns, slot, None);
+            } else if !self.conns.excuses(slot, route.silence(now)) {
                 self.telemetry.counters.stale_routes += 1;
                 return Err(CloseReason::StaleConnection.into());
             }
-            send_ping(self.cx, self.conns, slot, None);
         }
         self.conns.timers.schedule(now + interval, token, Timer::RoutePing);
         Ok(())

@@ -68,6 +68,7 @@ impl RouteDriver<'_> {
                 self.flow.budget.spend_change();
             }
             RouteOp::Backlog(fill) => self.flow_control().on_peer_backlog(slot, fill),
+            RouteOp::Session(line) => return self.keeper().on_line(slot, line),
             RouteOp::Ok | RouteOp::Ignored | RouteOp::Message(_) => {}
         }
         Ok(())

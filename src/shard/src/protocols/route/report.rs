@@ -72,6 +72,7 @@ fn route_report(monitor: &Monitor<'_>, slot: ConnSlot) -> Option<RouteReport> {
         rtt: route.rtt,
         silence: route.silence(monitor.cx.now),
         suspected_since: route.heartbeat.suspected_since(),
+        resuming_since: link.resumable.as_ref().and_then(|session| session.outage_since()),
         pending_bytes: link.pending_bytes() as u64,
         in_msgs: route.publisher.in_msgs,
         out_msgs: link.out_msgs,

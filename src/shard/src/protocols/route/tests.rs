@@ -31,6 +31,7 @@ fn register(rig: &mut Rig, token: Token) -> ConnSlot {
     let slot = ConnSlot::of(token);
     rig.route_sends(slot, "CONNECT {}\r\nINFO {}\r\n").unwrap();
     let registration = Box::new(Registration {
+        redial: None,
         remote_id: "B".into(),
         remote_name: "b".into(),
         domain: "".into(),

@@ -272,7 +272,10 @@ impl Closer<'_> {
     /// Closes the recipients that have exceeded `max_pending`.
     pub(crate) fn close_overflowed(&mut self) {
         while let Some(slot) = self.routing.router.overflowed.pop() {
-            if let Some(client) = self.conns.sessions.get(slot)
+            if self.conns.links.at(slot).is_some_and(|link| link.is_down()) {
+                let reason = CloseReason::SlowConsumerPendingBytes;
+                self.give_up(slot, reason, "its backlog has reached the limit");
+            } else if let Some(client) = self.conns.sessions.get(slot)
                 && self.conns.links.is_open(slot)
             {
                 let label = self.conns.log(self.cx).label(client);

@@ -27,10 +27,14 @@ impl Watchdog<'_> {
 
     fn pay(&mut self, slot: ConnSlot, payment: Payment) {
         let is_open = self.conns.links.is_open(slot);
-        let Some(link) = self.conns.links.at_mut(slot) else { return };
+        let Some((link, pool)) = self.conns.links.with_pool(slot) else { return };
         let pending = link.pending_bytes() + link.held_bytes();
         match payment {
             Payment::Shed => link.shedding.get_or_insert_default().begin(self.cx.now),
+            Payment::Trim => {
+                link.trim_retained(pool, 0);
+                self.conns.links.touch(slot);
+            }
             Payment::Close if is_open => {
                 let max = self.cx.options.max_pending_total;
                 let text = format!(

@@ -39,7 +39,15 @@ impl Watchdog<'_> {
             is_paused: client.is_paused(),
         };
         let ping_max = self.cx.options.ping_max;
-        match keep_alive::on_timer(&mut client.pings, after_connect, peer, ping_max, self.cx.now) {
+        let (pings, now) = (&mut client.pings, self.cx.now);
+        let verdict = keep_alive::on_timer(pings, after_connect, peer, ping_max, now);
+        // The time since the first PING without a PONG.
+        let earlier = interval.saturating_mul(pings.outstanding.saturating_sub(1));
+        let waited = earlier.saturating_add(now - pings.sent_at);
+        match verdict {
+            KeepAlive::Close if self.conns.excuses(slot, waited) => {
+                self.conns.schedule_ping(self.cx, token, interval);
+            }
             KeepAlive::Superseded => {}
             KeepAlive::Wait => self.conns.schedule_ping(self.cx, token, interval),
             KeepAlive::Ping => {
@@ -61,6 +69,10 @@ impl Watchdog<'_> {
         let Some(link) = self.conns.links.get_mut(token) else { return };
         let missed = self.conns.timers.check_progress(token, link, &self.cx.options, self.cx.now);
         let Some(MissedDeadline { deadline, is_first, is_last }) = missed else { return };
+        let waited = self.cx.now - self.cx.options.write_patience(link).0;
+        if is_last && link.resumable.as_ref().is_some_and(|session| session.excuses(waited)) {
+            return self.conns.timers.watch_progress(token, link, &self.cx.options, self.cx.now);
+        }
         let text = format!(
             "Slow Consumer {}: WriteDeadline of {deadline:?} exceeded with {} chunks of {} total \
              bytes.",

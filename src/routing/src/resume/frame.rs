@@ -1,0 +1,77 @@
+//! The frames of a session. Each has a header, followed by a piece of the protocol's byte stream.
+//!
+//! ```text
+//!  bit 63    62..0                63..0
+//!  ┌────────┬────────────────────┬──────────────────────────────┬─────────────┐
+//!  │ ending │ length of the data │ bytes received from the peer │ data ...    │
+//!  └────────┴────────────────────┴──────────────────────────────┴─────────────┘
+//! ```
+//!
+//! Both words are big-endian. A frame without data is an acknowledgement or a heartbeat. Data is
+//! passed on as it arrives, so the length needs no limit.
+
+const HEADER_BYTES: usize = 16;
+const ENDING: u64 = 1 << 63;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Header {
+    /// The bytes of data that follow.
+    pub(super) len: u64,
+    /// The bytes of data that the sender has received in the whole session.
+    pub(super) received: u64,
+    /// The sender is closing the session, which therefore ends with this connection.
+    pub(super) is_ending: bool,
+}
+
+impl Header {
+    pub(super) fn encode(self, out: &mut Vec<u8>) {
+        let flags = if self.is_ending { ENDING } else { 0 };
+        out.extend_from_slice(&(flags | self.len).to_be_bytes());
+        out.extend_from_slice(&self.received.to_be_bytes());
+    }
+
+    fn parse(bytes: [u8; HEADER_BYTES]) -> Self {
+        let word = |at: usize| u64::from_be_bytes(std::array::from_fn(|index| bytes[at + index]));
+        Self { len: word(0) & !ENDING, received: word(8), is_ending: word(0) & ENDING != 0 }
+    }
+}
+
+/// What [`FrameReader::next`] has found.
+pub(super) enum Piece<'a> {
+    Header(Header),
+    /// All or part of a frame's data; never empty.
+    Data(&'a [u8]),
+}
+
+/// Splits the input of one connection into headers and data, without copying the data.
+#[derive(Default)]
+pub(super) struct FrameReader {
+    header: [u8; HEADER_BYTES],
+    header_len: usize,
+    /// The data of the current frame that has yet to arrive.
+    missing: u64,
+}
+
+impl FrameReader {
+    /// Takes the next piece from `input`. Returns `None` once all of it is consumed.
+    pub(super) fn next<'a>(&mut self, input: &mut &'a [u8]) -> Option<Piece<'a>> {
+        if input.is_empty() {
+            return None;
+        }
+        if self.missing > 0 {
+            let len = usize::try_from(self.missing).map_or(input.len(), |len| len.min(input.len()));
+            self.missing -= len as u64;
+            return input.split_off(..len).map(Piece::Data);
+        }
+        let bytes = input.split_off(..input.len().min(HEADER_BYTES - self.header_len))?;
+        self.header[self.header_len..][..bytes.len()].copy_from_slice(bytes);
+        self.header_len += bytes.len();
+        if self.header_len < HEADER_BYTES {
+            return None;
+        }
+        let header = Header::parse(self.header);
+        self.header_len = 0;
+        self.missing = header.len;
+        Some(Piece::Header(header))
+    }
+}

@@ -1,0 +1,293 @@
+//! Two sides of a session, joined by connections that fail at any byte.
+
+use std::collections::VecDeque;
+
+use proptest::prelude::*;
+use ringmesh_base::close::CloseReason;
+use ringmesh_proto::resume::Secret;
+use ringmesh_ring::Batch;
+
+use super::*;
+
+const WINDOW: Duration = Duration::from_secs(30);
+const TICKET: Ticket = Ticket { shard: 0, slot: 1, secret: Secret([7; 16]) };
+const RESET: Loss = Loss { reason: CloseReason::ReadError, is_orderly: false };
+const EOF: Loss = Loss { reason: CloseReason::ClientClosed, is_orderly: true };
+
+fn at(millis: u64) -> Time {
+    Time::ZERO + Duration::from_millis(millis)
+}
+
+/// One side, with what its protocol has written and read.
+struct Side {
+    session: Resumable,
+    pool: Pool,
+    queued: VecDeque<Segment>,
+    /// The output that is on its way to the other side.
+    wire: Vec<u8>,
+    written: Vec<u8>,
+    read: Vec<u8>,
+}
+
+impl Side {
+    /// A side whose `+OK SESSION` has arrived, and that has the peer's.
+    fn new(role: Role) -> Self {
+        let mut session = Resumable::new(role, TICKET, WINDOW, Vec::new(), 0.5, at(0));
+        assert!(!session.can_resume());
+        assert!(session.on_start(WINDOW) && session.switch_input() && !session.on_start(WINDOW));
+        let (pool, queued, wire, written, read) = Default::default();
+        let mut side = Self { session, pool, queued, wire, written, read };
+        side.send(1);
+        let line = side.wire.iter().position(|byte| *byte == b'\n').unwrap();
+        side.wire.drain(..=line);
+        side
+    }
+
+    fn write(&mut self, len: usize, is_shared: bool) {
+        let offset = self.written.len();
+        let byte = |at: usize| (at * 31 + at / 251).to_le_bytes()[0];
+        self.written.extend((offset..offset + len).map(byte));
+        let bytes = &self.written[offset..];
+        self.queued.push_back(if is_shared {
+            let mut block = self.pool.payload(len + 3);
+            Arc::get_mut(&mut block).unwrap().extend_from_slice(&[b"pad", bytes].concat());
+            Segment::Shared { block, start: 3, end: u32::try_from(len + 3).unwrap() }
+        } else {
+            let mut block = self.pool.block(len);
+            block.extend_from_slice(bytes);
+            Segment::Own(block)
+        });
+    }
+
+    /// Sends a frame of up to `count` segments. Returns whether there was one.
+    fn send(&mut self, count: usize) -> bool {
+        let count = if self.session.takes_output() { count.min(self.queued.len()) } else { 0 };
+        let mut segments: Vec<_> = self.queued.drain(..count).collect();
+        self.session.frame(&mut self.pool, 5_000, &mut segments);
+        segments.iter().for_each(|segment| self.wire.extend_from_slice(segment.as_slice()));
+        let has_sent = !segments.is_empty();
+        self.pool.recycle(Batch::new(segments));
+        has_sent
+    }
+
+    fn receive(&mut self, from: &mut Self, len: usize) -> Result<(), SessionError> {
+        let bytes: Vec<u8> = from.wire.drain(..len.min(from.wire.len())).collect();
+        let mut input = &bytes[..];
+        while let Some(data) = self.session.next_data(&mut self.pool, &mut input)? {
+            self.read.extend_from_slice(data);
+        }
+        assert!(input.is_empty() && from.written.starts_with(&self.read));
+        Ok(())
+    }
+}
+
+struct Pair {
+    dials: Side,
+    accepts: Side,
+}
+
+impl Pair {
+    fn new() -> Self {
+        Self { dials: Side::new(Role::Dials), accepts: Side::new(Role::Waits) }
+    }
+
+    fn sides(&mut self, is_dialling: bool) -> (&mut Side, &mut Side) {
+        let Self { dials, accepts } = self;
+        if is_dialling { (dials, accepts) } else { (accepts, dials) }
+    }
+
+    /// Replaces the connection, after `failures` attempts whose `+OK RESUMED` is lost.
+    fn resume(&mut self, failures: usize) -> Result<(), SessionError> {
+        let Self { dials, accepts } = self;
+        dials.session.on_loss(at(0), RESET);
+        let mut response = None;
+        for _ in 0..=failures {
+            accepts.session.admit(&dials.session.claim(at(0)).unwrap()).unwrap();
+            accepts.session.on_loss(at(0), RESET);
+            response = accepts.session.reconnect(&mut accepts.pool, at(0), None)?;
+        }
+        dials.wire.clear();
+        accepts.wire.clear();
+        let Some(SessionLine::Resumed { offset }) = response else { panic!("{response:?}") };
+        dials.session.reconnect(&mut dials.pool, at(0), Some(offset)).map(drop)
+    }
+
+    fn settle(&mut self) -> Result<(), SessionError> {
+        loop {
+            self.dials.receive(&mut self.accepts, usize::MAX)?;
+            self.accepts.receive(&mut self.dials, usize::MAX)?;
+            if !(self.dials.send(4) | self.accepts.send(4)) {
+                return Ok(());
+            }
+        }
+    }
+}
+
+#[derive(Clone, Debug)]
+enum Step {
+    Write { len: usize, is_shared: bool },
+    Send { count: usize },
+    Receive { len: usize },
+    Lose,
+    Resume { failures: usize },
+    Trim { bytes: usize },
+}
+
+fn steps(trims: bool) -> impl Strategy<Value = Vec<(bool, Step)>> {
+    let len = || prop_oneof![3 => 1..40_usize, 2 => 1..3_000_usize, 1 => 1..70_000_usize];
+    let step = prop_oneof![
+        6 => (len(), any::<bool>()).prop_map(|(len, is_shared)| Step::Write { len, is_shared }),
+        6 => (0..4_usize).prop_map(|count| Step::Send { count }),
+        6 => len().prop_map(|len| Step::Receive { len }),
+        1 => Just(Step::Lose),
+        2 => (0..3_usize).prop_map(|failures| Step::Resume { failures }),
+        1 => len().prop_map(move |len| Step::Trim { bytes: if trims { len } else { usize::MAX } }),
+    ];
+    prop::collection::vec((any::<bool>(), step), 0..120)
+}
+
+fn play(steps: Vec<(bool, Step)>) -> Result<(), SessionError> {
+    let mut pair = Pair::new();
+    for (is_dialling, step) in steps {
+        let (side, other) = pair.sides(is_dialling);
+        match step {
+            Step::Write { len, is_shared } => side.write(len, is_shared),
+            Step::Send { count } => drop(side.send(count)),
+            Step::Receive { len } => side.receive(other, len)?,
+            Step::Lose => drop(side.session.on_loss(at(0), RESET)),
+            Step::Trim { bytes } => side.session.trim(&mut side.pool, bytes),
+            Step::Resume { failures } => pair.resume(failures)?,
+        }
+    }
+    pair.resume(0)?;
+    pair.settle()?;
+    for is_dialling in [true, false] {
+        let (side, other) = pair.sides(is_dialling);
+        assert!(side.written == other.read);
+        assert_eq!(side.session.outage_since(), None);
+        // A heartbeat acknowledges the rest.
+        other.session.is_header_due = true;
+        other.send(0);
+        side.receive(other, usize::MAX)?;
+        let held = [side.session.retained_bytes(), side.session.own_bytes()];
+        assert_eq!((held, side.pool.shared_bytes_in_use()), ([0, 0], 0));
+    }
+    Ok(())
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(96))]
+
+    #[test]
+    fn every_byte_arrives_once_and_in_order(steps in steps(false)) {
+        play(steps).unwrap();
+    }
+
+    #[test]
+    fn trimmed_output_ends_the_session_instead_of_leaving_a_gap(steps in steps(true)) {
+        let is_expected = matches!(play(steps), Ok(()) | Err(SessionError::Trimmed { .. }));
+        prop_assert!(is_expected);
+    }
+
+    #[test]
+    fn no_input_panics(input in prop::collection::vec(prop_oneof![Just(0), any::<u8>()], 0..200)) {
+        let Side { mut session, mut pool, .. } = Side::new(Role::Waits);
+        let mut input = &input[..];
+        while let Ok(Some(_)) = session.next_data(&mut pool, &mut input) {}
+    }
+}
+
+#[test]
+fn bulk_output_is_shared_and_acknowledged_without_a_heartbeat() {
+    let mut pair = Pair::new();
+    for _ in 0..50 {
+        pair.dials.write(60_000, false);
+        pair.settle().unwrap();
+        assert_eq!(pair.dials.session.own_bytes(), 0);
+        assert!((pair.dials.session.retained_bytes() as u64) < ACKNOWLEDGE_BYTES);
+    }
+}
+
+#[test]
+fn offsets_outside_what_was_sent_are_errors() {
+    for offset in [99, 301, u64::MAX] {
+        let expected = Err(SessionError::WrongOffset { offset, acknowledged: 100, sent: 300 });
+        let mut side = Side::new(Role::Dials);
+        side.write(300, false);
+        side.send(1);
+        let Side { mut session, mut pool, .. } = side;
+        let mut report = |received| {
+            let mut frame = Vec::new();
+            Header { len: 0, received, is_ending: false }.encode(&mut frame);
+            session.next_data(&mut pool, &mut &frame[..]).map(drop)
+        };
+        assert_eq!([report(100), report(offset)], [Ok(()), expected]);
+        session.on_loss(at(0), RESET);
+        assert_eq!(session.reconnect(&mut pool, at(0), Some(offset)).map(drop), expected);
+    }
+}
+
+#[test]
+fn claims_need_the_secret_and_a_later_attempt() {
+    let mut session = Side::new(Role::Waits).session;
+    let guessed = Ticket { secret: Secret([8; 16]), ..TICKET };
+    assert_eq!(session.admit(&Claim { ticket: guessed, attempt: 9 }), Err(Refusal::Unknown));
+    assert_eq!(session.admit(&Claim { ticket: TICKET, attempt: 2 }), Ok(()));
+    assert_eq!(session.admit(&Claim { ticket: TICKET, attempt: 2 }), Err(Refusal::Superseded));
+    let claim = Claim { ticket: TICKET, attempt: 3 };
+    assert_eq!(Side::new(Role::Dials).session.admit(&claim), Err(Refusal::Unknown));
+    session.end();
+    assert_eq!(session.admit(&claim), Err(Refusal::Unknown));
+}
+
+#[test]
+fn a_side_that_closes_ends_the_session_on_both() {
+    let mut pair = Pair::new();
+    pair.accepts.session.end();
+    pair.settle().unwrap();
+    assert!(!pair.accepts.session.can_resume() && !pair.dials.session.can_resume());
+}
+
+/// Runs the timers until `end`, while every attempt fails at once. Returns what was due, and when.
+fn run_timers(session: &mut Resumable, end: u64) -> Vec<(u128, Due)> {
+    let mut dues = Vec::new();
+    while let Some(now) = session.take_timer().filter(|now| *now <= at(end)) {
+        let Some(due) = session.on_timer(now) else { continue };
+        dues.push((now.since(at(0)).as_millis(), due));
+        match due {
+            Due::Attempt => session.on_attempt_failed(),
+            Due::Expiry(_) => break,
+        }
+    }
+    dues
+}
+
+#[test]
+fn an_outage_lasts_for_the_window_unless_the_peer_was_seen_to_close() {
+    for (role, loss, first_attempt, expiry) in [
+        (Role::Dials, RESET, Some(0), 32_000),
+        (Role::Dials, EOF, Some(0), 32_000),
+        (Role::Probes, RESET, Some(100), 32_000),
+        (Role::Probes, EOF, Some(0), 32_000),
+        (Role::Waits, RESET, None, 32_000),
+        (Role::Waits, EOF, None, 2_000),
+    ] {
+        let mut session = Side::new(role).session;
+        assert!(session.on_loss(at(0), loss) && !session.on_loss(at(0), EOF));
+        let mut dues = run_timers(&mut session, 60_000);
+        assert_eq!(dues.pop(), Some((expiry, Due::Expiry(loss.reason))), "{role:?} {loss:?}");
+        assert_eq!(dues.first().map(|(millis, _)| *millis), first_attempt, "{role:?} {loss:?}");
+        assert!(dues.len() < 100 && dues.windows(2).all(|two| two[1].0 - two[0].0 <= 500));
+    }
+}
+
+#[test]
+fn silence_leads_to_attempts_and_excuses_timeouts_for_the_window() {
+    let mut session = Side::new(Role::Dials).session;
+    let dues = run_timers(&mut session, 60_000);
+    assert!(dues[0].0 == 5_000 && dues.iter().all(|(_, due)| *due == Due::Attempt));
+    assert!(session.excuses(WINDOW) && !session.excuses(WINDOW + Duration::from_secs(3)));
+    assert!(session.claim(at(60_000)).is_some());
+    session.on_input(at(60_000));
+    assert_eq!(session.claim(at(60_000)), None);
+}

@@ -1,0 +1,186 @@
+//! The connections that a session dials: to continue on them, or to probe its peer.
+
+use std::time::Duration;
+
+use ringmesh_base::close::{CloseReason, ErrorText};
+use ringmesh_base::ids::ConnSlot;
+use ringmesh_conn::route::Redial;
+use ringmesh_conn::{Disconnect, Timer};
+use ringmesh_proto::resume::{self, Claim, Request, SessionLine};
+use ringmesh_proto::route::{self, RouteOp, Step};
+use ringmesh_proto::route_info::RouteConnect;
+use ringmesh_ring::socket::UNIX_PEER;
+use ringmesh_ring::{Errno, Token};
+
+use super::session_of;
+use super::state::{Attempt, Destination, Stage};
+use crate::drivers::{Closer, Resumer};
+use crate::handshake::dial::Target;
+use crate::owners::{Connections, Context};
+
+/// The time for the handshake of an attempt. A connection that has vanished holds up the next
+/// attempt for this long.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// Ends an attempt, and leaves its session as it is.
+const ABANDON: Disconnect = Disconnect { reason: CloseReason::ClientClosed, error: None };
+
+impl Resumer<'_> {
+    pub(super) fn dial(&mut self, session: Token) {
+        if let Some(destination) = self.conns.resumptions.destinations.get(&ConnSlot::of(session)) {
+            let destination = destination.clone();
+            self.dialer().dial_for_session(session, destination);
+        }
+    }
+
+    /// Handles one line from the peer of an attempt, in place of its protocol. Returns the bytes
+    /// consumed, or 0 if the line is incomplete.
+    #[cold]
+    pub(crate) fn read_attempt(
+        &mut self,
+        slot: ConnSlot,
+        bytes: &[u8],
+    ) -> Result<usize, Disconnect> {
+        let Some(&Attempt { session, stage }) = self.conns.resumptions.attempts.get(&slot) else {
+            return Ok(0);
+        };
+        let (op, line_len) = match route::next(bytes, true) {
+            Step::Incomplete => return Ok(0),
+            Step::Failed(_) => return Err(ABANDON),
+            Step::Op { op, line_len } => (op, line_len),
+        };
+        match (stage, op) {
+            (Stage::AwaitingInfo, RouteOp::Info(json)) => {
+                let claim = self.on_info(session, json).ok_or(ABANDON)?;
+                self.set_stage(slot, Stage::Claimed);
+                self.send_connect(slot, ConnSlot::of(session), claim, &op)?;
+            }
+            (Stage::Claimed, RouteOp::Session(SessionLine::Resumed { offset })) => {
+                self.set_stage(slot, Stage::Admitted { offset });
+                return Err(CloseReason::SessionResumed.into());
+            }
+            (Stage::Claimed, RouteOp::Err(text)) => {
+                // Any other error, such as a timeout, may be a symptom of the fault.
+                let verdicts = [ErrorText::UnknownSession, ErrorText::AuthorizationViolation];
+                let text = String::from_utf8_lossy(text);
+                if let Some(verdict) = verdicts.iter().find(|error| text.contains(error.as_str())) {
+                    let why = format!("the peer responds '{verdict}'");
+                    self.closer().give_up(ConnSlot::of(session), CloseReason::ClientClosed, &why);
+                }
+                return Err(ABANDON);
+            }
+            // Nothing may follow CONNECT, not even a PONG.
+            (Stage::Claimed, RouteOp::Info(_) | RouteOp::Ping) => {}
+            _ => return Err(ABANDON),
+        }
+        Ok(line_len)
+    }
+
+    fn set_stage(&mut self, slot: ConnSlot, stage: Stage) {
+        if let Some(attempt) = self.conns.resumptions.attempts.get_mut(&slot) {
+            attempt.stage = stage;
+        }
+    }
+
+    /// Checks who has answered. Returns the claim to send, if the attempt is to go on.
+    fn on_info(&mut self, session: Token, json: &[u8]) -> Option<Claim> {
+        let slot = ConnSlot::of(session);
+        if self.peer_id(slot)? != resume::server_id(json)? {
+            self.closer().on_peer_gone(session, "another server has taken the peer's place");
+            return None;
+        }
+        session_of(&mut self.conns.links, slot)?.claim(self.cx.now)
+    }
+
+    /// The server id of a session's peer.
+    fn peer_id(&self, slot: ConnSlot) -> Option<&str> {
+        if let Some(route) = self.conns.sessions.route(slot) {
+            return Some(&route.registration.as_ref()?.remote_id);
+        }
+        match self.conns.sessions.get(slot)?.state.gateway() {
+            Some(gateway) => Some(gateway.handshake.server_id()),
+            None => Some(self.peers.leafs.outbound(slot)?.hub_id()),
+        }
+    }
+
+    /// Logs in as the session's first connection did, with the claim added.
+    fn send_connect(
+        &mut self,
+        slot: ConnSlot,
+        session: ConnSlot,
+        claim: Claim,
+        info: &RouteOp<'_>,
+    ) -> Result<(), Disconnect> {
+        let request = Request::Resume(claim);
+        let connect =
+            match &self.conns.resumptions.destinations.get(&session).ok_or(ABANDON)?.target {
+                // A leaf node may have to start TLS first, and to sign the hub's nonce.
+                Target::Hub(_) => return self.leaf().greet_again(slot, request, info),
+                Target::Cluster(cluster) => &cluster.connect,
+                Target::Route => {
+                    let route = self.conns.sessions.route(session);
+                    match route.and_then(|route| route.registration.as_ref()?.redial.as_ref()) {
+                        Some(Redial::Resume(connect)) => connect,
+                        Some(Redial::Probe { .. }) | None => return Err(ABANDON),
+                    }
+                }
+            };
+        let connect = RouteConnect { ringmesh_session: request.encode(), ..connect.clone() };
+        self.conns.send(slot, |out| connect.encode_line(out));
+        Ok(())
+    }
+}
+
+impl Closer<'_> {
+    /// Handles a dial that has failed.
+    pub(crate) fn on_dial_failed(&mut self, session: Token, error: Errno) {
+        self.conns.on_attempt_failed(session);
+        if error == Errno::REFUSED {
+            self.on_peer_gone(session, "the peer refuses connections");
+        }
+    }
+
+    /// Ends a session whose peer is not at its address any more, unless the session still has a
+    /// connection. The peer may only have closed its listener, or be one of several behind a proxy.
+    fn on_peer_gone(&mut self, session: Token, why: &str) {
+        if self.conns.links.get_mut(session).is_some_and(|link| link.is_down()) {
+            self.give_up(ConnSlot::of(session), CloseReason::ClientClosed, why);
+        }
+    }
+}
+
+impl Connections {
+    /// Records a connection that this server has dialled, for the control plane or for a `session`.
+    /// Returns whether its CONNECT should ask for a new session.
+    pub(crate) fn on_dialled(
+        &mut self,
+        cx: &Context,
+        token: Token,
+        destination: Destination,
+        session: Option<Token>,
+    ) -> bool {
+        let slot = ConnSlot::of(token);
+        if let Some(session) = session {
+            self.resumptions.attempts.insert(slot, Attempt { session, stage: Stage::AwaitingInfo });
+            self.timers.schedule(cx.now + HANDSHAKE_TIMEOUT, token, Timer::ResumeAttempt);
+            return false;
+        }
+        // No network lies under a Unix socket, and its failure means that the peer is gone.
+        if cx.options.routes.resume_window.is_zero() || destination.address == UNIX_PEER {
+            return false;
+        }
+        self.resumptions.destinations.insert(slot, destination);
+        true
+    }
+
+    /// Lets a session make its next attempt.
+    pub(crate) fn on_attempt_failed(&mut self, session: Token) {
+        let slot = ConnSlot::of(session);
+        if self.links.is_live(session)
+            && let Some(session) = session_of(&mut self.links, slot)
+        {
+            session.on_attempt_failed();
+            self.set_session_timer(slot);
+        }
+    }
+}

@@ -1,0 +1,90 @@
+//! What a shard knows about resumable sessions, besides the state in their links.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
+use ringmesh_base::ids::ConnSlot;
+use ringmesh_proto::resume::{Claim, Request};
+use ringmesh_ring::Token;
+use ringmesh_routing::resume::{Connection, PeerIdentity};
+
+use crate::handshake::dial::Target;
+
+/// The tables of a shard. Only connections to other servers have entries.
+#[derive(Default)]
+pub(crate) struct Resumptions {
+    /// The accepted connections whose CONNECT has asked for a session.
+    pub(super) accepted: BTreeMap<ConnSlot, Accepted>,
+    /// Where each session dials or probes.
+    pub(super) destinations: BTreeMap<ConnSlot, Destination>,
+    /// The connections that were dialled for a session, and are in their handshake.
+    pub(super) attempts: BTreeMap<ConnSlot, Attempt>,
+    /// The connections that have completed that handshake, until nothing is in flight on them.
+    pub(super) leaving: Vec<Leaving>,
+    /// The new connection of a session, until nothing is in flight on its old one.
+    pub(super) arriving: BTreeMap<ConnSlot, Arriving>,
+}
+
+impl Resumptions {
+    /// Whether a connection was dialled for a session. The control plane knows nothing of it.
+    pub(crate) fn is_attempt(&self, slot: ConnSlot) -> bool {
+        self.attempts.contains_key(&slot)
+    }
+
+    /// Whether a connection is on its way to a session.
+    pub(crate) fn has_handovers(&self) -> bool {
+        !self.leaving.is_empty() || !self.arriving.is_empty()
+    }
+}
+
+pub(super) struct Accepted {
+    /// The `name` in CONNECT.
+    pub(super) name: Box<str>,
+    pub(super) request: Request,
+}
+
+/// The listener of a session's peer.
+#[derive(Clone)]
+pub(crate) struct Destination {
+    pub(crate) address: SocketAddr,
+    /// The TLS server name of a route.
+    pub(crate) tls_name: Option<String>,
+    pub(crate) target: Target,
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct Attempt {
+    pub(super) session: Token,
+    pub(super) stage: Stage,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Stage {
+    AwaitingInfo,
+    /// CONNECT has been sent.
+    Claimed,
+    /// The peer has admitted the claim, and has received the session's output up to `offset`.
+    Admitted {
+        offset: u64,
+    },
+}
+
+pub(crate) struct Leaving {
+    pub(super) token: Token,
+    pub(super) peer: SocketAddr,
+    pub(super) purpose: Purpose,
+}
+
+/// The session that a connection is for.
+pub(super) enum Purpose {
+    /// This server has dialled it, and the peer has admitted it with this `offset`.
+    Dialled { session: Token, offset: u64 },
+    /// The peer has dialled it. Its claim is checked by the shard that has the session.
+    Accepted { claim: Claim, identity: PeerIdentity },
+}
+
+pub(super) struct Arriving {
+    pub(super) connection: Connection,
+    /// See [`Purpose::Dialled`].
+    pub(super) offset: Option<u64>,
+}

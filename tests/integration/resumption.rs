@@ -1,0 +1,314 @@
+//! Resumable sessions between Ringmesh servers: routes, gateways and leaf nodes.
+
+use std::io::{Read, Write};
+use std::net::TcpStream;
+
+use ringmesh_test_support::certificates::Authority;
+use ringmesh_test_support::relay::{Relay, reset};
+use ringmesh_test_support::{Broker, Listener, await_interest, eventually, http};
+
+/// Longer than any test, so that a session that ends has another reason.
+const WINDOW: &str = "resume_window: \"10m\"\n";
+
+/// Two servers. The second dials the first through the relay.
+struct Pair {
+    servers: [Broker; 2],
+    relay: Relay,
+}
+
+impl Pair {
+    /// `{relay}` in either configuration stands for the relay's address.
+    fn start(listener: Listener, accepts: &str, dials: &str) -> Self {
+        let relay = Relay::new();
+        let start = |name: &str, config: &str| {
+            let config = config.replace("{relay}", &relay.address.to_string());
+            Broker::sharded(&format!("server_name: {name}\n{WINDOW}{config}"))
+        };
+        let first = start("a", accepts);
+        relay.forward_to(&first.address(listener));
+        let pair = Self { servers: [first, start("b", dials)], relay };
+        let [mut one, mut other] = pair.servers.each_ref().map(Broker::client);
+        // Twice, because a session starts a round trip after its link.
+        for _ in 0..2 {
+            await_interest(&mut one, &mut other);
+            await_interest(&mut other, &mut one);
+        }
+        pair
+    }
+
+    fn routes(more: &str) -> Self {
+        let cluster = |routes: &str| {
+            format!(
+                "cluster {{ name: C, listen: {{route}}, routes: [{routes}]\n{more}
+                   authorization {{ user: route, password: s3cret, timeout: 10 }} }}"
+            )
+        };
+        Self::start(Listener::Route, &cluster(""), &cluster("\"nats://route:s3cret@{relay}\""))
+    }
+
+    fn gateways(more: &str) -> Self {
+        let gateway = |name: &str, others: &str| {
+            format!("gateway {{ name: {name}, listen: {{gateway}}\n{others}\n{more} }}")
+        };
+        Self::start(
+            Listener::Gateway,
+            &gateway("A", "advertise: \"{relay}\""),
+            &gateway("B", "gateways: [{ name: A, url: \"nats://{relay}\" }]"),
+        )
+    }
+
+    fn leaf(more: &str) -> Self {
+        let login = "authorization { user: leaf, password: s3cret, timeout: 10 }";
+        Self::start(
+            Listener::Leaf,
+            &format!("leafnodes {{ listen: {{leaf}}, no_advertise: true\n{login}\n{more} }}"),
+            &format!(
+                "leafnodes {{ remotes: [{{ url: \"nats://leaf:s3cret@{{relay}}\"\n{more} }}] }}"
+            ),
+        )
+    }
+
+    /// Sends messages both ways, and resets the connections while they are on their way.
+    fn outlast_resets(&self) {
+        const ROUNDS: usize = 5;
+        const MESSAGES: usize = 60;
+        let mut publishers = self.servers.each_ref().map(Broker::client);
+        let mut subscribers = [1, 0].map(|side| self.servers[side].client());
+        for side in 0..2 {
+            subscribers[side].subscribe(&format!("from.{side}"));
+            await_interest(&mut publishers[side], &mut subscribers[side]);
+        }
+        let text = |number: usize| format!("{number} ").repeat([1, 40, 900, 9_000][number % 4]);
+        for round in 0..ROUNDS {
+            let numbers = round * MESSAGES..(round + 1) * MESSAGES;
+            for number in numbers.clone() {
+                for (side, publisher) in publishers.iter_mut().enumerate() {
+                    publisher.publish(&format!("from.{side}"), text(number));
+                }
+                if number % 20 == 10 {
+                    self.relay.reset();
+                }
+            }
+            for subscriber in &mut subscribers {
+                for number in numbers.clone() {
+                    assert!(subscriber.message().text() == text(number), "message {number}");
+                }
+            }
+        }
+        for server in &self.servers {
+            eventually("a resumption", || counter(server, "sessions_resumed") > 0);
+            assert_eq!(counter(server, "sessions_abandoned"), 0);
+        }
+    }
+}
+
+/// The sum of a counter over all shards.
+fn counter(server: &Broker, name: &str) -> u64 {
+    let metrics = http::text(server.dial(Listener::Monitor), "/metrics").unwrap();
+    let metrics = String::from_utf8(metrics).unwrap();
+    let lines = metrics.lines().filter(|line| line.starts_with(&format!("ringmesh_{name}_total")));
+    lines.map(|line| line.rsplit(' ').next().unwrap().parse::<u64>().unwrap()).sum()
+}
+
+/// Runs `test` with a `tls` block that both servers can use.
+fn with_tls(test: impl FnOnce(&str)) {
+    let dir = tempfile::tempdir().unwrap();
+    test(&Authority::new(dir.path(), "ca").tls(dir.path(), "server", &["127.0.0.1"]));
+}
+
+#[test]
+fn routes_outlast_resets() {
+    Pair::routes("").outlast_resets();
+    with_tls(|tls| Pair::routes(&format!("{tls}\ncompression: s2_fast")).outlast_resets());
+}
+
+#[test]
+fn gateways_outlast_resets() {
+    Pair::gateways("").outlast_resets();
+    with_tls(|tls| Pair::gateways(tls).outlast_resets());
+}
+
+#[test]
+fn leaf_nodes_outlast_resets() {
+    Pair::leaf("compression: off").outlast_resets();
+    with_tls(|tls| Pair::leaf(&format!("{tls}\ncompression: s2_fast")).outlast_resets());
+}
+
+#[test]
+fn leaf_nodes_outlast_resets_of_a_websocket() {
+    with_tls(|tls| {
+        let hub = format!(
+            "leafnodes {{ listen: {{leaf}}, no_advertise: true }}
+             websocket {{ listen: {{websocket}}, compression: true\n{tls} }}"
+        );
+        let remote = format!("url: \"wss://{{relay}}\", ws_compression: true\n{tls}");
+        let leaf = format!("leafnodes {{ remotes: [{{ {remote} }}] }}");
+        Pair::start(Listener::WebSocket, &hub, &leaf).outlast_resets();
+    });
+}
+
+/// The relay goes on accepting connections, so it hides from the dialling side that its peer is
+/// dead. The accepting side has to find out by itself.
+#[test]
+fn the_session_of_a_killed_server_ends() {
+    for (mut pair, list) in [(Pair::routes(""), "/routez"), (Pair::leaf(""), "/leafz")] {
+        pair.servers[1].kill();
+        eventually("the session to end", || {
+            let report = pair.servers[0].monitor(list);
+            report["num_routes"] == 0 || report["leafnodes"] == 0
+        });
+    }
+}
+
+#[test]
+fn a_restarted_server_gets_a_new_session() {
+    for mut pair in [Pair::routes(""), Pair::gateways(""), Pair::leaf("")] {
+        pair.servers[0].restart();
+        pair.servers[1].await_log("another server has taken the peer's place");
+        let [mut one, mut other] = pair.servers.each_ref().map(Broker::client);
+        await_interest(&mut other, &mut one);
+    }
+}
+
+fn hub_config(users: &[&str]) -> String {
+    let users: Vec<_> =
+        users.iter().map(|user| format!("{{ user: {user}, password: pw }}")).collect();
+    let users = users.join(", ");
+    format!("{WINDOW}leafnodes {{ listen: {{leaf}}, authorization {{ users: [{users}] }} }}")
+}
+
+/// A scripted leaf node.
+struct Script(TcpStream);
+
+impl Script {
+    fn connect(hub: &Broker, user: &str, password: &str, request: &str) -> Self {
+        let mut script = Self(hub.dial(Listener::Leaf));
+        script.line_with("INFO");
+        let login = format!(r#""user":"{user}","pass":"{password}""#);
+        script.send(format!(
+            "CONNECT {{\"name\":\"L\",{login},\"ringmesh_session\":\"{request}\"}}\r\n"
+        ));
+        script
+    }
+
+    /// Starts a session that has subscribed to `x`. Returns its ticket too.
+    fn start(hub: &Broker) -> (Self, String) {
+        let mut script = Self::connect(hub, "ann", "pw", "new");
+        let ticket = script.line_with("+OK SESSION").rsplit(' ').next().unwrap().to_owned();
+        script.send("+OK SESSION 600000\r\n");
+        script.send_frame(0, "LS+ x\r\nPING\r\n");
+        script.line_with("PONG");
+        (script, ticket)
+    }
+
+    fn send(&mut self, bytes: impl AsRef<[u8]>) {
+        self.0.write_all(bytes.as_ref()).unwrap();
+    }
+
+    fn send_frame(&mut self, received: u64, data: &str) {
+        let header = [data.len() as u64, received].map(u64::to_be_bytes).concat();
+        self.send([&header, data.as_bytes()].concat());
+    }
+
+    /// Reads up to the line that contains `text`, and returns the rest of that line.
+    #[track_caller]
+    fn line_with(&mut self, text: &str) -> String {
+        let mut input = Vec::new();
+        loop {
+            let mut byte = [0];
+            let read = self.0.read_exact(&mut byte);
+            input.push(byte[0]);
+            let all = String::from_utf8_lossy(&input);
+            assert!(read.is_ok(), "no {text:?} in {all:?}");
+            if let Some((_, rest)) = all.split_once(text).filter(|_| byte == *b"\n") {
+                return rest.trim().to_owned();
+            }
+        }
+    }
+}
+
+#[test]
+fn a_session_needs_its_secret_and_the_same_login() {
+    let hub = Broker::sharded(&hub_config(&["ann", "bob"]));
+    let (script, ticket) = Script::start(&hub);
+    reset(&script.0);
+    let mut client = hub.client();
+    client.publish("x", "kept");
+    client.flush();
+    let (place, _secret) = ticket.rsplit_once('.').unwrap();
+    for (user, password, claim, error) in [
+        ("ann", "wrong", format!("{ticket}.1"), "'Authorization Violation'"),
+        ("bob", "pw", format!("{ticket}.1"), "'Unknown Session'"),
+        ("ann", "pw", format!("{place}.00.1"), "'Unknown Session'"),
+        ("ann", "pw", "60000.4000000000.00.1".to_owned(), "'Unknown Session'"),
+        ("ann", "pw", "0.4000000000.00.1".to_owned(), "'Unknown Session'"),
+    ] {
+        assert_eq!(Script::connect(&hub, user, password, &claim).line_with("-ERR"), error);
+    }
+    // Consecutive connections are on different shards.
+    for attempt in 1..=2 {
+        let mut script = Script::connect(&hub, "ann", "pw", &format!("{ticket}.{attempt}"));
+        assert_eq!(script.line_with("+OK RESUMED"), "13");
+        script.send_frame(0, "");
+        // The length in a frame's header begins with a zero.
+        let mut first = [1];
+        script.0.read_exact(&mut first).unwrap();
+        assert_eq!(first, [0], "output must wait for the offset, and be framed");
+        script.line_with("kept");
+        reset(&script.0);
+    }
+    assert!(!hub.log().contains(&ticket));
+}
+
+#[test]
+fn a_wrong_offset_ends_the_session() {
+    let hub = Broker::sharded(&hub_config(&["ann"]));
+    let (mut script, _) = Script::start(&hub);
+    script.send_frame(1 << 40, "");
+    assert_eq!(script.line_with("-ERR"), "'Invalid Session Offset'");
+    let (_script, ticket) = Script::start(&hub);
+    let mut script = Script::connect(&hub, "ann", "pw", &format!("{ticket}.1"));
+    script.line_with("+OK RESUMED");
+    script.send_frame(u64::MAX, "");
+    hub.await_log("the peer reports offset 18446744073709551615");
+    eventually("the session to end", || hub.monitor("/leafz")["leafnodes"] == 0);
+}
+
+#[test]
+fn a_peer_that_acknowledges_nothing_is_bounded_and_stays_connected() {
+    // A link may take half of the total.
+    let limits = "max_pending: 4MB, max_pending_total: 8MB";
+    let hub = Broker::sharded(&format!("{limits}\n{}", hub_config(&["ann"])));
+    let (mut script, ticket) = Script::start(&hub);
+    let mut client = hub.client();
+    let mut payload = vec![b'x'; 500_000];
+    for _ in 0..40 {
+        client.publish("x", &payload);
+        script.line_with("LMSG x");
+        script.0.read_exact(&mut payload).unwrap();
+        payload.fill(b'x');
+    }
+    let mut script = Script::connect(&hub, "ann", "pw", &format!("{ticket}.1"));
+    script.line_with("+OK RESUMED");
+    script.send_frame(0, "");
+    hub.await_log("bytes that did not fit the backlog");
+}
+
+#[test]
+fn a_reload_that_revokes_a_peer_ends_its_session() {
+    let config = |user: &str| {
+        format!(
+            "{WINDOW}leafnodes {{ listen: {{leaf}} }}
+             accounts {{ A {{ users: [{{ user: {user}, password: pw }}] }} }}"
+        )
+    };
+    let hub = Broker::sharded(&config("ann"));
+    let (script, ticket) = Script::start(&hub);
+    reset(&script.0);
+    hub.await_log("Connection interrupted");
+    hub.reload(&config("bob"));
+    eventually("the session to end", || hub.monitor("/leafz")["leafnodes"] == 0);
+    hub.reload(&config("ann"));
+    let mut script = Script::connect(&hub, "ann", "pw", &format!("{ticket}.1"));
+    assert_eq!(script.line_with("-ERR"), "'Unknown Session'");
+}

@@ -1,0 +1,342 @@
+//! Resumable routes: faults within the window lose, repeat and reorder nothing, and a peer that is
+//! gone is given up at once.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use ringmesh_base::stats::Counters;
+use ringmesh_ring::sim::{Faults, Peer, Rng, SimOptions};
+use ringmesh_transport::Mode;
+
+use super::harness::Cluster;
+use super::plan::{Plan, Shape};
+use super::{range, replay_hint};
+use crate::wire::{self, ServerOp};
+
+const SECOND: Duration = Duration::from_secs(1);
+const SLICE: Duration = Duration::from_millis(50);
+const MAX_PENDING: usize = 4 << 20;
+
+/// A client that subscribes to the messages of all others, and checks each as it arrives.
+struct Client {
+    peer: Peer,
+    unread: Vec<u8>,
+    published: usize,
+    /// By client, the messages received from it.
+    received: Vec<usize>,
+}
+
+/// The payload of a message, from which a single wrong byte stands out.
+fn payload(client: usize, number: usize, len: usize) -> Vec<u8> {
+    let mut payload = format!("{client} {number} ").into_bytes();
+    payload.extend((0..len).map(|at| b'a' + u8::try_from((at / 3 + number) % 23).unwrap()));
+    payload
+}
+
+impl Client {
+    fn read(&mut self) {
+        let bytes = [std::mem::take(&mut self.unread), self.peer.take()].concat();
+        self.unread = wire::for_each_op(bytes, |op| match op {
+            ServerOp::Info(_) | ServerOp::Ok | ServerOp::Pong => {}
+            ServerOp::Ping => self.peer.send(b"PONG\r\n"),
+            ServerOp::Error(text) => panic!("a client received: {text}"),
+            ServerOp::Message(message) => {
+                let words: Vec<_> = str::from_utf8(message.payload).unwrap().split(' ').collect();
+                let [from, number] = [0, 1].map(|at| words[at].parse::<usize>().unwrap());
+                assert_eq!(number, self.received[from], "the next message of client {from}");
+                assert!(message.payload == payload(from, number, words[2].len()), "damaged");
+                self.received[from] += 1;
+            }
+        });
+    }
+}
+
+struct World {
+    cluster: Cluster,
+    /// One for each shard, so that some share the shard of a route and some do not.
+    clients: Vec<Client>,
+    /// The most memory that a server has held for output.
+    peak_bytes: usize,
+}
+
+impl World {
+    /// Starts a cluster. `windows` has the `resume_window` of each server, in seconds.
+    fn start(shape: Shape, options: SimOptions, windows: &[u64]) -> Self {
+        let mut cluster = Cluster::new(shape, options);
+        cluster.max_pending = MAX_PENDING;
+        cluster.route_max_pending = MAX_PENDING;
+        for (node, window) in windows.iter().enumerate() {
+            cluster.resume_window = Duration::from_secs(*window);
+            cluster.start(node);
+        }
+        let mut world = Self { cluster, clients: Vec::new(), peak_bytes: 0 };
+        for _ in 0..2 {
+            world.run_until("a full mesh", |world| world.cluster.defect().is_none());
+            world.run_for(3 * SECOND);
+        }
+        let shards = usize::from(world.cluster.shape.shards);
+        let count = windows.len() * shards;
+        for client in 0..count {
+            let peer =
+                world.cluster.sim.world().dial(world.cluster.client_address(client / shards));
+            peer.send(b"CONNECT {\"verbose\":false,\"pedantic\":false}\r\nSUB data 1\r\n");
+            let received = vec![0; count];
+            world.clients.push(Client { peer, unread: Vec::new(), published: 0, received });
+        }
+        world.run_for(2 * SECOND);
+        world
+    }
+
+    /// Two servers with one route, which the second has dialled.
+    fn pair(windows: [u64; 2]) -> Self {
+        let shape = Shape {
+            nodes: 2,
+            shards: 2,
+            pool_size: Some(1),
+            dedicated: false,
+            named: true,
+            seeds: 1,
+            ping_interval: 30 * SECOND,
+            compressions: vec![Mode::Off],
+            work_per_turn: 1_000_000,
+            ..Plan::fault_free(1).shape
+        };
+        Self::start(shape, SimOptions { window: 1 << 20, ..SimOptions::default() }, &windows)
+    }
+
+    fn publish(&mut self, client: usize, len: usize) {
+        let Client { peer, published, .. } = &mut self.clients[client];
+        let payload = payload(client, *published, len);
+        peer.send(
+            &[format!("PUB data {}\r\n", payload.len()).as_bytes(), &payload, b"\r\n"].concat(),
+        );
+        *published += 1;
+    }
+
+    fn run_for(&mut self, mut span: Duration) {
+        while !span.is_zero() {
+            let slice = span.min(SLICE);
+            self.cluster.run_for(slice);
+            self.clients.iter_mut().for_each(Client::read);
+            let held = (0..self.cluster.shape.nodes).map(|node| self.cluster.pending_bytes(node));
+            self.peak_bytes = held.fold(self.peak_bytes, usize::max);
+            span -= slice;
+        }
+    }
+
+    #[track_caller]
+    fn run_until(&mut self, what: &str, is_done: impl Fn(&mut Self) -> bool) {
+        let start = self.cluster.now();
+        while !is_done(self) {
+            assert!(self.cluster.now() - start < 120 * SECOND, "waited in vain for {what}");
+            self.run_for(SLICE);
+        }
+    }
+
+    fn has_delivered_all(&mut self) -> bool {
+        let published: Vec<_> = self.clients.iter().map(|client| client.published).collect();
+        self.clients.iter().all(|client| client.received == published)
+    }
+
+    /// The ids of a server's routes, which only a resumption preserves.
+    fn routes(&mut self, node: usize) -> BTreeSet<u64> {
+        let reports = self.cluster.reports(node);
+        reports.iter().flat_map(|report| &report.routes).map(|route| route.rid).collect()
+    }
+
+    fn all_routes(&mut self) -> Vec<BTreeSet<u64>> {
+        (0..self.cluster.shape.nodes).map(|node| self.routes(node)).collect()
+    }
+
+    fn is_resuming(&mut self) -> bool {
+        let mut reports = (0..self.cluster.shape.nodes).flat_map(|node| self.cluster.reports(node));
+        reports.any(|report| report.routes.iter().any(|route| route.resuming_since.is_some()))
+    }
+
+    fn counters(&mut self, node: usize) -> Counters {
+        let mut sum = Counters::default();
+        self.cluster.reports(node).iter().for_each(|report| sum.merge(&report.counters));
+        sum
+    }
+
+    /// Resets every route of a pair, and lets no new connection through.
+    fn cut(&mut self) {
+        let world = self.cluster.sim.world().clone();
+        world.set_faults(Faults { reset: 10_000, spares_peers: true, ..Faults::NONE });
+        self.run_for(3 * SECOND);
+        self.cluster.partition(0, 1);
+        world.set_faults(Faults::NONE);
+    }
+}
+
+/// Runs a cluster through several faults under traffic. Returns the number of resumptions.
+fn outlast_faults(seed: u64) -> u64 {
+    let mut rng = Rng::new(seed).fork("resumption");
+    let shape = Shape {
+        nodes: [2, 2, 3][rng.below(3)],
+        shards: [1, 2, 3][rng.below(3)],
+        seeds: 2,
+        ping_interval: [2, 5, 30][rng.below(3)] * SECOND,
+        ..Plan::fault_free(2 * seed + 1).shape
+    };
+    let nodes = shape.nodes;
+    // A lost SYN is a fault too, which would prolong those below beyond the window.
+    let calm = Faults { connect_silent: 0, spares_peers: true, ..Faults::lossless(seed) };
+    let options = SimOptions {
+        seed,
+        faults: calm.clone(),
+        window: [16 << 10, 64 << 10, 1 << 20][rng.below(3)],
+        // Whether TCP gives up during a partition, on one side or both, or recovers after it.
+        give_up: [4, 900][rng.below(2)] * SECOND,
+        ..SimOptions::default()
+    };
+    let mut world = World::start(shape, options, &vec![30; nodes]);
+    let network = world.cluster.sim.world().clone();
+    let routes = world.all_routes();
+    for _ in 0..4 {
+        let mut faults = calm.clone();
+        let [one, other] = [0, rng.between(1, nodes - 1)].map(|node| world.cluster.nodes[node].ip);
+        let mut millis = rng.between(100, 4_000);
+        match rng.below(6) {
+            0 | 1 => faults.reset = [30, 200, 1_000][rng.below(3)],
+            2 => (faults.reset, faults.vanish) = (100, 100),
+            kind => {
+                faults.reset = [0, 300][rng.below(2)];
+                millis = [millis, 12_000, 30_000][rng.below(3)];
+                match kind {
+                    3 => network.partition_one_way(one, other),
+                    4 => network.partition_one_way(other, one),
+                    _ => network.partition(one, other),
+                }
+            }
+        }
+        network.set_faults(faults);
+        const BURSTS: u32 = 12;
+        for _ in 0..BURSTS {
+            let client = rng.below(world.clients.len());
+            let (count, len) = [(1, 0), (30, 10), (5, 700), (3, 3_000), (1, 70_000)][rng.below(5)];
+            (0..count).for_each(|_| world.publish(client, len));
+            world.run_for(Duration::from_millis(millis as u64) / BURSTS);
+        }
+        network.set_faults(calm.clone());
+        network.heal_all();
+        world.run_until("every message", World::has_delivered_all);
+        // Long enough to notice a route that has vanished without any traffic.
+        world.run_for(12 * SECOND);
+        world.run_until("every route", |world| !world.is_resuming());
+        assert_eq!(world.all_routes(), routes, "a route was closed");
+    }
+    assert!(world.peak_bytes <= (nodes - 1) * MAX_PENDING, "{} bytes", world.peak_bytes);
+    world.run_until("every acknowledgement", |world| {
+        (0..nodes).all(|node| world.cluster.pending_bytes(node) < 1 << 10)
+    });
+    let counters: Vec<_> = (0..nodes).map(|node| world.counters(node)).collect();
+    assert!(counters.iter().all(|counters| counters.sessions_abandoned == 0));
+    world.cluster.end();
+    counters.iter().map(|counters| counters.sessions_resumed).sum()
+}
+
+fn run_seeds(usual: std::ops::Range<u64>) {
+    let chosen = range("SEED").or_else(|| range("CLUSTER_SIM_SEEDS"));
+    let run = |seed| {
+        let _hint = replay_hint("faults_within_the_window_lose_nothing", seed);
+        outlast_faults(seed)
+    };
+    let resumptions: u64 = chosen.clone().unwrap_or(usual).map(run).sum();
+    eprintln!("{resumptions} resumptions");
+    assert!(resumptions > 0 || chosen.is_some());
+}
+
+#[test]
+fn faults_within_the_window_lose_nothing() {
+    run_seeds(0..12);
+}
+
+#[test]
+#[ignore = "takes minutes; the same checks on more seeds"]
+fn many_more_seeds() {
+    run_seeds(12..312);
+}
+
+#[test]
+fn a_killed_peer_is_given_up_at_once() {
+    for (killed, other) in [(0, 1), (1, 0)] {
+        for restarts in [false, true] {
+            let mut world = World::pair([30, 30]);
+            let before = world.routes(other);
+            world.cluster.kill(killed, false);
+            if restarts {
+                world.cluster.start(killed);
+            }
+            world.run_for(SECOND / 5);
+            assert!(world.routes(other).is_disjoint(&before), "{killed} {restarts}");
+            assert_eq!(world.counters(other).sessions_abandoned, 1);
+        }
+    }
+}
+
+#[test]
+fn a_peer_that_shuts_down_ends_the_session_itself() {
+    for (stopped, other) in [(0, 1), (1, 0)] {
+        let mut world = World::pair([30, 30]);
+        world.cluster.stop(stopped);
+        world.run_for(SLICE);
+        assert_eq!(world.routes(other), BTreeSet::new());
+        assert_eq!(world.counters(other).sessions_abandoned, 0);
+    }
+}
+
+#[test]
+fn the_shorter_window_ends_the_session_on_both_sides() {
+    for windows in [[10, 60], [60, 10]] {
+        let mut world = World::pair(windows);
+        world.cut();
+        world.publish(0, 1_000);
+        world.run_for(6 * SECOND);
+        assert!(world.is_resuming() && world.all_routes().iter().all(|routes| routes.len() == 1));
+        world.run_for(7 * SECOND);
+        assert_eq!(world.all_routes(), [BTreeSet::new(), BTreeSet::new()]);
+        let counters = world.counters(0);
+        assert!(counters.sessions_abandoned == 1 && counters.session_bytes_abandoned > 1_000);
+        world.cluster.heal(0, 1);
+        world.run_until("a full mesh", |world| world.cluster.defect().is_none());
+        world.cluster.end();
+    }
+}
+
+#[test]
+fn a_window_of_zero_on_either_side_turns_sessions_off() {
+    for windows in [[0, 30], [30, 0]] {
+        let mut world = World::pair(windows);
+        let before = world.routes(0);
+        world.cluster.sim.world().set_faults(Faults {
+            reset: 10_000,
+            spares_peers: true,
+            ..Faults::NONE
+        });
+        world.publish(0, 0);
+        world.run_for(SLICE);
+        assert!(world.routes(0).is_disjoint(&before) && !world.is_resuming());
+    }
+}
+
+#[test]
+fn nobody_waits_for_a_peer_that_is_down() {
+    let mut world = World::pair([30, 30]);
+    world.cut();
+    for _ in 0..3 * MAX_PENDING / 500_000 {
+        world.publish(0, 500_000);
+        world.run_for(SLICE);
+    }
+    assert_eq!(world.clients[1].received[0], world.clients[0].published);
+    assert_eq!(world.routes(0), BTreeSet::new());
+    assert!(world.counters(0).session_bytes_abandoned >= MAX_PENDING as u64);
+    assert!(world.peak_bytes < MAX_PENDING * 3 / 2, "{} bytes", world.peak_bytes);
+    // The other side learns from the refusal of its claim that the session has ended.
+    let before = world.routes(1);
+    world.cluster.heal(0, 1);
+    world.run_for(3 * SECOND);
+    assert!(world.routes(1).is_disjoint(&before));
+    world.run_until("a full mesh", |world| world.cluster.defect().is_none());
+    world.cluster.end();
+}
