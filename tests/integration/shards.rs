@@ -310,3 +310,33 @@ fn an_mqtt_will_precedes_the_messages_of_the_next_connection() {
         let _last = connect(&Options::new(&format!("{id}3")));
     }
 }
+
+/// Every shard knows all subscriptions, but only one of them stores their subjects.
+#[test]
+fn a_subscription_costs_little_on_the_other_shards() {
+    const COUNT: u64 = 100_000;
+    let config = |routes: &str| format!("cluster {{ name: C, listen: {{route}}, {routes} }}");
+    // A shard also counts the clients of the others, for its routes.
+    for (is_routed, bytes_max) in [(true, 850), (false, 1100)] {
+        let peer = Broker::with_config(Kind::DEFAULT, &config(""));
+        let routes = format!("routes: [\"nats://{}\"]", peer.address(Listener::Route));
+        let broker = Broker::with_config(Kind::Ringmesh { shards: 8 }, &config(&routes));
+        let mut probe = broker.client();
+        let mut client = if is_routed { peer.client() } else { broker.client() };
+        await_interest(&mut probe, &mut client);
+        let before = broker.rss();
+        for number in 0..COUNT {
+            match number % 4 {
+                0 => client.subscribe(&format!("devices.{number}")),
+                1 => client.subscribe(&format!("_INBOX.{number:022}.*")),
+                2 => client.subscribe(&format!("fleet.*.{number}.engine.oil.>")),
+                _ => client.queue_subscribe(&format!("jobs.{number}"), &format!("group-{number}")),
+            };
+            if number % 10_000 == 9_999 {
+                await_interest(&mut probe, &mut client);
+            }
+        }
+        let bytes = broker.rss().saturating_sub(before) / COUNT;
+        assert!(bytes <= bytes_max, "{bytes} bytes each; behind a route: {is_routed}");
+    }
+}

@@ -67,6 +67,19 @@ impl<S: Copy + PartialEq> SlotIndex<S> {
         self.table(hash).find(spread(hash), is_entry).map(|entry| entry.slot)
     }
 
+    /// All slots with this hash.
+    #[inline]
+    pub fn find_all(&self, hash: u32) -> impl Iterator<Item = S> {
+        let candidates = self.table(hash).iter_hash(spread(hash));
+        candidates.filter(move |entry| entry.hash == hash).map(|entry| entry.slot)
+    }
+
+    /// A slot with this hash, for callers to which the hash is the key.
+    pub fn find_mut(&mut self, hash: u32) -> Option<&mut S> {
+        let found = self.table_mut(hash).find_mut(spread(hash), |entry| entry.hash == hash);
+        found.map(|entry| &mut entry.slot)
+    }
+
     /// Adds a slot that is not there yet.
     pub fn insert(&mut self, hash: u32, slot: S) {
         if self.len == SMALL_MAX && self.partitions.is_empty() {
@@ -82,9 +95,8 @@ impl<S: Copy + PartialEq> SlotIndex<S> {
     /// Removes a slot and returns whether it was present. Shrinks tables that become sparse.
     pub fn remove(&mut self, hash: u32, slot: S) -> bool {
         let table = self.table_mut(hash);
-        let Ok(found) = table.find_entry(spread(hash), |entry| entry.slot == slot) else {
-            return false;
-        };
+        let is_entry = |entry: &Entry<S>| entry.hash == hash && entry.slot == slot;
+        let Ok(found) = table.find_entry(spread(hash), is_entry) else { return false };
         found.remove();
         if table.capacity() > CAPACITY_KEPT && table.len() < table.capacity() / 8 {
             table.shrink_to(table.len() * 2, Entry::spread);

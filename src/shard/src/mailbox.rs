@@ -290,13 +290,13 @@ impl Engine {
                 self.reader().pace(Step::Adopt { socket, peer, kind });
             }
             ShardMessage::Resume(handover) => self.resumer().on_handover(*handover),
-            ShardMessage::Interest(side, interest) => {
+            ShardMessage::Interest(side, key, weight) => {
                 self.flow.budget.spend_change();
-                self.subscriptions().on_shard_interest(from, side, &interest);
+                self.subscriptions().on_shard_interest(from, side, &key, weight);
             }
-            ShardMessage::PeerInterest { side, interest, is_added } => {
+            ShardMessage::PeerInterest { side, key, change } => {
                 self.flow.budget.spend_change();
-                self.subscriptions().on_peer_interest(from, &side, &interest, is_added);
+                self.subscriptions().on_peer_interest(from, &side, &key, change);
             }
             ShardMessage::Peer(slot, peer) => {
                 self.routing.router.directory.set(self.cx.mail.shard, (from, slot), peer);

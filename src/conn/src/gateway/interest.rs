@@ -10,7 +10,7 @@ use ringmesh_base::ids::AccountId;
 use ringmesh_base::subject::SubjectError;
 use ringmesh_proto::route::Interest;
 use ringmesh_ring::Token;
-use ringmesh_routing::router::{InterestKey, LocalInterest, Part, Sum, stays_in_domain};
+use ringmesh_routing::router::{AsKey, InterestKey, LocalInterest, Part, Sum, stays_in_domain};
 
 use crate::peer::{LOOP_PREFIX, SYNC_BATCH_SIZE, SyncCursor};
 
@@ -41,7 +41,7 @@ impl ClusterInterest {
     }
 
     /// Records a change of the total interest that gateways must not see.
-    pub fn hide(&mut self, key: InterestKey<'_>, change: i32) {
+    pub fn hide(&mut self, key: impl AsKey, change: i32) {
         self.hidden.change(Part::Own, key, change);
     }
 

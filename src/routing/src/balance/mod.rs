@@ -43,7 +43,6 @@ use ringmesh_base::report::ServiceReport;
 use ringmesh_ring::Time;
 use slab::Slab;
 
-use crate::sublist::Member;
 use load::Load;
 pub use policy::Policy;
 use policy::{Health, Rank};
@@ -98,6 +97,23 @@ pub(crate) enum Outcome {
     Failed,
 }
 
+/// Identifies a member.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum MemberKey {
+    /// A subscription of this shard.
+    Subscription(SubscriptionId),
+    /// An entry of the other shards' interest in an account. Its id would not do: a shard has the
+    /// same one in all groups, and may be stuck in only one of them.
+    Shared(AccountId, u32),
+}
+
+/// The slots of the tracked members, by their keys.
+#[derive(Default)]
+struct Slots {
+    subscriptions: Vec<Option<u32>>,
+    shared: Vec<Vec<Option<u32>>>,
+}
+
 /// A member that has been drawn for a request.
 struct Tracked {
     load: Load,
@@ -120,8 +136,7 @@ pub struct Balancer {
     /// The accounts with pending requests, in the order of their next sweep.
     sweeps: VecDeque<(Time, AccountId)>,
     members: Slab<Tracked>,
-    /// Slots of `members`, by subscription id.
-    slots: Vec<Option<u32>>,
+    slots: Slots,
     services: Services,
 }
 
@@ -137,7 +152,7 @@ impl Balancer {
             requests: Vec::new(),
             sweeps: VecDeque::new(),
             members: Slab::new(),
-            slots: Vec::new(),
+            slots: Slots::default(),
             services: Services::default(),
         }
     }
@@ -175,13 +190,14 @@ impl Balancer {
     }
 
     /// Judges the member that has been drawn for a request. `describe` is called if the member is
-    /// new, and `group` if it is stuck. The group includes the members that are not eligible for
-    /// this request: a shard with two members needs the others to tell whether one is a minority.
+    /// new, and `group` if it is stuck. That lists the members with their weights, also those that
+    /// are not eligible for this request: a shard with two members needs the others to tell whether
+    /// one is a minority.
     #[inline]
-    pub(crate) fn examine<'a, I: Iterator<Item = Member>>(
+    pub(crate) fn examine<'a, I: Iterator<Item = (MemberKey, u32)>>(
         &mut self,
         request: &Request,
-        drawn: SubscriptionId,
+        drawn: MemberKey,
         describe: impl FnOnce() -> ServiceKey<'a>,
         group: impl FnOnce() -> I,
     ) -> Verdict {
@@ -203,8 +219,8 @@ impl Balancer {
         if !is_stuck {
             return Verdict::Keep;
         }
-        let load = |id| Some(&members[slot_of(slots, id)?].load);
-        let group = group().map(|member| (member.weight, load(member.id)));
+        let load = |id| Some(&members[slots.get(id)?].load);
+        let group = group().map(|(id, weight)| (weight, load(id)));
         if health.may_skip(group, now) && members[slot].load.skip(now) {
             Verdict::Compare
         } else {
@@ -239,10 +255,10 @@ impl Balancer {
     pub(crate) fn compare<T>(
         &self,
         request: &Request,
-        drawn: SubscriptionId,
+        drawn: MemberKey,
         random: u64,
     ) -> Comparison<'_, T> {
-        let slot = slot_of(&self.slots, drawn).expect("the drawn member has been examined");
+        let slot = self.slots.get(drawn).expect("the drawn member has been examined");
         Comparison {
             balancer: self,
             health: self.services.health(self.members[slot].service),
@@ -258,7 +274,7 @@ impl Balancer {
     pub(crate) fn record<'a>(
         &mut self,
         request: &Request,
-        id: SubscriptionId,
+        id: MemberKey,
         describe: impl FnOnce() -> ServiceKey<'a>,
     ) {
         let slot = self.slot_or_add(id, describe, request.now);
@@ -311,10 +327,11 @@ impl Balancer {
     }
 
     /// Forgets a subscription that has ended. Its pending requests still count in the statistics.
-    pub(crate) fn remove(&mut self, id: SubscriptionId) {
-        let Some(slot) = self.slots.get_mut(id.index()).and_then(Option::take) else { return };
-        self.members[slot as usize].has_left = true;
-        free_if_unused(&mut self.members, &mut self.services, slot as usize);
+    pub(crate) fn remove(&mut self, id: MemberKey) {
+        let Some(slot) = self.slots.get(id) else { return };
+        self.slots.set(id, None);
+        self.members[slot].has_left = true;
+        free_if_unused(&mut self.members, &mut self.services, slot);
     }
 
     /// When [`Router::sweep_requests`](crate::router::Router::sweep_requests) has work.
@@ -390,15 +407,15 @@ impl Balancer {
     #[inline]
     fn slot_or_add<'a>(
         &mut self,
-        id: SubscriptionId,
+        id: MemberKey,
         describe: impl FnOnce() -> ServiceKey<'a>,
         now: Time,
     ) -> usize {
-        slot_of(&self.slots, id).unwrap_or_else(|| self.add(id, &describe(), now))
+        self.slots.get(id).unwrap_or_else(|| self.add(id, &describe(), now))
     }
 
     #[cold]
-    fn add(&mut self, id: SubscriptionId, key: &ServiceKey<'_>, now: Time) -> usize {
+    fn add(&mut self, id: MemberKey, key: &ServiceKey<'_>, now: Time) -> usize {
         let slot = self.members.insert(Tracked {
             load: Load::default(),
             service: self.services.acquire(key, &self.hasher, now),
@@ -406,10 +423,7 @@ impl Balancer {
             records: 0,
             has_left: false,
         });
-        if self.slots.len() <= id.index() {
-            self.slots.resize(id.index() + 1, None);
-        }
-        self.slots[id.index()] = Some(narrow(slot));
+        self.slots.set(id, Some(narrow(slot)));
         slot
     }
 }
@@ -430,12 +444,12 @@ pub(crate) struct Comparison<'a, T> {
 impl<T> Comparison<'_, T> {
     /// Offers a member. Its `share` of a draw is its weight, or more if it was sampled from a large
     /// group.
-    pub(crate) fn offer(&mut self, member: Member, share: u32, handle: T) {
+    pub(crate) fn offer(&mut self, id: MemberKey, weight: u32, share: u32, handle: T) {
         let Balancer { members, slots, policy, .. } = self.balancer;
         let idle = Load::default();
-        let load = slot_of(slots, member.id).map_or(&idle, |slot| &members[slot].load);
+        let load = slots.get(id).map_or(&idle, |slot| &members[slot].load);
         let rank = match policy {
-            Policy::LeastRequests => policy::busyness(load, member.weight, self.now),
+            Policy::LeastRequests => policy::busyness(load, weight, self.now),
             Policy::SkipStuck if self.health.keeps_up(load, self.now) => Rank::default(),
             Policy::SkipStuck | Policy::Random => return,
         };
@@ -457,9 +471,40 @@ impl<T> Comparison<'_, T> {
     }
 }
 
-#[inline]
-fn slot_of(slots: &[Option<u32>], id: SubscriptionId) -> Option<usize> {
-    slots.get(id.index()).copied().flatten().map(|slot| slot as usize)
+impl MemberKey {
+    /// The key of a member of a match, given its entry if it is on another shard.
+    pub(crate) fn of(account: AccountId, id: SubscriptionId, entry: Option<u32>) -> Self {
+        entry.map_or(Self::Subscription(id), |entry| Self::Shared(account, entry))
+    }
+}
+
+impl Slots {
+    #[inline]
+    fn get(&self, key: MemberKey) -> Option<usize> {
+        let slot = match key {
+            MemberKey::Subscription(id) => self.subscriptions.get(id.index()),
+            MemberKey::Shared(account, entry) => {
+                self.shared.get(account.index())?.get(entry as usize)
+            }
+        };
+        slot.copied().flatten().map(|slot| slot as usize)
+    }
+
+    fn set(&mut self, key: MemberKey, slot: Option<u32>) {
+        let (table, index) = match key {
+            MemberKey::Subscription(id) => (&mut self.subscriptions, id.index()),
+            MemberKey::Shared(account, entry) => {
+                if self.shared.len() <= account.index() {
+                    self.shared.resize_with(account.index() + 1, Vec::new);
+                }
+                (&mut self.shared[account.index()], entry as usize)
+            }
+        };
+        if table.len() <= index {
+            table.resize(index + 1, None);
+        }
+        table[index] = slot;
+    }
 }
 
 /// Drops a record's reference to its member.

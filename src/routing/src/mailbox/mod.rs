@@ -25,8 +25,9 @@ use rtrb::{Consumer, Producer, PushError, RingBuffer};
 
 use crate::resume::Handover;
 use crate::router::{
-    Delivered, Message, Origin, Peer, Provenance, RemoteTarget, Requester, Traced, WeightedInterest,
+    Delivered, Message, Origin, Peer, Provenance, RemoteTarget, Requester, Traced,
 };
+use crate::sublist::SharedKey;
 
 pub use inbound::Inbound;
 
@@ -53,16 +54,16 @@ pub enum ShardMessage {
     },
     /// A new connection for a resumable session of the receiver.
     Resume(Box<Handover>),
-    /// An interest update.
-    Interest(Side, WeightedInterest),
+    /// The new weight of the interest of the sender's clients or routes; 0 removes it.
+    Interest(Side, SharedKey, u32),
     /// An interest change of one leaf node, route or gateway.
     PeerInterest {
         /// Where the subscribers are.
         side: PeerSide,
-        /// The interest, and the number of subscribers that it gains or loses.
-        interest: WeightedInterest,
-        /// Whether the subscribers are added, rather than removed.
-        is_added: bool,
+        /// The interest.
+        key: SharedKey,
+        /// The number of subscribers that it gains, or loses if negative.
+        change: i32,
     },
     /// The directory entry of one of the sender's connections; `None` once it closes.
     Peer(ConnSlot, Option<Peer>),

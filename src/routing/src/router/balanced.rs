@@ -1,13 +1,12 @@
 //! Connects the fan-out to the [`Balancer`]: which messages are requests, and who may get them.
 
-use ringmesh_base::ids::SubscriptionId;
 use ringmesh_base::subject::{self, API_QUEUE, Name, RESERVED_QUEUE};
 use ringmesh_proto::headers;
 use slab::Slab;
 
 use super::{Message, Origin, Provenance, Router, fence};
 use crate::balance::{Balancer, Outcome, Request, ServiceKey};
-use crate::sublist::{Matches, Owner, Subscription};
+use crate::sublist::{Chosen, Groups, Matches, Owner, Subscription};
 
 /// The header with which the NATS service API reports an error.
 const ERROR_CODE: &[u8] = b"Nats-Service-Error-Code";
@@ -57,13 +56,14 @@ pub(super) fn is_balanced(group: &Name) -> bool {
 /// The group of a member, for the balancer.
 pub(super) fn service_of<'a>(
     subscriptions: &'a Slab<Subscription>,
-    id: SubscriptionId,
+    groups: &'a Groups,
+    chosen: &Chosen,
     queue: &'a Name,
 ) -> ServiceKey<'a> {
-    let subscription = &subscriptions[id.index()];
+    let subscription = &subscriptions[chosen.member.id.index()];
     ServiceKey {
         account: subscription.account,
-        filter: &subscription.subject,
+        filter: groups.shared_filter(chosen).unwrap_or(&subscription.subject),
         queue,
         is_measured: matches!(subscription.owner, Owner::Client(_)),
     }

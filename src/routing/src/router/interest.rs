@@ -1,13 +1,26 @@
 //! Adding and removing subscriptions, and the interest of other shards and servers.
 //!
-//! Remote interest is stored as one subscription per owner, account, subject and queue group.
+//! The interest of this shard's routes, leaf nodes and gateways is stored as one subscription per
+//! owner, account, subject and queue group.
+//!
+//! That would be too costly for the interest of other shards, which all shards store. The sublists
+//! keep it in compact entries instead, and a message needs no more than their owner to find its
+//! way. So each such owner has one subscription per account, its *proxy*, which is in no sublist
+//! itself, and whose id a match reports for all the owner's entries.
+
+use std::sync::Arc;
 
 use ringmesh_base::ids::{AccountId, SubscriptionId};
 use ringmesh_base::slot_index::hash_of;
 use ringmesh_base::subject::{Filter, FilterBuf, Name, NameBuf, SubjectError};
 
+use super::local_subjects::OBJECTS;
 use super::{Router, fence};
-use crate::sublist::{Importer, Member, Owner, QueueMembership, Subscription};
+use crate::balance::MemberKey;
+use crate::sublist::{
+    Importer, Member, OwnedKey, Owner, QueueMembership, SharedKey, SharedUpdate, Sublist,
+    Subscription,
+};
 
 /// Identifies interest: an account, a filter and an optional queue group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -50,6 +63,57 @@ impl<'a> InterestKey<'a> {
     pub fn plain(account: AccountId, subject: &'a [u8]) -> Result<Self, SubjectError> {
         Self::new(account, subject, None)
     }
+}
+
+/// A key that a table may have to store. A borrowed one is then copied, and a shared one is not.
+pub trait AsKey: Copy {
+    /// The key, borrowed.
+    fn as_key(&self) -> InterestKey<'_>;
+    /// The key, to be stored or sent to other shards.
+    fn share(self) -> SharedKey;
+}
+
+impl AsKey for InterestKey<'_> {
+    fn as_key(&self) -> InterestKey<'_> {
+        *self
+    }
+
+    fn share(self) -> SharedKey {
+        let queue = self.queue.map(Into::into);
+        Arc::new(OwnedKey { account: self.account, subject: self.subject.into(), queue })
+    }
+}
+
+impl AsKey for &SharedKey {
+    fn as_key(&self) -> InterestKey<'_> {
+        self.key()
+    }
+
+    fn share(self) -> SharedKey {
+        Arc::clone(self)
+    }
+}
+
+impl OwnedKey {
+    /// The key, borrowed.
+    #[must_use]
+    pub fn key(&self) -> InterestKey<'_> {
+        InterestKey { account: self.account, subject: &self.subject, queue: self.queue.as_deref() }
+    }
+}
+
+/// The subscription that stands for all interest of another shard's owner in one account.
+pub(super) struct Proxy {
+    id: SubscriptionId,
+    /// The number of entries in the sublist; never zero between updates.
+    entries: u32,
+}
+
+/// The interest that was added since [`Router::take_new_interest`].
+#[derive(Default)]
+pub(super) struct NewInterest {
+    subscriptions: Vec<SubscriptionId>,
+    shared: Vec<SharedKey>,
 }
 
 /// An interest update.
@@ -110,7 +174,7 @@ impl Router {
         self.sublists[account.index()].insert(subject, subscription.membership(), member);
         entry.insert(subscription);
         if let Some(added) = &mut self.new_interest {
-            added.push(id);
+            added.subscriptions.push(id);
         }
         id
     }
@@ -119,7 +183,11 @@ impl Router {
     /// call starts the recording; from then on, the caller must call it in every turn in which
     /// [`has_new_interest`](Self::has_new_interest) holds.
     pub fn take_new_interest(&mut self, mut visit: impl FnMut(AccountId, &[u8])) {
-        for id in self.new_interest.get_or_insert_default().drain(..) {
+        let added = self.new_interest.get_or_insert_default();
+        for key in added.shared.drain(..) {
+            visit(key.account, &key.subject);
+        }
+        for id in added.subscriptions.drain(..) {
             if let Some(subscription) = self.subscriptions.get(id.index()) {
                 visit(subscription.account, &subscription.subject);
             }
@@ -129,7 +197,8 @@ impl Router {
     /// Whether [`take_new_interest`](Self::take_new_interest) has anything to visit.
     #[must_use]
     pub fn has_new_interest(&self) -> bool {
-        self.new_interest.as_ref().is_some_and(|added| !added.is_empty())
+        let added = self.new_interest.as_ref();
+        added.is_some_and(|added| !added.subscriptions.is_empty() || !added.shared.is_empty())
     }
 
     /// Removes a subscription.
@@ -138,15 +207,15 @@ impl Router {
         let InterestKey { account, subject, .. } = subscription.key();
         self.sublists[account.index()].remove(subject, subscription.membership(), id);
         if subscription.queue.is_some() {
-            self.balancer.remove(id);
+            self.balancer.remove(MemberKey::Subscription(id));
         }
         Some(subscription)
     }
 
     /// Sets the weight of remote interest; 0 removes it. Returns the previous weight. Plain
     /// interest is capped at 1.
-    pub fn set_interest(&mut self, owner: Owner, key: InterestKey<'_>, weight: u32) -> u32 {
-        let weight = if key.queue.is_some() { weight } else { weight.min(1) };
+    pub fn set_interest(&mut self, owner: Owner, key: impl AsKey, weight: u32) -> u32 {
+        let weight = if key.as_key().queue.is_some() { weight } else { weight.min(1) };
         let (before, _) = self.update_interest(owner, key, |_| weight);
         before
     }
@@ -154,6 +223,60 @@ impl Router {
     /// Updates the weight of remote interest, given the current one; 0 means none. Returns the
     /// weights before and after.
     pub fn update_interest(
+        &mut self,
+        owner: Owner,
+        key: impl AsKey,
+        update: impl FnOnce(u32) -> u32,
+    ) -> (u32, u32) {
+        // A chunk of an object is routed by the filters that match it, which a proxy cannot tell.
+        if owner.is_on_other_shard() && !key.as_key().subject.starts_with(OBJECTS) {
+            self.update_shared(owner, key, update)
+        } else {
+            self.update_subscription(owner, key.as_key(), update)
+        }
+    }
+
+    fn update_shared(
+        &mut self,
+        owner: Owner,
+        key: impl AsKey,
+        update: impl FnOnce(u32) -> u32,
+    ) -> (u32, u32) {
+        let InterestKey { account, subject, queue } = key.as_key();
+        let proxy = self.proxies.entry((owner, account)).or_insert_with(|| {
+            let index = self.subscriptions.insert(Subscription {
+                owner,
+                account,
+                weight: 0,
+                sid: Box::default(),
+                subject: FilterBuf::new(">").expect("it is a valid filter"),
+                queue: None,
+                max: 0,
+                delivered: 0,
+            });
+            Proxy { id: SubscriptionId::at(index), entries: 0 }
+        });
+        let sublist = &mut self.sublists[account.index()];
+        let SharedUpdate { before, after, removed } =
+            sublist.update_shared((subject, queue), proxy.id, || key.share(), update);
+        proxy.entries = proxy.entries + u32::from(after > 0) - u32::from(before > 0);
+        if proxy.entries == 0 {
+            self.subscriptions.remove(proxy.id.index());
+            self.proxies.remove(&(owner, account));
+        }
+        if let Some(entry) = removed {
+            self.balancer.remove(MemberKey::Shared(account, entry));
+        }
+        if let Some(added) = &mut self.new_interest
+            && before == 0
+            && after > 0
+        {
+            added.shared.push(key.share());
+        }
+        (before, after)
+    }
+
+    fn update_subscription(
         &mut self,
         owner: Owner,
         key: InterestKey<'_>,
@@ -187,7 +310,7 @@ impl Router {
         (before, weight)
     }
 
-    /// The subscription that represents remote interest.
+    /// The subscription that represents the interest of one of this shard's connections.
     #[must_use]
     pub fn find_interest(&self, owner: Owner, key: InterestKey<'_>) -> Option<SubscriptionId> {
         self.find_hashed(hash_of(&self.hasher, (owner, key)), owner, key)
@@ -209,8 +332,8 @@ impl Router {
         }
     }
 
-    /// Removes remote interest from the lookup index. Returns its subscriptions, which the caller
-    /// must [unsubscribe](Self::unsubscribe).
+    /// Removes the interest of this shard's connections from the lookup index. Returns its
+    /// subscriptions, which the caller must [unsubscribe](Self::unsubscribe).
     #[must_use]
     pub fn detach_interest(
         &mut self,
@@ -220,7 +343,7 @@ impl Router {
         self.remote_index.take(|id| matches_owner(subscriptions[id.index()].owner))
     }
 
-    /// The interest of other shards or servers.
+    /// The interest of this shard's routes, leaf nodes or gateways.
     pub fn interest_of(
         &self,
         matches_owner: impl Fn(Owner) -> bool,
@@ -232,18 +355,28 @@ impl Router {
             .filter(move |sub| matches_owner(sub.owner))
     }
 
-    /// The number of remote subscriptions.
+    /// All interest, local and remote, with its owner and its weight.
+    pub fn all_interest(&self) -> impl Iterator<Item = (Owner, InterestKey<'_>, u32)> {
+        // Only proxies have no weight.
+        let stored = self.subscriptions.iter().filter(|(_, subscription)| subscription.weight > 0);
+        let stored = stored.map(|(_, own)| (own.owner, own.key(), own.weight));
+        let shared = self.sublists.iter().flat_map(Sublist::shared).map(|(key, member)| {
+            (self.subscriptions[member.id.index()].owner, key.key(), member.weight)
+        });
+        stored.chain(shared)
+    }
+
+    /// The number of remote subscriptions, including proxies.
     #[must_use]
     pub fn remote_len(&self) -> usize {
-        self.remote_index.len()
+        self.remote_index.len() + self.proxies.len()
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
-    use ringmesh_base::ids::ConnSlot;
+    use proptest::prelude::*;
+    use ringmesh_base::ids::{ConnSlot, ShardId};
     use ringmesh_base::subject::valid;
 
     use super::*;
@@ -281,5 +414,90 @@ mod tests {
             .map(|sub| sub.weight)
             .collect();
         assert_eq!((weights, router.remote_len()), (vec![5], 1));
+    }
+
+    /// The members that match `subject`: the number of each owner, its queue group and its weight.
+    fn matching(router: &mut Router, subject: &str) -> Vec<(usize, Option<Vec<u8>>, u32)> {
+        let (matches, groups) = router.sublists[0].search(subject.as_bytes());
+        let plain = matches.plain.iter().map(|member| (*member, None));
+        let queued = matches.queues.iter().flat_map(|queue| {
+            groups.others(queue).map(move |member| (member, Some(queue.name.to_vec())))
+        });
+        let describe = |(member, queue): (Member, _)| {
+            let number = match router.subscriptions[member.id.index()].owner {
+                Owner::Shard(shard) => shard.index(),
+                Owner::Route(slot) => slot.index(),
+                owner => panic!("{owner:?}"),
+            };
+            (number, queue, member.weight)
+        };
+        let mut all: Vec<_> = plain.chain(queued).map(describe).collect();
+        all.sort();
+        all
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(64))]
+
+        /// The interest of routes is in the trie, which has a model of its own.
+        #[test]
+        fn the_interest_of_shards_matches_like_that_of_routes(
+            steps in prop::collection::vec(
+                (0..3_u16, "([ab*]\\.){0,3}[ab*>]", prop::option::of("[qr]"), 0..3_u32),
+                1..60,
+            ),
+            subjects in prop::collection::vec("([abc*]?\\.){0,4}[ab>]", 8),
+        ) {
+            let (mut shared, mut reference) = (router(), router());
+            let removals = steps.iter().cloned().map(|(owner, filter, queue, _)| {
+                (owner, filter, queue, 0)
+            });
+            for (owner, filter, queue, weight) in steps.iter().cloned().chain(removals) {
+                let queue = queue.as_ref().map(String::as_bytes);
+                let key = InterestKey::new(AccountId::GLOBAL, filter.as_bytes(), queue).unwrap();
+                prop_assert_eq!(
+                    shared.set_interest(Owner::Shard(ShardId(owner)), key, weight),
+                    reference.set_interest(route(owner.into()), key, weight)
+                );
+                for subject in subjects.iter().chain([&filter]) {
+                    let expected = matching(&mut reference, subject);
+                    prop_assert_eq!(matching(&mut shared, subject), expected, "{}", subject);
+                }
+                let [ours, theirs] = [&shared, &reference].map(|router| {
+                    let has_key = router.has_subscription_to(key.account, key.subject, queue);
+                    (has_key, router.all_interest().count())
+                });
+                prop_assert_eq!(ours, theirs);
+            }
+            prop_assert!(shared.subscriptions.is_empty() && shared.sublists[0].is_empty());
+        }
+    }
+
+    #[test]
+    fn a_match_costs_the_same_among_many_filters_of_other_shards() {
+        for pattern in ["a.N", "N.a.b.c", "*.*.N", "a.b.c.N.*.d.>"] {
+            let mut router = router();
+            for number in 0..2000 {
+                let filter = pattern.replace('N', &number.to_string());
+                let key = InterestKey::plain(AccountId::GLOBAL, filter.as_bytes()).unwrap();
+                router.set_interest(Owner::Shard(ShardId(1)), key, 1);
+            }
+            let subject = pattern.replace(['N', '*', '>'], "7");
+            let matches = router.sublists[0].matches(subject.as_bytes());
+            assert_eq!(matches.plain.len(), 1, "{pattern}");
+            assert!(matches.work < 16 * ringmesh_base::work::NODE, "{pattern}: {}", matches.work);
+        }
+    }
+
+    #[test]
+    fn the_new_interest_of_other_shards_is_reported() {
+        let mut router = router();
+        router.take_new_interest(|_, _| {});
+        let key = InterestKey::plain(AccountId::GLOBAL, b"deliver").unwrap();
+        router.set_interest(Owner::Shard(ShardId(1)), key, 1);
+        assert!(router.has_new_interest());
+        let mut subjects = Vec::new();
+        router.take_new_interest(|_, subject| subjects.push(subject.to_vec()));
+        assert_eq!(subjects, [b"deliver"]);
     }
 }

@@ -8,11 +8,11 @@
 use std::ops::Range;
 
 use foldhash::quality::FixedState;
-use ringmesh_base::ids::{AccountId, InterestSlot};
+use ringmesh_base::ids::InterestSlot;
 use ringmesh_base::slot_index::{SlotIndex, hash_of};
-use ringmesh_base::subject::{FilterBuf, NameBuf};
 
-use super::InterestKey;
+use super::{AsKey, InterestKey};
+use crate::sublist::SharedKey;
 
 /// A table of subscriber counts.
 pub struct LocalInterest {
@@ -25,9 +25,7 @@ pub struct LocalInterest {
 }
 
 struct Entry {
-    account: AccountId,
-    subject: FilterBuf,
-    queue: Option<NameBuf>,
+    key: SharedKey,
     sum: Sum,
 }
 
@@ -59,7 +57,7 @@ impl Sum {
 
 impl Entry {
     fn key(&self) -> InterestKey<'_> {
-        InterestKey { account: self.account, subject: &self.subject, queue: self.queue.as_deref() }
+        self.key.key()
     }
 }
 
@@ -75,7 +73,7 @@ impl LocalInterest {
 
     /// Adds `change` subscribers, or removes them if it is negative. Returns the sums before and
     /// after.
-    pub fn change(&mut self, part: Part, key: InterestKey<'_>, change: i32) -> (Sum, Sum) {
+    pub fn change(&mut self, part: Part, key: impl AsKey, change: i32) -> (Sum, Sum) {
         let slot = self.slot(key);
         let entry = self.entries[slot.index()].as_mut().expect("the slot is occupied");
         let sum = &mut entry.sum;
@@ -107,19 +105,14 @@ impl LocalInterest {
     }
 
     /// The slot of an entry, which is inserted if missing.
-    fn slot(&mut self, key: InterestKey<'_>) -> InterestSlot {
-        let hash = self.hash(key);
-        if let Some(slot) = self.find(hash, key) {
+    fn slot(&mut self, key: impl AsKey) -> InterestSlot {
+        let hash = self.hash(key.as_key());
+        if let Some(slot) = self.find(hash, key.as_key()) {
             return slot;
         }
         let slot = self.free.pop().unwrap_or_else(|| InterestSlot::at(self.entries.len()));
         self.table.insert(hash, slot);
-        let entry = Some(Entry {
-            account: key.account,
-            subject: key.subject.into(),
-            queue: key.queue.map(Into::into),
-            sum: Sum::default(),
-        });
+        let entry = Some(Entry { key: key.share(), sum: Sum::default() });
         match self.entries.get_mut(slot.index()) {
             Some(vacant) => *vacant = entry,
             None => self.entries.push(entry),
@@ -182,6 +175,7 @@ pub const fn must_announce(key: &InterestKey<'_>, before: u32, after: u32) -> bo
 
 #[cfg(test)]
 mod tests {
+    use ringmesh_base::ids::AccountId;
     use ringmesh_base::subject::valid;
 
     use super::*;

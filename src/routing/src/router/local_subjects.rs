@@ -17,7 +17,7 @@ const REPLICATION: [&str; 3] = ["$JSC.>", "$NRG.>", "$RM.>"];
 pub const SESSIONS: [&str; 4] = ["$MQTT.sess.>", "$MQTT.qos2.>", "$MQTT.out.>", "$MQTT.JSA.>"];
 
 /// The prefix of object store chunks, which is the same for all domains.
-const OBJECTS: &[u8] = b"$O.";
+pub(super) const OBJECTS: &[u8] = b"$O.";
 
 /// Whether a subject, or any that a filter matches, may cross the gateway in `slot`.
 #[must_use]

@@ -6,7 +6,8 @@
 //!
 //! A message takes one hop in a cluster: one from a route is not forwarded to other routes.
 //!
-//! Invariant: a subscription is in its account's sublist exactly while it is in `subscriptions`.
+//! Invariant: a subscription is in its account's sublist exactly while it is in `subscriptions`,
+//! unless it is the proxy for the interest of another shard (see `interest`).
 
 mod adapter;
 mod balanced;
@@ -34,6 +35,7 @@ mod traced;
 use std::sync::Arc;
 
 use foldhash::quality::FixedState;
+use hashbrown::HashMap;
 use ringmesh_auth::account::Accounts;
 use ringmesh_auth::permissions::{Permissions, Principal};
 use ringmesh_base::ids::{AccountId, ConnSlot, ShardId, SubscriptionId};
@@ -45,12 +47,12 @@ use slab::Slab;
 
 use crate::balance::Balancer;
 use crate::outbound::PendingWatermarks;
-use crate::sublist::{Chosen, Sublist, SublistStats, Subscription};
+use crate::sublist::{Chosen, Owner, Sublist, SublistStats, Subscription};
 
 pub use adapter::{Adapter, Outlet};
 pub use cached_publish::{CachedPublish, Recipient};
 pub use directory::{Directory, Peer};
-pub use interest::{InterestKey, WeightedInterest};
+pub use interest::{AsKey, InterestKey, WeightedInterest};
 pub use load::{Addition, RecipientLoad};
 pub use local::{LocalInterest, Part, Sum, must_announce};
 pub use local_subjects::{
@@ -380,6 +382,8 @@ pub struct Router {
     /// An index of remote subscriptions by owner and key.
     remote_index: SlotIndex<SubscriptionId>,
     hasher: FixedState,
+    /// The subscriptions that stand for the interest of other shards.
+    proxies: HashMap<(Owner, AccountId), interest::Proxy, FixedState>,
     /// Shadow subscriptions for stream imports.
     shadows: shadows::Shadows,
     /// The watermarks of clients.
@@ -412,7 +416,7 @@ pub struct Router {
     /// Gateway reply mappings.
     pub replies: Replies,
     /// Subscriptions added since [`take_new_interest`](Self::take_new_interest), once it is used.
-    new_interest: Option<Vec<SubscriptionId>>,
+    new_interest: Option<interest::NewInterest>,
     /// Filters that route permissions deny for export.
     export_deny: Vec<String>,
     /// The random source for picking members of queue groups.
@@ -438,6 +442,7 @@ impl Router {
             subscriptions: Slab::new(),
             remote_index: SlotIndex::default(),
             hasher: FixedState::with_seed(seed),
+            proxies: HashMap::with_hasher(FixedState::with_seed(seed)),
             shadows: shadows::Shadows::new(seed),
             marks,
             route_marks: marks,

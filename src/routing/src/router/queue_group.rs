@@ -12,7 +12,7 @@ use super::fence::Fencing;
 use super::forward::{may_cross, may_go_to_leaf};
 use super::publish::Publication;
 use super::{Message, Origin, RemoteTarget, Router, fence, is_named};
-use crate::balance::{Request, Verdict};
+use crate::balance::{MemberKey, Request, Verdict};
 use crate::outbound::LinkTable;
 use crate::sublist::{Chosen, Eligible, Groups, Importer, Member, Owner, QueueMatch};
 
@@ -241,8 +241,9 @@ impl Publication<'_> {
             taken = self.offer(&chosen, queue.is_permitted(), message);
             if taken.is_some() {
                 if let Some(request) = request {
-                    let id = chosen.member.id;
-                    let describe = || service_of(&self.router.subscriptions, id, &queue.name);
+                    let id = MemberKey::of(message.account, chosen.member.id, chosen.entry());
+                    let describe =
+                        || service_of(&self.router.subscriptions, groups, &chosen, &queue.name);
                     self.router.balancer.record(&request, id, describe);
                 }
                 break;
@@ -285,7 +286,8 @@ impl Publication<'_> {
             return (drawn, None);
         }
         let request = balanced.request;
-        let id = drawn.member.id;
+        let key = |member: Member, entry| MemberKey::of(message.account, member.id, entry);
+        let id = key(drawn.member, drawn.entry());
         let subscriptions = &self.router.subscriptions;
         let links = &*self.links;
         let is_in_tier = move |member: &Member| {
@@ -293,8 +295,12 @@ impl Publication<'_> {
             subscription
                 .is_some_and(|found| Rank::of(found.owner, links, &queue.name) == allowed.rank)
         };
-        let describe = || service_of(subscriptions, id, &queue.name);
-        let tier = || groups.members(queue).filter(is_in_tier);
+        let describe = || service_of(subscriptions, groups, &drawn, &queue.name);
+        let tier = || {
+            let members =
+                groups.members_with_entries(queue).filter(|(member, _)| is_in_tier(member));
+            members.map(|(member, entry)| (key(member, entry), member.weight))
+        };
         match self.router.balancer.examine(&request, id, describe, tier) {
             Verdict::Untracked => (drawn, None),
             Verdict::Keep => (drawn, Some(request)),
@@ -306,7 +312,8 @@ impl Publication<'_> {
                 let eligible = self.eligible(allowed, queue, message);
                 groups.sample(queue, &eligible, random.u64(..), |chosen, share| {
                     if is_visible(&chosen) {
-                        comparison.offer(chosen.member, share, chosen);
+                        let id = key(chosen.member, chosen.entry());
+                        comparison.offer(id, chosen.member.weight, share, chosen);
                     }
                 });
                 (comparison.winner().unwrap_or(drawn), Some(request))

@@ -3,15 +3,19 @@
 //! The groups of one filter form a linked list from its trie node, and are also indexed by node and
 //! name. Names are interned, so a match can merge same-named groups from different filters by
 //! stamping the name instead of searching the result.
+//!
+//! The members on other shards are in no group. A match lists them itself, and interns their names
+//! when it first meets them, so that a group which this shard never publishes to costs it nothing.
 
 use ringmesh_base::ids::{ConnSlot, SubscriptionId};
 use ringmesh_base::slot_index::SlotIndex;
-use ringmesh_base::subject::{self, SharedName};
+use ringmesh_base::subject::{self, Filter, SharedName};
 use slab::Slab;
 
 use super::hashing::{self, Hashing, NIL, slot};
+use super::shared::SharedInterest;
 use super::weighted::WeightedMembers;
-use super::{Matches, Member, QueueMatch, QueueMembership};
+use super::{Matches, Member, QueueMatch, QueueMembership, SharedMember};
 
 /// All queue groups of a table.
 #[derive(Debug, Default)]
@@ -20,6 +24,9 @@ pub struct Groups {
     by_filter: SlotIndex<u32>,
     names: Slab<Name>,
     by_name: SlotIndex<u32>,
+    /// The interest of other shards, while there is any. It is here because the balancer needs the
+    /// filter of a member while a match is borrowed.
+    pub(super) shared: Option<Box<SharedInterest>>,
 }
 
 #[derive(Debug)]
@@ -34,6 +41,7 @@ struct Group {
 #[derive(Debug)]
 struct Name {
     text: SharedName,
+    /// The number of groups; zero if only other shards use the name.
     groups: u32,
     /// The stamp of the last match that saw this name, and the name's index in that result.
     stamp: u64,
@@ -61,8 +69,26 @@ pub struct Chosen {
     pub member: Member,
     /// The owning client, if it is a local client's subscription.
     pub client: Option<ConnSlot>,
-    /// The per-filter group that contains the member.
-    group: u32,
+    /// Where the member is stored.
+    place: Place,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Place {
+    /// In the per-filter group with this slot.
+    Group(u32),
+    /// In this entry of the other shards' interest.
+    Shared(u32),
+}
+
+impl Chosen {
+    /// The slot of a member of another shard, whose id is only that of its owner's proxy.
+    pub(crate) const fn entry(&self) -> Option<u32> {
+        match self.place {
+            Place::Group(_) => None,
+            Place::Shared(entry) => Some(entry),
+        }
+    }
 }
 
 impl Groups {
@@ -124,13 +150,29 @@ impl Groups {
         }
         while next != NIL {
             let group = &self.groups[next as usize];
-            let name = &mut self.names[group.name as usize];
-            if name.stamp != stamp {
-                name.stamp = stamp;
-                name.result_index = found.open_queue(&name.text);
-            }
-            found.queues[name.result_index].groups.push(next);
+            let queue = self.names[group.name as usize].queue_in(found, stamp);
+            queue.lists.groups.push(next);
             next = group.previous;
+        }
+    }
+
+    /// Adds a member of another shard to a result.
+    pub(super) fn collect_shared(
+        &mut self,
+        hashing: &Hashing,
+        (name, member): (&subject::Name, SharedMember),
+        stamp: u64,
+        found: &mut Matches,
+    ) {
+        let name = self.name_or_add(hashing, name);
+        self.names[name as usize].queue_in(found, stamp).lists.shared.push(member);
+    }
+
+    /// Forgets a name that a member of another shard has used, unless a group has it. If further
+    /// members use it, the next match interns it again.
+    pub(super) fn release_shared(&mut self, hashing: &Hashing, name: &[u8]) {
+        if let Some(name) = self.name(hashing, name) {
+            self.free_name_if_unused(hashing, name);
         }
     }
 
@@ -157,20 +199,28 @@ impl Groups {
             let weights: u64 = others(group).map(|member| u64::from(member.weight)).sum();
             client_weight(&self.groups[group as usize]) + weights
         };
-        let all: u64 = queue.groups.iter().map(|group| total_weight(*group)).sum();
-        let mut at = random.checked_rem(all)?;
-        for &group in &queue.groups {
+        let shared = || queue.shared().filter(|chosen| (eligible.others)(chosen.member));
+        let here: u64 = queue.lists.groups.iter().map(|group| total_weight(*group)).sum();
+        let elsewhere: u64 = shared().map(|chosen| u64::from(chosen.member.weight)).sum();
+        let mut at = random.checked_rem(here + elsewhere)?;
+        for chosen in shared() {
+            if at < u64::from(chosen.member.weight) {
+                return Some(chosen);
+            }
+            at -= u64::from(chosen.member.weight);
+        }
+        for &group in &queue.lists.groups {
             let members = &self.groups[group as usize].members;
             let clients = client_weight(&self.groups[group as usize]);
             if at < clients {
                 let (client, member) =
                     members.client_at(eligible.except, u32::try_from(at).ok()?)?;
-                return Some(Chosen { member, client: Some(client), group });
+                return Some(Chosen { member, client: Some(client), place: Place::Group(group) });
             }
             at -= clients;
             for member in others(group) {
                 if at < u64::from(member.weight) {
-                    return Some(Chosen { member, client: None, group });
+                    return Some(Chosen { member, client: None, place: Place::Group(group) });
                 }
                 at -= u64::from(member.weight);
             }
@@ -188,23 +238,29 @@ impl Groups {
         random: u64,
         mut visit: impl FnMut(Chosen, u32),
     ) {
-        for &group in &queue.groups {
+        for chosen in queue.shared().filter(|chosen| (eligible.others)(chosen.member)) {
+            visit(chosen, chosen.member.weight);
+        }
+        for &group in &queue.lists.groups {
             let members = &self.groups[group as usize].members;
             if eligible.clients {
                 members.sample_clients(eligible.except, random, |client, member, share| {
-                    visit(Chosen { member, client: Some(client), group }, share);
+                    visit(
+                        Chosen { member, client: Some(client), place: Place::Group(group) },
+                        share,
+                    );
                 });
             }
             for &member in members.others().iter().filter(|member| (eligible.others)(**member)) {
-                visit(Chosen { member, client: None, group }, member.weight);
+                visit(Chosen { member, client: None, place: Place::Group(group) }, member.weight);
             }
         }
     }
 
     /// Excludes the chosen member's client from selection in its group, or includes it again.
     pub fn set_selectable(&mut self, chosen: &Chosen, is_counted: bool) {
-        if let (Some(client), Some(group)) =
-            (chosen.client, self.groups.get_mut(chosen.group as usize))
+        if let (Some(client), Place::Group(group)) = (chosen.client, chosen.place)
+            && let Some(group) = self.groups.get_mut(group as usize)
         {
             group.members.set_selectable(client, is_counted);
         }
@@ -213,17 +269,34 @@ impl Groups {
     /// Whether a queue group has local client members.
     #[must_use]
     pub(crate) fn has_clients(&self, queue: &QueueMatch) -> bool {
-        queue.groups.iter().any(|group| self.groups[*group as usize].members.has_clients())
+        queue.lists.groups.iter().any(|group| self.groups[*group as usize].members.has_clients())
     }
 
     /// All members of a queue group, in no order.
     pub fn members(&self, queue: &QueueMatch) -> impl Iterator<Item = Member> {
-        queue.groups.iter().flat_map(|group| self.groups[*group as usize].members.iter())
+        self.members_with_entries(queue).map(|(member, _)| member)
+    }
+
+    /// Like [`members`](Self::members), with the [entry](Chosen::entry) of each.
+    pub(crate) fn members_with_entries(
+        &self,
+        queue: &QueueMatch,
+    ) -> impl Iterator<Item = (Member, Option<u32>)> {
+        let groups = queue.lists.groups.iter().map(|group| &self.groups[*group as usize]);
+        let here = groups.flat_map(|group| group.members.iter()).map(|member| (member, None));
+        here.chain(queue.shared().map(|chosen| (chosen.member, chosen.entry())))
+    }
+
+    /// The filter of a member that has an [entry](Chosen::entry).
+    pub(crate) fn shared_filter(&self, chosen: &Chosen) -> Option<&Filter> {
+        Some(&self.shared.as_ref()?.entry(chosen.entry()?).key.subject)
     }
 
     /// The members of a queue group that are not local clients, in no order.
     pub fn others(&self, queue: &QueueMatch) -> impl Iterator<Item = Member> {
-        queue.groups.iter().flat_map(|group| self.groups[*group as usize].members.others()).copied()
+        let groups = queue.lists.groups.iter().map(|group| &self.groups[*group as usize]);
+        let here = groups.flat_map(|group| group.members.others()).copied();
+        here.chain(queue.shared().map(|chosen| chosen.member))
     }
 
     /// How many groups and names there are.
@@ -280,20 +353,43 @@ impl Groups {
         }
         let was_there = self.by_filter.remove(hashing::owned(group.node, group.name.into()), slot);
         debug_assert!(was_there, "the index holds every group");
-        self.release(hashing, group.name);
-        if self.groups.is_empty() && self.groups.capacity() > GROUPS_KEPT {
-            *self = Self::default();
-        }
+        self.names[group.name as usize].groups -= 1;
+        self.free_name_if_unused(hashing, group.name);
     }
 
-    fn release(&mut self, hashing: &Hashing, slot: u32) {
-        let name = &mut self.names[slot as usize];
-        name.groups -= 1;
-        if name.groups == 0 {
+    fn free_name_if_unused(&mut self, hashing: &Hashing, slot: u32) {
+        if self.names[slot as usize].groups == 0 {
             let name = self.names.remove(slot as usize);
             let was_there = self.by_name.remove(name_hash(hashing, &name.text), slot);
             debug_assert!(was_there, "the index holds every name");
         }
+        // Every group has a name, so there is no group either.
+        if self.names.is_empty() && self.groups.capacity().max(self.names.capacity()) > GROUPS_KEPT
+        {
+            *self = Self { shared: self.shared.take(), ..Self::default() };
+        }
+    }
+}
+
+impl Name {
+    /// The queue group of this name in a result, to which it is added if necessary.
+    fn queue_in<'a>(&mut self, found: &'a mut Matches, stamp: u64) -> &'a mut QueueMatch {
+        if self.stamp != stamp {
+            self.stamp = stamp;
+            self.result_index = found.open_queue(&self.text);
+        }
+        &mut found.queues[self.result_index]
+    }
+}
+
+impl QueueMatch {
+    /// The members on other shards.
+    fn shared(&self) -> impl Iterator<Item = Chosen> {
+        self.lists.shared.iter().map(|shared| Chosen {
+            member: shared.member,
+            client: None,
+            place: Place::Shared(shared.entry),
+        })
     }
 }
 

@@ -27,6 +27,15 @@ impl Hashing {
         hasher.finish()
     }
 
+    /// The hash of a filter's token. A wildcard differs from the same character in a subject.
+    pub(super) fn filter_token(&self, token: &[u8]) -> u64 {
+        match token {
+            b"*" => Prefix::ANY_ONE,
+            b">" => Prefix::ANY_REST,
+            literal => self.bytes(literal),
+        }
+    }
+
     /// The class of a subject, or of all subjects of a filter whose first token is literal.
     pub(super) fn class(&self, subject: &[u8]) -> Class {
         let first_token = subject.split(|byte| *byte == b'.').next().unwrap_or_default();
@@ -37,6 +46,29 @@ impl Hashing {
 impl fmt::Debug for Hashing {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Hashing").finish_non_exhaustive()
+    }
+}
+
+/// The hash of the leading tokens of a filter.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Prefix(u64);
+
+impl Prefix {
+    /// No token.
+    pub(super) const ROOT: Self = Self(ODD);
+    /// The hash of the token `*`.
+    pub(super) const ANY_ONE: u64 = 1;
+    /// The hash of the token `>`.
+    pub(super) const ANY_REST: u64 = 2;
+
+    /// This prefix, followed by the token with that hash.
+    pub(super) const fn with(self, token: u64) -> Self {
+        Self((self.0.rotate_left(32) ^ token).wrapping_mul(ODD))
+    }
+
+    /// The hash as tables take it. The upper half of a product is the better mixed one.
+    pub(super) const fn hash(self) -> u32 {
+        (self.0 >> 32) as u32
     }
 }
 

@@ -4,6 +4,10 @@
 //! subscription [ids](SubscriptionId); the caller maps them to clients, shards and servers. It also
 //! selects queue group members by weight.
 //!
+//! The interest of other shards is not in the trie, but in a more compact table (`shared`) whose
+//! entries have no ids of their own. A match reports each with the id of its owner's *proxy*: one
+//! subscription that stands for all interest of that owner in the account.
+//!
 //! Invariant: an insertion, removal or weight change invalidates every cached result that its
 //! filter matches.
 
@@ -11,6 +15,7 @@ mod cache;
 mod groups;
 mod hashing;
 mod members;
+mod shared;
 mod subscription;
 #[cfg(test)]
 mod tests;
@@ -19,7 +24,7 @@ mod weighted;
 
 pub use cache::Publishers;
 pub use groups::{Chosen, Eligible, Groups};
-pub use subscription::{Importer, Owner, Subscription};
+pub use subscription::{Importer, OwnedKey, Owner, SharedKey, Subscription};
 
 use ringmesh_base::ids::{ConnSlot, SubscriptionId};
 use ringmesh_base::subject::{self, Filter, Name, SharedName};
@@ -32,7 +37,7 @@ use trie::{Trie, Walk};
 /// A subscription as stored in a sublist.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Member {
-    /// The subscription; unique within one filter and queue group.
+    /// The subscription, or its owner's proxy; unique within one filter and queue group.
     pub id: SubscriptionId,
     /// The queue weight: how many subscribers it represents. 1 for a local client.
     pub weight: u32,
@@ -58,8 +63,8 @@ pub struct Matches {
     pub queues: Vec<QueueMatch>,
     /// The cost of the match in [`work`] units; zero for a cached result.
     pub work: u64,
-    /// Emptied lists of groups, kept for their capacity.
-    spare: Vec<Vec<u32>>,
+    /// Emptied lists, kept for their capacity.
+    spare: Vec<QueueLists>,
 }
 
 /// A matching queue group, merged across filters. Its members are in [`Groups`].
@@ -67,10 +72,35 @@ pub struct Matches {
 pub struct QueueMatch {
     /// The queue group's name; unique within one [`Matches`].
     pub name: SharedName,
-    /// The per-filter groups; never empty.
-    groups: Vec<u32>,
+    lists: QueueLists,
     /// Whether all members are [known](Sublist::cache_permissions) to be permitted.
     is_permitted: bool,
+}
+
+/// The members of a matching queue group. The lists are never both empty.
+#[derive(Debug, Default)]
+struct QueueLists {
+    /// The per-filter groups.
+    groups: Vec<u32>,
+    /// The members on other shards.
+    shared: Vec<SharedMember>,
+}
+
+/// A copy of an entry of the other shards' interest.
+#[derive(Clone, Copy, Debug)]
+struct SharedMember {
+    member: Member,
+    entry: u32,
+}
+
+/// The outcome of [`Sublist::update_shared`].
+pub(crate) struct SharedUpdate {
+    /// The previous weight.
+    pub(crate) before: u32,
+    /// The new weight.
+    pub(crate) after: u32,
+    /// The slot of the entry, if it has been removed.
+    pub(crate) removed: Option<u32>,
 }
 
 /// Sublist statistics for `/subsz`. Combine several with [`merge`](Self::merge).
@@ -191,6 +221,50 @@ impl Sublist {
             self.invalidate_matching(filter);
         }
         is_set
+    }
+
+    /// Updates the weight of another shard's interest, given the current one; 0 means none. `share`
+    /// is called for the key if the interest is new.
+    pub(crate) fn update_shared(
+        &mut self,
+        (filter, queue): (&Filter, Option<&Name>),
+        proxy: SubscriptionId,
+        share: impl FnOnce() -> SharedKey,
+        update: impl FnOnce(u32) -> u32,
+    ) -> SharedUpdate {
+        let shared = self.groups.shared.get_or_insert_default();
+        let found = shared.find(&self.hashing, filter, queue, proxy);
+        let before = found.map_or(0, |entry| shared.entry(entry).member.weight);
+        let weight = update(before);
+        match (found, weight) {
+            _ if weight == before => {}
+            (Some(entry), 0) => {
+                shared.remove(&self.hashing, entry);
+                if let Some(name) = queue {
+                    self.groups.release_shared(&self.hashing, name);
+                }
+                self.stats.num_removes += 1;
+                self.stats.num_subscriptions -= 1;
+            }
+            (Some(entry), _) => shared.set_weight(entry, weight),
+            (None, _) => {
+                shared.insert(&self.hashing, share(), Member { id: proxy, weight });
+                self.stats.num_inserts += 1;
+                self.stats.num_subscriptions += 1;
+            }
+        }
+        self.groups.shared.take_if(|shared| shared.is_empty());
+        if weight != before {
+            self.invalidate_matching(filter);
+            self.release();
+        }
+        SharedUpdate { before, after: weight, removed: found.filter(|_| weight == 0) }
+    }
+
+    /// The interest of other shards, in no order.
+    pub(crate) fn shared(&self) -> impl Iterator<Item = (&SharedKey, Member)> {
+        let entries = self.groups.shared.iter().flat_map(|shared| shared.iter());
+        entries.map(|entry| (&entry.key, entry.member))
     }
 
     /// The subscriptions that match `subject`.
@@ -316,6 +390,7 @@ impl Sublist {
     pub fn has_filter(&self, filter: &[u8]) -> bool {
         let node = self.trie.find(&self.hashing, filter);
         node.is_some_and(|node| !self.trie.node(node).plain.as_slice().is_empty())
+            || self.has_shared(filter, None)
     }
 
     /// Whether a queue group has a member with exactly this filter.
@@ -323,6 +398,14 @@ impl Sublist {
     pub(crate) fn has_group(&self, filter: &[u8], name: &[u8]) -> bool {
         let node = self.trie.find(&self.hashing, filter);
         node.is_some_and(|node| self.groups.contains(&self.hashing, node, name))
+            || self.has_shared(filter, Some(name))
+    }
+
+    fn has_shared(&self, filter: &[u8], queue: Option<&[u8]>) -> bool {
+        self.groups
+            .shared
+            .as_ref()
+            .is_some_and(|shared| shared.contains(&self.hashing, filter, queue))
     }
 
     /// How many members are in the table.
@@ -348,13 +431,26 @@ impl Sublist {
 
     fn compute(&mut self, subject: &[u8]) {
         let Self { hashing, trie, groups, walk, found, stats, .. } = self;
+        // `num_matches` differs for every search, so it serves as the unique stamp.
+        let stamp = stats.num_matches;
         found.clear();
         walk.run(trie, hashing, subject, |node| {
             found.plain.extend_from_slice(node.plain.as_slice());
-            // `num_matches` differs for every search, so it serves as the unique stamp.
-            groups.collect(node.first_group, stats.num_matches, found);
+            groups.collect(node.first_group, stamp, found);
         });
-        found.work = walk.visited * work::NODE + found.len() as u64 * work::MEMBER;
+        let mut visited = walk.visited;
+        if let Some(mut shared) = groups.shared.take() {
+            visited +=
+                shared.search(hashing, subject, walk, |slot, entry| match &entry.key.queue {
+                    None => found.plain.push(entry.member),
+                    Some(name) => {
+                        let member = SharedMember { member: entry.member, entry: slot };
+                        groups.collect_shared(hashing, (name, member), stamp, found);
+                    }
+                });
+            groups.shared = Some(shared);
+        }
+        found.work = visited * work::NODE + found.len() as u64 * work::MEMBER;
     }
 }
 
@@ -408,15 +504,16 @@ impl Matches {
         self.plain.clear();
         // Backwards, so that the same result finds the same capacities again.
         for mut queue in self.queues.drain(..).rev() {
-            queue.groups.clear();
-            self.spare.push(queue.groups);
+            queue.lists.groups.clear();
+            queue.lists.shared.clear();
+            self.spare.push(queue.lists);
         }
     }
 
     /// Adds a queue group and returns its index in `queues`.
     fn open_queue(&mut self, name: &SharedName) -> usize {
-        let groups = self.spare.pop().unwrap_or_default();
-        self.queues.push(QueueMatch { name: SharedName::clone(name), groups, is_permitted: false });
+        let lists = self.spare.pop().unwrap_or_default();
+        self.queues.push(QueueMatch { name: SharedName::clone(name), lists, is_permitted: false });
         self.queues.len() - 1
     }
 
@@ -425,13 +522,16 @@ impl Matches {
         self.plain.extend_from_slice(&other.plain);
         for queue in &other.queues {
             let index = self.open_queue(&queue.name);
-            self.queues[index].groups.extend_from_slice(&queue.groups);
+            let lists = &mut self.queues[index].lists;
+            lists.groups.extend_from_slice(&queue.lists.groups);
+            lists.shared.extend_from_slice(&queue.lists.shared);
         }
     }
 
     /// How many plain members and groups the result holds, in all lists.
     fn len(&self) -> usize {
-        self.plain.len() + self.queues.iter().map(|queue| queue.groups.len()).sum::<usize>()
+        let len = |queue: &QueueMatch| queue.lists.groups.len() + queue.lists.shared.len();
+        self.plain.len() + self.queues.iter().map(len).sum::<usize>()
     }
 
     fn fanout(&self) -> u64 {
@@ -439,12 +539,15 @@ impl Matches {
     }
 
     fn heap_bytes(&self) -> usize {
-        let queued = self.queues.iter().map(|queue| queue.groups.capacity());
-        let spare = self.spare.iter().map(Vec::capacity);
+        let lists = self.queues.iter().map(|queue| &queue.lists).chain(&self.spare);
+        let bytes = |lists: &QueueLists| {
+            lists.groups.capacity() * size_of::<u32>()
+                + lists.shared.capacity() * size_of::<SharedMember>()
+        };
         self.plain.capacity() * size_of::<Member>()
-            + queued.chain(spare).sum::<usize>() * size_of::<u32>()
+            + lists.map(bytes).sum::<usize>()
             + self.queues.capacity() * size_of::<QueueMatch>()
-            + self.spare.capacity() * size_of::<Vec<u32>>()
+            + self.spare.capacity() * size_of::<QueueLists>()
     }
 }
 

@@ -1,5 +1,7 @@
 //! Subscriptions and their owners.
 
+use std::sync::Arc;
+
 use ringmesh_base::ids::{AccountId, ConnSlot, ShardId};
 use ringmesh_base::subject::{FilterBuf, NameBuf};
 
@@ -44,6 +46,19 @@ pub enum Importer {
 }
 
 impl Owner {
+    /// Whether the owner is another shard, or a connection of one.
+    #[must_use]
+    pub const fn is_on_other_shard(self) -> bool {
+        matches!(
+            self,
+            Self::Shard(_)
+                | Self::ShardRoutes(_)
+                | Self::ShardRouteLeafs(..)
+                | Self::ShardLeafs(..)
+                | Self::ShardGateway(..)
+        )
+    }
+
     /// Whether the owner is behind a route of any shard.
     #[must_use]
     pub const fn is_routed(self) -> bool {
@@ -108,3 +123,18 @@ pub struct Subscription {
     /// Messages delivered so far.
     pub delivered: u64,
 }
+
+/// An account, a filter and an optional queue group.
+#[derive(Debug)]
+pub struct OwnedKey {
+    /// The account.
+    pub account: AccountId,
+    /// The subject, possibly with wildcards.
+    pub subject: FilterBuf,
+    /// The queue group.
+    pub queue: Option<NameBuf>,
+}
+
+/// A key that is allocated once, by the shard that announces it, for the tables of all shards.
+/// Matching only reads it: the reference count changes when interest does.
+pub type SharedKey = Arc<OwnedKey>;

@@ -4,9 +4,14 @@
 //! is therefore independent of its fan-out, and a leaf is one cache line. The `*` and `>` children
 //! have dedicated fields, so literal lookups never find them.
 //!
-//! Invariant: every node but the root has a member, a queue group or a child below it.
+//! The tokens that a filter shares with no other are not expanded into nodes. They are the *tail*
+//! of its last node, so a long filter takes no more nodes than a short one.
+//!
+//! Invariants: every node but the root has a member, a queue group or a child below it. A node with
+//! a tail has no child.
 
 use ringmesh_base::slot_index::SlotIndex;
+use ringmesh_base::subject;
 use slab::Slab;
 
 use super::hashing::{self, Hashing, NIL, slot};
@@ -22,7 +27,9 @@ pub(super) struct Trie {
 /// One token of one or more filters.
 #[derive(Debug)]
 pub(super) struct Node {
-    token: Token,
+    /// The token, followed by a dot and the tail if there is one.
+    text: Text,
+    token_len: u32,
     /// The plain subscriptions whose filter ends here.
     pub(super) plain: Members,
     /// The first of the queue groups of the filter that ends here.
@@ -55,10 +62,10 @@ struct TokenSpan {
     end: u32,
 }
 
-/// A token's text. Short tokens, including 22-character inbox ids, are stored inline.
+/// A node's text. A short one, such as an inbox id of 22 characters, is stored inline.
 #[derive(Debug)]
-enum Token {
-    Short { len: u8, bytes: [u8; TOKEN_INLINE] },
+enum Text {
+    Short { len: u8, bytes: [u8; TEXT_INLINE] },
     Long(Box<[u8]>),
 }
 
@@ -72,19 +79,31 @@ impl Trie {
 
     pub(super) fn find(&self, hashing: &Hashing, filter: &[u8]) -> Option<u32> {
         let mut node = ROOT;
-        for token in tokens(filter) {
+        let mut rest = Some(filter);
+        while let Some((token, after)) = rest.map(split_token) {
             node = self.step(hashing, node, token)?;
+            if let Some(tail) = self.node(node).tail() {
+                return (after == Some(tail)).then_some(node);
+            }
+            rest = after;
         }
         Some(node)
     }
 
     pub(super) fn find_or_add(&mut self, hashing: &Hashing, filter: &[u8]) -> u32 {
         let mut node = ROOT;
-        for token in tokens(filter) {
-            node = match self.step(hashing, node, token) {
-                Some(child) => child,
-                None => self.add(hashing, node, token),
+        let mut rest = Some(filter);
+        while let Some(text) = rest {
+            let (token, after) = split_token(text);
+            let Some(child) = self.step(hashing, node, token) else {
+                return self.add(hashing, node, text);
             };
+            node = match self.node(child).tail() {
+                None => child,
+                tail if tail == after => return child,
+                Some(_) => self.expand(hashing, child),
+            };
+            rest = after;
         }
         node
     }
@@ -111,7 +130,7 @@ impl Trie {
         self.nodes.len() - 1
     }
 
-    /// The memory of the nodes and edges, excluding long tokens and member lists.
+    /// The memory of the nodes and edges, excluding long texts and member lists.
     #[cfg(test)]
     pub(super) fn heap_bytes(&self) -> usize {
         self.nodes.capacity() * size_of::<Option<Node>>() + self.edges.heap_bytes()
@@ -134,17 +153,39 @@ impl Trie {
         let hash = hashing::owned(parent, token_hash);
         self.edges.find(hash, |child| {
             let child = self.node(child);
-            child.parent == parent && child.token.as_slice() == token
+            child.parent == parent && child.token() == token
         })
     }
 
-    fn add(&mut self, hashing: &Hashing, parent: u32, token: &[u8]) -> u32 {
+    fn add(&mut self, hashing: &Hashing, parent: u32, text: &[u8]) -> u32 {
         // Every account has a small trie, so doubling would waste kilobytes per account.
         if self.nodes.len() == self.nodes.capacity() && self.nodes.len() < NODES_KEPT {
             self.nodes.reserve_exact(4 + self.nodes.len() / 8);
         }
-        let child = slot(self.nodes.insert(Node::new(parent, token)));
-        match token {
+        let child = slot(self.nodes.insert(Node::new(parent, text)));
+        self.link(hashing, parent, child);
+        child
+    }
+
+    /// Moves the token of a node with a tail into a new parent, and returns that. The node keeps
+    /// its slot, by which its queue groups are indexed.
+    fn expand(&mut self, hashing: &Hashing, node: u32) -> u32 {
+        let parent = self.node(node).parent;
+        self.unlink(hashing, parent, node);
+        let text = std::mem::replace(&mut self.node_mut(node).text, Text::new(b""));
+        let (token, tail) = split_token(text.as_slice());
+        let inner = self.add(hashing, parent, token);
+        let Node { text, token_len, .. } = Node::new(inner, tail.expect("the node has a tail"));
+        let moved = self.node_mut(node);
+        moved.text = text;
+        moved.token_len = token_len;
+        moved.parent = inner;
+        self.link(hashing, inner, node);
+        inner
+    }
+
+    fn link(&mut self, hashing: &Hashing, parent: u32, child: u32) {
+        match self.node(child).token() {
             b"*" => self.node_mut(parent).any_one = child,
             b">" => self.node_mut(parent).any_rest = child,
             literal => {
@@ -153,11 +194,10 @@ impl Trie {
                 self.node_mut(parent).literals += 1;
             }
         }
-        child
     }
 
     fn unlink(&mut self, hashing: &Hashing, parent: u32, child: u32) {
-        match self.node(child).token.as_slice() {
+        match self.node(child).token() {
             b"*" => self.node_mut(parent).any_one = NIL,
             b">" => self.node_mut(parent).any_rest = NIL,
             literal => {
@@ -178,9 +218,11 @@ impl Trie {
 }
 
 impl Node {
-    fn new(parent: u32, token: &[u8]) -> Self {
+    fn new(parent: u32, text: &[u8]) -> Self {
+        let (token, _) = split_token(text);
         Self {
-            token: Token::new(token),
+            text: Text::new(text),
+            token_len: slot(token.len()),
             plain: Members::None,
             first_group: NIL,
             parent,
@@ -188,6 +230,15 @@ impl Node {
             any_one: NIL,
             any_rest: NIL,
         }
+    }
+
+    fn token(&self) -> &[u8] {
+        &self.text.as_slice()[..self.token_len as usize]
+    }
+
+    /// The rest of the only filter that passes through this node, unless it ends here.
+    fn tail(&self) -> Option<&[u8]> {
+        self.text.as_slice().get(self.token_len as usize + 1..)
     }
 
     fn is_empty(&self) -> bool {
@@ -213,6 +264,7 @@ impl Walk {
     ) {
         self.visited = 0;
         if !self.split(subject) {
+            self.spans.clear();
             return;
         }
         self.stack.clear();
@@ -220,7 +272,14 @@ impl Walk {
         while let Some((at, depth)) = self.stack.pop() {
             self.visited += 1;
             let node = trie.node(at);
-            let Some(span) = self.spans.get_mut(depth as usize) else {
+            let span = self.spans.get_mut(depth as usize);
+            if let Some(tail) = node.tail() {
+                if span.is_some_and(|span| matches(tail, &subject[span.start as usize..])) {
+                    visit(node);
+                }
+                continue;
+            }
+            let Some(span) = span else {
                 visit(node);
                 continue;
             };
@@ -238,6 +297,18 @@ impl Walk {
                 }
             }
         }
+    }
+
+    /// The hash of a token of the last walk's `subject`; `None` beyond its end.
+    pub(super) fn token_hash(
+        &mut self,
+        hashing: &Hashing,
+        subject: &[u8],
+        index: usize,
+    ) -> Option<u64> {
+        let span = self.spans.get_mut(index)?;
+        let token = &subject[span.start as usize..span.end as usize];
+        Some(*span.hash.get_or_insert_with(|| hashing.bytes(token)))
     }
 
     /// Tokenizes the subject. Returns `false` if a token is empty.
@@ -260,11 +331,11 @@ impl Walk {
     }
 }
 
-impl Token {
+impl Text {
     fn new(text: &[u8]) -> Self {
-        let mut bytes = [0; TOKEN_INLINE];
+        let mut bytes = [0; TEXT_INLINE];
         match u8::try_from(text.len()) {
-            Ok(len) if text.len() <= TOKEN_INLINE => {
+            Ok(len) if text.len() <= TEXT_INLINE => {
                 bytes[..text.len()].copy_from_slice(text);
                 Self::Short { len, bytes }
             }
@@ -280,15 +351,24 @@ impl Token {
     }
 }
 
-fn tokens(filter: &[u8]) -> impl Iterator<Item = &[u8]> {
-    filter.split(|&byte| byte == b'.')
+/// Like [`subject::matches`] for a valid subject, but quicker if a literal filter matches.
+pub(super) fn matches(filter: &[u8], subject: &[u8]) -> bool {
+    filter == subject || subject::matches(filter, subject)
+}
+
+/// The first token of a filter, and the tokens after it if there are any.
+fn split_token(filter: &[u8]) -> (&[u8], Option<&[u8]>) {
+    match filter.iter().position(|&byte| byte == b'.') {
+        Some(dot) => (&filter[..dot], Some(&filter[dot + 1..])),
+        None => (filter, None),
+    }
 }
 
 /// The root is the first node ever, and never freed.
 const ROOT: u32 = 0;
 
-/// The longest inline token.
-const TOKEN_INLINE: usize = 22;
+/// The longest inline text.
+const TEXT_INLINE: usize = 22;
 
 /// An empty trie releases its storage only above this capacity.
 const NODES_KEPT: usize = 1024;

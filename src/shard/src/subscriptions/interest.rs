@@ -10,15 +10,16 @@
 //! Each protocol filters and encodes what it sends; the tables are in [`ringmesh_conn::peer`].
 //!
 //! Every shard applies every change to its own tables, wherever it originates, and notifies its own
-//! connections. The tables of all shards therefore converge.
+//! connections. The tables of all shards therefore converge. A change that several tables may
+//! store is first turned into a [`SharedKey`], so that its subject is copied once per server.
 
 use ringmesh_base::ids::{ConnSlot, ShardId, ShardSet};
 use ringmesh_base::subject::Name;
 use ringmesh_conn::EngineOptions;
 use ringmesh_conn::peer::InterestSource;
 use ringmesh_routing::mailbox::{PeerSide, ShardMessage, Side};
-use ringmesh_routing::router::{InterestKey, Part, UNNAMED, WeightedInterest, must_announce};
-use ringmesh_routing::sublist::Owner;
+use ringmesh_routing::router::{AsKey, InterestKey, Part, UNNAMED, must_announce};
+use ringmesh_routing::sublist::{Owner, SharedKey};
 
 use crate::drivers::Subscriptions;
 
@@ -29,14 +30,16 @@ impl Subscriptions<'_> {
     /// Propagates an interest change of this shard's clients. Returns the shards that a barrier
     /// must wait for.
     pub(crate) fn announce(&mut self, key: InterestKey<'_>, change: i32) -> ShardSet {
-        self.update_total_interest(key, change, InterestSource::Clients);
         let others = self.cx.mail.others();
         if others.is_empty() && !self.cx.options.routes.enabled {
+            self.update_total_interest(key, change, InterestSource::Clients);
             return ShardSet::NONE;
         }
-        let (before, after) = self.routing.interest.local.change(Part::Own, key, change);
+        let shared = key.share();
+        self.update_total_interest(&shared, change, InterestSource::Clients);
+        let (before, after) = self.routing.interest.local.change(Part::Own, &shared, change);
         if must_announce(&key, before.own, after.own) {
-            self.post_interest(Side::Clients, key, after.own);
+            self.post_interest(Side::Clients, &shared, after.own);
         }
         crate::protocols::route::send_interest(self, None, key, before.all(), after.all());
         // A barrier must reach all other shards: another client's update may still be in flight.
@@ -45,31 +48,30 @@ impl Subscriptions<'_> {
 
     /// Propagates an interest change of route peers.
     pub(crate) fn propagate_route_interest(&mut self, key: InterestKey<'_>, change: i32) {
-        self.update_total_interest(key, change, InterestSource::Routes(None));
         if change == 0 || self.cx.mail.others().is_empty() {
-            return;
+            return self.update_total_interest(key, change, InterestSource::Routes(None));
         }
-        let (before, after) = self.routing.interest.routed.change(Part::Own, key, change);
+        let shared = key.share();
+        self.update_total_interest(&shared, change, InterestSource::Routes(None));
+        let (before, after) = self.routing.interest.routed.change(Part::Own, &shared, change);
         if must_announce(&key, before.own, after.own) {
-            self.post_interest(Side::Routes, key, after.own);
+            self.post_interest(Side::Routes, &shared, after.own);
         }
     }
 
     /// Sends an interest weight to the other shards.
-    fn post_interest(&mut self, side: Side, key: InterestKey<'_>, weight: u32) {
+    fn post_interest(&mut self, side: Side, key: &SharedKey, weight: u32) {
         self.flow.backpressure.note_interest();
-        let message = || ShardMessage::Interest(side, weighted(key, weight));
+        let message = || ShardMessage::Interest(side, key.share(), weight);
         self.cx.mail.post_all(self.cx.mail.others(), message);
     }
 
     /// Sends an interest change of one of this shard's connections to the other shards.
-    fn post_peer_interest(&mut self, side: &PeerSide, key: InterestKey<'_>, change: i32) {
+    fn post_peer_interest(&mut self, side: &PeerSide, key: &SharedKey, change: i32) {
         self.flow.backpressure.note_interest();
-        self.cx.mail.post_all(self.cx.mail.others(), || ShardMessage::PeerInterest {
-            side: side.clone(),
-            interest: weighted(key, change.unsigned_abs()),
-            is_added: change > 0,
-        });
+        let message =
+            || ShardMessage::PeerInterest { side: side.clone(), key: key.share(), change };
+        self.cx.mail.post_all(self.cx.mail.others(), message);
     }
 
     /// Applies an interest update from another shard.
@@ -77,21 +79,26 @@ impl Subscriptions<'_> {
         &mut self,
         from: ShardId,
         side: Side,
-        interest: &WeightedInterest,
+        key: &SharedKey,
+        weight: u32,
     ) {
         let (owner, source) = match side {
             Side::Clients => (Owner::Shard(from), InterestSource::Clients),
             Side::Routes => (Owner::ShardRoutes(from), InterestSource::Routes(None)),
         };
-        let key = interest.key();
-        let now = interest.weight;
-        let before = self.routing.router.set_interest(owner, key, now);
-        let now = if key.queue.is_some() { now } else { now.min(1) };
+        let before = self.routing.router.set_interest(owner, key, weight);
+        let now = if key.queue.is_some() { weight } else { weight.min(1) };
         let change = now.cast_signed().wrapping_sub(before.cast_signed());
         self.update_total_interest(key, change, source);
         if side == Side::Clients && self.cx.options.routes.enabled {
             let (before, after) = self.routing.interest.local.change(Part::Others, key, change);
-            crate::protocols::route::send_interest(self, None, key, before.all(), after.all());
+            crate::protocols::route::send_interest(
+                self,
+                None,
+                key.key(),
+                before.all(),
+                after.all(),
+            );
         }
     }
 
@@ -100,12 +107,9 @@ impl Subscriptions<'_> {
         &mut self,
         from: ShardId,
         side: &PeerSide,
-        interest: &WeightedInterest,
-        is_added: bool,
+        key: &SharedKey,
+        change: i32,
     ) {
-        let key = interest.key();
-        let size = interest.weight.cast_signed();
-        let change = if is_added { size } else { size.wrapping_neg() };
         let origins = &mut self.routing.router.origins;
         let owner = match side {
             PeerSide::Leafs(name) => Owner::ShardLeafs(from, origins.acquire(name.as_deref())),
@@ -148,6 +152,7 @@ impl Subscriptions<'_> {
         key: InterestKey<'_>,
         change: i32,
     ) {
+        let key = &key.share();
         self.post_peer_interest(&PeerSide::Gateway(slot), key, change);
         self.update_total_interest(key, change, InterestSource::Gateways);
     }
@@ -160,6 +165,7 @@ impl Subscriptions<'_> {
         change: i32,
     ) {
         if change != 0 {
+            let key = &key.share();
             let name = self.routing.router.origins.get(cluster).name.as_deref();
             self.post_peer_interest(&PeerSide::Leafs(name.map(Into::into)), key, change);
             self.apply_leaf_interest(cluster, key, change);
@@ -167,7 +173,7 @@ impl Subscriptions<'_> {
     }
 
     /// Applies an interest change of the leaf nodes of any shard.
-    fn apply_leaf_interest(&mut self, cluster: u32, key: InterestKey<'_>, change: i32) {
+    fn apply_leaf_interest(&mut self, cluster: u32, key: &SharedKey, change: i32) {
         self.routing.interest.leafs.change(Part::Own, key, change);
         if let Some(known) = self.routing.router.origins.get_mut(cluster) {
             let (before, after) = known.interest.change(Part::Own, key, change);
@@ -175,7 +181,7 @@ impl Subscriptions<'_> {
                 crate::protocols::route::send_interest(
                     self,
                     Some(&*name),
-                    key,
+                    key.key(),
                     before.own,
                     after.own,
                 );
@@ -207,6 +213,7 @@ impl Subscriptions<'_> {
     /// Propagates an interest change of the leaf nodes behind this shard's routes.
     fn propagate_routed_leaf_interest(&mut self, cluster: u32, key: InterestKey<'_>, change: i32) {
         if change != 0 {
+            let key = &key.share();
             let name = self.routing.router.origins.get(cluster).name.as_deref().unwrap_or(UNNAMED);
             self.post_peer_interest(&PeerSide::RouteLeafs(name.into()), key, change);
             self.apply_routed_leaf_interest(cluster, key, change);
@@ -214,7 +221,7 @@ impl Subscriptions<'_> {
     }
 
     /// Applies an interest change of the leaf nodes behind the routes of any shard.
-    fn apply_routed_leaf_interest(&mut self, cluster: u32, key: InterestKey<'_>, change: i32) {
+    fn apply_routed_leaf_interest(&mut self, cluster: u32, key: &SharedKey, change: i32) {
         if let Some(known) = self.routing.router.origins.get_mut(cluster) {
             known.interest.change(Part::Others, key, change);
         }
@@ -230,13 +237,13 @@ impl Subscriptions<'_> {
         if tables.retains_total || !self.cx.options.has_leafs_or_gateways() {
             return;
         }
-        for (_, subscription) in &self.routing.router.subscriptions {
-            let part = match subscription.owner {
+        for (owner, key, weight) in self.routing.router.all_interest() {
+            let part = match owner {
                 Owner::Internal(id) if tables.unannounced.contains(&id) => continue,
                 owner if owner.is_routed() => Part::Others,
                 _ => Part::Own,
             };
-            tables.total.change(part, subscription.key(), subscription.weight.cast_signed());
+            tables.total.change(part, key, weight.cast_signed());
         }
         for (account, subject) in self.peers.leafs.imports().to_vec() {
             let key = InterestKey { account, subject: &subject, queue: None };
@@ -248,10 +255,11 @@ impl Subscriptions<'_> {
     /// outside its origin cluster.
     pub(crate) fn update_total_interest(
         &mut self,
-        key: InterestKey<'_>,
+        stored: impl AsKey,
         change: i32,
         source: InterestSource,
     ) {
+        let key = stored.as_key();
         if let (InterestSource::Clients, Some(group)) = (source, key.queue)
             && key.is_fence()
         {
@@ -268,10 +276,10 @@ impl Subscriptions<'_> {
             InterestSource::Routes(cluster) => (Part::Others, cluster),
             InterestSource::Gateways => (Part::Others, None),
         };
-        let (before, after) = self.routing.interest.total.change(part, key, change);
+        let (before, after) = self.routing.interest.total.change(part, stored, change);
         match source {
             InterestSource::Gateways | InterestSource::Accounts => {
-                self.peers.gateways.hide(key, change)
+                self.peers.gateways.hide(stored, change)
             }
             InterestSource::Clients | InterestSource::Leafs(_) | InterestSource::Routes(_) => {
                 crate::protocols::gateway::send_interest(self, key, before, after);
@@ -279,10 +287,4 @@ impl Subscriptions<'_> {
         }
         crate::protocols::leaf::send_interest(self, key, from, before, after);
     }
-}
-
-fn weighted(key: InterestKey<'_>, weight: u32) -> WeightedInterest {
-    let subject = key.subject.into();
-    let queue = key.queue.map(Into::into);
-    WeightedInterest { account: key.account, subject, queue, weight }
 }

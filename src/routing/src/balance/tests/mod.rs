@@ -8,7 +8,7 @@ use ringmesh_base::report::{SERVICES_MAX, ServiceReport};
 use ringmesh_ring::Time;
 
 use super::requests::RECORDS_MAX;
-use super::{Balancer, Outcome, Policy, ServiceKey, Verdict};
+use super::{Balancer, MemberKey, Outcome, Policy, ServiceKey, Verdict};
 
 const GLOBAL: AccountId = AccountId::GLOBAL;
 
@@ -28,7 +28,7 @@ fn send(
     millis: u64,
 ) -> bool {
     let request = balancer.request(account, reply.as_bytes(), at(millis)).unwrap();
-    let id = SubscriptionId::at(member);
+    let id = numbered(member);
     let filter = format!("service.{member}");
     let describe = || ServiceKey { account, ..key(filter.as_bytes()) };
     if balancer.examine(&request, id, describe, std::iter::empty) == Verdict::Untracked {
@@ -36,6 +36,10 @@ fn send(
     }
     balancer.record(&request, id, describe);
     true
+}
+
+fn numbered(member: usize) -> MemberKey {
+    MemberKey::Subscription(SubscriptionId::at(member))
 }
 
 fn respond(balancer: &mut Balancer, account: AccountId, reply: &str, millis: u64) {
@@ -130,7 +134,7 @@ fn state_of_a_member_ends_with_its_last_request() {
     let mut balancer = Balancer::new(7);
     send(&mut balancer, (GLOBAL, 0), "inbox.1", 0);
     send(&mut balancer, (GLOBAL, 0), "inbox.2", 0);
-    balancer.remove(SubscriptionId::at(0));
+    balancer.remove(numbered(0));
     respond(&mut balancer, GLOBAL, "inbox.1", 5);
     assert_eq!(balancer.members.len(), 1);
     sweep(&mut balancer, 60_000);
@@ -150,7 +154,7 @@ fn accounts_share_the_statistics() {
     }
     let of_first = reports(&balancer).iter().filter(|report| report.account == "0").count();
     assert_eq!((balancer.report_slots(), of_first), (SERVICES_MAX, SERVICES_MAX / 2));
-    (0..2 * (SERVICES_MAX + 10)).for_each(|member| balancer.remove(SubscriptionId::at(member)));
+    (0..2 * (SERVICES_MAX + 10)).for_each(|member| balancer.remove(numbered(member)));
     send(&mut balancer, (GLOBAL, 5000), "inbox", 2);
     assert_eq!(balancer.services.len(), SERVICES_MAX);
     assert!(reports(&balancer).iter().any(|report| report.subject == "service.5000"));
@@ -163,7 +167,7 @@ fn statistics_of_an_empty_group_expire_and_leave_their_slot() {
         send(&mut balancer, (GLOBAL, member), "inbox", 0);
         respond(&mut balancer, GLOBAL, "inbox", 1);
     }
-    balancer.remove(SubscriptionId::at(0));
+    balancer.remove(numbered(0));
     for (millis, groups) in [(60_000, 2), (119_000, 2), (120_000, 1)] {
         balancer.sweep(at(millis), |_, filter, _| filter == b"service.1");
         assert_eq!((reports(&balancer).len(), balancer.services.len()), (groups, groups));

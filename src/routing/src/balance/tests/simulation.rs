@@ -7,7 +7,7 @@ use std::ops::Range;
 use ringmesh_base::ids::{AccountId, SubscriptionId};
 use ringmesh_ring::Time;
 
-use super::key;
+use super::{key, numbered};
 use crate::balance::{self, Balancer, Policy, Verdict};
 use crate::sublist::Member;
 
@@ -237,17 +237,24 @@ fn route(
     let mut winner = draws.choice(tickets).unwrap();
     if let Some(request) = balancer.request(AccountId::GLOBAL, &number.to_le_bytes(), now) {
         let describe = || key(b"service");
-        let verdict =
-            balancer.examine(&request, winner, describe, || eligible().chain([elsewhere]));
+        let keyed = |member: Member| (numbered(member.id.index()), member.weight);
+        let group = || eligible().chain([elsewhere]).map(keyed);
+        let verdict = balancer.examine(&request, numbered(winner.index()), describe, group);
         if verdict == Verdict::Compare {
-            let mut comparison = balancer.compare(&request, winner, draws.u64(..));
+            let mut comparison =
+                balancer.compare(&request, numbered(winner.index()), draws.u64(..));
             for member in eligible() {
-                comparison.offer(member, member.weight, member.id);
+                comparison.offer(
+                    numbered(member.id.index()),
+                    member.weight,
+                    member.weight,
+                    member.id,
+                );
             }
             winner = comparison.winner().unwrap_or(winner);
         }
         if verdict != Verdict::Untracked {
-            balancer.record(&request, winner, describe);
+            balancer.record(&request, numbered(winner.index()), describe);
         }
     }
     match targets[winner.index()].0 {

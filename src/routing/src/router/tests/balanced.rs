@@ -123,6 +123,26 @@ fn hung_client_shard_or_route_is_avoided() {
     }
 }
 
+/// The other shard has one subscription id in both groups, and keeps it in between.
+#[test]
+fn a_shard_that_hangs_in_one_group_is_not_avoided_in_another() {
+    let mut rig = Rig::new();
+    let [shard, ..] = [rig.join_shard(1), rig.join(), rig.join(), rig.join()];
+    let other = InterestKey::new(AccountId::GLOBAL, b"other", Some(GROUP)).unwrap();
+    rig.shard.router.set_interest(Owner::Shard(ShardId(1)), other, 1);
+    assert!(rig.share_of(&[shard], OWN_INBOX) <= 3);
+    rig.shard.learn(ShardId(1), 0);
+    let wider = InterestKey::new(AccountId::GLOBAL, b">", Some(GROUP)).unwrap();
+    rig.shard.router.set_interest(Owner::Shard(ShardId(1)), wider, 1);
+    let mut requests = (0..40).map(|number| {
+        let reply = format!("{OWN_INBOX}.new{number}");
+        let recipient = rig.request(&reply);
+        rig.respond(&reply, "");
+        recipient
+    });
+    assert!(requests.any(|recipient| recipient == shard));
+}
+
 #[test]
 fn hung_members_of_a_large_group_are_avoided() {
     for size in [9, 20, 50] {

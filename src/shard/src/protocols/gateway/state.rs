@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use ringmesh_base::ids::ConnSlot;
 use ringmesh_conn::gateway::ClusterInterest;
 use ringmesh_ring::Token;
-use ringmesh_routing::router::InterestKey;
+use ringmesh_routing::router::AsKey;
 
 /// The gateway state of a shard.
 pub(crate) struct Gateways {
@@ -28,7 +28,7 @@ impl Gateways {
     }
 
     /// Records an interest change that is visible only to leaf nodes.
-    pub(crate) fn hide(&mut self, key: InterestKey<'_>, change: i32) {
+    pub(crate) fn hide(&mut self, key: impl AsKey, change: i32) {
         self.interest.hide(key, change);
     }
 }
