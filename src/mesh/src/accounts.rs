@@ -10,6 +10,8 @@
 //! dial     CONNECT, INFO route_account=A ─────────────▶
 //! ```
 //!
+//! A dedicated route needs only the name of its account, which may arrive on either server later.
+//!
 //! Invariant: an account's interest reaches each peer over either its dedicated route or the pool,
 //! never both. The pool is the fallback while the peer's consent is pending or refused.
 
@@ -73,8 +75,6 @@ impl Mesh {
     pub(super) fn change_accounts(&mut self, before: &BTreeSet<String>, step: &mut Step<'_>) {
         let now = self.options.accounts.clone();
         self.pin_requests.clear();
-        let known = &self.options.accounts_known;
-        self.peer_pinned.retain(|account| known.contains(account));
         for account in before.difference(&now) {
             self.peer_pinned.remove(account);
             self.unpin_account(account, step);
@@ -155,8 +155,11 @@ impl Mesh {
         step: &mut Step<'_>,
     ) {
         let account = std::mem::take(&mut info.route_account);
-        if !self.options.accounts_known.contains(&account) {
-            tracing::error!("Error looking up account \"{account}\": account missing");
+        if !self.is_dedicated(&account) && self.unconfirmed_accounts().count() >= PEER_PINNED_MAX {
+            tracing::error!(
+                "Ignoring a request for a dedicated route for account {account:?}: other servers \
+                 have pinned {PEER_PINNED_MAX} accounts that this one has not"
+            );
             return;
         }
         // The requester should dial now. This server dials only if it does not.
@@ -247,6 +250,9 @@ impl Mesh {
         self.remotes.keys().cloned().collect()
     }
 }
+
+/// The most accounts that only peers have pinned. Each costs a connection to every peer.
+pub(super) const PEER_PINNED_MAX: usize = 256;
 
 /// The length of nats-server's request ids.
 const REQUEST_ID_LEN: usize = 22;

@@ -44,8 +44,6 @@ pub struct MeshOptions {
     pub pool_size: Option<u16>,
     /// The pinned accounts, including the system account.
     pub accounts: BTreeSet<String>,
-    /// All accounts that this server knows.
-    pub accounts_known: BTreeSet<String>,
     /// Log every nth failed initial dial as an error.
     pub connect_error_reports: u32,
     /// Log every nth failed reconnect of a configured route as an error.

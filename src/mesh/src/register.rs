@@ -51,10 +51,6 @@ impl Mesh {
     fn lane_for(&self, id: ConnId, info: &RouteInfo) -> Result<Lane, Refusal> {
         let violation = |text: String| Refusal::with(CloseReason::ProtocolViolation, text);
         let account = &info.route_account;
-        if !account.is_empty() && !self.options.accounts_known.contains(account) {
-            let text = format!("Unable to lookup account \"{account}\": account missing");
-            return Err(Refusal::with(CloseReason::MissingAccount, text));
-        }
         let is_acceptor = self.conns.get(&id).is_some_and(Conn::is_acceptor);
         let index = info.route_pool_idx;
         match self.pool_size_with(info) {

@@ -48,13 +48,15 @@ impl Definition {
         // Only the validity period can disable an account that has usable claims.
         let expired = options.problem.is_some() && claims.is_some();
         let issue = |description| Issue { description, blocking: !expired, time_check: expired };
-        let names = source.details();
         let mapping = |mapping: &Mapping| {
             (mapping.source().into(), mapping.destinations().map(Into::into).collect())
         };
         Self {
             expired,
-            complete: options.imports.iter().all(|import| names.accounts.contains(&import.account)),
+            complete: options
+                .imports
+                .iter()
+                .all(|import| accounts.find_present(&import.account).is_some()),
             mappings: accounts.get(id).mappings.iter().map(mapping).collect(),
             exports: options.exports.iter().map(|export| Export::new(export, claims)).collect(),
             imports: imports(&options),

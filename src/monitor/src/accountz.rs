@@ -2,10 +2,9 @@
 
 use std::collections::BTreeSet;
 
+use ringmesh_auth::account::Accounts;
 use ringmesh_base::ids::AccountId;
-use ringmesh_base::report::{
-    AccountReport, METRICS_ACCOUNTS_MAX, ReportRequest, ServerDetails, ShardReport,
-};
+use ringmesh_base::report::{AccountReport, METRICS_ACCOUNTS_MAX, ReportRequest, ShardReport};
 use serde::{Deserialize, Serialize};
 
 use super::Source;
@@ -43,11 +42,9 @@ impl Params {
         if name.is_empty() {
             return Ok(Self(None));
         }
-        // An account removed by a reload keeps its id, so check the configuration too.
-        let listed = source.details().accounts.contains(name);
-        match source.accounts().find(name.as_bytes()) {
-            Some(account) if listed => Ok(Self(Some(account))),
-            _ => Err(format!("Account {name} does not exist")),
+        match source.accounts().find_present(name) {
+            Some(account) => Ok(Self(Some(account))),
+            None => Err(format!("Account {name} does not exist")),
         }
     }
 }
@@ -77,7 +74,7 @@ pub(super) async fn accountz(source: &dyn Source, params: &Params) -> Accountz {
     };
     let listed: BTreeSet<_> = match params.0 {
         Some(_) => BTreeSet::new(),
-        None => info.accounts.iter().cloned().collect(),
+        None => accounts.present_names().map(str::to_owned).collect(),
     };
     Accountz {
         server_id: info.server_id.clone(),
@@ -109,22 +106,21 @@ impl StatsParams {
 
     /// The options for `/metrics`. Unused accounts are included, as by prometheus-nats-exporter,
     /// unless there are more than [`METRICS_ACCOUNTS_MAX`] accounts.
-    pub(super) fn for_metrics(info: &ServerDetails) -> Self {
-        let include_unused = info.accounts.len() <= METRICS_ACCOUNTS_MAX;
+    pub(super) fn for_metrics(accounts: &Accounts) -> Self {
+        let include_unused = accounts.present_names().count() <= METRICS_ACCOUNTS_MAX;
         Self { accounts: Vec::new(), include_unused }
     }
 
     /// Statistics of the selected accounts. `reports` must have been requested with `accounts` set.
     pub(super) fn stats(&self, source: &dyn Source, reports: &[ShardReport]) -> Vec<AccountStats> {
-        let info = source.details();
         let accounts = source.accounts();
         let reports = AccountReport::joined(reports);
-        let names: BTreeSet<&String> = if self.accounts.is_empty() {
-            info.accounts.iter().collect()
+        let names: BTreeSet<&str> = if self.accounts.is_empty() {
+            accounts.present_names().collect()
         } else {
-            self.accounts.iter().collect()
+            self.accounts.iter().map(String::as_str).collect()
         };
-        let known = names.into_iter().filter_map(|name| accounts.find(name.as_bytes()));
+        let known = names.into_iter().filter_map(|name| accounts.find_present(name));
         known
             .map(|account| AccountReport::find(&reports, account))
             .filter(|report| self.include_unused || report.clients + report.leafs > 0)

@@ -18,7 +18,7 @@ use super::{GLOBAL_ACCOUNT, LIST_MAX, Source, gather};
 pub(super) async fn connz(source: &dyn Source, mut params: Params) -> Connz {
     let info = source.details();
     let clocks = source.clocks();
-    if !params.account.is_empty() && !info.accounts.contains(&params.account) {
+    if !params.account.is_empty() && source.accounts().find_present(&params.account).is_none() {
         // nats-server returns early here, leaving `server_id` empty.
         return Connz::unknown_account(&params, clocks);
     }

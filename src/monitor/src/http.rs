@@ -270,7 +270,8 @@ impl Monitor {
             // The `jetstream` section of `/varz` reuses the totals that were just collected.
             first.jetstream.clone_from(&jetstream.totals);
         }
-        let accounts = StatsParams::for_metrics(info).stats(&*self.source, &reports);
+        let accounts =
+            StatsParams::for_metrics(&self.source.accounts()).stats(&*self.source, &reports);
         let routes = reports.iter().flat_map(|report| &report.routes);
         let mesh = self.source.mesh().map(|mesh| mesh.with_routes(routes));
         self.with_varz(info, &reports, |varz| {

@@ -145,11 +145,7 @@ impl Lookups {
 
     /// Serves a shard's request, and then lets its connection continue.
     pub(super) fn on_request(control: &Rc<Control>, request: AccountRequest) {
-        let AccountRequest { shard, token, address, account, needs_jwt } = request;
-        if !needs_jwt {
-            control.reserve_account(&account);
-            return control.send_to(shard, ShardCommand::AccountResolved(token));
-        }
+        let AccountRequest { shard, token, address, account } = request;
         let source = address.map(Source::from).unwrap_or_default();
         let load = Self::start_or_join(control, &account, source);
         LoginTasks::spawn(control, shard, token, async move {

@@ -247,12 +247,10 @@ impl Control {
 
     /// Looks up the account that the service assigned.
     fn assigned_account(&self, service: &str, admission: Admission) -> Verdict {
-        let options = self.options();
-        let derived = self.derived();
         let name = &*admission.account;
-        match derived.accounts.find(name.as_bytes()) {
-            Some(account) if has_account(&options, name) => Ok((account, admission)),
-            _ => Err(format!(
+        match self.derived().accounts.find_present(name) {
+            Some(account) => Ok((account, admission)),
+            None => Err(format!(
                 "No valid account {name:?} for auth callout response on account {service:?}: account missing"
             )),
         }

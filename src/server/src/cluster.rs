@@ -228,7 +228,6 @@ pub(super) fn mesh_options(
     };
     let RouteRules { import, export } = own_rules(cluster);
     let port = cluster.port.unwrap_or(0);
-    let known = [ringmesh_auth::account::GLOBAL.to_owned(), options.system_account.clone()];
     MeshOptions {
         server_id: identity.info.server_id.clone(),
         server_name: identity.info.server_name.clone(),
@@ -263,12 +262,6 @@ pub(super) fn mesh_options(
         connect_backoff: cluster.connect_backoff,
         pool_size: cluster.pool_size,
         accounts: cluster.accounts.iter().cloned().collect(),
-        accounts_known: options
-            .accounts
-            .iter()
-            .map(|account| account.name.clone())
-            .chain(known)
-            .collect(),
         connect_error_reports: reports(options.connect_error_reports),
         reconnect_error_reports: reports(options.reconnect_error_reports),
         compression: Some(cluster.compression),

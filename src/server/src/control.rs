@@ -24,7 +24,7 @@ use ringmesh_mesh::Event;
 use ringmesh_monitor::{MeshView, Monitor, Reports, Source, Verification};
 use ringmesh_proto::info::ServerInfo;
 use ringmesh_ring::{Clocks, WallTime};
-use ringmesh_shard::{ShardCommand, ShardEvent};
+use ringmesh_shard::{AccountReservation, ShardCommand, ShardEvent};
 use ringmesh_system_account::{ClaimsRequest, QueryResult, ResolverApi};
 use ringmesh_transport::tls::TlsAcceptor;
 use tokio::sync::{mpsc, oneshot};
@@ -338,6 +338,10 @@ impl Control {
                 Lookups::on_request(self, *request);
                 return Next::Wait;
             }
+            ShardEvent::ReserveAccounts(reservation) => {
+                self.reserve_accounts(&reservation);
+                return Next::Wait;
+            }
             ShardEvent::LoginAbandoned(shard, token) => {
                 self.logins.cancel(shard, token);
                 return Next::Wait;
@@ -582,20 +586,28 @@ impl Control {
         self.resolve_changed_accounts();
     }
 
-    /// Gives an id to an account that another server uses, so that its interest can be kept until
-    /// the account is loaded.
-    pub(super) fn reserve_account(self: &Rc<Self>, name: &str) {
-        if self.derived().accounts.may_discover(name.as_bytes()) {
-            let mut accounts = Accounts::clone(&self.derived().accounts);
-            accounts.add(name, false);
+    /// Gives ids to accounts that another server uses, so that its interest is kept until they
+    /// arrive here. Then lets the connection to that server continue.
+    fn reserve_accounts(self: &Rc<Self>, reservation: &AccountReservation) {
+        let mut accounts = Accounts::clone(&self.derived().accounts);
+        let known = accounts.len();
+        reservation.names.iter().for_each(|name| accounts.reserve(name));
+        if accounts.len() > known {
+            if !accounts.can_reserve_more() {
+                tracing::warn!(
+                    "Too many accounts since the server started: it now ignores the subscriptions \
+                     of other servers in accounts that it does not have. Restart it to release \
+                     the ids of removed accounts"
+                );
+            }
             self.apply_accounts(accounts, false);
         }
+        self.send_to(reservation.shard, ShardCommand::AccountResolved(reservation.token));
     }
 
     /// Resolves the accounts whose JWTs have changed, and their importers. Returns their indices in
     /// the options.
     fn resolve_changed_accounts(self: &Rc<Self>) -> Vec<usize> {
-        let known = self.options().accounts.len();
         let changed = match &mut *self.accounts.borrow_mut() {
             Some(store) => store.define_changed(&mut self.loaded.borrow_mut().options),
             None => Vec::new(),
@@ -604,9 +616,6 @@ impl Control {
             return changed;
         }
         let options = self.options();
-        let added = options.accounts[known..].iter().map(|account| account.name.clone());
-        let added = added.filter(|name| *name != options.system_account);
-        Arc::make_mut(&mut self.details.borrow_mut()).accounts.extend(added);
         let accounts = derived::accounts_with(&options, &self.derived().accounts, &changed);
         match accounts {
             Ok(accounts) => self.apply_accounts(accounts, true),

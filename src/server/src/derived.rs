@@ -120,11 +120,16 @@ pub(super) fn advertised(advertise: Option<&Advertise>, host: &str, port: u16) -
 /// Builds the account table. Accounts in `before` keep their ids.
 pub(super) fn accounts(options: &Options, before: Option<&Accounts>) -> Accounts {
     let mut accounts = before.map_or_else(|| Accounts::new(&options.system_account), Clone::clone);
-    // A removed account keeps its id, but its mirrors, sources and schedules must stop.
-    let derived = before.into_iter().flat_map(Accounts::iter);
-    for (id, account) in derived.filter(|(id, _)| *id != AccountId::GLOBAL) {
-        accounts.add(&account.name, false);
-        accounts.set_jwt(id, None);
+    // The accounts that still exist are defined again below.
+    for (id, _) in before.into_iter().flat_map(Accounts::iter) {
+        if id != AccountId::GLOBAL {
+            accounts.remove(id);
+        }
+    }
+    if options.has_system_account() {
+        accounts.add(&options.system_account, false);
+    } else {
+        accounts.remove(AccountId::SYSTEM);
     }
     accounts.discovery = match options.operator.as_ref().map(|operator| &operator.resolver) {
         None | Some(Resolver::Memory) => Discovery::Configured,
@@ -136,13 +141,6 @@ pub(super) fn accounts(options: &Options, before: Option<&Accounts>) -> Accounts
     };
     for account in &options.accounts {
         define_account(&mut accounts, options, account, before);
-    }
-    // The control lines of a dedicated route do not name the account, so a pinned account needs its
-    // id before it is loaded.
-    for name in options.cluster.iter().flat_map(|cluster| &cluster.accounts) {
-        if accounts.may_discover(name.as_bytes()) {
-            accounts.add(name, false);
-        }
     }
     set_mappings(&mut accounts, options, AccountId::GLOBAL, &options.mappings);
     // Without configured accounts, JetStream is enabled for the global account.
@@ -172,6 +170,9 @@ fn define_account(
             Some(earlier) => accounts.limit(id, earlier.storage, earlier.tiers.clone()),
             None => accounts.refuse_jetstream(id),
         }
+    }
+    if account.problem.is_some() {
+        accounts.disable(id);
     }
     accounts.set_jwt(id, account.jwt.clone());
     accounts.set_limits(id, account.limits);
@@ -481,7 +482,6 @@ pub(super) fn monitoring(
         } else {
             String::new()
         },
-        accounts: account_names(options),
         operators: (options.operator.iter().flat_map(|operator| &operator.operators))
             .map(|text| (text.clone(), jwt::raw_claims(text).unwrap_or_default()))
             .collect(),
@@ -493,15 +493,6 @@ pub(super) fn monitoring(
             .unwrap_or_default(),
         ..ServerDetails::default()
     }
-}
-
-/// The names of the accounts that exist. The account table also keeps removed ones.
-fn account_names(options: &Options) -> Vec<String> {
-    let system = &options.system_account;
-    let others =
-        options.accounts.iter().map(|account| &account.name).filter(|name| *name != system);
-    let named = options.has_system_account().then_some(system).into_iter().chain(others);
-    [account::GLOBAL.to_owned()].into_iter().chain(named.cloned()).collect()
 }
 
 /// Cluster settings for /varz; only the name if routes are disabled.

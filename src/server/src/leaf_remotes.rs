@@ -254,7 +254,7 @@ impl Dialler {
         let jwt = key.as_ref().and_then(UserKey::jwt).map(str::to_owned);
         let position = options.leaf_remotes.iter().position(|remote| *remote == self.remote);
         let tls = position.and_then(|at| derived.tls.hubs.get(at)).ok_or("the remote is gone")?;
-        let account = derived.accounts.find(self.remote.account.as_bytes());
+        let account = derived.accounts.find_present(&self.remote.account);
         let is_required = tls.is_required || matches!(url.scheme.as_str(), "tls" | "wss");
         let websocket = url.is_websocket().then(|| ClientHandshake {
             host: url.address(),

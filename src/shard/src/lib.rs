@@ -78,7 +78,7 @@ use crate::owners::{Connections, Context, Flow, Logins, Peers, Routing, Services
 use crate::telemetry::Telemetry;
 
 pub use auth::callout::{CalloutOutcome, CalloutRequest};
-pub use auth::lookup::AccountRequest;
+pub use auth::lookup::{AccountRequest, AccountReservation};
 pub use control::internal_client::{
     CALLOUT_RESPONSES, DASHBOARD_MESSAGES, InternalCommand, LOOKUP_RESPONSES,
 };
@@ -114,6 +114,8 @@ pub enum ShardEvent {
     Callout(Box<CalloutRequest>),
     /// A request for an account that is not known yet.
     Account(Box<AccountRequest>),
+    /// A route or gateway waits for the ids of accounts.
+    ReserveAccounts(Box<AccountReservation>),
     /// A connection has closed while it waited for a callout or an account.
     LoginAbandoned(ShardId, Token),
     /// An account that JetStream needs, by its public key. There is no response.

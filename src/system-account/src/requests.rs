@@ -280,7 +280,7 @@ impl Events {
         mut options: Value,
         out: &mut Vec<Action>,
     ) {
-        let found = self.accounts.find(name.as_bytes());
+        let found = self.accounts.find_present(name);
         match (topic, found) {
             (AccountTopic::Connections, _) => {
                 request::set(&mut options, "acc", name);
@@ -319,7 +319,7 @@ impl Events {
 
     /// Counts the local subscriptions that match a subject.
     fn count_here(&mut self, counted: &CountRequest, reply: &[u8], out: &mut Vec<Action>) {
-        if self.accounts.find(counted.acc.as_bytes()).is_none() {
+        if self.accounts.find_present(&counted.acc).is_none() {
             return;
         }
         let mut options = Value::Null;
@@ -442,7 +442,7 @@ impl Events {
         let text = match jsz["account_details"].get(0) {
             Some(detail) => return self.respond_encoded(now, reply, detail, out),
             None if jsz["disabled"] == true => "jetstream not enabled".into(),
-            None if self.accounts.find(name.as_bytes()).is_none() => {
+            None if self.accounts.find_present(name).is_none() => {
                 format!("account {name:?} not found")
             }
             None => format!("account {name:?} not jetstream enabled"),

@@ -1,6 +1,7 @@
 //! Authentication and authorization, compared with nats-server.
 
 mod account_limits;
+mod arrival;
 mod callout;
 mod callout_jwt;
 mod denied;

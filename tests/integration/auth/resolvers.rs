@@ -25,13 +25,13 @@ on_each_kind! {
 }
 
 /// An account server with JWTs by path. Its thread ends with the test process.
-struct AccountServer {
-    address: String,
+pub(super) struct AccountServer {
+    pub(super) address: String,
     jwts: Arc<Mutex<BTreeMap<String, String>>>,
 }
 
 impl AccountServer {
-    fn start(tree: &Operator, tls: Option<Arc<rustls::ServerConfig>>) -> Self {
+    pub(super) fn start(tree: &Operator, tls: Option<Arc<rustls::ServerConfig>>) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let jwts = Arc::new(Mutex::new(BTreeMap::from([("/accounts/".into(), String::new())])));
@@ -49,7 +49,7 @@ impl AccountServer {
         server
     }
 
-    fn set(&self, account: &KeyPair, jwt: String) {
+    pub(super) fn set(&self, account: &KeyPair, jwt: String) {
         self.jwts.lock().unwrap().insert(format!("/accounts/{}", account.public_key()), jwt);
     }
 }
@@ -73,12 +73,12 @@ fn config(tree: &Operator, resolver: &str) -> String {
 }
 
 /// A lookup may time out on a busy machine, and a cache may not know its peer yet.
-fn await_login(broker: &Broker, account: &KeyPair) -> Client {
+pub(super) fn await_login(broker: &Broker, account: &KeyPair) -> Client {
     poll(|| login(broker, account, &json!({})).ok()).expect("the account is never loaded")
 }
 
 /// The URL resolver has a fixed timeout, which also applies at startup.
-fn start(kind: Kind, config: &str) -> Broker {
+pub(super) fn start(kind: Kind, config: &str) -> Broker {
     if kind == Kind::NatsServer {
         return Broker::with_config(kind, config);
     }

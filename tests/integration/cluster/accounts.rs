@@ -355,3 +355,56 @@ fn service_imports_work_on_every_server() {
         }
     });
 }
+
+/// The account `S` with JetStream, which imports `in.NUMBER` from the account `T<NUMBER>`.
+#[cfg(feature = "jetstream")]
+fn with_tenant(number: usize) -> String {
+    let import = format!("{{ stream: {{ account: T{number}, subject: \"in.{number}\" }} }}");
+    format!(
+        "jetstream {{ store_dir: {{dir}} }}
+        accounts {{
+            S {{ jetstream: enabled, users: [{{ user: s, password: s }}], imports: [{import}] }}
+            T{number} {{ users: [{{ user: t, password: t }}], exports: [{{ stream: \"in.*\" }}] }}
+        }}"
+    )
+}
+
+/// Each round replaces an account, on one server after the other. In one of the two orders, the
+/// stream's server announces its interest before the other server has the account.
+#[cfg(feature = "jetstream")]
+#[test]
+fn rolling_reloads_that_replace_an_account_lose_no_interest_and_leave_none_behind() {
+    let mut cluster = Cluster::new(2, &with_tenant(0));
+    let mut owner = login(&cluster, 0, "S");
+    owner.js_ok("STREAM.CREATE.IN", r#"{"name":"IN","subjects":["in.*"]}"#);
+    for (number, order) in (1..).zip([[0, 1], [1, 0]]) {
+        for node in order {
+            let reloads = |cluster: &Cluster| {
+                cluster.nodes[node].log().matches("Reloaded server configuration").count()
+            };
+            cluster.reload(node, |plan| plan.top = with_tenant(number));
+            assert!(poll(|| (reloads(&cluster) == number).then_some(())).is_some());
+        }
+        for node in 0..2 {
+            let mut tenant = login(&cluster, node, "T");
+            let stored = poll(|| {
+                tenant.publish_with_headers(
+                    &format!("in.{number}"),
+                    &[&format!("Nats-Msg-Id: {number}.{node}")],
+                    "x",
+                );
+                tenant.flush();
+                let info = owner.js_ok("STREAM.INFO.IN", "");
+                (info["state"]["messages"] == 2 * number + node - 1).then_some(())
+            });
+            assert!(stored.is_some(), "round {number}, from node {node}");
+        }
+    }
+    for node in 0..2 {
+        let of_removed_accounts = || {
+            let routez = cluster.nodes[node].monitor("/routez?subs=detail").to_string();
+            ["T0", "T1"].iter().any(|name| routez.contains(&format!("\"account\":\"{name}\"")))
+        };
+        assert!(poll(|| (!of_removed_accounts()).then_some(())).is_some());
+    }
+}

@@ -85,11 +85,6 @@ const HANDSHAKES: &[(&str, &str, Outcome)] = &[
     ),
     (
         "\"route_pool_size\":3",
-        "\"route_pool_size\":3,\"route_account\":\"NOPE\"",
-        Error("Unable to lookup account \"NOPE\": account missing"),
-    ),
-    (
-        "\"route_pool_size\":3",
         "\"route_pool_size\":3,\"route_account\":\"$G\"",
         Error("No route for account \"$G\""),
     ),

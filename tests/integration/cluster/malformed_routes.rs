@@ -270,7 +270,6 @@ const ERRORS: &[&str] = &[
     "attempted to connect to route port",
     "Rejecting connection",
     "Invalid route pool index",
-    "Unable to lookup account",
     "No route for account",
     "Not possible to have a dedicated route",
     "unsupported route compression mode",

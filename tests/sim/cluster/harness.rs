@@ -339,7 +339,6 @@ impl Cluster {
             routes: routes.collect(),
             pool_size: self.shape.pool_size,
             accounts: self.dedicated().into_iter().collect(),
-            accounts_known: ["$G".to_owned(), "$SYS".to_owned()].into(),
             client_urls: ClientUrls {
                 nats: vec![format!("{ip}:{CLIENT_PORT}")],
                 ..ClientUrls::default()

@@ -102,6 +102,7 @@ impl ControlLoop {
                 | ShardEvent::Accounts(_)
                 | ShardEvent::Clients(_)
                 | ShardEvent::Account(_)
+                | ShardEvent::ReserveAccounts(_)
                 | ShardEvent::LoginAbandoned(..)
                 | ShardEvent::MissingAccount(_)
                 | ShardEvent::Callout(_)

@@ -2,8 +2,12 @@
 //!
 //! Subscriptions, users and connections are stored elsewhere and refer to accounts by id.
 //!
-//! Invariant: ids are stable for the life of the process, even if a reload removes an account and a
-//! later one restores it.
+//! Servers gain and lose accounts at different times, but a server sends its interest only once. An
+//! account therefore gets an id as soon as another server uses it, and keeps that id when it is
+//! removed. The interest of other servers is thus in place whenever the account arrives. An id
+//! alone does not make an account exist: see [`Status`].
+//!
+//! Invariant: ids are stable for the life of the process.
 
 pub mod crossing;
 pub mod imports;
@@ -17,7 +21,6 @@ use ringmesh_base::ids::AccountId;
 use ringmesh_base::subject::{Name, NameBuf};
 use serde::Serialize;
 
-use crate::jwt::is_public_key;
 use crate::{JwtAccount, SessionLimits};
 use imports::{ServiceImport, StreamImport};
 use mapping::Mapping;
@@ -29,6 +32,20 @@ pub const SYSTEM: &str = "$SYS";
 
 /// Maximum account ids allocated over the life of the process; slightly below `u16::MAX`.
 pub const IDS_MAX: usize = 65_000;
+/// No id is [reserved](Accounts::reserve) in a table of this size, so that other servers cannot
+/// take the ids that this server needs for its own accounts.
+const RESERVED_IDS_MAX: usize = 60_000;
+
+/// Whether an account that has an id exists on this server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Status {
+    /// The account has been removed, or only other servers have it.
+    Absent,
+    /// The account's JWT has expired, was deleted, or is not valid for another reason.
+    Disabled,
+    /// The account can be used.
+    Active,
+}
 
 /// An account's configuration and connection count.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,6 +53,8 @@ pub struct Account {
     /// The account's name.
     pub name: Arc<str>,
     wire_name: NameBuf,
+    /// Whether the account exists on this server.
+    pub status: Status,
     /// The account's JWT, if that admits users at some time.
     pub jwt: Option<Arc<JwtAccount>>,
     /// JetStream is enabled.
@@ -266,7 +285,7 @@ impl Accounts {
         accounts
     }
 
-    /// Adds an account, or updates its JetStream flag.
+    /// Adds an [active](Status::Active) account, or activates one and updates its JetStream flag.
     ///
     /// # Panics
     /// With more than 65,536 accounts: see [`has_capacity_for`](Self::has_capacity_for).
@@ -274,6 +293,7 @@ impl Accounts {
     pub fn add(&mut self, name: &str, jetstream: bool) -> AccountId {
         if let Some(id) = self.by_name.get(name).copied() {
             let account = self.get_mut(id);
+            account.status = Status::Active;
             account.jetstream = jetstream;
             account.is_jetstream_refused = false;
             return id;
@@ -286,6 +306,7 @@ impl Accounts {
         self.list.push(Arc::new(Account {
             name,
             wire_name,
+            status: Status::Active,
             jwt: None,
             jetstream,
             is_jetstream_refused: false,
@@ -302,6 +323,48 @@ impl Accounts {
             session_limits: SessionLimits::default(),
         }));
         id
+    }
+
+    /// Makes an account [absent](Status::Absent). Its mappings and imports end, and its mirrors,
+    /// sources and schedules stop.
+    pub fn remove(&mut self, id: AccountId) {
+        let account = self.get_mut(id);
+        account.status = Status::Absent;
+        account.jwt = None;
+        account.jetstream = false;
+        account.is_jetstream_refused = false;
+        account.mappings.clear();
+        account.streams.clear();
+        account.services.clear();
+    }
+
+    /// Marks an account as [disabled](Status::Disabled), until it is added again.
+    pub fn disable(&mut self, id: AccountId) {
+        self.get_mut(id).status = Status::Disabled;
+    }
+
+    /// Whether `name` has no id yet, and [`reserve`](Self::reserve) would give it one.
+    #[must_use]
+    pub fn may_reserve(&self, name: &[u8]) -> bool {
+        self.find(name).is_none()
+            && self.can_reserve_more()
+            && std::str::from_utf8(name).is_ok()
+            && Name::new(name).is_ok()
+    }
+
+    /// Whether ids are left for the accounts of other servers.
+    #[must_use]
+    pub fn can_reserve_more(&self) -> bool {
+        self.list.len() < RESERVED_IDS_MAX
+    }
+
+    /// Gives an id to an [absent](Status::Absent) account that another server uses, if it
+    /// [may](Self::may_reserve) have one.
+    pub fn reserve(&mut self, name: &str) {
+        if self.may_reserve(name.as_bytes()) {
+            let id = self.add(name, false);
+            self.remove(id);
+        }
     }
 
     /// Whether an account exists and is [unconfirmed](Account::is_unconfirmed).
@@ -352,15 +415,6 @@ impl Accounts {
         self.get_mut(id).jwt = jwt;
     }
 
-    /// Whether `name` has no id yet, but may be that of an account which is loaded later.
-    #[must_use]
-    pub fn may_discover(&self, name: &[u8]) -> bool {
-        self.discovery != Discovery::Configured
-            && self.list.len() < IDS_MAX
-            && self.find(name).is_none()
-            && std::str::from_utf8(name).is_ok_and(|name| is_public_key(name, &['A']))
-    }
-
     fn get_mut(&mut self, id: AccountId) -> &mut Account {
         Arc::make_mut(&mut self.list[id.index()])
     }
@@ -390,7 +444,7 @@ impl Accounts {
         account.services = services;
     }
 
-    /// The account of that name.
+    /// The id of a name, even if the account is [absent](Status::Absent).
     #[must_use]
     pub fn find(&self, name: &[u8]) -> Option<AccountId> {
         // Called for every routed message, so check the common case first.
@@ -398,6 +452,18 @@ impl Accounts {
             return Some(AccountId::GLOBAL);
         }
         self.by_name.get(std::str::from_utf8(name).ok()?).copied()
+    }
+
+    /// The account of that name, unless it is [absent](Status::Absent).
+    #[must_use]
+    pub fn find_present(&self, name: &str) -> Option<AccountId> {
+        self.find(name.as_bytes()).filter(|id| self.get(*id).status != Status::Absent)
+    }
+
+    /// The names of the accounts that are not [absent](Status::Absent), in id order.
+    pub fn present_names(&self) -> impl Iterator<Item = &str> {
+        let present = self.list.iter().filter(|account| account.status != Status::Absent);
+        present.map(|account| &*account.name)
     }
 
     /// The account with this id.
@@ -433,7 +499,7 @@ impl Accounts {
         title.map_or_else(|| name.to_owned(), |title| format!("{name}/{title}"))
     }
 
-    /// All accounts in id order.
+    /// All accounts in id order, including absent ones.
     pub fn iter(&self) -> impl Iterator<Item = (AccountId, &Account)> {
         (0..).map(AccountId).zip(self.list.iter().map(Arc::as_ref))
     }
@@ -473,5 +539,30 @@ mod tests {
         assert_eq!(accounts.find(b"C"), None);
         assert!(accounts.get(a).jetstream && accounts.len() == 4);
         assert_eq!(accounts.iter().map(|(id, _)| id.0).collect::<Vec<_>>(), [0, 1, 2, 3]);
+    }
+
+    #[test]
+    fn an_account_keeps_its_id_while_it_is_absent() {
+        let mut accounts = Accounts::default();
+        accounts.reserve("A");
+        let id = accounts.find(b"A").unwrap();
+        assert_eq!(accounts.find_present("A"), None);
+        assert_eq!(accounts.add("A", true), id);
+        accounts.reserve("A");
+        assert_eq!(accounts.present_names().collect::<Vec<_>>(), [GLOBAL, SYSTEM, "A"]);
+        accounts.remove(id);
+        assert_eq!((accounts.find(b"A"), accounts.find_present("A")), (Some(id), None));
+        assert!(!accounts.get(id).jetstream);
+    }
+
+    #[test]
+    fn other_servers_cannot_take_all_ids_or_reserve_an_invalid_name() {
+        let mut accounts = Accounts::default();
+        for name in [&b""[..], b"a b", b"\xff"] {
+            assert!(!accounts.may_reserve(name), "{name:?}");
+        }
+        (0..IDS_MAX).for_each(|number| accounts.reserve(&number.to_string()));
+        assert_eq!(accounts.len(), RESERVED_IDS_MAX);
+        assert!(accounts.has_capacity_for(["own"].into_iter()));
     }
 }

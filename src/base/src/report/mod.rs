@@ -479,8 +479,6 @@ pub struct ServerDetails {
     pub domain: String,
     /// The system account's name; empty without one.
     pub system_account: String,
-    /// All accounts' names.
-    pub accounts: Vec<String>,
 }
 
 /// The `cluster` section of `/varz`. Empty and zero values are omitted there.

@@ -145,8 +145,8 @@ impl GatewayInterest {
         self.shares_jetstream || !stays_in_domain(key.account, key.subject)
     }
 
-    /// Decides on `RS+` or `RS-`. `account` is `None` if this server does not know the account,
-    /// which then has no local publishers.
+    /// Decides on `RS+` or `RS-`. `account` is `None` if no id could be
+    /// [reserved](ringmesh_auth::account::Accounts::reserve) for it.
     pub fn on_remote<'a>(
         &self,
         interest: &Interest<'a>,

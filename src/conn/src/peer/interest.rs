@@ -8,9 +8,12 @@
 use std::collections::BTreeSet;
 use std::ops::{Range, RangeInclusive};
 
-use ringmesh_proto::route::Interest;
+use ringmesh_auth::account::Accounts;
+use ringmesh_proto::route::{Interest, RouteOp, Step};
 use ringmesh_ring::Token;
 use ringmesh_routing::router::LocalInterest;
+
+use super::Dialect;
 
 /// The number of table entries that an interest sync visits per turn.
 pub const SYNC_BATCH_SIZE: usize = 4096;
@@ -87,6 +90,25 @@ pub fn weight_of(interest: &Interest<'_>, bounds: RangeInclusive<u32>) -> u32 {
     }
 }
 
+/// The accounts that need an id for the interest updates at the start of `input`.
+///
+/// Reserving ids takes a round trip to the control plane and a copy of the account table. A peer
+/// that has gained thousands of accounts would stall its route if each were reserved separately.
+pub fn accounts_to_reserve(
+    dialect: Dialect,
+    mut input: &[u8],
+    accounts: &Accounts,
+) -> BTreeSet<Box<str>> {
+    let mut names = BTreeSet::new();
+    while let Step::Op { op: RouteOp::Interest(interest), line_len } = dialect.parse(input) {
+        if let Some(name) = interest.account.filter(|name| accounts.may_reserve(name)) {
+            names.insert(String::from_utf8_lossy(name).into());
+        }
+        input = &input[line_len..];
+    }
+    names
+}
+
 /// The origin of an interest change.
 #[derive(Clone, Copy)]
 pub enum InterestSource {
@@ -105,3 +127,15 @@ pub enum InterestSource {
 
 /// The prefix of the subjects that detect leaf node loops.
 pub const LOOP_PREFIX: &[u8] = b"$LDS.";
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_accounts_of_consecutive_updates_are_reserved_together() {
+        let input = b"RS+ B a\r\nRS+ $G a\r\nRS+ A a q 1\r\nRS+ B b\r\nRMSG C a 9\r\nRS+ D a\r\n";
+        let names = accounts_to_reserve(Dialect::Gateway, input, &Accounts::default());
+        assert_eq!(names, ["A".into(), "B".into()].into());
+    }
+}

@@ -18,7 +18,8 @@ use ringmesh_proto::route::node_hash;
 
 pub use framing::{Dialect, Frame};
 pub use interest::{
-    InterestSource, InterestTables, LOOP_PREFIX, SYNC_BATCH_SIZE, SyncBatch, SyncCursor, weight_of,
+    InterestSource, InterestTables, LOOP_PREFIX, SYNC_BATCH_SIZE, SyncBatch, SyncCursor,
+    accounts_to_reserve, weight_of,
 };
 pub use options::OutboundTls;
 

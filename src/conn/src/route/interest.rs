@@ -205,8 +205,8 @@ impl RouteInterest {
             && (self.exchange.has_system_account || key.account != AccountId::SYSTEM)
     }
 
-    /// Decides on `RS+`, `RS-`, `LS+` or `LS-`. `account` is `None` if this server does not know
-    /// the account, which then has no local publishers.
+    /// Decides on `RS+`, `RS-`, `LS+` or `LS-`. `account` is `None` if no id could be
+    /// [reserved](ringmesh_auth::account::Accounts::reserve) for it.
     pub fn on_remote<'a>(
         &self,
         interest: &Interest<'a>,
@@ -337,6 +337,10 @@ impl RouteInterest {
         mut send: impl FnMut(Update<'_>),
     ) {
         let carried_before = std::mem::replace(&mut self.carried, carried);
+        // Accounts that have just got their ids have no interest yet, so they need no scan.
+        if self.carried.starts_with(&carried_before) && previous == view.import {
+            return;
+        }
         let clients = view.clients.iter().map(|(key, sum)| (None, key, sum.all()));
         let clusters = view.origins.clusters().filter_map(|id| view.origins.interest_of(id));
         let leafs = clusters.flat_map(|(name, table)| {

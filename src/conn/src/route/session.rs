@@ -293,10 +293,16 @@ impl Route {
     /// Whether control lines include the account.
     #[must_use]
     pub fn names_accounts(&self) -> bool {
-        !matches!(
-            self.registration.as_deref(),
-            Some(Registration { lane: RouteLane::Account(_), .. })
-        )
+        self.pinned_account().is_none()
+    }
+
+    /// The name of a dedicated route's account, which may not have an id yet.
+    #[must_use]
+    pub fn pinned_account(&self) -> Option<&str> {
+        match &self.registration.as_deref()?.lane {
+            RouteLane::Account(name) => Some(name),
+            RouteLane::Pool(_) | RouteLane::Unpooled => None,
+        }
     }
 }
 

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use ringmesh_auth::account::imports::ServiceImport;
+use ringmesh_auth::account::{Discovery, Status};
 use ringmesh_base::api::{ENDPOINTS, JsOp, Operation, Scope};
 use ringmesh_base::ids::{AccountId, SubscriptionId};
 use ringmesh_base::subject::API_QUEUE;
@@ -36,7 +37,7 @@ const REQUESTS: &[&str] = &[
 pub(super) struct Subscriptions(Vec<Vec<SubscriptionId>>);
 
 impl Subscriptions {
-    /// Subscribes for the accounts that have no subscriptions yet.
+    /// Subscribes for the accounts that this server serves, and unsubscribes for the others.
     pub(super) fn update(&mut self, ctx: &Context, bus: &mut dyn MessageBus) {
         let accounts = &ctx.streams.core.accounts;
         let queue = ctx.is_clustered().then_some(API_QUEUE);
@@ -52,10 +53,13 @@ impl Subscriptions {
                     || account.delegates_domain(&ctx.options().domain)
                     || account.services.iter().any(covers_api)
             };
-            if id != AccountId::SYSTEM
-                && !account.jetstream
-                && (account.is_jetstream_refused || is_served_elsewhere())
-            {
+            // With a resolver that works on demand, a request is what makes this server load an
+            // account whose clients are all on servers without JetStream.
+            let is_gone =
+                account.status != Status::Active && accounts.discovery != Discovery::OnDemand;
+            let is_declined =
+                !account.jetstream && (account.is_jetstream_refused || is_served_elsewhere());
+            if id != AccountId::SYSTEM && (is_gone || is_declined) {
                 held.drain(..).for_each(|id| bus.unsubscribe(id));
             } else if held.is_empty() {
                 for (subject, tag) in if id == AccountId::SYSTEM { &system } else { &tenant } {

@@ -28,7 +28,6 @@ pub(super) fn options(node: usize, id: String, rng: &mut Rng) -> MeshOptions {
         routes: seeds.collect(),
         pool_size: Some(3),
         accounts: ["$SYS".to_owned()].into(),
-        accounts_known: ["$SYS".to_owned(), "$G".to_owned()].into(),
         compression: Some(modes[rng.usize(..modes.len())]),
         client_urls: ClientUrls {
             nats: vec![format!("10.0.0.1:{}", 4000 + node)],
@@ -315,7 +314,6 @@ fn a_reload_changes_routes_pools_and_accounts() {
         assert_stable(&mut world, seed);
         for node in 0..3 {
             world.set_options(node, |options| {
-                options.accounts_known.insert("A".to_owned());
                 options.accounts.insert("A".to_owned());
             });
             world.run(Duration::from_millis(300));

@@ -30,7 +30,6 @@ pub(super) fn options() -> MeshOptions {
         port: 6222,
         pool_size: Some(3),
         accounts: ["$SYS".to_owned()].into(),
-        accounts_known: ["$SYS", "$G", "A"].map(str::to_owned).into(),
         headers: true,
         max_payload: 1 << 20,
         ..MeshOptions::default()

@@ -13,6 +13,7 @@ use ringmesh_ring::Token;
 use ringmesh_transport::Mode;
 
 use super::harness::*;
+use crate::accounts::PEER_PINNED_MAX;
 use crate::{Action, ClientUrls, Event, Lane, MeshOptions, RemoteGateways, RouteAuth, RouteUrl};
 
 #[test]
@@ -144,10 +145,6 @@ fn invalid_info_is_rejected_with_nats_server_errors() {
     check(
         |i| i.route_account = "A".to_owned(),
         "close Protocol Violation: No route for account \"A\"",
-    );
-    check(
-        |i| i.route_account = "NOPE".to_owned(),
-        "close Missing Account: Unable to lookup account \"NOPE\": account missing",
     );
     check(
         |i| {
@@ -631,8 +628,22 @@ fn pin_request_drops_the_account_from_the_pool() {
     let reason = R::ClientClosed;
     let out = summaries(&harness.handle(RouteEvent::Closed { conn: own, reason }));
     assert_eq!(out, ["apart $SYS"], "the account goes with the pool again");
-    let unknown = RouteInfo { route_account: "NOPE".to_owned(), ..request };
-    assert!(harness.info(conn, &unknown).is_empty());
+}
+
+#[test]
+fn peers_pin_any_account_up_to_a_bound() {
+    let mut harness = Harness::new(options());
+    let conn = harness.joined(1, &RouteInfo { route_pool_idx: 0, ..info("NX") });
+    let mut is_granted = |number: &usize| {
+        let request = RouteInfo {
+            route_account: format!("T{number}"),
+            route_acc_add_reqid: "r1".to_owned(),
+            ..RouteInfo::default()
+        };
+        !harness.info(conn, &request).is_empty()
+    };
+    assert_eq!((0..=PEER_PINNED_MAX).filter(&mut is_granted).count(), PEER_PINNED_MAX);
+    assert!(is_granted(&0), "a repeated request adds nothing");
 }
 
 #[test]

@@ -164,7 +164,7 @@ fn clustered() -> FakeServer {
         write_timeout: "retry".into(),
         tls_cert_not_after: None,
     });
-    server.info.accounts.push("A".into());
+    server.accounts.push("A".into());
     server
 }
 
@@ -366,7 +366,7 @@ fn with_accounts() -> FakeServer {
         shard(vec![report(AccountId::GLOBAL, 1, 0), report(a, 2, 3)]),
         shard(vec![report(AccountId::SYSTEM, 0, 2), report(a, 1, 4)]),
     ]);
-    server.info.accounts.push("A".into());
+    server.accounts.push("A".into());
     server
 }
 

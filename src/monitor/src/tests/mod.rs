@@ -30,6 +30,8 @@ mod options;
 #[derive(Clone, Debug)]
 struct FakeServer {
     info: ServerDetails,
+    /// The accounts besides the global and the system account.
+    accounts: Vec<String>,
     readiness_error: Option<String>,
     mesh: Option<MeshView>,
     hangs: bool,
@@ -52,7 +54,7 @@ impl Source for FakeServer {
 
     fn accounts(&self) -> Arc<Accounts> {
         let mut accounts = Accounts::default();
-        for name in &self.info.accounts {
+        for name in &self.accounts {
             accounts.add(name, false);
         }
         Arc::new(accounts)
@@ -156,7 +158,6 @@ fn facts() -> ServerDetails {
         metadata: BTreeMap::from([("k".into(), "v".into())]),
         feature_flags: FLAGS.iter().map(|flag| ((*flag).into(), false)).collect(),
         system_account: "$SYS".into(),
-        accounts: vec!["$G".into(), "$SYS".into()],
         ..ServerDetails::default()
     }
 }
@@ -216,7 +217,15 @@ fn subscription(cid: u64, subject: &str) -> SubscriptionReport {
 
 fn server(shards: Vec<ShardReport>) -> FakeServer {
     let requests = Arc::default();
-    FakeServer { info: facts(), readiness_error: None, mesh: None, hangs: false, shards, requests }
+    FakeServer {
+        info: facts(),
+        accounts: Vec::new(),
+        readiness_error: None,
+        mesh: None,
+        hangs: false,
+        shards,
+        requests,
+    }
 }
 
 /// A monitor on its own thread, stopped on drop.
@@ -639,7 +648,7 @@ fn two_shards() -> FakeServer {
             vec![subscription(8, "a.>"), subscription(7, "foo.bar"), subscription(8, "foo.x")],
         ),
     ]);
-    server.info.accounts.push("A".into());
+    server.accounts.push("A".into());
     server
 }
 

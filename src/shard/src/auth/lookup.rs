@@ -2,10 +2,12 @@
 //!
 //! The control plane completes every request, if necessary without the account.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use ringmesh_auth::Verdict;
 use ringmesh_base::ids::{ConnSlot, ShardId};
+use ringmesh_conn::peer::{Dialect, accounts_to_reserve};
 use ringmesh_conn::{Disconnect, PauseReason, Phase};
 use ringmesh_ring::Token;
 
@@ -25,8 +27,18 @@ pub struct AccountRequest {
     pub address: Option<IpAddr>,
     /// The account's public key.
     pub account: Box<str>,
-    /// A login needs the JWT. The interest of another server needs only an id.
-    pub needs_jwt: bool,
+}
+
+/// A request for the ids of accounts in which another server has interest. It gets exactly one
+/// response.
+#[derive(Debug)]
+pub struct AccountReservation {
+    /// The requesting shard.
+    pub shard: ShardId,
+    /// The route or gateway that waits.
+    pub token: Token,
+    /// The names of the accounts.
+    pub names: BTreeSet<Box<str>>,
 }
 
 impl LoginDriver<'_> {
@@ -44,7 +56,11 @@ impl LoginDriver<'_> {
             client.phase = Phase::Callout;
             client.publisher.pause(PauseReason::Login);
         }
-        self.conns.request_account(self.cx, slot, account, true);
+        let shard = self.cx.mail.shard;
+        let token = self.conns.links.token(slot);
+        let address = self.conns.sessions.get(slot).map(|session| session.peer.ip());
+        let request = AccountRequest { shard, token, address, account };
+        self.cx.emit(ShardEvent::Account(Box::new(request)));
         Ok(LoginProgress::Pending)
     }
 
@@ -72,28 +88,28 @@ impl LoginDriver<'_> {
 }
 
 impl Connections {
-    /// Pauses a route or gateway whose interest is for an account that may be loaded later, until
-    /// that has an id. Returns whether it did. Dropped interest would never be sent again.
+    /// Pauses a route or gateway until the account of the interest update at the start of `input`
+    /// has an id. Returns whether it did. The account may arrive later, and dropped interest would
+    /// never be sent again. `named` is the account in that update, if it names one.
     pub(crate) fn await_account(
         &mut self,
         cx: &Context,
         slot: ConnSlot,
-        name: Option<&[u8]>,
+        named: Option<&[u8]>,
+        input: &[u8],
     ) -> bool {
-        let name = name.filter(|name| cx.options.accounts.may_discover(name));
-        let Some((name, publisher)) = name.zip(self.sessions.publisher_mut(slot)) else {
-            return false;
-        };
+        let accounts = &cx.options.accounts;
+        let pinned = || self.sessions.route(slot)?.pinned_account().map(str::as_bytes);
+        let name = named.or_else(pinned).filter(|name| accounts.may_reserve(name));
+        let Some(name) = name else { return false };
+        let Some(dialect) = Dialect::of(&self.sessions, slot) else { return false };
+        let mut names = accounts_to_reserve(dialect, input, accounts);
+        names.insert(String::from_utf8_lossy(name).into());
+        let Some(publisher) = self.sessions.publisher_mut(slot) else { return false };
         publisher.pause(PauseReason::ControlPlane);
-        self.request_account(cx, slot, String::from_utf8_lossy(name).into(), false);
-        true
-    }
-
-    fn request_account(&self, cx: &Context, slot: ConnSlot, account: Box<str>, needs_jwt: bool) {
-        let shard = cx.mail.shard;
         let token = self.links.token(slot);
-        let address = self.sessions.get(slot).map(|session| session.peer.ip());
-        let request = AccountRequest { shard, token, address, account, needs_jwt };
-        cx.emit(ShardEvent::Account(Box::new(request)));
+        let reservation = AccountReservation { shard: cx.mail.shard, token, names };
+        cx.emit(ShardEvent::ReserveAccounts(Box::new(reservation)));
+        true
     }
 }

@@ -70,7 +70,8 @@ pub enum ShardCommand {
     },
     /// The result or timeout of an auth callout.
     Callout(Box<CalloutOutcome>),
-    /// The response to the [`AccountRequest`](crate::AccountRequest) of a connection.
+    /// The response to the [`AccountRequest`](crate::AccountRequest) or the
+    /// [`AccountReservation`](crate::AccountReservation) of a connection.
     AccountResolved(Token),
     /// Closes an account's newest clients until it is within its connection limit.
     CloseExcess(AccountId),

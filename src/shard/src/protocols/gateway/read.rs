@@ -50,7 +50,7 @@ impl GatewayDriver<'_> {
             }
             Step::Op { op: RouteOp::Interest(interest), .. }
                 if accepts_interest
-                    && self.conns.await_account(self.cx, slot, interest.account) =>
+                    && self.conns.await_account(self.cx, slot, interest.account, bytes) =>
             {
                 Ok(0)
             }

@@ -38,7 +38,8 @@ impl RouteDriver<'_> {
                 Ok(used)
             }
             Step::Op { op: RouteOp::Interest(interest), .. }
-                if is_registered && self.conns.await_account(self.cx, slot, interest.account) =>
+                if is_registered
+                    && self.conns.await_account(self.cx, slot, interest.account, bytes) =>
             {
                 Ok(0)
             }
