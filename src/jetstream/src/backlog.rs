@@ -15,10 +15,7 @@ use ringmesh_storage::Pending;
 
 use super::api::SuspendedRequest;
 use super::api::streams::prefetch_request;
-use super::bus::{
-    ACK_ID, API_ID, CONSUMER_ID, DEAD_LETTER_ID, DIRECT_ID, DISCARDED_ID, FLOW_ID, MIRROR_GETS,
-    MessageBus, SNAPSHOTS, STREAMS, UPSTREAMS, is_direct_get,
-};
+use super::bus::{MessageBus, Subscription, is_direct_get};
 use super::consumer::dead_letter::ReplySubject;
 use super::core::{MESSAGE_VISITS, Timer};
 use super::lease::awaits_lease;
@@ -154,23 +151,17 @@ impl Streams {
             return Ok(());
         }
         let (block, size) = (&message.body[..message.header_len as usize], message.body.len());
-        match message.subscription {
-            STREAMS..SNAPSHOTS => prefetch_publish(
-                &mut self.core,
-                &stream.log,
-                &stream.intake,
-                &message.subject,
-                block,
-                size,
-            ),
-            UPSTREAMS.. => {
-                let (subject, _) =
-                    subject::delivered_as(&message.subject, message.reply.as_deref());
-                prefetch_publish(&mut self.core, &stream.log, &stream.intake, subject, block, size)
-            }
-            API_ID => prefetch_request(&stream.messages, message),
-            _ => Ok(()),
-        }
+        let subscription = Subscription::of(message);
+        let subject = if let Subscription::Stream(_) = subscription {
+            &message.subject
+        } else if let Subscription::Upstream(_) = subscription {
+            subject::delivered_as(&message.subject, message.reply.as_deref()).0
+        } else if subscription == Subscription::Api {
+            return prefetch_request(&stream.messages, message);
+        } else {
+            return Ok(());
+        };
+        prefetch_publish(&mut self.core, &stream.log, &stream.intake, subject, block, size)
     }
 
     /// Whether the next message of a stream waits for a checkpoint, or for a lease or a scan that
@@ -181,16 +172,14 @@ impl Streams {
             return true;
         }
         let block = &message.body[..message.header_len as usize];
-        match message.subscription {
-            STREAMS..SNAPSHOTS => {
-                stream.is_congested(&self.core)
-                    || stream.runner().resolve_condition(&mut self.core, block)
-            }
-            UPSTREAMS.. => stream.is_congested(&self.core),
-            // It may define a large consumer.
-            API_ID if message.body.len() > SMALL_REQUEST_BYTES => stream.is_congested(&self.core),
-            _ => false,
-        }
+        let subscription = Subscription::of(message);
+        let is_publish = matches!(subscription, Subscription::Stream(_));
+        // A large request may define a large consumer.
+        let writes = is_publish
+            || matches!(subscription, Subscription::Upstream(_))
+            || (subscription == Subscription::Api && message.body.len() > SMALL_REQUEST_BYTES);
+        (writes && stream.is_congested(&self.core))
+            || (is_publish && stream.runner().resolve_condition(&mut self.core, block))
     }
 
     /// Defers a timer if its stream is busy. Returns it otherwise.
@@ -223,29 +212,38 @@ impl Streams {
 
     /// The slot of the stream that a message concerns.
     pub(super) fn stream_for(&self, message: &Delivered) -> Option<u32> {
-        let name = match message.subscription {
-            id @ STREAMS..SNAPSHOTS => {
+        let name = match Subscription::of(message) {
+            Subscription::Stream(slot) => {
                 // Another account's stream may have taken the slot since the message was queued.
-                let stream = self.streams.get((id - STREAMS) as usize)?;
+                let stream = self.streams.get(slot as usize)?;
                 return (stream.account == message.account).then_some(stream.slot);
             }
-            id @ UPSTREAMS.. => {
-                return self.core.upstream_owners.get((id - UPSTREAMS) as usize).copied();
+            Subscription::Upstream(number) => {
+                return self.core.upstream_owners.get(number as usize).copied();
             }
-            DEAD_LETTER_ID => {
+            Subscription::DeadLetterAck => {
                 let slot = ReplySubject::parse(&message.subject)?.stream;
                 return (self.streams.get(slot as usize)?.account == message.account)
                     .then_some(slot);
             }
-            DIRECT_ID | MIRROR_GETS.. => {
+            Subscription::DirectGet | Subscription::MirrorGet(_) => {
                 let name = api::resolve(message.account, &message.subject)?.names[0]?;
                 return self.direct_get_target(message, name).map(|stream| stream.slot);
             }
-            ACK_ID | FLOW_ID => {
+            Subscription::Ack | Subscription::FlowControl => {
                 std::str::from_utf8(message.subject.split(|byte| *byte == b'.').nth(2)?).ok()?
             }
-            API_ID | CONSUMER_ID => api::resolve(message.account, &message.subject)?.names[0]?,
-            _ => return None,
+            Subscription::Api | Subscription::Consumer => {
+                api::resolve(message.account, &message.subject)?.names[0]?
+            }
+            Subscription::DomainApi
+            | Subscription::Replication
+            | Subscription::Discarded
+            | Subscription::Forwarded
+            | Subscription::Rescue
+            | Subscription::Snapshot(_)
+            | Subscription::Restore(_)
+            | Subscription::InterestOnly => return None,
         };
         self.find(message.account, name)
     }
@@ -343,7 +341,7 @@ impl Streams {
             Deferred::Message { message, _permit } => {
                 let is_loaded = self.prefetch(slot, &message).is_ok();
                 let backlog = self.backlogs.streams.entry(slot).or_default();
-                if message.subscription != API_ID
+                if Subscription::of(&message) != Subscription::Api
                     && self.streams[slot as usize].messages.is_rebuilding_index()
                 {
                     // A publish that proceeded would block the shard for the rest of the rebuild.
@@ -396,7 +394,7 @@ impl Streams {
         for deferred in backlog.queue.into_iter().rev() {
             match deferred {
                 Deferred::Message { ref message, .. }
-                    if is_deleted && message.subscription < STREAMS =>
+                    if is_deleted && !Subscription::of(message).has_slot() =>
                 {
                     self.backlogs.orphans_of(message.account).queue.push_front(deferred);
                 }
@@ -404,7 +402,7 @@ impl Streams {
                     self.unserved_gets.push(message);
                 }
                 Deferred::Message { mut message, .. } => {
-                    message.subscription = DISCARDED_ID;
+                    message.subscription = Subscription::Discarded.id();
                     self.handle_now(None, message, bus);
                 }
                 Deferred::Timer(timer) => self.core.timers.cancel(timer),

@@ -1,58 +1,152 @@
-//! JetStream's interface to the shard, and the ids of its internal subscriptions.
+//! JetStream's interface to the shard, and its internal subscriptions.
 
 use ringmesh_auth::permissions::Principal;
 use ringmesh_base::ids::{AccountId, SubscriptionId};
 use ringmesh_base::report::Step;
 use ringmesh_base::subject::{Name, Subject};
-use ringmesh_routing::router::fence::INTEREST_ONLY;
-use ringmesh_routing::router::{InterestKey, Message, Origin, WITH_CRLF};
+use ringmesh_replication::GroupId;
+use ringmesh_routing::router::{Delivered, InterestKey, Message, Origin, WITH_CRLF, fence};
 
 /// The lowest id of JetStream's internal subscriptions.
 pub const FIRST_ID: u32 = WITH_CRLF;
-/// API requests.
-pub(crate) const API_ID: u32 = FIRST_ID;
-/// API requests with a domain prefix.
-pub(crate) const DOMAIN_ID: u32 = FIRST_ID + 1;
-/// Acknowledgements.
-pub(crate) const ACK_ID: u32 = FIRST_ID + 2;
-/// Flow control responses.
-pub(crate) const FLOW_ID: u32 = FIRST_ID + 3;
-/// Pull and reset requests to one consumer.
-pub(crate) const CONSUMER_ID: u32 = FIRST_ID + 4;
-/// Direct gets on one stream.
-pub(crate) const DIRECT_ID: u32 = FIRST_ID + 5;
-/// Replication messages from other servers.
-pub(crate) const GROUP_ID: u32 = FIRST_ID + 6;
 /// Replaces the id of a queued message whose stream was deleted. Only its trace is completed.
-pub const DISCARDED_ID: u32 = FIRST_ID + 7;
-/// API requests that another shard or server has forwarded.
-pub(crate) const FORWARDED_ID: u32 = FIRST_ID + 8;
-/// The copies of `META.RESCUE` that every server receives.
-pub(crate) const RESCUE_ID: u32 = FIRST_ID + 9;
-/// The PubAcks of dead letters.
-pub(crate) const DEAD_LETTER_ID: u32 = FIRST_ID + 10;
-/// Messages published to a stream; offset by the stream's slot.
-pub(crate) const STREAMS: u32 = FIRST_ID + 0x100;
-/// Snapshot acknowledgements and restore chunks; offset by the job's slot.
-pub(crate) const SNAPSHOTS: u32 = FIRST_ID + 0x1000_0000;
-pub(crate) const RESTORES: u32 = FIRST_ID + 0x1800_0000;
-/// Direct gets that a mirror serves for its origin; offset by the stream's slot.
-pub(crate) const MIRROR_GETS: u32 = FIRST_ID + 0x2000_0000;
-/// Deliveries to mirrors and sources; offset by the link number.
-pub(crate) const UPSTREAMS: u32 = FIRST_ID + 0x4000_0000;
+pub const DISCARDED_ID: u32 = Subscription::Discarded.id();
+
+/// What an internal subscription of JetStream receives.
+///
+/// The router knows such a subscription only by a number, which it copies into each
+/// [`Delivered`]. [`id`](Self::id) and [`of`](Self::of) are the only conversions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Subscription {
+    /// API requests.
+    Api,
+    /// API requests with a domain prefix.
+    DomainApi,
+    /// Acknowledgements.
+    Ack,
+    /// Flow control responses.
+    FlowControl,
+    /// Pull and reset requests to one consumer.
+    Consumer,
+    /// Direct gets on one stream.
+    DirectGet,
+    /// Replication messages from other servers.
+    Replication,
+    /// See [`DISCARDED_ID`].
+    Discarded,
+    /// API requests that another shard or server has forwarded.
+    Forwarded,
+    /// The copies of `META.RESCUE` that every server receives.
+    Rescue,
+    /// The PubAcks of dead letters.
+    DeadLetterAck,
+    /// Messages published to the stream in this slot.
+    Stream(u32),
+    /// Acknowledgements of chunks, for the snapshot job in this slot.
+    Snapshot(u32),
+    /// Chunks for the restore job in this slot.
+    Restore(u32),
+    /// Direct gets that the mirror in this slot serves for its origin.
+    MirrorGet(u32),
+    /// Deliveries to the mirror or source link with this number.
+    Upstream(u32),
+    /// Nothing. It advertises the subjects of a stream that has a [`fence`].
+    InterestOnly,
+}
+
+impl Subscription {
+    /// Where the ranges of the numbered variants begin.
+    const STREAMS: u32 = FIRST_ID + 0x100;
+    const SNAPSHOTS: u32 = FIRST_ID + 0x1000_0000;
+    const RESTORES: u32 = FIRST_ID + 0x1800_0000;
+    const MIRROR_GETS: u32 = FIRST_ID + 0x2000_0000;
+    const UPSTREAMS: u32 = FIRST_ID + 0x4000_0000;
+    /// The other variants, in the order of their ids.
+    const SINGLE: [Self; 11] = [
+        Self::Api,
+        Self::DomainApi,
+        Self::Ack,
+        Self::FlowControl,
+        Self::Consumer,
+        Self::DirectGet,
+        Self::Replication,
+        Self::Discarded,
+        Self::Forwarded,
+        Self::Rescue,
+        Self::DeadLetterAck,
+    ];
+
+    /// The subscription that has received a message.
+    ///
+    /// # Panics
+    /// If the message is not for JetStream. The host passes on only ids from [`FIRST_ID`] on.
+    pub(crate) const fn of(message: &Delivered) -> Self {
+        Self::from_id(message.subscription).expect("JetStream has issued the id")
+    }
+
+    const fn from_id(id: u32) -> Option<Self> {
+        Some(match id {
+            fence::INTEREST_ONLY => Self::InterestOnly,
+            Self::UPSTREAMS.. => Self::Upstream(id - Self::UPSTREAMS),
+            Self::MIRROR_GETS.. => Self::MirrorGet(id - Self::MIRROR_GETS),
+            Self::RESTORES.. => Self::Restore(id - Self::RESTORES),
+            Self::SNAPSHOTS.. => Self::Snapshot(id - Self::SNAPSHOTS),
+            Self::STREAMS.. => Self::Stream(id - Self::STREAMS),
+            FIRST_ID.. if ((id - FIRST_ID) as usize) < Self::SINGLE.len() => {
+                Self::SINGLE[(id - FIRST_ID) as usize]
+            }
+            _ => return None,
+        })
+    }
+
+    /// The number by which the router knows the subscription.
+    pub(crate) const fn id(self) -> u32 {
+        match self {
+            Self::Api => FIRST_ID,
+            Self::DomainApi => FIRST_ID + 1,
+            Self::Ack => FIRST_ID + 2,
+            Self::FlowControl => FIRST_ID + 3,
+            Self::Consumer => FIRST_ID + 4,
+            Self::DirectGet => FIRST_ID + 5,
+            Self::Replication => FIRST_ID + 6,
+            Self::Discarded => FIRST_ID + 7,
+            Self::Forwarded => FIRST_ID + 8,
+            Self::Rescue => FIRST_ID + 9,
+            Self::DeadLetterAck => FIRST_ID + 10,
+            Self::Stream(slot) => Self::STREAMS + slot,
+            Self::Snapshot(slot) => Self::SNAPSHOTS + slot,
+            Self::Restore(slot) => Self::RESTORES + slot,
+            Self::MirrorGet(slot) => Self::MIRROR_GETS + slot,
+            Self::Upstream(number) => Self::UPSTREAMS + number,
+            Self::InterestOnly => fence::INTEREST_ONLY,
+        }
+    }
+
+    /// Whether the id contains a slot, which another stream, job or link can take over.
+    pub(crate) const fn has_slot(self) -> bool {
+        matches!(
+            self,
+            Self::Stream(_)
+                | Self::Snapshot(_)
+                | Self::Restore(_)
+                | Self::MirrorGet(_)
+                | Self::Upstream(_)
+        )
+    }
+}
 
 /// Whether an internal subscription captures the subjects of a stream.
 #[must_use]
 pub const fn is_stream_id(id: u32) -> bool {
-    matches!(id, STREAMS..SNAPSHOTS | INTEREST_ONLY)
+    matches!(Subscription::from_id(id), Some(Subscription::Stream(_) | Subscription::InterestOnly))
 }
 
 /// Whether a message is a direct get. One with a domain prefix arrives as an API request.
-pub(crate) fn is_direct_get(message: &ringmesh_routing::router::Delivered) -> bool {
-    match message.subscription {
-        API_ID => message.subject.starts_with(b"$JS.API.DIRECT.GET."),
-        id => matches!(id, DIRECT_ID | MIRROR_GETS..UPSTREAMS),
-    }
+pub(crate) fn is_direct_get(message: &Delivered) -> bool {
+    let subscription = Subscription::of(message);
+    matches!(subscription, Subscription::DirectGet | Subscription::MirrorGet(_))
+        || (subscription == Subscription::Api
+            && message.subject.starts_with(b"$JS.API.DIRECT.GET."))
 }
 
 /// The outcome of a publish.
@@ -69,7 +163,7 @@ pub enum PublishOutcome {
 /// A push consumer that waits until the response to its creation has been published.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Waiter {
-    pub(crate) group: u64,
+    pub(crate) group: GroupId,
     pub(crate) slot: u32,
     /// Detects reuse of the slot.
     pub(crate) id: u32,
@@ -133,12 +227,12 @@ pub(crate) fn subscribe(
     account: AccountId,
     filter: &str,
     queue: Option<&Name>,
-    id: u32,
+    subscription: Subscription,
 ) -> Option<SubscriptionId> {
     let key = InterestKey::plain(account, filter.as_bytes())
         .inspect_err(|error| tracing::warn!("JetStream subscription skipped: subject {error}"))
         .ok()?;
-    Some(bus.subscribe(InterestKey { queue, ..key }, id))
+    Some(bus.subscribe(InterestKey { queue, ..key }, subscription.id()))
 }
 
 /// Where JetStream publishes a message, and on whose authority.
@@ -187,4 +281,22 @@ pub(crate) fn publish(
         principal,
         traced: None,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Subscription::{InterestOnly, MirrorGet, Restore, Snapshot, Stream, Upstream};
+    use super::*;
+
+    #[test]
+    fn subscriptions_round_trip_and_other_ids_are_not_theirs() {
+        let numbered = [Stream, Snapshot, Restore, MirrorGet, Upstream];
+        let numbered = numbered.into_iter().flat_map(|variant| [variant(0), variant(1 << 26)]);
+        for subscription in numbered.chain(Subscription::SINGLE).chain([InterestOnly]) {
+            assert_eq!(Subscription::from_id(subscription.id()), Some(subscription));
+        }
+        for id in [0, FIRST_ID - 1, Stream(0).id() - 1] {
+            assert_eq!(Subscription::from_id(id), None);
+        }
+    }
 }

@@ -14,6 +14,7 @@ use ringmesh_base::jetstream::JetStreamOptions;
 use ringmesh_base::report::Step;
 use ringmesh_base::secrets::Secrets;
 use ringmesh_proto::encode::single_line;
+use ringmesh_replication::GroupId;
 use ringmesh_ring::{Clocks, Time, WallTime};
 use ringmesh_storage::Health;
 use slab::Slab;
@@ -130,13 +131,13 @@ pub(crate) const MESSAGE_VISITS: usize = 4;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Event {
     /// Responses wait for a quorum to confirm the leader (ReadIndex).
-    ReadBarrier { group: u64, number: u64 },
+    ReadBarrier { group: GroupId, number: u64 },
     /// The durable consumers of a memory stream may differ from those in the catalog.
-    ConsumersChanged(u64),
+    ConsumersChanged(GroupId),
     /// The stream was restored from a backup.
-    Restored(u64),
+    Restored(GroupId),
     /// The stream is incomplete and must be deleted.
-    RestoreFailed(u64),
+    RestoreFailed(GroupId),
 }
 
 impl Core {

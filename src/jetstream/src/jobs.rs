@@ -4,14 +4,12 @@
 
 use std::collections::VecDeque;
 
-use ringmesh_routing::router::Delivered;
 use slab::Slab;
 
 use super::backup::restore::Restore;
 use super::backup::snapshot::Snapshot;
-use super::bus::{MessageBus, RESTORES, SNAPSHOTS};
+use super::bus::MessageBus;
 use super::core::{Job, Timer};
-use super::operation::GatedBus;
 use super::streams::Streams;
 
 /// The jobs in progress and their run queue.
@@ -76,15 +74,6 @@ impl Streams {
             Step::More => self.jobs.wake(job),
             Step::Blocked(until) => self.core.arm(Timer::Job(job), until),
             Step::Done => self.core.timers.cancel(Timer::Job(job)),
-        }
-    }
-
-    /// Handles a restore chunk or the acknowledgement of a snapshot chunk.
-    pub(crate) fn on_job_message(&mut self, message: Delivered, bus: &mut GatedBus<'_>) {
-        if message.subscription >= RESTORES {
-            self.on_restore_chunk(message.subscription - RESTORES, message, bus);
-        } else {
-            self.on_snapshot_ack(message.subscription - SNAPSHOTS, &message);
         }
     }
 }

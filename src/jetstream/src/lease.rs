@@ -16,7 +16,7 @@ use ringmesh_base::ids::AccountId;
 use ringmesh_routing::router::Delivered;
 use serde::{Deserialize, Serialize};
 
-use super::bus::{SNAPSHOTS, STREAMS, UPSTREAMS};
+use super::bus::Subscription;
 use super::core::Core;
 use super::quotas::Resource;
 use super::stream::log::MessageLog;
@@ -240,7 +240,7 @@ impl Leases {
 
 /// Whether a message must wait until the shard's lease is renewed, which this requests.
 pub(crate) fn awaits_lease(core: &mut Core, log: &MessageLog, message: &Delivered) -> bool {
-    if !matches!(message.subscription, STREAMS..SNAPSHOTS | UPSTREAMS..) {
+    if !matches!(Subscription::of(message), Subscription::Stream(_) | Subscription::Upstream(_)) {
         return false;
     }
     let Some(terms) = core.ledger.lease_terms(log.account, &log.config) else { return false };

@@ -34,7 +34,7 @@
 //! | `backlog` | scheduling of streams that are busy with a long task |
 //! | `limits`, `ledger`, `lease` | the limits, each account's usage, and a shard's part of it |
 //! | `quotas`, `overload`, `margin` | per-account bounds on memory, backlog and a full disk |
-//! | `bus` | [`MessageBus`] and the ids of internal subscriptions |
+//! | `bus` | [`MessageBus`] and the kinds of internal subscriptions |
 //!
 //! # Invariants
 //!

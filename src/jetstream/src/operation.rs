@@ -26,7 +26,9 @@ use ringmesh_auth::account::Accounts;
 use ringmesh_base::ids::{AccountId, SubscriptionId};
 use ringmesh_base::subject::Name;
 
-use super::bus::{Destination, MessageBus, PublishOutcome, Waiter, publish, subscribe};
+use super::bus::{
+    Destination, MessageBus, PublishOutcome, Subscription, Waiter, publish, subscribe,
+};
 use super::consumer::held::Tag;
 use super::core::Core;
 use super::error::ApiError;
@@ -184,9 +186,9 @@ impl GatedBus<'_> {
         account: AccountId,
         filter: &str,
         queue: Option<&Name>,
-        id: u32,
+        subscription: Subscription,
     ) -> Option<SubscriptionId> {
-        subscribe(self.bus, account, filter, queue, id)
+        subscribe(self.bus, account, filter, queue, subscription)
     }
 
     pub(crate) fn unsubscribe(&mut self, id: SubscriptionId) {
@@ -198,9 +200,9 @@ impl GatedBus<'_> {
         &mut self,
         account: AccountId,
         subject: &[u8],
-        except: u32,
+        except: Subscription,
     ) -> bool {
-        self.bus.has_get_responder(account, subject, except)
+        self.bus.has_get_responder(account, subject, except.id())
     }
 
     /// See [`MessageBus::has_interest`].

@@ -10,10 +10,7 @@ use std::rc::Rc;
 use ringmesh_base::ids::AccountId;
 use ringmesh_routing::router::Delivered;
 
-use super::bus::{
-    API_ID, CONSUMER_ID, DIRECT_ID, DOMAIN_ID, Destination, MIRROR_GETS, MessageBus, RESTORES,
-    SNAPSHOTS, STREAMS, UPSTREAMS,
-};
+use super::bus::{Destination, MessageBus, Subscription};
 use super::core::Core;
 use super::error::TOO_MANY_REQUESTS;
 use super::operation::GatedBus;
@@ -122,7 +119,7 @@ impl Tally {
     pub(crate) fn report(&self, stream: &Stream) -> StreamBacklog {
         let Counts { messages, served, is_stuck, ref queued, .. } = *self.0.borrow();
         let bytes = queued.amount().midpoint(queued.account_total());
-        let subscription = STREAMS + stream.slot;
+        let subscription = Subscription::Stream(stream.slot).id();
         StreamBacklog { subscription, account: stream.account, messages, bytes, served, is_stuck }
     }
 }
@@ -146,7 +143,7 @@ impl Drop for Charge {
 }
 
 const fn is_publish(message: &Delivered) -> bool {
-    matches!(message.subscription, STREAMS..SNAPSHOTS)
+    matches!(Subscription::of(message), Subscription::Stream(_))
 }
 
 impl Core {
@@ -181,15 +178,16 @@ impl Streams {
 
     /// Like [`reject`](Self::reject), within an operation, which completes the message's trace.
     pub(crate) fn refuse(&mut self, message: &Delivered, bus: &mut GatedBus<'_>) {
-        if (RESTORES..MIRROR_GETS).contains(&message.subscription) {
-            return self.on_chunk_rejected(message.subscription - RESTORES, message, bus);
+        let subscription = Subscription::of(message);
+        if let Subscription::Restore(job) = subscription {
+            return self.on_chunk_rejected(job, message, bus);
         }
         let Some(reply) = &message.reply else { return };
-        match message.subscription {
-            API_ID | DOMAIN_ID => {
+        match subscription {
+            Subscription::Api | Subscription::DomainApi => {
                 bus.refuse(Destination::response(message.account, reply), &TOO_MANY_REQUESTS);
             }
-            CONSUMER_ID | DIRECT_ID | MIRROR_GETS..UPSTREAMS => {
+            Subscription::Consumer | Subscription::DirectGet | Subscription::MirrorGet(_) => {
                 self.core.send_status(
                     bus,
                     Destination::response(message.account, reply),
@@ -197,8 +195,8 @@ impl Streams {
                     "",
                 );
             }
-            id @ STREAMS..SNAPSHOTS => {
-                let stream = self.streams.get((id - STREAMS) as usize);
+            Subscription::Stream(slot) => {
+                let stream = self.streams.get(slot as usize);
                 if let Some(stream) = stream.filter(|stream| stream.account == message.account) {
                     let refusal = Err(TOO_MANY_REQUESTS);
                     stream.intake.send_pub_ack(&mut self.core, bus, &stream.log, reply, refusal);
@@ -206,7 +204,18 @@ impl Streams {
             }
             // Any response would confirm an acknowledgement or a delivery. Redelivery and gap
             // detection recover these.
-            _ => {}
+            Subscription::Ack
+            | Subscription::FlowControl
+            | Subscription::DeadLetterAck
+            | Subscription::Snapshot(_)
+            | Subscription::Upstream(_) => {}
+            // These expect no response, or have been handled.
+            Subscription::Replication
+            | Subscription::Discarded
+            | Subscription::Forwarded
+            | Subscription::Rescue
+            | Subscription::Restore(_)
+            | Subscription::InterestOnly => {}
         }
     }
 }

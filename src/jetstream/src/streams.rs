@@ -13,16 +13,14 @@ use ringmesh_base::ids::AccountId;
 use ringmesh_base::jetstream::JetStreamOptions;
 use ringmesh_base::secrets::Secrets;
 use ringmesh_base::work;
+use ringmesh_replication::GroupId;
 use ringmesh_ring::{Clocks, Time};
 use ringmesh_routing::router::Delivered;
 use ringmesh_storage::{Health, Partition};
 use slab::Slab;
 
 use super::backlog::Backlogs;
-use super::bus::{
-    ACK_ID, API_ID, CONSUMER_ID, DEAD_LETTER_ID, DIRECT_ID, DISCARDED_ID, FLOW_ID, MIRROR_GETS,
-    MessageBus, SNAPSHOTS, STREAMS, UPSTREAMS,
-};
+use super::bus::{MessageBus, Subscription};
 use super::consumer::acks::AckSubject;
 use super::core::{Core, Event, MESSAGE_VISITS, Timer};
 use super::jobs::Jobs;
@@ -55,9 +53,9 @@ pub(crate) struct Streams {
     pub(crate) core: Core,
     pub(super) streams: Slab<Stream>,
     /// Stream slots by group.
-    groups: BTreeMap<u64, u32>,
+    groups: BTreeMap<GroupId, u32>,
     /// Streams whose account is not known yet, by group.
-    dormant: BTreeMap<u64, (Partition, Definition, Role)>,
+    dormant: BTreeMap<GroupId, (Partition, Definition, Role)>,
     /// Indexed by account id.
     pub(crate) accounts: Vec<Account>,
     pub(super) jobs: Jobs,
@@ -160,7 +158,7 @@ impl Streams {
     }
 
     /// Reports whether a disk that a group's quorum needs is full.
-    pub(crate) fn set_full(&mut self, group: u64, is_full: bool) {
+    pub(crate) fn set_full(&mut self, group: GroupId, is_full: bool) {
         if let Some(slot) = self.groups.get(&group) {
             self.streams[*slot as usize].log.commits.is_full = is_full;
         }
@@ -168,7 +166,7 @@ impl Streams {
 
     /// See [`Consumers::encode`](super::consumer::table::Consumers::encode). `None` unless this
     /// shard leads the stream in a cluster.
-    pub(crate) fn encode_consumers(&mut self, group: u64, bytes_max: usize) -> Option<String> {
+    pub(crate) fn encode_consumers(&mut self, group: GroupId, bytes_max: usize) -> Option<String> {
         let stream = &mut self.streams[*self.groups.get(&group)? as usize];
         stream
             .backs_up_consumers(&self.core)
@@ -181,7 +179,7 @@ impl Streams {
     /// If the partition's table is invalid, or if a reader would see uncommitted changes.
     pub(crate) fn start(
         &mut self,
-        group: u64,
+        group: GroupId,
         partition: Partition,
         definition: Definition,
         role: Role,
@@ -252,7 +250,12 @@ impl Streams {
     }
 
     /// Applies a definition if it is newer, after what is already queued for the stream.
-    pub(crate) fn update(&mut self, group: u64, definition: Definition, bus: &mut dyn MessageBus) {
+    pub(crate) fn update(
+        &mut self,
+        group: GroupId,
+        definition: Definition,
+        bus: &mut dyn MessageBus,
+    ) {
         if let Some((_, known, _)) = self.dormant.get_mut(&group) {
             *known = definition;
         } else if let Some(slot) = self.groups.get(&group).copied()
@@ -263,7 +266,7 @@ impl Streams {
     }
 
     /// Withdraws a stream's interest before a leadership transfer, so that its writes can drain.
-    pub(crate) fn drain(&mut self, group: u64, bus: &mut dyn MessageBus) {
+    pub(crate) fn drain(&mut self, group: GroupId, bus: &mut dyn MessageBus) {
         self.apply_to_group(group, bus, |stream, _, bus| {
             stream.log.commits.is_draining = true;
             stream.unsubscribe(bus);
@@ -271,7 +274,7 @@ impl Streams {
     }
 
     /// Undoes [`drain`](Self::drain) for a reader that has caught up.
-    pub(crate) fn reopen(&mut self, group: u64, bus: &mut dyn MessageBus) {
+    pub(crate) fn reopen(&mut self, group: GroupId, bus: &mut dyn MessageBus) {
         self.apply_to_group(group, bus, |stream, core, bus| {
             stream.log.commits.is_draining = false;
             stream.open(core, bus);
@@ -280,7 +283,7 @@ impl Streams {
 
     /// Stops serving a stream. Unless it was deleted, its uncommitted output is dropped, and
     /// clients retry with the next leader.
-    pub(crate) fn stop(&mut self, group: u64, reason: Stop, bus: &mut dyn MessageBus) {
+    pub(crate) fn stop(&mut self, group: GroupId, reason: Stop, bus: &mut dyn MessageBus) {
         self.dormant.remove(&group);
         let Some(slot) = self.groups.remove(&group) else { return };
         self.operate(Some(slot), bus, |streams, bus| streams.abort_restore(slot, bus));
@@ -299,7 +302,7 @@ impl Streams {
             core.ready_readers
                 .retain(|waiting| !matches!(waiting.reader, Reader::Request(_, of) if of == slot));
         }
-        bus.discard_queued(stream.account, STREAMS + slot);
+        bus.discard_queued(stream.account, Subscription::Stream(slot).id());
         let status = match reason {
             Stop::Deleted => "409 Consumer Deleted",
             Stop::LeadershipChange => "409 Leadership Change",
@@ -317,7 +320,7 @@ impl Streams {
     }
 
     /// Handles progress of a group's commit index.
-    pub(crate) fn on_commit(&mut self, group: u64, bus: &mut dyn MessageBus) {
+    pub(crate) fn on_commit(&mut self, group: GroupId, bus: &mut dyn MessageBus) {
         self.apply_to_group(group, bus, |stream, core, _| {
             stream.log.commits.held_get_bytes = 0;
             stream.log.readers.on_commit(core);
@@ -325,7 +328,7 @@ impl Streams {
     }
 
     /// Resumes what waits for the disk reads of a group.
-    pub(crate) fn on_ready(&mut self, group: u64, bus: &mut dyn MessageBus) {
+    pub(crate) fn on_ready(&mut self, group: GroupId, bus: &mut dyn MessageBus) {
         self.apply_to_group(group, bus, |stream, core, _| {
             stream.tasks.is_waiting = false;
             stream.log.readers.on_ready(core, &stream.log.messages);
@@ -334,7 +337,12 @@ impl Streams {
     }
 
     /// Handles the confirmation of an [`Event::ReadBarrier`].
-    pub(crate) fn on_read_confirmed(&mut self, group: u64, number: u64, bus: &mut dyn MessageBus) {
+    pub(crate) fn on_read_confirmed(
+        &mut self,
+        group: GroupId,
+        number: u64,
+        bus: &mut dyn MessageBus,
+    ) {
         self.apply_to_group(group, bus, |stream, core, _| {
             stream.log.commits.confirm_read(number);
             stream.log.readers.on_commit(core);
@@ -348,12 +356,12 @@ impl Streams {
     }
 
     /// What responses report of a stream's replicas.
-    pub(crate) fn view_mut(&mut self, group: u64) -> Option<&mut View> {
+    pub(crate) fn view_mut(&mut self, group: GroupId) -> Option<&mut View> {
         Some(&mut self.streams[*self.groups.get(&group)? as usize].view)
     }
 
     /// The stream of a group.
-    pub(crate) fn stream(&self, group: u64) -> Option<&Stream> {
+    pub(crate) fn stream(&self, group: GroupId) -> Option<&Stream> {
         Some(&self.streams[*self.groups.get(&group)? as usize])
     }
 
@@ -406,7 +414,7 @@ impl Streams {
     /// Like [`apply`](Self::apply), for the stream of a group.
     fn apply_to_group(
         &mut self,
-        group: u64,
+        group: GroupId,
         bus: &mut dyn MessageBus,
         act: impl FnOnce(&mut Stream, &mut Core, &mut GatedBus<'_>),
     ) {
@@ -483,19 +491,27 @@ impl Streams {
     fn dispatch_message(&mut self, slot: Option<u32>, message: Delivered, bus: &mut GatedBus<'_>) {
         let core = &mut self.core;
         let stream = slot.and_then(|slot| self.streams.get_mut(slot as usize));
-        match (message.subscription, stream.filter(|stream| !stream.is_reader)) {
-            (DISCARDED_ID, _) => {}
-            (API_ID | CONSUMER_ID | DIRECT_ID | MIRROR_GETS..UPSTREAMS, _) => {
-                self.on_request(&message, bus)
-            }
-            (SNAPSHOTS..MIRROR_GETS, _) => self.on_job_message(message, bus),
-            (ACK_ID, Some(stream)) => {
+        match (Subscription::of(&message), stream.filter(|stream| !stream.is_reader)) {
+            (
+                Subscription::Api
+                | Subscription::Consumer
+                | Subscription::DirectGet
+                | Subscription::MirrorGet(_),
+                _,
+            ) => self.on_request(&message, bus),
+            (Subscription::Snapshot(job), _) => self.on_snapshot_ack(job, &message),
+            (Subscription::Restore(job), _) => self.on_restore_chunk(job, message, bus),
+            // The stream has been deleted, or has another leader.
+            (Subscription::Discarded, _) | (_, None) => {}
+            (Subscription::Ack, Some(stream)) => {
                 if let Some(ack) = AckSubject::parse(&message.subject) {
                     stream.on_ack(core, bus, ack, &message);
                 }
             }
-            (DEAD_LETTER_ID, Some(stream)) => stream.on_dead_letter_reply(core, &message),
-            (FLOW_ID, Some(stream)) => {
+            (Subscription::DeadLetterAck, Some(stream)) => {
+                stream.on_dead_letter_reply(core, &message);
+            }
+            (Subscription::FlowControl, Some(stream)) => {
                 let name = std::str::from_utf8(&message.subject)
                     .ok()
                     .and_then(|subject| subject.split('.').nth(3));
@@ -503,15 +519,22 @@ impl Streams {
                     stream.on_flow_response(core, bus, slot, &message);
                 }
             }
-            (id @ UPSTREAMS.., Some(stream)) => {
+            (Subscription::Upstream(number), Some(stream)) => {
                 let (inputs, mut target) = stream.split();
-                inputs.sources.on_message(core, bus, &mut target, id - UPSTREAMS, message);
+                inputs.sources.on_message(core, bus, &mut target, number, message);
             }
-            (STREAMS..SNAPSHOTS, Some(stream)) => {
+            (Subscription::Stream(_), Some(stream)) => {
                 stream.ingest(core, bus, message);
                 stream.tasks.condition = None;
             }
-            _ => {}
+            (
+                Subscription::DomainApi
+                | Subscription::Replication
+                | Subscription::Forwarded
+                | Subscription::Rescue
+                | Subscription::InterestOnly,
+                Some(_),
+            ) => unreachable!("these subscriptions belong to no stream"),
         }
     }
 

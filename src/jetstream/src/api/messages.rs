@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::handle::{ReadHandle, StreamHandle};
 use super::{ApiResult, Request, json_response, success};
-use crate::bus::{Destination, MIRROR_GETS, MessageBus, PublishOutcome};
+use crate::bus::{Destination, MessageBus, PublishOutcome, Subscription};
 use crate::core::{Core, MESSAGE_VISITS};
 use crate::error::{ApiError, BAD_REQUEST, NO_MESSAGE, SEALED};
 use crate::json::{self, Stamp};
@@ -569,13 +569,15 @@ impl Streams {
     /// The stream that serves a direct get for the stream `name`.
     pub(crate) fn direct_get_target(&self, message: &Delivered, name: &str) -> Option<&Stream> {
         // The slot may have been reused, even by another account, since the request was queued.
-        let mirror = message.subscription.checked_sub(MIRROR_GETS).and_then(|index| {
-            self.streams.get(index as usize).filter(|stream| {
+        let mirror = if let Subscription::MirrorGet(slot) = Subscription::of(message) {
+            self.streams.get(slot as usize).filter(|stream| {
                 stream.account == message.account
                     && stream.config.mirror_direct
                     && stream.config.mirror.as_ref().is_some_and(|origin| origin.name == name)
             })
-        });
+        } else {
+            None
+        };
         mirror.or_else(|| {
             let named = &self.streams[self.find(message.account, name)? as usize];
             named.config.allow_direct.then_some(named)

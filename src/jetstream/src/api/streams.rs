@@ -4,6 +4,7 @@
 use ringmesh_base::api::JsOp;
 use ringmesh_base::report::JetStreamRequest;
 use ringmesh_base::subject;
+use ringmesh_replication::GroupId;
 use ringmesh_routing::router::Delivered;
 use ringmesh_storage::{Pending, blocking};
 use serde::{Deserialize, Serialize, Serializer};
@@ -243,7 +244,7 @@ pub(crate) fn prefetch_request(messages: &Messages, message: &Delivered) -> Resu
 
 impl Streams {
     /// A stream's entry in the response to `STREAM.LIST`.
-    pub(crate) fn list_entry(&self, group: u64) -> Option<Vec<u8>> {
+    pub(crate) fn list_entry(&self, group: GroupId) -> Option<Vec<u8>> {
         let stream = self.stream(group).filter(|stream| stream.is_complete)?;
         json_response(&StreamInfo {
             config: stream.config.clone(),
@@ -255,7 +256,7 @@ impl Streams {
     /// A stream's entry in `/jsz`.
     pub(crate) fn stream_detail(
         &self,
-        group: u64,
+        group: GroupId,
         request: &JetStreamRequest,
         bus: &dyn MessageBus,
     ) -> Option<Value> {

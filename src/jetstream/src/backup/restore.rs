@@ -20,7 +20,7 @@ use super::unpack::{Unpacked, Unpacker};
 use crate::api::handle::StreamHandle;
 use crate::api::streams::describe;
 use crate::api::{ApiResult, Client, Request, encode_response, json_response};
-use crate::bus::RESTORES;
+use crate::bus::Subscription;
 use crate::consumer::state::Progress;
 use crate::consumer::table::Consumers;
 use crate::core::{Core, Event, Job, Timer};
@@ -161,7 +161,7 @@ pub(crate) fn begin(
         account,
         stream: stream.slot,
         client,
-        subscription: bus.subscribe(account, &inbox, None, RESTORES + slot),
+        subscription: bus.subscribe(account, &inbox, None, Subscription::Restore(slot)),
         state,
         // Servers add headers to the messages that they store.
         unpacker: Unpacker::new(max_payload + HEADERS_MAX as usize),

@@ -18,7 +18,7 @@ use super::archive::{self, ConsumerState, StoredState};
 use crate::api::handle::ReadHandle;
 use crate::api::streams::StreamState;
 use crate::api::{ApiResult, Client, Request, json_response};
-use crate::bus::{Destination, PublishOutcome, SNAPSHOTS};
+use crate::bus::{Destination, PublishOutcome, Subscription};
 use crate::consumer::config::ConsumerConfig;
 use crate::consumer::table::Consumers;
 use crate::core::{Core, Job};
@@ -241,7 +241,12 @@ impl Snapshot {
             client,
             deliver: params.deliver_subject.as_bytes().into(),
             ack_prefix,
-            subscription: bus.subscribe(stream.account, &subject, None, SNAPSHOTS + slot),
+            subscription: bus.subscribe(
+                stream.account,
+                &subject,
+                None,
+                Subscription::Snapshot(slot),
+            ),
             chunk: usize::try_from(chunk).unwrap_or(STEP_BYTES),
             credits: usize::try_from(window / chunk).unwrap_or(1),
             sent: 0,

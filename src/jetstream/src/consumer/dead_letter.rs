@@ -28,7 +28,7 @@ use serde::Deserialize;
 use super::Consumer;
 use super::state::{Change, Progress};
 use super::table::Consumers;
-use crate::bus::{DEAD_LETTER_ID, Destination};
+use crate::bus::{Destination, Subscription};
 use crate::core::{Core, MESSAGE_VISITS};
 use crate::error::{
     ApiError, BAD_SUBJECT_PREFIX, HEADERS_TOO_LARGE, MESSAGE_TOO_LARGE, RECORD_TOO_LARGE,
@@ -426,7 +426,12 @@ impl Consumer {
         if self.dead_letters_mut().inbox.is_none() {
             let inbox =
                 format!("{REPLY_PREFIX}{}.{}.{}.", core.random_name(22), log.slot, self.slot);
-            let id = bus.subscribe(log.account, &format!("{inbox}*.*"), None, DEAD_LETTER_ID);
+            let id = bus.subscribe(
+                log.account,
+                &format!("{inbox}*.*"),
+                None,
+                Subscription::DeadLetterAck,
+            );
             self.subscriptions.extend(id);
             self.dead_letters_mut().inbox = Some(inbox);
             self.wake(core, log.slot);

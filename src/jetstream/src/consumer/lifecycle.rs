@@ -7,7 +7,7 @@ use super::config::{AckPolicy, ConsumerConfig, DeliverPolicy};
 use super::persist::Persistence;
 use super::table::Consumers;
 use super::{Consumer, StreamRef};
-use crate::bus::{CONSUMER_ID, Destination};
+use crate::bus::{Destination, Subscription};
 use crate::core::Core;
 use crate::error::{
     ACCOUNT_MAX, ApiError, CONSUMER_NAME_IN_USE, WORKQUEUE_ACK, WORKQUEUE_DELIVER_ALL,
@@ -122,7 +122,7 @@ impl Consumers {
                     log.account,
                     &subject,
                     None,
-                    CONSUMER_ID,
+                    Subscription::Consumer,
                 ));
             }
         }

@@ -19,7 +19,7 @@ use super::Consumer;
 use super::config::ConsumerConfig;
 use super::held::Window;
 use super::state::Change;
-use crate::bus::{ACK_ID, Destination, FLOW_ID};
+use crate::bus::{Destination, Subscription};
 use crate::core::Core;
 use crate::operation::GatedBus;
 use crate::stream::config::Retention;
@@ -301,7 +301,7 @@ impl Consumers {
     /// Subscribes to the acknowledgements and flow control responses of all consumers.
     pub(super) fn subscribe_to_acks(&mut self, bus: &mut GatedBus<'_>, log: &MessageLog) {
         if self.ack_subscriptions.is_empty() {
-            for (prefix, id) in [("ACK", ACK_ID), ("FC", FLOW_ID)] {
+            for (prefix, id) in [("ACK", Subscription::Ack), ("FC", Subscription::FlowControl)] {
                 let subject = format!("$JS.{prefix}.{}.>", log.config.name);
                 self.ack_subscriptions.extend(bus.subscribe(log.account, &subject, None, id));
             }

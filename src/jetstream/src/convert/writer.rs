@@ -173,8 +173,7 @@ impl Writer {
         let group = self.assign(&definition)?;
         self.run_until(|node| is_serving(node, group))?;
         let partition = self.node.partition(group).expect("a serving group is hosted").clone();
-        let identity =
-            Identity { slot: 0, group: group.0, account: AccountId::GLOBAL, role: Role::Leader };
+        let identity = Identity { slot: 0, group, account: AccountId::GLOBAL, role: Role::Leader };
         let stream =
             Stream::new(core, identity, partition, Definition { is_restoring: true, ..definition });
         stream.persist_config();

@@ -31,7 +31,7 @@ use ringmesh_storage::blocking;
 
 use self::config::{Source, SourceProgress, SourceTracker, hash, write_header};
 use self::upstream::{CreateResponse, Delivery, Event, Phase, Upstream};
-use super::bus::{Destination, MIRROR_GETS, PublishOutcome};
+use super::bus::{Destination, PublishOutcome, Subscription};
 use super::consumer::SequencePair;
 use super::consumer::config::AckPolicy;
 use super::core::{Core, Timer};
@@ -403,7 +403,7 @@ impl Sources {
                 log.account,
                 &subject,
                 queue,
-                MIRROR_GETS + log.slot,
+                Subscription::MirrorGet(log.slot),
             ));
         }
     }
@@ -562,7 +562,7 @@ fn has_rival_for_origin_gets(bus: &mut GatedBus<'_>, log: &MessageLog) -> bool {
     }
     let Some(origin) = &log.config.mirror else { return false };
     let subject = format!("$JS.API.DIRECT.GET.{}", origin.name);
-    bus.has_get_responder(log.account, subject.as_bytes(), MIRROR_GETS + log.slot)
+    bus.has_get_responder(log.account, subject.as_bytes(), Subscription::MirrorGet(log.slot))
 }
 
 /// Whether the last message was copied from an origin with another identity than the current one.

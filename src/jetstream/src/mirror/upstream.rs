@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::config::{External, Source};
 use super::origin::OriginApi;
-use crate::bus::UPSTREAMS;
+use crate::bus::Subscription;
 use crate::consumer::SequencePair;
 use crate::consumer::config::{AckPolicy, ConsumerConfig, DeliverPolicy};
 use crate::core::{Core, Timer};
@@ -244,7 +244,7 @@ impl Upstream {
                 self.account,
                 subject,
                 None,
-                UPSTREAMS + self.number,
+                Subscription::Upstream(self.number),
             ));
         }
     }

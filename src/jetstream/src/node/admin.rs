@@ -231,7 +231,7 @@ pub(super) fn step_down(
     candidates: Value,
     ctx: &mut Context,
 ) -> ApiResult {
-    let stream = ctx.streams.stream(group.0).ok_or(STREAM_NOT_FOUND)?;
+    let stream = ctx.streams.stream(group).ok_or(STREAM_NOT_FOUND)?;
     let is_consumer = request.op == JsOp::ConsumerStepDown;
     if is_consumer && stream.consumers.slot_of(request.names[1]).is_none() {
         return Err(CONSUMER_NOT_FOUND);

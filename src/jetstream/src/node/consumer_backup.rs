@@ -49,7 +49,7 @@ pub(super) struct ConsumerBackups {
 impl ConsumerBackups {
     /// Queues a comparison, if this shard leads the group in a cluster.
     pub(super) fn schedule(&mut self, group: GroupId, ctx: &Context) {
-        if let Some(stream) = ctx.streams.stream(group.0)
+        if let Some(stream) = ctx.streams.stream(group)
             && stream.backs_up_consumers(&ctx.streams.core)
             && self.queued.insert(group)
         {
@@ -101,7 +101,7 @@ impl ConsumerBackups {
 
 /// Returns the size of the new catalog record in bytes, or `None` if no update is needed.
 fn send_update(group: GroupId, ctx: &mut Context) -> Option<usize> {
-    let consumers = ctx.streams.encode_consumers(group.0, BYTES_MAX)?;
+    let consumers = ctx.streams.encode_consumers(group, BYTES_MAX)?;
     let assignment = ctx.node.hosted(group)?;
     let saved = index::decode(assignment)?;
     if saved.is_restoring || saved.consumers == consumers {

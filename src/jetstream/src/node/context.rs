@@ -18,7 +18,7 @@ use super::index::Index;
 use super::responses::{Intercept, Responses};
 use super::transport::Transport;
 use crate::api::ApiResult;
-use crate::bus::{API_ID, MessageBus, is_direct_get};
+use crate::bus::{MessageBus, Subscription, is_direct_get};
 use crate::streams::Streams;
 
 /// How long a request waits for an election. Clients time out after 2 seconds or more.
@@ -117,7 +117,7 @@ impl Context {
 
     /// Passes an API request to the streams of this shard.
     pub(super) fn serve(&mut self, message: Delivered, bus: &mut dyn MessageBus) {
-        self.deliver(Delivered { subscription: API_ID, ..message }, bus);
+        self.deliver(Delivered { subscription: Subscription::Api.id(), ..message }, bus);
     }
 
     /// Passes a message to the streams of this shard. A direct get first has to be admitted.

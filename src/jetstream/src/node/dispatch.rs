@@ -22,7 +22,7 @@ use super::responses::Inbound;
 use super::surveys::{self, Surveys};
 use super::usage::ShardUsage;
 use super::{gets, view};
-use crate::bus::{API_ID, FORWARDED_ID, MessageBus};
+use crate::bus::{MessageBus, Subscription};
 
 /// How long a response waits for routes to confirm a consumer's interest. Servers also retry a pull
 /// that is ahead of it.
@@ -60,7 +60,7 @@ impl Handlers {
             }
             ctx.responses.flush(ctx.now, &mut ctx.transport);
             for (shard, waiter) in std::mem::take(&mut ctx.responses.relayed) {
-                let method = Method::AwaitRelay(GroupId(waiter.group));
+                let method = Method::AwaitRelay(waiter.group);
                 let owner = Owner::Relay(waiter);
                 ctx.query(Target::Shard(shard), method, Bytes::new(), owner, RELAY_TIMEOUT);
             }
@@ -106,11 +106,11 @@ impl Handlers {
             Event::Stopped(group, reason) => self.replicas.on_stopped(group, reason, ctx, bus),
             Event::DefinitionChanged(group) => self.replicas.on_definition_changed(group, ctx, bus),
             Event::Committed(group) => {
-                ctx.with_streams(bus, |streams, bus| streams.on_commit(group.0, bus))
+                ctx.with_streams(bus, |streams, bus| streams.on_commit(group, bus))
             }
-            Event::SpaceChanged(group) => ctx.streams.set_full(group.0, ctx.node.is_full(group)),
+            Event::SpaceChanged(group) => ctx.streams.set_full(group, ctx.node.is_full(group)),
             Event::Ready(group) => {
-                ctx.with_streams(bus, |streams, bus| streams.on_ready(group.0, bus))
+                ctx.with_streams(bus, |streams, bus| streams.on_ready(group, bus))
             }
             Event::ReadConfirmed(group, index) => {
                 self.replicas.on_read_confirmed(group, index, ctx, bus)
@@ -245,12 +245,12 @@ impl Handlers {
             return Err(Outcome::Retry(None));
         }
         let mut message = request
-            .into_message(body, &ctx.streams.core.accounts, FORWARDED_ID)
+            .into_message(body, &ctx.streams.core.accounts, Subscription::Forwarded)
             .ok_or(Outcome::Retry(None))?;
         let op = Parsed::new(&message).ok_or(Outcome::Unavailable)?.op;
         if message.reply.is_some() {
             ctx.transport.reply(caller, Outcome::Done(0), Bytes::new());
-            ctx.serve(Delivered { subscription: API_ID, ..message }, bus);
+            ctx.serve(Delivered { subscription: Subscription::Api.id(), ..message }, bus);
             return Ok(());
         }
         let is_here = ctx.transport.is_here(caller);

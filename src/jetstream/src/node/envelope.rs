@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::surveys::PoolName;
+use crate::bus::Subscription;
 
 /// One message.
 #[derive(Debug)]
@@ -168,7 +169,7 @@ impl Forwarded {
         self,
         body: &[u8],
         accounts: &Accounts,
-        id: u32,
+        subscription: Subscription,
     ) -> Option<Delivered> {
         let account: AccountId = accounts.find(self.account.as_bytes())?;
         let content = body.strip_suffix(b"\r\n")?;
@@ -176,7 +177,7 @@ impl Forwarded {
         let requester =
             |(cid, user)| Box::new(Requester { cid, user, details, ..Requester::default() });
         (self.header_len as usize <= content.len()).then_some(Delivered {
-            subscription: id,
+            subscription: subscription.id(),
             account,
             subject: self.subject.into_bytes().into(),
             reply: self.reply,

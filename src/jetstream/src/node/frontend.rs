@@ -28,7 +28,7 @@ use super::envelope::{Forwarded, Method, Outcome};
 use super::operations::{Route, is_idempotent, route_of};
 use super::{admin, gets, rescue, view};
 use crate::api::{PAGE_BYTES, Request};
-use crate::bus::{self, API_ID, Destination, MessageBus};
+use crate::bus::{self, Destination, MessageBus, Subscription};
 use crate::error::{NOT_CLUSTERED, STREAM_OFFLINE, TOO_MANY_REQUESTS, UNAVAILABLE};
 use crate::json;
 use crate::quotas::{Permit, Resource};
@@ -156,7 +156,7 @@ impl Frontend {
             return republish(&message, bus);
         }
         message.subject = [b"$JS.API.", rest].concat().into();
-        message.subscription = API_ID;
+        message.subscription = Subscription::Api.id();
         let Some(call) = api::resolve(message.account, &message.subject) else { return };
         if !call.jetstream().is_some_and(JsOp::is_served_by_asset) {
             return self.handle(message, ctx, bus);

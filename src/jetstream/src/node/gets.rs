@@ -23,7 +23,7 @@ use super::calls::Owner;
 use super::context::Context;
 use super::envelope::Outcome;
 use super::{frontend, index};
-use crate::bus::{self, API_ID, DIRECT_ID, Destination, MessageBus, PublishOutcome};
+use crate::bus::{self, Destination, MessageBus, PublishOutcome, Subscription};
 use crate::quotas::{Permit, Resource};
 use crate::stream::Role;
 
@@ -114,7 +114,7 @@ impl Gets {
 /// Serves a direct get, holds it, or leaves it to the other replicas.
 pub(super) fn admit(message: Delivered, ctx: &mut Context, bus: &mut dyn MessageBus) {
     let Some(stream) = ctx.streams.target_of(&message) else { return pass_on(message, ctx, bus) };
-    let group = GroupId(stream.group);
+    let group = stream.group;
     let admission = if stream.is_reader {
         admit_to_follower(group, ctx, bus)
     } else {
@@ -143,7 +143,7 @@ fn admit_to_follower(group: GroupId, ctx: &mut Context, bus: &mut dyn MessageBus
         return ctx.node.follower_read(group).map_or(Admission::PassOn, Admission::Hold);
     }
     // An update or a reload may have made the reader subscribe again.
-    ctx.with_streams(bus, |streams, bus| streams.drain(group.0, bus));
+    ctx.with_streams(bus, |streams, bus| streams.drain(group, bus));
     Admission::PassOn
 }
 
@@ -186,7 +186,7 @@ fn pass_on(message: Delivered, ctx: &mut Context, bus: &mut dyn MessageBus) {
 /// Whether a get has named this domain, and could reach the streams of another if it were published
 /// again without that prefix.
 fn is_confined(message: &Delivered, ctx: &Context) -> bool {
-    message.subscription == API_ID && ctx.options().requires_domain_prefix
+    Subscription::of(message) == Subscription::Api && ctx.options().requires_domain_prefix
 }
 
 /// Sends a get to a replica on another shard or server, or responds that there is none.
@@ -207,7 +207,10 @@ pub(super) fn route(message: Delivered, ctx: &mut Context, bus: &mut dyn Message
         match frontend::forward_with_reply(message, group, owner, ctx) {
             Ok(()) => _ = ctx.gets.forwarded.insert((account, reply)),
             Err(message) => ctx.with_streams(bus, |streams, bus| {
-                streams.reject(&Delivered { subscription: DIRECT_ID, ..*message }, bus);
+                streams.reject(
+                    &Delivered { subscription: Subscription::DirectGet.id(), ..*message },
+                    bus,
+                );
             }),
         }
     } else {
@@ -311,8 +314,8 @@ pub(super) fn on_follower_confirmed(
 }
 
 fn open_reader(group: GroupId, ctx: &mut Context, bus: &mut dyn MessageBus) {
-    let is_open = if ctx.streams.stream(group.0).is_some() {
-        ctx.with_streams(bus, |streams, bus| streams.reopen(group.0, bus));
+    let is_open = if ctx.streams.stream(group).is_some() {
+        ctx.with_streams(bus, |streams, bus| streams.reopen(group, bus));
         true
     } else {
         super::replicas::start(group, Role::Reader, ctx, bus).is_ok()
@@ -339,7 +342,7 @@ pub(super) fn expire(ctx: &mut Context, bus: &mut dyn MessageBus) {
         // The last round stays, so that its confirmation shows when the replica has caught up.
         gate.rounds.drain(..gate.rounds.len() - 1);
         ctx.streams.unserved_gets.extend(gets);
-        ctx.with_streams(bus, |streams, bus| streams.drain(group.0, bus));
+        ctx.with_streams(bus, |streams, bus| streams.drain(group, bus));
     }
 }
 

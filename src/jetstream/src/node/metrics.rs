@@ -35,7 +35,8 @@ pub(super) fn page(
         MetricsRequest::Streams(cursors) => cursors,
         MetricsRequest::Children(limits) => {
             let children = limits.iter().filter_map(|&(group, limit)| {
-                let stream = ctx.streams.stream(group).filter(|stream| !stream.is_reader)?;
+                let stream =
+                    ctx.streams.stream(GroupId(group)).filter(|stream| !stream.is_reader)?;
                 Some((group, children(stream, limit, &ctx.streams.core)))
             });
             return Some(MetricsPage { children: children.collect(), ..MetricsPage::default() });
@@ -65,7 +66,7 @@ pub(super) fn page(
 fn consumers_page(ranges: &[(u64, Range<usize>)], ctx: &Context) -> MetricsPage {
     let date = ctx.streams.core.date();
     let children = ranges.iter().filter_map(|(group, range)| {
-        let stream = ctx.streams.stream(*group).filter(|stream| !stream.is_reader)?;
+        let stream = ctx.streams.stream(GroupId(*group)).filter(|stream| !stream.is_reader)?;
         let listed = stream.consumers.by_name().filter(|consumer| !consumer.config.direct);
         let selected = listed.skip(range.start).take(range.len());
         let consumers = selected.map(|consumer| consumer_metrics(consumer, date)).collect();
@@ -162,7 +163,7 @@ fn add_replica(
     report::add_totals(&mut own, assignment, replicas, ctx);
     let status = ctx.node.status(assignment.group);
     let followers = check_health(&mut page.health, assignment, status.as_ref(), replicas, ctx);
-    let stream = ctx.streams.stream(assignment.group.0).filter(|stream| !stream.is_reader);
+    let stream = ctx.streams.stream(assignment.group).filter(|stream| !stream.is_reader);
     // A follower has scanned its table to count the consumers.
     let work = 2 + if stream.is_none() { own.consumers / 8 } else { 0 };
     if let Some(metrics) = stream_metrics(assignment, status.as_ref(), &own, ctx) {

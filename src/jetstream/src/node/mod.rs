@@ -78,7 +78,7 @@ use ringmesh_base::report::{
 use ringmesh_routing::router::Delivered;
 
 use self::usage::Reporter;
-use super::bus::{API_ID, DOMAIN_ID, FORWARDED_ID, GROUP_ID, MessageBus, RESCUE_ID};
+use super::bus::{MessageBus, Subscription};
 use super::ledger::SharedUsage;
 use super::overload::StreamBacklog;
 use super::streams::Streams;
@@ -351,7 +351,7 @@ impl JetStream {
     /// Whether a message is a packet from another server, which must not queue behind tenants.
     #[must_use]
     pub const fn is_replication(message: &Delivered) -> bool {
-        message.subscription == GROUP_ID
+        matches!(Subscription::of(message), Subscription::Replication)
     }
 
     /// Handles a message for which [`is_replication`](Self::is_replication) holds.
@@ -398,12 +398,24 @@ impl JetStream {
     /// Handles a message from the inbox. Its body ends with CR LF.
     pub fn handle(&mut self, message: Delivered, bus: &mut dyn MessageBus) {
         let Self { ctx, handlers, .. } = self;
-        match message.subscription {
-            API_ID => handlers.frontend.handle(message, ctx, bus),
-            DOMAIN_ID => handlers.frontend.handle_prefixed(message, ctx, bus),
-            FORWARDED_ID => handlers.handle_forwarded(message, ctx, bus),
-            RESCUE_ID => rescue::observe(&message, ctx, bus),
-            _ => return ctx.deliver(message, bus),
+        match Subscription::of(&message) {
+            Subscription::Api => handlers.frontend.handle(message, ctx, bus),
+            Subscription::DomainApi => handlers.frontend.handle_prefixed(message, ctx, bus),
+            Subscription::Forwarded => handlers.handle_forwarded(message, ctx, bus),
+            Subscription::Rescue => rescue::observe(&message, ctx, bus),
+            Subscription::Ack
+            | Subscription::FlowControl
+            | Subscription::Consumer
+            | Subscription::DirectGet
+            | Subscription::Replication
+            | Subscription::Discarded
+            | Subscription::DeadLetterAck
+            | Subscription::Stream(_)
+            | Subscription::Snapshot(_)
+            | Subscription::Restore(_)
+            | Subscription::MirrorGet(_)
+            | Subscription::Upstream(_)
+            | Subscription::InterestOnly => return ctx.deliver(message, bus),
         }
         // A request for this shard takes effect before the client's next message.
         handlers.dispatch(ctx, bus);
@@ -411,10 +423,10 @@ impl JetStream {
 
     /// Responds with error 429 to a message that was not queued. Its body is not read.
     pub fn reject(&mut self, mut message: Delivered, bus: &mut dyn MessageBus) {
-        if message.subscription == FORWARDED_ID {
-            message.subscription = API_ID;
+        if Subscription::of(&message) == Subscription::Forwarded {
+            message.subscription = Subscription::Api.id();
         }
-        if matches!(message.subscription, API_ID | DOMAIN_ID) {
+        if matches!(Subscription::of(&message), Subscription::Api | Subscription::DomainApi) {
             self.ctx.alerts.on_request_rejected();
         }
         self.ctx.with_streams(bus, |streams, bus| streams.reject(&message, bus));

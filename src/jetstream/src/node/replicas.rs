@@ -84,7 +84,7 @@ impl Replicas {
         if let (Some(error), Some(assignment)) = (&error, ctx.node.hosted(group)) {
             tracing::warn!("JetStream stream {assignment} is offline: {error}");
         }
-        ctx.streams.set_full(group.0, ctx.node.is_full(group));
+        ctx.streams.set_full(group, ctx.node.is_full(group));
         self.led.insert(group, Led { since: ctx.now, is_draining: false, error });
         self.refresh_view(group, ctx);
         // A stream that is being restored is hidden, and announced at the end.
@@ -98,7 +98,7 @@ impl Replicas {
     pub(super) fn set_missing_views(&self, ctx: &mut Context) {
         let missing =
             ctx.streams.iter().filter(|stream| !stream.is_reader && stream.view.cluster.is_null());
-        let missing = missing.map(|stream| GroupId(stream.group));
+        let missing = missing.map(|stream| stream.group);
         missing.collect::<Vec<_>>().into_iter().for_each(|group| self.refresh_view(group, ctx));
     }
 
@@ -110,7 +110,7 @@ impl Replicas {
     ) {
         if let Some(led) = self.led.get_mut(&group) {
             led.is_draining = true;
-            ctx.with_streams(bus, |streams, bus| streams.drain(group.0, bus));
+            ctx.with_streams(bus, |streams, bus| streams.drain(group, bus));
         }
     }
 
@@ -130,7 +130,7 @@ impl Replicas {
         gets::reset(group, ctx);
         self.restored.remove(&group);
         self.take_barriers(group, u64::MAX);
-        ctx.with_streams(bus, |streams, bus| streams.stop(group.0, stop, bus));
+        ctx.with_streams(bus, |streams, bus| streams.stop(group, stop, bus));
         ctx.responses.fail(ctx.now, group, &mut ctx.transport);
     }
 
@@ -162,7 +162,7 @@ impl Replicas {
         bus: &mut dyn MessageBus,
     ) {
         if let Some(definition) = ctx.node.hosted(group).and_then(|hosted| index::decode(hosted)) {
-            ctx.with_streams(bus, |streams, bus| streams.update(group.0, definition, bus));
+            ctx.with_streams(bus, |streams, bus| streams.update(group, definition, bus));
         }
         self.consumer_backups.schedule(group, ctx);
         self.probe(group, ctx);
@@ -195,18 +195,16 @@ impl Replicas {
     ) {
         match event {
             Event::Restored(group) => {
-                let ticket = ctx.node.partition(GroupId(group)).map(Partition::ticket);
-                self.restored.extend(ticket.map(|ticket| (GroupId(group), ticket)));
+                let ticket = ctx.node.partition(group).map(Partition::ticket);
+                self.restored.extend(ticket.map(|ticket| (group, ticket)));
             }
-            Event::ConsumersChanged(group) => self.consumer_backups.schedule(GroupId(group), ctx),
-            Event::RestoreFailed(group) => end_restore(GroupId(group), false, ctx),
-            Event::ReadBarrier { group, number } => match ctx.node.read_barrier(GroupId(group)) {
+            Event::ConsumersChanged(group) => self.consumer_backups.schedule(group, ctx),
+            Event::RestoreFailed(group) => end_restore(group, false, ctx),
+            Event::ReadBarrier { group, number } => match ctx.node.read_barrier(group) {
                 Some(Barrier::Passed) => ctx.with_streams(bus, |streams, bus| {
                     streams.on_read_confirmed(group, number, bus)
                 }),
-                Some(Barrier::Pending(index)) => {
-                    _ = self.barriers.insert((GroupId(group), index), number)
-                }
+                Some(Barrier::Pending(index)) => _ = self.barriers.insert((group, index), number),
                 None => {}
             },
         }
@@ -220,7 +218,7 @@ impl Replicas {
         bus: &mut dyn MessageBus,
     ) {
         if let Some(number) = self.take_barriers(group, index) {
-            ctx.with_streams(bus, |streams, bus| streams.on_read_confirmed(group.0, number, bus));
+            ctx.with_streams(bus, |streams, bus| streams.on_read_confirmed(group, number, bus));
         }
         gets::on_leader_confirmed(group, index, ctx, bus);
     }
@@ -271,7 +269,7 @@ impl Replicas {
         }
         // Other requests leave them alone, because the response may be deferred.
         if request.op == JsOp::StreamInfo
-            && let Some(view) = ctx.streams.view_mut(group.0)
+            && let Some(view) = ctx.streams.view_mut(group)
         {
             view.alternates = from_catalog;
         }
@@ -280,7 +278,7 @@ impl Replicas {
 
     pub(super) fn refresh_view(&self, group: GroupId, ctx: &mut Context) {
         let cluster = view::cluster_info(group, self.leader_since(group), ctx);
-        if let Some(view) = ctx.streams.view_mut(group.0) {
+        if let Some(view) = ctx.streams.view_mut(group) {
             view.cluster = cluster;
         }
     }
@@ -289,7 +287,7 @@ impl Replicas {
     pub(super) fn describe(&self, group: GroupId, ctx: &mut Context) -> Result<Bytes, Outcome> {
         self.check_leader(group, 0, ctx)?;
         self.refresh_view(group, ctx);
-        Ok(ctx.streams.list_entry(group.0).unwrap_or_default().into())
+        Ok(ctx.streams.list_entry(group).unwrap_or_default().into())
     }
 
     /// The encoded error if the stream's consumers violate a new configuration; otherwise empty.
@@ -300,7 +298,7 @@ impl Replicas {
         ctx: &Context,
     ) -> Result<Bytes, Outcome> {
         self.check_leader(group, 0, ctx)?;
-        let stream = ctx.streams.stream(group.0).ok_or(Outcome::Retry(None))?;
+        let stream = ctx.streams.stream(group).ok_or(Outcome::Retry(None))?;
         let config = serde_json::from_slice(config).map_err(|_| Outcome::Unavailable)?;
         let error = stream.consumers.check_limits(&stream.config, &config).err();
         Ok(error.and_then(|error| serde_json::to_vec(&error).ok()).unwrap_or_default().into())
@@ -344,7 +342,7 @@ impl Replicas {
 /// Stops serving direct gets from a replica that does not lead.
 pub(super) fn stop_reader(group: GroupId, ctx: &mut Context, bus: &mut dyn MessageBus) {
     gets::reset(group, ctx);
-    ctx.with_streams(bus, |streams, bus| streams.stop(group.0, Stop::LeadershipChange, bus));
+    ctx.with_streams(bus, |streams, bus| streams.stop(group, Stop::LeadershipChange, bus));
 }
 
 pub(super) fn start(
@@ -365,7 +363,7 @@ pub(super) fn start(
         // empty and reuses sequences, which sources must learn from a new identity.
         definition.created = ctx.streams.core.date();
     }
-    ctx.with_streams(bus, |streams, bus| streams.start(group.0, partition, definition, role, bus))
+    ctx.with_streams(bus, |streams, bus| streams.start(group, partition, definition, role, bus))
 }
 
 fn end_restore(group: GroupId, is_complete: bool, ctx: &mut Context) {

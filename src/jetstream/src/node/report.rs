@@ -173,7 +173,7 @@ pub(super) fn add_totals(
     report.ha_assets += u64::from(assignment.spec.replicas > 1);
     let leads = replicas.leader_since(assignment.group).is_some();
     report.streams_led += u64::from(leads);
-    let stream = if leads { ctx.streams.stream(assignment.group.0) } else { None };
+    let stream = if leads { ctx.streams.stream(assignment.group) } else { None };
     report.consumers += stream
         .map_or_else(|| consumer_count(partition), |stream| stream.consumers.visible())
         as u64;
@@ -198,7 +198,7 @@ fn add_details(
     {
         let detail = if leads {
             replicas.refresh_view(group, ctx);
-            ctx.streams.stream_detail(group.0, request, bus)
+            ctx.streams.stream_detail(group, request, bus)
         } else {
             follower_detail(assignment, request, ctx)
         };
@@ -368,7 +368,7 @@ fn missing_asset(request: &JetStreamRequest, ctx: &Context) -> Option<MissingAss
         .group;
     let is_running = ctx
         .streams
-        .stream(group.0)
+        .stream(group)
         .is_some_and(|stream| stream.consumers.slot_of(consumer).is_some());
     let is_stored = ctx.node.partition(group)?.value(&Key::Consumer(consumer).encode()).is_some();
     (!is_running && !is_stored).then_some(MissingAsset::Consumer)

@@ -318,14 +318,14 @@ mod tests {
     use ringmesh_replication::{Address, NodeId};
 
     use super::*;
-    use crate::bus::{API_ID, Destination, publish};
+    use crate::bus::{Destination, Subscription, publish};
     use crate::tests::bus::TestBus;
 
     #[test]
     fn only_the_account_that_was_asked_can_respond() {
         let mut responses = Responses::new(&mut Secrets::simulated(1));
         let mut request = Delivered {
-            subscription: API_ID,
+            subscription: Subscription::Api.id(),
             account: AccountId::GLOBAL,
             subject: b"$JS.API.INFO"[..].into(),
             reply: None,

@@ -12,7 +12,7 @@ use ringmesh_base::ids::{AccountId, SubscriptionId};
 use ringmesh_base::subject::API_QUEUE;
 
 use super::context::Context;
-use crate::bus::{API_ID, DOMAIN_ID, MessageBus, RESCUE_ID, subscribe};
+use crate::bus::{MessageBus, Subscription, subscribe};
 
 /// Each account's interest under `$JS.API.`. It is coarser than [`ENDPOINTS`], which decides what
 /// is served, to keep the number of subscriptions low. It leaves out what streams subscribe to.
@@ -63,7 +63,7 @@ impl Subscriptions {
                 held.drain(..).for_each(|id| bus.unsubscribe(id));
             } else if held.is_empty() {
                 for (subject, tag) in if id == AccountId::SYSTEM { &system } else { &tenant } {
-                    let queue = if *tag == RESCUE_ID { None } else { queue };
+                    let queue = if *tag == Subscription::Rescue { None } else { queue };
                     held.extend(subscribe(bus, id, subject, queue, *tag));
                 }
             }
@@ -75,19 +75,19 @@ impl Subscriptions {
     }
 }
 
-fn tenant_subjects(ctx: &Context) -> Vec<(String, u32)> {
+fn tenant_subjects(ctx: &Context) -> Vec<(String, Subscription)> {
     if ctx.options().requires_domain_prefix {
         return domain_subject(ctx).into_iter().collect();
     }
     REQUESTS
         .iter()
-        .map(|request| (format!("$JS.API.{request}"), API_ID))
+        .map(|request| (format!("$JS.API.{request}"), Subscription::Api))
         .chain(domain_subject(ctx))
         .collect()
 }
 
 /// As in nats-server, a standalone server does not subscribe to requests about clusters.
-fn system_subjects(ctx: &Context) -> Vec<(String, u32)> {
+fn system_subjects(ctx: &Context) -> Vec<(String, Subscription)> {
     if ctx.options().requires_domain_prefix {
         return domain_subject(ctx).into_iter().collect();
     }
@@ -98,15 +98,17 @@ fn system_subjects(ctx: &Context) -> Vec<(String, u32)> {
     let rows = ENDPOINTS.iter().filter(|row| {
         matches!(row.operation, Operation::JetStream(op) if row.scope == Scope::System && is_served(op))
     });
-    let mut all: Vec<_> = rows.map(|row| (row.pattern.to_owned(), API_ID)).collect();
+    let mut all: Vec<_> = rows.map(|row| (row.pattern.to_owned(), Subscription::Api)).collect();
     if ctx.is_clustered() {
-        all.extend(JsOp::MetaRescue.patterns().map(|pattern| (pattern.to_owned(), RESCUE_ID)));
+        all.extend(
+            JsOp::MetaRescue.patterns().map(|pattern| (pattern.to_owned(), Subscription::Rescue)),
+        );
     }
     all.extend(domain_subject(ctx));
     all
 }
 
-fn domain_subject(ctx: &Context) -> Option<(String, u32)> {
+fn domain_subject(ctx: &Context) -> Option<(String, Subscription)> {
     let domain = &ctx.options().domain;
-    (!domain.is_empty()).then(|| (format!("$JS.{domain}.API.>"), DOMAIN_ID))
+    (!domain.is_empty()).then(|| (format!("$JS.{domain}.API.>"), Subscription::DomainApi))
 }

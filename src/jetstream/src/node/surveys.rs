@@ -171,7 +171,7 @@ pub(super) fn holdings(name: &PoolName, groups: &[GroupId], ctx: &Context) -> By
     let core = &ctx.streams.core;
     core.charge(groups.len());
     let replica = |&group: &GroupId| {
-        if let Some(stream) = ctx.streams.stream(group.0).filter(|stream| !stream.is_reader) {
+        if let Some(stream) = ctx.streams.stream(group).filter(|stream| !stream.is_reader) {
             return Some((group, true, stream.charged_bytes));
         }
         let storage = super::report::storage_of(ctx.node.hosted(group)?);

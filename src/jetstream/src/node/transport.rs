@@ -18,7 +18,7 @@ use ringmesh_ring::Time;
 use super::envelope::{Caller, Envelope, Head, Outcome};
 use super::scheduler::{FRAGMENT, Packet, Reassembly, Scheduler};
 use super::window::Window;
-use crate::bus::{self, GROUP_ID, MessageBus};
+use crate::bus::{self, MessageBus, Subscription};
 
 /// The first byte of a packet.
 const FRAME: u8 = 1;
@@ -94,7 +94,7 @@ impl Transport {
                 AccountId::SYSTEM,
                 &subject,
                 None,
-                GROUP_ID,
+                Subscription::Replication,
             ));
         }
     }

@@ -190,8 +190,8 @@ impl Reporter {
 fn followed_bytes(ctx: &Context) -> ([u64; 2], u64) {
     let mut bytes = [0; 2];
     let mut indexes = 0;
-    let is_followed = |group: u64| ctx.streams.stream(group).is_none_or(|stream| stream.is_reader);
-    for assignment in ctx.node.hosted_groups().filter(|hosted| is_followed(hosted.group.0)) {
+    let is_followed = |group| ctx.streams.stream(group).is_none_or(|stream| stream.is_reader);
+    for assignment in ctx.node.hosted_groups().filter(|hosted| is_followed(hosted.group)) {
         let storage = super::report::storage_of(assignment);
         if let Some(partition) = ctx.node.partition(assignment.group) {
             bytes[storage as usize] += stored_bytes(&partition.totals(), storage);

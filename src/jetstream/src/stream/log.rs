@@ -3,6 +3,7 @@
 use std::rc::Rc;
 
 use ringmesh_base::ids::AccountId;
+use ringmesh_replication::GroupId;
 use ringmesh_ring::WallTime;
 use ringmesh_storage::{Health, Partition, Settings};
 use serde::Serialize;
@@ -30,7 +31,7 @@ pub(crate) struct MessageLog {
     pub(crate) slot: u32,
     pub(crate) id: u32,
     /// The replication group.
-    pub(crate) group: u64,
+    pub(crate) group: GroupId,
     pub(crate) account: AccountId,
     pub(crate) account_name: Box<str>,
     pub(crate) config: StreamConfig,

@@ -52,9 +52,10 @@ use std::time::Duration;
 
 use ringmesh_base::ids::{AccountId, SubscriptionId};
 use ringmesh_base::subject::NameBuf;
+use ringmesh_replication::GroupId;
 use ringmesh_ring::Time;
 use ringmesh_routing::router::Delivered;
-use ringmesh_routing::router::fence::{self, INTEREST_ONLY};
+use ringmesh_routing::router::fence;
 use ringmesh_storage::Partition;
 
 use self::atomic_batch::Batches;
@@ -68,7 +69,7 @@ use self::retention::{Expiry, Reaper};
 use self::schedules::Schedules;
 use self::table::{Definition, Key};
 use self::tasks::{Runner, Tasks};
-use super::bus::{DIRECT_ID, STREAMS};
+use super::bus::Subscription;
 use super::consumer::dead_letter::strip_forged_hops;
 use super::consumer::table::Consumers;
 use super::core::{Core, Event};
@@ -148,7 +149,7 @@ pub(crate) enum Role {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Identity {
     pub(crate) slot: u32,
-    pub(crate) group: u64,
+    pub(crate) group: GroupId,
     pub(crate) account: AccountId,
     pub(crate) role: Role,
 }
@@ -364,17 +365,27 @@ impl Stream {
                     account,
                     subject,
                     fence,
-                    STREAMS + self.log.slot,
+                    Subscription::Stream(self.log.slot),
                 ));
                 if fence.is_some() {
-                    self.subscriptions.extend(bus.subscribe(account, subject, None, INTEREST_ONLY));
+                    self.subscriptions.extend(bus.subscribe(
+                        account,
+                        subject,
+                        None,
+                        Subscription::InterestOnly,
+                    ));
                 }
             }
         }
         if self.log.config.allow_direct && !requires_domain_prefix {
             for subject in direct_get_subjects(&self.log.config.name) {
                 let queue = Some(ringmesh_base::subject::RESERVED_QUEUE);
-                self.subscriptions.extend(bus.subscribe(account, &subject, queue, DIRECT_ID));
+                self.subscriptions.extend(bus.subscribe(
+                    account,
+                    &subject,
+                    queue,
+                    Subscription::DirectGet,
+                ));
             }
         }
         // The old subscriptions go last, so that the interest in unchanged subjects has no gap.

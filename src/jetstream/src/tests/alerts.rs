@@ -13,7 +13,7 @@ use ringmesh_storage::{Directory, Options, Store};
 use super::bus::TestBus;
 use super::process::server_options;
 use super::*;
-use crate::bus::API_ID;
+use crate::bus::Subscription;
 use crate::node::{JetStream, SharedState};
 
 const OUT_OF_STORAGE: &str = "$JS.EVENT.ADVISORY.SERVER.OUT_OF_STORAGE";
@@ -63,7 +63,7 @@ impl Shard {
 
     fn reject_request(&mut self) {
         let message = Delivered {
-            subscription: API_ID,
+            subscription: Subscription::Api.id(),
             account: AccountId::GLOBAL,
             subject: b"$JS.API.INFO".as_slice().into(),
             reply: None,

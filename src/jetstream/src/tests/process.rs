@@ -9,6 +9,7 @@ use ringmesh_auth::permissions::Principal;
 use ringmesh_base::ids::AccountId;
 use ringmesh_base::jetstream::{ConsumerLimits, InboxLimits, JetStreamOptions, StreamLimits};
 use ringmesh_base::secrets::Secrets;
+use ringmesh_replication::GroupId;
 use ringmesh_ring::sim::{SimRing, SimWorld};
 use ringmesh_ring::{Completion, Outcome, Ring};
 use ringmesh_routing::router::Delivered;
@@ -18,7 +19,7 @@ use ringmesh_storage::{
 };
 
 use super::bus::TestBus;
-use crate::bus::API_ID;
+use crate::bus::Subscription;
 use crate::core::Event;
 use crate::stream::Role;
 use crate::stream::config::{Storage, StreamConfig};
@@ -38,7 +39,7 @@ pub(crate) struct Process {
     /// No quorum responds: nothing commits, and no read barrier is confirmed.
     pub(crate) is_cut_off: bool,
     /// The read barriers that wait for a quorum, by group and number.
-    barriers: Vec<(u64, u64)>,
+    barriers: Vec<(GroupId, u64)>,
 }
 
 impl Process {
@@ -124,7 +125,9 @@ impl Process {
     fn serve(&mut self, partition: Partition, definition: Definition) {
         let id = partition.id();
         self.partitions.insert(id, (partition.clone(), VecDeque::new()));
-        self.jetstream.start(id.0, partition, definition, Role::Leader, &mut self.bus).unwrap();
+        self.jetstream
+            .start(GroupId(id.0), partition, definition, Role::Leader, &mut self.bus)
+            .unwrap();
     }
 
     /// Does the catalog's part of a request.
@@ -162,8 +165,8 @@ impl Process {
             ("UPDATE", Some(group)) => self.jetstream.update(group, definition(), &mut self.bus),
             ("DELETE", Some(group)) => {
                 self.jetstream.stop(group, Stop::Deleted, &mut self.bus);
-                self.partitions.remove(&PartitionId(group));
-                self.store.remove(PartitionId(group));
+                self.partitions.remove(&PartitionId(group.0));
+                self.store.remove(PartitionId(group.0));
             }
             _ => {}
         }
@@ -192,7 +195,7 @@ impl Process {
     ) {
         let mut all = self.bus.subscriptions.iter().flatten();
         let found = all.find(|(filter, _)| ringmesh_base::subject::matches(filter, subject));
-        let api = subject.starts_with(b"$JS.API.").then_some(API_ID);
+        let api = subject.starts_with(b"$JS.API.").then_some(Subscription::Api.id());
         self.requests += 1;
         let Some(subscription) = found.map(|(_, id)| *id).or(api) else { return };
         let message = Delivered {
@@ -241,9 +244,9 @@ impl Process {
             {
                 writes.pop_front();
                 partition.commit(index);
-                self.jetstream.on_commit(id.0, &mut self.bus);
+                self.jetstream.on_commit(GroupId(id.0), &mut self.bus);
             }
-            self.jetstream.on_ready(id.0, &mut self.bus);
+            self.jetstream.on_ready(GroupId(id.0), &mut self.bus);
         }
         visits
     }
