@@ -1,9 +1,21 @@
-//! The message blocks of one replica of a stream: `msgs/<number>.blk`.
+//! The message blocks of one replica of a nats-server stream: `msgs/<number>.blk`.
 //!
-//! A block keeps the records of removed messages. A deletion appends a tombstone, but a removal by
-//! a limit or a TTL shows only in the index. For the time after the index, the reader therefore
-//! yields messages and tombstones in their original order, and the writer applies the limits again.
-//! A key whose last revision was purged thus does not fall back to one that `history` had dropped.
+//! nats-server appends each message to a block as a *record*, and leaves the record there when the
+//! message is removed. Copying every record would bring removed messages back, so the reader has to
+//! find out which are still live. There are two sources for that:
+//!
+//! - The [index](super::index) lists the live messages, as of the time at which it was written.
+//! - Deleting a message appends a *tombstone*, a record with only its sequence. A removal by a
+//!   limit or a TTL leaves none.
+//!
+//! After a clean stop the index is *current*, and decides alone. After a kill it can be minutes
+//! old, and what limits have removed since is recorded nowhere. The reader then yields the history
+//! instead: messages and tombstones in their original order, to which the writer applies the
+//! stream's limits again.
+//!
+//! The order matters. Take a bucket with a history of 1, in which a key gets the revisions 5 and 6,
+//! and 6 is then deleted. The block has both records and a tombstone for 6. Had the reader only
+//! left out 6, the key would fall back to 5. In the replay, 6 displaces 5 before it is deleted.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -156,7 +168,8 @@ impl Blocks {
         self.files.iter().try_for_each(|(number, _)| self.visit(*number, visit).map(drop))
     }
 
-    /// Yields the history. The stream has had its present limits since the time `configured`.
+    /// Yields the live messages if the index is current, and otherwise the history. The stream has
+    /// had its present limits since the time `configured`.
     pub(super) fn read(
         &self,
         configured: u64,
@@ -174,6 +187,7 @@ impl Blocks {
                 let seq = record.seq();
                 summary.last_seq = summary.last_seq.max(seq);
                 summary.last_time = summary.last_time.max(record.time);
+                // What even an old index lists as removed stays removed.
                 let is_live =
                     (seq > index.last_seq || index.contains(seq)) && !removed.contains(seq);
                 if record.is_tombstone() && is_live && !is_current {
@@ -210,7 +224,8 @@ impl Blocks {
         Ok(index.unwrap_or_default())
     }
 
-    /// Whether nothing was appended after the index was written.
+    /// Whether nothing was appended after the index was written. The index names the last block and
+    /// the checksum of its last record.
     fn is_current(&self, index: &Index) -> Result<bool> {
         let Some((number, len)) = self.files.last().copied() else { return Ok(false) };
         let path = self.path(number);

@@ -1,13 +1,21 @@
 //! Fencing of publishes to the streams of a cluster.
 //!
-//! A message goes to every server with interest in its subject: also to a deposed leader whose
-//! unsubscription is still in transit, and to a follower with a subscribed client. If such a
-//! copy were delayed until that server leads the stream, the stream would store the message twice.
-//! Likewise, a delayed message for a deleted stream would be stored in a new one with its subject.
+//! A publisher does not address a stream's leader. Its message goes to every server with interest
+//! in the subject, and the leader is one of them. That can store a message twice:
+//!
+//! 1. Server A leads a stream on `orders`, and a client of server B subscribes to `orders` too. A
+//!    publish on server C is therefore sent to both. The route to B is stalled.
+//! 2. A stores the message and acknowledges it. Then A fails, and B is elected.
+//! 3. The route recovers. B receives its copy, which now matches the stream, and stores it again.
+//!
+//! The same happens to a copy for a deposed leader whose unsubscription is still in transit, if it
+//! is elected again, and to a message for a deleted stream if a new one takes its subject.
 //!
 //! Each newly elected leader therefore subscribes in a queue group, the *fence group*, whose random
-//! name acts as a fencing token. A routed message reaches only the groups that it names, so a
-//! leader accepts only messages routed after its election, which no earlier leader can commit.
+//! name acts as a fencing token. A routed message lists the queue groups that its first server has
+//! chosen for it, and reaches no others. In step 1, C cannot know the name that B will choose, so
+//! in step 3 only B's client gets the copy. A leader thus accepts only messages that were routed
+//! after its election, which no earlier leader can commit.
 //!
 //! Fence groups are advertised only to Ringmesh servers: those of the cluster, and hubs, which also
 //! send a copy to each member. Everything else sees a plain subscription that delivers nothing

@@ -1,7 +1,20 @@
 //! The record of lost ranges, and the insertion of their messages from another replica.
 //!
-//! Inserted batches are appended to the file of the segment that they belong in, and take their
-//! place in its directory.
+//! When a batch of a segment turns out to be corrupt, its messages are dropped, and their sequences
+//! are recorded as [`Lost`]. That tells them from messages that were deleted on purpose. A replica
+//! later gets them from another one, and has to put them back in the middle of its segments.
+//!
+//! Segment files are only ever appended to, so that a crash cannot harm what they hold. The
+//! restored messages go to the end of the file as new batches. Readers find batches through the
+//! segment's *directory*, which is sorted by sequence, and there they take their proper place:
+//!
+//! ```text
+//! file       [1-40] [41-80, corrupt] [81-120] [41-80, restored]
+//! directory   1-40,  41-80 (the restored batch),  81-120
+//! ```
+//!
+//! The entries of a directory must not overlap. If a message falls within the range of a batch,
+//! the live messages of that batch are written again together with it.
 
 use std::sync::Arc;
 
@@ -15,7 +28,8 @@ use super::state::SegmentList;
 use crate::{Lost, Message};
 
 impl SegmentList {
-    /// Records a loss, merging it with the ranges that it touches.
+    /// Records a loss, merging it with the ranges that it touches. The bytes of a loss that is
+    /// reported a second time count once.
     pub(super) fn mark_lost(&mut self, mut lost: Lost) {
         let start = self.lost.partition_point(|other| other.last + 1 < lost.first);
         let end = self.lost.partition_point(|other| other.first <= lost.last + 1);
@@ -29,7 +43,8 @@ impl SegmentList {
         self.needs_checkpoint = true;
     }
 
-    /// Forgets the losses within a range.
+    /// Forgets the losses within a range, whose messages were restored or deleted. A loss that this
+    /// splits keeps its bytes with the first part, since we do not know how they were distributed.
     pub(super) fn clear_lost(&mut self, first: u64, last: u64) {
         let at = self.lost.partition_point(|lost| lost.last < first);
         if self.lost.get(at).is_none_or(|lost| lost.first > last) {
@@ -44,7 +59,8 @@ impl SegmentList {
         self.needs_checkpoint = true;
     }
 
-    /// Inserts the first messages, and returns how many. [`finish_insert`] must follow.
+    /// Inserts the first of some ascending messages, and those after it that belong in the same
+    /// place. Returns how many it has consumed. [`finish_insert`] must follow the last call.
     ///
     /// [`finish_insert`]: Self::finish_insert
     pub(super) fn insert_some(&mut self, messages: &[Message<'_>]) -> Result<usize, Miss> {
@@ -66,6 +82,7 @@ impl SegmentList {
         Ok(messages.len())
     }
 
+    /// Writes the changed directories to their files, and asks for a checkpoint that names them.
     pub(super) fn finish_insert(&mut self) {
         (0..self.segments.len()).for_each(|index| self.write_footer(index));
         self.compaction.invalidate();
@@ -74,6 +91,9 @@ impl SegmentList {
     }
 
     /// The index of the segment for `seq`, and whether it must be created there.
+    ///
+    /// Segments must not overlap, so one whose range covers `seq` takes it, however full it is. A
+    /// sequence between two segments joins the earlier one if that has room and the current key.
     fn insertion_point(&mut self, seq: u64) -> (usize, bool) {
         let next = self.segments.partition_point(|segment| segment.summary.first <= seq);
         let Some(index) = next.checked_sub(1) else { return (0, true) };
@@ -110,6 +130,10 @@ impl SegmentList {
     }
 
     /// Makes a recovered segment writable, without touching what log entries may refer to.
+    ///
+    /// After a restart, the file can be longer than the checkpoint says, and entries of the log may
+    /// point to messages in that excess. Appending at the recorded length would overwrite them, so
+    /// we continue at the file's end, and leave the unused bytes to the next compaction.
     fn end_recovery(&mut self, index: usize) {
         let segment = &mut self.segments[index];
         if matches!(segment.phase, Phase::Recovered { .. }) {
@@ -121,7 +145,8 @@ impl SegmentList {
         }
     }
 
-    /// Replaces entries of a resident directory with batches of `messages`.
+    /// Replaces entries of a resident directory with batches of `messages`. `live` has the
+    /// segment's messages so far. Those are only moved, and do not add to its usage.
     pub(super) fn splice<'a>(
         &mut self,
         index: usize,

@@ -1,4 +1,21 @@
 //! Recovery: rebuilds the partitions' logs from the manifest and the WAL.
+//!
+//! The manifest has each partition as of its last checkpoint, and names the place in the WAL from
+//! which records are still needed. [`recover`] continues from there, in four steps:
+//!
+//! 1. The [`Scanner`] follows the chain of blocks and yields their records. A block that the crash
+//!    has torn ends the chain silently, because nothing in it was acknowledged. Blocks that were
+//!    durable and cannot be read are a [`Gap`], and the chain continues behind it.
+//! 2. Each record is applied to the log of its partition.
+//! 3. All partitions of a shard share the WAL, so a gap makes all of them suspect, unless the next
+//!    block lists those that it had. Each record also names the previous one of its partition. If
+//!    that is the one that we saw last, the partition had nothing in the gap, and is cleared.
+//! 4. A partition that is still suspect at the end is marked as damaged. It keeps its log up to the
+//!    gap, and its owner decides whether to repair it from another replica or to report the loss.
+//!
+//! For example, block 8 is corrupt, and had record 41 of partition A. Block 9 has record 42 of A,
+//! which names 41, and record 43 of B, which names 37. B has seen 37, so it loses nothing. A has
+//! not seen 41, so it drops 42 too: 41 may have replaced entries on which 42 builds.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -89,6 +106,10 @@ pub(crate) fn recover(fs: &Fs, options: &Options, manifest: &Manifest) -> Result
 }
 
 /// Looks for missing and truncated files in which the chain may have continued.
+///
+/// To the scanner, a deleted file looks like the end of the WAL. Blocks and the manifest therefore
+/// record the last file that existed, and each file its size. A truncated file is harmless if the
+/// chain ends so far before the cut that the next blocks would have been found.
 fn missing_tail(
     location: &Location,
     files: &[(WalFile, u64)],
@@ -141,6 +162,7 @@ impl Recovered {
 }
 
 impl Replay {
+    /// Applies a record, unless it is for an earlier partition with the same id.
     fn on_record(&mut self, record: Record) {
         let header = record.header;
         let id = record.header.partition;
@@ -169,6 +191,7 @@ impl Replay {
         }
     }
 
+    /// Makes the partitions suspect that may have had records in the gap.
     fn on_gap(&mut self, gap: Gap) {
         for log in self.logs.values_mut() {
             if gap.partitions.as_ref().is_none_or(|partitions| partitions.contains(&log.id)) {
@@ -178,6 +201,10 @@ impl Replay {
         self.damage.push(gap.error);
     }
 
+    /// Cuts each log at its first missing entry, and marks those as damaged that have lost any.
+    ///
+    /// The lost entries may have had messages that were acknowledged. A partition without a replica
+    /// must not give their sequences to new messages, so it learns how many there can have been.
     fn finish(&mut self, location: &Location) {
         for log in self.logs.values_mut() {
             let consecutive =
@@ -235,10 +262,13 @@ impl RecoveredLog {
         }
     }
 
+    /// Applies a record if it continues the chain of this log's records. The replay has begun at
+    /// the record `first_record`.
     fn on_record(&mut self, Record { header, data }: Record, first_record: u64) {
         if let Kind::Entry { index, term, .. } | Kind::Relocated { index, term, .. } = header.kind {
             self.last_seen = self.last_seen.max((term, index));
         }
+        // The first record that we see continues the chain if the manifest covers its predecessor.
         let is_first = self.seen == 0
             && (header.previous < first_record || header.previous <= self.state.since);
         if is_first || header.previous == self.seen {
@@ -256,6 +286,7 @@ impl RecoveredLog {
         match header.kind {
             Kind::HardState if is_new => self.state.hard_state = data.to_vec(),
             Kind::Entry { index, term, kind, hash } => {
+                // In Raft, an entry replaces the one at its index and all later ones.
                 if self.slots.last_key_value().is_some_and(|(last, _)| *last >= index) {
                     self.slots.split_off(&index);
                 }

@@ -1,8 +1,18 @@
 //! Finds the chain of blocks at recovery, and distinguishes a torn tail from corruption.
 //!
-//! A block that cannot be read is corrupt if a later block says that it was durable, or if one of
-//! its [`sectors`] fails its check. Otherwise it was in flight or unsynced at the crash, and
-//! nothing in it or after it was reported durable.
+//! Each block has the number and the checksum of its predecessor, so the blocks form a chain.
+//! Several can be in flight at once, and a power failure can leave any subset of their sectors. An
+//! unreadable block followed by valid ones is therefore normal, and must not be taken for damage.
+//! Nor may damage be taken for the end, which would silently drop acknowledged writes.
+//!
+//! Each block also says which block was durable when it was written. The scanner searches on past
+//! an unreadable block, and keeps the valid ones that it finds as *orphans*:
+//!
+//! - If an orphan says that the unreadable block was durable, that block is corrupt. The scanner
+//!   reports a [`Gap`], and continues the chain with the orphans.
+//! - If none does, the block's own [`sectors`] decide. With one that fails its check, the block is
+//!   corrupt. Otherwise it was in flight or unsynced at the crash. Nothing in it or after it was
+//!   reported durable, so the orphans are dropped.
 
 use std::collections::VecDeque;
 use std::ops::Range;
