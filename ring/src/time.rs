@@ -9,6 +9,14 @@ use std::time::Duration;
 ///
 /// It never goes backwards, and setting the system's clock does not move it. Its origin is
 /// arbitrary and means nothing to another process, so a `Time` is never stored or sent.
+///
+/// A deadline is a `Time`, and a date cannot stand in for it:
+///
+/// ```compile_fail,E0308
+/// # use ringmesh_ring::{Clocks, Time};
+/// fn arm(deadline: Time) {}
+/// arm(Clocks::default().wall + std::time::Duration::from_secs(1));
+/// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Time(u64);
 
@@ -37,6 +45,12 @@ impl Time {
     #[must_use]
     pub const fn since(self, earlier: Self) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
+    }
+
+    /// The time `span` before this one, or the origin.
+    #[must_use]
+    pub fn saturating_sub(self, span: Duration) -> Self {
+        Self(self.0.saturating_sub(nanos(span)))
     }
 }
 
@@ -82,6 +96,18 @@ impl WallTime {
     #[must_use]
     pub const fn since_epoch(self) -> Duration {
         Duration::from_nanos(self.0)
+    }
+
+    /// How long after `earlier` this is; zero when it is not after it.
+    #[must_use]
+    pub const fn since(self, earlier: Self) -> Duration {
+        Duration::from_nanos(self.0.saturating_sub(earlier.0))
+    }
+
+    /// The date `span` before this one, or the Unix epoch.
+    #[must_use]
+    pub fn saturating_sub(self, span: Duration) -> Self {
+        Self(self.0.saturating_sub(nanos(span)))
     }
 }
 

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
+use std::time::Duration;
 
 /// Server-wide limits on consumer configurations; 0 means unlimited.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -28,8 +29,8 @@ pub struct StreamLimits {
     pub batches_per_stream: Option<usize>,
     /// Open batches of each kind per account and shard, within the fixed quota.
     pub batches_per_account: usize,
-    /// How long a batch waits for its next message, in nanoseconds.
-    pub batch_timeout: u64,
+    /// How long a batch waits for its next message.
+    pub batch_timeout: Duration,
 }
 
 impl Default for StreamLimits {
@@ -40,7 +41,7 @@ impl Default for StreamLimits {
             batch_messages: 1000,
             batches_per_stream: None,
             batches_per_account: usize::MAX,
-            batch_timeout: 10_000_000_000,
+            batch_timeout: Duration::from_secs(10),
         }
     }
 }
@@ -111,7 +112,7 @@ pub struct JetStreamOptions {
     /// Unacknowledged bytes of all snapshot transfers from this server.
     pub max_outstanding_catchup: usize,
     /// The silence after which another server counts as failed.
-    pub failure_timeout: std::time::Duration,
+    pub failure_timeout: Duration,
     /// The store is encrypted at rest. Only the storage engine gets the key.
     pub is_encrypted: bool,
     /// `defer_to_nats_server`: the server is healthy while nats-server members store the streams.

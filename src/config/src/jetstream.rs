@@ -141,7 +141,8 @@ impl JetStreamSettings {
             batches_per_stream: positive(self.batches_per_stream),
             batches_per_account: positive(self.batches_total)
                 .unwrap_or(default.batches_per_account),
-            batch_timeout: positive(self.batch_timeout).unwrap_or(default.batch_timeout),
+            batch_timeout: positive(self.batch_timeout)
+                .map_or(default.batch_timeout, Duration::from_nanos),
         }
     }
 }

@@ -6,6 +6,7 @@
 //! precedes the ack timeout that followed it. [`overload`](super::overload) bounds the queues.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
 
 use ringmesh_base::ids::AccountId;
 use ringmesh_base::{api, subject};
@@ -62,8 +63,7 @@ const LONG_BACKLOG: usize = 32_768;
 const PREFETCHES_MAX: u32 = 256;
 /// Messages of a backlog whose lookups are started together.
 const PREFETCHED_MAX: usize = 256;
-/// In nanoseconds.
-const ROUTE_POLL_INTERVAL: u64 = 2_000_000;
+const ROUTE_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 impl Backlogs {
     /// Completes `request` once the stream's tasks have finished.
@@ -74,11 +74,11 @@ impl Backlogs {
 
     /// When to check again whether a full route has drained, which is not signalled, or whether a
     /// backlog is stuck.
-    pub(crate) fn next_deadline(&self, now: u64) -> Option<Time> {
+    pub(crate) fn next_deadline(&self, now: Time) -> Option<Time> {
         let mut all = self.streams.values().chain(self.orphans.iter().map(|(_, backlog)| backlog));
         let waits = all.any(|backlog| backlog.waits_for_route);
         let stuck = self.streams.values().filter_map(|backlog| backlog.tally.as_ref()?.stuck_at());
-        stuck.chain(waits.then_some(now + ROUTE_POLL_INTERVAL)).min().map(Time::from_nanos)
+        stuck.chain(waits.then_some(now + ROUTE_POLL_INTERVAL)).min()
     }
 
     /// Whether an account has requests that outlived their stream.

@@ -66,10 +66,10 @@ impl Timer {
 /// The clock, timers and accounting that streams and consumers share.
 pub(crate) struct Core {
     pub(crate) options: Arc<JetStreamOptions>,
-    /// The monotonic clock, in nanoseconds. It is for intervals, and is never stored or reported.
-    pub(crate) now: u64,
+    /// The monotonic clock. It is for intervals, and is never stored or reported.
+    pub(crate) now: Time,
     /// The date of `now`.
-    pub(crate) wall: WallTime,
+    wall: WallTime,
     /// For choices that tenants may predict.
     pub(crate) random: fastrand::Rng,
     pub(crate) secrets: Secrets,
@@ -165,7 +165,7 @@ impl Core {
         let ledger = Ledger::new(options.consumer_limits);
         Self {
             options,
-            now: clocks.now.nanos(),
+            now: clocks.now,
             wall: clocks.wall,
             random: fastrand::Rng::with_seed(secrets.number()),
             secrets,
@@ -197,13 +197,18 @@ impl Core {
         }
     }
 
-    /// The wall clock, in nanoseconds since the Unix epoch. It can be stepped either way.
-    pub(crate) const fn date(&self) -> u64 {
-        self.wall.unix_nanos()
+    /// The wall clock. It can be stepped either way.
+    pub(crate) const fn date(&self) -> WallTime {
+        self.wall
     }
 
     pub(crate) const fn clocks(&self) -> Clocks {
-        Clocks { now: Time::from_nanos(self.now), wall: self.wall }
+        Clocks { now: self.now, wall: self.wall }
+    }
+
+    pub(crate) const fn set_clocks(&mut self, clocks: Clocks) {
+        self.now = clocks.now;
+        self.wall = clocks.wall;
     }
 
     /// Allocates a unique stream or consumer id.
@@ -217,11 +222,10 @@ impl Core {
         self.secrets.name(len)
     }
 
-    /// Makes a timer fire no later than the monotonic time `at`. A deadline that has saturated
-    /// never comes.
-    pub(crate) fn arm(&mut self, timer: Timer, at: u64) {
-        if at != u64::MAX {
-            self.timers.arm(timer, Time::from_nanos(at));
+    /// Makes a timer fire no later than `at`. A deadline that has saturated never comes.
+    pub(crate) fn arm(&mut self, timer: Timer, at: Time) {
+        if at != Time::MAX {
+            self.timers.arm(timer, at);
         }
     }
 

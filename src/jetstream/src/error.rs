@@ -2,14 +2,9 @@
 
 use std::borrow::Cow;
 
+use ringmesh_base::subject::SubjectError;
 use ringmesh_replication::PlacementError;
 use serde::{Deserialize, Serialize};
-
-/// The description of a message that exceeds a file stream's record size. Its code is that of any
-/// store error, so a consumer that reads it from a dead letter's PubAck has only this text.
-pub(crate) const RECORD_TOO_LARGE: &str = "message too large";
-/// How the description of an unusable subject begins, for the same reader.
-pub(crate) const BAD_SUBJECT_PREFIX: &str = "message subject ";
 
 /// An error response. Clients match on `err_code`; `code` is an HTTP-style status.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,18 +31,26 @@ pub(crate) enum Cause {
     WrongLastSequence(u64),
     #[error("{0}")]
     Placement(PlacementError),
+    /// A message exceeds the record size of a file stream.
+    #[error("message too large")]
+    RecordTooLarge,
+    /// The subject of a message cannot be stored.
+    #[error("message subject {0}")]
+    InvalidSubject(SubjectError),
 }
 
 impl From<Cause> for ApiError {
     fn from(cause: Cause) -> Self {
-        let err_code = match cause {
-            Cause::InvalidJson(_) => 10025,
-            Cause::WrongLastId(_) => 10070,
-            Cause::WrongLastSequence(_) => 10071,
-            Cause::Placement(_) => 10005,
+        let (code, err_code) = match cause {
+            Cause::InvalidJson(_) => (400, 10025),
+            Cause::WrongLastId(_) => (400, 10070),
+            Cause::WrongLastSequence(_) => (400, 10071),
+            Cause::Placement(_) => (400, 10005),
+            Cause::RecordTooLarge => (503, 10077),
+            Cause::InvalidSubject(_) => (400, 10003),
         };
         let description = cause.to_string().into();
-        Self { code: 400, err_code, description, cause: Some(Box::new(cause)) }
+        Self { code, err_code, description, cause: Some(Box::new(cause)) }
     }
 }
 

@@ -4,6 +4,7 @@
 
 use std::collections::VecDeque;
 
+use ringmesh_ring::Time;
 use slab::Slab;
 
 use super::backup::restore::Restore;
@@ -26,8 +27,8 @@ pub(crate) struct Jobs {
 pub(crate) enum Step {
     /// Still runnable.
     More,
-    /// Blocked until it is woken or this deadline passes.
-    Blocked(u64),
+    /// Blocked until it is woken or this deadline passes, if there is one.
+    Blocked(Option<Time>),
     Done,
 }
 
@@ -72,7 +73,8 @@ impl Streams {
         };
         match step {
             Step::More => self.jobs.wake(job),
-            Step::Blocked(until) => self.core.arm(Timer::Job(job), until),
+            Step::Blocked(Some(until)) => self.core.arm(Timer::Job(job), until),
+            Step::Blocked(None) => {}
             Step::Done => self.core.timers.cancel(Timer::Job(job)),
         }
     }

@@ -5,6 +5,7 @@
 
 use jiff::Timestamp;
 use ringmesh_base::jetstream::JetStreamOptions;
+use ringmesh_ring::WallTime;
 use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::{Value, json};
@@ -187,16 +188,22 @@ fn describe_like_go(error: &serde_json::Error) -> String {
     format!("json: {text}")
 }
 
-/// Nanoseconds since the Unix epoch. 0 is unset and serializes as Go's zero time.
+/// A date in the API. The Unix epoch stands for none, and serializes as Go's zero time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Stamp(pub(super) u64);
+pub(crate) struct Stamp(pub(super) WallTime);
 
 const NO_TIME: &str = "0001-01-01T00:00:00Z";
 
+impl Stamp {
+    pub(crate) const fn from_unix_nanos(nanos: u64) -> Self {
+        Self(WallTime::from_unix_nanos(nanos))
+    }
+}
+
 impl std::fmt::Display for Stamp {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match Timestamp::from_nanosecond(self.0.into()) {
-            Ok(time) if self.0 != 0 => time.fmt(f),
+        match Timestamp::from_nanosecond(self.0.unix_nanos().into()) {
+            Ok(time) if *self != Self::default() => time.fmt(f),
             Ok(_) | Err(_) => f.write_str(NO_TIME),
         }
     }
@@ -205,7 +212,7 @@ impl std::fmt::Display for Stamp {
 impl From<Timestamp> for Stamp {
     /// Saturates, so that a time after the year 2554 stays in the future.
     fn from(time: Timestamp) -> Self {
-        Self(u64::try_from(time.as_nanosecond().max(0)).unwrap_or(u64::MAX))
+        Self::from_unix_nanos(u64::try_from(time.as_nanosecond().max(0)).unwrap_or(u64::MAX))
     }
 }
 
@@ -273,7 +280,7 @@ mod tests {
     #[test]
     fn responses_escape_html_characters() {
         let mut out = Vec::new();
-        write(&mut out, &("a.>", Stamp(0), Stamp(1_500_000_000)));
+        write(&mut out, &("a.>", Stamp::default(), Stamp::from_unix_nanos(1_500_000_000)));
         let expected = r#"["a.\u003e","0001-01-01T00:00:00Z","1970-01-01T00:00:01.5Z"]"#;
         assert_eq!(String::from_utf8(out).unwrap(), expected);
     }

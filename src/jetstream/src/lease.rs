@@ -11,8 +11,10 @@
 //! claim. If they do not both fit, the shards try again after random pauses.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use ringmesh_base::ids::AccountId;
+use ringmesh_ring::Time;
 use ringmesh_routing::router::Delivered;
 use serde::{Deserialize, Serialize};
 
@@ -22,11 +24,12 @@ use super::quotas::Resource;
 use super::stream::log::MessageLog;
 use super::stream::messages::message_size;
 use super::streams::Streams;
+use super::time::nanos;
 
 /// The limit divided by the sum of all shares.
 const LIMIT_PER_SHARES: u64 = 6;
-/// How long a survey rejects messages and a granted claim lasts, in nanoseconds.
-const SURVEY_LIFETIME: u64 = 50_000_000;
+/// How long a survey rejects messages and a granted claim lasts.
+const SURVEY_LIFETIME: Duration = Duration::from_millis(50);
 
 /// The streams that count towards one storage limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -54,7 +57,7 @@ pub(crate) struct Survey {
     pub(crate) claimed: u64,
 }
 
-/// The leases of one shard. Times are monotonic, in nanoseconds.
+/// The leases of one shard.
 #[derive(Debug, Default)]
 pub(crate) struct Leases {
     leases: BTreeMap<Pool, Lease>,
@@ -75,7 +78,7 @@ struct Lease {
     /// What the limit has room for according to a recent survey.
     free: Option<u64>,
     /// When that survey, its claim and a pause end.
-    expires_at: Option<u64>,
+    expires_at: Option<Time>,
     phase: Phase,
 }
 
@@ -85,7 +88,7 @@ enum Phase {
     Idle,
     Surveying {
         wanted: u64,
-        since: u64,
+        since: Time,
     },
     /// The survey has failed, or the claims of other shards have left too little.
     Pausing,
@@ -180,7 +183,7 @@ impl Leases {
 
     /// Expires surveys, and returns the pools that need a new one. Each of those must be
     /// [renewed](Self::renew). Call it after the streams that were waiting have run.
-    pub(crate) fn poll(&mut self, now: u64) -> Vec<Pool> {
+    pub(crate) fn poll(&mut self, now: Time) -> Vec<Pool> {
         let mut due = Vec::new();
         self.active.retain(|pool| {
             let Some(lease) = self.leases.get_mut(pool) else { return false };
@@ -203,7 +206,7 @@ impl Leases {
 
     /// Applies a survey. A failed one grants nothing, because a tenant can slow down the shards
     /// that hold its data. Either way, the account's waiting streams must then ask again.
-    pub(crate) fn renew(&mut self, pool: Pool, survey: Option<Survey>, now: u64, random: u64) {
+    pub(crate) fn renew(&mut self, pool: Pool, survey: Option<Survey>, now: Time, random: u64) {
         let Some(lease) = self.leases.get_mut(&pool) else { return };
         let Phase::Surveying { wanted, since } = lease.phase else { return };
         self.active.insert(pool);
@@ -222,7 +225,7 @@ impl Leases {
         lease.wanted = 0;
         if is_contended {
             // The pauses must be longer than a survey, or the claims would keep overlapping.
-            let pause = random % (SURVEY_LIFETIME + 4 * now.saturating_sub(since));
+            let pause = Duration::from_nanos(random % nanos(SURVEY_LIFETIME + 4 * (now - since)));
             lease.phase = Phase::Pausing;
             lease.expires_at = Some(now + pause);
         } else {
@@ -232,7 +235,7 @@ impl Leases {
     }
 
     /// When to [`poll`](Self::poll) next.
-    pub(crate) fn next_deadline(&self, now: u64) -> Option<u64> {
+    pub(crate) fn next_deadline(&self, now: Time) -> Option<Time> {
         let leases = self.active.iter().filter_map(|pool| self.leases.get(pool));
         leases.filter_map(|lease| lease.needs_survey().then_some(now).or(lease.expires_at)).min()
     }
@@ -295,7 +298,7 @@ mod tests {
         let mut random = fastrand::Rng::with_seed(seed);
         let mut shards: [Shard; SHARDS] = Default::default();
         for step in 0..10_000 {
-            let now = step * 1_000_000;
+            let now = Time::ZERO + Duration::from_millis(step);
             let own = random.usize(..SHARDS);
             let total: u64 = shards.iter().map(|shard| shard.stored).sum();
             let continues = shards[own].survey.is_some() && random.bool();
@@ -337,7 +340,7 @@ mod tests {
     fn failed_surveys_grant_nothing_and_are_repeated() {
         let mut leases = Leases::default();
         let (mut added, mut surveys) = (0, 0);
-        for now in (0..1000).map(|millis| millis * 1_000_000) {
+        for now in (0..1000).map(|millis| Time::ZERO + Duration::from_millis(millis)) {
             if leases.covers(TERMS, 1000) {
                 leases.spend(TERMS, 1000);
                 added += 1000;
@@ -351,10 +354,11 @@ mod tests {
             assert!(!leases.denies(POOL, 1000), "the message waits");
         }
         assert!(added <= MAX / LIMIT_PER_SHARES / TERMS.shards, "{added} bytes");
-        assert_eq!(surveys, 1_000_000_000 / SURVEY_LIFETIME);
+        assert_eq!(surveys, 1000 / SURVEY_LIFETIME.as_millis());
 
-        assert_eq!(leases.poll(2_000_000_000), [POOL]);
-        leases.renew(POOL, Some(Survey::default()), 2_000_000_000, 0);
+        let later = Time::ZERO + Duration::from_secs(2);
+        assert_eq!(leases.poll(later), [POOL]);
+        leases.renew(POOL, Some(Survey::default()), later, 0);
         assert!(leases.covers(TERMS, 1000));
     }
 

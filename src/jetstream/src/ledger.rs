@@ -9,10 +9,12 @@
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
 use ringmesh_auth::account::{Accounts, StorageLimits, Tiers};
 use ringmesh_base::ids::AccountId;
 use ringmesh_base::jetstream::ConsumerLimits;
+use ringmesh_ring::Time;
 
 use super::consumer::config::{AckPolicy, ConsumerConfig, MAX_ACK_PENDING, too_many_acks};
 use super::error::{ACCOUNT_MAX, ApiError, NO_TIER, NOT_ENABLED};
@@ -22,9 +24,9 @@ use super::stream::config::{Storage, StreamConfig};
 /// The maximum `num_replicas`.
 pub(crate) const REPLICAS_MAX: usize = 5;
 
-/// How long a former leader's report may still count a stream, in nanoseconds: it is compiled, sent
-/// and read every 500 ms.
-const HANDOVER_PERIOD: u64 = 1_500_000_000;
+/// How long a former leader's report may still count a stream: it is compiled, sent and read every
+/// 500 ms.
+const HANDOVER_PERIOD: Duration = Duration::from_millis(1500);
 
 /// The bytes of one replica of each stream, summed by replica count and storage type.
 pub(crate) type Table<T = u64> = [[T; 2]; REPLICAS_MAX + 1];
@@ -75,7 +77,7 @@ struct SharedAccount {
 /// A stream that this shard has recently begun to lead.
 #[derive(Debug)]
 struct Handover {
-    ends_at: u64,
+    ends_at: Time,
     account: AccountId,
     replicas: usize,
     storage: Storage,
@@ -251,7 +253,7 @@ impl Ledger {
         account: AccountId,
         stream: &StreamConfig,
         bytes: u64,
-        now: u64,
+        now: Time,
     ) {
         let (replicas, storage) = (replicas(stream), stream.storage);
         let mut followed = self.followed;
@@ -264,7 +266,7 @@ impl Ledger {
     }
 
     /// Counts in full the streams that no former leader reports any more.
-    pub(crate) fn end_handovers(&mut self, now: u64) {
+    pub(crate) fn end_handovers(&mut self, now: Time) {
         while self.handovers.front().is_some_and(|handover| handover.ends_at <= now)
             && let Some(handover) = self.handovers.pop_front()
         {
@@ -499,14 +501,14 @@ mod tests {
         ledger.set_remote(a, &table);
         ledger.set_followed(table[3]);
         ledger.add(a, &config, 30);
-        ledger.inherit(a, &config, 30, 0);
+        ledger.inherit(a, &config, 30, Time::ZERO);
         ledger.publish();
         let admitted = |ledger: &Ledger| [3, 4].map(|more| ledger.check(a, &config, more).is_ok());
         assert_eq!((admitted(&ledger), ledger.used(Storage::File)), ([true, false], 30));
         assert_eq!(ledger.reported(a), Table::<u64>::default());
         ledger.set_remote(a, &Table::default());
         assert_eq!(admitted(&ledger), [true, false]);
-        ledger.end_handovers(HANDOVER_PERIOD);
+        ledger.end_handovers(Time::ZERO + HANDOVER_PERIOD);
         assert_eq!((admitted(&ledger), ledger.reported(a)), ([true, false], table));
     }
 

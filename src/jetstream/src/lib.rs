@@ -29,7 +29,8 @@
 //! | `backup`, `jobs` | backup and restore in nats-server's formats, run in steps |
 //! | [`abandoned`] | the abandoned replicas of a stopped server |
 //! | `operation`, `outbox` | the only way to produce output, and what waits for a commit |
-//! | `fields` | the binary encoding of persisted stream and consumer state |
+//! | `codec` | the encoding of persisted stream and consumer state |
+//! | `time` | the boundaries between the two kinds of time and the integers of formats |
 //! | `timers` | one timer per stream, consumer, link and job |
 //! | `backlog` | scheduling of streams that are busy with a long task |
 //! | `limits`, `ledger`, `lease` | the limits, each account's usage, and a shard's part of it |
@@ -58,12 +59,12 @@ mod api;
 mod backlog;
 mod backup;
 mod bus;
+mod codec;
 mod consumer;
 #[cfg(feature = "migrate")]
 pub mod convert;
 mod core;
 mod error;
-mod fields;
 mod jobs;
 mod json;
 mod lease;

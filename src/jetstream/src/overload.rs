@@ -6,8 +6,10 @@
 
 use std::cell::RefCell;
 use std::rc::Rc;
+use std::time::Duration;
 
 use ringmesh_base::ids::AccountId;
+use ringmesh_ring::Time;
 use ringmesh_routing::router::Delivered;
 
 use super::bus::{Destination, MessageBus, Subscription};
@@ -17,14 +19,13 @@ use super::operation::GatedBus;
 use super::quotas::{Permit, Quotas, Resource};
 use super::stream::Stream;
 use super::streams::Streams;
-use super::time::SECOND;
 
 /// The uncommitted changes, and the held responses, that a stream may have beyond its share.
 pub(crate) const SHARE_BYTES_MIN: usize = 256 << 10;
 /// The least that a deferred request is charged, which bounds their number.
 const REQUEST_BYTES_MIN: usize = 1024;
 /// A backlog is stuck when it has waited this long for the disk or a quorum without progress.
-const STUCK_AFTER: u64 = 3 * SECOND;
+const STUCK_AFTER: Duration = Duration::from_secs(3);
 
 /// The messages that wait for one busy stream.
 #[derive(Clone, Copy, Debug)]
@@ -54,7 +55,7 @@ struct Counts {
     /// for, so they hold up their account's queue, but only until the backlog is stuck.
     request_bytes: usize,
     /// Since when the backlog has waited without progress.
-    waiting_since: Option<u64>,
+    waiting_since: Option<Time>,
     is_stuck: bool,
     queued: Permit,
     blocking: Permit,
@@ -100,7 +101,7 @@ impl Tally {
     }
 
     /// Records whether the backlog waits for the disk or a quorum at the end of a turn.
-    pub(crate) fn observe(&self, is_waiting: bool, now: u64) {
+    pub(crate) fn observe(&self, is_waiting: bool, now: Time) {
         let counts = &mut *self.0.borrow_mut();
         counts.waiting_since = is_waiting.then_some(counts.waiting_since.unwrap_or(now));
         counts.is_stuck = counts.waiting_since.is_some_and(|since| since + STUCK_AFTER <= now);
@@ -108,7 +109,7 @@ impl Tally {
     }
 
     /// When the backlog will be stuck, unless it makes progress.
-    pub(crate) fn stuck_at(&self) -> Option<u64> {
+    pub(crate) fn stuck_at(&self) -> Option<Time> {
         let counts = self.0.borrow();
         if counts.is_stuck {
             return None;

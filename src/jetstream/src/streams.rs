@@ -21,6 +21,7 @@ use slab::Slab;
 
 use super::backlog::Backlogs;
 use super::bus::{MessageBus, Subscription};
+use super::codec::InvalidState;
 use super::consumer::acks::AckSubject;
 use super::core::{Core, Event, MESSAGE_VISITS, Timer};
 use super::jobs::Jobs;
@@ -35,6 +36,20 @@ pub(crate) enum Stop {
     Deleted,
     LeadershipChange,
     Shutdown,
+}
+
+/// Why a shard cannot serve a stream.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum StartError {
+    #[error("it has no replica here")]
+    NoReplica,
+    #[error("a later version has written its configuration")]
+    LaterVersion,
+    /// A reader would reveal them.
+    #[error("the replica has uncommitted changes")]
+    Uncommitted,
+    #[error(transparent)]
+    State(#[from] InvalidState),
 }
 
 /// Per-account state.
@@ -184,7 +199,7 @@ impl Streams {
         definition: Definition,
         role: Role,
         bus: &mut dyn MessageBus,
-    ) -> Result<(), String> {
+    ) -> Result<(), StartError> {
         self.stop(group, Stop::LeadershipChange, bus);
         let Some(account) = self.core.accounts.find(definition.account.as_bytes()) else {
             self.dormant.insert(group, (partition, definition, role));
@@ -192,7 +207,7 @@ impl Streams {
         };
         let is_reader = role == Role::Reader;
         if is_reader && partition.has_uncommitted() {
-            return Err("the replica has uncommitted changes".into());
+            return Err(StartError::Uncommitted);
         }
         let stored = Definition::load(&partition)?;
         let (is_new, current) = (stored.is_none(), stored.unwrap_or_else(|| definition.clone()));
@@ -200,7 +215,7 @@ impl Streams {
         if let Some(former) = self.accounts[account.index()].streams.get(&*current.config.name) {
             self.stop(self.streams[*former as usize].group, Stop::Deleted, bus);
         }
-        let slot = u32::try_from(self.streams.vacant_key()).map_err(|error| error.to_string())?;
+        let slot = u32::try_from(self.streams.vacant_key()).expect("slots fit in u32");
         let identity = Identity { slot, group, account, role };
         let stream = Stream::new(&mut self.core, identity, partition, current);
         self.accounts[account.index()].streams.insert(stream.config.name.as_str().into(), slot);
@@ -208,7 +223,7 @@ impl Streams {
         self.streams.insert(stream);
         if !is_reader && let Err(error) = self.take_over(slot, is_new, &definition) {
             self.stop(group, Stop::LeadershipChange, bus);
-            return Err(error);
+            return Err(error.into());
         }
         let (stream, core) = (&mut self.streams[slot as usize], &mut self.core);
         if role == Role::ReplicatedLeader && stream.charged_bytes > 0 {
@@ -225,7 +240,7 @@ impl Streams {
         slot: u32,
         is_new: bool,
         definition: &Definition,
-    ) -> Result<(), String> {
+    ) -> Result<(), InvalidState> {
         let (stream, is_restoring) = (&mut self.streams[slot as usize], definition.is_restoring);
         stream.log.charge_bytes(&mut self.core);
         if is_new {
@@ -436,8 +451,7 @@ impl Streams {
 
     /// Updates the clocks and resets the work budget.
     pub(crate) fn begin_turn(&mut self, clocks: Clocks) {
-        self.core.now = clocks.now.nanos();
-        self.core.wall = clocks.wall;
+        self.core.set_clocks(clocks);
         self.core.visited.set(0);
     }
 
@@ -568,8 +582,8 @@ impl Streams {
 
     /// Runs expired timers. They have their own budget, so that they cannot starve deliveries.
     fn expire(&mut self, bus: &mut dyn MessageBus) {
-        self.core.timers.advance(Time::from_nanos(self.core.now), &mut self.due);
-        self.core.calendar.advance(self.core.wall, &mut self.due);
+        self.core.timers.advance(self.core.now, &mut self.due);
+        self.core.calendar.advance(self.core.date(), &mut self.due);
         self.core.expired.extend(self.due.drain(..));
         let visited = self.core.visited.take();
         while !self.core.is_budget_spent()

@@ -1,26 +1,56 @@
-//! Time units. All times and durations in JetStream are in nanoseconds.
+//! The boundaries between JetStream's times and the integers of its formats.
 //!
-//! Deadlines of intervals count from [`Core::now`](crate::core::Core::now), which is monotonic.
-//! Whatever is stored or reported counts from [`Core::date`](crate::core::Core::date).
+//! A deadline is a [`Time`], and counts from [`Core::now`](crate::core::Core::now). Whatever is
+//! stored or reported is a [`WallTime`], and counts from [`Core::date`](crate::core::Core::date).
+//! Integers of nanoseconds remain only where a format prescribes them: in configurations, in the
+//! storage engine's records and in nats-server's files.
+
+use std::time::Duration;
 
 use ringmesh_ring::{Clocks, Time, WallTime};
+use ringmesh_storage::Meta;
 
-/// One second.
+/// One second in a format that counts nanoseconds.
 pub(crate) const SECOND: u64 = 1_000_000_000;
 
-/// The date of a monotonic time.
-pub(crate) const fn date_at(clocks: Clocks, time: u64) -> u64 {
-    clocks.wall_at(Time::from_nanos(time)).unix_nanos()
+/// The timestamp of a stored message.
+pub(crate) const fn stored_at(meta: &Meta) -> WallTime {
+    WallTime::from_unix_nanos(meta.time)
+}
+
+/// A duration of a validated configuration, which is never negative.
+pub(crate) const fn span(nanos: i64) -> Duration {
+    Duration::from_nanos(nanos.unsigned_abs())
+}
+
+/// A duration in nanoseconds. It saturates after 584 years.
+pub(crate) fn nanos(span: Duration) -> u64 {
+    u64::try_from(span.as_nanos()).unwrap_or(u64::MAX)
 }
 
 /// The monotonic time of a past event that was recorded with `date`. If the clock that recorded it
 /// was ahead of this one, the result is now, so a wait that began then never exceeds its length.
-pub(crate) fn past_time_at(clocks: Clocks, date: u64) -> u64 {
-    clocks.time_at(WallTime::from_unix_nanos(date)).min(clocks.now).nanos()
+pub(crate) fn past_time_at(clocks: Clocks, date: WallTime) -> Time {
+    clocks.time_at(date).min(clocks.now)
 }
 
-/// Parses a Go-style duration into nanoseconds.
-pub(crate) fn duration(text: &str) -> Option<u64> {
+/// Encodes a date as nanoseconds since the Unix epoch, for `#[serde(with = "unix_nanos")]`. There
+/// is no counterpart for a [`Time`], which must never be stored.
+pub(crate) mod unix_nanos {
+    use ringmesh_ring::WallTime;
+    use serde::{Deserialize, Deserializer, Serializer};
+
+    pub(crate) fn serialize<S: Serializer>(date: &WallTime, to: S) -> Result<S::Ok, S::Error> {
+        to.serialize_u64(date.unix_nanos())
+    }
+
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<WallTime, D::Error> {
+        u64::deserialize(from).map(WallTime::from_unix_nanos)
+    }
+}
+
+/// Parses a Go-style duration.
+pub(crate) fn duration(text: &str) -> Option<Duration> {
     let (mut rest, mut sum) = (text, 0.0_f64);
     if rest.is_empty() {
         return None;
@@ -41,5 +71,5 @@ pub(crate) fn duration(text: &str) -> Option<u64> {
         rest = &unit[unit_len..];
     }
     #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "it is in range")]
-    (0.0..1e19).contains(&sum).then_some(sum as u64)
+    (0.0..1e19).contains(&sum).then_some(Duration::from_nanos(sum as u64))
 }

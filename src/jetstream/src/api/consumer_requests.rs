@@ -23,6 +23,7 @@ use crate::stream::headers::has_level;
 use crate::stream::messages::Messages;
 use crate::stream::{Stream, config};
 use crate::streams::Streams;
+use crate::time::span;
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
@@ -130,8 +131,8 @@ impl Consumer {
                 let mut checked = self.check_pull(core, &request);
                 if matches!(checked, Err(PullError::MaxWaiting | PullError::RequestsPending)) {
                     // Nothing else notices abandoned requests while there is no message for them.
-                    core.charge(self.waiting.len());
-                    self.waiting.retain(|pull| pull.has_interest(bus, account, core.now));
+                    core.charge(self.pulls.waiting.len());
+                    self.pulls.waiting.retain(|pull| pull.has_interest(bus, account, core.now));
                     checked = self.check_pull(core, &request);
                 }
                 match checked {
@@ -197,9 +198,10 @@ impl Consumer {
         }
         self.check_group(core, request)?;
         if request.no_wait {
-            core.charge(self.waiting.len() / 8);
-            let requested = self.waiting.iter().map(|pull| pull.left).fold(0, u64::saturating_add);
-            let available = self.available();
+            core.charge(self.pulls.waiting.len() / 8);
+            let requested =
+                self.pulls.waiting.iter().map(|pull| pull.left).fold(0, u64::saturating_add);
+            let available = self.state.available();
             if available == 0 && request.expires == 0 {
                 return Err(PullError::NoMessages);
             }
@@ -208,7 +210,7 @@ impl Consumer {
             }
         }
         let max = usize::try_from(self.config.max_waiting).unwrap_or(0).min(WAITING_MAX);
-        if self.waiting.len() >= max { Err(PullError::MaxWaiting) } else { Ok(()) }
+        if self.pulls.waiting.len() >= max { Err(PullError::MaxWaiting) } else { Ok(()) }
     }
 
     fn check_group(&mut self, core: &Core, request: &PullRequest) -> Result<(), PullError> {
@@ -237,8 +239,8 @@ impl Consumer {
         if request.id.is_empty() {
             return Ok(());
         }
-        let until = core.now + config.priority_timeout.unsigned_abs();
-        let pin = self.pins.iter_mut().find(|pin| *pin.group == *request.group);
+        let until = core.now + span(config.priority_timeout);
+        let pin = self.pulls.pins.iter_mut().find(|pin| *pin.group == *request.group);
         match pin {
             Some(pin) if *pin.id == *request.id => {
                 pin.until = until;

@@ -22,6 +22,7 @@ use crate::json::{self, Stamp, is_default};
 use crate::operation::GatedBus;
 use crate::stream::Stream;
 use crate::stream::config::{Retention, require_level};
+use crate::time::nanos;
 
 #[derive(Serialize)]
 pub(crate) struct ConsumerInfo<'a> {
@@ -134,11 +135,11 @@ impl Consumer {
     ) -> ConsumerInfo<'a> {
         let paused = self.is_paused(core.date());
         let group = |name: &'a String| {
-            let pin = self.pin_of(name);
+            let pin = self.pulls.pin_of(name);
             GroupInfo {
                 group: name,
                 pinned_client_id: pin.map_or("", |pin| &pin.id),
-                pinned_ts: Stamp(pin.map_or(0, |pin| pin.since)),
+                pinned_ts: pin.map_or_else(Stamp::default, |pin| Stamp(pin.since)),
             }
         };
         ConsumerInfo {
@@ -147,15 +148,19 @@ impl Consumer {
             created: Stamp(self.created),
             config: self.reported_config(),
             cluster: None,
-            delivered: self.delivered,
-            ack_floor: self.ack_floor,
-            num_ack_pending: self.pending.len(),
-            num_redelivered: if self.config.max_deliver == 1 { 0 } else { self.deliveries.len() },
-            num_waiting: self.waiting.len(),
-            num_pending: self.num_pending,
+            delivered: self.state.delivered,
+            ack_floor: self.state.ack_floor,
+            num_ack_pending: self.state.pending_count(),
+            num_redelivered: if self.config.max_deliver == 1 {
+                0
+            } else {
+                self.state.redelivered_count()
+            },
+            num_waiting: self.pulls.waiting.len(),
+            num_pending: self.state.cursor.num_pending,
             push_bound,
             paused,
-            pause_remaining: if paused { self.config.pause_until.0 - core.date() } else { 0 },
+            pause_remaining: nanos(self.config.pause_until.0.since(core.date())),
             ts: Stamp(core.date()),
             priority_groups: self.config.priority_groups.iter().map(group).collect(),
         }
@@ -216,8 +221,8 @@ impl<'a> ConsumerInfo<'a> {
         let is_bound = consumer.has_push_interest(&**bus, stream.account);
         let mut info = consumer.info(core, &stream.config.name, is_bound);
         // Clients poll this count after unsubscribing, so exclude requests without interest.
-        core.charge(consumer.waiting.len());
-        let waiting = consumer.waiting.iter();
+        core.charge(consumer.pulls.waiting.len());
+        let waiting = consumer.pulls.waiting.iter();
         info.num_waiting =
             waiting.filter(|pull| pull.has_interest(bus, stream.account, core.now)).count();
         info.cluster = stream.view.cluster_info(core).map(|cluster| consumer.cluster_info(cluster));
@@ -370,7 +375,7 @@ pub(super) fn pause(
     require_level(&mut consumer.config.metadata, u64::from(is_level_1));
     let pause_until = params.pause_until;
     consumer.send_pause_advisory(core, bus, parent, pause_until);
-    let pause_remaining = if paused { pause_until.0 - core.date() } else { 0 };
+    let pause_remaining = nanos(pause_until.0.since(core.date()));
     handle.wake()?;
     handle.save()?;
     json_response(&PauseAdvisory { stream: "", consumer: "", paused, pause_until, pause_remaining })

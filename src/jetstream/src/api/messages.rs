@@ -26,6 +26,7 @@ use crate::stream::get_flow::{Flow, Next};
 use crate::stream::headers::{extend_headers, has_level, line, write_origin_headers};
 use crate::stream::select::{Query, Selected, Selection};
 use crate::streams::Streams;
+use crate::time::stored_at;
 
 /// The body of a get request.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
@@ -166,8 +167,8 @@ impl Stream {
 
     /// The lowest sequence that a request selects.
     fn start_of(&self, params: &GetRequest) -> Result<u64, Pending> {
-        let time = params.start_time.0;
-        if time > 0 { self.messages.first_at(time) } else { Ok(params.seq) }
+        let start = params.start_time;
+        if start != Stamp::default() { self.messages.first_at(start.0) } else { Ok(params.seq) }
     }
 
     /// Whether this is a follower whose partition is between two entries, or lacks messages.
@@ -199,7 +200,7 @@ impl Stream {
         } else if !params.next_by_subj.is_empty() {
             let filters = [params.next_by_subj.as_bytes().into()];
             return messages.next_matching(self.start_of(params)?, &filters);
-        } else if params.start_time.0 > 0 {
+        } else if params.start_time != Stamp::default() {
             messages.next_seq(self.start_of(params)?)?
         } else {
             Some(params.seq)
@@ -418,12 +419,18 @@ impl Stream {
         no_headers: bool,
         progress: Option<(u64, u64)>,
     ) -> Encoded {
-        let Meta { subject, seq, time, .. } = found.stored;
+        let Meta { subject, seq, .. } = found.stored;
         let mut body = Vec::with_capacity(found.body.len() + 256);
         let mut header_len = 0;
         if !no_headers {
             header_len = extend_headers(&mut body, found.headers(), |lines| {
-                write_origin_headers(lines, &self.config.name, subject, *seq, *time);
+                write_origin_headers(
+                    lines,
+                    &self.config.name,
+                    subject,
+                    *seq,
+                    stored_at(found.stored),
+                );
                 if let Some((pending, last_seq)) = progress {
                     line(lines, "Nats-Num-Pending", &pending.to_string());
                     line(lines, "Nats-Last-Sequence", &last_seq.to_string());
@@ -678,7 +685,7 @@ pub(super) fn get(
             seq: meta.seq,
             hdrs: BASE64.encode(headers),
             data: BASE64.encode(found.payload()),
-            time: Stamp(meta.time),
+            time: Stamp(stored_at(&meta)),
         },
     }))
 }

@@ -366,7 +366,7 @@ pub(super) fn complete_purge(
             core.charge(1 + consumer.filters.len());
             let is_covered = !consumer.filters.is_empty()
                 && consumer.filters.iter().all(|own| subject::covers(filter.as_bytes(), own));
-            if is_covered && consumer.is_drained() {
+            if is_covered && consumer.state.is_drained() {
                 consumer.record(core, Change::Purged { first });
             }
         }

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use ringmesh_base::backup::{CONSUMERS, MAGIC, Record, RecordHead, STATE};
+use ringmesh_ring::WallTime;
 use serde::{Deserialize, Serialize};
 
 use crate::consumer::SequencePair;
@@ -75,6 +76,12 @@ pub(crate) struct StoredMessage {
     pub(crate) body: Vec<u8>,
 }
 
+impl StoredMessage {
+    pub(crate) const fn date(&self) -> WallTime {
+        WallTime::from_unix_nanos(self.time)
+    }
+}
+
 /// A consumer's delivery state in a backup.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -116,8 +123,9 @@ pub(crate) struct PendingState {
 impl From<Progress> for ConsumerState {
     fn from(progress: Progress) -> Self {
         let pending = progress.pending.into_iter();
-        let pending =
-            pending.map(|(seq, sequence, timestamp)| (seq, PendingState { sequence, timestamp }));
+        let pending = pending.map(|(seq, sequence, since)| {
+            (seq, PendingState { sequence, timestamp: since.unix_nanos() })
+        });
         // nats-server does not count the first delivery.
         let redelivered =
             progress.deliveries.into_iter().map(|(seq, count)| (seq, count.saturating_sub(1)));
@@ -134,10 +142,9 @@ impl From<ConsumerState> for Progress {
     fn from(state: ConsumerState) -> Self {
         let is_open = |seq: &u64| state.pending.contains_key(seq);
         let exhausted = state.redelivered.keys().copied().filter(|seq| !is_open(seq)).collect();
-        let pending = state
-            .pending
-            .iter()
-            .map(|(seq, pending)| (*seq, pending.sequence.max(1), pending.timestamp));
+        let pending = state.pending.iter().map(|(seq, pending)| {
+            (*seq, pending.sequence.max(1), WallTime::from_unix_nanos(pending.timestamp))
+        });
         let deliveries = state.redelivered.iter();
         Self {
             next: state.delivered.stream_seq.saturating_add(1),
@@ -166,21 +173,21 @@ pub(crate) const SEQUENCE_MAX: u64 = u64::MAX / 2;
 pub(crate) const MESSAGE_TOO_LONG: &str = "a message exceeds the server's max_payload";
 
 /// Writes the magic number and the stream state.
-pub(crate) fn begin(out: &mut Vec<u8>, now: u64, state: &StoredState) {
+pub(crate) fn begin(out: &mut Vec<u8>, date: WallTime, state: &StoredState) {
     out.extend_from_slice(MAGIC);
     let state = serde_json::to_vec(state).unwrap_or_default();
-    Record::document(STATE, now, &state).encode(out);
+    Record::document(STATE, date.unix_nanos(), &state).encode(out);
 }
 
 pub(crate) fn write_consumer(
     out: &mut Vec<u8>,
-    now: u64,
+    date: WallTime,
     name: &str,
     config: ConsumerConfig,
     state: ConsumerState,
 ) {
     let body = serde_json::to_vec(&ConsumerBody { config, state }).unwrap_or_default();
-    Record::document(&format!("{CONSUMERS}{name}"), now, &body).encode(out);
+    Record::document(&format!("{CONSUMERS}{name}"), date.unix_nanos(), &body).encode(out);
 }
 
 /// Reads the next entry, and how many bytes it takes; `None` while it is incomplete.
@@ -243,8 +250,8 @@ mod tests {
         let mut progress = ConsumerState::default();
         progress.pending.insert(7, PendingState { sequence: 2, timestamp: 5 });
         let mut out = Vec::new();
-        begin(&mut out, 1, &state);
-        write_consumer(&mut out, 1, "C", config.clone(), progress.clone());
+        begin(&mut out, WallTime::UNIX_EPOCH, &state);
+        write_consumer(&mut out, WallTime::UNIX_EPOCH, "C", config.clone(), progress.clone());
         let headers = b"NATS/1.0\r\nA: b\r\n\r\n";
         Record { name: b"a.b", time: 300, seq: 7, headers, payload: b"hello" }.encode(&mut out);
         Record::END.encode(&mut out);

@@ -142,7 +142,7 @@ impl LegacyArchive {
             }
             File::Stream => {
                 let Created { name, created } = serde_json::from_slice(body).map_err(bad)?;
-                Some(Entry::Created { name, created: created.0 })
+                Some(Entry::Created { name, created: created.0.unix_nanos() })
             }
             File::Consumer => {
                 let meta: Created = serde_json::from_slice(body).map_err(bad)?;
@@ -152,7 +152,7 @@ impl LegacyArchive {
                     fields.retain(|name, value| is_config(name) && !value.is_null());
                 }
                 let config = serde_json::from_value(value).map_err(bad)?;
-                self.consumer = Some((meta.created.0, config));
+                self.consumer = Some((meta.created.0.unix_nanos(), config));
                 None
             }
             File::Progress(name) => {

@@ -6,9 +6,12 @@
 //! A backup is untrusted input: its messages and consumers pass the same limits as new ones. Each
 //! turn does a bounded amount of work, and unacknowledged chunks are limited in number and size.
 
+use std::time::Duration;
+
 use ringmesh_auth::permissions::Principal;
 use ringmesh_base::ids::{AccountId, SubscriptionId};
 use ringmesh_base::subject::Subject;
+use ringmesh_ring::{Time, WallTime};
 use ringmesh_routing::router::Delivered;
 use serde::{Deserialize, Serialize};
 
@@ -37,10 +40,10 @@ use crate::quotas::{Permit, Resource, metadata_size};
 use crate::stream::Stream;
 use crate::stream::headers::{PublishHeaders, Ttl, ttl};
 use crate::stream::log::MessageLog;
-use crate::stream::messages::{Incoming, NEVER, message_size};
+use crate::stream::messages::{Expires, Incoming, message_size};
 use crate::stream::publish::{Appender, HEADERS_MAX};
 use crate::streams::Streams;
-use crate::time::SECOND;
+use crate::time::span;
 
 /// A restore in progress.
 pub(crate) struct Restore {
@@ -71,8 +74,8 @@ pub(crate) struct Restore {
     /// The end of the backup was read.
     is_read: bool,
     bytes: u64,
-    started: u64,
-    last_activity: u64,
+    started: WallTime,
+    last_activity: Time,
 }
 
 #[derive(Default, Deserialize)]
@@ -104,9 +107,9 @@ struct RestoreAdvisory<'a> {
 }
 
 /// The timeout for the client's next chunk.
-const CHUNK_TIMEOUT: u64 = 5 * SECOND;
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(5);
 /// The retry interval while the disk is busy.
-const RETRY_INTERVAL: u64 = SECOND / 200;
+const RETRY_INTERVAL: Duration = Duration::from_millis(5);
 /// The limit on buffered compressed bytes.
 const WAITING_MAX: usize = 16 << 20;
 /// Chunks that may wait for their responses.
@@ -250,7 +253,7 @@ impl Streams {
         let read = restore.read(&mut self.core, stream);
         let result = match read {
             Ok(Pause::Turn) => return Step::More,
-            Ok(Pause::Disk) => return Step::Blocked(now + RETRY_INTERVAL),
+            Ok(Pause::Disk) => return Step::Blocked(Some(now + RETRY_INTERVAL)),
             Ok(Pause::Input) if restore.is_sent && restore.is_read => Ok(()),
             Ok(Pause::Input) if restore.is_sent => Err(failed("EOF")),
             Ok(Pause::Input) if restore.last_activity + CHUNK_TIMEOUT <= now => {
@@ -260,7 +263,7 @@ impl Streams {
                 for reply in restore.replies.drain(..) {
                     bus.signal(restore.account, &reply);
                 }
-                return Step::Blocked(restore.last_activity + CHUNK_TIMEOUT);
+                return Step::Blocked(Some(restore.last_activity + CHUNK_TIMEOUT));
             }
             Err(error) => Err(error),
         };
@@ -350,7 +353,8 @@ impl Restore {
                 let Some(consumer) = consumer else { return Ok(Pause::Input) };
                 self.reconciled += 1;
                 work += consumer.permit.amount()
-                    + MESSAGE_OVERHEAD * (consumer.pending.len() + consumer.deliveries.len());
+                    + MESSAGE_OVERHEAD
+                        * (consumer.state.pending_count() + consumer.state.redelivered_count());
                 consumer.log_state(core);
                 stream.runner().reconcile(core, self.reconciled - 1);
             } else {
@@ -389,7 +393,7 @@ impl Restore {
                 return Err(failed("stream names do not match"));
             }
             Entry::Created { created, .. } => {
-                stream.log.created = created;
+                stream.log.created = WallTime::from_unix_nanos(created);
                 stream.messages.skip_to(self.state.first_seq.saturating_sub(1));
             }
             Entry::Consumer(consumer) => {
@@ -422,15 +426,15 @@ fn stored_size(log: &MessageLog, message: &StoredMessage) -> u64 {
     message_size(log.config.storage, subject.len(), *header_len as usize, body.len() - 2)
 }
 
-/// When the TTL in these headers expires: 0 without one, or [`NEVER`].
-fn restored_expiry(log: &MessageLog, headers: &PublishHeaders<'_>, time: u64) -> u64 {
+/// When a message with these headers expires. An invalid TTL counts as none.
+fn restored_expiry(log: &MessageLog, headers: &PublishHeaders<'_>, time: WallTime) -> Expires {
     if !log.config.allow_msg_ttl {
-        return 0;
+        return Expires::ByAge;
     }
     match headers.ttl.map(ttl) {
-        Some(Ok(Ttl::Nanos(nanos))) => time.saturating_add(nanos),
-        Some(Ok(Ttl::Never)) => NEVER,
-        Some(Err(_)) | None => 0,
+        Some(Ok(Ttl::After(ttl))) => Expires::after(time, ttl),
+        Some(Ok(Ttl::Never)) => Expires::Never,
+        Some(Err(_)) | None => Expires::ByAge,
     }
 }
 
@@ -442,7 +446,8 @@ fn restore_message(
     source_bytes: &mut usize,
 ) -> Result<(), ApiError> {
     let headers = PublishHeaders::of(&message.body[..message.header_len as usize]);
-    if (1..=core.date()).contains(&restored_expiry(target.log(), &headers, message.time))
+    if let Expires::At(date) = restored_expiry(target.log(), &headers, message.date())
+        && date <= core.date()
         && message.seq > target.log().messages.last_seq()
     {
         target.log().messages.skip_to(message.seq);
@@ -459,7 +464,7 @@ pub(crate) fn check_restored(
     message: &StoredMessage,
     source_bytes: &mut usize,
 ) -> Result<(), ApiError> {
-    let StoredMessage { seq, time, ref subject, header_len, ref body } = *message;
+    let StoredMessage { seq, ref subject, header_len, ref body, .. } = *message;
     // A stored subject may contain wildcards.
     Subject::parse(subject).map_err(|error| failed(format!("subject of message {seq} {error}")))?;
     if seq <= target.log().messages.last_seq() {
@@ -469,7 +474,12 @@ pub(crate) fn check_restored(
     if target.log().config.allow_msg_schedules
         && headers.schedule.is_some_and(|pattern| !pattern.is_empty())
     {
-        target.contents.schedules.check(target.log(), &headers, subject, time.min(core.date()))?;
+        target.contents.schedules.check(
+            target.log(),
+            &headers,
+            subject,
+            message.date().min(core.date()),
+        )?;
     }
     if let Some((key, progress)) = headers.source.and_then(read_header) {
         let before = target
@@ -493,12 +503,13 @@ pub(crate) fn store_restored(
     message: StoredMessage,
 ) -> Result<(), ApiError> {
     let bytes = stored_size(target.log(), &message);
-    let StoredMessage { seq, time, subject, header_len, body } = message;
+    let time = message.date();
+    let StoredMessage { seq, subject, header_len, body, .. } = message;
     let headers = PublishHeaders::of(&body[..header_len as usize]);
     let expires = restored_expiry(target.log(), &headers, time);
     let id = headers.msg_id.unwrap_or_default();
-    let window = target.log().config.duplicate_window.unsigned_abs();
-    let tracks_id = !id.is_empty() && window > 0 && time.saturating_add(window) > core.date();
+    let window = span(target.log().config.duplicate_window);
+    let tracks_id = !id.is_empty() && !window.is_zero() && time + window > core.date();
     let mut admission = target
         .log()
         .admit(core, Demand { bytes, ids: usize::from(tracks_id) })
@@ -548,9 +559,9 @@ impl Consumers {
         let creator = if is_full { Principal::User } else { Principal::Source };
         let slot = self.add(core, log, &name, config, creator).map_err(rejected)?;
         let consumer = &mut self[slot];
-        consumer.restore_backup(Progress::from(state), core.clocks());
+        consumer.state.restore_backup(Progress::from(state), core.clocks());
         if created > 0 {
-            consumer.created = created;
+            consumer.created = WallTime::from_unix_nanos(created);
         }
         Ok(())
     }

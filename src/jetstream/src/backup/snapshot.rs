@@ -5,10 +5,12 @@
 //! The client's window bounds the unacknowledged chunks.
 
 use std::rc::Rc;
+use std::time::Duration;
 
 use ringmesh_base::backup::Record;
 use ringmesh_base::ids::{AccountId, SubscriptionId};
 use ringmesh_base::subject;
+use ringmesh_ring::Time;
 use ringmesh_routing::router::Delivered;
 use ringmesh_transport::Level;
 use ringmesh_transport::s2::Encoder;
@@ -32,8 +34,6 @@ use crate::stream::Stream;
 use crate::stream::bodies::{LoadedMessage, Reader, Wait};
 use crate::stream::config::StreamConfig;
 use crate::streams::Streams;
-use crate::time::SECOND;
-use crate::time::date_at;
 
 /// A snapshot in progress.
 pub(crate) struct Snapshot {
@@ -72,9 +72,9 @@ pub(crate) struct Snapshot {
     uncompressed: Vec<u8>,
     /// Compressed bytes that were not sent yet.
     compressed: Vec<u8>,
-    started: u64,
+    started: Time,
     /// When a chunk was last sent or acknowledged.
-    last_activity: u64,
+    last_activity: Time,
 }
 
 #[derive(Default, Deserialize)]
@@ -115,12 +115,12 @@ pub(crate) struct CompletedAdvisory<'a> {
 }
 
 /// How long a client may take to subscribe, and to acknowledge a chunk.
-const INTEREST_TIMEOUT: u64 = 2 * SECOND;
-const ACK_TIMEOUT: u64 = 5 * SECOND;
+const INTEREST_TIMEOUT: Duration = Duration::from_secs(2);
+const ACK_TIMEOUT: Duration = Duration::from_secs(5);
 /// The polling interval while the deliver subject has no interest.
-const INTEREST_POLL_INTERVAL: u64 = SECOND / 20;
+const INTEREST_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The backoff after sending to a slow subscriber.
-const SLOW_BACKOFF: u64 = SECOND / 500;
+const SLOW_BACKOFF: Duration = Duration::from_millis(2);
 const CHUNK_DEFAULT: i64 = 128 << 10;
 const WINDOW_DEFAULT: i64 = 8 << 20;
 
@@ -276,13 +276,13 @@ impl Snapshot {
         let visible = if has_responded { stream.visible(0, self.ticket) } else { None };
         let Some(visible) = visible else {
             stream.log.park(core, Wait::Commit, Reader::Job(Job::Snapshot(self.slot)));
-            return Ok(Step::Blocked(u64::MAX));
+            return Ok(Step::Blocked(None));
         };
         // A client's wildcard inbox subscription matches before it has subscribed for the chunks.
         if !bus.has_literal_interest(self.account, &self.deliver, None) {
             let is_late = self.sent > 0 || core.now >= self.started + INTEREST_TIMEOUT;
             let next = core.now + INTEREST_POLL_INTERVAL;
-            return if is_late { Err("408 No Interest") } else { Ok(Step::Blocked(next)) };
+            return if is_late { Err("408 No Interest") } else { Ok(Step::Blocked(Some(next))) };
         }
         if self.compressed.len() < self.chunk && !self.is_encoded {
             self.read(core, stream)?;
@@ -301,17 +301,21 @@ impl Snapshot {
                 Outgoing { to, reply: Some(reply.as_bytes()), header_len: 0, body: &body };
             if bus.send_visible(visible, message) == PublishOutcome::Slow {
                 self.compressed.drain(..used);
-                return Ok(Step::Blocked(core.now + SLOW_BACKOFF));
+                return Ok(Step::Blocked(Some(core.now + SLOW_BACKOFF)));
             }
         }
         self.compressed.drain(..used);
         if self.compressed.len() >= self.chunk && self.credits == 0 {
             let until = self.last_activity + ACK_TIMEOUT;
             let is_late = until <= core.now;
-            return if is_late { Err("408 No Flow Response") } else { Ok(Step::Blocked(until)) };
+            return if is_late {
+                Err("408 No Flow Response")
+            } else {
+                Ok(Step::Blocked(Some(until)))
+            };
         }
         if self.is_blocked && self.compressed.len() < self.chunk {
-            return Ok(Step::Blocked(u64::MAX));
+            return Ok(Step::Blocked(None));
         }
         if !self.is_encoded || self.compressed.len() >= self.chunk {
             return Ok(Step::More);
@@ -388,7 +392,7 @@ impl Snapshot {
         let error = status.split_once(' ').map_or("", |(_, text)| text);
         let completed = CompletedAdvisory {
             stream: &self.name,
-            start: Stamp(date_at(core.clocks(), self.started)),
+            start: Stamp(core.clocks().wall_at(self.started)),
             end: Stamp(core.date()),
             bytes: None,
             client: &self.client,
@@ -415,7 +419,7 @@ fn stored_consumers(
         (
             Rc::clone(&consumer.name),
             (*consumer.config).clone(),
-            ConsumerState::from(consumer.backup_progress(core.clocks())),
+            ConsumerState::from(consumer.state.backup_progress(core.clocks())),
         )
     });
     stored.collect()

@@ -151,7 +151,11 @@ mod tests {
     #[test]
     fn chunk_boundaries_do_not_matter() {
         let mut uncompressed = Vec::new();
-        archive::begin(&mut uncompressed, 1, &StoredState::default());
+        archive::begin(
+            &mut uncompressed,
+            ringmesh_ring::WallTime::UNIX_EPOCH,
+            &StoredState::default(),
+        );
         for seq in 1..200 {
             Record { name: b"a.b", time: 5, seq, headers: b"", payload: &[b'x'; 1000] }
                 .encode(&mut uncompressed);

@@ -1,8 +1,10 @@
 //! Consumer acknowledgements: ACK, NAK, in-progress, TERM and NXT.
 
 use std::borrow::Cow;
+use std::time::Duration;
 
 use ringmesh_base::ids::AccountId;
+use ringmesh_ring::WallTime;
 use ringmesh_routing::router::Delivered;
 
 use super::config::AckPolicy;
@@ -13,7 +15,7 @@ use crate::bus::Destination;
 use crate::core::{Core, MESSAGE_VISITS};
 use crate::operation::GatedBus;
 use crate::stream::log::MessageLog;
-use crate::time::duration;
+use crate::time::{duration, nanos};
 
 /// Advisories about removed messages that a consumer sends before yielding.
 const ADVISORIES_PER_TURN: usize = 1024;
@@ -69,8 +71,8 @@ enum AckKind<'a> {
     Ack,
     /// `+NXT`: an ACK followed by a pull request.
     Next(&'a [u8]),
-    /// `-NAK`: redeliver after this many nanoseconds.
-    Nak(u64),
+    /// `-NAK`: redeliver after this delay.
+    Nak(Duration),
     /// `+WPI`: restart the ack wait.
     InProgress,
     /// `-GONE`: the recipient has [disconnected](super::disconnect).
@@ -102,15 +104,16 @@ impl<'a> AckKind<'a> {
 }
 
 /// Parses a NAK delay: `{"delay":nanoseconds}` or a duration.
-fn delay(text: &[u8]) -> u64 {
+fn delay(text: &[u8]) -> Duration {
     #[derive(serde::Deserialize)]
     struct Delay {
         delay: u64,
     }
     if text.starts_with(b"{") {
-        return serde_json::from_slice(text).map_or(0, |Delay { delay }| delay);
+        return serde_json::from_slice(text)
+            .map_or(Duration::ZERO, |Delay { delay }| Duration::from_nanos(delay));
     }
-    std::str::from_utf8(text).ok().and_then(duration).unwrap_or(0)
+    std::str::from_utf8(text).ok().and_then(duration).unwrap_or_default()
 }
 
 /// What an acknowledgement leaves for the stream to do.
@@ -161,16 +164,17 @@ impl Consumer {
         let kind = AckKind::of(&message.body[message.header_len as usize..message.body.len() - 2]);
         // A crash may have undone the record of its delivery. The message will be delivered again,
         // so the client must not get a confirmation.
-        let is_unknown = seq > self.delivered.stream_seq || self.may_be_skipped(&log.messages, seq);
+        let is_unknown =
+            seq > self.state.delivered.stream_seq || self.may_be_skipped(&log.messages, seq);
         if is_unknown && matches!(kind, AckKind::Ack | AckKind::Next(_) | AckKind::Term(_)) {
             return None;
         }
         self.active_at = core.now;
-        let is_pending = |this: &Self| this.pending.contains_key(&seq) && !this.has_failed(seq);
+        let is_pending = |this: &Self| this.state.is_pending(seq) && !this.state.has_failed(seq);
         let is_last =
-            || self.pending.contains_key(&seq) && self.delivery_count(seq) == ack.deliveries;
+            || self.state.is_pending(seq) && self.state.delivery_count(seq) == ack.deliveries;
         let redelivered_up_to =
-            (message.reply.is_some() && !is_last()).then_some(self.delivered.consumer_seq);
+            (message.reply.is_some() && !is_last()).then_some(self.state.delivered.consumer_seq);
         let parent = log.stream_ref();
         let (mut acked, at) = (Vec::new(), core.date());
         match kind {
@@ -188,14 +192,14 @@ impl Consumer {
             }
             AckKind::Term(reason) => {
                 if !self.fail_on_term(core, seq, reason) {
-                    acked = self.acknowledge(core, seq, self.ack_floor.last_active.0);
+                    acked = self.acknowledge(core, seq, self.state.ack_floor.last_active.0);
                 }
                 let reason = String::from_utf8_lossy(reason);
                 self.send_ack_advisory(core, bus, parent, ack, Some(&reason));
             }
             AckKind::Nak(_) | AckKind::InProgress | AckKind::Unknown => {}
         }
-        if self.has_demand() || self.has_own_work(core.now) {
+        if self.has_demand() || self.state.has_own_work(core.now) {
             self.wake(core, log.slot);
         }
         self.arm(core, log.slot);
@@ -205,12 +209,12 @@ impl Consumer {
     }
 
     /// Applies an ACK or a TERM. Returns the messages that it covers.
-    fn acknowledge(&mut self, core: &mut Core, seq: u64, at: u64) -> Vec<u64> {
+    fn acknowledge(&mut self, core: &mut Core, seq: u64, at: WallTime) -> Vec<u64> {
         if self.config.ack_policy != AckPolicy::All {
             self.record(core, Change::Acked { seq, at });
             return vec![seq];
         }
-        let acked = self.unacked_up_to(seq);
+        let acked = self.state.unacked_up_to(seq);
         self.record(core, Change::AckedUpTo { seq, at });
         acked
     }
@@ -218,8 +222,9 @@ impl Consumer {
     /// Queues an advisory if a message that is about to be removed is unacknowledged. Returns
     /// whether it is.
     pub(crate) fn note_terminated(&mut self, stream_seq: u64) -> bool {
-        let Some(pending) = self.pending.get(&stream_seq) else { return false };
-        let (deliveries, consumer_seq) = (self.delivery_count(stream_seq), pending.consumer_seq);
+        let Some(pending) = self.state.pending(stream_seq) else { return false };
+        let (deliveries, consumer_seq) =
+            (self.state.delivery_count(stream_seq), pending.consumer_seq);
         self.terminated.push(Terminated { deliveries, stream_seq, consumer_seq });
         true
     }
@@ -287,7 +292,7 @@ impl Consumer {
         if percent == 0 {
             return;
         }
-        let Some(pending) = self.pending.get(&ack.stream_seq) else {
+        let Some(pending) = self.state.pending(ack.stream_seq) else {
             return;
         };
         if core.random.u32(..100) >= percent {
@@ -298,7 +303,7 @@ impl Consumer {
             consumer: &self.name,
             consumer_seq: ack.consumer_seq,
             stream_seq: ack.stream_seq,
-            ack_time: core.now.saturating_sub(pending.since),
+            ack_time: nanos(core.now - pending.since),
             deliveries: ack.deliveries,
             reason: "",
         };
@@ -331,9 +336,9 @@ mod tests {
     #[test]
     fn ack_payloads_are_parsed() {
         assert_eq!(AckKind::of(b""), AckKind::Ack);
-        assert_eq!(AckKind::of(b"-NAK {\"delay\":5}"), AckKind::Nak(5));
-        assert_eq!(AckKind::of(b"-NAK 5s"), AckKind::Nak(5_000_000_000));
-        assert_eq!(AckKind::of(b"-NAK soon"), AckKind::Nak(0));
+        assert_eq!(AckKind::of(b"-NAK {\"delay\":5}"), AckKind::Nak(Duration::from_nanos(5)));
+        assert_eq!(AckKind::of(b"-NAK 5s"), AckKind::Nak(Duration::from_secs(5)));
+        assert_eq!(AckKind::of(b"-NAK soon"), AckKind::Nak(Duration::ZERO));
         assert_eq!(AckKind::of(b"+TERM no use"), AckKind::Term(b"no use"));
         assert_eq!(AckKind::of(b"+NXT 5"), AckKind::Next(b" 5"));
         assert_eq!(AckKind::of(b"hello"), AckKind::Unknown);

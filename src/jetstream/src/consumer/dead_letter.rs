@@ -17,42 +17,43 @@
 //!   ([`Namespace::DeadLetterAck`]). That authenticates both the PubAck and the copy.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use ringmesh_auth::permissions::Principal;
 use ringmesh_auth::permissions::namespace::Namespace;
+use ringmesh_base::ids::AccountId;
 use ringmesh_base::report::DeadLetterMetrics;
 use ringmesh_proto::headers;
+use ringmesh_ring::{Time, WallTime};
 use ringmesh_routing::router::Delivered;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
 use super::Consumer;
 use super::state::{Change, Progress};
 use super::table::Consumers;
 use crate::bus::{Destination, Subscription};
 use crate::core::{Core, MESSAGE_VISITS};
-use crate::error::{
-    ApiError, BAD_SUBJECT_PREFIX, HEADERS_TOO_LARGE, MESSAGE_TOO_LARGE, RECORD_TOO_LARGE,
-};
+use crate::error::{ApiError, Cause, HEADERS_TOO_LARGE, MESSAGE_TOO_LARGE};
 use crate::operation::GatedBus;
 use crate::outbox::Outgoing;
 use crate::quotas::{Permit, Resource};
 use crate::stream::bodies::{LoadedMessage, Wait};
 use crate::stream::headers::{extend_headers, line, number};
 use crate::stream::log::MessageLog;
-use crate::time::SECOND;
+use crate::time::unix_nanos;
 
 /// The most copies of one consumer that may await their PubAck, and their total size in bytes. The
 /// last copy may take the total above that size.
 const IN_FLIGHT_MAX: usize = 64;
 const IN_FLIGHT_BYTES_MAX: usize = 8 << 20;
-/// The nanoseconds from the first attempt to the second. They double up to the maximum.
-const RETRY_MIN: u64 = SECOND;
-const RETRY_MAX: u64 = 30 * SECOND;
+/// The time from the first attempt to the second. It doubles up to the maximum.
+const RETRY_MIN: Duration = Duration::from_secs(1);
+const RETRY_MAX: Duration = Duration::from_secs(30);
 /// The attempts after which an unanswered copy that exceeds `max_payload` counts as too large. Such
 /// a copy reaches any stream of the cluster, but a leaf node connection drops it without an error.
 const OVERSIZED_ATTEMPTS: u32 = 3;
 /// The shortest time between two warnings of one kind about one consumer.
-const WARNING_INTERVAL: u64 = 60 * SECOND;
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// A message that is the result of this many copies is not copied again, which ends cycles.
 const HOPS_MAX: u64 = 8;
 /// The bytes that are kept of the text of a TERM, or of an error.
@@ -63,11 +64,11 @@ const HOPS: &str = "Ringmesh-Dead-Hops";
 const REPLY_PREFIX: &str = "$JS.DEAD.";
 
 /// The persistent record of a failed message.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Failure {
-    /// The date of the failure, in Unix nanoseconds. It distinguishes the failures of a message
-    /// that is redriven.
-    pub(crate) at: u64,
+    /// The date of the failure. It distinguishes the failures of a message that is redriven.
+    #[serde(with = "unix_nanos")]
+    pub(crate) at: WallTime,
     /// The text of the TERM; `None` if the message has reached `max_deliver`.
     pub(crate) term: Option<Box<str>>,
 }
@@ -83,8 +84,8 @@ impl Failure {
 struct Letter {
     failure: Failure,
     attempts: u32,
-    /// The monotonic time of the next attempt, at which an attempt in flight also times out.
-    due: u64,
+    /// The time of the next attempt, at which an attempt in flight also times out.
+    due: Time,
     /// Whether an attempt has failed, so that the letter counts in the `blocked` metric.
     is_blocked: bool,
 }
@@ -94,7 +95,7 @@ struct Letter {
 pub(super) struct DeadLetters {
     letters: BTreeMap<u64, Letter>,
     /// The due time and sequence of each message that waits for its next attempt.
-    queue: BTreeSet<(u64, u64)>,
+    queue: BTreeSet<(Time, u64)>,
     /// The size of each copy that awaits its PubAck, by sequence.
     in_flight: BTreeMap<u64, usize>,
     /// The unguessable beginning of reply subjects, while the consumer is subscribed to them.
@@ -110,13 +111,13 @@ pub(super) struct DeadLetters {
 /// A log message whose rate is limited.
 #[derive(Debug, Default)]
 struct Warning {
-    raised_at: Option<u64>,
+    raised_at: Option<Time>,
     /// The text, until it is logged.
     text: Option<String>,
 }
 
 impl Warning {
-    fn raise(&mut self, seq: u64, problem: &str, now: u64) {
+    fn raise(&mut self, seq: u64, problem: &str, now: Time) {
         if self.raised_at.is_none_or(|at| at + WARNING_INTERVAL <= now) {
             self.raised_at = Some(now);
             self.text = Some(format!("message {seq}: {problem}"));
@@ -125,7 +126,7 @@ impl Warning {
 }
 
 impl DeadLetters {
-    fn new(account: &Permit) -> Self {
+    pub(super) fn new(account: &Permit) -> Self {
         Self {
             letters: BTreeMap::new(),
             queue: BTreeSet::new(),
@@ -141,8 +142,9 @@ impl DeadLetters {
     pub(super) fn insert(&mut self, seq: u64, failure: Failure) {
         self.remove(seq);
         self.permit.resize(self.permit.amount() + failure.memory_size());
-        self.letters.insert(seq, Letter { failure, attempts: 0, due: 0, is_blocked: false });
-        self.queue.insert((0, seq));
+        self.letters
+            .insert(seq, Letter { failure, attempts: 0, due: Time::ZERO, is_blocked: false });
+        self.queue.insert((Time::ZERO, seq));
     }
 
     pub(super) fn remove(&mut self, seq: u64) {
@@ -159,6 +161,10 @@ impl DeadLetters {
         }
     }
 
+    pub(super) fn contains(&self, seq: u64) -> bool {
+        self.letters.contains_key(&seq)
+    }
+
     pub(super) fn len(&self) -> usize {
         self.letters.len()
     }
@@ -171,15 +177,15 @@ impl DeadLetters {
     /// Makes every attempt due, because the prefix has changed or the replies were not received.
     pub(super) fn retry_all(&mut self) {
         self.in_flight.clear();
-        self.queue = self.letters.keys().map(|seq| (0, *seq)).collect();
+        self.queue = self.letters.keys().map(|seq| (Time::ZERO, *seq)).collect();
         for letter in self.letters.values_mut() {
             letter.attempts = 0;
-            letter.due = 0;
+            letter.due = Time::ZERO;
         }
     }
 
     /// The message whose copy is to be sent now.
-    pub(super) fn next_due(&self, now: u64) -> Option<u64> {
+    pub(super) fn next_due(&self, now: Time) -> Option<u64> {
         let (_, seq) = self.queue.first().filter(|(due, _)| *due <= now)?;
         let has_room = self.in_flight.len() < IN_FLIGHT_MAX
             && self.in_flight.values().sum::<usize>() < IN_FLIGHT_BYTES_MAX;
@@ -188,22 +194,22 @@ impl DeadLetters {
 
     /// When a copy times out or is retried next. An attempt that is already due has no deadline:
     /// it waits for room, a commit or a read, which wakes the consumer.
-    pub(super) fn next_deadline(&self, now: u64) -> Option<u64> {
+    pub(super) fn next_deadline(&self, now: Time) -> Option<Time> {
         let timeouts = self.in_flight.keys().map(|seq| self.letters[seq].due);
         timeouts.chain(self.queue.first().map(|(due, _)| *due)).filter(|due| *due > now).min()
     }
 
     /// Starts an attempt with a copy of `size` bytes.
-    fn start(&mut self, seq: u64, size: usize, now: u64) {
+    fn start(&mut self, seq: u64, size: usize, now: Time) {
         let letter = self.letters.get_mut(&seq).expect("a queued message has failed");
         self.queue.remove(&(letter.due, seq));
-        letter.due = now + (RETRY_MIN << letter.attempts.min(8)).min(RETRY_MAX);
+        letter.due = now + (RETRY_MIN * (1 << letter.attempts.min(8))).min(RETRY_MAX);
         letter.attempts = letter.attempts.saturating_add(1);
         self.in_flight.insert(seq, size);
     }
 
     /// Ends the attempt for `seq`, if one is in flight, and queues the next.
-    fn fail(&mut self, seq: u64, problem: &str, now: u64) {
+    fn fail(&mut self, seq: u64, problem: &str, now: Time) {
         if self.in_flight.remove(&seq).is_none() {
             return;
         }
@@ -214,7 +220,7 @@ impl DeadLetters {
     }
 
     /// A message whose copy exceeds `max_payload`, and whose last attempt has had no reply in time.
-    fn next_oversized(&self, max_payload: u32, now: u64) -> Option<u64> {
+    fn next_oversized(&self, max_payload: u32, now: Time) -> Option<u64> {
         self.in_flight.iter().find_map(|(seq, size)| {
             let Letter { attempts, due, .. } = self.letters[seq];
             (*size > max_payload as usize && attempts >= OVERSIZED_ATTEMPTS && due <= now)
@@ -223,7 +229,7 @@ impl DeadLetters {
     }
 
     /// Ends the attempts that have had no reply in time.
-    fn expire(&mut self, now: u64) {
+    fn expire(&mut self, now: Time) {
         let late = self.in_flight.keys().filter(|seq| self.letters[*seq].due <= now);
         for seq in late.copied().collect::<Vec<_>>() {
             self.fail(seq, "no stream has confirmed its copy", now);
@@ -238,7 +244,7 @@ pub(crate) struct ReplySubject {
     pub(crate) stream: u32,
     consumer: u32,
     seq: u64,
-    at: u64,
+    at: WallTime,
 }
 
 impl ReplySubject {
@@ -249,7 +255,7 @@ impl ReplySubject {
             stream: tokens.next()?.parse().ok()?,
             consumer: tokens.next()?.parse().ok()?,
             seq: tokens.next()?.parse().ok()?,
-            at: tokens.next()?.parse().ok()?,
+            at: WallTime::from_unix_nanos(tokens.next()?.parse().ok()?),
         })
     }
 }
@@ -275,15 +281,25 @@ enum Refusal {
 
 impl From<ApiError> for Refusal {
     fn from(error: ApiError) -> Self {
-        // The record size and subject length errors share their codes with unrelated errors, so
-        // on the wire only their text tells them apart.
-        let is_about_size = [MESSAGE_TOO_LARGE.err_code, HEADERS_TOO_LARGE.err_code]
-            .contains(&error.err_code)
-            || error.description == RECORD_TOO_LARGE
-            || error.description.starts_with(BAD_SUBJECT_PREFIX);
+        let is_about_size =
+            [MESSAGE_TOO_LARGE.err_code, HEADERS_TOO_LARGE.err_code].contains(&error.err_code);
         let problem = printable(error.description.as_bytes());
         if is_about_size { Self::Size(problem) } else { Self::Stream(problem) }
     }
+}
+
+/// Adapts the error for a publish with the reply subject `reply`, if that publish is a copy.
+///
+/// Its consumer has to tell a copy that can never be stored from a stream that is unwell. Two
+/// errors about the size of a message share their codes with unrelated ones, so for this reader
+/// they get the code of [`MESSAGE_TOO_LARGE`].
+pub(crate) fn recode(mut error: ApiError, account: AccountId, reply: &[u8]) -> ApiError {
+    if matches!(error.cause(), Some(Cause::RecordTooLarge | Cause::InvalidSubject(_)))
+        && Namespace::of(account, reply) == Namespace::DeadLetterAck
+    {
+        error.err_code = MESSAGE_TOO_LARGE.err_code;
+    }
+    error
 }
 
 /// Removes `Ringmesh-Dead-Hops` from a message that a stream receives, unless it is a copy.
@@ -330,7 +346,11 @@ fn encode_copy(message: LoadedMessage<'_>, origin: &Origin<'_>) -> (u32, Vec<u8>
     };
     let mut body = Vec::with_capacity(message.body.len() + 512);
     let header_len = extend_headers(&mut body, b"", |lines| {
-        line(lines, "Nats-Msg-Id", &format!("{stream}.{consumer}.{seq}.{}", failure.at));
+        line(
+            lines,
+            "Nats-Msg-Id",
+            &format!("{stream}.{consumer}.{seq}.{}", failure.at.unix_nanos()),
+        );
         line(lines, "Ringmesh-Dead-Stream", stream);
         line(lines, "Ringmesh-Dead-Consumer", consumer);
         line(lines, "Ringmesh-Dead-Sequence", &seq.to_string());
@@ -358,34 +378,25 @@ fn encode_copy(message: LoadedMessage<'_>, origin: &Origin<'_>) -> (u32, Vec<u8>
 }
 
 impl Consumer {
-    pub(super) fn dead_letters_mut(&mut self) -> &mut DeadLetters {
-        self.dead_letters.get_or_insert_with(|| Box::new(DeadLetters::new(&self.permit)))
-    }
-
-    /// Whether a message has failed, and waits until its copy is stored.
-    pub(super) fn has_failed(&self, seq: u64) -> bool {
-        self.dead_letters.as_ref().is_some_and(|dead| dead.letters.contains_key(&seq))
-    }
-
     /// `None` unless the consumer has the option.
     pub(crate) fn dead_letter_metrics(&self) -> Option<DeadLetterMetrics> {
         self.options.dead_letter.as_ref()?;
-        Some(self.dead_letters.as_ref().map(|dead| dead.metrics).unwrap_or_default())
+        Some(self.state.dead_letters.as_ref().map(|dead| dead.metrics).unwrap_or_default())
     }
 
     /// Records the TERM of a message as a failure. Returns false if the message gets no copy, in
     /// which case the TERM acknowledges it.
     pub(super) fn fail_on_term(&mut self, core: &mut Core, seq: u64, text: &[u8]) -> bool {
-        if self.has_failed(seq) {
+        if self.state.has_failed(seq) {
             // The first record stays, because the id of the copy depends on it.
             return true;
         }
-        let is_unacked = self.pending.contains_key(&seq) || self.exhausted.contains(&seq);
+        let is_unacked = self.state.is_unacked(seq);
         if self.options.dead_letter.is_none() || !is_unacked {
             return false;
         }
         let mut text = printable(text);
-        let permit = &self.dead_letters_mut().permit;
+        let permit = &self.state.dead_letters_mut().permit;
         if !permit.allows(permit.amount() + FAILURE_BYTES + text.len()) {
             // The account's quota is spent. The failure must be recorded, so only its text is lost.
             text.clear();
@@ -396,7 +407,7 @@ impl Consumer {
 
     /// Gives up on a copy that is too large. Even after a TERM, the original is not acknowledged.
     fn set_aside(&mut self, core: &mut Core, seq: u64, problem: &str) {
-        let dead = self.dead_letters_mut();
+        let dead = self.state.dead_letters_mut();
         dead.metrics.oversized += 1;
         dead.oversized.raise(seq, problem, core.now);
         self.record(core, Change::Exhausted { seq });
@@ -404,14 +415,12 @@ impl Consumer {
 
     /// Notes that the consumer's subscriptions were removed.
     pub(crate) fn close_dead_letters(&mut self) {
-        if let Some(dead) = &mut self.dead_letters {
+        if let Some(dead) = &mut self.state.dead_letters {
             dead.inbox = None;
             dead.retry_all();
         }
     }
-}
 
-impl Consumer {
     /// Subscribes to the PubAcks of copies, if the consumer has the option or has had failures.
     /// Subscribing before the first failure gives the interest time to spread.
     pub(crate) fn open_dead_letters(
@@ -420,10 +429,10 @@ impl Consumer {
         bus: &mut GatedBus<'_>,
         log: &MessageLog,
     ) {
-        if self.options.dead_letter.is_none() && self.dead_letters.is_none() {
+        if self.options.dead_letter.is_none() && self.state.dead_letters.is_none() {
             return;
         }
-        if self.dead_letters_mut().inbox.is_none() {
+        if self.state.dead_letters_mut().inbox.is_none() {
             let inbox =
                 format!("{REPLY_PREFIX}{}.{}.{}.", core.random_name(22), log.slot, self.slot);
             let id = bus.subscribe(
@@ -433,7 +442,7 @@ impl Consumer {
                 Subscription::DeadLetterAck,
             );
             self.subscriptions.extend(id);
-            self.dead_letters_mut().inbox = Some(inbox);
+            self.state.dead_letters_mut().inbox = Some(inbox);
             self.wake(core, log.slot);
         }
     }
@@ -447,17 +456,17 @@ impl Consumer {
         log: &mut MessageLog,
     ) -> Vec<u64> {
         self.open_dead_letters(core, bus, log);
-        if self.dead_letters.is_none() {
+        if self.state.dead_letters.is_none() {
             return Vec::new();
         }
         let max_payload = bus.max_payload();
-        while let Some(seq) = self.dead_letters_mut().next_oversized(max_payload, core.now) {
+        while let Some(seq) = self.state.dead_letters_mut().next_oversized(max_payload, core.now) {
             self.set_aside(core, seq, "its copy exceeds max_payload, and was not confirmed");
             self.wake(core, log.slot);
         }
-        self.dead_letters_mut().expire(core.now);
+        self.state.dead_letters_mut().expire(core.now);
         let mut acked = Vec::new();
-        while let Some(seq) = self.dead_letters_mut().next_due(core.now) {
+        while let Some(seq) = self.state.dead_letters_mut().next_due(core.now) {
             if let Err(wait) = self.send_dead_letter(core, bus, log, seq, &mut acked) {
                 self.park(core, log, wait);
                 break;
@@ -473,7 +482,7 @@ impl Consumer {
     }
 
     fn log_dead_letter_warnings(&mut self, log: &MessageLog) {
-        let dead = self.dead_letters_mut();
+        let dead = self.state.dead_letters_mut();
         for (text, consequence) in [
             (dead.blocked.text.take(), "keeps trying"),
             (dead.oversized.text.take(), "leaves the message in its stream for a redrive"),
@@ -504,7 +513,7 @@ impl Consumer {
             return Err(Wait::Commit);
         }
         let Some(stored) = log.messages.get(seq)? else {
-            self.mark_acked(seq);
+            self.state.mark_acked(seq);
             self.log_removed(core, seq);
             self.wake(core, log.slot);
             return Ok(());
@@ -513,13 +522,13 @@ impl Consumer {
         let message = LoadedMessage { stored: &stored, body: &core.body };
         let block = if is_intact { message.headers() } else { b"" };
         let hops = headers::value(block, HOPS.as_bytes()).and_then(number).unwrap_or(0);
-        let failure = self.dead_letters_mut().letters[&seq].failure.clone();
+        let failure = self.state.dead_letters_mut().letters[&seq].failure.clone();
         let prefix = if hops < HOPS_MAX { self.options.dead_letter.as_ref() } else { None };
         let Some(prefix) = prefix else {
             // The option was removed, or the message has too many hops. The failure has the effect
             // that it would have had without the option.
             if failure.term.is_some() {
-                self.mark_acked(seq);
+                self.state.mark_acked(seq);
                 self.log_removed(core, seq);
                 acked.push(seq);
             } else {
@@ -537,7 +546,7 @@ impl Consumer {
             None
         };
         if let Some(problem) = problem {
-            let dead = self.dead_letters_mut();
+            let dead = self.state.dead_letters_mut();
             dead.start(seq, 0, core.now);
             dead.fail(seq, problem, core.now);
             return Ok(());
@@ -545,14 +554,14 @@ impl Consumer {
         let origin = Origin {
             stream: &log.config.name,
             consumer: &self.name,
-            deliveries: self.delivery_count(seq),
+            deliveries: self.state.delivery_count(seq),
             hops,
             failure: &failure,
         };
         let (header_len, body) = encode_copy(message, &origin);
-        let dead = self.dead_letters_mut();
+        let dead = self.state.dead_letters_mut();
         let inbox = dead.inbox.as_ref().expect("the consumer is subscribed");
-        let reply = format!("{inbox}{seq}.{}", failure.at);
+        let reply = format!("{inbox}{seq}.{}", failure.at.unix_nanos());
         let to = Destination::new(Principal::Delivery, log.account, &subject);
         bus.request(Outgoing { to, reply: Some(reply.as_bytes()), header_len, body: &body });
         dead.start(seq, body.len() - "\r\n".len(), core.now);
@@ -571,7 +580,7 @@ impl Consumers {
     ) -> Option<u64> {
         let ReplySubject { consumer, seq, at, .. } = ReplySubject::parse(&message.subject)?;
         let consumer = self.get_mut(consumer)?;
-        let dead = consumer.dead_letters.as_mut()?;
+        let dead = consumer.state.dead_letters.as_mut()?;
         // The slots may have been reused, or the message redriven, while the reply was queued.
         let is_current =
             dead.inbox.as_ref().is_some_and(|inbox| message.subject.starts_with(inbox.as_bytes()))
@@ -592,7 +601,7 @@ impl Consumers {
             }
             PubAck { stream, seq: 1.., .. } if !stream.is_empty() => {
                 dead.metrics.total += 1;
-                consumer.mark_acked(seq);
+                consumer.state.mark_acked(seq);
                 consumer.log_removed(core, seq);
                 consumer.wake(core, log.slot);
                 return Some(seq);
@@ -605,7 +614,6 @@ impl Consumers {
 
 #[cfg(test)]
 mod tests {
-    use ringmesh_base::ids::AccountId;
     use ringmesh_storage::Meta;
 
     use super::*;
@@ -625,7 +633,10 @@ mod tests {
             expires: 0,
             flags: 0,
         };
-        let failure = Failure { at: 9, term: Some(printable(b"bad\r\nNats-TTL: 1").into()) };
+        let failure = Failure {
+            at: WallTime::from_unix_nanos(9),
+            term: Some(printable(b"bad\r\nNats-TTL: 1").into()),
+        };
         let origin =
             Origin { stream: "S", consumer: "C", deliveries: 2, hops: 0, failure: &failure };
         let message = LoadedMessage { stored: &stored, body: body.as_bytes() };
@@ -651,6 +662,17 @@ mod tests {
     }
 
     #[test]
+    fn every_error_about_the_size_of_a_copy_is_recognized_by_its_code() {
+        let too_long = ringmesh_base::subject::Subject::parse(&[b'a'; 1 << 17]).unwrap_err();
+        for cause in [Cause::RecordTooLarge, Cause::InvalidSubject(too_long)] {
+            let error = ApiError::from(cause);
+            let for_reply = |reply| recode(error.clone(), AccountId::GLOBAL, reply);
+            assert!(matches!(for_reply(b"$JS.DEAD.x.0.0.1.1").into(), Refusal::Size(_)));
+            assert_eq!(for_reply(b"_INBOX.x"), error);
+        }
+    }
+
+    #[test]
     fn a_text_is_cut_between_characters() {
         assert_eq!(printable("€".repeat(1000).as_bytes()), "€".repeat(TEXT_BYTES_MAX / 3));
     }
@@ -659,18 +681,19 @@ mod tests {
     fn retries_back_off_and_copies_in_flight_are_bounded() {
         let mut quotas = Quotas::default();
         let mut dead = DeadLetters::new(&quotas.charge(AccountId::GLOBAL, Resource::KeyBytes, 0));
-        dead.insert(1, Failure { at: 0, term: None });
-        let mut now = 0;
+        dead.insert(1, Failure { at: WallTime::UNIX_EPOCH, term: None });
+        let mut now = Time::ZERO;
         for seconds in [1, 2, 4, 8, 16, 30, 30] {
             assert_eq!(dead.next_due(now), Some(1));
             dead.start(1, 0, now);
-            assert_eq!(dead.next_deadline(now), Some(now + seconds * SECOND));
-            now += seconds * SECOND;
+            assert_eq!(dead.next_deadline(now), Some(now + Duration::from_secs(seconds)));
+            now = now + Duration::from_secs(seconds);
             dead.expire(now);
         }
         assert_eq!(dead.metrics.blocked, 1);
         for (size, most) in [(1, IN_FLIGHT_MAX), (1 << 20, 8)] {
-            (1..=100).for_each(|seq| dead.insert(seq, Failure { at: 0, term: None }));
+            (1..=100)
+                .for_each(|seq| dead.insert(seq, Failure { at: WallTime::UNIX_EPOCH, term: None }));
             while let Some(seq) = dead.next_due(now) {
                 dead.start(seq, size, now);
             }

@@ -8,7 +8,7 @@ use std::rc::Rc;
 
 use ringmesh_auth::permissions::Principal;
 use ringmesh_base::ids::AccountId;
-use ringmesh_ring::WallTime;
+use ringmesh_ring::Time;
 use ringmesh_storage::Meta;
 use serde::Serialize;
 
@@ -24,6 +24,7 @@ use crate::outbox::Outgoing;
 use crate::stream::bodies::{Evicted, LoadedMessage, Reader, Wait};
 use crate::stream::headers::{extend_headers, line};
 use crate::stream::log::MessageLog;
+use crate::time::{span, stored_at};
 
 /// Messages that a consumer delivers before yielding.
 const DELIVERIES_PER_TURN: usize = 256;
@@ -92,14 +93,14 @@ impl Consumer {
         }
         self.check_binding(core, bus, log.account, log.slot);
         self.drop_abandoned_pulls(core);
-        let is_due = !self.is_paused(core.date()) && self.delayed_until <= core.now;
+        let is_due = !self.is_paused(core.date()) && self.pace.delay_end(core.now).is_none();
         // A failed disk records no acknowledgement. After a restart, a message would then follow
         // its successor.
         let has_failed = log.has_failed(core);
-        let may_reorder = self.keys.is_some() && has_failed;
+        let may_reorder = self.state.keys.is_some() && has_failed;
         // Nor does it record a redelivery. The messages stay pending until the restart.
         if has_failed && self.persistence.is_some() {
-            self.redeliveries.clear();
+            self.state.cancel_redeliveries();
         }
         let mut acked = Vec::new();
         if is_due && !may_reorder && !log.is_leaving(core) && self.is_announced(core, log) {
@@ -107,18 +108,18 @@ impl Consumer {
             while self.deliver_one(core, bus, log, &mut acked) == Flow::Continue {
                 served += 1;
                 core.charge_work(ringmesh_base::work::STREAM_DELIVERY);
-                core.charge(self.waiting.len() / 32);
+                core.charge(self.pulls.waiting.len() / 32);
                 if served == DELIVERIES_PER_TURN || core.is_budget_spent() {
                     self.wake(core, log.slot);
                     break;
                 }
             }
         } else {
-            self.evicted = None;
+            self.state.cursor.evicted = None;
         }
         if !acked.is_empty() {
             // One record covers all deliveries of the turn.
-            let last = self.delivered;
+            let last = self.state.delivered;
             let (seq, consumer_seq, at) = (last.stream_seq, last.consumer_seq, last.last_active.0);
             self.log(core, Change::Advanced { seq, consumer_seq, at });
         }
@@ -130,7 +131,9 @@ impl Consumer {
         if log.config.num_replicas > 1 {
             self.record_skipped(core);
         }
-        self.end_no_wait_pulls(core, bus, log.account);
+        if self.state.available() == 0 || self.is_paused(core.date()) {
+            self.pulls.end_drained(core, bus, (log.account, &mut self.window));
+        }
         self.arm(core, log.slot);
     }
 
@@ -159,7 +162,7 @@ impl Consumer {
             log.commits.confirmed_at == Some(core.now) && self.sends_before_recording();
         let needs_record = self.is_counted() && self.persistence.is_some();
         // A rollback would bring the removed message back, behind the client's position.
-        let reveals_removal = self.has_passed_removal
+        let reveals_removal = self.state.cursor.has_passed_removal
             && self.is_resumed_by_client()
             && log.commits.removed_at > log.visible_ticket();
         if (needs_record || reveals_removal) && log.awaits_commits(core) {
@@ -179,15 +182,22 @@ impl Consumer {
         log: &mut MessageLog,
     ) -> Result<Next, Flow> {
         let needs = self.next_needs(core, log);
-        let evicted = self.evicted.take().filter(|evicted| evicted.meta.seq == self.next);
+        let evicted = self
+            .state
+            .cursor
+            .evicted
+            .take()
+            .filter(|evicted| evicted.meta.seq == self.state.cursor.next);
         let pull_index = match &self.push {
             Some(push) if !push.is_bound || push.is_stalled() => return Err(Flow::Stop),
             Some(_) => None,
-            None => Some(self.next_pull().ok_or(Flow::Stop)?),
+            None => {
+                Some(self.pulls.next(self.config.priority_policy, &self.state).ok_or(Flow::Stop)?)
+            }
         };
         // Timers fire up to a millisecond late, when the client has already abandoned the request.
         if let Some(pull_index) = pull_index
-            && self.waiting[pull_index].is_expired(core.now)
+            && self.pulls.waiting[pull_index].is_expired(core.now)
         {
             self.end_pull(core, bus, log.account, pull_index, "408 Request Timeout");
             return Err(Flow::Continue);
@@ -195,10 +205,10 @@ impl Consumer {
         let is_held = needs != Needs::Order || !self.window.is_empty();
         let deliveries = &log.commits.deliveries;
         if is_held
-            && (self.available() > 0 || evicted.is_some())
+            && (self.state.available() > 0 || evicted.is_some())
             && !deliveries.has_room(core, log.account, &self.window, bus)
         {
-            self.evicted = evicted;
+            self.state.cursor.evicted = evicted;
             return Err(self.park(core, log, Wait::Commit));
         }
         if let Some(evicted) = evicted.filter(|copy| self.may_deliver(core.now, &copy.meta)) {
@@ -209,7 +219,9 @@ impl Consumer {
         let (seq, deliveries, stored) = match pick {
             Pick::Nothing => return Err(Flow::Stop),
             Pick::Blocked => {
-                self.end_blocked_pulls(core, bus, log.account);
+                if self.pulls.end_blocked(core, bus, (log.account, &mut self.window)) {
+                    self.active_at = core.now;
+                }
                 return Err(Flow::Stop);
             }
             Pick::Skipped => return Err(Flow::Continue),
@@ -224,8 +236,9 @@ impl Consumer {
             }
             Pick::Message { seq, deliveries, stored } => (seq, deliveries, stored),
         };
-        if let Some(at) = self.paced_until(core.now, stored.time) {
-            self.delayed_until = at;
+        if let Some(at) = self.pace.due_at(&self.config, self.created, core.now, stored_at(&stored))
+        {
+            self.pace.delay_until(at);
             return Err(Flow::Stop);
         }
         let shares_entry = is_held && !self.sends_before_recording();
@@ -260,7 +273,7 @@ impl Consumer {
     ) -> Result<Next, Flow> {
         let seq = evicted.meta.seq;
         if !log.is_visible(seq) {
-            self.evicted = Some(evicted);
+            self.state.cursor.evicted = Some(evicted);
             return Err(self.park(core, log, Wait::Commit));
         }
         core.body.clone_from(&evicted.body);
@@ -290,7 +303,7 @@ impl Consumer {
             };
         let (account, name) = (log.account, &*log.config.name);
         if let Some(pull_index) = pull_index
-            && self.has_lost_pin(pull_index)
+            && self.pulls.has_lost_pin(pull_index)
         {
             self.end_pull(core, bus, account, pull_index, "423 Nats-Wrong-Pin-Id");
             return Flow::Continue;
@@ -298,22 +311,22 @@ impl Consumer {
         // A held delivery finds out too late that nobody receives it, so check once per turn.
         let is_held = needs != Needs::Order || !self.window.is_empty();
         if let Some(pull_index) = pull_index
-            && let pull = &self.waiting[pull_index]
+            && let pull = &self.pulls.waiting[pull_index]
             && ((is_held && (pull.sent == 0 || pull.last_sent != core.now))
-                || self.is_pinned_next(pull_index)
+                || self.pulls.is_pinned_next(self.config.priority_policy, pull_index)
                 || pull.has_gateway_prefix())
             && !pull.has_interest(bus, account, core.now)
         {
             return self.on_no_interest(core, account, log.slot, Some(pull_index));
         }
         // A redriven message is pending, although its delivery count starts again.
-        let is_new = deliveries == 1 && !self.pending.contains_key(&seq);
-        let left = self.num_pending.saturating_sub(u64::from(is_new && !is_evicted));
+        let is_new = deliveries == 1 && !self.state.is_pending(seq);
+        let left = self.state.cursor.num_pending.saturating_sub(u64::from(is_new && !is_evicted));
         let (reply, size) = self.encode_reply(core, &stored, deliveries, left);
         let holder_len = self.holder_header_len(&stored, bus.max_payload());
         let size = size + holder_len.unwrap_or(0) as u64;
         if let Some(pull_index) = pull_index
-            && self.waiting[pull_index].bytes_left.is_some_and(|left| left < size)
+            && self.pulls.waiting[pull_index].bytes_left.is_some_and(|left| left < size)
         {
             core.scratch = reply;
             self.end_pull(core, bus, account, pull_index, "409 Message Size Exceeds MaxBytes");
@@ -323,7 +336,9 @@ impl Consumer {
             self.pin_for(pull_index, core, bus, StreamRef { account, name })
         });
         let to = match pull_index {
-            Some(pull_index) => Destination::response(account, &self.waiting[pull_index].reply),
+            Some(pull_index) => {
+                Destination::response(account, &self.pulls.waiting[pull_index].reply)
+            }
             None => {
                 let subject = self.config.deliver_subject.as_bytes();
                 Destination::new(Principal::Delivery, account, subject)
@@ -340,28 +355,33 @@ impl Consumer {
             return self.on_no_interest(core, account, log.slot, pull_index);
         }
         let at = core.date();
-        let change = match &self.keys {
+        let change = match &self.state.keys {
             Some(keys) if is_new => {
                 Change::DeliveredWithKey { seq, at, key: keys.key_of(&stored.subject) }
             }
             _ => Change::Delivered { seq, deliveries, at },
         };
-        self.apply(change, core.clocks());
-        self.num_pending = left;
+        self.state.apply(change, core.clocks());
+        self.state.cursor.num_pending = left;
         // Later deliveries follow this one, so they need not wait for the removal themselves.
-        self.has_passed_removal = false;
-        self.update_pace(core.now, stored.time, size);
+        self.state.cursor.has_passed_removal = false;
+        self.pace.on_delivered(&self.config, core.now, stored_at(&stored), size);
         if self.config.ack_policy == AckPolicy::None {
             acked.push(seq);
         } else {
             self.log(core, change);
         }
         match pull_index {
-            Some(pull_index) => self.charge_pull(core, bus, account, pull_index, size),
+            Some(pull_index) => {
+                let (outlet, policy) = ((account, &mut self.window), self.config.priority_policy);
+                if self.pulls.on_delivered(core, bus, outlet, policy, (pull_index, size)) {
+                    self.active_at = core.now;
+                }
+            }
             None => self.charge_window(core, bus, StreamRef { account, name }, size),
         }
         if sent == PublishOutcome::Slow {
-            self.delayed_until = core.now + SLOW_BACKOFF;
+            self.pace.delay_until(core.now + SLOW_BACKOFF);
             return Flow::Stop;
         }
         Flow::Continue
@@ -415,8 +435,8 @@ impl Consumer {
             && self.config.is_ordered()
             && self.config.ack_policy == AckPolicy::None;
         (self.config.max_deliver > 0 && !is_ordered_pull)
-            || !self.redeliveries.is_empty()
-            || self.keys.is_some()
+            || !self.state.redeliveries().is_empty()
+            || self.state.keys.is_some()
     }
 
     /// Whether the client continues after the last sequence that it has received, as mirrors,
@@ -441,25 +461,25 @@ impl Consumer {
     /// Persists the cursor if it has passed the last delivery and nothing is left to deliver. As in
     /// nats-server, a replicated consumer then reports the skipped messages as delivered.
     fn record_skipped(&mut self, core: &mut Core) {
-        let seq = self.next.saturating_sub(1);
+        let seq = self.state.cursor.next.saturating_sub(1);
         if self.persistence.is_some()
             && !self.config.is_ordered()
-            && self.num_pending == 0
-            && self.listed.is_empty()
-            && self.evicted.is_none()
-            && self.skipped_from.is_none()
-            && seq > self.delivered.stream_seq
+            && self.state.cursor.num_pending == 0
+            && self.state.cursor.listed().is_empty()
+            && self.state.cursor.evicted.is_none()
+            && self.state.cursor.skipped_from.is_none()
+            && seq > self.state.delivered.stream_seq
         {
             self.record(core, Change::Skipped { seq });
         }
     }
 
     /// Whether `max_ack_pending` and the pacing allow a first delivery now, and no key forbids it.
-    fn may_deliver(&self, now: u64, meta: &Meta) -> bool {
-        !self.is_full()
-            && self.listed.is_empty()
-            && self.keys.is_none()
-            && self.paced_until(now, meta.time).is_none()
+    fn may_deliver(&self, now: Time, meta: &Meta) -> bool {
+        !self.state.is_full()
+            && self.state.cursor.listed().is_empty()
+            && self.state.keys.is_none()
+            && self.pace.due_at(&self.config, self.created, now, stored_at(meta)).is_none()
     }
 
     /// Builds `<ack subject>@<original subject>` in the scratch buffer, which the caller must put
@@ -485,35 +505,8 @@ impl Consumer {
         (reply, size)
     }
 
-    /// Charges a delivery to a pull request, then completes or requeues it.
-    fn charge_pull(
-        &mut self,
-        core: &mut Core,
-        bus: &mut GatedBus<'_>,
-        account: AccountId,
-        pull_index: usize,
-        size: u64,
-    ) {
-        let pull = &mut self.waiting[pull_index];
-        pull.left -= 1;
-        pull.sent += 1;
-        pull.last_sent = core.now;
-        if let Some(left) = &mut pull.bytes_left {
-            *left -= size;
-        }
-        if pull.left > 0 && pull.bytes_left != Some(0) {
-            return self.rotate(pull_index);
-        }
-        self.active_at = core.now;
-        if pull.bytes_left.is_some_and(|left| left > 0) {
-            self.end_pull(core, bus, account, pull_index, "409 Batch Completed");
-        } else {
-            self.waiting.remove(pull_index);
-        }
-    }
-
-    /// Ends a pull request with a status and its remaining message and byte counts.
-    pub(crate) fn end_pull(
+    /// See [`Pulls::end`](super::pull::Pulls::end).
+    pub(super) fn end_pull(
         &mut self,
         core: &mut Core,
         bus: &mut GatedBus<'_>,
@@ -521,40 +514,7 @@ impl Consumer {
         pull_index: usize,
         status: &str,
     ) {
-        if let Some(pull) = self.waiting.remove(pull_index) {
-            pull.end(core, bus, (account, &mut self.window), status, &pull.pending_headers());
-        }
-    }
-
-    /// Ends `no_wait` requests if no message is available, or the consumer is paused.
-    fn end_no_wait_pulls(&mut self, core: &mut Core, bus: &mut GatedBus<'_>, account: AccountId) {
-        let is_available = self.available() > 0 && !self.is_paused(core.date());
-        if is_available || !self.waiting.iter().any(|pull| pull.no_wait) {
-            return;
-        }
-        self.waiting.retain(|pull| {
-            if pull.ends_when_drained() {
-                pull.end(core, bus, (account, &mut self.window), "404 No Messages", "");
-            }
-            !pull.ends_when_drained()
-        });
-    }
-
-    /// Ends the requests that must not wait for a key. A client that fills a batch would otherwise
-    /// hold its messages, and so their keys, until the request expires.
-    fn end_blocked_pulls(&mut self, core: &mut Core, bus: &mut GatedBus<'_>, account: AccountId) {
-        self.waiting.retain(|pull| {
-            let outlet = (account, &mut self.window);
-            if pull.ends_when_drained() {
-                pull.end(core, bus, outlet, "404 No Messages", "");
-            } else if pull.sent > 0 {
-                pull.end(core, bus, outlet, "408 Request Timeout", &pull.pending_headers());
-            } else {
-                return true;
-            }
-            self.active_at = core.now;
-            false
-        });
+        self.pulls.end(core, bus, (account, &mut self.window), pull_index, status);
     }
 
     /// Handles a delivery without interest: drops the pull request or suspends the push consumer.
@@ -567,7 +527,7 @@ impl Consumer {
     ) -> Flow {
         match pull_index {
             Some(pull_index) => {
-                self.waiting.remove(pull_index);
+                self.pulls.waiting.remove(pull_index);
                 Flow::Continue
             }
             None => {
@@ -589,18 +549,18 @@ impl Consumer {
         if self.config.priority_policy != PriorityPolicy::PinnedClient {
             return None;
         }
-        let group = self.waiting[pull_index].group.clone();
-        if let Some(pin) = self.pin_of(&group) {
+        let group = self.pulls.waiting[pull_index].group.clone();
+        if let Some(pin) = self.pulls.pin_of(&group) {
             return Some(pin.id.clone());
         }
         let id: Box<str> = core.random_name(22).into();
-        self.waiting[pull_index].id = id.clone();
-        let until = core.now + self.config.priority_timeout.unsigned_abs();
+        self.pulls.waiting[pull_index].id = id.clone();
+        let until = core.now + span(self.config.priority_timeout);
         let advisory =
             PinAdvisory { stream, consumer: &self.name, group: &group, pinned_id: &id, reason: "" };
         let subject = format!("ADVISORY.CONSUMER.PINNED.{stream}.{}", self.name);
         core.send_advisory(bus, account, &subject, "advisory.v1.consumer_group_pinned", &advisory);
-        self.pins.push(Pin { group, id: id.clone(), since: core.date(), until });
+        self.pulls.pins.push(Pin { group, id: id.clone(), since: core.date(), until });
         Some(id)
     }
 
@@ -614,9 +574,9 @@ impl Consumer {
         reason: &str,
     ) {
         let StreamRef { account, name: stream } = stream;
-        let before = self.pins.len();
-        self.pins.retain(|pin| *pin.group != *group);
-        if self.pins.len() == before {
+        let before = self.pulls.pins.len();
+        self.pulls.pins.retain(|pin| *pin.group != *group);
+        if self.pulls.pins.len() == before {
             return;
         }
         let advisory = PinAdvisory { stream, consumer: &self.name, group, pinned_id: "", reason };
@@ -638,7 +598,7 @@ impl Consumer {
         stream: StreamRef<'_>,
         stream_seq: u64,
     ) {
-        let deliveries = self.delivery_count(stream_seq);
+        let deliveries = self.state.delivery_count(stream_seq);
         let change = match self.options.dead_letter {
             Some(_) => Change::Failed { seq: stream_seq, at: core.date(), term: None },
             None => Change::Exhausted { seq: stream_seq },
@@ -661,49 +621,43 @@ impl Consumer {
 
     /// Schedules the consumer's timer for its earliest deadline.
     pub(crate) fn arm(&mut self, core: &mut Core, stream: u32) {
-        let retry = self.dead_letters.as_ref().and_then(|dead| dead.next_deadline(core.now));
-        let mut at = [self.next_ack_deadline(), self.next_heartbeat(), retry]
-            .into_iter()
-            .flatten()
-            .min()
-            .unwrap_or(u64::MAX);
-        core.charge(self.waiting.len() / 8);
-        for pull in &self.waiting {
-            at = at.min(pull.deadline());
-        }
-        for pin in &self.pins {
-            at = at.min(pin.until);
-        }
+        core.charge(self.pulls.waiting.len() / 8);
         if self.is_paused(core.date()) {
             self.was_paused = true;
-            let until = WallTime::from_unix_nanos(self.config.pause_until.0);
+            let until = self.config.pause_until.0;
             core.calendar.schedule((stream, Some(self.slot)), until, self.timer_key(stream));
         }
-        if self.delayed_until > core.now {
-            at = at.min(self.delayed_until);
+        let deadlines = [
+            self.state.next_deadline(),
+            self.state.dead_letters.as_ref().and_then(|dead| dead.next_deadline(core.now)),
+            self.pulls.next_deadline(),
+            self.next_heartbeat(),
+            self.pace.delay_end(core.now),
+            self.inactive_deadline(core.now),
+        ];
+        if let Some(at) = deadlines.into_iter().flatten().min() {
+            core.arm(self.timer_key(stream), at);
         }
-        at = at.min(self.inactive_deadline(core.now));
-        core.arm(self.timer_key(stream), at);
     }
 
-    /// When the inactivity threshold expires.
-    fn inactive_deadline(&self, now: u64) -> u64 {
-        let threshold = self.config.inactive_threshold.unsigned_abs();
-        let is_used = match &self.push {
-            Some(push) => push.is_bound,
-            None => !self.waiting.is_empty(),
-        };
-        if threshold == 0 {
-            u64::MAX
-        } else if is_used {
-            // Check periodically, because loss of interest is not signalled.
-            now.saturating_add(threshold)
-        } else {
-            // A pull client may still be processing its unacknowledged messages.
-            let is_open = self.push.is_none() && !self.pending.is_empty();
-            let last = if is_open { self.last_ack_deadline() } else { 0 };
-            self.active_at.max(last).saturating_add(threshold)
+    /// When the inactivity threshold expires, if the consumer has one.
+    fn inactive_deadline(&self, now: Time) -> Option<Time> {
+        let threshold = span(self.config.inactive_threshold);
+        if threshold.is_zero() {
+            return None;
         }
+        let idle_since = if self.has_demand() {
+            // Check periodically, because loss of interest is not signalled.
+            now
+        } else if self.push.is_none()
+            && let Some(last) = self.state.last_deadline()
+        {
+            // A pull client may still be processing its unacknowledged messages.
+            self.active_at.max(last)
+        } else {
+            self.active_at
+        };
+        Some(idle_since + threshold)
     }
 
     /// Handles the consumer's timer. Returns whether it is inactive and must be deleted.
@@ -715,12 +669,12 @@ impl Consumer {
         stream_slot: u32,
     ) -> bool {
         // What exceeds the budget stays overdue, so the timer fires again in the next turn.
-        while let Some(seq) = self.expire_next(core.now) {
+        while let Some(seq) = self.state.expire_next(core.now) {
             if self.push.is_none() {
                 // The inactivity threshold starts only once the last ack wait has ended.
                 self.active_at = core.now;
             }
-            if self.has_reached_max_deliver(seq) {
+            if self.state.has_reached_max_deliver(seq) {
                 self.exhaust(core, bus, stream, seq);
             }
             core.charge(MESSAGE_VISITS);
@@ -728,8 +682,13 @@ impl Consumer {
                 break;
             }
         }
-        self.expire_pulls(core, bus, stream.account);
+        let (headers, awaits_commit) = (self.last_sequence_headers(), self.parked.for_commit);
+        let outlet = (stream.account, &mut self.window);
+        if self.pulls.expire(core, bus, outlet, &headers, awaits_commit) {
+            self.active_at = core.now;
+        }
         let expired: Vec<Box<str>> = self
+            .pulls
             .pins
             .iter()
             .filter(|pin| pin.until <= core.now)
@@ -740,37 +699,6 @@ impl Consumer {
         }
         self.check_binding(core, bus, stream.account, stream_slot);
         self.send_heartbeat(core, bus, stream);
-        self.inactive_deadline(core.now) <= core.now
-    }
-
-    /// Ends pull requests that expired or lost interest, and sends idle heartbeats to the rest.
-    fn expire_pulls(&mut self, core: &mut Core, bus: &mut GatedBus<'_>, account: AccountId) {
-        core.charge(self.waiting.len() * MESSAGE_VISITS);
-        let last = self.last_sequence_headers();
-        let active_at = &mut self.active_at;
-        // As in nats-server, any request's timer also ends `no_wait` requests that are blocked only
-        // by `max_ack_pending`. Clients rely on this.
-        let is_due =
-            !self.parked.for_commit && self.waiting.iter().any(|pull| pull.deadline() <= core.now);
-        self.waiting.retain_mut(|pull| {
-            let outlet = (account, &mut self.window);
-            if pull.is_expired(core.now) {
-                pull.end(core, bus, outlet, "408 Request Timeout", &pull.pending_headers());
-                *active_at = core.now;
-                return false;
-            }
-            if is_due && pull.ends_when_drained() {
-                pull.end(core, bus, outlet, "404 No Messages", "");
-                *active_at = core.now;
-                return false;
-            }
-            if pull.heartbeat > 0 && pull.last_sent + pull.heartbeat <= core.now {
-                pull.last_sent = core.now;
-                let to = Destination::response(account, &pull.reply);
-                return core.send_status(bus, to, "100 Idle Heartbeat", &last)
-                    != PublishOutcome::NoInterest;
-            }
-            pull.has_interest(bus, account, core.now)
-        });
+        self.inactive_deadline(core.now).is_some_and(|at| at <= core.now)
     }
 }

@@ -5,6 +5,8 @@
 //! therefore carry [`HOLDER_HEADER`]. The server of the recipient remembers them, and acknowledges
 //! those that are left with `-GONE` when the connection closes.
 
+use std::time::Duration;
+
 use ringmesh_routing::outbound::HOLDER_HEADER;
 use ringmesh_storage::Meta;
 
@@ -36,11 +38,12 @@ impl Consumer {
     pub(super) fn on_holder_gone(&mut self, core: &mut Core, seq: u64, deliveries: u32) {
         let Some(grace) = self.options.redeliver_on_disconnect else { return };
         // Otherwise a former holder would take the message from its successor.
-        let is_current = deliveries == self.delivery_count(seq);
-        if is_current && self.ack_wait_end(seq).is_some_and(|end| core.now + grace < end) {
+        let is_current = deliveries == self.state.delivery_count(seq);
+        if is_current && self.state.ack_wait_end(seq).is_some_and(|end| core.now + grace < end) {
             // Without any delay the message would be queued at once, and would reach `max_deliver`
             // only when a worker next asks for one.
-            self.record(core, Change::Delayed { seq, at: core.date(), delay: grace.max(1) });
+            let delay = grace.max(Duration::from_nanos(1));
+            self.record(core, Change::Delayed { seq, at: core.date(), delay });
         }
     }
 }

@@ -16,8 +16,8 @@ use super::Consumer;
 use super::config::AckPolicy;
 use super::pull::Pull;
 use crate::bus::Destination;
+use crate::codec;
 use crate::core::{Core, MESSAGE_VISITS};
-use crate::fields::{Fields, Reader};
 use crate::operation::GatedBus;
 use crate::stream::table::Key;
 
@@ -39,7 +39,7 @@ pub(super) struct Inboxes {
 impl Pull {
     /// Whether the request's reply subject is recorded while it waits.
     pub(crate) fn is_recorded(&self) -> bool {
-        self.heartbeat > 0 && self.reply.len() <= INBOX_BYTES_MAX
+        self.heartbeat.is_some() && self.reply.len() <= INBOX_BYTES_MAX
     }
 }
 
@@ -48,11 +48,8 @@ impl Consumer {
     pub(super) fn take_over(&mut self, core: &Core) {
         let Some(persistence) = &self.persistence else { return };
         let value = persistence.table.value(&Key::Inboxes(&self.name).encode()).unwrap_or_default();
-        let mut fields = Reader(&value);
-        while !fields.0.is_empty()
-            && let Ok(subject) = fields.bytes()
-        {
-            self.inboxes.subjects.insert(subject.into());
+        for subject in codec::series(&value).flatten() {
+            self.inboxes.subjects.insert(subject);
             self.inboxes.is_inherited = true;
         }
         if let Some(push) = &mut self.push {
@@ -91,16 +88,16 @@ impl Consumer {
         let key = Key::Inboxes(&self.name).encode();
         let mut value = Vec::new();
         // The interval between two rewrites grows with their size, which keeps the cost constant.
-        if subjects.len() < INBOXES_MAX.min(2 * self.waiting.len() + ENDED_MAX) {
+        if subjects.len() < INBOXES_MAX.min(2 * self.pulls.waiting.len() + ENDED_MAX) {
             subjects.insert(reply.into());
-            Fields(&mut value).bytes(reply);
+            codec::append(&mut value, &reply);
             persistence.table.extend(&key, &value);
         } else {
-            core.charge(self.waiting.len());
-            let recorded = self.waiting.iter().rev().filter(|pull| pull.is_recorded());
+            core.charge(self.pulls.waiting.len());
+            let recorded = self.pulls.waiting.iter().rev().filter(|pull| pull.is_recorded());
             *subjects = recorded.take(INBOXES_MAX / 2).map(|pull| pull.reply.clone()).collect();
             for subject in subjects.iter() {
-                Fields(&mut value).bytes(subject);
+                codec::append(&mut value, subject);
             }
             persistence.table.put(&key, &value);
         }

@@ -21,8 +21,10 @@
 //! Invariant: a consumer's deliveries, and the statuses that refer to them, are sent in order.
 
 use std::collections::{BTreeSet, VecDeque};
+use std::time::Duration;
 
 use ringmesh_base::ids::AccountId;
+use ringmesh_ring::Time;
 use ringmesh_storage::Ticket;
 
 use super::Consumer;
@@ -32,17 +34,16 @@ use crate::core::Core;
 use crate::operation::GatedBus;
 use crate::outbox::{Gate, Outbox, Outgoing};
 use crate::quotas::{Permit, Resource};
-use crate::time::SECOND;
 
 /// The deliveries that a stream holds, in bytes. The message that reaches the limit may exceed it.
 const STREAM_BYTES_MAX: usize = 10 << 20;
 /// A consumer may hold this fraction of the free space, so that some is left for the others.
 const SHARE_DIVISOR: usize = 4;
-/// The backoff after delivering to a slow subscriber, in nanoseconds.
-pub(super) const SLOW_BACKOFF: u64 = 2_000_000;
+/// The backoff after delivering to a slow subscriber.
+pub(super) const SLOW_BACKOFF: Duration = Duration::from_millis(2);
 /// A confirmation that took longer than this is repeated. The process may have been paused while
 /// the responses of its followers waited in a socket, and a successor may have been elected since.
-pub(crate) const CONFIRMATION_TIME_MAX: u64 = SECOND / 2;
+pub(crate) const CONFIRMATION_TIME_MAX: Duration = Duration::from_millis(500);
 
 /// What a consumer's message waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -79,8 +80,8 @@ pub(crate) struct Tag {
     kind: Kind,
     needs: Needs,
     is_held: bool,
-    /// The monotonic time of the decision.
-    decided_at: u64,
+    /// The time of the decision.
+    decided_at: Time,
 }
 
 /// The way out for one consumer's messages, and its share of [`HeldDeliveries`].
@@ -101,9 +102,9 @@ pub(crate) struct HeldDeliveries {
     /// The tickets that the held redeliveries wait for.
     redeliveries: VecDeque<Ticket>,
     /// The read barrier that repeats a slow confirmation, and when it was requested.
-    recheck: Option<(u64, u64)>,
+    recheck: Option<(u64, Time)>,
     /// When the last confirmed recheck was requested.
-    rechecked_at: u64,
+    rechecked_at: Time,
     permit: Permit,
 }
 
@@ -113,7 +114,7 @@ impl HeldDeliveries {
             queue: Outbox::default(),
             redeliveries: VecDeque::new(),
             recheck: None,
-            rechecked_at: 0,
+            rechecked_at: Time::ZERO,
             permit: account.sibling(Resource::HeldDeliveryBytes),
         }
     }
@@ -177,7 +178,7 @@ impl HeldDeliveries {
 
     /// Notes the read barrier that repeats the confirmation of all stale messages. They then wait
     /// for no third one, so that a slow link cannot hold them for ever.
-    pub(crate) const fn recheck(&mut self, read_barrier: u64, now: u64) {
+    pub(crate) const fn recheck(&mut self, read_barrier: u64, now: Time) {
         self.recheck = Some((read_barrier, now));
     }
 
@@ -233,7 +234,7 @@ impl HeldDeliveries {
         self.permit.resize(0);
         for consumer in consumers.iter_mut() {
             consumer.window = Window::of(consumer);
-            for pull in &consumer.waiting {
+            for pull in &consumer.pulls.waiting {
                 inboxes.remove(&pull.reply);
             }
         }
@@ -249,8 +250,8 @@ impl Tag {
         self.is_held
     }
 
-    const fn is_stale(self, now: u64) -> bool {
-        now.saturating_sub(self.decided_at) > CONFIRMATION_TIME_MAX
+    fn is_stale(self, now: Time) -> bool {
+        now - self.decided_at > CONFIRMATION_TIME_MAX
     }
 
     fn consumer(self, consumers: &mut Consumers) -> Option<&mut Consumer> {
@@ -273,7 +274,7 @@ impl Window {
     /// Sends a message, or stages it if it has to wait. Its outcome is then reported later.
     pub(super) fn send(
         &mut self,
-        now: u64,
+        now: Time,
         bus: &mut GatedBus<'_>,
         message: Outgoing<'_>,
         kind: Kind,
@@ -321,7 +322,7 @@ impl Consumer {
         match outcome {
             PublishOutcome::Queued => {}
             PublishOutcome::Slow => {
-                self.delayed_until = self.delayed_until.max(core.now + SLOW_BACKOFF);
+                self.pace.delay_until(core.now + SLOW_BACKOFF);
             }
             PublishOutcome::NoInterest if self.push.is_none() => {
                 self.window.abandoned.insert(subject.into());
@@ -340,8 +341,8 @@ impl Consumer {
     pub(super) fn drop_abandoned_pulls(&mut self, core: &Core) {
         if !self.window.abandoned.is_empty() {
             let abandoned = std::mem::take(&mut self.window.abandoned);
-            core.charge(self.waiting.len());
-            self.waiting.retain(|pull| !abandoned.contains(&pull.reply));
+            core.charge(self.pulls.waiting.len());
+            self.pulls.waiting.retain(|pull| !abandoned.contains(&pull.reply));
         }
     }
 }

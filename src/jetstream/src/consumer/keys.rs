@@ -220,6 +220,16 @@ impl Keys {
         self.states.get(self.key_of(subject))?.backlog
     }
 
+    /// Where the backlog of a subject's key begins, if it has one.
+    pub(super) fn backlog_from(&self, subject: &[u8]) -> Option<u64> {
+        self.backlog_of(subject).map(|backlog| backlog.from)
+    }
+
+    /// The lowest consumer sequence of an unacknowledged message.
+    pub(super) fn first_consumer_seq(&self) -> Option<u64> {
+        self.consumer_seqs.first().map(|(seq, _)| *seq)
+    }
+
     /// The lowest sequence that may have been skipped.
     pub(super) fn first_skipped(&self) -> Option<u64> {
         self.backlogs.first().map(|(from, _)| *from)
@@ -269,26 +279,14 @@ impl Keys {
 }
 
 impl Consumer {
-    /// The sequence from which the matching messages on `subject` are undelivered.
-    pub(super) fn undelivered_from(&self, subject: &[u8]) -> u64 {
-        let backlog = self.keys.as_ref().and_then(|keys| keys.backlog_of(subject));
-        backlog.map_or(self.next, |backlog| backlog.from.min(self.next))
-    }
-
-    /// The lowest sequence below the cursor that may be undelivered.
-    pub(super) fn first_skipped(&self) -> Option<u64> {
-        self.keys.as_ref()?.first_skipped()
-    }
-
     /// Whether a message waits for its key, and so has not been delivered. If that takes a disk
     /// read to find out, the answer is yes until the read completes.
     pub(super) fn may_be_skipped(&self, messages: &Messages, seq: u64) -> bool {
-        let is_delivered = self.first_skipped().is_none_or(|first| seq < first)
-            || self.pending.contains_key(&seq)
-            || self.exhausted.contains(&seq);
+        let is_delivered = self.state.first_skipped().is_none_or(|first| seq < first)
+            || self.state.is_unacked(seq);
         !is_delivered
             && messages.get(seq).map_or(true, |found| {
-                found.is_some_and(|meta| seq >= self.undelivered_from(&meta.subject))
+                found.is_some_and(|meta| seq >= self.state.undelivered_from(&meta.subject))
             })
     }
 
@@ -306,7 +304,7 @@ impl Consumer {
         if self.search_backlog(core, messages)? {
             return Ok(Pick::Skipped);
         }
-        let keys = self.keys.as_mut().expect("the consumer orders by key");
+        let keys = self.state.keys.as_mut().expect("the consumer orders by key");
         if let Some((seq, key)) = keys.deliverable.first().cloned() {
             let Some(stored) = messages.get(seq)? else {
                 keys.search_from(&key, seq + 1);
@@ -314,23 +312,24 @@ impl Consumer {
             };
             return Ok(Pick::Message { seq, deliveries: 1, stored });
         }
-        let stored = match messages.search(self.next, &self.filters, SEARCH_EFFORT_MAX) {
+        let stored = match messages.search(self.state.cursor.next, &self.filters, SEARCH_EFFORT_MAX)
+        {
             Scan::Found(stored) => stored,
             Scan::Paused(next) => {
-                self.next = next;
+                self.state.cursor.next = next;
                 return Ok(Pick::Skipped);
             }
             Scan::Pending(next) => {
-                self.next = next;
+                self.state.cursor.next = next;
                 return Err(Pending::UNSPECIFIED);
             }
             Scan::End => {
-                self.next = self.next.max(messages.last_seq() + 1);
+                self.state.cursor.next = self.state.cursor.next.max(messages.last_seq() + 1);
                 return Ok(Pick::Blocked);
             }
         };
         let seq = stored.seq;
-        self.next = seq;
+        self.state.cursor.next = seq;
         if keys.is_available(&stored.subject) {
             return Ok(Pick::Message { seq, deliveries: 1, stored });
         }
@@ -347,14 +346,15 @@ impl Consumer {
     /// Moves the cursor past the message at it, and past those that follow while their keys have a
     /// backlog. That needs no record: a successor whose cursor is behind skips them again.
     fn skip_backlogs(&mut self, messages: &Messages) {
-        let scanned = messages.scan(self.next + 1, SKIPPED_PER_STEP, &mut |_, subject| {
-            messages.charge(1);
-            let backlog = self.keys.as_ref().and_then(|keys| keys.backlog_of(subject));
-            backlog.is_none() && self.matches(subject)
-        });
-        self.next = match scanned {
+        let scanned =
+            messages.scan(self.state.cursor.next + 1, SKIPPED_PER_STEP, &mut |_, subject| {
+                messages.charge(1);
+                let backlog = self.state.keys.as_ref().and_then(|keys| keys.backlog_of(subject));
+                backlog.is_none() && self.matches(subject)
+            });
+        self.state.cursor.next = match scanned {
             Scan::Found(stored) => stored.seq,
-            Scan::Paused(next) | Scan::Pending(next) => next.max(self.next + 1),
+            Scan::Paused(next) | Scan::Pending(next) => next.max(self.state.cursor.next + 1),
             Scan::End => messages.last_seq() + 1,
         };
     }
@@ -362,17 +362,17 @@ impl Consumer {
     /// Takes one step in the search for the first message of a backlog. Returns false if all are
     /// known.
     fn search_backlog(&mut self, core: &mut Core, messages: &Messages) -> Result<bool, Pending> {
-        let Some(keys) = &self.keys else { return Ok(false) };
+        let Some(keys) = &self.state.keys else { return Ok(false) };
         let Some((key, from)) = keys.searches.first_key_value() else { return Ok(false) };
         let key = Rc::clone(key);
         core.charge(MESSAGE_VISITS);
-        let scanned = if *from < self.next && self.num_pending > 0 {
+        let scanned = if *from < self.state.cursor.next && self.state.cursor.num_pending > 0 {
             messages.search(*from, &keys.order_by.filters_of(&key), SEARCH_EFFORT_MAX)
         } else {
             Scan::End
         };
         let (resume_at, result) = match scanned {
-            Scan::Found(stored) if stored.seq < self.next => {
+            Scan::Found(stored) if stored.seq < self.state.cursor.next => {
                 if *keys.key_of(&stored.subject) == *key && self.matches(&stored.subject) {
                     self.on_backlog_found(core, &key, stored.seq);
                     return Ok(true);
@@ -380,37 +380,28 @@ impl Consumer {
                 (stored.seq + 1, Ok(true))
             }
             Scan::Paused(next) => (next, Ok(true)),
-            Scan::Pending(next) if next < self.next => (next, Err(Pending::UNSPECIFIED)),
+            Scan::Pending(next) if next < self.state.cursor.next => {
+                (next, Err(Pending::UNSPECIFIED))
+            }
             Scan::Found(_) | Scan::Pending(_) | Scan::End => {
                 self.record(core, Change::Unblocked { key: &key });
                 return Ok(true);
             }
         };
-        if let Some(keys) = &mut self.keys {
+        if let Some(keys) = &mut self.state.keys {
             keys.search_from(&key, resume_at);
         }
         result
     }
 
     fn on_backlog_found(&mut self, core: &mut Core, key: &Rc<[u8]>, seq: u64) {
-        let Some(keys) = &mut self.keys else { return };
+        let Some(keys) = &mut self.state.keys else { return };
         if keys.backlogs.contains(&(seq, Rc::clone(key))) {
             // The persisted beginning is already exact.
             keys.set_backlog(key, Some(seq));
         } else {
             self.record(core, Change::Blocked { seq, key });
         }
-    }
-
-    /// Raises the ack floor up to the first message that is unacknowledged or skipped.
-    pub(super) fn raise_keyed_floor(&mut self) {
-        let Some(keys) = &self.keys else { return };
-        let unacked = self.first_above_floor().map(|(seq, _)| seq);
-        let open = unacked.into_iter().chain(keys.first_skipped());
-        let stream_seq =
-            open.fold(self.delivered.stream_seq, |floor, seq| floor.min(seq.saturating_sub(1)));
-        let open = keys.consumer_seqs.first().map(|(seq, _)| seq.saturating_sub(1));
-        self.raise_floor(open.unwrap_or(self.delivered.consumer_seq), stream_seq);
     }
 
     /// Finds the first message of each backlog, within the turn's budget. Doing so without a

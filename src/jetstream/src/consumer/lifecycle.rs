@@ -169,7 +169,7 @@ impl Consumers {
             // Redeliver what the sourcing stream has not acknowledged.
             consumer.reset(0, core.clocks());
         } else if changes_subject {
-            consumer.redeliver_pending();
+            consumer.state.redeliver_pending();
             consumer.reset_flow_control();
         }
         consumer.bind(core, bus, account, log.slot);
@@ -213,7 +213,7 @@ impl Consumer {
     /// Unsubscribes a deleted consumer, fails its pull requests, and publishes the advisory.
     pub(crate) fn close(mut self, core: &mut Core, bus: &mut GatedBus<'_>, parent: StreamRef<'_>) {
         self.subscriptions.drain(..).for_each(|id| bus.unsubscribe(id));
-        for pull in self.waiting.drain(..) {
+        for pull in self.pulls.waiting.drain(..) {
             let to = Destination::response(parent.account, &pull.reply);
             core.send_status_when_committed(bus, to, "409 Consumer Deleted", "");
         }

@@ -4,12 +4,15 @@
 //! nats-server stores such keys and ignores them, so consumer info confirms the active ones under
 //! [`CONFIRMATION`].
 
+use std::time::Duration;
+
 use ringmesh_base::{duration, subject};
 
 use super::Consumer;
 use super::config::{AckPolicy, ConsumerConfig, DeliverPolicy, PriorityPolicy, ReplayPolicy};
 use crate::error::ApiError;
 use crate::stream::config::{StreamConfig, add_dynamic};
+use crate::time::span;
 
 const PREFIX: &str = "ringmesh.";
 const DEAD_LETTER: &str = "dead_letter";
@@ -39,8 +42,8 @@ pub(crate) struct Options {
     pub(crate) order_by: Option<OrderBy>,
     /// The subject prefix of dead letters, without a final dot.
     pub(crate) dead_letter: Option<Box<str>>,
-    /// The grace period after a worker's disconnect, in nanoseconds; at most `ack_wait`.
-    pub(crate) redeliver_on_disconnect: Option<u64>,
+    /// The grace period after a worker's disconnect; at most `ack_wait`.
+    pub(crate) redeliver_on_disconnect: Option<Duration>,
 }
 
 impl Options {
@@ -156,9 +159,9 @@ fn parse_dead_letter(value: &str) -> Result<Box<str>, ApiError> {
     }
 }
 
-fn parse_grace(value: &str, config: &ConsumerConfig) -> Result<u64, ApiError> {
+fn parse_grace(value: &str, config: &ConsumerConfig) -> Result<Duration, ApiError> {
     match duration::parse(value) {
-        Ok(nanos) if (0..=config.ack_wait).contains(&nanos) => Ok(nanos.unsigned_abs()),
+        Ok(nanos) if (0..=config.ack_wait).contains(&nanos) => Ok(span(nanos)),
         Ok(_) | Err(_) => {
             let longest = duration::show_signed(config.ack_wait);
             let problem = format!("must be a duration from 0s to the ack wait of {longest}");
@@ -189,7 +192,10 @@ mod tests {
         assert_eq!(parsed(ORDER_BY, "subject").order_by, Some(OrderBy::Subject));
         assert_eq!(parsed(ORDER_BY, "prefix:32").order_by, Some(OrderBy::Prefix(32)));
         assert_eq!(parsed(DEAD_LETTER, "dead.s").dead_letter.as_deref(), Some("dead.s"));
-        assert_eq!(parsed(REDELIVER_ON_DISCONNECT, "0s").redeliver_on_disconnect, Some(0));
+        assert_eq!(
+            parsed(REDELIVER_ON_DISCONNECT, "0s").redeliver_on_disconnect,
+            Some(Duration::ZERO)
+        );
         assert_eq!(parsed(REDELIVER_ON_DISCONNECT, "30s").names(), REDELIVER_ON_DISCONNECT);
     }
 

@@ -1,45 +1,73 @@
-//! Delivery pacing for `rate_limit_bps` and the `original` replay policy.
+//! When a consumer's next delivery may leave: `rate_limit_bps`, the `original` replay policy, and
+//! the backoff for a slow subscriber.
 
-use super::Consumer;
-use super::config::ReplayPolicy;
+use std::time::Duration;
 
-/// Pacing state.
+use ringmesh_ring::{Time, WallTime};
+
+use super::config::{ConsumerConfig, ReplayPolicy};
+use crate::time::SECOND;
+
+/// The burst allowance of an idle consumer.
+const CREDIT: Duration = Duration::from_millis(10);
+
+/// The pace of one consumer.
 #[derive(Debug, Default)]
 pub(crate) struct Pace {
     /// When the rate limit allows the next delivery.
-    until: u64,
+    until: Time,
     /// The timestamp and the delivery time of the previous message.
-    last: Option<(u64, u64)>,
+    last: Option<(WallTime, Time)>,
+    /// The consumer does not look for a message before then.
+    delayed_until: Time,
 }
 
-const SECOND: u128 = 1_000_000_000;
-/// The burst allowance of an idle consumer, in nanoseconds.
-const CREDIT: u64 = 10_000_000;
+impl Pace {
+    /// Stops deliveries until `at`, unless they are stopped for longer.
+    pub(crate) fn delay_until(&mut self, at: Time) {
+        self.delayed_until = self.delayed_until.max(at);
+    }
 
-impl Consumer {
-    /// The earliest delivery time of a message stored at `time`, or `None` if it is due.
-    pub(crate) fn paced_until(&self, now: u64, time: u64) -> Option<u64> {
-        let mut at = if self.config.rate_limit_bps > 0 { self.pace.until } else { 0 };
+    /// When the current delay ends; `None` if there is none.
+    pub(super) fn delay_end(&self, now: Time) -> Option<Time> {
+        Some(self.delayed_until).filter(|end| *end > now)
+    }
+
+    /// When a message with the timestamp `stored_at` may be delivered, or `None` if it is due. The
+    /// consumer was `created` on that date.
+    pub(super) fn due_at(
+        &self,
+        config: &ConsumerConfig,
+        created: WallTime,
+        now: Time,
+        stored_at: WallTime,
+    ) -> Option<Time> {
+        let mut at = if config.rate_limit_bps > 0 { self.until } else { now };
         // Messages stored after the consumer was created are not delayed.
-        if self.config.replay_policy == ReplayPolicy::Original
-            && time <= self.created
-            && let Some((stored, sent)) = self.pace.last
+        if config.replay_policy == ReplayPolicy::Original
+            && stored_at <= created
+            && let Some((previous, sent_at)) = self.last
         {
-            at = at.max(sent.saturating_add(time.saturating_sub(stored)));
+            at = at.max(sent_at + stored_at.since(previous));
         }
         (at > now).then_some(at)
     }
 
-    /// Records the delivery of a message stored at `time`.
-    pub(crate) fn update_pace(&mut self, now: u64, time: u64, bytes: u64) {
-        if self.config.replay_policy == ReplayPolicy::Original {
-            self.pace.last = Some((time, now));
+    /// Records the delivery of a message with the timestamp `stored_at`.
+    pub(super) fn on_delivered(
+        &mut self,
+        config: &ConsumerConfig,
+        now: Time,
+        stored_at: WallTime,
+        bytes: u64,
+    ) {
+        if config.replay_policy == ReplayPolicy::Original {
+            self.last = Some((stored_at, now));
         }
-        let (bits, rate) = (u128::from(bytes) * 8, u128::from(self.config.rate_limit_bps));
-        if let Some(taken) = (bits * SECOND).checked_div(rate) {
-            let taken = u64::try_from(taken).unwrap_or(u64::MAX);
-            let from = self.pace.until.max(now.saturating_sub(CREDIT));
-            self.pace.until = from.saturating_add(taken);
+        let (bits, rate) = (u128::from(bytes) * 8, u128::from(config.rate_limit_bps));
+        if let Some(taken) = (bits * u128::from(SECOND)).checked_div(rate) {
+            let taken = Duration::from_nanos(u64::try_from(taken).unwrap_or(u64::MAX));
+            self.until = self.until.max(now.saturating_sub(CREDIT)) + taken;
         }
     }
 }

@@ -3,21 +3,26 @@
 //! Its configuration is one value. Its delivery state is another: a checkpoint, to which changes
 //! are appended until they outweigh it. Each change therefore costs a constant number of bytes.
 
+use std::time::Duration;
+
 use ringmesh_base::ids::AccountId;
+use ringmesh_ring::WallTime;
 use ringmesh_storage::{Health, Partition};
+use serde::{Deserialize, Serialize};
 
 use super::config::{ConsumerConfig, DeliverPolicy};
 use super::dead_letter::Failure;
 use super::keys::KeyAt;
-use super::state::{Change, Progress};
+use super::state::{AckState, Change, Progress};
 use super::table::Consumers;
 use super::{Consumer, SequencePair};
+use crate::codec::{self, InvalidState};
 use crate::core::Core;
-use crate::fields::{Fields, Reader};
 use crate::json::Stamp;
 use crate::quotas::Resource;
 use crate::stream::log::MessageLog;
 use crate::stream::table::Key;
+use crate::time::nanos;
 
 /// The fewest changes between two checkpoints.
 const CHANGES_MIN: usize = 256;
@@ -39,6 +44,26 @@ impl Persistence {
     pub(crate) fn new(table: &Partition, name: &str) -> Self {
         let progress_key = Key::Progress(name).encode().into();
         Self { table: table.clone(), progress_key, changes: None, scratch: Vec::new() }
+    }
+
+    /// Persists a change that has been applied to `state`.
+    fn log(&mut self, core: &Core, state: &AckState, change: Change<'_>) {
+        let Some(changes) = &mut self.changes else { return };
+        *changes += 1;
+        // The interval grows with the state, so checkpoints add a constant cost per change.
+        if *changes > CHANGES_MIN.max(state.state_len()) {
+            return self.checkpoint(core, state);
+        }
+        self.scratch.clear();
+        codec::append(&mut self.scratch, &change);
+        self.table.extend(&self.progress_key, &self.scratch);
+    }
+
+    fn checkpoint(&mut self, core: &Core, state: &AckState) {
+        let value = codec::encode(&Checkpoint::from(state.progress(core.clocks())));
+        core.charge(value.len() / BYTES_PER_VISIT);
+        self.table.put(&self.progress_key, &value);
+        self.changes = Some(0);
     }
 }
 
@@ -68,57 +93,35 @@ impl Consumer {
 
     /// Persists a change that has been applied.
     pub(crate) fn log(&mut self, core: &Core, change: Change<'_>) {
-        // The interval grows with the state, so checkpoints add a constant cost per change.
-        let changes_max = CHANGES_MIN.max(self.state_len());
-        let Some(Persistence { table, progress_key, changes: Some(changes), scratch }) =
-            &mut self.persistence
-        else {
-            return;
-        };
-        *changes += 1;
-        if *changes > changes_max {
-            return self.log_progress(core);
+        if let Some(persistence) = &mut self.persistence {
+            persistence.log(core, &self.state, change);
         }
-        scratch.clear();
-        encode_change(&mut Fields(scratch), change);
-        table.extend(progress_key, scratch);
     }
 
     /// Persists the removal of a pending message as an ack, so that all replicas compute the same
     /// ack floor.
     pub(crate) fn log_removed(&mut self, core: &Core, seq: u64) {
-        self.log(core, Change::Acked { seq, at: self.ack_floor.last_active.0 });
+        self.log(core, Change::Acked { seq, at: self.state.ack_floor.last_active.0 });
     }
 
     /// Persists the configuration and a checkpoint.
     pub(crate) fn log_state(&mut self, core: &Core) {
-        let Some(persistence) = &self.persistence else { return };
-        let mut value = Vec::new();
-        Fields(&mut value).number(self.created);
+        let Some(persistence) = &mut self.persistence else { return };
+        let mut value = codec::encode(&self.created.unix_nanos());
         crate::json::write(&mut value, &*self.config);
         core.charge(value.len() / BYTES_PER_VISIT);
         persistence.table.put(&Key::Consumer(&self.name).encode(), &value);
-        self.log_progress(core);
-    }
-
-    fn log_progress(&mut self, core: &Core) {
-        let mut value = Vec::new();
-        encode_progress(&mut Fields(&mut value), &self.progress(core.clocks()));
-        core.charge(value.len() / BYTES_PER_VISIT);
-        if let Some(persistence) = &mut self.persistence {
-            persistence.table.put(&persistence.progress_key, &value);
-            persistence.changes = Some(0);
-        }
+        persistence.checkpoint(core, &self.state);
     }
 
     /// Restores the delivery state. Returns the number of changes since its checkpoint.
-    fn load_progress(&mut self, core: &Core, table: &Partition) -> Result<usize, String> {
+    fn load_progress(&mut self, core: &Core, table: &Partition) -> Result<usize, InvalidState> {
         let value = table.value(&Key::Progress(&self.name).encode()).unwrap_or_default();
-        let mut fields = Reader(&value);
-        self.restore(decode_progress(&mut fields)?, core.clocks());
+        let mut rest = &value[..];
+        self.state.restore(codec::take::<Checkpoint>(&mut rest)?.into(), core.clocks());
         let mut changes = 0;
-        while !fields.0.is_empty() {
-            self.apply(decode_change(&mut fields)?, core.clocks());
+        for change in codec::series(rest) {
+            self.state.apply(change?, core.clocks());
             changes += 1;
         }
         Ok(changes)
@@ -127,14 +130,12 @@ impl Consumer {
     /// Decodes a consumer of a follower, for monitoring. Only the leader knows `num_pending`.
     pub(crate) fn inspect(core: &mut Core, table: &Partition, name: &str) -> Option<Self> {
         let value = table.value(&Key::Consumer(name).encode())?;
-        let mut fields = Reader(&value);
-        let created = fields.number().ok()?;
+        let (created, config) = decode_definition(name, &value).ok()?;
         let permit = core.quotas.charge(AccountId::SYSTEM, Resource::MetadataBytes, 0);
-        let mut consumer =
-            Self::new(core, "", 0, name, serde_json::from_slice(fields.0).ok()?, permit);
+        let mut consumer = Self::new(core, "", 0, name, config, permit);
         consumer.created = created;
         consumer.load_progress(core, table).ok()?;
-        consumer.num_pending = 0;
+        consumer.state.cursor.num_pending = 0;
         Some(consumer)
     }
 
@@ -159,7 +160,7 @@ impl Consumers {
             if omitted == OMITTED_MAX {
                 break;
             }
-            let line = serde_json::to_string(&(consumer.created, &*consumer.config));
+            let line = serde_json::to_string(&(consumer.created.unix_nanos(), &*consumer.config));
             let line = line.expect("a configuration has only string keys") + "\n";
             core.charge(line.len() / BYTES_PER_VISIT);
             if lines.len() + line.len() <= bytes_max {
@@ -206,7 +207,7 @@ impl Consumers {
             config.deliver_subject = format!("$JS.S.{}", core.random_name(8));
         }
         let slot = self.insert(core, log, &name, config);
-        self[slot].created = created;
+        self[slot].created = WallTime::from_unix_nanos(created);
         Some(slot)
     }
 
@@ -228,11 +229,9 @@ impl Consumers {
         core: &mut Core,
         log: &MessageLog,
         name: &str,
-        mut fields: Reader<'_>,
-    ) -> Result<(), String> {
-        let created = fields.number()?;
-        let config: ConsumerConfig = serde_json::from_slice(fields.0)
-            .map_err(|error| format!("consumer {name}: {error}"))?;
+        value: &[u8],
+    ) -> Result<(), InvalidState> {
+        let (created, config) = decode_definition(name, value)?;
         let slot = self.insert(core, log, name, config);
         let consumer = &mut self[slot];
         consumer.created = created;
@@ -250,187 +249,144 @@ fn name_of(config: &ConsumerConfig) -> &str {
     if config.durable_name.is_empty() { &config.name } else { &config.durable_name }
 }
 
-fn encode_change(fields: &mut Fields<'_>, change: Change<'_>) {
-    let numbers: &[u64] = match change {
-        Change::Delivered { seq, deliveries, at } => &[0, seq, deliveries.into(), at],
-        Change::Advanced { seq, consumer_seq, at } => &[1, seq, consumer_seq, at],
-        Change::Acked { seq, at } => &[2, seq, at],
-        Change::AckedUpTo { seq, at } => &[3, seq, at],
-        Change::Delayed { seq, at, delay } => &[4, seq, at, delay],
-        Change::InProgress { seq, at } => &[5, seq, at],
-        Change::Exhausted { seq } => &[6, seq],
-        Change::Purged { first } => &[7, first],
-        Change::Skipped { seq } => &[8, seq],
-        Change::DeliveredWithKey { seq, at, .. } => &[16, seq, at],
-        Change::Blocked { seq, .. } => &[17, seq],
-        Change::Unblocked { .. } => &[18, 0],
-        Change::Failed { seq, at, .. } => &[19, seq, at],
-        Change::Redriven { seq, at, .. } => &[20, seq, at],
-    };
-    encode_numbers(fields, numbers);
-    if let Change::DeliveredWithKey { key, .. }
-    | Change::Blocked { key, .. }
-    | Change::Unblocked { key }
-    | Change::Redriven { key, .. } = change
-    {
-        fields.bytes(key);
-    } else if let Change::Failed { term, .. } = change {
-        encode_term(fields, term);
-    }
+/// Decodes the value of [`Key::Consumer`]: the creation time, and the configuration as JSON.
+fn decode_definition(
+    name: &str,
+    mut value: &[u8],
+) -> Result<(WallTime, ConsumerConfig), InvalidState> {
+    let created = WallTime::from_unix_nanos(codec::take(&mut value)?);
+    let config = serde_json::from_slice(value);
+    Ok((created, config.map_err(|error| InvalidState::Consumer(name.into(), error))?))
 }
 
-fn encode_term(fields: &mut Fields<'_>, term: Option<&str>) {
-    fields.number(term.is_some().into());
-    if let Some(text) = term {
-        fields.bytes(text.as_bytes());
-    }
+/// The stored form of a [`Progress`].
+///
+/// The lists of numbers can be long, and neighbouring rows are similar. Each number is therefore
+/// stored as its wrapping difference from the row before, which mostly takes one byte.
+#[derive(Serialize, Deserialize)]
+struct Checkpoint {
+    next: u64,
+    delivered: [u64; 3],
+    ack_floor: [u64; 3],
+    listed: Vec<[u64; 1]>,
+    pending: Vec<[u64; 3]>,
+    deliveries: Vec<[u64; 2]>,
+    exhausted: Vec<[u64; 1]>,
+    delays: Vec<[u64; 2]>,
+    held_keys: Vec<(u64, Box<[u8]>)>,
+    backlogs: Vec<(u64, Box<[u8]>)>,
+    failures: Vec<(u64, Failure)>,
 }
 
-fn decode_term<'a>(fields: &mut Reader<'a>) -> Result<Option<&'a str>, String> {
-    (fields.number()? != 0).then(|| fields.text()).transpose()
-}
-
-fn decode_change<'a>(fields: &mut Reader<'a>) -> Result<Change<'a>, String> {
-    let (kind, seq) = (fields.number()?, fields.number()?);
-    Ok(match kind {
-        0 => Change::Delivered { seq, deliveries: fields.small()?, at: fields.number()? },
-        1 => Change::Advanced { seq, consumer_seq: fields.number()?, at: fields.number()? },
-        2 => Change::Acked { seq, at: fields.number()? },
-        3 => Change::AckedUpTo { seq, at: fields.number()? },
-        4 => Change::Delayed { seq, at: fields.number()?, delay: fields.number()? },
-        5 => Change::InProgress { seq, at: fields.number()? },
-        6 => Change::Exhausted { seq },
-        7 => Change::Purged { first: seq },
-        8 => Change::Skipped { seq },
-        16 => Change::DeliveredWithKey { seq, at: fields.number()?, key: fields.bytes()? },
-        17 => Change::Blocked { seq, key: fields.bytes()? },
-        18 => Change::Unblocked { key: fields.bytes()? },
-        19 => Change::Failed { seq, at: fields.number()?, term: decode_term(fields)? },
-        20 => Change::Redriven { seq, at: fields.number()?, key: fields.bytes()? },
-        other => return Err(format!("unknown consumer change {other}")),
-    })
-}
-
-fn encode_progress(fields: &mut Fields<'_>, progress: &Progress) {
-    fields.number(progress.next);
-    for pair in [progress.delivered, progress.ack_floor] {
-        encode_numbers(fields, &[pair.consumer_seq, pair.stream_seq, pair.last_active.0]);
-    }
-    encode_rows(fields, &progress.listed, |seq| [*seq]);
-    encode_rows(fields, &progress.pending, |row| (*row).into());
-    encode_rows(fields, &progress.deliveries, |(seq, count)| [*seq, (*count).into()]);
-    encode_rows(fields, &progress.exhausted, |seq| [*seq]);
-    encode_rows(fields, &progress.delays, |row| (*row).into());
-    for keys in [&progress.held_keys, &progress.backlogs] {
-        encode_rows(fields, keys, |(seq, _)| [*seq]);
-        for (_, key) in keys {
-            fields.bytes(key);
+impl From<Progress> for Checkpoint {
+    fn from(progress: Progress) -> Self {
+        let pair = |pair: SequencePair| {
+            [pair.consumer_seq, pair.stream_seq, pair.last_active.0.unix_nanos()]
+        };
+        let keys =
+            |keys: Vec<KeyAt>| keys.into_iter().map(|(seq, key)| (seq, key[..].into())).collect();
+        Self {
+            next: progress.next,
+            delivered: pair(progress.delivered),
+            ack_floor: pair(progress.ack_floor),
+            listed: to_deltas(progress.listed, |seq| [seq]),
+            pending: to_deltas(progress.pending, |(seq, consumer_seq, since)| {
+                [seq, consumer_seq, since.unix_nanos()]
+            }),
+            deliveries: to_deltas(progress.deliveries, |(seq, count)| [seq, count.into()]),
+            exhausted: to_deltas(progress.exhausted, |seq| [seq]),
+            delays: to_deltas(progress.delays, |(seq, delay)| [seq, nanos(delay)]),
+            held_keys: keys(progress.held_keys),
+            backlogs: keys(progress.backlogs),
+            failures: progress.failures,
         }
     }
-    encode_rows(fields, &progress.failures, |(seq, failure)| [*seq, failure.at]);
-    for (_, failure) in &progress.failures {
-        encode_term(fields, failure.term.as_deref());
-    }
 }
 
-fn decode_progress(fields: &mut Reader<'_>) -> Result<Progress, String> {
-    let next = fields.number()?;
-    let mut pair = || {
-        let (consumer_seq, stream_seq) = (fields.number()?, fields.number()?);
-        Ok::<_, String>(SequencePair {
+impl From<Checkpoint> for Progress {
+    fn from(stored: Checkpoint) -> Self {
+        let pair = |[consumer_seq, stream_seq, date]: [u64; 3]| SequencePair {
             consumer_seq,
             stream_seq,
-            last_active: Stamp(fields.number()?),
-        })
-    };
-    Ok(Progress {
-        next,
-        delivered: pair()?,
-        ack_floor: pair()?,
-        listed: decode_rows(fields, |[seq]| seq)?,
-        pending: decode_rows::<_, 3>(fields, Into::into)?,
-        deliveries: decode_rows(fields, |[seq, count]| {
-            (seq, u32::try_from(count).unwrap_or(u32::MAX))
-        })?,
-        exhausted: decode_rows(fields, |[seq]| seq)?,
-        delays: decode_rows::<_, 2>(fields, Into::into)?,
-        held_keys: decode_keys(fields)?,
-        backlogs: decode_keys(fields)?,
-        failures: decode_failures(fields)?,
-    })
-}
-
-fn decode_keys(fields: &mut Reader<'_>) -> Result<Vec<KeyAt>, String> {
-    let seqs = decode_rows(fields, |[seq]| seq)?;
-    seqs.into_iter().map(|seq| Ok((seq, fields.bytes()?.into()))).collect()
-}
-
-fn decode_failures(fields: &mut Reader<'_>) -> Result<Vec<(u64, Failure)>, String> {
-    let rows = decode_rows(fields, |row: [u64; 2]| row)?.into_iter();
-    rows.map(|[seq, at]| Ok((seq, Failure { at, term: decode_term(fields)?.map(Into::into) })))
-        .collect()
-}
-
-fn encode_numbers(fields: &mut Fields<'_>, numbers: &[u64]) {
-    for number in numbers {
-        fields.number(*number);
+            last_active: Stamp::from_unix_nanos(date),
+        };
+        let keys = |keys: Vec<(u64, Box<[u8]>)>| {
+            keys.into_iter().map(|(seq, key)| (seq, key.into())).collect()
+        };
+        Self {
+            next: stored.next,
+            delivered: pair(stored.delivered),
+            ack_floor: pair(stored.ack_floor),
+            listed: from_deltas(stored.listed, |[seq]| seq),
+            pending: from_deltas(stored.pending, |[seq, consumer_seq, since]| {
+                (seq, consumer_seq, WallTime::from_unix_nanos(since))
+            }),
+            deliveries: from_deltas(stored.deliveries, |[seq, count]| {
+                (seq, u32::try_from(count).unwrap_or(u32::MAX))
+            }),
+            exhausted: from_deltas(stored.exhausted, |[seq]| seq),
+            delays: from_deltas(stored.delays, |[seq, delay]| (seq, Duration::from_nanos(delay))),
+            held_keys: keys(stored.held_keys),
+            backlogs: keys(stored.backlogs),
+            failures: stored.failures,
+        }
     }
 }
 
-/// Encodes each number as its wrapping difference from the row before, which is mostly one byte.
-fn encode_rows<T, const N: usize>(
-    fields: &mut Fields<'_>,
-    rows: &[T],
-    numbers: impl Fn(&T) -> [u64; N],
-) {
-    fields.number(rows.len() as u64);
+fn to_deltas<T, const N: usize>(rows: Vec<T>, numbers: impl Fn(T) -> [u64; N]) -> Vec<[u64; N]> {
     let mut before = [0; N];
-    for row in rows {
-        for (number, before) in numbers(row).into_iter().zip(&mut before) {
-            fields.number(number.wrapping_sub(std::mem::replace(before, number)));
-        }
-    }
+    let delta = |row: [u64; N]| {
+        let before = std::mem::replace(&mut before, row);
+        std::array::from_fn(|column| row[column].wrapping_sub(before[column]))
+    };
+    rows.into_iter().map(numbers).map(delta).collect()
 }
 
-fn decode_rows<T, const N: usize>(
-    fields: &mut Reader<'_>,
-    row: impl Fn([u64; N]) -> T,
-) -> Result<Vec<T>, String> {
-    let (mut rows, mut numbers) = (Vec::new(), [0_u64; N]);
-    for _ in 0..fields.number()? {
-        for number in &mut numbers {
-            *number = number.wrapping_add(fields.number()?);
-        }
-        rows.push(row(numbers));
-    }
-    Ok(rows)
+fn from_deltas<T, const N: usize>(deltas: Vec<[u64; N]>, row: impl Fn([u64; N]) -> T) -> Vec<T> {
+    let mut sums = [0_u64; N];
+    let sum = |delta: [u64; N]| {
+        sums = std::array::from_fn(|column| sums[column].wrapping_add(delta[column]));
+        sums
+    };
+    deltas.into_iter().map(sum).map(row).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    const fn date(nanos: u64) -> WallTime {
+        WallTime::from_unix_nanos(nanos)
+    }
+
     #[test]
     fn a_checkpoint_round_trips() {
-        let progress = Progress {
+        let last_active = Stamp(date(1 << 60));
+        let progress = || Progress {
             next: 9,
             listed: vec![3, 700],
-            delivered: SequencePair { consumer_seq: 4, stream_seq: 8, last_active: Stamp(1 << 60) },
+            delivered: SequencePair { consumer_seq: 4, stream_seq: 8, last_active },
             ack_floor: SequencePair::default(),
-            pending: vec![(1, 2, 1 << 60), (8, 1, 5)],
+            pending: vec![(1, 2, date(1 << 60)), (8, 1, date(5))],
             deliveries: vec![(1, u32::MAX)],
             exhausted: vec![2],
-            delays: vec![(8, u64::MAX)],
+            delays: vec![(8, Duration::from_nanos(u64::MAX))],
             held_keys: vec![(1, b"s.a"[..].into()), (8, b"s.b"[..].into())],
             backlogs: vec![(5, b"s.a"[..].into())],
             failures: vec![
-                (1, Failure { at: 1 << 60, term: None }),
-                (8, Failure { at: 7, term: Some("bad".into()) }),
+                (1, Failure { at: date(1 << 60), term: None }),
+                (8, Failure { at: date(7), term: Some("bad".into()) }),
             ],
         };
-        let mut value = Vec::new();
-        encode_progress(&mut Fields(&mut value), &progress);
-        assert_eq!(decode_progress(&mut Reader(&value)), Ok(progress));
-        assert!(decode_progress(&mut Reader(&value[..value.len() - 1])).is_err());
+        let value = codec::encode(&Checkpoint::from(progress()));
+        assert_eq!(Progress::from(codec::decode::<Checkpoint>(&value).unwrap()), progress());
+        assert!(codec::decode::<Checkpoint>(&value[..value.len() - 1]).is_err());
+    }
+
+    #[test]
+    fn a_pending_message_takes_a_few_bytes_of_a_checkpoint() {
+        let pending = (1 << 40..).take(1000).map(|seq| (seq, seq, date(1 << 60))).collect();
+        let progress = Progress { pending, ..Progress::default() };
+        assert!(codec::encode(&Checkpoint::from(progress)).len() < 3100);
     }
 }

@@ -1,14 +1,18 @@
 //! Pull requests and priority groups.
 
+use std::collections::VecDeque;
+use std::time::Duration;
+
 use ringmesh_base::ids::AccountId;
 use ringmesh_base::subject::without_gateway_prefix;
+use ringmesh_ring::{Time, WallTime};
 use serde::Deserialize;
 
-use super::Consumer;
 use super::config::PriorityPolicy;
 use super::held::{Needs, Window};
-use crate::bus::Destination;
-use crate::core::Core;
+use super::state::AckState;
+use crate::bus::{Destination, PublishOutcome};
+use crate::core::{Core, MESSAGE_VISITS};
 use crate::error::Cause;
 use crate::json;
 use crate::operation::GatedBus;
@@ -16,10 +20,10 @@ use crate::quotas::Permit;
 
 /// Bytes of a priority group or pin id. Valid ones are much shorter.
 const NAME_MAX: usize = 64;
-/// The shortest heartbeat interval, in nanoseconds, so that an idle pull cannot keep a shard busy.
-const HEARTBEAT_MIN: u64 = 10_000_000;
-/// How long a pull from another cluster may be ahead of its interest, in nanoseconds.
-const GATEWAY_GRACE: u64 = 2_000_000_000;
+/// The shortest heartbeat interval, so that an idle pull cannot keep a shard busy.
+const HEARTBEAT_MIN: Duration = Duration::from_millis(10);
+/// How long a pull from another cluster may be ahead of its interest.
+const GATEWAY_GRACE: Duration = Duration::from_secs(2);
 
 /// The body of a pull request. Unknown fields are ignored.
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -75,15 +79,15 @@ pub(crate) struct Pull {
     /// What remains of `max_bytes`, if set.
     pub(crate) bytes_left: Option<u64>,
     /// When it expires, if ever.
-    pub(crate) expires: Option<u64>,
+    pub(crate) expires: Option<Time>,
     /// After its first message, it ends as soon as no more are available.
     pub(crate) no_wait: bool,
     /// It does not wait for a first message either.
     pub(crate) at_once: bool,
-    pub(crate) heartbeat: u64,
-    received_at: u64,
+    pub(crate) heartbeat: Option<Duration>,
+    received_at: Time,
     /// When it last received a message or heartbeat.
-    pub(crate) last_sent: u64,
+    pub(crate) last_sent: Time,
     pub(crate) group: Box<str>,
     pub(crate) min_pending: u64,
     pub(crate) min_ack_pending: u64,
@@ -94,7 +98,7 @@ pub(crate) struct Pull {
 }
 
 impl Pull {
-    pub(crate) fn new(request: PullRequest, reply: &[u8], now: u64) -> Self {
+    pub(crate) fn new(request: PullRequest, reply: &[u8], now: Time) -> Self {
         let nanos = |number: i64| u64::try_from(number).unwrap_or(0);
         let expires = nanos(request.expires);
         Self {
@@ -103,12 +107,12 @@ impl Pull {
             has_default_batch: request.batch <= 0,
             sent: 0,
             bytes_left: Some(nanos(request.max_bytes)).filter(|bytes| *bytes > 0),
-            expires: (expires > 0).then(|| now.saturating_add(expires)),
+            expires: (expires > 0).then(|| now + Duration::from_nanos(expires)),
             no_wait: request.no_wait,
             at_once: request.no_wait && expires == 0,
             heartbeat: match nanos(request.idle_heartbeat) {
-                0 => 0,
-                interval => interval.max(HEARTBEAT_MIN),
+                0 => None,
+                interval => Some(Duration::from_nanos(interval).max(HEARTBEAT_MIN)),
             },
             received_at: now,
             last_sent: now,
@@ -127,17 +131,15 @@ impl Pull {
     }
 
     /// The time of its expiry or next heartbeat.
-    pub(crate) fn deadline(&self) -> u64 {
-        let end = self.expires.unwrap_or(u64::MAX);
-        let beat = if self.heartbeat > 0 {
-            self.last_sent.saturating_add(self.heartbeat)
-        } else {
-            u64::MAX
-        };
-        end.min(beat)
+    fn deadline(&self) -> Option<Time> {
+        self.expires.into_iter().chain(self.next_heartbeat()).min()
     }
 
-    pub(crate) fn is_expired(&self, now: u64) -> bool {
+    fn next_heartbeat(&self) -> Option<Time> {
+        self.heartbeat.map(|interval| self.last_sent + interval)
+    }
+
+    pub(crate) fn is_expired(&self, now: Time) -> bool {
         self.expires.is_some_and(|at| at <= now)
     }
 
@@ -151,7 +153,7 @@ impl Pull {
         &self,
         bus: &mut GatedBus<'_>,
         account: AccountId,
-        now: u64,
+        now: Time,
     ) -> bool {
         match without_gateway_prefix(&self.reply) {
             Some(inbox) => {
@@ -167,11 +169,11 @@ impl Pull {
     }
 
     /// Sends the status that ends the request, behind any of its deliveries that are held.
-    pub(super) fn end(
+    fn end(
         &self,
         core: &mut Core,
         bus: &mut GatedBus<'_>,
-        (account, window): (AccountId, &mut Window),
+        (account, window): Outlet<'_>,
         status: &str,
         headers: &str,
     ) {
@@ -197,61 +199,189 @@ pub(crate) struct Pin {
     pub(crate) group: Box<str>,
     pub(crate) id: Box<str>,
     /// The date of the pinning.
-    pub(crate) since: u64,
+    pub(crate) since: WallTime,
     /// When the pin expires, unless the client pulls again.
-    pub(crate) until: u64,
+    pub(crate) until: Time,
 }
 
-impl Consumer {
-    /// The index of the pull request to serve next.
-    pub(crate) fn next_pull(&self) -> Option<usize> {
-        let open = self.waiting.iter().enumerate();
-        match self.config.priority_policy {
+/// The account of a consumer's statuses, and the window that keeps them behind its deliveries.
+pub(super) type Outlet<'a> = (AccountId, &'a mut Window);
+
+/// The demand of a pull consumer.
+#[derive(Debug, Default)]
+pub(crate) struct Pulls {
+    /// The requests, in the order in which they are served unless they have priorities.
+    pub(crate) waiting: VecDeque<Pull>,
+    pub(crate) pins: Vec<Pin>,
+}
+
+impl Pulls {
+    /// The index of the request to serve next.
+    pub(super) fn next(&self, policy: PriorityPolicy, state: &AckState) -> Option<usize> {
+        let mut waiting = self.waiting.iter();
+        match policy {
             PriorityPolicy::None => (!self.waiting.is_empty()).then_some(0),
             PriorityPolicy::Overflow => {
-                let (pending, open_acks) = (self.num_pending, self.pending.len() as u64);
-                let is_served = |pull: &Pull| {
+                let (pending, open_acks) = (state.cursor.num_pending, state.pending_count() as u64);
+                waiting.position(|pull| {
                     (pull.min_pending == 0 && pull.min_ack_pending == 0)
                         || (pull.min_pending > 0 && pending >= pull.min_pending)
                         || (pull.min_ack_pending > 0 && open_acks >= pull.min_ack_pending)
-                };
-                open.into_iter().find(|(_, pull)| is_served(pull)).map(|(index, _)| index)
+                })
             }
             PriorityPolicy::Prioritized => {
-                open.min_by_key(|(index, pull)| (pull.priority, *index)).map(|(index, _)| index)
+                let first = waiting.enumerate().min_by_key(|(index, pull)| (pull.priority, *index));
+                first.map(|(index, _)| index)
             }
+            // A request with a stale pin id is selected so that it gets rejected.
             PriorityPolicy::PinnedClient => {
-                // A request with a stale pin id is selected so that it gets rejected.
-                let is_next =
-                    |pull: &Pull| !pull.id.is_empty() || self.pin_of(&pull.group).is_none();
-                open.into_iter().find(|(_, pull)| is_next(pull)).map(|(index, _)| index)
+                waiting.position(|pull| !pull.id.is_empty() || self.pin_of(&pull.group).is_none())
             }
         }
     }
 
     /// Whether the request carries a stale pin id.
-    pub(crate) fn has_lost_pin(&self, pull_index: usize) -> bool {
-        let pull = &self.waiting[pull_index];
+    pub(super) fn has_lost_pin(&self, index: usize) -> bool {
+        let pull = &self.waiting[index];
         !pull.id.is_empty() && self.pin_of(&pull.group).is_none_or(|pin| pin.id != pull.id)
     }
 
     /// Whether delivering to the request would pin its group.
-    pub(crate) fn is_pinned_next(&self, pull_index: usize) -> bool {
-        self.config.priority_policy == PriorityPolicy::PinnedClient
-            && self.pin_of(&self.waiting[pull_index].group).is_none()
+    pub(super) fn is_pinned_next(&self, policy: PriorityPolicy, index: usize) -> bool {
+        policy == PriorityPolicy::PinnedClient && self.pin_of(&self.waiting[index].group).is_none()
     }
 
     pub(crate) fn pin_of(&self, group: &str) -> Option<&Pin> {
         self.pins.iter().find(|pin| *pin.group == *group)
     }
 
-    /// Moves a request to the back of the queue, for round-robin delivery.
-    pub(crate) fn rotate(&mut self, index: usize) {
-        if self.config.priority_policy != PriorityPolicy::Prioritized
-            && let Some(pull) = self.waiting.remove(index)
-        {
-            self.waiting.push_back(pull);
+    /// When a request or a pin expires next, or a heartbeat is due.
+    pub(super) fn next_deadline(&self) -> Option<Time> {
+        let pins = self.pins.iter().map(|pin| pin.until);
+        self.waiting.iter().filter_map(Pull::deadline).chain(pins).min()
+    }
+
+    /// Charges a delivery of `size` bytes to a request. Returns whether that completes it.
+    pub(super) fn on_delivered(
+        &mut self,
+        core: &mut Core,
+        bus: &mut GatedBus<'_>,
+        outlet: Outlet<'_>,
+        policy: PriorityPolicy,
+        (index, size): (usize, u64),
+    ) -> bool {
+        let pull = &mut self.waiting[index];
+        pull.left -= 1;
+        pull.sent += 1;
+        pull.last_sent = core.now;
+        if let Some(left) = &mut pull.bytes_left {
+            *left -= size;
         }
+        if pull.left > 0 && pull.bytes_left != Some(0) {
+            // The requests take turns, unless their order breaks ties between priorities.
+            if policy != PriorityPolicy::Prioritized
+                && let Some(pull) = self.waiting.remove(index)
+            {
+                self.waiting.push_back(pull);
+            }
+            return false;
+        }
+        if pull.bytes_left.is_some_and(|left| left > 0) {
+            self.end(core, bus, outlet, index, "409 Batch Completed");
+        } else {
+            self.waiting.remove(index);
+        }
+        true
+    }
+
+    /// Ends a request with a status and its remaining message and byte counts.
+    pub(super) fn end(
+        &mut self,
+        core: &mut Core,
+        bus: &mut GatedBus<'_>,
+        outlet: Outlet<'_>,
+        index: usize,
+        status: &str,
+    ) {
+        if let Some(pull) = self.waiting.remove(index) {
+            pull.end(core, bus, outlet, status, &pull.pending_headers());
+        }
+    }
+
+    /// Ends the `no_wait` requests, because no message is available.
+    pub(super) fn end_drained(
+        &mut self,
+        core: &mut Core,
+        bus: &mut GatedBus<'_>,
+        (account, window): Outlet<'_>,
+    ) {
+        self.waiting.retain(|pull| {
+            if pull.ends_when_drained() {
+                pull.end(core, bus, (account, window), "404 No Messages", "");
+            }
+            !pull.ends_when_drained()
+        });
+    }
+
+    /// Ends the requests that must not wait for a key. A client that fills a batch would otherwise
+    /// hold its messages, and so their keys, until the request expires. Returns whether any ended.
+    pub(super) fn end_blocked(
+        &mut self,
+        core: &mut Core,
+        bus: &mut GatedBus<'_>,
+        (account, window): Outlet<'_>,
+    ) -> bool {
+        let before = self.waiting.len();
+        self.waiting.retain(|pull| {
+            let outlet = (account, &mut *window);
+            if pull.ends_when_drained() {
+                pull.end(core, bus, outlet, "404 No Messages", "");
+            } else if pull.sent > 0 {
+                pull.end(core, bus, outlet, "408 Request Timeout", &pull.pending_headers());
+            } else {
+                return true;
+            }
+            false
+        });
+        self.waiting.len() < before
+    }
+
+    /// Ends the requests that have expired, drops those without interest, and sends the heartbeats
+    /// that are due, with `headers`. Returns whether it has ended any with a status.
+    ///
+    /// As in nats-server, any request's timer also ends `no_wait` requests that are blocked only by
+    /// `max_ack_pending`. Clients rely on this. They stay if the consumer `awaits_commit`, because
+    /// it then has a message for them.
+    pub(super) fn expire(
+        &mut self,
+        core: &mut Core,
+        bus: &mut GatedBus<'_>,
+        (account, window): Outlet<'_>,
+        headers: &str,
+        awaits_commit: bool,
+    ) -> bool {
+        core.charge(self.waiting.len() * MESSAGE_VISITS);
+        let mut deadlines = self.waiting.iter().filter_map(Pull::deadline);
+        let is_due = !awaits_commit && deadlines.any(|at| at <= core.now);
+        let mut has_ended = false;
+        self.waiting.retain_mut(|pull| {
+            let outlet = (account, &mut *window);
+            if pull.is_expired(core.now) {
+                pull.end(core, bus, outlet, "408 Request Timeout", &pull.pending_headers());
+            } else if is_due && pull.ends_when_drained() {
+                pull.end(core, bus, outlet, "404 No Messages", "");
+            } else if pull.next_heartbeat().is_some_and(|at| at <= core.now) {
+                pull.last_sent = core.now;
+                let to = Destination::response(account, &pull.reply);
+                return core.send_status(bus, to, "100 Idle Heartbeat", headers)
+                    != PublishOutcome::NoInterest;
+            } else {
+                return pull.has_interest(bus, account, core.now);
+            }
+            has_ended = true;
+            false
+        });
+        has_ended
     }
 }
 
@@ -266,7 +396,7 @@ mod tests {
         assert_eq!(batch("5"), Ok(5));
         assert_eq!(batch("garbage"), Ok(1));
         assert_eq!(batch(r#"{"batch":3,"group":null,"unknown":1}"#), Ok(3));
-        assert_eq!(Pull::new(PullRequest::default(), b"r", 0).left, 1);
+        assert_eq!(Pull::new(PullRequest::default(), b"r", Time::ZERO).left, 1);
         assert!(batch(r#"{"batch":"#).is_err());
     }
 }

@@ -1,8 +1,10 @@
 //! Push consumers: interest, idle heartbeats and flow control.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use ringmesh_base::ids::AccountId;
+use ringmesh_ring::Time;
 
 use super::config::AckPolicy;
 use super::held::{CONFIRMATION_TIME_MAX, Needs};
@@ -10,6 +12,7 @@ use super::{Consumer, StreamRef};
 use crate::bus::{Destination, MessageBus};
 use crate::core::Core;
 use crate::operation::GatedBus;
+use crate::time::span;
 
 /// Delivery state specific to push consumers.
 #[derive(Debug)]
@@ -19,7 +22,7 @@ pub(crate) struct Push {
     /// The account's interest generation when that was last confirmed.
     generation: Option<u64>,
     /// When the last message or heartbeat was sent.
-    pub(crate) last_sent: u64,
+    pub(crate) last_sent: Time,
     /// Nothing has been sent since a leader change, so a heartbeat is due at once.
     pub(super) owes_heartbeat: bool,
     /// The flow control window, in bytes.
@@ -29,7 +32,7 @@ pub(crate) struct Push {
     /// The reply subject of the outstanding flow control request, and the bytes it covers.
     flow_request: Option<(Box<[u8]>, u64)>,
     /// When that request was sent.
-    flow_requested_at: u64,
+    flow_requested_at: Time,
 }
 
 /// The push consumers that wait for a subscriber, by account and deliver subject.
@@ -85,12 +88,12 @@ impl Default for Push {
         Self {
             is_bound: false,
             generation: None,
-            last_sent: 0,
+            last_sent: Time::ZERO,
             owes_heartbeat: false,
             window: WINDOW_INITIAL,
             unconfirmed: 0,
             flow_request: None,
-            flow_requested_at: 0,
+            flow_requested_at: Time::ZERO,
         }
     }
 }
@@ -99,6 +102,17 @@ impl Push {
     /// Whether the flow control window is exhausted.
     pub(crate) fn is_stalled(&self) -> bool {
         self.unconfirmed >= self.window
+    }
+
+    /// Handles a flow control response. Returns whether it matches the outstanding request.
+    pub(super) fn on_flow_response(&mut self, subject: &[u8]) -> bool {
+        let Some((_, bytes)) = self.flow_request.take_if(|(request, _)| **request == *subject)
+        else {
+            return false;
+        };
+        self.unconfirmed = self.unconfirmed.saturating_sub(bytes);
+        self.window = (self.window * 2).min(WINDOW_MAX);
+        true
     }
 }
 
@@ -165,7 +179,7 @@ impl Consumer {
         bytes: u64,
     ) {
         let flow_control = self.config.flow_control;
-        let needs_ack = self.config.ack_policy == AckPolicy::FlowControl && self.is_full();
+        let needs_ack = self.config.ack_policy == AckPolicy::FlowControl && self.state.is_full();
         let Some(push) = &mut self.push else { return };
         push.last_sent = core.now;
         push.owes_heartbeat = false;
@@ -207,7 +221,7 @@ impl Consumer {
         bus: &mut GatedBus<'_>,
         stream: StreamRef<'_>,
     ) -> bool {
-        const SILENCE_MAX: u64 = 2_000_000_000;
+        const SILENCE_MAX: Duration = Duration::from_secs(2);
         self.request_flow_control(core, bus, stream);
         self.push.as_ref().is_some_and(|push| push.flow_requested_at + SILENCE_MAX <= core.now)
     }
@@ -219,19 +233,6 @@ impl Consumer {
         }
     }
 
-    /// Handles a flow control response. Returns whether it matches the outstanding request.
-    pub(crate) fn on_flow_response(&mut self, subject: &[u8]) -> bool {
-        let Some(push) = &mut self.push else { return false };
-        let Some((_, bytes)) =
-            push.flow_request.take_if(|(flow_request, _)| **flow_request == *subject)
-        else {
-            return false;
-        };
-        push.unconfirmed = push.unconfirmed.saturating_sub(bytes);
-        push.window = (push.window * 2).min(WINDOW_MAX);
-        true
-    }
-
     /// Sends an idle heartbeat if one is due.
     pub(crate) fn send_heartbeat(
         &mut self,
@@ -239,9 +240,7 @@ impl Consumer {
         bus: &mut GatedBus<'_>,
         stream: StreamRef<'_>,
     ) {
-        let Some(lateness) = self.next_heartbeat().and_then(|due| core.now.checked_sub(due)) else {
-            return;
-        };
+        let Some(due) = self.next_heartbeat().filter(|due| *due <= core.now) else { return };
         let last = self.last_sequence_headers();
         let Some(push) = &mut self.push else { return };
         push.last_sent = core.now;
@@ -252,7 +251,7 @@ impl Consumer {
         }
         // A leader that was paused may report a position that its successor has passed. Confirming
         // every heartbeat would keep idle groups from hibernating.
-        let is_doubtful = core.options.is_replicated && lateness > CONFIRMATION_TIME_MAX;
+        let is_doubtful = core.options.is_replicated && core.now - due > CONFIRMATION_TIME_MAX;
         let needs = if is_doubtful { Needs::Leadership } else { Needs::Order };
         // The request or its response may have been lost, and no other is sent until then.
         let stalled = push.flow_request.as_ref().map_or_else(String::new, |(subject, _)| {
@@ -261,7 +260,7 @@ impl Consumer {
         let to = Destination::response(stream.account, self.config.deliver_subject.as_bytes());
         let status = ("100 Idle Heartbeat", &*(last + &stalled));
         self.window.send_status(core, bus, (to, None), status, needs);
-        if self.config.ack_policy == AckPolicy::FlowControl && !self.pending.is_empty() {
+        if self.config.ack_policy == AckPolicy::FlowControl && self.state.pending_count() > 0 {
             self.request_flow_control(core, bus, stream);
         }
     }
@@ -269,17 +268,17 @@ impl Consumer {
     /// The `Nats-Last-Consumer` and `Nats-Last-Stream` headers.
     pub(crate) fn last_sequence_headers(&self) -> String {
         // The stream sequence includes messages that the filters have skipped.
-        let last = self.listed.first().copied().unwrap_or(self.next).saturating_sub(1);
+        let last = self.state.cursor.start().saturating_sub(1);
         format!(
             "Nats-Last-Consumer: {}\r\nNats-Last-Stream: {}\r\n",
-            self.delivered.consumer_seq, last
+            self.state.delivered.consumer_seq, last
         )
     }
 
     /// When the next heartbeat is due.
-    pub(crate) fn next_heartbeat(&self) -> Option<u64> {
-        let interval = self.config.idle_heartbeat.unsigned_abs();
-        let push = self.push.as_ref().filter(|push| interval > 0 && push.is_bound)?;
-        Some(push.last_sent.saturating_add(if push.owes_heartbeat { 0 } else { interval }))
+    pub(crate) fn next_heartbeat(&self) -> Option<Time> {
+        let interval = span(self.config.idle_heartbeat);
+        let push = self.push.as_ref().filter(|push| !interval.is_zero() && push.is_bound)?;
+        Some(if push.owes_heartbeat { push.last_sent } else { push.last_sent + interval })
     }
 }

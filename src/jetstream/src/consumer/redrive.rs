@@ -17,6 +17,7 @@ use crate::error::ApiError;
 use crate::operation::GatedBus;
 use crate::stream::log::MessageLog;
 use crate::stream::messages::Messages;
+use crate::time::stored_at;
 
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -51,13 +52,13 @@ impl Redrive {
         consumer: &mut Consumer,
         messages: &Messages,
     ) -> Result<ControlFlow<Redriven>, Pending> {
-        let candidates = self.named.as_ref().unwrap_or(&consumer.exhausted);
+        let candidates = self.named.as_ref().unwrap_or_else(|| consumer.state.exhausted());
         // Named messages are considered even without room, to count those that remain.
-        let may_continue = self.named.is_some() || !consumer.is_full();
+        let may_continue = self.named.is_some() || !consumer.state.is_full();
         let next = if may_continue { candidates.range(self.from..).next().copied() } else { None };
         let Some(seq) = next else {
             if self.named.is_none() {
-                self.result.remaining = consumer.exhausted.len();
+                self.result.remaining = consumer.state.exhausted().len();
             }
             return Ok(ControlFlow::Break(self.result));
         };
@@ -65,7 +66,7 @@ impl Redrive {
         match messages.get(seq)? {
             Some(stored) => self.take(core, consumer, &stored),
             // After a filter update, the consumer is not notified of every removal.
-            None if consumer.mark_acked(seq) => consumer.log_removed(core, seq),
+            None if consumer.state.mark_acked(seq) => consumer.log_removed(core, seq),
             None => {}
         }
         self.from = seq + 1;
@@ -74,16 +75,17 @@ impl Redrive {
 
     fn take(&mut self, core: &mut Core, consumer: &mut Consumer, stored: &Meta) {
         let seq = stored.seq;
-        if consumer.has_failed(seq) {
+        if consumer.state.has_failed(seq) {
             // A reader can see a dead letter before the consumer has received its PubAck.
             self.result.remaining += 1;
             return;
         }
-        if !consumer.exhausted.contains(&seq) && !consumer.has_finished(stored) {
+        if !consumer.state.exhausted().contains(&seq) && !consumer.has_finished(stored) {
             return;
         }
-        let keys = consumer.keys.as_ref();
-        if consumer.is_full() || keys.is_some_and(|keys| !keys.is_available(&stored.subject)) {
+        let keys = consumer.state.keys.as_ref();
+        if consumer.state.is_full() || keys.is_some_and(|keys| !keys.is_available(&stored.subject))
+        {
             self.result.remaining += 1;
             return;
         }
@@ -101,16 +103,16 @@ impl Consumer {
             DeliverPolicy::All => true,
             DeliverPolicy::ByStartSequence => stored.seq >= self.config.opt_start_seq,
             DeliverPolicy::ByStartTime => {
-                stored.time >= self.config.opt_start_time.unwrap_or_default().0
+                stored_at(stored) >= self.config.opt_start_time.unwrap_or_default().0
             }
             DeliverPolicy::Last | DeliverPolicy::New | DeliverPolicy::LastPerSubject => {
-                stored.time >= self.created
+                stored_at(stored) >= self.created
             }
         };
         is_after_start
-            && stored.seq <= self.delivered.stream_seq
+            && stored.seq <= self.state.delivered.stream_seq
             && self.matches(&stored.subject)
-            && !self.needs(stored.seq, &stored.subject)
+            && !self.state.needs(stored.seq, &stored.subject)
     }
 
     /// Validates a redrive request, and returns the task that carries it out.
@@ -125,15 +127,16 @@ impl Consumer {
             return Err(ApiError::new(400, 10003, "redrive requires ack policy explicit or all"));
         }
         // After a NAK of its last delivery, a message is queued until a worker asks for one.
-        core.charge(self.redeliveries.len());
-        let queued = self.redeliveries.iter().copied();
-        let spent: Vec<u64> = queued.filter(|seq| self.has_reached_max_deliver(*seq)).collect();
+        core.charge(self.state.redeliveries().len());
+        let queued = self.state.redeliveries().iter().copied();
+        let spent: Vec<u64> =
+            queued.filter(|seq| self.state.has_reached_max_deliver(*seq)).collect();
         let parent = log.stream_ref();
         for seq in spent {
             self.exhaust(core, bus, parent, seq);
         }
         self.wake(core, log.slot);
-        let is_delivered = |seq: &u64| *seq < self.next;
+        let is_delivered = |seq: &u64| *seq < self.state.cursor.next;
         let named = seqs.map(|seqs| seqs.into_iter().filter(is_delivered).collect());
         Ok(Redrive { named, from: 0, result: Redriven::default() })
     }

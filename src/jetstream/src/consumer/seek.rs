@@ -65,16 +65,18 @@ impl Seek {
         consumer: &mut Consumer,
         messages: &Messages,
     ) -> Result<ControlFlow<()>, Pending> {
-        let needs_no_scan = consumer.first_skipped().is_none()
-            && (consumer.filters.is_empty() || consumer.next > messages.last_seq());
+        let needs_no_scan = consumer.state.first_skipped().is_none()
+            && (consumer.filters.is_empty() || consumer.state.cursor.next > messages.last_seq());
         match self.goal {
-            Goal::Start => (consumer.next, self.goal) = consumer.start_position(messages)?,
+            Goal::Start => {
+                (consumer.state.cursor.next, self.goal) = consumer.start_position(messages)?
+            }
             Goal::Reconcile(from) => {
                 let next = consumer.drop_if_missing(core, messages, from)?;
                 self.goal = next.map_or(Goal::Count(0), Goal::Reconcile);
             }
             Goal::Count(_) if needs_no_scan => {
-                self.goal = Goal::Count(messages.count_from(consumer.next)?);
+                self.goal = Goal::Count(messages.count_from(consumer.state.cursor.next)?);
                 self.finish(core, consumer);
                 return Ok(ControlFlow::Break(()));
             }
@@ -82,7 +84,7 @@ impl Seek {
                 if self.is_new && consumer.config.deliver_policy == DeliverPolicy::ByStartTime {
                     // As in nats-server, start at the first match unless it is the last message.
                     let first = self.first.filter(|first| *first < messages.last_seq());
-                    consumer.next = consumer.next.max(first.unwrap_or(0));
+                    consumer.state.cursor.next = consumer.state.cursor.next.max(first.unwrap_or(0));
                 }
                 self.finish(core, consumer);
                 return Ok(ControlFlow::Break(()));
@@ -98,21 +100,23 @@ impl Seek {
         let result = self.scan.step::<()>(messages, |subject, state| {
             match &mut self.goal {
                 Goal::Count(count) => {
-                    *count +=
-                        messages.count_of(subject, state, consumer.undelivered_from(subject))?;
+                    *count += messages.count_of(
+                        subject,
+                        state,
+                        consumer.state.undelivered_from(subject),
+                    )?;
                     self.first =
                         Some(self.first.map_or(state.first, |first| first.min(state.first)));
                 }
                 Goal::Last(last) => *last = Some(state.last).max(*last),
                 Goal::LastPerSubject => {
                     messages.charge(LIST_VISITS);
-                    consumer.listed.insert(state.last);
+                    consumer.state.cursor.edit_list(|listed| listed.insert(state.last));
                 }
                 Goal::Start | Goal::Reconcile(_) => unreachable!("these goals precede the scan"),
             }
             Ok(ControlFlow::Continue(()))
         });
-        consumer.charge_start_list();
         result.map(drop)
     }
 
@@ -120,17 +124,18 @@ impl Seek {
         let count = match self.goal {
             Goal::Count(count) => count,
             Goal::Last(Some(last)) => {
-                consumer.next = last;
+                consumer.state.cursor.next = last;
                 1
             }
             Goal::Last(None) | Goal::LastPerSubject | Goal::Start | Goal::Reconcile(_) => 0,
         };
-        consumer.num_pending = consumer.listed.len() as u64 + count;
-        consumer.is_counted = true;
+        consumer.state.cursor.num_pending = consumer.state.cursor.listed().len() as u64 + count;
+        consumer.state.cursor.is_counted = true;
         if self.is_new {
-            let start = consumer.listed.first().copied().unwrap_or(consumer.next);
-            consumer.delivered = SequencePair { stream_seq: start - 1, ..SequencePair::default() };
-            consumer.ack_floor = consumer.delivered;
+            let start = consumer.state.cursor.start();
+            consumer.state.delivered =
+                SequencePair { stream_seq: start - 1, ..SequencePair::default() };
+            consumer.state.ack_floor = consumer.state.delivered;
             consumer.log_state(core);
         }
     }

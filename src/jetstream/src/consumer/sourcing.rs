@@ -21,7 +21,7 @@ impl Consumer {
         core: &mut Core,
         message: &Delivered,
     ) -> Option<Vec<u64>> {
-        if !self.on_flow_response(&message.subject) {
+        if !self.push.as_mut()?.on_flow_response(&message.subject) {
             return None;
         }
         if self.config.ack_policy != AckPolicy::FlowControl {
@@ -29,7 +29,7 @@ impl Consumer {
         }
         let block = &message.body[..message.header_len as usize];
         let last = headers::value(block, b"Nats-Last-Stream").and_then(number).unwrap_or(0);
-        let acked = self.unacked_up_to(last);
+        let acked = self.state.unacked_up_to(last);
         self.record(core, Change::AckedUpTo { seq: last, at: core.date() });
         Some(acked)
     }

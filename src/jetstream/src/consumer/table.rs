@@ -96,8 +96,9 @@ impl Consumers {
         if before == consumer.filters {
             return None;
         }
-        consumer.next = consumer.skipped_from.take().unwrap_or(consumer.next);
-        if let Some(keys) = &mut consumer.keys {
+        consumer.state.cursor.next =
+            consumer.state.cursor.skipped_from.take().unwrap_or(consumer.state.cursor.next);
+        if let Some(keys) = &mut consumer.state.keys {
             keys.on_new_filters();
         }
         Some(before)
@@ -230,7 +231,7 @@ impl Consumers {
         subject: &[u8],
     ) -> usize {
         self.for_each_matching(subject, |consumer| {
-            consumer.on_stored(seq);
+            consumer.state.cursor.on_stored(seq);
             if consumer.has_demand() {
                 consumer.wake(core, stream);
             }
@@ -248,13 +249,13 @@ impl Consumers {
     ) -> usize {
         self.for_each_matching(&meta.subject, |consumer| {
             let is_terminated = !is_purged && consumer.note_terminated(meta.seq);
-            if consumer.on_removed(meta.seq, &meta.subject) {
+            if consumer.state.on_removed(meta.seq, &meta.subject) {
                 consumer.log_removed(core, meta.seq);
                 if is_terminated || consumer.has_demand() {
                     consumer.wake(core, stream);
                 }
             }
-            if consumer.has_own_work(core.now) {
+            if consumer.state.has_own_work(core.now) {
                 consumer.wake(core, stream);
             }
         })
@@ -276,7 +277,9 @@ impl Consumers {
         let first = messages.first_seq();
         core.charge(self.len());
         let last = first.saturating_sub(1);
-        for consumer in self.iter_mut().filter(|consumer| consumer.ack_floor.stream_seq < last) {
+        for consumer in
+            self.iter_mut().filter(|consumer| consumer.state.ack_floor.stream_seq < last)
+        {
             consumer.record(core, Change::Purged { first });
         }
     }
@@ -326,7 +329,7 @@ impl Consumers {
         status: &str,
     ) {
         for consumer in self.iter_mut() {
-            while !consumer.waiting.is_empty() {
+            while !consumer.pulls.waiting.is_empty() {
                 consumer.end_pull(core, bus, log.account, 0, status);
             }
             if consumer.config.direct && consumer.config.sourcing {

@@ -306,7 +306,8 @@ impl Server {
 impl Assignment {
     /// Nanoseconds since the Unix epoch.
     pub(super) fn created(&self) -> Option<u64> {
-        Some(Stamp::from(self.created.parse::<jiff::Timestamp>().ok()?).0).filter(|time| *time > 0)
+        Some(Stamp::from(self.created.parse::<jiff::Timestamp>().ok()?).0.unix_nanos())
+            .filter(|time| *time > 0)
     }
 
     pub(super) fn replicas(&self) -> usize {

@@ -116,7 +116,7 @@ impl Saved {
             let key = read_text(&mut rest)?;
             let seq = varint::parse(&mut rest).ok()?;
             let identity = read_text(&mut rest)?.into();
-            by_key.insert(key.to_owned(), SourceProgress { seq, identity, latest: 0 });
+            by_key.insert(key.to_owned(), SourceProgress { seq, identity, latest: None });
         }
         Some(Self { last_seq: u64::from_le_bytes(*next_seq).checked_sub(1)?, by_key })
     }

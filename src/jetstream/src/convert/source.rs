@@ -604,7 +604,7 @@ fn parse_meta<T: DeserializeOwned>(path: &Path, text: &[u8]) -> Result<(T, u64)>
     let created = value.as_object_mut().and_then(|fields| fields.remove("created"));
     let created: Stamp =
         created.and_then(|time| serde_json::from_value(time).ok()).unwrap_or_default();
-    Ok((json::from_value(value).map_err(unsupported(path))?, created.0))
+    Ok((json::from_value(value).map_err(unsupported(path))?, created.0.unix_nanos()))
 }
 
 fn unsupported(path: &Path) -> impl Fn(ApiError) -> Error {

@@ -15,7 +15,7 @@ use ringmesh_base::jetstream::JetStreamOptions;
 use ringmesh_base::secrets::Secrets;
 use ringmesh_replication::{Create, Destination, GroupId, Limits, Node, Profile, Spec};
 use ringmesh_ring::file::{Disk, LocalDisk};
-use ringmesh_ring::{Clocks, Op};
+use ringmesh_ring::{Clocks, Op, WallTime};
 use ringmesh_storage::{Directory, Encryption, Health, Partition, Store, blocking};
 use roaring::RoaringTreemap;
 
@@ -195,7 +195,7 @@ impl Writer {
                 Event::Message(message) => {
                     bytes += message.subject.len() + message.body.len();
                     // What had expired by then did not count towards the limits.
-                    stream.reaper().remove_expired_by(core, message.time.min(core.date()));
+                    stream.reaper().remove_expired_by(core, message.date().min(core.date()));
                     if check_restored(core, &mut stream.appender(), &message, &mut source_bytes)
                         .is_err()
                     {
@@ -232,9 +232,7 @@ impl Writer {
 
     /// Removes what has expired by now, so that it is never served.
     fn expire(&mut self, core: &mut Core, stream: &mut Stream) -> Result<()> {
-        let clocks = Clocks::read();
-        core.now = clocks.now.nanos();
-        core.wall = clocks.wall;
+        core.set_clocks(Clocks::read());
         loop {
             core.visited.set(0);
             blocking(|| {
@@ -329,7 +327,7 @@ fn definition_of(account: &str, config: &StreamConfig, created: u64) -> Definiti
     Definition {
         account: account.into(),
         config: config.clone(),
-        created,
+        created: WallTime::from_unix_nanos(created),
         version: 1,
         is_restoring: false,
         consumers: String::new(),
@@ -369,13 +367,13 @@ fn add_consumer(core: &mut Core, stream: &mut Stream, source: SourceConsumer) {
     let slot = stream.consumers.insert(core, &stream.log, &name, config);
     let consumer = &mut stream.consumers[slot];
     let messages = &stream.log.messages;
-    consumer.created = created;
+    consumer.created = WallTime::from_unix_nanos(created);
     if seeks_last {
         let mut seek = Seek::start(consumer);
         while blocking(|| seek.step(core, consumer, messages)).is_continue() {}
         return;
     }
-    consumer.restore_backup(state.into(), core.clocks());
+    consumer.state.restore_backup(state.into(), core.clocks());
     let mut from = Some(0);
     while let Some(seq) = from {
         from = blocking(|| consumer.drop_if_missing(core, messages, seq));
@@ -388,7 +386,7 @@ fn initial_state(config: &ConsumerConfig, created: u64, stream: &Stream) -> Cons
     let first_at = |time| blocking(|| stream.messages.first_at(time));
     let start = match config.deliver_policy {
         DeliverPolicy::All | DeliverPolicy::Last | DeliverPolicy::LastPerSubject => 0,
-        DeliverPolicy::New => first_at(created),
+        DeliverPolicy::New => first_at(WallTime::from_unix_nanos(created)),
         DeliverPolicy::ByStartSequence => config.opt_start_seq,
         DeliverPolicy::ByStartTime => first_at(config.opt_start_time.unwrap_or_default().0),
     };

@@ -4,9 +4,11 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use ringmesh_base::subject::transform::Transform;
 use ringmesh_base::subject::{self, Filter, Subject};
+use ringmesh_ring::WallTime;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
+use crate::codec::{self, InvalidState};
 use crate::error::{
     ApiError, MIRROR_ATOMIC, MIRROR_BATCHED, MIRROR_CONSUMER, MIRROR_COUNTERS, MIRROR_FILTERS,
     MIRROR_FILTERS_OVERLAP, MIRROR_FIRST_SEQ, MIRROR_MESSAGE_SIZE, MIRROR_NAME, MIRROR_SCHEDULES,
@@ -384,9 +386,21 @@ pub(crate) struct SourceProgress {
     pub(crate) seq: u64,
     /// Detects that the origin was recreated.
     pub(crate) identity: Box<str>,
-    /// The latest timestamp of the origin's messages so far, or 0 if it is unknown. It detects
-    /// reused sequences under the same identity.
-    pub(crate) latest: u64,
+    /// The latest timestamp of the origin's messages so far, if it is known. It detects reused
+    /// sequences under the same identity.
+    pub(crate) latest: Option<WallTime>,
+}
+
+impl SourceProgress {
+    /// Its value in the stream's table.
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        codec::encode(&(self.seq, &self.identity, self.latest.map(WallTime::unix_nanos)))
+    }
+
+    pub(crate) fn decode(value: &[u8]) -> Result<Self, InvalidState> {
+        let (seq, identity, latest): (_, _, Option<u64>) = codec::decode(value)?;
+        Ok(Self { seq, identity, latest: latest.map(WallTime::from_unix_nanos) })
+    }
 }
 
 impl SourceTracker {
@@ -433,7 +447,7 @@ pub(crate) fn read_header(value: &[u8]) -> Option<(String, SourceProgress)> {
     let (filter, destination) = (fields.next()?, fields.next()?);
     let identity = fields.nth(1).unwrap_or_default().into();
     let key = format!("{name} {filter} {destination}");
-    Some((key, SourceProgress { seq, identity, latest: 0 }))
+    Some((key, SourceProgress { seq, identity, latest: None }))
 }
 
 /// Formats `Nats-Stream-Source`. `subject` is the subject in the origin stream.

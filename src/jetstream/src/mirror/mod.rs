@@ -19,6 +19,7 @@ pub(super) mod origin;
 pub(super) mod upstream;
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use ringmesh_auth::account::crossing::Admission;
 use ringmesh_auth::permissions::Principal;
@@ -42,12 +43,12 @@ use super::stream::headers::line;
 use super::stream::log::MessageLog;
 use super::stream::publish::{Appender, Arrival, Origin, invalid_subject};
 use super::stream::table::Key;
-use super::time::SECOND;
+use super::time::stored_at;
 
 /// The timeout of a consumer create request.
-const REQUEST_TIMEOUT: u64 = 5 * SECOND;
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// The consumer is considered lost after five missed heartbeats.
-const HEARTBEAT_TIMEOUT: u64 = 5 * SECOND;
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(5);
 /// A mirror starts serving its origin's direct gets below this lag, in messages.
 const DIRECT_GET_LAG_MAX: u64 = 10;
 /// Error codes which indicate that the origin's server lacks the requested API level.
@@ -157,7 +158,7 @@ impl Sources {
         number: u32,
     ) {
         let Some(upstream) = self.upstreams.get_mut(&number) else { return };
-        upstream.starts_by_time = upstream.latest > 0;
+        upstream.starts_by_time = upstream.latest.is_some();
         self.send_request(core, bus, log, number);
     }
 
@@ -268,7 +269,7 @@ impl Sources {
                     && delivery.time > log.messages.last_time()
                     && (has_other_history(&log.source_tracker, upstream)
                         || blocking(|| log.messages.get(delivery.stream_seq))
-                            .is_some_and(|own| own.time != delivery.time)) =>
+                            .is_some_and(|own| stored_at(&own) != delivery.time)) =>
             {
                 upstream.halt(core, bus, ApiError::new(500, 10029, SEQUENCES_REUSED));
                 upstream.arm(core, log.slot);
@@ -478,7 +479,7 @@ impl Sources {
         let origin = if is_mirror {
             Origin::Mirror(seq, delivery.time)
         } else {
-            Origin::Source(upstream.latest.max(delivery.time))
+            Origin::Source(upstream.latest.max(Some(delivery.time)))
         };
         let arrival = Arrival {
             subject: stored,

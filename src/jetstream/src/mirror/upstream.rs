@@ -3,11 +3,14 @@
 //! It uses an ordinary push consumer, so the origin may be on any server and in any account. The
 //! parent module drives the state machine.
 
+use std::time::Duration;
+
 use ringmesh_auth::account::crossing::{self, Admission};
 use ringmesh_base::ids::{AccountId, SubscriptionId};
 use ringmesh_base::subject;
 use ringmesh_base::subject::transform::Transform;
 use ringmesh_proto::headers;
+use ringmesh_ring::{Time, WallTime};
 use ringmesh_routing::router::Delivered;
 use serde::{Deserialize, Serialize};
 
@@ -41,7 +44,7 @@ pub(crate) struct Upstream {
     /// The last origin sequence received.
     pub(crate) seq: u64,
     /// See [`SourceProgress::latest`](super::config::SourceProgress::latest). A mirror has none.
-    pub(crate) latest: u64,
+    pub(crate) latest: Option<WallTime>,
     /// The consumer was requested to start at `latest` instead of after `seq`.
     pub(crate) starts_by_time: bool,
     /// The last consumer sequence received.
@@ -56,7 +59,7 @@ pub(crate) struct Upstream {
     /// Messages pending at the origin.
     pub(crate) lag: u64,
     /// When the origin last sent anything.
-    pub(crate) last_seen: Option<u64>,
+    pub(crate) last_seen: Option<Time>,
     pub(crate) error: Option<ApiError>,
     /// The API level to require. It is lowered when the origin's server rejects it.
     pub(crate) level: u64,
@@ -71,7 +74,7 @@ pub(crate) struct Upstream {
     early: (Vec<Delivered>, Option<Permit>),
     failures: u32,
     /// The next retry or timeout.
-    pub(crate) due: u64,
+    pub(crate) due: Time,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -133,7 +136,7 @@ pub(crate) struct Delivery<'a> {
     deliveries: u64,
     pub(crate) stream_seq: u64,
     pub(crate) consumer_seq: u64,
-    pub(crate) time: u64,
+    pub(crate) time: WallTime,
     pub(crate) pending: u64,
 }
 
@@ -158,8 +161,8 @@ const HEARTBEAT: i64 = 1_000_000_000;
 const INACTIVE_THRESHOLD: i64 = 10_000_000_000;
 const ACK_WAIT: i64 = 22 * 3600 * 1_000_000_000;
 /// The initial and maximum retry backoff.
-const BACKOFF_INITIAL: u64 = 250_000_000;
-const BACKOFF_MAX: u64 = 10_000_000_000;
+const BACKOFF_INITIAL: Duration = Duration::from_millis(250);
+const BACKOFF_MAX: Duration = Duration::from_secs(10);
 /// Limits the backoff to one second while the origin is unreachable.
 const UNREACHABLE_DOUBLINGS_MAX: u32 = 2;
 
@@ -177,7 +180,7 @@ impl<'a> Delivery<'a> {
             deliveries: number()?,
             stream_seq: number()?,
             consumer_seq: number()?,
-            time: number()?,
+            time: WallTime::from_unix_nanos(number()?),
             pending: number()?,
         })
     }
@@ -200,7 +203,7 @@ impl Upstream {
             consumer: String::new(),
             phase: Phase::Backoff,
             seq: 0,
-            latest: 0,
+            latest: None,
             starts_by_time: false,
             consumer_seq: 0,
             delivered_seq: 0,
@@ -216,12 +219,12 @@ impl Upstream {
             subscriptions: Vec::new(),
             early: Default::default(),
             failures: 0,
-            due: 0,
+            due: Time::ZERO,
         }
     }
 
-    pub(crate) fn info(&self, now: u64) -> SourceInfo<'_> {
-        let since = |at| i64::try_from(now.saturating_sub(at)).unwrap_or(i64::MAX);
+    pub(crate) fn info(&self, now: Time) -> SourceInfo<'_> {
+        let since = |at| i64::try_from(now.since(at).as_nanos()).unwrap_or(i64::MAX);
         // nats-server reports a mirror's filter only once it is connected.
         let is_new = self.is_mirror && self.last_seen.is_none();
         SourceInfo {
@@ -290,7 +293,7 @@ impl Upstream {
             // Copying must resume soon after an election, however long that has taken.
             self.failures = self.failures.min(UNREACHABLE_DOUBLINGS_MAX);
         }
-        self.due = core.now + (BACKOFF_INITIAL << self.failures.min(16)).min(BACKOFF_MAX);
+        self.due = core.now + (BACKOFF_INITIAL * (1 << self.failures.min(16))).min(BACKOFF_MAX);
         self.failures = self.failures.saturating_add(1);
     }
 
@@ -320,7 +323,7 @@ impl Upstream {
     }
 
     /// Marks the link as established.
-    pub(crate) fn succeed(&mut self, now: u64, consumer: String) {
+    pub(crate) fn succeed(&mut self, now: Time, consumer: String) {
         self.phase = Phase::Active;
         self.consumer = consumer;
         (self.consumer_seq, self.failures) = (0, 0);
@@ -430,7 +433,7 @@ impl Upstream {
         let (deliver_policy, opt_start_seq, opt_start_time) = if self.rereads {
             (DeliverPolicy::All, 0, None)
         } else if self.starts_by_time {
-            (DeliverPolicy::ByStartTime, 0, Some(Stamp(self.latest)))
+            (DeliverPolicy::ByStartTime, 0, Some(Stamp(self.latest.unwrap_or_default())))
         } else if self.seq > 0 {
             (DeliverPolicy::ByStartSequence, self.seq.saturating_add(1), None)
         } else if source.opt_start_seq > 0 {
@@ -501,9 +504,8 @@ impl Upstream {
 
     /// Whether a source has had the sequence of a delivery, but for another message: this one is
     /// later than all that it has copied.
-    const fn is_reused(&self, delivery: Delivery<'_>) -> bool {
-        self.latest > 0
-            && delivery.time > self.latest
+    fn is_reused(&self, delivery: Delivery<'_>) -> bool {
+        self.latest.is_some_and(|latest| delivery.time > latest)
             && delivery.stream_seq <= self.seq
             && delivery.stream_seq >= self.source.opt_start_seq
     }
@@ -511,7 +513,7 @@ impl Upstream {
     /// Forgets the position in an origin that has another identity.
     pub(crate) const fn start_over(&mut self) {
         self.seq = 0;
-        self.latest = 0;
+        self.latest = None;
     }
 
     /// Notes that a delivery has been copied, now or before.
@@ -520,7 +522,7 @@ impl Upstream {
             self.seq = delivery.stream_seq;
         }
         if !self.is_mirror && delivery.stream_seq >= self.seq {
-            self.latest = self.latest.max(delivery.time);
+            self.latest = self.latest.max(Some(delivery.time));
         }
         self.consumer_seq = delivery.consumer_seq;
         self.delivered_seq = delivery.stream_seq;
@@ -538,7 +540,7 @@ mod tests {
                 delivery.consumer,
                 delivery.stream_seq,
                 delivery.consumer_seq,
-                delivery.time,
+                delivery.time.unix_nanos(),
                 delivery.pending,
             )
         })
@@ -557,7 +559,7 @@ mod tests {
     #[test]
     fn a_lost_delivery_is_detected() {
         let mut upstream = Upstream::new(0, Source::default(), false, "C".into());
-        upstream.succeed(1, "C".into());
+        upstream.succeed(Time::ZERO, "C".into());
         let mut read = |reply: &str, status: &str| {
             let message = Delivered {
                 subscription: 0,

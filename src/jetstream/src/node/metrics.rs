@@ -12,6 +12,7 @@ use ringmesh_base::report::{
     StreamMetrics,
 };
 use ringmesh_replication::{Assignment, GroupId, Role, Status, Unhealthy};
+use ringmesh_ring::{Time, WallTime};
 use ringmesh_storage::Health;
 
 use super::context::Context;
@@ -19,6 +20,7 @@ use super::replicas::Replicas;
 use super::{report, view};
 use crate::consumer::{Consumer, SequencePair};
 use crate::core::Core;
+use crate::json::Stamp;
 use crate::mirror::upstream::Upstream;
 use crate::stream::Stream;
 
@@ -262,7 +264,7 @@ fn children(stream: &Stream, limit: usize, core: &Core) -> Children {
     Children { consumers: consumers.collect(), sources }
 }
 
-fn source_metrics(upstream: &Upstream, now: u64) -> SourceMetrics {
+fn source_metrics(upstream: &Upstream, now: Time) -> SourceMetrics {
     let external = upstream.source.external.as_ref();
     let (api, deliver) =
         external.map_or(("", ""), |external| (external.api.as_str(), external.deliver.as_str()));
@@ -270,24 +272,24 @@ fn source_metrics(upstream: &Upstream, now: u64) -> SourceMetrics {
         is_mirror: upstream.is_mirror,
         labels: [upstream.source.name.as_str(), api, deliver].map(label),
         lag: upstream.lag,
-        silence: upstream.last_seen.map(|at| Duration::from_nanos(now.saturating_sub(at))),
+        silence: upstream.last_seen.map(|at| now - at),
     }
 }
 
-fn consumer_metrics(consumer: &Consumer, date: u64) -> ConsumerMetrics {
+fn consumer_metrics(consumer: &Consumer, date: WallTime) -> ConsumerMetrics {
     let position = |SequencePair { consumer_seq, stream_seq, last_active }| {
-        let age = (last_active.0 > 0).then(|| date.saturating_sub(last_active.0));
-        ConsumerPosition { consumer_seq, stream_seq, age: age.map(Duration::from_nanos) }
+        let age = (last_active != Stamp::default()).then(|| date.since(last_active.0));
+        ConsumerPosition { consumer_seq, stream_seq, age }
     };
     ConsumerMetrics {
         name: consumer.name.to_string(),
         description: label(&consumer.config.description),
-        delivered: position(consumer.delivered),
-        ack_floor: position(consumer.ack_floor),
-        ack_pending: consumer.pending.len() as u64,
-        redelivered: consumer.deliveries.len() as u64,
-        waiting: consumer.waiting.len() as u64,
-        pending: consumer.num_pending,
+        delivered: position(consumer.state.delivered),
+        ack_floor: position(consumer.state.ack_floor),
+        ack_pending: consumer.state.pending_count() as u64,
+        redelivered: consumer.state.redelivered_count() as u64,
+        waiting: consumer.pulls.waiting.len() as u64,
+        pending: consumer.state.cursor.num_pending,
         dead_letters: consumer.dead_letter_metrics(),
     }
 }

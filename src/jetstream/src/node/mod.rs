@@ -523,7 +523,7 @@ impl JetStream {
             ctx.streams.next_deadline(),
             ctx.alerts.next_deadline(),
             ctx.gets.next_deadline(),
-            ctx.streams.core.ledger.leases.next_deadline(ctx.now.nanos()).map(Time::from_nanos),
+            ctx.streams.core.ledger.leases.next_deadline(ctx.now),
             ctx.calls.next_deadline(),
             ctx.responses.next_deadline(),
             ctx.transport.next_deadline(),

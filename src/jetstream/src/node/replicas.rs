@@ -20,7 +20,7 @@ use super::{admin, gets, index, view};
 use crate::bus::MessageBus;
 use crate::core::Event;
 use crate::stream::Role;
-use crate::streams::Stop;
+use crate::streams::{StartError, Stop};
 
 /// How long a response waits for routes to confirm the interest of a stream.
 pub(super) const BARRIER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -35,7 +35,7 @@ struct Led {
     /// The leader is handing over, and takes no new requests.
     is_draining: bool,
     /// Why the group's stream is not running.
-    error: Option<String>,
+    error: Option<StartError>,
 }
 
 /// The replicas of one shard.
@@ -64,8 +64,8 @@ impl Replicas {
     }
 
     /// Why a group that this shard leads has no stream.
-    pub(super) fn error_of(&self, group: GroupId) -> Option<&str> {
-        self.led.get(&group)?.error.as_deref()
+    pub(super) fn error_of(&self, group: GroupId) -> Option<&StartError> {
+        self.led.get(&group)?.error.as_ref()
     }
 
     pub(super) fn on_serving(
@@ -350,14 +350,13 @@ pub(super) fn start(
     role: Role,
     ctx: &mut Context,
     bus: &mut dyn MessageBus,
-) -> Result<(), String> {
+) -> Result<(), StartError> {
     let (Some(assignment), Some(partition)) =
         (ctx.node.hosted(group), ctx.node.partition(group).cloned())
     else {
-        return Err("it has no replica here".into());
+        return Err(StartError::NoReplica);
     };
-    let mut definition =
-        index::decode(assignment).ok_or("a later version has written its configuration")?;
+    let mut definition = index::decode(assignment).ok_or(StartError::LaterVersion)?;
     if assignment.epoch > 0 {
         // A partition with a definition keeps its own creation time. One without has restarted
         // empty and reuses sequences, which sources must learn from a new identity.

@@ -186,7 +186,7 @@ pub(super) fn holdings(name: &PoolName, groups: &[GroupId], ctx: &Context) -> By
 
 /// Asks for the surveys that this shard's leases need.
 pub(super) fn request(ctx: &mut Context) {
-    for pool in ctx.streams.core.ledger.leases.poll(ctx.now.nanos()) {
+    for pool in ctx.streams.core.ledger.leases.poll(ctx.now) {
         let first = Target::Shard(Address { node: ctx.address().node, shard: 0 });
         let method = Method::Survey(PoolName::new(pool, ctx));
         ctx.query(first, method, Bytes::new(), Owner::Lease(pool), SURVEY_TIMEOUT);
@@ -197,9 +197,9 @@ pub(super) fn request(ctx: &mut Context) {
 pub(super) fn renew(pool: Pool, reply: &[u8], ctx: &mut Context) {
     let survey = serde_json::from_slice(reply).ok();
     let Address { node, shard } = ctx.address();
-    let now = ctx.now.nanos();
-    let random = SipHasher13::new_with_keys(node.0, shard.into()).hash(&now.to_le_bytes());
-    ctx.streams.core.ledger.leases.renew(pool, survey, now, random);
+    let random =
+        SipHasher13::new_with_keys(node.0, shard.into()).hash(&ctx.now.nanos().to_le_bytes());
+    ctx.streams.core.ledger.leases.renew(pool, survey, ctx.now, random);
     ctx.streams.on_lease_renewed(pool.account);
 }
 

@@ -125,8 +125,7 @@ pub(super) fn cluster_info(group: GroupId, since: Option<Time>, ctx: &Context) -
         info["traffic_account"] = json!(ctx.account_name(AccountId::SYSTEM));
         info["replicas"] = json!(replicas(assignment, &status, ctx));
         if let Some(since) = since {
-            info["leader_since"] =
-                json!(Stamp(ctx.streams.core.clocks().wall_at(since).unix_nanos()));
+            info["leader_since"] = json!(Stamp(ctx.streams.core.clocks().wall_at(since)));
         }
     }
     if assignment.is_reconfiguring() {

@@ -8,6 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use ringmesh_ring::Time;
 use ringmesh_routing::router::Delivered;
 use serde::Serialize;
 
@@ -15,7 +16,7 @@ use super::config::{Discard, LEVEL};
 use super::counters::Count;
 use super::headers::{PublishHeaders, has_level, number, with_header};
 use super::log::MessageLog;
-use super::messages::{Incoming, message_size};
+use super::messages::{Expires, Incoming, message_size};
 use super::publish::{Appender, Origin};
 use super::validate::Effects;
 use crate::core::{Core, VISITS_PER_REQUEST};
@@ -46,7 +47,7 @@ struct Batch {
     messages: Vec<Staged>,
     bytes: usize,
     /// It is abandoned unless another message arrives by then.
-    deadline: u64,
+    deadline: Time,
 }
 
 #[derive(Debug)]
@@ -59,7 +60,7 @@ struct Staged {
 /// A staged message that passed validation.
 struct Checked {
     message: Staged,
-    expires: u64,
+    expires: Expires,
     is_marker: bool,
     effects: Effects,
 }
@@ -204,7 +205,7 @@ impl Batches {
                 memory: core.quotas.charge(log.account, Resource::StagedBytes, 0),
                 messages: Vec::new(),
                 bytes: 0,
-                deadline: core.now.saturating_add(limits.batch_timeout),
+                deadline: core.now + limits.batch_timeout,
             };
             self.open.insert(id.into(), batch);
         }
@@ -242,7 +243,7 @@ impl Batches {
             return Err((BATCHES_MAX, Some("large")));
         }
         batch.bytes += bytes;
-        batch.deadline = core.now.saturating_add(core.options.stream_limits.batch_timeout);
+        batch.deadline = core.now + core.options.stream_limits.batch_timeout;
         batch.messages.push(staged);
         Ok(())
     }

@@ -11,7 +11,6 @@ use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use ringmesh_base::ids::AccountId;
-use ringmesh_ring::Time;
 use ringmesh_routing::router::Delivered;
 use ringmesh_storage::{Meta, Partition, Pending, Ticket};
 
@@ -204,7 +203,7 @@ impl Core {
         let permit = Some(self.quotas.charge(get.account, Resource::ReadBytes, size));
         let key =
             self.paused_gets.insert(Waiting { reader: Reader::Batched(get), _permit: permit });
-        self.timers.arm(Timer::Get(key), Time::from_nanos(self.now) + pause);
+        self.timers.arm(Timer::Get(key), self.now + pause);
     }
 
     /// Whether one more request may wait for the disk.

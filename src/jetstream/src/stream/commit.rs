@@ -1,8 +1,27 @@
 //! When a stream's changes become visible: after their commit, or at once with
 //! `persist_mode: async`.
+//!
+//! The leader changes its stream as soon as it handles a message, so that the next message sees the
+//! result. At the end of the turn it proposes all those changes as one log entry, which commits
+//! when a quorum has stored it. Until then the stream is ahead of what would survive a crash, and
+//! its output has to wait. Three numbers say for how long:
+//!
+//! - A [`Ticket`] counts the changes of the stream. Output that was produced at ticket 7 may reveal
+//!   the changes up to 7, so it waits until the committed ticket is at least 7.
+//! - A *read barrier* is a round of heartbeats, in which a quorum confirms that this replica still
+//!   leads. A leader that is cut off has nothing uncommitted, and would otherwise answer reads from
+//!   a stream that its successor has changed since. A new entry that commits proves the same, so
+//!   only output without one asks for a barrier. Barrier 0 is one that needs no confirmation.
+//! - A [`Gate`] is one of each, and is open when both have been reached.
+//!
+//! For example, a publish and then a `STREAM.INFO` arrive in one turn. The publish makes change 7,
+//! and its PubAck waits for ticket 7. The info has changed nothing, but counts the new message, so
+//! it waits for ticket 7 too. The commit runs an empty operation, whose
+//! [end](MessageLog::end_operation) sends both.
 
 use std::collections::VecDeque;
 
+use ringmesh_ring::Time;
 use ringmesh_storage::{ErasureMark, Health, Ticket};
 
 use super::config::PersistMode;
@@ -15,6 +34,7 @@ use crate::operation::Staged;
 use crate::outbox::{Gate, Outbox};
 use crate::overload::SHARE_BYTES_MIN;
 use crate::quotas::{Permit, Resource};
+use crate::time::nanos;
 
 /// The turns per stream whose commit latency is measured at once.
 const TIMED_MAX: usize = 64;
@@ -27,9 +47,9 @@ pub(crate) struct Commits {
     pub(crate) deliveries: HeldDeliveries,
     /// The stream has had other replicas during this leadership, which could elect a successor.
     pub(crate) is_replicated: bool,
-    /// The monotonic time of the last turn in which a recent change has committed. A quorum has
-    /// thereby confirmed the leader.
-    pub(crate) confirmed_at: Option<u64>,
+    /// The last turn in which a recent change has committed. A quorum has thereby confirmed the
+    /// leader.
+    pub(crate) confirmed_at: Option<Time>,
     /// The leader is handing over, and starts no delivery that it might not complete.
     pub(crate) is_draining: bool,
     /// Responses that also wait for erased messages to leave the disk. They delay no others.
@@ -54,7 +74,7 @@ pub(crate) struct Commits {
     /// Commits need the reserve of a replica's full disk, which is for removals.
     pub(crate) is_full: bool,
     /// The last ticket and the time of each turn that has uncommitted changes.
-    timed: VecDeque<(Ticket, u64)>,
+    timed: VecDeque<(Ticket, Time)>,
     pub(crate) held_bytes: Permit,
     pub(crate) uncommitted_bytes: Permit,
 }
@@ -262,8 +282,8 @@ impl MessageLog {
         let (latest, committed) = (self.messages.ticket(), self.messages.committed_ticket());
         let timed = &mut self.commits.timed;
         while let Some((_, since)) = timed.front().filter(|(ticket, _)| *ticket <= committed) {
-            let latency = core.now.saturating_sub(*since);
-            core.commit_latency.record_nanos(latency);
+            let latency = core.now - *since;
+            core.commit_latency.record_nanos(nanos(latency));
             if latency <= CONFIRMATION_TIME_MAX {
                 self.commits.confirmed_at = Some(core.now);
             }

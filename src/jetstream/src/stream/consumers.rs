@@ -114,7 +114,7 @@ impl Stream {
         };
         // Only a replicated stream can have a successor while the client stays connected.
         let is_recorded = self.log.commits.is_replicated && pull.is_recorded();
-        consumer.waiting.push_back(pull);
+        consumer.pulls.waiting.push_back(pull);
         if consumer.config.priority_policy == PriorityPolicy::Prioritized {
             // A request with a higher priority may arrive in the same turn.
             consumer.wake(core, self.log.slot);

@@ -6,19 +6,21 @@
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
+use ringmesh_ring::WallTime;
 use ringmesh_storage::{Message, Meta};
 
 use super::bodies::{COPIED_BYTES_PER_VISIT, Evicted};
 use super::dedup::DedupWindow;
 use super::log::MessageLog;
-use super::messages::{Incoming, MARKER, message_size};
+use super::messages::{Expires, Incoming, MARKER, message_size};
 use super::retention::Expiry;
 use super::schedules::Schedules;
 use super::table::{Key, PER_MESSAGE};
+use crate::codec::InvalidState;
 use crate::consumer::table::Consumers;
 use crate::core::Core;
-use crate::fields::Reader;
 use crate::limits::Admission;
+use crate::time::span;
 
 /// The cost of removing a message from the partition, in subject visits.
 const REMOVAL_VISITS: usize = 12;
@@ -36,7 +38,7 @@ pub(crate) struct Contents<'a> {
 
 /// The TTLs and schedules of purged messages, whose keys are still in the table.
 pub(super) struct StaleKeys {
-    ttls: BTreeSet<(u64, u64)>,
+    ttls: BTreeSet<(WallTime, u64)>,
     schedules: Schedules,
 }
 
@@ -63,6 +65,7 @@ impl Contents<'_> {
         let seq = self.log.messages.last_seq() + 1;
         let Incoming { time, subject, header_len, expires, is_marker, body } = message;
         let flags = if is_marker { MARKER } else { 0 };
+        let (time, expires) = (time.unix_nanos(), expires.encode());
         self.log.messages.append(Message { seq, time, subject, header_len, expires, flags, body });
         let visits = self.consumers.on_stored(core, self.log.slot, seq, subject);
         core.charge(1 + visits + header_len as usize / 16);
@@ -106,7 +109,7 @@ impl Contents<'_> {
 
     fn on_removed(&mut self, core: &mut Core, meta: &Meta, is_purged: bool) {
         self.schedules.unindex(self.log, meta);
-        self.expiry.unindex(self.log, meta.expires, meta.seq);
+        self.expiry.unindex(self.log, Expires::of(meta), meta.seq);
         self.log.commits.removed_at = self.log.messages.ticket();
         let size = self.log.messages.size_of(meta).min(self.log.charged_bytes);
         self.log.charged_bytes -= size;
@@ -125,8 +128,8 @@ impl Contents<'_> {
         if is_copied {
             let evicted = Rc::new(Evicted { meta, body });
             let visits = self.consumers.for_each_matching(&evicted.meta.subject, |consumer| {
-                if consumer.next == seq && consumer.has_demand() {
-                    consumer.evicted = Some(Rc::clone(&evicted));
+                if consumer.state.cursor.next == seq && consumer.has_demand() {
+                    consumer.state.cursor.evicted = Some(Rc::clone(&evicted));
                 }
             });
             core.charge(visits + evicted.body.len() / COPIED_BYTES_PER_VISIT);
@@ -138,7 +141,7 @@ impl Contents<'_> {
     pub(super) fn release_one(&mut self, core: &mut Core, meta: &Meta) {
         let (is_needed, visits) = self
             .consumers
-            .any_matching(&meta.subject, |consumer| consumer.needs(meta.seq, &meta.subject));
+            .any_matching(&meta.subject, |consumer| consumer.state.needs(meta.seq, &meta.subject));
         core.charge(2 + visits);
         if !is_needed {
             self.take(core, meta.seq);
@@ -155,16 +158,15 @@ impl Contents<'_> {
         has_keys.then(|| StaleKeys { ttls, schedules: std::mem::take(self.schedules) })
     }
 
-    /// Expires the message ids that are outside the duplicate window at `now`.
-    pub(crate) fn expire_ids(&mut self, now: u64) {
-        self.ids.expire(self.log.table(), now, self.log.config.duplicate_window.unsigned_abs());
+    /// Expires the message ids that are outside the duplicate window on `date`.
+    pub(crate) fn expire_ids(&mut self, date: WallTime) {
+        self.ids.expire(self.log.table(), date, span(self.log.config.duplicate_window));
     }
 
     /// Arms the stream's timer for the next message id, message or schedule that is due.
     pub(crate) fn arm(&mut self, core: &mut Core) {
         if let Some(oldest) = self.ids.oldest() {
-            let window = self.log.config.duplicate_window.unsigned_abs();
-            self.log.arm_date(core, oldest.saturating_add(window));
+            self.log.arm_date(core, oldest + span(self.log.config.duplicate_window));
         }
         self.expiry.arm(core, self.log);
         self.schedules.arm(core, self.log);
@@ -187,20 +189,19 @@ impl Contents<'_> {
         has_more
     }
 
-    fn load_entry(&mut self, key: &[u8], value: &[u8]) -> Result<(), String> {
-        let mut fields = Reader(value);
+    fn load_entry(&mut self, key: &[u8], value: &[u8]) -> Result<(), InvalidState> {
         match Key::decode(key) {
-            Some(Key::Ids(page)) => self.ids.load_page(page, fields)?,
-            Some(Key::Released(seq)) => self.ids.released.load(seq, fields)?,
+            Some(Key::Ids(page)) => self.ids.load_page(page, value)?,
+            Some(Key::Released(seq)) => self.ids.released.load(seq, value)?,
             // The former leader had not finished deleting it after a purge.
             Some(key @ (Key::Expiry(seq) | Key::Schedule(seq)))
                 if seq < self.log.messages.first_seq() =>
             {
                 self.log.delete_key(key);
             }
-            Some(Key::Expiry(seq)) => self.expiry.load(seq, fields.number()?),
-            Some(Key::Schedule(seq)) => self.schedules.load(seq, fields)?,
-            Some(_) | None => return Err("unknown key".into()),
+            Some(Key::Expiry(seq)) => self.expiry.load(seq, value)?,
+            Some(Key::Schedule(seq)) => self.schedules.load(seq, value)?,
+            Some(_) | None => return Err(InvalidState::UnknownKey),
         }
         Ok(())
     }

@@ -3,6 +3,7 @@
 use jiff::civil::{Date, DateTime};
 use jiff::tz::TimeZone;
 use jiff::{Timestamp, ToSpan};
+use ringmesh_ring::WallTime;
 
 /// A parsed expression and its time zone.
 #[derive(Clone, Debug)]
@@ -56,9 +57,10 @@ impl Cron {
         })
     }
 
-    /// The first match after `after`, in nanoseconds; `None` if it is beyond the horizon.
-    pub(crate) fn next(&self, after: u64) -> Option<u64> {
-        let after = Timestamp::from_second(i64::try_from(after / 1_000_000_000).ok()?).ok()?;
+    /// The first match after `after`; `None` if it is beyond the horizon.
+    pub(crate) fn next(&self, after: WallTime) -> Option<WallTime> {
+        let after =
+            Timestamp::from_second(i64::try_from(after.since_epoch().as_secs()).ok()?).ok()?;
         let mut from = after.checked_add(1.second()).ok()?;
         for _ in 0..TRANSITIONS_MAX {
             // Search one UTC offset at a time, since a DST transition skips or repeats local times.
@@ -67,7 +69,9 @@ impl Cron {
             let change = self.zone.following(from).next().map(|change| change.timestamp());
             match change.filter(|change| *change <= next) {
                 Some(change) => from = change,
-                None => return u64::try_from(next.as_nanosecond()).ok(),
+                None => {
+                    return u64::try_from(next.as_nanosecond()).ok().map(WallTime::from_unix_nanos);
+                }
             }
         }
         None
@@ -162,8 +166,8 @@ mod tests {
     fn next(pattern: &str, zone: &str, after: &str) -> Option<String> {
         let cron = Cron::parse(pattern, TimeZone::get(zone).unwrap())?;
         let after: Timestamp = after.parse().unwrap();
-        let next = cron.next(u64::try_from(after.as_nanosecond()).unwrap())?;
-        Some(Timestamp::from_nanosecond(next.into()).unwrap().to_string())
+        let next = cron.next(crate::json::Stamp::from(after).0)?;
+        Some(Timestamp::from_nanosecond(next.unix_nanos().into()).unwrap().to_string())
     }
 
     #[test]
@@ -220,6 +224,6 @@ mod tests {
             assert!(Cron::parse(pattern, TimeZone::UTC).is_none(), "{pattern}");
         }
         let never = Cron::parse("0 0 0 31 2 *", TimeZone::UTC).unwrap();
-        assert_eq!(never.next(0), None);
+        assert_eq!(never.next(WallTime::UNIX_EPOCH), None);
     }
 }

@@ -5,15 +5,19 @@
 //! deleted when their newest id has expired.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
 use hashbrown::HashTable;
+use ringmesh_ring::WallTime;
 use ringmesh_storage::Partition;
+use serde::{Deserialize, Serialize};
 use siphasher::sip128::SipHasher13;
 
 use super::released::ReleasedRanges;
 use super::table::Key;
-use crate::fields::{Fields, Reader};
+use crate::codec::{self, InvalidState};
 use crate::quotas::{Permit, Resource};
+use crate::time::unix_nanos;
 
 /// Entries that one call to [`DedupWindow::expire`] removes one by one.
 const EXPIRED_PER_CALL: usize = 4096;
@@ -31,10 +35,10 @@ pub(crate) struct DedupWindow {
     /// For each digest, the offset of its latest entry in `log`.
     index: HashTable<u32>,
     /// Entries up to this timestamp have expired, even if they are not removed yet.
-    expired_until: Option<u64>,
-    newest: u64,
+    expired_until: Option<WallTime>,
+    newest: WallTime,
     /// The number and the newest timestamp of each page, oldest first.
-    pages: VecDeque<(u64, u64)>,
+    pages: VecDeque<(u64, WallTime)>,
     /// Ids that still fit into the last page.
     page_capacity: usize,
     scratch: Vec<u8>,
@@ -51,11 +55,22 @@ struct Log {
     end: u32,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 struct Entry {
-    digest: [u64; 2],
-    time: u64,
+    digest: Digest,
+    #[serde(with = "unix_nanos")]
+    time: WallTime,
     seq: u64,
+}
+
+/// Bytes instead of integers, which `postcard` would lengthen.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Digest([[u8; 8]; 2]);
+
+impl Digest {
+    const fn hash(self) -> u64 {
+        u64::from_le_bytes(self.0[0])
+    }
 }
 
 impl Log {
@@ -73,7 +88,7 @@ impl DedupWindow {
             log,
             index,
             expired_until: None,
-            newest: 0,
+            newest: WallTime::UNIX_EPOCH,
             pages,
             page_capacity: 0,
             scratch,
@@ -82,27 +97,35 @@ impl DedupWindow {
         }
     }
 
-    fn digest(&self, id: &[u8]) -> [u64; 2] {
+    fn digest(&self, id: &[u8]) -> Digest {
         // SipHash, not the usual table hash: a collision would discard a message as a duplicate.
-        SipHasher13::new_with_keys(self.keys[0], self.keys[1]).hash(id).as_u64().into()
+        let hash = SipHasher13::new_with_keys(self.keys[0], self.keys[1]).hash(id);
+        Digest([hash.h1, hash.h2].map(u64::to_le_bytes))
     }
 
-    pub(super) fn has_expired(&self, time: u64) -> bool {
+    pub(super) fn has_expired(&self, time: WallTime) -> bool {
         self.expired_until.is_some_and(|until| time <= until)
     }
 
     /// The sequence of the message with this id, as of the last call to [`expire`](Self::expire).
     pub(crate) fn find(&self, id: &[u8]) -> Option<u64> {
         let digest = self.digest(id);
-        let offset = self.index.find(digest[0], |offset| self.log.at(*offset).digest == digest)?;
+        let offset =
+            self.index.find(digest.hash(), |offset| self.log.at(*offset).digest == digest)?;
         let entry = self.log.at(*offset);
         (!self.has_expired(entry.time)).then_some(entry.seq)
     }
 
     /// Records and persists the id of the message `seq`.
-    pub(crate) fn insert(&mut self, table: Option<&Partition>, time: u64, id: &[u8], seq: u64) {
-        let digest = self.digest(id);
-        self.index(Entry { digest, time, seq });
+    pub(crate) fn insert(
+        &mut self,
+        table: Option<&Partition>,
+        time: WallTime,
+        id: &[u8],
+        seq: u64,
+    ) {
+        let entry = Entry { digest: self.digest(id), time, seq };
+        self.index(entry);
         let Some(table) = table else { return };
         if self.page_capacity == 0 || self.pages.is_empty() {
             self.pages.push_back((seq, time));
@@ -112,18 +135,17 @@ impl DedupWindow {
         let (page, newest) = self.pages.back_mut().expect("a page was just added");
         *newest = time.max(*newest);
         self.scratch.clear();
-        Fields(&mut self.scratch).number(digest[0]).number(digest[1]).number(time).number(seq);
+        codec::append(&mut self.scratch, &entry);
         table.extend(&Key::Ids(*page).encode(), &self.scratch);
     }
 
     /// Loads the next page from the table.
-    pub(crate) fn load_page(&mut self, page: u64, mut fields: Reader<'_>) -> Result<(), String> {
-        let mut newest = 0;
-        while !fields.0.is_empty() {
-            let digest = [fields.number()?, fields.number()?];
-            let (time, seq) = (fields.number()?, fields.number()?);
-            newest = time.max(newest);
-            self.index(Entry { digest, time, seq });
+    pub(crate) fn load_page(&mut self, page: u64, value: &[u8]) -> Result<(), InvalidState> {
+        let mut newest = WallTime::UNIX_EPOCH;
+        for entry in codec::series(value) {
+            let entry: Entry = entry?;
+            newest = entry.time.max(newest);
+            self.index(entry);
         }
         self.pages.push_back((page, newest));
         Ok(())
@@ -132,10 +154,10 @@ impl DedupWindow {
     fn index(&mut self, entry: Entry) {
         let Entry { digest, time, .. } = entry;
         let Self { log, index, .. } = self;
-        match index.find_mut(digest[0], |offset| log.at(*offset).digest == digest) {
+        match index.find_mut(digest.hash(), |offset| log.at(*offset).digest == digest) {
             Some(offset) => *offset = log.end,
             None => {
-                index.insert_unique(digest[0], log.end, |offset| log.at(*offset).digest[0]);
+                index.insert_unique(digest.hash(), log.end, |offset| log.at(*offset).digest.hash());
             }
         }
         log.entries.push_back(entry);
@@ -144,12 +166,12 @@ impl DedupWindow {
         self.permit.resize(self.log.entries.len());
     }
 
-    /// Expires the ids older than `window` nanoseconds, and frees a bounded number of them.
-    pub(crate) fn expire(&mut self, table: Option<&Partition>, now: u64, window: u64) {
-        if self.newest > now.saturating_add(window) {
-            self.backdate(now);
+    /// Expires the ids older than `window`, and frees a bounded number of them.
+    pub(crate) fn expire(&mut self, table: Option<&Partition>, date: WallTime, window: Duration) {
+        if self.newest > date + window {
+            self.backdate(date);
         }
-        self.expired_until = now.checked_sub(window);
+        self.expired_until = Some(date.saturating_sub(window));
         while let Some((page, newest)) = self.pages.front().copied()
             && let Some(table) = table
             && self.has_expired(newest)
@@ -165,7 +187,7 @@ impl DedupWindow {
             let Some(front) = front else { break };
             // If the id was used again, the index points to the later entry, which stays.
             if let Ok(found) =
-                self.index.find_entry(front.digest[0], |offset| *offset == self.log.start)
+                self.index.find_entry(front.digest.hash(), |offset| *offset == self.log.start)
             {
                 found.remove();
             }
@@ -175,22 +197,22 @@ impl DedupWindow {
         let len = self.log.entries.len();
         if self.log.entries.capacity() > 4 * len.max(CAPACITY_KEPT) {
             self.log.entries.shrink_to(2 * len);
-            self.index.shrink_to(2 * len, |offset| self.log.at(*offset).digest[0]);
+            self.index.shrink_to(2 * len, |offset| self.log.at(*offset).digest.hash());
         }
         self.permit.resize(len);
     }
 
-    /// Starts the window of the ids from the future at `now`. Ids are freed in order, so after a
+    /// Starts the window of the ids from the future at `date`. Ids are freed in order, so after a
     /// step back of the clock all later ones would otherwise add up until the account's limit.
-    fn backdate(&mut self, now: u64) {
+    fn backdate(&mut self, date: WallTime) {
         let entries = self.log.entries.iter_mut().map(|entry| &mut entry.time);
         let pages = self.pages.iter_mut().map(|(_, newest)| newest);
-        entries.chain(pages).for_each(|time| *time = now.min(*time));
-        self.newest = now;
+        entries.chain(pages).for_each(|time| *time = date.min(*time));
+        self.newest = date;
     }
 
     /// The timestamp of the entry that is removed next.
-    pub(crate) fn oldest(&self) -> Option<u64> {
+    pub(crate) fn oldest(&self) -> Option<WallTime> {
         self.log.entries.front().map(|entry| entry.time)
     }
 }
@@ -202,6 +224,10 @@ mod tests {
     use super::*;
     use crate::quotas::Quotas;
 
+    const fn date(nanos: u64) -> WallTime {
+        WallTime::from_unix_nanos(nanos)
+    }
+
     fn empty() -> DedupWindow {
         DedupWindow::new(
             Quotas::default().charge(AccountId::GLOBAL, Resource::MessageIds, 0),
@@ -212,36 +238,39 @@ mod tests {
     #[test]
     fn ids_expire_after_the_window() {
         let mut ids = empty();
-        ids.insert(None, 10, b"a", 1);
-        ids.insert(None, 20, b"b", 2);
-        ids.expire(None, 19, 10);
-        assert_eq!((ids.find(b"a"), ids.find(b"b"), ids.oldest()), (Some(1), Some(2), Some(10)));
-        ids.expire(None, 20, 10);
-        assert_eq!((ids.find(b"a"), ids.find(b"b"), ids.oldest()), (None, Some(2), Some(20)));
+        ids.insert(None, date(10), b"a", 1);
+        ids.insert(None, date(20), b"b", 2);
+        ids.expire(None, date(19), Duration::from_nanos(10));
+        assert_eq!(
+            (ids.find(b"a"), ids.find(b"b"), ids.oldest()),
+            (Some(1), Some(2), Some(date(10)))
+        );
+        ids.expire(None, date(20), Duration::from_nanos(10));
+        assert_eq!((ids.find(b"a"), ids.find(b"b"), ids.oldest()), (None, Some(2), Some(date(20))));
         assert_eq!(ids.permit.amount(), 1);
     }
 
     #[test]
     fn an_id_from_the_future_is_kept_for_one_window() {
         let mut ids = empty();
-        ids.insert(None, 1_000, b"a", 1);
-        ids.expire(None, 20, 10);
-        ids.insert(None, 20, b"b", 2);
+        ids.insert(None, date(1_000), b"a", 1);
+        ids.expire(None, date(20), Duration::from_nanos(10));
+        ids.insert(None, date(20), b"b", 2);
         assert_eq!((ids.find(b"a"), ids.find(b"b")), (Some(1), Some(2)));
-        ids.expire(None, 30, 10);
+        ids.expire(None, date(30), Duration::from_nanos(10));
         assert_eq!(ids.permit.amount(), 0);
     }
 
     #[test]
     fn the_table_holds_the_ids_within_the_window() {
         let (mut ids, table) = (empty(), Partition::volatile(ringmesh_storage::PartitionId(1)));
-        (1..=3000_u64).for_each(|seq| ids.insert(Some(&table), seq, &seq.to_le_bytes(), seq));
-        ids.insert(Some(&table), 3001, &2000_u64.to_le_bytes(), 3001);
-        ids.expire(Some(&table), 3001, 1500);
+        (1..=3000_u64).for_each(|seq| ids.insert(Some(&table), date(seq), &seq.to_le_bytes(), seq));
+        ids.insert(Some(&table), date(3001), &2000_u64.to_le_bytes(), 3001);
+        ids.expire(Some(&table), date(3001), Duration::from_nanos(1500));
         let mut loaded = empty();
         table.for_each(b"", &mut |key, value| {
             let Some(Key::Ids(page)) = Key::decode(key) else { panic!("{key:?}") };
-            loaded.load_page(page, Reader(value)).unwrap();
+            loaded.load_page(page, value).unwrap();
         });
         let found = [1024_u64, 1502, 2000].map(|id| loaded.find(&id.to_le_bytes()));
         assert_eq!(found, [None, Some(1502), Some(3001)]);
@@ -251,9 +280,9 @@ mod tests {
     fn memory_is_freed_in_bounded_steps() {
         let mut ids = empty();
         (ids.log.start, ids.log.end) = (u32::MAX - 5, u32::MAX - 5);
-        (1..=5000_u64).for_each(|seq| ids.insert(None, seq, &seq.to_le_bytes(), seq));
+        (1..=5000_u64).for_each(|seq| ids.insert(None, date(seq), &seq.to_le_bytes(), seq));
         for left in [5000 - EXPIRED_PER_CALL, 1] {
-            ids.expire(None, 5000, 1);
+            ids.expire(None, date(5000), Duration::from_nanos(1));
             assert_eq!((ids.permit.amount(), ids.index.len()), (left, left));
             assert_eq!([4999_u64, 5000].map(|id| ids.find(&id.to_le_bytes())), [None, Some(5000)]);
         }

@@ -9,6 +9,7 @@
 use std::collections::BTreeMap;
 
 use ringmesh_base::api::FAST_BATCH_SUFFIX;
+use ringmesh_ring::Time;
 use ringmesh_routing::router::Delivered;
 use serde::Serialize;
 
@@ -38,7 +39,7 @@ const FLOW_DEFAULT: u64 = 10;
 pub(crate) struct FastBatches {
     open: BTreeMap<Box<[u8]>, FastBatch>,
     /// No batch times out before this.
-    check_at: Option<u64>,
+    check_at: Option<Time>,
 }
 
 #[derive(Debug, Default)]
@@ -55,7 +56,7 @@ struct FastBatch {
     flow_max: u64,
     /// Gap mode `ok`: missing messages do not end the batch.
     allows_gaps: bool,
-    last_activity: u64,
+    last_activity: Time,
     /// The batch consists of one duplicate message.
     is_duplicate: bool,
 }
@@ -212,7 +213,7 @@ impl FastBatches {
             ..FastBatch::default()
         };
         self.open.insert(part.id.into(), batch);
-        self.check_at.get_or_insert_with(|| core.now.saturating_add(limits.batch_timeout));
+        self.check_at.get_or_insert_with(|| core.now + limits.batch_timeout);
         Ok(())
     }
 
@@ -328,7 +329,7 @@ impl FastBatches {
             return;
         }
         let timeout = core.options.stream_limits.batch_timeout;
-        let end = |batch: &FastBatch| batch.last_activity.saturating_add(timeout);
+        let end = |batch: &FastBatch| batch.last_activity + timeout;
         self.open.retain(|_, batch| end(batch) > core.now);
         self.check_at = self.open.values().map(end).min();
     }

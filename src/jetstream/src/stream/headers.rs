@@ -1,7 +1,10 @@
 //! Parsing and writing of JetStream's message headers.
 
+use std::time::Duration;
+
 use ringmesh_proto::encode::single_line;
 use ringmesh_proto::headers;
+use ringmesh_ring::WallTime;
 use ringmesh_routing::router::Delivered;
 
 use crate::error::{ApiError, TTL_INVALID};
@@ -154,8 +157,8 @@ pub(crate) fn number(text: &[u8]) -> Option<u64> {
 pub(crate) enum Ttl {
     /// Exempt from `max_age`. Other limits still apply.
     Never,
-    /// Nanoseconds, truncated to whole seconds.
-    Nanos(u64),
+    /// Whole seconds.
+    After(Duration),
 }
 
 /// Parses `never`, a number of seconds, or a duration such as `1h30m`.
@@ -166,10 +169,10 @@ pub(crate) fn ttl(text: &[u8]) -> Result<Ttl, ApiError> {
     }
     let seconds = match text.parse::<u64>() {
         Ok(seconds) => seconds,
-        Err(_) => duration(text).ok_or(TTL_INVALID)? / SECOND,
+        Err(_) => duration(text).ok_or(TTL_INVALID)?.as_secs(),
     };
     match seconds.checked_mul(SECOND) {
-        Some(nanos @ 1..) => Ok(Ttl::Nanos(nanos)),
+        Some(1..) => Ok(Ttl::After(Duration::from_secs(seconds))),
         Some(0) | None => Err(TTL_INVALID),
     }
 }
@@ -201,7 +204,7 @@ pub(crate) fn write_origin_headers(
     stream: &str,
     subject: &[u8],
     seq: u64,
-    time: u64,
+    time: WallTime,
 ) {
     line(out, "Nats-Stream", stream);
     line(out, "Nats-Subject", subject);
@@ -238,9 +241,9 @@ mod tests {
             assert_eq!(ttl(text.as_bytes()).ok(), expected, "{text}");
         };
         check("never", Some(Ttl::Never));
-        check("2", Some(Ttl::Nanos(2 * SECOND)));
-        check("1m30s", Some(Ttl::Nanos(90 * SECOND)));
-        check("1.9s", Some(Ttl::Nanos(SECOND)));
+        check("2", Some(Ttl::After(Duration::from_secs(2))));
+        check("1m30s", Some(Ttl::After(Duration::from_secs(90))));
+        check("1.9s", Some(Ttl::After(Duration::from_secs(1))));
         for text in ["", "0", "-1", "500ms", "abc", "1x"] {
             check(text, None);
         }

@@ -4,7 +4,7 @@ use std::rc::Rc;
 
 use ringmesh_base::ids::AccountId;
 use ringmesh_replication::GroupId;
-use ringmesh_ring::WallTime;
+use ringmesh_ring::{Time, WallTime};
 use ringmesh_storage::{Health, Partition, Settings};
 use serde::Serialize;
 
@@ -16,7 +16,6 @@ use super::table::{Definition, Key};
 use super::{Identity, Role};
 use crate::consumer::StreamRef;
 use crate::core::{Core, Event, Timer};
-use crate::fields::Fields;
 use crate::json::Stamp;
 use crate::mirror::config::{SourceProgress, SourceTracker, hash};
 use crate::operation::GatedBus;
@@ -35,7 +34,7 @@ pub(crate) struct MessageLog {
     pub(crate) account: AccountId,
     pub(crate) account_name: Box<str>,
     pub(crate) config: StreamConfig,
-    pub(crate) created: u64,
+    pub(crate) created: WallTime,
     /// The version of the definition.
     pub(crate) version: u64,
     pub(crate) messages: Messages,
@@ -54,7 +53,7 @@ pub(crate) struct MessageLog {
     /// False while a restore is in progress.
     pub(crate) is_complete: bool,
     /// The date for which the stream's timer is scheduled.
-    armed_date: Option<u64>,
+    armed_date: Option<WallTime>,
 }
 
 #[derive(Serialize)]
@@ -155,12 +154,7 @@ impl MessageLog {
 
     pub(crate) fn set_source_progress(&mut self, key: &str, progress: SourceProgress) {
         if let Some(table) = self.table() {
-            let mut value = Vec::new();
-            Fields(&mut value)
-                .number(progress.seq)
-                .bytes(progress.identity.as_bytes())
-                .number(progress.latest);
-            table.put(&Key::Source(key).encode(), &value);
+            table.put(&Key::Source(key).encode(), &progress.encode());
         }
         self.source_tracker.update(key, progress);
     }
@@ -196,18 +190,17 @@ impl MessageLog {
         Timer::Stream { stream: self.slot, id: self.id }
     }
 
-    /// Makes the timer fire no later than the monotonic time `at`, unless a restore is in progress.
-    pub(super) fn arm(&self, core: &mut Core, at: u64) {
+    /// Makes the timer fire no later than `at`, unless a restore is in progress.
+    pub(super) fn arm(&self, core: &mut Core, at: Time) {
         if self.is_complete {
             core.arm(self.timer_key(), at);
         }
     }
 
     /// Like [`arm`](Self::arm), for a date.
-    pub(super) fn arm_date(&mut self, core: &mut Core, date: u64) {
-        if self.is_complete && date < self.armed_date.unwrap_or(u64::MAX) {
+    pub(super) fn arm_date(&mut self, core: &mut Core, date: WallTime) {
+        if self.is_complete && self.armed_date.is_none_or(|armed| date < armed) {
             self.armed_date = Some(date);
-            let date = WallTime::from_unix_nanos(date);
             core.calendar.schedule((self.slot, None), date, self.timer_key());
         }
     }

@@ -7,17 +7,17 @@
 use std::cell::Cell;
 use std::ops::{ControlFlow, Deref};
 use std::rc::Rc;
+use std::time::Duration;
 
 use ringmesh_base::subject;
+use ringmesh_ring::WallTime;
 use ringmesh_storage::{Meta, Partition, Pending, Scan, SubjectState, blocking};
 
 use super::config::Storage;
 use super::filters::any_matches;
 use super::matching::SubjectPage;
-use crate::time::SECOND;
+use crate::time::stored_at;
 
-/// The expiry time of a message with `Nats-TTL: never`.
-pub(crate) const NEVER: u64 = u64::MAX;
 /// The flag of a subject delete marker.
 pub(crate) const MARKER: u8 = 1;
 
@@ -31,15 +31,50 @@ const RECENT: u64 = 32;
 /// A message to store.
 #[derive(Debug)]
 pub(crate) struct Incoming<'a> {
-    pub(crate) time: u64,
+    pub(crate) time: WallTime,
     pub(crate) subject: &'a [u8],
     pub(crate) header_len: u32,
-    /// When its TTL expires: 0 without a TTL, [`NEVER`] for `Nats-TTL: never`.
-    pub(crate) expires: u64,
+    pub(crate) expires: Expires,
     /// It is a subject delete marker.
     pub(crate) is_marker: bool,
     /// Headers, payload and CR LF.
     pub(crate) body: &'a [u8],
+}
+
+/// When a message expires.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Expires {
+    /// It has no TTL, so only the stream's `max_age` applies.
+    ByAge,
+    /// When its TTL ends, or earlier by `max_age`.
+    At(WallTime),
+    /// `Nats-TTL: never` exempts it from `max_age`.
+    Never,
+}
+
+impl Expires {
+    pub(crate) const fn of(meta: &Meta) -> Self {
+        match meta.expires {
+            0 => Self::ByAge,
+            u64::MAX => Self::Never,
+            nanos => Self::At(WallTime::from_unix_nanos(nanos)),
+        }
+    }
+
+    /// The end of a TTL. One that lies beyond the range of dates never ends.
+    pub(crate) fn after(stored_at: WallTime, ttl: Duration) -> Self {
+        let date = stored_at + ttl;
+        if date.unix_nanos() == u64::MAX { Self::Never } else { Self::At(date) }
+    }
+
+    /// The inverse of [`of`](Self::of).
+    pub(crate) const fn encode(self) -> u64 {
+        match self {
+            Self::ByAge => 0,
+            Self::At(date) => date.unix_nanos(),
+            Self::Never => u64::MAX,
+        }
+    }
 }
 
 /// The size counted against limits, including nats-server's per-message overhead.
@@ -75,7 +110,7 @@ pub(crate) struct Messages {
     storage: Storage,
     /// The sequence and timestamp of the first message, when it was last looked up.
     first_seq: Cell<u64>,
-    first_time: Cell<u64>,
+    first_time: Cell<WallTime>,
     /// The number of subjects, when it was last known.
     subject_count: Cell<u64>,
     /// The turn's work counter, shared by all streams.
@@ -96,7 +131,7 @@ impl Messages {
             partition,
             storage,
             first_seq: Cell::new(0),
-            first_time: Cell::new(0),
+            first_time: Cell::default(),
             subject_count: Cell::new(0),
             visited,
         }
@@ -146,19 +181,24 @@ impl Messages {
     /// Lookups by time rely on the order of timestamps, so a clock that is slightly behind the last
     /// one, as after a leader change, repeats it. A larger step back is followed. Otherwise one
     /// timestamp from a wrong clock would be repeated until its date has come.
-    pub(crate) fn next_time(&self, date: u64) -> u64 {
-        let last = self.totals().last_time;
-        if last.saturating_sub(date) <= SECOND { last.max(date) } else { date }
+    pub(crate) fn next_time(&self, date: WallTime) -> WallTime {
+        let last = WallTime::from_unix_nanos(self.totals().last_time);
+        if last.since(date) <= Duration::from_secs(1) { last.max(date) } else { date }
     }
 
-    /// The timestamp of the first message, or 0.
-    pub(crate) fn first_time(&self) -> Result<u64, Pending> {
+    /// The timestamp of the first message, or the Unix epoch.
+    pub(crate) fn first_time(&self) -> Result<WallTime, Pending> {
         let seq = self.totals().first_seq;
         if self.first_seq.get() != seq {
-            self.first_time.set(self.get(seq)?.map_or(0, |meta| meta.time));
+            self.first_time.set(self.get(seq)?.as_ref().map(stored_at).unwrap_or_default());
             self.first_seq.set(seq);
         }
         Ok(self.first_time.get())
+    }
+
+    /// The first message at or after `date`, or `last_seq + 1`.
+    pub(crate) fn first_at(&self, date: WallTime) -> Result<u64, Pending> {
+        self.partition.first_at(date.unix_nanos())
     }
 
     /// The number of subjects. While it is being computed, the last known number.

@@ -70,14 +70,14 @@ use self::schedules::Schedules;
 use self::table::{Definition, Key};
 use self::tasks::{Runner, Tasks};
 use super::bus::Subscription;
-use super::consumer::dead_letter::strip_forged_hops;
+use super::codec::InvalidState;
+use super::consumer::dead_letter::{self, strip_forged_hops};
 use super::consumer::table::Consumers;
 use super::core::{Core, Event};
 use super::mirror::Sources;
 use super::mirror::config::SourceProgress;
 use super::operation::GatedBus;
 use super::quotas::{Permit, Resource, metadata_size};
-use crate::fields::Reader;
 
 /// A stream and its consumers. It dereferences to its log for queries, which cannot change it.
 pub(crate) struct Stream {
@@ -161,8 +161,8 @@ pub(crate) fn direct_get_subjects(name: &str) -> [String; 2] {
 
 /// How long a new stream waits for the restore request that it was created for.
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a replicated stream delivers nothing after finding corrupt messages, in nanoseconds.
-const LOSS_PAUSE: u64 = 100_000_000;
+/// How long a replicated stream delivers nothing after finding corrupt messages.
+const LOSS_PAUSE: Duration = Duration::from_millis(100);
 
 impl Stream {
     /// A stream without consumers, on the messages of `partition`; see [`load`](Self::load).
@@ -229,7 +229,7 @@ impl Stream {
     }
 
     /// Loads the consumers and sources, and starts the tasks that load the rest.
-    pub(crate) fn load(&mut self, core: &mut Core) -> Result<(), String> {
+    pub(crate) fn load(&mut self, core: &mut Core) -> Result<(), InvalidState> {
         let table: Partition = self.log.messages.clone();
         let mut entries = Vec::new();
         for prefix in [Key::Consumer(""), Key::Source(""), Key::LastMessageId] {
@@ -238,16 +238,13 @@ impl Stream {
             });
         }
         for (key, value) in entries {
-            let mut fields = Reader(&value);
             match Key::decode(&key) {
-                Some(Key::Consumer(name)) => self.consumers.load(core, &self.log, name, fields)?,
+                Some(Key::Consumer(name)) => self.consumers.load(core, &self.log, name, &value)?,
                 Some(Key::Source(key)) => {
-                    let (seq, identity) = (fields.number()?, fields.text()?.into());
-                    let latest = fields.number()?;
-                    self.log.source_tracker.update(key, SourceProgress { seq, identity, latest });
+                    self.log.source_tracker.update(key, SourceProgress::decode(&value)?);
                 }
                 Some(Key::LastMessageId) => self.intake.load_last_msg_id(&value),
-                Some(_) | None => return Err("unknown key".into()),
+                Some(_) | None => return Err(InvalidState::UnknownKey),
             }
         }
         self.runner().resume_tasks(core, &table.value(&Key::Intents.encode()).unwrap_or_default())
@@ -350,7 +347,7 @@ impl Stream {
 
     /// Starts the timeout of a stream that was created for a restore.
     pub(crate) fn await_restore(&mut self, core: &mut Core) {
-        self.restore_deadline = Some(core.clocks().now + RESTORE_TIMEOUT);
+        self.restore_deadline = Some(core.now + RESTORE_TIMEOUT);
         self.arm(core);
     }
 
@@ -445,6 +442,8 @@ impl Stream {
         let accepted = target.accept(core, bus, arrival);
         target.contents.arm(core);
         if let Some(reply) = reply {
+            let accepted =
+                accepted.map_err(|error| dead_letter::recode(error, self.log.account, &reply));
             self.intake.send_pub_ack(core, bus, &self.log, &reply, accepted);
         }
         bus.flush_if_failed(core, &self.log);
@@ -459,7 +458,7 @@ impl Stream {
                 // The group is about to stop this leader and repair it. Deliveries pause, because
                 // mirrors and ordered consumers would skip the lost messages and never return.
                 for consumer in self.consumers.iter_mut() {
-                    consumer.delayed_until = consumer.delayed_until.max(core.now + LOSS_PAUSE);
+                    consumer.pace.delay_until(core.now + LOSS_PAUSE);
                 }
             }
         }
@@ -468,7 +467,7 @@ impl Stream {
     /// Handles the stream's timer.
     pub(crate) fn on_timer(&mut self, core: &mut Core, bus: &mut GatedBus<'_>) {
         self.log.disarm();
-        if self.restore_deadline.take_if(|at| *at <= core.clocks().now).is_some() {
+        if self.restore_deadline.take_if(|at| *at <= core.now).is_some() {
             core.events.push(Event::RestoreFailed(self.log.group));
         }
         // During a restore, a delete marker or a scheduled message would take a sequence of the

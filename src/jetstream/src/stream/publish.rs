@@ -6,6 +6,7 @@ use ringmesh_auth::permissions::Principal;
 use ringmesh_base::subject::transform::Transform;
 use ringmesh_base::subject::{Subject, SubjectBuf, SubjectError};
 use ringmesh_proto::mqtt::record::StagedId;
+use ringmesh_ring::WallTime;
 
 use super::config::{Retention, StreamConfig};
 use super::contents::Contents;
@@ -20,7 +21,7 @@ use super::validate::{Effects, Rollup, Validator};
 use super::{last_id, released};
 use crate::bus::Destination;
 use crate::core::Core;
-use crate::error::{ApiError, BAD_SUBJECT_PREFIX, Cause};
+use crate::error::{ApiError, Cause};
 use crate::json;
 use crate::limits::{Admission, Demand};
 use crate::operation::GatedBus;
@@ -44,11 +45,11 @@ pub(crate) enum Origin {
     Publisher,
     /// Copied from a source, with its [`latest`](crate::mirror::config::SourceProgress::latest)
     /// timestamp.
-    Source(u64),
+    Source(Option<WallTime>),
     /// Produced by a schedule.
     Schedule,
     /// Copied by a mirror, with its original sequence and timestamp.
-    Mirror(u64, u64),
+    Mirror(u64, WallTime),
 }
 
 /// The result of a successful publish.
@@ -66,7 +67,7 @@ pub(crate) const HEADERS_MAX: u32 = 65_535;
 
 /// The error for a message whose subject cannot be stored.
 pub(crate) fn invalid_subject(error: SubjectError) -> ApiError {
-    ApiError::new(400, 10003, format!("{BAD_SUBJECT_PREFIX}{error}"))
+    Cause::InvalidSubject(error).into()
 }
 
 /// The state of a stream's publish path.
@@ -361,8 +362,9 @@ impl Appender<'_> {
         self.contents.expire_ids(core.date());
         let ids = &self.contents.ids;
         // Within the window, the id itself decides. A range has no sequence to report.
-        let was_released =
-            |staged: StagedId| ids.has_expired(staged.time) && ids.released.contains(staged);
+        let was_released = |staged: StagedId| {
+            ids.has_expired(WallTime::from_unix_nanos(staged.time)) && ids.released.contains(staged)
+        };
         ids.find(id).or_else(|| self.staged_id(id).is_some_and(was_released).then_some(0))
     }
 

@@ -1,9 +1,20 @@
-//! The QoS 2 messages that `$MQTT_msgs` has stored, so that it stores none of them again.
+//! The QoS 2 messages of MQTT that a stream has stored, so that it stores none of them again.
 //!
-//! An MQTT publisher repeats an interrupted PUBREL when it returns, which may be long after the
-//! duplicate window. The id of its message has the sequence and the timestamp from the staging
-//! stream. Nearly all staged messages are released, so those sequences form few ranges, which need
-//! not expire. The timestamps tell them from the sequences of a staging stream that has restarted.
+//! A publisher sends such a message in two steps. At its PUBLISH, MQTT only *stages* the message,
+//! in a stream for that purpose. At its PUBREL, MQTT *releases* it: it copies the message to the
+//! stream that subscribers read, and then deletes the staged one. If the connection breaks between
+//! the copy and the deletion, the publisher repeats PUBREL when it returns, and the message is
+//! copied again. The copy has a `Nats-Msg-Id`, but the publisher may return days later, when that
+//! id has long left the duplicate window.
+//!
+//! Keeping every id for ever would take unbounded memory. But the id is a [`StagedId`], which has
+//! the message's sequence in the staging stream, and nearly all staged messages are released. A
+//! million of them are therefore one range, such as 1 to 1,000,000, which need not expire. Only a
+//! message that is staged and not released leaves a hole, and so begins a new range.
+//!
+//! If the staging stream is deleted or restarts empty, its sequences begin at 1 again, and new
+//! messages would be taken for released ones. So an id also has the staged message's timestamp, and
+//! a range covers only the ids between the timestamps of its first and last message.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +22,7 @@ use ringmesh_proto::mqtt::record::StagedId;
 use ringmesh_storage::Partition;
 
 use super::table::Key;
-use crate::fields::{Fields, Reader};
+use crate::codec::{self, InvalidState};
 use crate::quotas::Permit;
 
 /// The stream to which MQTT releases its messages.
@@ -70,9 +81,8 @@ impl ReleasedRanges {
         }
         self.ranges.insert(range.first.seq, range);
         if let Some(table) = table {
-            let mut value = Vec::new();
             let Range { first, last } = range;
-            Fields(&mut value).number(first.time).number(last.seq).number(last.time);
+            let value = codec::encode(&(first.time, last.seq, last.time));
             table.put(&Key::Released(first.seq).encode(), &value);
         }
         if self.ranges.len() > RANGES_MAX
@@ -84,9 +94,10 @@ impl ReleasedRanges {
     }
 
     /// Loads the range that begins at `seq` from the table.
-    pub(super) fn load(&mut self, seq: u64, mut fields: Reader<'_>) -> Result<(), String> {
-        let first = StagedId { seq, time: fields.number()? };
-        let last = StagedId { seq: fields.number()?, time: fields.number()? };
+    pub(super) fn load(&mut self, seq: u64, value: &[u8]) -> Result<(), InvalidState> {
+        let (time, last_seq, last_time) = codec::decode(value)?;
+        let first = StagedId { seq, time };
+        let last = StagedId { seq: last_seq, time: last_time };
         self.ranges.insert(seq, Range { first, last });
         self.permit.resize(self.ranges.len());
         Ok(())
@@ -127,7 +138,7 @@ mod tests {
         let mut loaded = empty();
         table.for_each(b"", &mut |key, value| {
             let Some(Key::Released(seq)) = Key::decode(key) else { panic!("{key:?}") };
-            loaded.load(seq, Reader(value)).unwrap();
+            loaded.load(seq, value).unwrap();
         });
         for released in [released, loaded] {
             assert_eq!(released.permit.amount(), 2);

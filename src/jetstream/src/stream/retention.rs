@@ -1,24 +1,26 @@
 //! Which messages a stream removes by itself: by limits, by age, by TTL and by interest.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
+use ringmesh_ring::{Time, WallTime};
 use ringmesh_storage::{Meta, Pending, blocking};
 
 use super::config::{Discard, Retention, StreamConfig};
 use super::contents::Contents;
 use super::log::MessageLog;
-use super::messages::{Incoming, MARKER, NEVER, message_size};
+use super::messages::{Expires, Incoming, MARKER, message_size};
 use super::table::Key;
 use super::tasks::{Runner, Tasks};
+use crate::codec::{self, InvalidState};
 use crate::core::Core;
-use crate::fields::Fields;
 use crate::limits::Demand;
-use crate::time::SECOND;
+use crate::time::{span, stored_at};
 
 /// The most that expiry may cost per turn, in subject visits.
 const EXPIRY_VISITS_MAX: u64 = 32_000;
-/// How long expiry waits for a disk read, in nanoseconds.
-const EXPIRY_RETRY_INTERVAL: u64 = SECOND / 1000;
+/// How long expiry waits for a disk read.
+const EXPIRY_RETRY_INTERVAL: Duration = Duration::from_millis(1);
 /// Acknowledged messages that are removed at once. More of them become a task.
 const RELEASED_AT_ONCE_MAX: usize = 256;
 /// The same for the small messages that a large one displaces.
@@ -27,28 +29,29 @@ const EVICTED_AT_ONCE_MAX: usize = 256;
 /// When the messages of a stream expire, by `max_age` or by their TTL.
 pub(super) struct Expiry {
     /// The deadline and sequence of each message with a TTL.
-    ttls: BTreeSet<(u64, u64)>,
+    ttls: BTreeSet<(WallTime, u64)>,
     /// No message that `max_age` applies to is older than this, or has a lower sequence.
-    oldest: Option<(u64, u64)>,
-    /// Expiry waits for the disk until this monotonic time.
-    resumes_at: u64,
+    oldest: Option<(WallTime, u64)>,
+    /// Expiry waits for the disk until then.
+    resumes_at: Time,
 }
 
 impl Expiry {
     /// Expiry for a log whose TTLs are yet to be [loaded](Self::load).
     pub(super) fn new(log: &MessageLog) -> Self {
-        let oldest = (!log.messages.is_empty()).then_some((0, 0));
-        Self { ttls: BTreeSet::new(), oldest, resumes_at: 0 }
+        let oldest = (!log.messages.is_empty()).then_some((WallTime::UNIX_EPOCH, 0));
+        Self { ttls: BTreeSet::new(), oldest, resumes_at: Time::ZERO }
     }
 
     /// Adds a TTL from the table.
-    pub(super) fn load(&mut self, seq: u64, expires: u64) {
-        self.ttls.insert((expires, seq));
+    pub(super) fn load(&mut self, seq: u64, value: &[u8]) -> Result<(), InvalidState> {
+        self.ttls.insert((WallTime::from_unix_nanos(codec::decode(value)?), seq));
+        Ok(())
     }
 
     /// Records when a new message expires.
     pub(super) fn index(&mut self, log: &MessageLog, seq: u64, message: &Incoming<'_>) {
-        if message.expires == NEVER {
+        if message.expires == Expires::Never {
             return;
         }
         // After a step back of the clock, a new message can have the earliest timestamp.
@@ -57,25 +60,25 @@ impl Expiry {
         self.index_ttl(log, seq, message.expires);
     }
 
-    pub(super) fn index_ttl(&mut self, log: &MessageLog, seq: u64, expires: u64) {
-        if expires != 0 && expires != NEVER {
-            self.ttls.insert((expires, seq));
+    pub(super) fn index_ttl(&mut self, log: &MessageLog, seq: u64, expires: Expires) {
+        if let Expires::At(date) = expires {
+            self.ttls.insert((date, seq));
             if let Some(table) = log.table() {
-                let mut value = Vec::new();
-                Fields(&mut value).number(expires);
-                table.put(&Key::Expiry(seq).encode(), &value);
+                table.put(&Key::Expiry(seq).encode(), &codec::encode(&date.unix_nanos()));
             }
         }
     }
 
-    pub(super) fn unindex(&mut self, log: &MessageLog, expires: u64, seq: u64) {
-        if expires != 0 && self.ttls.remove(&(expires, seq)) {
+    pub(super) fn unindex(&mut self, log: &MessageLog, expires: Expires, seq: u64) {
+        if let Expires::At(date) = expires
+            && self.ttls.remove(&(date, seq))
+        {
             log.delete_key(Key::Expiry(seq));
         }
     }
 
     /// Forgets all messages. Returns the deadline and sequence of those with a key in the table.
-    pub(super) fn clear(&mut self) -> BTreeSet<(u64, u64)> {
+    pub(super) fn clear(&mut self) -> BTreeSet<(WallTime, u64)> {
         self.oldest = None;
         std::mem::take(&mut self.ttls)
     }
@@ -84,24 +87,24 @@ impl Expiry {
     pub(super) fn arm(&self, core: &mut Core, log: &mut MessageLog) {
         if self.resumes_at > core.now {
             log.arm(core, self.resumes_at);
-        } else {
-            log.arm_date(core, self.next_date(&log.config));
+        } else if let Some(date) = self.next_date(&log.config) {
+            log.arm_date(core, date);
         }
     }
 
     /// The date on which a message expires next, at the earliest.
-    fn next_date(&self, config: &StreamConfig) -> u64 {
-        let age = config.max_age.unsigned_abs();
+    fn next_date(&self, config: &StreamConfig) -> Option<WallTime> {
+        let age = span(config.max_age);
         let by_age = match self.oldest {
-            Some((time, _)) if age > 0 => Some(time.saturating_add(age)),
+            Some((time, _)) if !age.is_zero() => Some(time + age),
             _ => None,
         };
         let by_ttl = self.ttls.first().map(|(at, _)| *at);
-        by_age.into_iter().chain(by_ttl).min().unwrap_or(u64::MAX)
+        by_age.into_iter().chain(by_ttl).min()
     }
 
     /// The deadline and sequence of the first message whose TTL has expired by `date`.
-    fn first_due(&self, date: u64) -> Option<(u64, u64)> {
+    fn first_due(&self, date: WallTime) -> Option<(WallTime, u64)> {
         self.ttls.first().copied().filter(|(at, _)| *at <= date)
     }
 }
@@ -165,10 +168,10 @@ impl<'a> Reaper<'a> {
     }
 
     /// Removes the messages whose TTL had expired by `time`, without delete markers.
-    pub(crate) fn remove_expired_by(&mut self, core: &mut Core, time: u64) {
+    pub(crate) fn remove_expired_by(&mut self, core: &mut Core, time: WallTime) {
         while let Some((at, seq)) = self.contents.expiry.first_due(time) {
             self.contents.take(core, seq);
-            self.contents.expiry.unindex(self.contents.log, at, seq);
+            self.contents.expiry.unindex(self.contents.log, Expires::At(at), seq);
         }
     }
 
@@ -194,20 +197,20 @@ impl<'a> Reaper<'a> {
 
     /// Removes at most one expired message. Returns whether there may be more.
     pub(super) fn expire_one(&mut self, core: &mut Core) -> Result<bool, Pending> {
-        let age = self.contents.log.config.max_age.unsigned_abs();
-        let is_old = |time: u64| age > 0 && time.saturating_add(age) <= core.date();
+        let age = span(self.contents.log.config.max_age);
+        let is_old = |time: WallTime| !age.is_zero() && time + age <= core.date();
         if let Some((time, from)) = self.contents.expiry.oldest.filter(|(time, _)| is_old(*time)) {
             self.contents.expiry.oldest = match self.contents.log.messages.next_from(from)? {
                 None => None,
                 // Exempt messages accumulate at the front, so they are skipped only once.
-                Some(meta) if meta.expires == NEVER => Some((time, meta.seq + 1)),
-                Some(meta) if is_old(meta.time) => {
+                Some(meta) if Expires::of(&meta) == Expires::Never => Some((time, meta.seq + 1)),
+                Some(meta) if is_old(stored_at(&meta)) => {
                     self.remove_expired(core, &meta)?;
                     Some((time, meta.seq + 1))
                 }
                 // A message from the future may be removed before it expires, and those behind it
                 // must then not wait for its date.
-                Some(meta) => Some((meta.time.min(core.date()), meta.seq)),
+                Some(meta) => Some((stored_at(&meta).min(core.date()), meta.seq)),
             };
             return Ok(true);
         }
@@ -215,7 +218,7 @@ impl<'a> Reaper<'a> {
         if let Some(meta) = self.contents.log.messages.get(seq)? {
             self.remove_expired(core, &meta)?;
         }
-        self.contents.expiry.unindex(self.contents.log, at, seq);
+        self.contents.expiry.unindex(self.contents.log, Expires::At(at), seq);
         Ok(true)
     }
 
@@ -237,7 +240,7 @@ impl<'a> Reaper<'a> {
 
     fn store_delete_marker(&mut self, core: &mut Core, subject: &[u8]) {
         let log = &*self.contents.log;
-        let seconds = log.config.subject_delete_marker_ttl.unsigned_abs() / SECOND;
+        let seconds = span(log.config.subject_delete_marker_ttl).as_secs();
         let headers = format!(
             "NATS/1.0\r\nNats-Marker-Reason: MaxAge\r\nNats-TTL: {seconds}s\r\nNats-Rollup: sub\r\n\r\n"
         );
@@ -249,7 +252,7 @@ impl<'a> Reaper<'a> {
             time: log.messages.next_time(core.date()),
             subject,
             header_len: u32::try_from(headers.len()).unwrap_or(u32::MAX),
-            expires: core.date() + seconds * SECOND,
+            expires: Expires::after(core.date(), Duration::from_secs(seconds)),
             is_marker: true,
             body: &[headers.as_bytes(), b"\r\n"].concat(),
         };

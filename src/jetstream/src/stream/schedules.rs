@@ -7,10 +7,12 @@
 //! The stream's limits bound their number, and a bounded number fires per turn.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use ringmesh_base::subject;
+use ringmesh_ring::{Time, WallTime};
 use ringmesh_storage::{Meta, Pending};
 
 use super::contents::Contents;
@@ -20,37 +22,37 @@ use super::log::MessageLog;
 use super::messages::Incoming;
 use super::publish::{Appender, Arrival, Origin};
 use super::table::Key;
+use crate::codec::{self, InvalidState};
 use crate::core::Core;
 use crate::error::{
     ApiError, SCHEDULE_PATTERN, SCHEDULE_ROLLUP, SCHEDULE_SOURCE, SCHEDULE_TARGET, SCHEDULE_TTL,
     SCHEDULE_ZONE, SCHEDULER_INVALID, SCHEDULES_DISABLED, TTL_DISABLED,
 };
-use crate::fields::{Fields, Reader};
 use crate::json::Stamp;
 use crate::operation::GatedBus;
-use crate::time::{SECOND, duration};
+use crate::time::duration;
 
 /// Schedules fired per turn.
 const FIRED_PER_TURN: usize = 256;
 
 /// The retry interval while a message is read from disk.
-const RETRY_INTERVAL: u64 = SECOND / 200;
+const RETRY_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The schedules of a stream.
 #[derive(Debug, Default)]
 pub(crate) struct Schedules {
     by_subject: BTreeMap<Box<[u8]>, Schedule>,
     /// Subjects ordered by their next firing time.
-    due: BTreeSet<(u64, Box<[u8]>)>,
-    /// Nothing fires before this monotonic time, because a message is being read.
-    retry_at: u64,
+    due: BTreeSet<(WallTime, Box<[u8]>)>,
+    /// Nothing fires before then, because a message is being read.
+    retry_at: Time,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Schedule {
     /// The sequence of its message.
     seq: u64,
-    at: u64,
+    at: WallTime,
 }
 
 /// A message that a schedule publishes.
@@ -59,13 +61,13 @@ struct Firing {
     header_len: u32,
     body: Box<[u8]>,
     /// The next firing time; `None` for a one-shot schedule.
-    next: Option<u64>,
+    next: Option<WallTime>,
 }
 
 /// A parsed `Nats-Schedule` header.
 enum Pattern {
-    At(u64),
-    Every(u64),
+    At(WallTime),
+    Every(Duration),
     Cron(Box<Cron>),
 }
 
@@ -94,7 +96,8 @@ impl Pattern {
             return Some(Self::At(Stamp::from(time).0));
         }
         if let Some(text) = text.strip_prefix("@every ") {
-            let interval = duration(text).filter(|nanos| *nanos >= SECOND && zone.is_none());
+            let interval =
+                duration(text).filter(|interval| interval.as_secs() >= 1 && zone.is_none());
             return interval.map(Self::Every);
         }
         let cron = Cron::parse(text, zone.unwrap_or(TimeZone::UTC))?;
@@ -102,13 +105,16 @@ impl Pattern {
     }
 
     /// The next firing time after `from`. Firings missed during downtime are coalesced.
-    fn next(&self, from: u64, now: u64) -> Option<u64> {
-        let round_to_second = |time: u64| time.saturating_add(SECOND / 2) / SECOND * SECOND;
+    fn next(&self, from: WallTime, now: WallTime) -> Option<WallTime> {
+        let round_to_second = |time: WallTime| {
+            let seconds = (time + Duration::from_millis(500)).since_epoch().as_secs();
+            WallTime::UNIX_EPOCH + Duration::from_secs(seconds)
+        };
         match self {
             Self::At(time) => Some(*time),
             Self::Every(interval) => {
-                let next = round_to_second(from).saturating_add(*interval);
-                Some(if next < now { round_to_second(now).saturating_add(*interval) } else { next })
+                let next = round_to_second(from) + *interval;
+                Some(if next < now { round_to_second(now) + *interval } else { next })
             }
             Self::Cron(cron) => {
                 let next = cron.next(from)?;
@@ -145,9 +151,9 @@ impl Schedules {
     }
 
     /// Loads the schedule that the message `seq` defines from the table.
-    pub(crate) fn load(&mut self, seq: u64, mut fields: Reader<'_>) -> Result<(), String> {
-        let at = fields.number()?;
-        self.insert(fields.bytes()?, Schedule { seq, at });
+    pub(crate) fn load(&mut self, seq: u64, value: &[u8]) -> Result<(), InvalidState> {
+        let (at, subject) = codec::decode(value)?;
+        self.insert(subject, Schedule { seq, at: WallTime::from_unix_nanos(at) });
         Ok(())
     }
 
@@ -164,8 +170,7 @@ impl Schedules {
     fn set(&mut self, log: &MessageLog, subject: &[u8], schedule: Schedule) {
         self.insert(subject, schedule);
         if let Some(table) = log.table() {
-            let mut value = Vec::new();
-            Fields(&mut value).number(schedule.at).bytes(subject);
+            let value = codec::encode(&(schedule.at.unix_nanos(), subject));
             table.put(&Key::Schedule(schedule.seq).encode(), &value);
         }
     }
@@ -176,7 +181,7 @@ impl Schedules {
         }
     }
 
-    fn postpone(&mut self, log: &MessageLog, subject: &[u8], at: u64) {
+    fn postpone(&mut self, log: &MessageLog, subject: &[u8], at: WallTime) {
         if let Some(schedule) = self.by_subject.get(subject).copied() {
             self.set(log, subject, Schedule { at, ..schedule });
         }
@@ -195,7 +200,7 @@ impl Schedules {
         log: &MessageLog,
         headers: &PublishHeaders<'_>,
         subject: &[u8],
-        now: u64,
+        now: WallTime,
     ) -> Result<(), ApiError> {
         if headers.schedule.or(headers.scheduler).or(headers.schedule_next).is_none() {
             return Ok(());
@@ -287,7 +292,9 @@ impl Schedules {
         // In a backup, only the messages that a schedule produced show how far it has got.
         let next = headers.schedule_next.and_then(|text| std::str::from_utf8(text).ok());
         let next = next.and_then(|text| text.parse::<Timestamp>().ok());
-        if let Some(next) = next.and_then(|time| u64::try_from(time.as_nanosecond()).ok())
+        if let Some(next) = next
+            .and_then(|time| u64::try_from(time.as_nanosecond()).ok())
+            .map(WallTime::from_unix_nanos)
             && self.by_subject.get(scheduler).is_some_and(|schedule| schedule.at < next)
         {
             self.postpone(log, scheduler, next);
@@ -385,7 +392,7 @@ pub(super) fn fire(core: &mut Core, bus: &mut GatedBus<'_>, target: &mut Appende
             (Ok(_), Some(next)) => schedules.postpone(log, &name, next),
             (Ok(_), None) => target.runner().purge(core, &name, 0, 0),
             // Retry: the stream may have capacity later.
-            (Err(_), _) => schedules.postpone(log, &name, core.date() + SECOND),
+            (Err(_), _) => schedules.postpone(log, &name, core.date() + Duration::from_secs(1)),
         }
     }
 }

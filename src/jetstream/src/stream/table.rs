@@ -5,11 +5,14 @@
 //! keys are listed in `docs/storage.md`.
 
 use ringmesh_base::secrets::Secrets;
+use ringmesh_ring::WallTime;
 use ringmesh_storage::Partition;
 use serde::{Deserialize, Serialize};
 
 use super::config::StreamConfig;
 use super::messages::Messages;
+use crate::codec::{self, InvalidState};
+use crate::time::unix_nanos;
 
 /// What the catalog knows of a stream.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -17,8 +20,8 @@ pub(crate) struct Definition {
     /// The name of its account.
     pub(crate) account: Box<str>,
     pub(crate) config: StreamConfig,
-    /// Nanoseconds since the Unix epoch.
-    pub(crate) created: u64,
+    #[serde(with = "unix_nanos")]
+    pub(crate) created: WallTime,
     /// Increases with each update.
     pub(crate) version: u64,
     /// It is hidden until a backup has been uploaded.
@@ -118,25 +121,25 @@ impl<'a> Key<'a> {
 
 impl Definition {
     /// The definition in a partition's table, unless the stream has never had a leader.
-    pub(crate) fn load(partition: &Partition) -> Result<Option<Self>, String> {
+    pub(crate) fn load(partition: &Partition) -> Result<Option<Self>, InvalidState> {
         let value = partition.value(&Key::Definition.encode());
         let definition = value.map(|json| serde_json::from_slice(&json)).transpose();
-        definition.map_err(|error| format!("invalid definition: {error}"))
+        definition.map_err(InvalidState::Definition)
     }
 }
 
 impl Messages {
     /// Assigns a sequence to a message that is not stored.
-    pub(crate) fn skip(&self, seq: u64, time: u64) {
+    pub(crate) fn skip(&self, seq: u64, time: WallTime) {
         self.skip_to(seq);
-        self.put(&Key::LastSkipped.encode(), &time.to_le_bytes());
+        self.put(&Key::LastSkipped.encode(), &codec::encode(&time.unix_nanos()));
     }
 
     /// The timestamp of the last message, even if that was [skipped](Self::skip).
-    pub(crate) fn last_time(&self) -> u64 {
+    pub(crate) fn last_time(&self) -> WallTime {
         let skipped =
-            self.value(&Key::LastSkipped.encode()).and_then(|value| value.try_into().ok());
-        self.totals().last_time.max(skipped.map_or(0, u64::from_le_bytes))
+            self.value(&Key::LastSkipped.encode()).and_then(|value| codec::decode(&value).ok());
+        WallTime::from_unix_nanos(self.totals().last_time.max(skipped.unwrap_or(0)))
     }
 }
 

@@ -15,20 +15,23 @@ use std::ops::ControlFlow;
 
 use ringmesh_base::subject;
 use ringmesh_storage::Pending;
+use serde::{Deserialize, Serialize};
 
 use super::config::{Discard, Retention};
 use super::contents::{Contents, StaleKeys};
 use super::headers::PublishHeaders;
+use super::messages::Expires;
 use super::prefetch::has_lookups;
 use super::publish::Origin;
 use super::retention::{Reaper, excess_of_subject, is_over_limits};
 use super::scan::{MessageScan, Scanned, SubjectScan};
 use super::select::{Query, Selected, Selection};
 use super::table::Key;
+use crate::codec::{self, InvalidState};
 use crate::consumer::redrive::{Redrive, Redriven};
 use crate::consumer::seek::Seek;
 use crate::core::{Core, MESSAGE_VISITS};
-use crate::fields::{Fields, Reader};
+use crate::time::stored_at;
 
 /// The unfinished tasks of a stream.
 #[derive(Default)]
@@ -138,19 +141,14 @@ impl Task {
         Self::Purge { filter: filter.into(), below, scan: scan_of(filter, below) }
     }
 
-    /// Appends the persistent form of a removal.
-    fn encode_intent(&self, out: &mut Vec<u8>) {
-        let mut fields = Fields(out);
+    /// The persistent form of a removal. Other tasks are not persisted.
+    fn intent(&self) -> Option<Intent<'_>> {
         match self {
-            Self::Purge { filter, below, .. } => fields.number(PURGE).bytes(filter).number(*below),
-            Self::Limits { .. } => fields.number(LIMITS),
-            Self::Interest { .. } => fields.number(INTEREST),
-            Self::ApplyTtls(_) => fields.number(APPLY_TTLS),
-            Self::Release(seqs) => {
-                seqs.iter().fold(fields.number(RELEASE).number(seqs.len() as u64), |fields, seq| {
-                    fields.number(*seq)
-                })
-            }
+            Self::Purge { filter, below, .. } => Some(Intent::Purge { filter, below: *below }),
+            Self::Limits { .. } => Some(Intent::Limits),
+            Self::Interest { .. } => Some(Intent::Interest),
+            Self::Release(seqs) => Some(Intent::Release(seqs.iter().copied().collect())),
+            Self::ApplyTtls(_) => Some(Intent::ApplyTtls),
             Self::KeepAny(_)
             | Self::Keep { .. }
             | Self::Load(_)
@@ -159,17 +157,20 @@ impl Task {
             | Self::Seek { .. }
             | Self::Redrive { .. }
             | Self::Select(_)
-            | Self::List { .. } => &mut fields,
-        };
+            | Self::List { .. } => None,
+        }
     }
 }
 
-/// The kinds of intents.
-const PURGE: u64 = 0;
-const LIMITS: u64 = 1;
-const INTEREST: u64 = 2;
-const RELEASE: u64 = 3;
-const APPLY_TTLS: u64 = 4;
+/// A removal that has begun, as [`Key::Intents`] records it. The next leader starts it again.
+#[derive(Serialize, Deserialize)]
+enum Intent<'a> {
+    Purge { filter: &'a [u8], below: u64 },
+    Limits,
+    Interest,
+    Release(Vec<u64>),
+    ApplyTtls,
+}
 
 fn scan_of(filter: &[u8], below: u64) -> MessageScan {
     let filters = if filter.is_empty() { Vec::new() } else { vec![filter.into()] };
@@ -319,16 +320,19 @@ impl<'a> Runner<'a> {
     }
 
     /// Restarts the persisted removals, and rebuilds the state that is not persisted.
-    pub(super) fn resume_tasks(&mut self, core: &mut Core, intents: &[u8]) -> Result<(), String> {
-        let (mut fields, mut removals) = (Reader(intents), Vec::new());
-        while !fields.0.is_empty() {
-            removals.push(match fields.number()? {
-                PURGE => Task::purge(fields.bytes()?, fields.number()?),
-                LIMITS => self.limits_task(true),
-                INTEREST => Task::Interest { scan: scan_of(b"", u64::MAX) },
-                RELEASE => Task::Release(fields.numbers()?.into()),
-                APPLY_TTLS => Task::ApplyTtls(0),
-                other => return Err(format!("unknown removal {other}")),
+    pub(super) fn resume_tasks(
+        &mut self,
+        core: &mut Core,
+        intents: &[u8],
+    ) -> Result<(), InvalidState> {
+        let mut removals = Vec::new();
+        for intent in codec::series(intents) {
+            removals.push(match intent? {
+                Intent::Purge { filter, below } => Task::purge(filter, below),
+                Intent::Limits => self.limits_task(true),
+                Intent::Interest => Task::Interest { scan: scan_of(b"", u64::MAX) },
+                Intent::Release(seqs) => Task::Release(seqs.into()),
+                Intent::ApplyTtls => Task::ApplyTtls(0),
             });
         }
         self.tasks.has_intents = !removals.is_empty();
@@ -365,12 +369,10 @@ impl<'a> Runner<'a> {
     }
 
     fn persist_intent(&mut self, task: &Task) {
-        let mut intent = Vec::new();
-        task.encode_intent(&mut intent);
-        if !intent.is_empty()
-            && let Some(table) = self.contents.log.table()
+        if let Some(table) = self.contents.log.table()
+            && let Some(intent) = task.intent()
         {
-            table.extend(&Key::Intents.encode(), &intent);
+            table.extend(&Key::Intents.encode(), &codec::encode(&intent));
             self.tasks.has_intents = true;
         }
     }
@@ -566,7 +568,7 @@ impl<'a> Runner<'a> {
             return self.step_load(core, &mut None);
         };
         if meta.header_len > 0
-            && meta.expires == 0
+            && Expires::of(&meta) == Expires::ByAge
             && self.contents.log.read_uncommitted_body(core, &meta)?
         {
             let headers = PublishHeaders::of(&core.body[..meta.header_len as usize]);
@@ -574,8 +576,8 @@ impl<'a> Runner<'a> {
                 .contents
                 .log
                 .config
-                .expiry_of(meta.time, &headers, Origin::Source(0))
-                .unwrap_or(0);
+                .expiry_of(stored_at(&meta), &headers, Origin::Source(None))
+                .unwrap_or(Expires::ByAge);
             self.contents.expiry.index_ttl(self.contents.log, meta.seq, expires);
         }
         *from = meta.seq + 1;

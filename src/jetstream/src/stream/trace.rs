@@ -43,7 +43,7 @@ pub(super) fn dry_run(
         ),
     };
     let would_be_stored = error.is_empty();
-    let (ts, stream) = (core.wall, target.log().config.name.clone());
+    let (ts, stream) = (core.date(), target.log().config.name.clone());
     core.trace_event = Some(Step::Stream { ts, stream, subject, is_unwanted, error });
     if !is_trace_only {
         // Later deliveries to consumers must not be traced.

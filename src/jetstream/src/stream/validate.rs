@@ -1,19 +1,21 @@
 //! Checks a message against a stream's configuration and messages, without changing anything.
 
+use std::time::Duration;
+
+use ringmesh_ring::WallTime;
 use ringmesh_storage::blocking;
 
 use super::config::{Discard, Storage, StreamConfig};
 use super::counters::Count;
 use super::headers::{PublishHeaders, Ttl, number, ttl, with_header};
-use super::messages::{Messages, NEVER, message_size};
+use super::messages::{Expires, Messages, message_size};
 use super::publish::{HEADERS_MAX, Origin};
 use crate::error::{
     ApiError, BATCH_DISABLED, Cause, HEADERS_TOO_LARGE, LAST_SUBJECT_WITHOUT_SEQUENCE,
-    MESSAGE_TOO_LARGE, OTHER_STREAM, RECORD_TOO_LARGE, SEALED, SOURCE_HEADER, TTL_DISABLED,
-    WRONG_SEQUENCE,
+    MESSAGE_TOO_LARGE, OTHER_STREAM, SEALED, SOURCE_HEADER, TTL_DISABLED, WRONG_SEQUENCE,
 };
 use crate::mirror::config::{SourceProgress, read_header};
-use crate::time::SECOND;
+use crate::time::{SECOND, nanos, span};
 
 /// What decides whether a message may be stored, and in which form.
 #[derive(Clone, Copy)]
@@ -72,7 +74,7 @@ impl Validator<'_> {
             Rewritten { header_len, body, count: None }
         } else if origin == Origin::Publisher && self.raises_ttl(headers) {
             // Mirrors and sources take the TTL from the header.
-            let seconds = self.config.ttl_min().div_ceil(SECOND).to_string();
+            let seconds = nanos(self.config.ttl_min()).div_ceil(SECOND).to_string();
             let (header_len, body) = ringmesh_proto::headers::without(body, header_len, "Nats-TTL");
             let (header_len, body) = with_header(&body, header_len, "Nats-TTL", &seconds);
             Rewritten { header_len, body, count: None }
@@ -118,7 +120,7 @@ impl Validator<'_> {
         const FILE_RECORD_BYTES_MAX: u64 = 32 << 20;
         let size = message_size(self.config.storage, subject.len(), header_len as usize, len);
         if size > FILE_RECORD_BYTES_MAX && self.config.storage == Storage::File {
-            return Err(ApiError::store(RECORD_TOO_LARGE));
+            return Err(Cause::RecordTooLarge.into());
         }
         Ok(())
     }
@@ -206,7 +208,7 @@ impl Validator<'_> {
     }
 
     fn raises_ttl(&self, headers: &PublishHeaders<'_>) -> bool {
-        matches!(headers.ttl.map(ttl), Some(Ok(Ttl::Nanos(nanos))) if nanos < self.config.ttl_min())
+        matches!(headers.ttl.map(ttl), Some(Ok(Ttl::After(nanos))) if nanos < self.config.ttl_min())
     }
 
     /// Enforces the stream limits under `discard: new`.
@@ -244,26 +246,26 @@ impl Validator<'_> {
 }
 
 impl StreamConfig {
-    /// The expiry time from `Nats-TTL`, or 0 without one.
+    /// When a message that is stored at `time` expires.
     pub(crate) fn expiry_of(
         &self,
-        time: u64,
+        time: WallTime,
         headers: &PublishHeaders<'_>,
         origin: Origin,
-    ) -> Result<u64, ApiError> {
+    ) -> Result<Expires, ApiError> {
         if origin != Origin::Publisher && !self.allow_msg_ttl {
-            return Ok(0);
+            return Ok(Expires::ByAge);
         }
         Ok(match headers.ttl.map(ttl).transpose()? {
-            None => 0,
-            Some(Ttl::Never) => NEVER,
-            Some(Ttl::Nanos(nanos)) => time.saturating_add(nanos.max(self.ttl_min())),
+            None => Expires::ByAge,
+            Some(Ttl::Never) => Expires::Never,
+            Some(Ttl::After(ttl)) => Expires::after(time, ttl.max(self.ttl_min())),
         })
     }
 
     /// A message must outlive the delete marker before it, unless it replaces that.
-    const fn ttl_min(&self) -> u64 {
-        let marker_ttl = self.subject_delete_marker_ttl.unsigned_abs();
-        if self.max_msgs_per_subject == 1 { 0 } else { marker_ttl }
+    const fn ttl_min(&self) -> Duration {
+        let marker_ttl = span(self.subject_delete_marker_ttl);
+        if self.max_msgs_per_subject == 1 { Duration::ZERO } else { marker_ttl }
     }
 }

@@ -32,7 +32,7 @@ impl Server {
     }
 
     fn last_time(&self) -> u64 {
-        self.process.jetstream.streams[0].messages.last_time()
+        self.process.jetstream.streams[0].messages.last_time().unix_nanos()
     }
 }
 
@@ -44,7 +44,7 @@ fn timestamps_follow_a_step_in_either_direction() {
         server.step_clock(hours);
         server.publish(["s.a"]);
         assert!(server.last_time().abs_diff(server.date()) < SECOND);
-        let start = Stamp(server.date() - MINUTE);
+        let start = Stamp::from_unix_nanos(server.date() - MINUTE);
         server.consumer("C", &json!({"deliver_policy": "by_start_time", "opt_start_time": start}));
         let expected: &[_] = if hours > 0 { &[(2, 1)] } else { &[(1, 1), (2, 1)] };
         assert_eq!(server.pull("C", 9), expected);
@@ -131,7 +131,7 @@ fn persisted_waits_are_bounded_by_their_length() {
 fn a_pause_ends_with_a_step_past_its_date() {
     let mut server = Server::new(&json!({}));
     server.publish(["s.a"]);
-    server.consumer("C", &json!({"pause_until": Stamp(server.date() + HOUR)}));
+    server.consumer("C", &json!({"pause_until": Stamp::from_unix_nanos(server.date() + HOUR)}));
     server.request("CONSUMER.MSG.NEXT.S.C", &json!({"batch": 1}));
     server.step_clock(-5);
     server.advance(2 * HOUR);

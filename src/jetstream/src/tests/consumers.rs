@@ -1,5 +1,7 @@
 //! Which consumers a message reaches, and what that costs.
 
+use ringmesh_ring::Time;
+
 use super::*;
 
 #[test]
@@ -67,7 +69,7 @@ fn the_end_of_a_pause_is_announced_once() {
     let mut server = Server::new(&json!({}));
     let subject = "$JS.EVENT.ADVISORY.CONSUMER.PAUSE.S.C";
     server.process.bus.add_interest(subject);
-    let until = crate::json::Stamp(server.process.jetstream.core.date() + 2 * SECOND);
+    let until = crate::json::Stamp(server.process.jetstream.core.date() + Duration::from_secs(2));
     server.consumer("C", &json!({"pause_until": until}));
     (0..5).for_each(|_| server.advance(SECOND));
     let sent = server.take_sent(subject);
@@ -230,8 +232,8 @@ fn a_pull_from_another_cluster_needs_interest_only_after_a_grace_period() {
     for (inbox, seconds, has_interest) in [("gone", 1, true), ("gone", 3, false), ("in.1", 3, true)]
     {
         let reply = format!("_GR_.aaaaaa.bbbbbb.{inbox}");
-        let pull = Pull::new(PullRequest::default(), reply.as_bytes(), 0);
-        let now = seconds * 1_000_000_000;
+        let pull = Pull::new(PullRequest::default(), reply.as_bytes(), Time::ZERO);
+        let now = Time::ZERO + Duration::from_secs(seconds);
         let found =
             jetstream.operate(None, bus, |_, bus| pull.has_interest(bus, AccountId::GLOBAL, now));
         assert_eq!(found, has_interest, "{inbox} {seconds}");

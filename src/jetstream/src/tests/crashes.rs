@@ -87,7 +87,10 @@ fn a_consumer_without_acks_resumes_after_a_restart() {
     process.write_all(&sim);
     process.end_turn();
     let consumer = process.jetstream.streams[0].consumers.iter().next().unwrap();
-    assert_eq!((consumer.delivered.consumer_seq, consumer.delivered.stream_seq), (101, 101));
+    assert_eq!(
+        (consumer.state.delivered.consumer_seq, consumer.state.delivered.stream_seq),
+        (101, 101)
+    );
 }
 
 #[test]

@@ -248,10 +248,10 @@ fn blocked_by(payload: &str) -> Server {
 
 #[test]
 fn a_message_whose_copy_is_refused_for_its_size_is_set_aside() {
-    for (code, text) in [(10054, ""), (10097, ""), (10077, "message too large")] {
+    for code in [10054, 10097] {
         let mut server = blocked_by("x");
         let copy = server.copy();
-        let refusal = json!({"error": {"err_code": code, "description": text}});
+        let refusal = json!({"error": {"err_code": code}});
         server.reply(&copy, &refusal.to_string());
         assert_eq!(server.dead_letter_counts(), (0, 0));
         server.advance(60 * SECOND);

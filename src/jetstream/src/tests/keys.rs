@@ -274,7 +274,7 @@ impl Server {
         let jetstream = &mut self.process.jetstream;
         let (stream, core) = (&mut jetstream.streams[0], &mut jetstream.core);
         let consumer = &mut stream.consumers[0];
-        consumer.restore_backup(consumer.backup_progress(core.clocks()), core.clocks());
+        consumer.state.restore_backup(consumer.state.backup_progress(core.clocks()), core.clocks());
         consumer.log_state(core);
         consumer.wake(core, 0);
         stream.runner().reconcile(core, 0);

@@ -11,7 +11,7 @@ use ringmesh_base::jetstream::{ConsumerLimits, InboxLimits, JetStreamOptions, St
 use ringmesh_base::secrets::Secrets;
 use ringmesh_replication::GroupId;
 use ringmesh_ring::sim::{SimRing, SimWorld};
-use ringmesh_ring::{Completion, Outcome, Ring};
+use ringmesh_ring::{Completion, Outcome, Ring, WallTime};
 use ringmesh_routing::router::Delivered;
 use ringmesh_storage::{
     Algorithm, Directory, Encryption, Entry, LogMark, Options, Partition, PartitionId, Store,
@@ -138,7 +138,8 @@ impl Process {
             return;
         };
         let known = self.jetstream.stream_named(AccountId::GLOBAL, name).map(|stream| stream.group);
-        let (version, created) = (self.ring.now().nanos() + self.requests as u64, 0);
+        let (version, created) =
+            (self.ring.now().nanos() + self.requests as u64, WallTime::UNIX_EPOCH);
         let definition = || {
             let config: StreamConfig = serde_json::from_str(body).unwrap();
             let config = config.check(false, 0, &|_| None).unwrap();

@@ -173,7 +173,7 @@ fn a_backup_keeps_the_deadline_of_a_nak() {
     server.ack("C", 1, "-NAK 1h");
     let clocks = server.process.jetstream.core.clocks();
     let consumer = &mut server.process.jetstream.streams[0].consumers[0];
-    let deadline = consumer.next_ack_deadline();
-    consumer.restore_backup(consumer.backup_progress(clocks), clocks);
-    assert_eq!(consumer.next_ack_deadline(), deadline);
+    let deadline = consumer.state.next_deadline();
+    consumer.state.restore_backup(consumer.state.backup_progress(clocks), clocks);
+    assert_eq!(consumer.state.next_deadline(), deadline);
 }

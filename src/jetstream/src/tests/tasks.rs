@@ -200,7 +200,8 @@ fn an_ack_that_waits_for_a_task_precedes_its_timeout() {
     assert_eq!(server.pull("few", 1), [(10, 1)]);
     server.request("STREAM.PURGE.S", &json!({"filter": "s.most.*"}));
     server.ack("few", 10, "+ACK");
-    server.process.jetstream.core.now += 2 * SECOND;
+    let core = &mut server.process.jetstream.core;
+    core.now = core.now + Duration::from_secs(2);
     server.advance(2 * SECOND);
     assert!(server.take_sent("$JS.EVENT").is_empty() && !server.seqs().contains(&10));
 }

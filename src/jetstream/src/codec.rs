@@ -1,0 +1,65 @@
+//! The encoding of the state that a stream keeps in its [table](crate::stream::table).
+//!
+//! Values are encoded with `postcard`, which writes neither names nor types. The order of the
+//! fields and variants of every type that passes through here is therefore part of the store's
+//! format. A value that grows by appending, such as the changes of a consumer, is a series of
+//! encodings without a count.
+
+use serde::{Deserialize, Serialize};
+
+/// Why a stream cannot load a part of its state.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum InvalidState {
+    #[error("malformed value: {0}")]
+    Value(#[from] postcard::Error),
+    #[error("invalid definition: {0}")]
+    Definition(serde_json::Error),
+    #[error("consumer {0}: {1}")]
+    Consumer(Box<str>, serde_json::Error),
+    #[error("unknown key")]
+    UnknownKey,
+}
+
+pub(crate) fn encode(value: &impl Serialize) -> Vec<u8> {
+    let mut out = Vec::new();
+    append(&mut out, value);
+    out
+}
+
+pub(crate) fn append(out: &mut Vec<u8>, value: &impl Serialize) {
+    postcard::to_io(value, out).expect("a vector takes any bytes");
+}
+
+pub(crate) fn decode<'a, T: Deserialize<'a>>(mut input: &'a [u8]) -> Result<T, InvalidState> {
+    take(&mut input)
+}
+
+/// Decodes the value at the beginning of `input`, and advances past it.
+pub(crate) fn take<'a, T: Deserialize<'a>>(input: &mut &'a [u8]) -> Result<T, InvalidState> {
+    let (value, rest) = postcard::take_from_bytes(input)?;
+    *input = rest;
+    Ok(value)
+}
+
+/// Decodes a series of values. It ends after the first error.
+pub(crate) fn series<'a, T: Deserialize<'a>>(
+    mut input: &'a [u8],
+) -> impl Iterator<Item = Result<T, InvalidState>> {
+    std::iter::from_fn(move || {
+        (!input.is_empty()).then(|| take(&mut input).inspect_err(|_| input = &[]))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_series_ends_with_its_input_or_with_one_error() {
+        let mut bytes = encode(&(1_u64, "a"));
+        append(&mut bytes, &(u64::MAX, "bc"));
+        let read = |bytes| series::<(u64, &str)>(bytes).map(Result::ok).collect::<Vec<_>>();
+        assert_eq!(read(&bytes), [Some((1, "a")), Some((u64::MAX, "bc"))]);
+        assert_eq!(read(&bytes[..bytes.len() - 1]), [Some((1, "a")), None]);
+    }
+}

@@ -1,0 +1,108 @@
+//! A consumer's position in its stream: which messages it has yet to deliver for the first time.
+
+use std::collections::BTreeSet;
+use std::rc::Rc;
+
+use crate::quotas::{Permit, Resource};
+use crate::stream::bodies::Evicted;
+
+/// The memory of an entry of a start list, in bytes.
+const LISTED_BYTES: usize = 16;
+
+/// The undelivered messages are those of the start list, and the matching ones from `next` on. A
+/// consumer that orders by [key](super::keys) can have more below `next`.
+pub(crate) struct Cursor {
+    /// The lowest stream sequence that has not been considered for delivery.
+    pub(crate) next: u64,
+    /// Where `next` was before a new message moved it without demand. A new filter resumes here.
+    pub(super) skipped_from: Option<u64>,
+    /// For `last_per_subject`: sequences below `next` that are delivered first.
+    listed: BTreeSet<u64>,
+    /// Covers `listed`.
+    permit: Permit,
+    /// The number of undelivered messages.
+    pub(crate) num_pending: u64,
+    /// False until `num_pending` has been computed for the first time.
+    pub(super) is_counted: bool,
+    /// The message at `next`, which a limit has evicted before it could be delivered.
+    pub(crate) evicted: Option<Rc<Evicted>>,
+    /// An undelivered message was removed since the last delivery.
+    pub(super) has_passed_removal: bool,
+}
+
+impl Cursor {
+    pub(super) fn new(account: &Permit) -> Self {
+        Self {
+            next: 1,
+            skipped_from: None,
+            listed: BTreeSet::new(),
+            permit: account.sibling(Resource::StartListBytes),
+            num_pending: 0,
+            is_counted: false,
+            evicted: None,
+            has_passed_removal: false,
+        }
+    }
+
+    /// A permit of the consumer's account.
+    pub(super) const fn permit(&self) -> &Permit {
+        &self.permit
+    }
+
+    /// The start list.
+    pub(super) const fn listed(&self) -> &BTreeSet<u64> {
+        &self.listed
+    }
+
+    /// Changes the start list, and keeps the quota in step.
+    pub(super) fn edit_list<T>(&mut self, edit: impl FnOnce(&mut BTreeSet<u64>) -> T) -> T {
+        let result = edit(&mut self.listed);
+        self.permit.resize(self.listed.len() * LISTED_BYTES);
+        result
+    }
+
+    /// Removes a message from the start list. Returns whether it was there.
+    pub(super) fn unlist(&mut self, seq: u64) -> bool {
+        !self.listed.is_empty() && self.edit_list(|listed| listed.remove(&seq))
+    }
+
+    /// The lowest sequence that the start list or the search for the next message considers.
+    pub(super) fn start(&self) -> u64 {
+        self.listed.first().copied().unwrap_or(self.next)
+    }
+
+    /// Moves past `seq`. During replay the start list still has deleted messages.
+    pub(super) fn advance_past(&mut self, seq: u64) {
+        while self.listed.first().is_some_and(|listed| *listed <= seq) {
+            self.edit_list(BTreeSet::pop_first);
+        }
+        self.next = self.next.max(seq.saturating_add(1));
+        self.skipped_from = None;
+    }
+
+    /// Handles a new matching message.
+    pub(super) fn on_stored(&mut self, seq: u64) {
+        if seq >= self.next {
+            if self.is_counted && self.num_pending == 0 {
+                // Nothing before it matches, which saves a search.
+                self.skipped_from.get_or_insert(self.next);
+                self.next = seq;
+            }
+            self.num_pending += 1;
+        }
+    }
+
+    /// Handles the removal of an undelivered message.
+    pub(super) const fn on_removed(&mut self) {
+        self.num_pending = self.num_pending.saturating_sub(1);
+        self.has_passed_removal = true;
+    }
+
+    /// Handles a purge of the whole stream.
+    pub(super) fn on_purged(&mut self) {
+        self.edit_list(BTreeSet::clear);
+        self.has_passed_removal |= self.num_pending > 0;
+        self.num_pending = 0;
+        self.evicted = None;
+    }
+}

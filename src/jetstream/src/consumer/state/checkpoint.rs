@@ -1,0 +1,175 @@
+//! Checkpoints of an [`AckState`], for the stream's table and for backups.
+
+use std::time::Duration;
+
+use ringmesh_ring::{Clocks, WallTime};
+
+use super::{AckState, Due, Pending};
+use crate::consumer::SequencePair;
+use crate::consumer::dead_letter::Failure;
+use crate::consumer::keys::KeyAt;
+use crate::time::past_time_at;
+
+/// The latest timestamp that nats-server can read.
+const BACKUP_DATE_MAX: WallTime = WallTime::from_unix_nanos(i64::MAX.unsigned_abs());
+
+/// A checkpoint of a consumer's delivery state.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Progress {
+    pub(crate) next: u64,
+    pub(crate) listed: Vec<u64>,
+    pub(crate) delivered: SequencePair,
+    pub(crate) ack_floor: SequencePair,
+    /// Stream sequence, first consumer sequence and the date on which its wait started.
+    pub(crate) pending: Vec<(u64, u64, WallTime)>,
+    pub(crate) deliveries: Vec<(u64, u32)>,
+    pub(crate) exhausted: Vec<u64>,
+    /// Stream sequence and delay of the pending messages with a NAK.
+    pub(crate) delays: Vec<(u64, Duration)>,
+    /// Stream sequence and ordering key of the pending messages.
+    pub(crate) held_keys: Vec<KeyAt>,
+    /// The sequence from which a key is undelivered, and the key.
+    pub(crate) backlogs: Vec<KeyAt>,
+    /// The messages whose dead letters are not stored yet, by stream sequence.
+    pub(crate) failures: Vec<(u64, Failure)>,
+}
+
+impl AckState {
+    /// The number of sequences in its [`Progress`].
+    pub(crate) fn state_len(&self) -> usize {
+        self.cursor.listed().len()
+            + self.pending.len()
+            + self.deliveries.len()
+            + self.exhausted.len()
+            + self.keys.as_ref().map_or(0, |keys| keys.state_len())
+            + self.dead_letters.as_ref().map_or(0, |dead| dead.len())
+    }
+
+    /// Takes a checkpoint.
+    pub(crate) fn progress(&self, clocks: Clocks) -> Progress {
+        let delayed = self.pending.iter().filter(|(_, pending)| pending.is_delayed);
+        let pending = self.pending.iter();
+        let mut progress = Progress {
+            next: self.cursor.next,
+            listed: self.cursor.listed().iter().copied().collect(),
+            delivered: self.delivered,
+            ack_floor: self.ack_floor,
+            pending: pending
+                .map(|(seq, open)| (*seq, open.consumer_seq, clocks.wall_at(open.since)))
+                .collect(),
+            deliveries: self.deliveries.iter().map(|(seq, count)| (*seq, *count)).collect(),
+            exhausted: self.exhausted.iter().copied().collect(),
+            delays: delayed.map(|(seq, open)| (*seq, open.delay())).collect(),
+            ..Progress::default()
+        };
+        if let Some(keys) = &self.keys {
+            keys.save(&mut progress);
+        }
+        if let Some(dead) = &self.dead_letters {
+            dead.save(&mut progress);
+        }
+        progress
+    }
+
+    /// A checkpoint for a backup, whose format has no NAK delays. As in nats-server, such a message
+    /// gets the timestamp from which its ack wait ends at the same time.
+    ///
+    /// The format has no failures or backlogs either. A failed message is due at once, and a
+    /// consumer with backlogs is recorded as of its ack floor, so that nothing is lost.
+    pub(crate) fn backup_progress(&self, clocks: Clocks) -> Progress {
+        let Progress { next, listed, delivered, ack_floor, pending, deliveries, exhausted, .. } =
+            self.progress(clocks);
+        let mut progress = Progress {
+            next,
+            listed,
+            delivered,
+            ack_floor,
+            pending,
+            deliveries,
+            exhausted,
+            ..Progress::default()
+        };
+        for ((seq, _, since), pending) in progress.pending.iter_mut().zip(self.pending.values()) {
+            if pending.is_delayed {
+                let delay = if self.has_failed(*seq) { Duration::ZERO } else { pending.delay() };
+                let due = clocks.wall_at(pending.since + delay);
+                *since = due.saturating_sub(self.ack_wait(*seq)).min(BACKUP_DATE_MAX);
+            }
+        }
+        if self.first_skipped().is_some() {
+            let floor = ack_floor.stream_seq;
+            progress.next = floor + 1;
+            progress.delivered = ack_floor;
+            progress.pending.retain(|(seq, ..)| *seq <= floor);
+            progress.deliveries.retain(|(seq, _)| *seq <= floor);
+            progress.exhausted.retain(|seq| *seq <= floor);
+        }
+        progress
+    }
+
+    /// Like [`restore`](Self::restore), for a [backup](Self::backup_progress) or the state of
+    /// nats-server, in which a timestamp in the future stands for a NAK delay.
+    pub(crate) fn restore_backup(&mut self, progress: Progress, clocks: Clocks) {
+        let date = clocks.wall;
+        let delayed = progress.pending.iter().filter(|(.., since)| *since > date);
+        let delayed: Vec<_> = delayed.map(|(seq, _, since)| (*seq, since.since(date))).collect();
+        self.restore(progress, clocks);
+        for (seq, ahead) in delayed {
+            self.start_delay(seq, clocks.now, ahead.saturating_add(self.ack_wait(seq)));
+        }
+    }
+
+    /// Restarts at `seq`, or after the ack floor if it is 0. Returns the new start sequence. The
+    /// caller must recompute `num_pending`.
+    pub(crate) fn reset(&mut self, seq: u64, clocks: Clocks) -> u64 {
+        let next = if seq > 0 { seq } else { self.ack_floor.stream_seq.saturating_add(1) };
+        let start = SequencePair { stream_seq: next - 1, ..SequencePair::default() };
+        let progress = Progress { next, delivered: start, ack_floor: start, ..Progress::default() };
+        self.restore(progress, clocks);
+        next
+    }
+
+    /// Replaces the state with a checkpoint.
+    pub(crate) fn restore(&mut self, progress: Progress, clocks: Clocks) {
+        self.cursor.next = progress.next;
+        self.cursor.skipped_from = None;
+        if let Some(keys) = &mut self.keys {
+            keys.restore(&progress);
+        }
+        if let Some(dead) = &mut self.dead_letters {
+            dead.clear();
+        }
+        self.cursor.edit_list(|listed| *listed = progress.listed.into_iter().collect());
+        self.delivered = progress.delivered;
+        self.ack_floor = progress.ack_floor;
+        self.deliveries = progress.deliveries.into_iter().collect();
+        self.exhausted = progress.exhausted.into_iter().collect();
+        self.redeliveries.clear();
+        self.due.clear();
+        self.pending.clear();
+        for (seq, consumer_seq, since) in progress.pending {
+            let since = past_time_at(clocks, since);
+            let pending = Pending { consumer_seq, since, due: Due::Queued, is_delayed: false };
+            self.pending.entry(seq).or_insert(pending);
+            self.start_ack_wait(seq, since);
+        }
+        for (seq, delay) in progress.delays {
+            if let Some(pending) = self.pending.get(&seq) {
+                self.start_delay(seq, pending.since, delay);
+            }
+        }
+        for (seq, failure) in progress.failures {
+            self.add_failure(seq, failure);
+        }
+    }
+}
+
+impl Pending {
+    /// The length of its wait.
+    fn delay(&self) -> Duration {
+        match self.due {
+            Due::Queued => Duration::ZERO,
+            Due::At(due) => due - self.since,
+        }
+    }
+}

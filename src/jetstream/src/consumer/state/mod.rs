@@ -1,0 +1,635 @@
+//! What a consumer has delivered, and which of that is acknowledged.
+//!
+//! [`AckState`] reads no stream, sends nothing and has no clock of its own. The leader applies a
+//! [`Change`] and persists it; whoever loads the consumer applies the same change with the same
+//! code, and so reaches the same state. [`Progress`] is a checkpoint, which makes the changes
+//! before it obsolete.
+//!
+//! ```text
+//!               Delivered           deadline, or NAK
+//! undelivered ─────────────▶ waiting ───────────────▶ queued ── max_deliver ─▶ exhausted
+//!                               ▲                       │            │
+//!                               └────── Delivered ──────┘            └─ with dead letters ─▶ failed
+//! ```
+//!
+//! Waiting, queued and failed messages are *pending*, and count towards `max_ack_pending`. An
+//! acknowledgement ends any of the states on the right, and so does the removal of the message.
+//!
+//! A wait is persisted as the date of its start, and runs on the monotonic clock. Whatever the
+//! clocks of two leaders show, the second one waits for the full length at most.
+
+mod checkpoint;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use ringmesh_ring::{Clocks, Time, WallTime};
+use serde::{Deserialize, Serialize};
+
+pub(crate) use self::checkpoint::Progress;
+use super::SequencePair;
+use super::config::{AckPolicy, ConsumerConfig};
+use super::cursor::Cursor;
+use super::dead_letter::{DeadLetters, Failure};
+use super::keys::Keys;
+use super::options::Options;
+use crate::json::Stamp;
+use crate::quotas::Permit;
+use crate::time::{past_time_at, span, unix_nanos};
+
+/// The delivery and acknowledgement state of one consumer.
+///
+/// Invariant: a message in `pending` is either in `due` with its deadline, or in `redeliveries`,
+/// which a failed disk empties.
+pub(crate) struct AckState {
+    rules: Rules,
+    pub(crate) cursor: Cursor,
+    pub(crate) delivered: SequencePair,
+    pub(crate) ack_floor: SequencePair,
+    pending: BTreeMap<u64, Pending>,
+    due: BTreeSet<(Time, u64)>,
+    redeliveries: BTreeSet<u64>,
+    /// Delivery counts of redelivered messages.
+    deliveries: BTreeMap<u64, u32>,
+    /// Unacknowledged messages that reached `max_deliver`.
+    exhausted: BTreeSet<u64>,
+    /// `None` unless the consumer orders by key.
+    pub(super) keys: Option<Box<Keys>>,
+    /// `None` unless the consumer has, or has had, the option for dead letters.
+    pub(super) dead_letters: Option<Box<DeadLetters>>,
+}
+
+/// The part of a consumer's configuration that governs its [`AckState`].
+struct Rules {
+    ack_policy: AckPolicy,
+    /// The wait after each delivery of a message. The last one repeats.
+    ack_waits: Box<[Duration]>,
+    max_deliver: u32,
+    max_ack_pending: Option<usize>,
+    has_dead_letters: bool,
+}
+
+impl Rules {
+    fn new(config: &ConsumerConfig, options: &Options) -> Self {
+        let ack_waits = if config.ack_policy == AckPolicy::FlowControl {
+            [Duration::MAX].into()
+        } else if config.backoff.is_empty() {
+            [span(config.ack_wait)].into()
+        } else {
+            config.backoff.iter().copied().map(span).collect()
+        };
+        Self {
+            ack_policy: config.ack_policy,
+            ack_waits,
+            max_deliver: u32::try_from(config.max_deliver).unwrap_or(u32::MAX),
+            max_ack_pending: usize::try_from(config.max_ack_pending).ok().filter(|max| *max > 0),
+            has_dead_letters: options.dead_letter.is_some(),
+        }
+    }
+}
+
+/// A change to an [`AckState`]. It is [persisted](crate::codec) as it is, so new variants go last.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Change<'a> {
+    /// A message was delivered for the `deliveries`-th time.
+    Delivered {
+        seq: u64,
+        deliveries: u32,
+        #[serde(with = "unix_nanos")]
+        at: WallTime,
+    },
+    /// A consumer without acknowledgements has delivered everything up to `seq`.
+    Advanced {
+        seq: u64,
+        consumer_seq: u64,
+        #[serde(with = "unix_nanos")]
+        at: WallTime,
+    },
+    /// ACK or TERM.
+    Acked {
+        seq: u64,
+        #[serde(with = "unix_nanos")]
+        at: WallTime,
+    },
+    /// A cumulative acknowledgement.
+    AckedUpTo {
+        seq: u64,
+        #[serde(with = "unix_nanos")]
+        at: WallTime,
+    },
+    /// NAK: redeliver after `delay`.
+    Delayed {
+        seq: u64,
+        #[serde(with = "unix_nanos")]
+        at: WallTime,
+        delay: Duration,
+    },
+    /// The ack wait restarts.
+    InProgress {
+        seq: u64,
+        #[serde(with = "unix_nanos")]
+        at: WallTime,
+    },
+    /// The message has reached `max_deliver`, and its advisory was sent.
+    Exhausted { seq: u64 },
+    /// The stream was purged below `first`.
+    Purged { first: u64 },
+    /// No message after the last delivery, up to `seq`, is for this consumer.
+    Skipped { seq: u64 },
+    /// A message was delivered for the first time, and has made its key busy.
+    DeliveredWithKey {
+        seq: u64,
+        #[serde(with = "unix_nanos")]
+        at: WallTime,
+        key: &'a [u8],
+    },
+    /// `seq` is the first message of a key that the cursor has passed without delivering it.
+    Blocked { seq: u64, key: &'a [u8] },
+    /// No message of a key is undelivered below the cursor.
+    Unblocked { key: &'a [u8] },
+    /// A message is to become a dead letter: after a TERM with this text, or else at `max_deliver`.
+    Failed {
+        seq: u64,
+        #[serde(with = "unix_nanos")]
+        at: WallTime,
+        #[serde(borrow)]
+        term: Option<&'a str>,
+    },
+    /// A message is queued again with no deliveries. `key` is empty unless the consumer has keys.
+    Redriven {
+        seq: u64,
+        #[serde(with = "unix_nanos")]
+        at: WallTime,
+        key: &'a [u8],
+    },
+}
+
+/// A delivered message that is not acknowledged yet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Pending {
+    /// The consumer sequence of its first delivery.
+    pub(crate) consumer_seq: u64,
+    /// The start of its wait: its latest delivery, NAK or in-progress acknowledgement.
+    pub(crate) since: Time,
+    due: Due,
+    /// `due` comes from a NAK rather than from the configuration.
+    is_delayed: bool,
+}
+
+/// When a pending message is redelivered.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Due {
+    /// As soon as a worker asks for a message.
+    Queued,
+    At(Time),
+}
+
+impl Due {
+    /// A deadline that has always passed, so that the consumer's timer handles the message at once.
+    const OVERDUE: Self = Self::At(Time::ZERO);
+    /// The deadline of a message that waits for its dead letter.
+    const NEVER: Self = Self::At(Time::MAX);
+}
+
+/// The changes.
+impl AckState {
+    /// The state of a consumer without a position. Its quotas are those of `account`.
+    pub(super) fn new(config: &ConsumerConfig, options: &Options, account: &Permit) -> Self {
+        Self {
+            rules: Rules::new(config, options),
+            cursor: Cursor::new(account),
+            delivered: SequencePair::default(),
+            ack_floor: SequencePair::default(),
+            pending: BTreeMap::new(),
+            due: BTreeSet::new(),
+            redeliveries: BTreeSet::new(),
+            deliveries: BTreeMap::new(),
+            exhausted: BTreeSet::new(),
+            keys: options.order_by.map(|order_by| Box::new(Keys::new(order_by, account))),
+            dead_letters: None,
+        }
+    }
+
+    /// Applies an updated configuration to the messages in flight. NAK delays are kept.
+    pub(super) fn configure(&mut self, config: &ConsumerConfig, options: &Options) {
+        let before = std::mem::replace(&mut self.rules, Rules::new(config, options));
+        self.cursor.evicted = None;
+        if before.ack_waits != self.rules.ack_waits {
+            let waiting = self.pending.iter().filter(|(_, pending)| !pending.is_delayed);
+            let waiting: Vec<_> = waiting.map(|(seq, pending)| (*seq, pending.since)).collect();
+            waiting.into_iter().for_each(|(seq, since)| self.start_ack_wait(seq, since));
+        }
+        if before.has_dead_letters != self.rules.has_dead_letters {
+            self.dead_letters_mut().retry_all();
+        }
+        if self.rules.has_dead_letters {
+            // A queued message may have reached a new `max_deliver`.
+            for seq in self.redeliveries.clone() {
+                self.set_deadline(seq, self.immediate_deadline(seq), self.pending[&seq].is_delayed);
+            }
+        }
+    }
+
+    pub(crate) fn apply(&mut self, change: Change<'_>, clocks: Clocks) {
+        let since = |at| past_time_at(clocks, at);
+        match change {
+            Change::Delivered { seq, deliveries, at } => {
+                self.delivered.last_active = Stamp(at);
+                self.on_delivered(seq, deliveries, since(at));
+            }
+            Change::Advanced { seq, consumer_seq, at } => {
+                self.cursor.advance_past(seq);
+                let last_active = Stamp(at);
+                self.delivered = SequencePair { consumer_seq, stream_seq: seq, last_active };
+                self.ack_floor = self.delivered;
+            }
+            Change::Acked { seq, at } => {
+                self.mark_acked(seq);
+                self.ack_floor.last_active = Stamp(at);
+            }
+            Change::AckedUpTo { seq, at } => {
+                self.mark_acked_up_to(seq);
+                self.ack_floor.last_active = Stamp(at);
+            }
+            Change::Delayed { seq, at, delay } => self.start_delay(seq, since(at), delay),
+            Change::InProgress { seq, at } => self.start_ack_wait(seq, since(at)),
+            // As in nats-server, the ack floor stays below the message.
+            Change::Exhausted { seq } => {
+                self.drop_failure(seq);
+                if self.remove_pending(seq).is_some() {
+                    self.deliveries.entry(seq).or_insert(1);
+                    self.exhausted.insert(seq);
+                }
+            }
+            Change::Purged { first } => self.skip_below(first),
+            Change::Skipped { seq } => {
+                self.cursor.advance_past(seq);
+                self.delivered.stream_seq = seq;
+                if self.rules.ack_policy == AckPolicy::None {
+                    self.ack_floor.stream_seq = seq;
+                }
+            }
+            Change::DeliveredWithKey { seq, at, key } => {
+                self.apply(Change::Delivered { seq, deliveries: 1, at }, clocks);
+                self.acquire_key(seq, key);
+            }
+            Change::Blocked { seq, key } => {
+                self.cursor.advance_past(seq);
+                self.set_backlog(key, Some(seq));
+            }
+            Change::Unblocked { key } => self.set_backlog(key, None),
+            Change::Failed { seq, at, term } => {
+                self.add_failure(seq, Failure { at, term: term.map(Into::into) });
+            }
+            Change::Redriven { seq, at, key } => {
+                self.exhausted.remove(&seq);
+                self.deliveries.insert(seq, 0);
+                // With this consumer sequence, its acknowledgement lets the ack floor move on.
+                let consumer_seq = self.ack_floor.consumer_seq.saturating_add(1);
+                let since = since(at);
+                let pending = Pending { consumer_seq, since, due: Due::Queued, is_delayed: true };
+                self.pending.entry(seq).or_insert(pending);
+                self.set_deadline(seq, Due::Queued, true);
+                self.acquire_key(seq, key);
+            }
+        }
+    }
+
+    /// Makes a key busy with a pending message, if the consumer orders by key.
+    pub(super) fn acquire_key(&mut self, seq: u64, key: &[u8]) {
+        if let Some(keys) = &mut self.keys
+            && let Some(pending) = self.pending.get(&seq)
+        {
+            keys.acquire(key, seq, pending.consumer_seq);
+        }
+    }
+
+    fn set_backlog(&mut self, key: &[u8], first: Option<u64>) {
+        if let Some(keys) = &mut self.keys {
+            keys.set_backlog(key, first);
+        }
+        self.raise_keyed_floor();
+    }
+
+    fn add_failure(&mut self, seq: u64, failure: Failure) {
+        self.set_deadline(seq, Due::NEVER, true);
+        self.dead_letters_mut().insert(seq, failure);
+    }
+
+    fn drop_failure(&mut self, seq: u64) {
+        if let Some(dead) = &mut self.dead_letters {
+            dead.remove(seq);
+        }
+    }
+
+    fn on_delivered(&mut self, seq: u64, deliveries: u32, since: Time) {
+        self.delivered.consumer_seq = self.delivered.consumer_seq.saturating_add(1);
+        if deliveries > 1 {
+            self.deliveries.insert(seq, deliveries);
+        } else if self.pending.contains_key(&seq) {
+            // The message was redriven.
+            self.deliveries.remove(&seq);
+        } else {
+            // A message that has waited for its key may precede the last delivery.
+            self.cursor.advance_past(seq);
+            self.delivered.stream_seq = self.delivered.stream_seq.max(seq);
+        }
+        if self.rules.ack_policy == AckPolicy::None {
+            self.ack_floor = self.delivered;
+            return;
+        }
+        let consumer_seq = self.delivered.consumer_seq;
+        let pending = Pending { consumer_seq, since, due: Due::Queued, is_delayed: false };
+        self.pending.entry(seq).or_insert(pending);
+        self.start_ack_wait(seq, since);
+    }
+
+    /// Treats everything below `first` as delivered and acknowledged.
+    fn skip_below(&mut self, first: u64) {
+        let last = first.saturating_sub(1);
+        let open = self.pending.range(..first).map(|(seq, _)| seq);
+        let open: Vec<u64> = open.chain(self.exhausted.range(..first)).copied().collect();
+        for seq in open {
+            self.mark_acked(seq);
+        }
+        self.cursor.advance_past(last);
+        self.delivered.stream_seq = self.delivered.stream_seq.max(last);
+        self.ack_floor.stream_seq = self.ack_floor.stream_seq.max(last);
+        if let Some(keys) = &mut self.keys {
+            keys.on_purged(first);
+        }
+    }
+
+    fn start_ack_wait(&mut self, seq: u64, at: Time) {
+        let Some(pending) = self.pending.get_mut(&seq) else { return };
+        pending.since = at;
+        self.set_deadline(seq, Due::At(at + self.ack_wait(seq)), false);
+    }
+
+    fn start_delay(&mut self, seq: u64, at: Time, delay: Duration) {
+        let Some(pending) = self.pending.get_mut(&seq) else { return };
+        pending.since = at;
+        let due = if delay.is_zero() { self.immediate_deadline(seq) } else { Due::At(at + delay) };
+        self.set_deadline(seq, due, true);
+    }
+
+    /// The deadline of a message that is due now. One that becomes a dead letter instead of being
+    /// redelivered must not wait for a worker.
+    fn immediate_deadline(&self, seq: u64) -> Due {
+        let fails = self.rules.has_dead_letters && self.has_reached_max_deliver(seq);
+        if fails { Due::OVERDUE } else { Due::Queued }
+    }
+
+    fn set_deadline(&mut self, seq: u64, due: Due, is_delayed: bool) {
+        if self.has_failed(seq) {
+            return;
+        }
+        let Some(pending) = self.pending.get_mut(&seq) else { return };
+        pending.is_delayed = is_delayed;
+        match std::mem::replace(&mut pending.due, due) {
+            Due::Queued => self.redeliveries.remove(&seq),
+            Due::At(before) => self.due.remove(&(before, seq)),
+        };
+        match due {
+            Due::Queued => self.redeliveries.insert(seq),
+            Due::At(due) => self.due.insert((due, seq)),
+        };
+    }
+
+    /// Queues all unacknowledged messages for redelivery, except those with a NAK delay.
+    pub(crate) fn redeliver_pending(&mut self) {
+        let waiting = self.pending.iter().filter(|(_, pending)| !pending.is_delayed);
+        let waiting: Vec<u64> = waiting.map(|(seq, _)| *seq).collect();
+        waiting
+            .into_iter()
+            .for_each(|seq| self.set_deadline(seq, self.immediate_deadline(seq), true));
+    }
+
+    /// Queues one message whose deadline has passed for redelivery, and returns its sequence.
+    pub(crate) fn expire_next(&mut self, now: Time) -> Option<u64> {
+        let (_, seq) = *self.due.first().filter(|(at, _)| *at <= now)?;
+        self.set_deadline(seq, Due::Queued, self.pending[&seq].is_delayed);
+        Some(seq)
+    }
+
+    /// Drops the state of a message. Returns whether it was unacknowledged.
+    pub(super) fn mark_acked(&mut self, seq: u64) -> bool {
+        self.deliveries.remove(&seq);
+        self.drop_failure(seq);
+        let was_exhausted = self.exhausted.remove(&seq);
+        let Some(pending) = self.remove_pending(seq) else { return was_exhausted };
+        match self.first_above_floor() {
+            _ if self.keys.is_some() => self.raise_keyed_floor(),
+            None => {
+                let last_active = self.ack_floor.last_active;
+                self.ack_floor = SequencePair { last_active, ..self.delivered };
+            }
+            Some((next, open))
+                if pending.consumer_seq <= self.ack_floor.consumer_seq.saturating_add(1) =>
+            {
+                self.raise_floor(open.consumer_seq.saturating_sub(1), next.saturating_sub(1));
+            }
+            Some(_) => {}
+        }
+        true
+    }
+
+    fn raise_floor(&mut self, consumer_seq: u64, stream_seq: u64) {
+        self.ack_floor.consumer_seq = self.ack_floor.consumer_seq.max(consumer_seq);
+        self.ack_floor.stream_seq = self.ack_floor.stream_seq.max(stream_seq);
+    }
+
+    /// Unlike single acknowledgements, this moves the ack floor past exhausted messages.
+    fn mark_acked_up_to(&mut self, seq: u64) {
+        let covered = self.unacked_up_to(seq);
+        covered.iter().for_each(|seq| _ = self.mark_acked(*seq));
+        if !covered.is_empty()
+            && let Some((next, open)) = self.first_above_floor()
+        {
+            self.raise_floor(open.consumer_seq.saturating_sub(1), next.saturating_sub(1));
+        }
+    }
+
+    fn remove_pending(&mut self, seq: u64) -> Option<Pending> {
+        let pending = self.pending.remove(&seq)?;
+        match pending.due {
+            Due::Queued => self.redeliveries.remove(&seq),
+            Due::At(due) => self.due.remove(&(due, seq)),
+        };
+        if let Some(keys) = &mut self.keys {
+            keys.release(seq, pending.consumer_seq);
+        }
+        Some(pending)
+    }
+
+    /// Raises the ack floor up to the first message that is unacknowledged or waits for its key.
+    fn raise_keyed_floor(&mut self) {
+        let Some(keys) = &self.keys else { return };
+        let unacked = self.first_above_floor().map(|(seq, _)| seq);
+        let open = unacked.into_iter().chain(keys.first_skipped());
+        let stream_seq =
+            open.fold(self.delivered.stream_seq, |floor, seq| floor.min(seq.saturating_sub(1)));
+        let open = keys.first_consumer_seq().map(|seq| seq.saturating_sub(1));
+        self.raise_floor(open.unwrap_or(self.delivered.consumer_seq), stream_seq);
+    }
+
+    /// Handles the removal of a matching message. Returns whether it was unacknowledged, in which
+    /// case delivery may resume.
+    pub(super) fn on_removed(&mut self, seq: u64, subject: &[u8]) -> bool {
+        let is_undelivered = self.cursor.unlist(seq)
+            || seq >= self.cursor.next
+            || self.keys.as_mut().is_some_and(|keys| keys.on_removed(seq, subject));
+        if is_undelivered {
+            self.cursor.on_removed();
+            return false;
+        }
+        self.mark_acked(seq)
+    }
+
+    /// Empties the queue of redeliveries. The messages stay pending, without a deadline.
+    pub(super) fn cancel_redeliveries(&mut self) {
+        self.redeliveries.clear();
+    }
+
+    pub(super) fn dead_letters_mut(&mut self) -> &mut DeadLetters {
+        self.dead_letters.get_or_insert_with(|| Box::new(DeadLetters::new(self.cursor.permit())))
+    }
+}
+
+/// The queries.
+impl AckState {
+    pub(super) fn pending(&self, seq: u64) -> Option<&Pending> {
+        self.pending.get(&seq)
+    }
+
+    pub(super) fn is_pending(&self, seq: u64) -> bool {
+        self.pending.contains_key(&seq)
+    }
+
+    /// Whether a message is pending or exhausted.
+    pub(super) fn is_unacked(&self, seq: u64) -> bool {
+        self.is_pending(seq) || self.exhausted.contains(&seq)
+    }
+
+    /// Whether a message has failed, and waits until its dead letter is stored.
+    pub(super) fn has_failed(&self, seq: u64) -> bool {
+        self.dead_letters.as_ref().is_some_and(|dead| dead.contains(seq))
+    }
+
+    pub(crate) fn pending_count(&self) -> usize {
+        self.pending.len()
+    }
+
+    pub(crate) fn redelivered_count(&self) -> usize {
+        self.deliveries.len()
+    }
+
+    /// The messages that are queued for redelivery.
+    pub(super) const fn redeliveries(&self) -> &BTreeSet<u64> {
+        &self.redeliveries
+    }
+
+    pub(super) const fn exhausted(&self) -> &BTreeSet<u64> {
+        &self.exhausted
+    }
+
+    /// How often an unacknowledged message has been delivered.
+    pub(super) fn delivery_count(&self, seq: u64) -> u32 {
+        self.deliveries.get(&seq).copied().unwrap_or(1)
+    }
+
+    /// Whether an unacknowledged message may not be delivered again.
+    pub(super) fn has_reached_max_deliver(&self, seq: u64) -> bool {
+        self.delivery_count(seq) >= self.rules.max_deliver
+    }
+
+    /// Whether `max_ack_pending` is reached.
+    pub(super) fn is_full(&self) -> bool {
+        self.rules.max_ack_pending.is_some_and(|max| self.pending.len() >= max)
+    }
+
+    /// The number of undelivered messages plus queued redeliveries.
+    pub(crate) fn available(&self) -> u64 {
+        self.cursor.num_pending + self.redeliveries.len() as u64
+    }
+
+    /// Whether every matching message is acknowledged or gone.
+    pub(crate) fn is_drained(&self) -> bool {
+        self.cursor.num_pending == 0 && self.pending.is_empty() && self.exhausted.is_empty()
+    }
+
+    /// Whether interest or work queue retention must keep a matching message for this consumer.
+    pub(crate) fn needs(&self, seq: u64, subject: &[u8]) -> bool {
+        seq >= self.undelivered_from(subject)
+            || self.is_unacked(seq)
+            || self.cursor.listed().contains(&seq)
+    }
+
+    /// The sequence from which the matching messages on `subject` are undelivered.
+    pub(super) fn undelivered_from(&self, subject: &[u8]) -> u64 {
+        let backlog = self.keys.as_ref().and_then(|keys| keys.backlog_from(subject));
+        backlog.map_or(self.cursor.next, |from| from.min(self.cursor.next))
+    }
+
+    /// The lowest sequence below the cursor that may wait for its key.
+    pub(super) fn first_skipped(&self) -> Option<u64> {
+        self.keys.as_ref()?.first_skipped()
+    }
+
+    /// The first message at or after `from` that is unacknowledged or in the start list.
+    pub(super) fn first_tracked(&self, from: u64) -> Option<u64> {
+        let pending = self.pending.range(from..).next().map(|(seq, _)| seq);
+        let others = [&self.exhausted, self.cursor.listed()].map(|seqs| seqs.range(from..).next());
+        others.into_iter().flatten().chain(pending).min().copied()
+    }
+
+    /// The unacknowledged messages that a cumulative acknowledgement of `seq` covers.
+    pub(super) fn unacked_up_to(&self, seq: u64) -> Vec<u64> {
+        let pending = self.pending.range(..=seq).map(|(seq, _)| seq);
+        self.exhausted.range(..=seq).chain(pending).copied().collect()
+    }
+
+    /// All unacknowledged messages.
+    pub(super) fn pending_then_exhausted(&self) -> Vec<u64> {
+        self.pending.keys().chain(&self.exhausted).copied().collect()
+    }
+
+    /// The earliest deadline of a pending message.
+    pub(crate) fn next_deadline(&self) -> Option<Time> {
+        self.due.first().map(|(at, _)| *at)
+    }
+
+    /// The latest deadline of a pending message.
+    pub(super) fn last_deadline(&self) -> Option<Time> {
+        self.due.last().map(|(at, _)| *at)
+    }
+
+    /// When the ack wait of a message ends; `None` if it is acknowledged, queued or delayed.
+    pub(super) fn ack_wait_end(&self, seq: u64) -> Option<Time> {
+        let pending = self.pending.get(&seq)?;
+        match pending.due {
+            Due::At(end) if !pending.is_delayed => Some(end),
+            Due::At(_) | Due::Queued => None,
+        }
+    }
+
+    /// Whether there is work that does not wait for a pull request or a subscriber.
+    pub(super) fn has_own_work(&self, now: Time) -> bool {
+        self.keys.as_ref().is_some_and(|keys| keys.has_searches())
+            || self.dead_letters.as_ref().is_some_and(|dead| dead.next_due(now).is_some())
+    }
+
+    /// The ack wait that follows a message's latest delivery.
+    fn ack_wait(&self, seq: u64) -> Duration {
+        let waits = &self.rules.ack_waits;
+        waits[(self.delivery_count(seq) as usize).clamp(1, waits.len()) - 1]
+    }
+
+    /// The first pending message that holds the ack floor back. A redriven one may be below it.
+    fn first_above_floor(&self) -> Option<(u64, Pending)> {
+        let mut above = self.pending.range(self.ack_floor.stream_seq.saturating_add(1)..);
+        above.next().map(|(seq, pending)| (*seq, *pending))
+    }
+}
