@@ -415,6 +415,20 @@ fn acknowledged_messages_outlive_a_crash(kind: Kind) {
 }
 
 #[test]
+fn the_name_of_a_stream_lifts_no_storage_limit() {
+    let accounts = "accounts { A { jetstream { max_file: 4KB }, users: [ { user: a } ] } }
+        no_auth_user: a";
+    let server = Server::start(Kind::Ringmesh { shards: 1 }, "", accounts);
+    let mut client = server.nats();
+    for (name, subject) in [("$MQTT_sess", "a"), ("$MQTT_out", "b")] {
+        let config = serde_json::json!({"name": name, "subjects": [subject]});
+        client.js_ok(&format!("STREAM.CREATE.{name}"), config);
+        let response = client.request(subject, &"x".repeat(5000)).json();
+        assert_eq!(response["error"]["err_code"], 10002, "{name}");
+    }
+}
+
+#[test]
 fn a_backlog_that_fills_the_account_can_be_drained() {
     let accounts = "accounts { A { jetstream { max_file: 4KB }, users: [ { user: a } ] } }
         no_auth_user: a";
@@ -442,6 +456,22 @@ fn a_backlog_that_fills_the_account_can_be_drained() {
         subscriber.send(&packet(head, &id.to_be_bytes()));
         assert!(packets.insert(received));
     }
+}
+
+#[test]
+fn the_id_of_a_message_that_is_purged_during_its_delivery_is_released() {
+    let server = Server::start(Kind::Ringmesh { shards: 1 }, "", "");
+    let mut subscriber = Client::connect(&server.broker, &Options::persistent("s"));
+    subscriber.subscribe("a", 2);
+    let mut publisher = server.connect("p");
+    publisher.publish("a", "m", (2, 1));
+    publisher.expect("PUBREC 1");
+    publisher.acknowledge(0x62, 1);
+    subscriber.expect("PUBLISH a m qos 2 id 1");
+    subscriber.disconnect();
+    server.nats().js_ok("STREAM.PURGE.$MQTT_msgs", "");
+    let (mut subscriber, _) = Client::resume(&server.broker, &Options::persistent("s"));
+    subscriber.expect("PUBREL 1");
 }
 
 #[test]

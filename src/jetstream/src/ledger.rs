@@ -19,6 +19,7 @@ use ringmesh_ring::Time;
 use super::consumer::config::{AckPolicy, ConsumerConfig, MAX_ACK_PENDING, too_many_acks};
 use super::error::{ACCOUNT_MAX, ApiError, NO_TIER, NOT_ENABLED};
 use super::lease::{Leases, Pool, Terms};
+use super::limits::Ceiling;
 use super::stream::config::{Storage, StreamConfig};
 
 /// The maximum `num_replicas`.
@@ -433,6 +434,17 @@ impl Ledger {
         stream: &StreamConfig,
         more: u64,
     ) -> Result<(), ApiError> {
+        self.check_up_to(Ceiling::Limit, account, stream, more)
+    }
+
+    /// Like [`check`](Self::check), up to a ceiling that may be above the limit.
+    pub(super) fn check_up_to(
+        &self,
+        ceiling: Ceiling,
+        account: AccountId,
+        stream: &StreamConfig,
+        more: u64,
+    ) -> Result<(), ApiError> {
         let Some(usage) = self.accounts.get(account.index()) else { return Ok(()) };
         if usage.is_disabled {
             return Err(NOT_ENABLED);
@@ -448,9 +460,11 @@ impl Ledger {
         } else {
             usage.used(copies, storage).saturating_add(more)
         };
-        let is_denied = self
-            .pool_of(account, stream)
-            .is_some_and(|(pool, _)| self.leases.denies(pool, more * pool.weight(copies)));
+        let max = ceiling.of(max, if usage.tiers.is_empty() { copies as u64 } else { 1 });
+        let is_denied = ceiling == Ceiling::Limit
+            && self
+                .pool_of(account, stream)
+                .is_some_and(|(pool, _)| self.leases.denies(pool, more * pool.weight(copies)));
         if more > 0 && (wanted > max || is_denied) { Err(ACCOUNT_MAX) } else { Ok(()) }
     }
 }
@@ -510,6 +524,24 @@ mod tests {
         assert_eq!(admitted(&ledger), [true, false]);
         ledger.end_handovers(Time::ZERO + HANDOVER_PERIOD);
         assert_eq!((admitted(&ledger), ledger.reported(a)), ([true, false], table));
+    }
+
+    #[test]
+    fn the_reserve_ends_at_a_fixed_distance_from_the_limit() {
+        let mut accounts = Accounts::default();
+        let account = accounts.add("A", true);
+        accounts.limit(
+            account,
+            StorageLimits { max_storage: 100, ..StorageLimits::NONE },
+            Tiers::new(),
+        );
+        let mut ledger = Ledger::default();
+        ledger.set_limits(&accounts);
+        let config = StreamConfig { num_replicas: 1, ..StreamConfig::default() };
+        let fits = |ceiling, more| ledger.check_up_to(ceiling, account, &config, more).is_ok();
+        assert_eq!([100, 101].map(|more| fits(Ceiling::Limit, more)), [true, false]);
+        let end = 125 + (8 << 20);
+        assert_eq!([end, end + 1].map(|more| fits(Ceiling::Reserve, more)), [true, false]);
     }
 
     #[test]

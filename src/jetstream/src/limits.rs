@@ -5,7 +5,7 @@
 //! it applies to later allocations.
 
 use ringmesh_auth::account::StorageLimits;
-use ringmesh_auth::permissions::Principal;
+use ringmesh_auth::permissions::{Principal, Privilege};
 use ringmesh_storage::Health;
 
 use super::consumer::config::{ConsumerConfig, DeliverPolicy};
@@ -22,6 +22,33 @@ const CONSUMERS_CEILING: usize = 100_000;
 /// Consumers that mirrors and sources may add to a stream beyond the account's `max_consumers`.
 /// nats-server does not count these, but a client of another server can imitate their requests.
 const SOURCING_ALLOWANCE: usize = 64;
+/// A stream gets nothing from the [reserve](Ceiling::Reserve) beyond this size.
+const RESERVED_STREAM_BYTES_MAX: u64 = 4 << 20;
+
+/// How far a write may fill a storage limit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Ceiling {
+    Limit,
+    /// For [`Privilege::StorageReserve`]. A tenant decides which streams capture those writes, so
+    /// bounding each stream is not enough.
+    Reserve,
+}
+
+impl Ceiling {
+    /// The bytes that may be in use under `limit`, towards which each byte of the stream counts
+    /// `weight` times.
+    ///
+    /// The reserve has room for two streams. It begins a quarter above the limit, because the
+    /// shards of a cluster can have exceeded that by their [leases](super::lease).
+    pub(crate) const fn of(self, limit: u64, weight: u64) -> u64 {
+        match self {
+            Self::Limit => limit,
+            Self::Reserve => {
+                limit.saturating_add(limit / 4 + 2 * RESERVED_STREAM_BYTES_MAX * weight)
+            }
+        }
+    }
+}
 
 /// What one or more messages would add to a stream.
 #[derive(Clone, Copy, Debug)]
@@ -52,13 +79,25 @@ impl Admission {
 impl MessageLog {
     /// Checks a demand against the limits of the server and of the account.
     pub(crate) fn admit(&self, core: &Core, demand: Demand) -> Result<Admission, ApiError> {
+        self.admit_with(core, demand, None)
+    }
+
+    /// Like [`admit`](Self::admit), for a publisher that may have a privilege.
+    pub(crate) fn admit_with(
+        &self,
+        core: &Core,
+        demand: Demand,
+        privilege: Option<Privilege>,
+    ) -> Result<Admission, ApiError> {
         let Demand { bytes, ids } = demand;
+        let uses_reserve = privilege == Some(Privilege::StorageReserve)
+            && self.charged_bytes + bytes <= RESERVED_STREAM_BYTES_MAX;
+        let ceiling = if uses_reserve { Ceiling::Reserve } else { Ceiling::Limit };
         let capacity = match self.config.storage {
             Storage::Memory => core.options.max_memory,
             Storage::File => core.options.max_storage,
         };
-        let is_exempt = self.is_within_mqtt_allowance(bytes);
-        if !is_exempt && core.ledger.used(self.config.storage) + bytes > capacity {
+        if core.ledger.used(self.config.storage) + bytes > ceiling.of(capacity, 1) {
             return Err(INSUFFICIENT);
         }
         // The kernel would otherwise kill the server before small messages reach that capacity.
@@ -67,21 +106,12 @@ impl MessageLog {
         {
             return Err(INSUFFICIENT);
         }
-        core.ledger.check(self.account, &self.config, if is_exempt { 0 } else { bytes })?;
+        core.ledger.check_up_to(ceiling, self.account, &self.config, bytes)?;
         let tracks_ids = ids > 0 && self.config.duplicate_window > 0;
         if tracks_ids && !core.quotas.allows(self.account, Resource::MessageIds, ids) {
             return Err(INSUFFICIENT);
         }
         Ok(Admission { bytes })
-    }
-
-    /// Whether a write may exceed the storage limits. An MQTT subscriber writes to these two
-    /// streams before it can acknowledge a message, so without this allowance, a backlog that fills
-    /// the store could never drain.
-    fn is_within_mqtt_allowance(&self, bytes: u64) -> bool {
-        const BYTES_MAX: u64 = 4 << 20;
-        matches!(&*self.config.name, "$MQTT_sess" | "$MQTT_out")
-            && self.charged_bytes + bytes <= BYTES_MAX
     }
 
     /// Checks that the disk accepts `size` bytes of messages.

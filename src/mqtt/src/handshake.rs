@@ -327,12 +327,8 @@ impl Session {
         self.record.retired.clear();
         self.phase = Phase::Open;
         let consumers = std::mem::take(&mut self.consumers);
-        let resumption = (!self.record.is_clean).then(|| self.resumption(&consumers));
-        let reservations = resumption.iter().flat_map(|resumption| &resumption.reservations);
-        let released: Vec<_> = reservations
-            .filter(|reservation| reservation.is_released)
-            .map(|reservation| reservation.id)
-            .collect();
+        let (resumption, released) =
+            (!self.record.is_clean).then(|| self.resumption(&consumers)).unzip();
         env.push(Action::Open { session_present, resumption });
         // The connection was not read during the handshake, so its idle time starts now.
         if let KeepAlive::Until(due) = self.check_keep_alive(env.now, env.now) {
@@ -340,7 +336,7 @@ impl Session {
         }
         env.send(|out| {
             connack(out, Connack::Accepted { session_present });
-            released.into_iter().for_each(|id| acknowledge(out, AckKind::Released, id));
+            released.into_iter().flatten().for_each(|id| acknowledge(out, AckKind::Released, id));
         });
         self.restore_subscriptions(env);
     }

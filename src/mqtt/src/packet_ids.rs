@@ -5,8 +5,12 @@
 //! to no other message.
 //!
 //! All ids of a session are one message in `$MQTT_sess`, beside its record. One write is in flight
-//! at a time, and covers all deliveries until then. Completing a consumer's delivery causes no
-//! write, so the next connection asks the consumers which ids are free again.
+//! at a time, and covers all deliveries until then. Completing a delivery causes a write only if it
+//! was the last one, so some of the saved ids may be free again.
+//!
+//! The next connection cannot tell those from the id of a message that was purged or has expired
+//! while the client held it. It therefore sends PUBREL for every saved id whose message will not be
+//! delivered again. A client answers a PUBREL that it does not need, and nothing else happens.
 //!
 //! ```text
 //! ids      = FORMAT | writer | last allocated id | consumer...
@@ -37,8 +41,7 @@ const UNKNOWN_LAST_ID: u16 = 0xf000;
 /// How long a save may be unanswered before it is sent again. Deliveries wait for it, so a leader
 /// change must not cost a whole `js_api_timeout`. The delay doubles each time.
 const RESEND_AFTER: Duration = Duration::from_millis(250);
-/// The saved ids that may be free already, or that no consumer accounts for. Above this many, the
-/// acknowledged ones get a PUBREL, so that they do not use up the id space.
+/// The most saved ids that a connection reserves beyond those that its consumers account for.
 const UNCERTAIN_IDS_MAX: usize = 4096;
 
 /// A connection's view of its session's saved ids.
@@ -162,40 +165,43 @@ impl Session {
         self.ids.loaded = Some(self.ids.adopt(reply).unwrap_or(unknown));
     }
 
-    /// What the link of a persistent session starts with.
-    pub(crate) fn resumption(&mut self, consumers: &BTreeMap<String, ConsumerInfo>) -> Resumption {
-        let Some(saved) = self.ids.loaded.take() else { return Resumption::default() };
-        let releases = self.record.releases.as_ref();
-        let releases = releases.and_then(|releases| consumers.get(&releases.durable_name));
-        let pubrels = releases.map(|info| info.undelivered.saturating_add(info.unacknowledged));
-        let is_crowded = saved.deliveries.values().map(Vec::len).sum::<usize>() > UNCERTAIN_IDS_MAX;
+    /// What the link of a persistent session starts with, and the ids that get a PUBREL at once.
+    /// Every saved id is reserved for the redelivery of its message, or released.
+    pub(crate) fn resumption(
+        &mut self,
+        consumers: &BTreeMap<String, ConsumerInfo>,
+    ) -> (Resumption, Vec<u16>) {
+        let Some(saved) = self.ids.loaded.take() else { return Default::default() };
         let own = self.record.consumers.values().map(|consumer| &consumer.durable_name);
         let own: BTreeMap<_, _> = own.map(|name| (name.as_bytes(), name)).collect();
-        let mut unfinished = Vec::new();
+        let mut ids = Vec::new();
         for (name, deliveries) in &saved.deliveries {
             let name = own.get(&**name);
             let info = name.and_then(|name| consumers.get(*name));
             for &(seq, id) in deliveries {
-                let is_acknowledged = info.is_some_and(|info| info.has_acknowledged(seq));
-                let is_lost = name.is_none() || info.is_some_and(|info| info.has_skipped(seq));
-                // The PUBREL is stored before the acknowledgement, and stays until PUBCOMP.
-                if !is_acknowledged || pubrels != Some(0) {
-                    unfinished.push((is_lost || (is_acknowledged && is_crowded), id, name, seq));
-                }
+                let is_released = name.is_none()
+                    || info.is_some_and(|info| info.has_acknowledged(seq) || info.has_skipped(seq));
+                ids.push((is_released, id, name, seq));
             }
         }
         // A few forged bytes can name every id, so only the consumers' state justifies more memory.
+        let releases = self.record.releases.as_ref();
+        let releases = releases.and_then(|releases| consumers.get(&releases.durable_name));
         let pending = consumers.values().map(|info| info.unacknowledged);
-        let pending = pending.fold(pubrels.unwrap_or(0), u64::saturating_add);
+        let pending =
+            pending.fold(releases.map_or(0, |info| info.undelivered), u64::saturating_add);
         let limit = usize::from(u16::try_from(pending).unwrap_or(IDS)) + UNCERTAIN_IDS_MAX;
-        unfinished.sort_by_key(|(is_released, ..)| *is_released);
+        ids.sort_by_key(|(is_released, ..)| *is_released);
+        let reserved = ids.partition_point(|(is_released, ..)| !is_released).min(limit);
+        let released = ids[reserved..].iter().map(|(_, id, ..)| *id).collect();
         let reserve = |(is_released, id, name, seq): (bool, u16, Option<&&String>, u64)| {
             let ack = name.map(|name| format!("$JS.ACK.{MESSAGES}.{name}.1.{seq}.0.0.0"));
             Reservation { id, ack: ack.unwrap_or_default().into_bytes().into(), is_released }
         };
-        let reservations = unfinished.into_iter().take(limit).map(reserve).collect();
-        let positions = consumers.iter().map(|(name, info)| (name.clone(), info.position));
-        Resumption { positions: positions.collect(), last_id: Some(saved.last), reservations }
+        let reservations = ids.into_iter().take(limit).map(reserve).collect();
+        let positions =
+            consumers.iter().map(|(name, info)| (name.clone(), info.position)).collect();
+        (Resumption { positions, last_id: Some(saved.last), reservations }, released)
     }
 
     /// Saves the link's packet ids if they have changed, and then sends the packets that it holds.
@@ -323,10 +329,12 @@ mod tests {
     }
 
     #[test]
-    fn forged_ids_reserve_little_memory() {
+    fn forged_ids_reserve_little_memory_and_are_all_released() {
         let mut session = Session::default();
         session.ids.loaded = Some(saved((10..=IDS).map(|id| (id.into(), id)).collect()));
-        assert_eq!(session.resumption(&BTreeMap::new()).reservations.len(), UNCERTAIN_IDS_MAX);
+        let (resumption, released) = session.resumption(&BTreeMap::new());
+        assert_eq!(resumption.reservations.len(), UNCERTAIN_IDS_MAX);
+        assert!(released.into_iter().eq(9..=IDS));
     }
 
     #[test]

@@ -24,7 +24,7 @@ use ringmesh_base::subject;
 use filters::Filters;
 
 pub use guard::{Guard, Publishing};
-pub use principal::Principal;
+pub use principal::{Principal, Privilege};
 
 /// How far permissions reach; the setting `strict_permissions`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

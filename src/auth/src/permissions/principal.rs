@@ -29,6 +29,18 @@ pub enum Principal {
     Delivery,
 }
 
+/// What a stream does for a [`Principal`] that it does for no client.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Privilege {
+    /// The message may exceed the storage limits by a small reserve. An MQTT subscriber has to
+    /// write its session's state before it can acknowledge anything, so a backlog that fills the
+    /// store could otherwise never drain.
+    StorageReserve,
+    /// If the message has the id of a staged QoS 2 message, the stream remembers that id beyond its
+    /// duplicate window. An MQTT publisher can repeat its message days later.
+    LastingMessageId,
+}
+
 impl Principal {
     /// All principals, indexed by discriminant.
     pub const ALL: [Self; 7] = [
@@ -82,6 +94,47 @@ impl Principal {
         }
     }
 
+    /// Whether a request is MQTT's own, given its reply subject.
+    ///
+    /// A request from the MQTT sessions of another server arrives on that server's authority. But
+    /// there, no client was allowed to ask for a response among those that MQTT acts on.
+    #[must_use]
+    pub fn is_mqtt(self, account: AccountId, reply: Option<&[u8]>) -> bool {
+        match self {
+            Self::Mqtt => true,
+            Self::Server | Self::Leaf => {
+                reply.is_some_and(|reply| Namespace::of(account, reply) == Namespace::MqttResponse)
+            }
+            Self::User | Self::Source | Self::Response | Self::Delivery => false,
+        }
+    }
+
+    /// What a stream does for this publish beyond what it does for any client.
+    ///
+    /// MQTT's privileges are for its own bookkeeping, so they do not cover everything that it
+    /// stores: a retained message has a payload of its publisher's choice. A leaf node may belong
+    /// to a tenant, and so gets none that would lift a limit.
+    #[inline]
+    #[must_use]
+    pub fn privilege(
+        self,
+        account: AccountId,
+        subject: &[u8],
+        reply: Option<&[u8]>,
+    ) -> Option<Privilege> {
+        let store = subject.strip_prefix(b"$MQTT.")?;
+        if !self.is_mqtt(account, reply) {
+            None
+        } else if store.starts_with(b"msgs.") {
+            Some(Privilege::LastingMessageId)
+        } else if self != Self::Leaf && (store.starts_with(b"sess.") || store.starts_with(b"out."))
+        {
+            Some(Privilege::StorageReserve)
+        } else {
+            None
+        }
+    }
+
     /// Whether a stream may store the message. If responses were stored, a reply subject would
     /// grant write access to every stream of the account.
     #[must_use]
@@ -103,6 +156,31 @@ mod tests {
                 .enumerate()
                 .all(|(index, principal)| *principal as usize == index)
         );
+    }
+
+    #[test]
+    fn only_mqtt_has_privileges_and_only_for_its_bookkeeping() {
+        use Privilege::{LastingMessageId, StorageReserve};
+        let own = "$MQTT.JSA.node.SP.1";
+        let cases: [(&str, &str, Privilege, &[Principal]); 6] = [
+            ("$MQTT.sess.x", own, StorageReserve, &[Server, Mqtt]),
+            ("$MQTT.out.pubrel.x", own, StorageReserve, &[Server, Mqtt]),
+            ("$MQTT.msgs.a", own, LastingMessageId, &[Leaf, Server, Mqtt]),
+            ("$MQTT.msgs.a", "_INBOX.x", LastingMessageId, &[Mqtt]),
+            ("$MQTT.rmsgs.a", own, StorageReserve, &[]),
+            ("orders", own, StorageReserve, &[]),
+        ];
+        for (subject, reply, privilege, holders) in cases {
+            for principal in Principal::ALL {
+                let found = principal.privilege(
+                    AccountId::GLOBAL,
+                    subject.as_bytes(),
+                    Some(reply.as_bytes()),
+                );
+                let expected = holders.contains(&principal).then_some(privilege);
+                assert_eq!(found, expected, "{principal:?} {subject} {reply}");
+            }
+        }
     }
 
     #[test]

@@ -129,9 +129,9 @@ pub(crate) struct Applied<'a> {
 
 /// The body of the response to an acknowledgement, with its CR LF. As in nats-server it is empty,
 /// except that an MQTT session learns of redeliveries, which it must not pass on after its PUBREL.
-pub(crate) fn confirmation(reply: &[u8], redelivered_up_to: Option<u64>) -> Cow<'static, [u8]> {
+pub(crate) fn confirmation(ack: &Delivered, redelivered_up_to: Option<u64>) -> Cow<'static, [u8]> {
     match redelivered_up_to {
-        Some(seq) if reply.starts_with(b"$MQTT.JSA.") => {
+        Some(seq) if ack.principal.is_mqtt(ack.account, ack.reply.as_deref()) => {
             format!("{{\"delivered\":{{\"consumer_seq\":{seq}}}}}\r\n").into_bytes().into()
         }
         Some(_) | None => Cow::Borrowed(b"\r\n"),

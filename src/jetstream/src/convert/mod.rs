@@ -13,7 +13,6 @@ mod cipher;
 mod cluster;
 mod index;
 mod layout;
-mod mqtt;
 mod positions;
 mod raft;
 mod source;

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use data_encoding::HEXLOWER;
 use highway::HighwayHash;
 use ringmesh_base::subject::Subject;
+use ringmesh_proto::mqtt;
 use roaring::RoaringTreemap;
 use serde::de::DeserializeOwned;
 
@@ -17,7 +18,7 @@ use super::cluster::{Asset, Assignment, Cluster, Standing};
 use super::index::hasher;
 use super::layout::{Layout, META, is_absence, is_absent, list, modified};
 use super::positions::Positions;
-use super::{Error, Progress, Result, mqtt};
+use super::{Error, Progress, Result};
 use crate::backup::archive::{ConsumerState, StoredMessage};
 use crate::backup::legacy_archive::read_progress;
 use crate::consumer::config::ConsumerConfig;
@@ -328,7 +329,14 @@ impl SourceStream {
                     return Ok(());
                 }
                 Event::Message(message) => {
-                    mqtt::convert_message(&self.config.name, message);
+                    if let Some((header_len, body)) = mqtt::import::convert_message(
+                        &self.config.name,
+                        message.header_len,
+                        &message.body,
+                    ) {
+                        message.header_len = header_len;
+                        message.body = body;
+                    }
                     is_within_batch = self.config.allow_atomic && is_uncommitted(message);
                     may_roll_up = self.allowed_rollups_at(message.time);
                 }
@@ -594,7 +602,9 @@ fn read_stream_config(
 fn convert_stream_config(mut config: StreamConfig, path: &Path) -> Result<StreamConfig> {
     config.num_replicas = 1;
     config.placement.iter_mut().for_each(|placement| placement.preferred.clear());
-    mqtt::convert_config(&mut config);
+    if let Some(subjects) = mqtt::import::subjects_of(&config.name) {
+        config.subjects = subjects;
+    }
     config.check(false, 0, &|_| None).map_err(unsupported(path))
 }
 

@@ -486,6 +486,7 @@ impl Sources {
             header_len,
             body: body.into(),
             origin,
+            privilege: None,
             is_trace_only: false,
         };
         let accepted = target.accept(core, bus, arrival)?;

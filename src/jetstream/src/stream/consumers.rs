@@ -145,7 +145,7 @@ impl Stream {
         match (pull, &message.reply) {
             (Some(request), Some(reply)) => self.pull(core, bus, slot, request, reply),
             (None, Some(reply)) => {
-                bus.reply(self.log.account, reply, &confirmation(reply, redelivered_up_to));
+                bus.reply(self.log.account, reply, &confirmation(message, redelivered_up_to));
             }
             (_, None) => {}
         }

@@ -173,6 +173,7 @@ impl FastBatches {
             header_len,
             body,
             origin: Origin::Publisher,
+            privilege: None,
             is_trace_only: false,
         };
         match target.accept(core, bus, arrival) {

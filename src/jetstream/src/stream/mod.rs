@@ -431,19 +431,19 @@ impl Stream {
         {
             return inputs.batches.stage(core, bus, &mut target, incoming);
         }
-        let Delivered { subject, reply, header_len, body, .. } = incoming;
+        let Delivered { account, subject, reply, header_len, body, principal, .. } = incoming;
         let arrival = Arrival {
             subject: &subject,
             header_len,
             body,
             origin: Origin::Publisher,
+            privilege: principal.privilege(account, &subject, reply.as_deref()),
             is_trace_only: false,
         };
         let accepted = target.accept(core, bus, arrival);
         target.contents.arm(core);
         if let Some(reply) = reply {
-            let accepted =
-                accepted.map_err(|error| dead_letter::recode(error, self.log.account, &reply));
+            let accepted = accepted.map_err(|error| dead_letter::recode(error, account, &reply));
             self.intake.send_pub_ack(core, bus, &self.log, &reply, accepted);
         }
         bus.flush_if_failed(core, &self.log);

@@ -2,7 +2,7 @@
 //!
 //! Checks run in nats-server's order, so that a message that fails several gets the same error.
 
-use ringmesh_auth::permissions::Principal;
+use ringmesh_auth::permissions::{Principal, Privilege};
 use ringmesh_base::subject::transform::Transform;
 use ringmesh_base::subject::{Subject, SubjectBuf, SubjectError};
 use ringmesh_proto::mqtt::record::StagedId;
@@ -12,13 +12,13 @@ use super::config::{Retention, StreamConfig};
 use super::contents::Contents;
 use super::counters::Count;
 use super::headers::{PublishHeaders, extend_headers, line, write_origin_headers};
+use super::last_id;
 use super::log::MessageLog;
 use super::messages::{Incoming, message_size};
 use super::retention::Reaper;
 use super::table::Key;
 use super::tasks::{Runner, Tasks};
 use super::validate::{Effects, Rollup, Validator};
-use super::{last_id, released};
 use crate::bus::Destination;
 use crate::core::Core;
 use crate::error::{ApiError, Cause};
@@ -34,6 +34,7 @@ pub(crate) struct Arrival<'a> {
     /// Headers, payload and CR LF.
     pub(crate) body: Box<[u8]>,
     pub(crate) origin: Origin,
+    pub(crate) privilege: Option<Privilege>,
     /// A trace-only message, which is validated but not stored.
     pub(crate) is_trace_only: bool,
 }
@@ -68,6 +69,15 @@ pub(crate) const HEADERS_MAX: u32 = 65_535;
 /// The error for a message whose subject cannot be stored.
 pub(crate) fn invalid_subject(error: SubjectError) -> ApiError {
     Cause::InvalidSubject(error).into()
+}
+
+/// The parts of a message's id, if MQTT has released the message from its staging stream.
+fn staged_id(headers: &PublishHeaders<'_>, privilege: Option<Privilege>) -> Option<StagedId> {
+    if privilege == Some(Privilege::LastingMessageId) {
+        StagedId::parse(headers.msg_id?)
+    } else {
+        None
+    }
 }
 
 /// The state of a stream's publish path.
@@ -230,7 +240,7 @@ impl Appender<'_> {
         bus: &mut GatedBus<'_>,
         arrival: Arrival<'_>,
     ) -> Result<Accepted, ApiError> {
-        let Arrival { subject, header_len, body, origin, is_trace_only } = arrival;
+        let Arrival { subject, header_len, body, origin, privilege, is_trace_only } = arrival;
         let transformed = self.intake.stored_subject(core, subject)?;
         let subject = transformed.as_deref().map_or(subject, Subject::as_bytes);
         let headers = PublishHeaders::of(&body[..header_len as usize]);
@@ -240,7 +250,8 @@ impl Appender<'_> {
             validator.check_record_size(subject, header_len, body.len() - 2)?;
             validator.check_headers(&headers, body.len() - 2 > header_len as usize)?;
         }
-        let duplicate = self.find_duplicate(core, &headers, origin);
+        let staged = staged_id(&headers, privilege);
+        let duplicate = self.find_duplicate(core, &headers, origin, staged);
         let log = self.log();
         let validator = self.validator();
         // A retry after a failover must not fail on the sequence that its first attempt has taken.
@@ -267,7 +278,7 @@ impl Appender<'_> {
         let size = message_size(log.config.storage, subject.len(), header_len as usize, len - 2);
         let has_interest = self.has_interest(subject);
         let (bytes, ids) = (if has_interest { size } else { 0 }, usize::from(effects.id.is_some()));
-        let mut admission = log.admit(core, Demand { bytes, ids })?;
+        let mut admission = log.admit_with(core, Demand { bytes, ids }, privilege)?;
         log.check_disk(core, size)?;
         let (seq, time) = match origin {
             Origin::Mirror(seq, time) => (seq, time),
@@ -282,6 +293,9 @@ impl Appender<'_> {
         }
         if is_trace_only {
             return Ok(Accepted { seq, is_duplicate: false, is_stored: has_interest, count: None });
+        }
+        if let Some(staged) = staged {
+            self.contents.ids.released.insert(self.contents.log.table(), staged);
         }
         let (body, count) = rewritten.map_or((body, None), |new| (new.body, new.count));
         let message = Incoming { time, subject, header_len, expires, is_marker, body: &body };
@@ -354,6 +368,7 @@ impl Appender<'_> {
         core: &Core,
         headers: &PublishHeaders<'_>,
         origin: Origin,
+        staged: Option<StagedId>,
     ) -> Option<u64> {
         if matches!(origin, Origin::Mirror(..)) {
             return None;
@@ -361,16 +376,12 @@ impl Appender<'_> {
         let id = headers.msg_id?;
         self.contents.expire_ids(core.date());
         let ids = &self.contents.ids;
-        // Within the window, the id itself decides. A range has no sequence to report.
+        // An MQTT client can repeat PUBREL after its id has left the duplicate window. `released`
+        // still knows that the message was stored, but not where, so we report sequence 0.
         let was_released = |staged: StagedId| {
             ids.has_expired(WallTime::from_unix_nanos(staged.time)) && ids.released.contains(staged)
         };
-        ids.find(id).or_else(|| self.staged_id(id).is_some_and(was_released).then_some(0))
-    }
-
-    /// The parts of a message id, if MQTT has released the message to this stream.
-    fn staged_id(&self, id: &[u8]) -> Option<StagedId> {
-        if self.log().config.name == released::STREAM { StagedId::parse(id) } else { None }
+        ids.find(id).or_else(|| staged.is_some_and(was_released).then_some(0))
     }
 
     /// Records the message id for deduplication and `Nats-Expected-Last-Msg-Id`.
@@ -379,9 +390,6 @@ impl Appender<'_> {
             && self.log().config.duplicate_window > 0
         {
             self.contents.ids.insert(self.contents.log.table(), core.date(), id, seq);
-        }
-        if let Some(staged) = id.as_ref().and_then(|id| self.staged_id(id)) {
-            self.contents.ids.released.insert(self.contents.log.table(), staged);
         }
         self.intake.set_last_msg_id(self.contents.log, id.unwrap_or_default());
     }

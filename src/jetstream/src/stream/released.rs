@@ -25,8 +25,6 @@ use super::table::Key;
 use crate::codec::{self, InvalidState};
 use crate::quotas::Permit;
 
-/// The stream to which MQTT releases its messages.
-pub(super) const STREAM: &str = "$MQTT_msgs";
 /// Each message that is staged and not released ends a range. Beyond this, the oldest is forgotten.
 const RANGES_MAX: usize = 1 << 18;
 

@@ -383,6 +383,7 @@ pub(super) fn fire(core: &mut Core, bus: &mut GatedBus<'_>, target: &mut Appende
             header_len,
             body,
             origin: Origin::Schedule,
+            privilege: None,
             is_trace_only: false,
         };
         // Storing the message would advance the schedule, but interest retention may drop it.

@@ -28,6 +28,7 @@ pub(super) fn dry_run(
         header_len: *header_len,
         body: body.clone(),
         origin: Origin::Publisher,
+        privilege: None,
         is_trace_only: true,
     };
     let accepted = target.accept(core, bus, arrival);

@@ -265,10 +265,11 @@ impl MqttLink {
     /// Handles PUBCOMP. Returns the ack subject of the stored PUBREL, if that has been delivered.
     pub fn on_pubcomp(&mut self, id: u16) -> Option<Box<[u8]>> {
         let pending = self.remove(id, Step::Released)?;
-        if pending.ack.is_empty() {
-            // No consumer can tell the next connection that this id is free.
+        if self.qos2.is_empty() {
+            // The next connection would otherwise release the ids of the last save again.
             self.mark_ids_unsaved();
-        } else if pending.release.is_none() {
+        }
+        if !pending.ack.is_empty() && pending.release.is_none() {
             self.completed.insert(id, pending.ack);
         }
         pending.release

@@ -4,6 +4,7 @@
 //! bytes that takes.
 
 mod encode;
+pub mod import;
 pub mod record;
 pub mod sparkplug;
 pub mod topic;

@@ -1,11 +1,9 @@
-//! The MQTT records that nats-server stores differently from Ringmesh.
+//! The MQTT records that nats-server stores differently from Ringmesh, for the import of its store.
 
 use data_encoding::BASE64;
-use ringmesh_proto::encode::single_line;
 use serde::Deserialize;
 
-use crate::backup::archive::StoredMessage;
-use crate::stream::config::StreamConfig;
+use crate::encode::single_line;
 
 const SESSIONS: &str = "$MQTT_sess";
 const RETAINED: &str = "$MQTT_rmsgs";
@@ -22,21 +20,18 @@ struct Retained {
     source: String,
 }
 
-/// nats-server narrows the subject of the session stream to its domain.
-pub(super) fn convert_config(config: &mut StreamConfig) {
-    if config.name == SESSIONS {
-        config.subjects = vec!["$MQTT.sess.>".into()];
-    }
+/// The subjects that an imported stream needs instead of its own, if any. nats-server narrows the
+/// subject of the session stream to its domain.
+#[must_use]
+pub fn subjects_of(stream: &str) -> Option<Vec<String>> {
+    (stream == SESSIONS).then(|| vec!["$MQTT.sess.>".into()])
 }
 
-pub(super) fn convert_message(stream: &str, message: &mut StoredMessage) {
-    if stream != RETAINED || message.header_len != 0 {
-        return;
-    }
-    if let Some((header_len, body)) = convert_retained(&message.body) {
-        message.header_len = header_len;
-        message.body = body;
-    }
+/// The header length and the body that replace those of a message in an imported stream, if any.
+/// Both bodies end with CR LF.
+#[must_use]
+pub fn convert_message(stream: &str, header_len: u32, body: &[u8]) -> Option<(u32, Vec<u8>)> {
+    if stream == RETAINED && header_len == 0 { convert_retained(body) } else { None }
 }
 
 /// Returns the length of the headers, and the body.
