@@ -44,7 +44,7 @@ pub use options::{
     ClientLimits, ClientTls, EngineOptions, MqttRules, TraceOptions, WebSocketRules, WriteLimit,
 };
 pub use publisher::{PauseReason, Publisher, ReadState};
-pub use rate_limiter::RateLimiter;
+pub use rate_limiter::{RateDebts, RateLimiter};
 pub use session::{
     Authenticated, Claim, ClientMetadata, ClientOptions, HandshakeProgress, HeaderSupport, Phase,
     Pings, Session,

@@ -2,18 +2,24 @@
 //!
 //! A message is charged after it has been published, so one that is larger than the bucket still
 //! passes. The bucket is then in debt, and the connection waits until that is paid.
+//!
+//! Reconnecting must gain nothing. A new bucket is therefore empty, and a connection that closes
+//! in debt leaves its buckets to the next one of its user; see [`RateDebts`].
 
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::num::NonZeroU64;
 use std::time::Duration;
 
 use ringmesh_auth::RateLimit;
+use ringmesh_base::ids::AccountId;
 use ringmesh_ring::Time;
 
 /// The units of one token. A bucket gains as many units per nanosecond as tokens per second, so
 /// nothing is rounded.
 const UNITS: i128 = 1_000_000_000;
 
-/// The buckets of one connection. Each holds one second's worth, and starts full.
+/// The buckets of one connection. Each holds one second's worth, and starts empty.
 #[derive(Debug)]
 pub struct RateLimiter {
     msgs: Option<Bucket>,
@@ -31,11 +37,11 @@ struct Bucket {
 
 impl Bucket {
     /// A bucket for `rate`, with the balance of the one that it replaces. Otherwise every reload
-    /// would grant another burst.
+    /// would cancel a debt.
     fn new(rate: NonZeroU64, earlier: Option<Self>) -> Self {
         let rate = i128::from(rate.get());
         let full = rate * UNITS;
-        Self { rate, balance: earlier.map_or(full, |earlier| earlier.balance.min(full)) }
+        Self { rate, balance: earlier.map_or(0, |earlier| earlier.balance.min(full)) }
     }
 
     fn refill(&mut self, elapsed: Duration) {
@@ -93,6 +99,62 @@ impl RateLimiter {
     }
 }
 
+/// The limiters of a server's connections that have closed in debt, by account and user.
+///
+/// A publisher could otherwise send one large message per connection, and never wait. Each debt
+/// passes to one successor, so users that share credentials do not share a rate.
+#[derive(Debug, Default)]
+pub struct RateDebts {
+    by_user: BTreeMap<(AccountId, Box<str>), Vec<RateLimiter>>,
+    len: usize,
+    /// The length after paid debts were last dropped.
+    pruned_len: usize,
+}
+
+/// The most debts that are kept. Each has taken a login of a user that has not returned.
+const DEBTS_MAX: usize = 65_536;
+
+impl RateDebts {
+    /// Keeps the limiter of a closed connection, if it is in debt.
+    pub fn leave(&mut self, account: AccountId, user: &str, mut limiter: RateLimiter, now: Time) {
+        if limiter.time_in_debt(now).is_none() {
+            return;
+        }
+        // Doubling keeps the cost per debt constant.
+        if self.len >= 2 * self.pruned_len {
+            self.by_user.retain(|_, limiters| {
+                limiters.retain_mut(|limiter| limiter.time_in_debt(now).is_some());
+                !limiters.is_empty()
+            });
+            self.len = self.by_user.values().map(Vec::len).sum();
+            self.pruned_len = self.len.min(DEBTS_MAX / 2);
+        }
+        // Forgiving half of them at once keeps it constant at the limit too.
+        if self.len >= DEBTS_MAX {
+            while self.len > DEBTS_MAX / 2
+                && let Some((_, limiters)) = self.by_user.pop_first()
+            {
+                self.len -= limiters.len();
+            }
+        }
+        self.by_user.entry((account, user.into())).or_default().push(limiter);
+        self.len += 1;
+    }
+
+    /// The limiter that a user's new connection continues with, if there is one.
+    pub fn take(&mut self, account: AccountId, user: &str) -> Option<RateLimiter> {
+        let Entry::Occupied(mut limiters) = self.by_user.entry((account, user.into())) else {
+            return None;
+        };
+        let limiter = limiters.get_mut().pop();
+        if limiters.get().is_empty() {
+            limiters.remove();
+        }
+        self.len -= 1;
+        limiter
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -117,18 +179,19 @@ mod tests {
     #[test]
     fn a_burst_takes_as_long_as_its_stricter_limit_demands() {
         for (limit, count, size, seconds) in [
-            (limit(500, 0), 501, 8, 0),
-            (limit(500, 0), 2501, 8, 4),
-            (limit(3, 0), 3004, 8, 1000),
-            (limit(0, 100), 3, 200, 3),
-            (limit(10, 1000), 31, 1, 2),
-            (limit(10, 1000), 4, 1000, 2),
-            (limit(u64::MAX, u64::MAX), 1000, 1 << 30, 0),
+            (limit(500, 0), 501, 8, 1),
+            (limit(500, 0), 2501, 8, 5),
+            (limit(3, 0), 3004, 8, 1001),
+            (limit(0, 100), 3, 200, 4),
+            (limit(10, 1000), 31, 1, 3),
+            (limit(10, 1000), 4, 1000, 3),
         ] {
             let mut limiter = RateLimiter::new(limit, None, Time::ZERO).unwrap();
             let end = publish(&mut limiter, Time::ZERO, count, size);
             assert_eq!(end - Time::ZERO, SECOND * seconds, "{limit:?}");
         }
+        let mut largest = RateLimiter::new(limit(u64::MAX, u64::MAX), None, Time::ZERO).unwrap();
+        assert!(publish(&mut largest, Time::ZERO, 1000, 1 << 30) - Time::ZERO < SECOND / 1000);
     }
 
     #[test]
@@ -139,9 +202,40 @@ mod tests {
     }
 
     #[test]
+    fn a_publisher_that_reconnects_is_no_faster() {
+        for per_connection in [1, 10, 100] {
+            let (mut debts, mut now) = (RateDebts::default(), Time::ZERO);
+            for _ in 0..1000 / per_connection {
+                let earlier = debts.take(AccountId::GLOBAL, "u").map(Box::new);
+                let mut limiter = RateLimiter::new(limit(0, 500), earlier, now).unwrap();
+                now = publish(&mut limiter, now, per_connection, 500);
+                debts.leave(AccountId::GLOBAL, "u", *limiter, now);
+            }
+            assert_eq!(now - Time::ZERO, SECOND * 999, "{per_connection}");
+            assert!(debts.take(AccountId::GLOBAL, "other").is_none());
+        }
+    }
+
+    #[test]
+    fn debts_are_bounded_and_dropped_once_they_are_paid() {
+        let mut debts = RateDebts::default();
+        let mut leave = |user: usize, now| {
+            let mut limiter = RateLimiter::new(limit(1, 0), None, now).unwrap();
+            limiter.charge(now, 1, 0);
+            debts.leave(AccountId::GLOBAL, &user.to_string(), *limiter, now);
+            debts.len
+        };
+        assert!(
+            (0..100)
+                .all(|user| leave(user, Time::ZERO + SECOND * u32::try_from(user).unwrap()) == 1)
+        );
+        assert!((0..=DEBTS_MAX).all(|user| leave(user, Time::ZERO + SECOND * 100) <= DEBTS_MAX));
+    }
+
+    #[test]
     fn a_new_limit_keeps_the_debt() {
         let mut limiter = RateLimiter::new(limit(0, 100), None, Time::ZERO).unwrap();
-        limiter.charge(Time::ZERO, 1, 1100);
+        limiter.charge(Time::ZERO, 1, 1000);
         let mut limiter = RateLimiter::new(limit(0, 500), Some(limiter), Time::ZERO).unwrap();
         assert_eq!(limiter.time_in_debt(Time::ZERO), Some(SECOND * 2));
         assert!(RateLimiter::new(limit(0, 0), Some(limiter), Time::ZERO).is_none());

@@ -16,7 +16,7 @@ use ringmesh_transport::tls::Tls;
 
 use super::kind::{ConnectionKind, ProtocolState};
 use super::publisher::Publisher;
-use super::rate_limiter::RateLimiter;
+use super::rate_limiter::{RateDebts, RateLimiter};
 use super::round_trip;
 use super::sids::Sids;
 
@@ -285,6 +285,22 @@ impl Session {
         self.rate_limiter = RateLimiter::new(self.limits.rate, self.rate_limiter.take(), now);
         // The fast path does not pause for a rate limit.
         self.publisher.invalidate_publish_cache();
+    }
+
+    /// Continues with the debt that an earlier connection of the user has left, if there is one.
+    pub fn inherit_rate_debt(&mut self, debts: &mut RateDebts, now: Time) {
+        let user = self.metadata.as_ref().map_or("", |metadata| &metadata.user);
+        if let Some(earlier) = debts.take(self.account, user) {
+            self.rate_limiter = RateLimiter::new(self.limits.rate, Some(Box::new(earlier)), now);
+        }
+    }
+
+    /// Leaves the debt of a closed connection to the user's next one.
+    pub fn leave_rate_debt(&mut self, debts: &mut RateDebts, now: Time) {
+        let user = self.metadata.as_ref().map_or("", |metadata| &metadata.user);
+        if let Some(limiter) = self.rate_limiter.take() {
+            debts.leave(self.account, user, *limiter, now);
+        }
     }
 
     /// Whether the session already has the account and the permissions of an identity.

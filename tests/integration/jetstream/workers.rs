@@ -1,13 +1,16 @@
 //! Ordering by key, dead letters and redrive: across shards, servers, crashes and imports.
 
 use ringmesh_test_support::client::{Message, new_inbox};
-use ringmesh_test_support::{Broker, Client, Cluster, Listener, eventually, http};
+use ringmesh_test_support::{Broker, Client, Cluster, Listener, credentials, eventually, http};
 use serde_json::{Value, json};
 
 const CONFIG: &str = "jetstream { store_dir: {dir} }";
 const HOUR: u64 = 3_600_000_000_000;
 
+/// The dead letters of `DEAD` go to `S`, and all others to `DEAD`.
 fn add_stream(client: &mut Client, name: &str, mut config: Value) {
+    let prefix = if name == "DEAD" { "s" } else { "dead" };
+    config["metadata"] = json!({"ringmesh.dead_letter_prefix": prefix});
     config["name"] = json!(name);
     config["subjects"] = json!([format!("{}.>", name.to_lowercase())]);
     client.js_ok(&format!("STREAM.CREATE.{name}"), config);
@@ -15,7 +18,7 @@ fn add_stream(client: &mut Client, name: &str, mut config: Value) {
 
 /// The request for the consumer `C` of the stream `S`, with both options.
 fn consumer() -> Value {
-    let metadata = json!({"ringmesh.order_by": "subject", "ringmesh.dead_letter": "dead"});
+    let metadata = json!({"ringmesh.order_by": "subject", "ringmesh.dead_letter": "true"});
     let config = json!({"durable_name": "C", "ack_policy": "explicit", "ack_wait": HOUR, "metadata": metadata});
     json!({"stream_name": "S", "config": config})
 }
@@ -186,14 +189,49 @@ fn only_a_stream_confirms_a_dead_letter() {
 }
 
 #[test]
+fn a_leaf_node_confirms_a_dead_letter_only_if_it_is_trusted_to() {
+    const PUB_ACK: &str = r#"{"stream":"DEAD","seq":1}"#;
+    const RINGMESH: &str = r#","ringmesh_fences":true"#;
+    for (permissions, claim, is_trusted) in [
+        ("{}", "", false),
+        (r#"{ publish { deny: "$JS.ACK.>" } }"#, RINGMESH, false),
+        ("{}", RINGMESH, true),
+        (r#"{ publish { allow: [">", "$JS.DEAD.>"] } }"#, "", true),
+    ] {
+        let broker = Broker::new(&format!(
+            "{CONFIG}
+            leafnodes {{ listen: {{leaf}} }}
+            accounts {{ A {{ jetstream: enabled, users: [
+              {{ user: app, password: p }}
+              {{ user: edge, password: p, permissions: {permissions} }}
+            ] }} }}"
+        ));
+        let mut client = broker.login("app", "p");
+        narrow_queue(&mut client);
+        add_stream(&mut client, "OTHER", json!({}));
+        let observer = client.subscribe("dead.>");
+        client.store("s.a", 1, "job");
+        terminate_next(&mut client);
+        let reply = client.message_of(observer).reply.unwrap();
+        let mut leaf = broker.leaf(&(credentials("edge", "p") + claim));
+        // Another stream's PubAck would confirm the copy as well as a forged one.
+        leaf.publish_with_reply("other.a", &reply, "");
+        leaf.publish(&reply, PUB_ACK);
+        leaf.flush();
+        let left = [state(&mut client, "OTHER"), state(&mut client, "S")];
+        let left = left.map(|state| state["messages"].clone());
+        assert_eq!(left, if is_trusted { [1, 0] } else { [0, 1] }, "{permissions} {claim}");
+    }
+}
+
+#[test]
 fn a_cycle_ends_after_eight_hops_whatever_the_publisher_claims() {
     let cluster = Cluster::new(3, CONFIG);
     let mut client = cluster.client(0);
-    for (stream, prefix) in [("S", "dead"), ("DEAD", "s")] {
+    for stream in ["S", "DEAD"] {
         add_stream(&mut client, stream, json!({"retention": "workqueue"}));
         let mut request = consumer();
         request["stream_name"] = json!(stream);
-        request["config"]["metadata"]["ringmesh.dead_letter"] = json!(prefix);
         client.js_ok(&format!("CONSUMER.CREATE.{stream}.C"), request);
     }
     client.request_with_headers("s.a", &["Ringmesh-Dead-Hops: 8"], "job");

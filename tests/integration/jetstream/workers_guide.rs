@@ -70,9 +70,11 @@ async fn example(url: &str) -> Result<(), async_nats::Error> {
         subjects: vec![subject.into()],
         ..Default::default()
     };
-    let orders = js.create_stream(config("ORDERS", "orders.>")).await?;
+    let mut orders = config("ORDERS", "orders.>");
+    orders.metadata.insert("ringmesh.dead_letter_prefix".into(), "dead".into());
+    let orders = js.create_stream(orders).await?;
     let dead = js.create_stream(config("DEAD", "dead.>")).await?;
-    let options = [("ringmesh.order_by", "prefix:2"), ("ringmesh.dead_letter", "dead")];
+    let options = [("ringmesh.order_by", "prefix:2"), ("ringmesh.dead_letter", "true")];
     let ship = pull::Config {
         durable_name: Some("ship".into()),
         metadata: options.map(|(key, value)| (key.into(), value.into())).into(),

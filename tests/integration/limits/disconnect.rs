@@ -26,7 +26,7 @@ fn fetch(worker: &mut Client, api: &str) -> Message {
     worker.publish_with_reply(&format!("{api}.CONSUMER.MSG.NEXT.JOBS.workers"), &inbox, "1");
     let job = worker.message_of(sid);
     worker.unsubscribe(sid);
-    assert_eq!(job.header("Ringmesh-Holder"), Some("1"), "{job:?}");
+    assert_eq!(job.header("Ringmesh-Holder"), Some("pull"), "{job:?}");
     job
 }
 
@@ -51,6 +51,55 @@ fn only_the_jobs_that_a_closed_connection_still_holds_are_redelivered() {
     let rest = survivor.request("$JS.API.CONSUMER.MSG.NEXT.JOBS.workers", r#"{"no_wait":true}"#);
     assert!(matches!(rest.status(), Some(404 | 408)), "{rest:?}");
     assert_eq!(survivor.js_ok("CONSUMER.INFO.JOBS.workers", "")["num_ack_pending"], 4);
+}
+
+#[test]
+fn an_observer_holds_no_job() {
+    for (deliver_subject, group) in [("", ""), ("work", ""), ("work", "g")] {
+        let broker = Broker::new(JETSTREAM);
+        let [mut admin, mut worker, mut observer] = [(); 3].map(|()| broker.client());
+        create_jobs(&mut admin, 0);
+        let config = json!({
+            "durable_name": "C", "ack_policy": "explicit", "ack_wait": 3_600_000_000_000_u64,
+            "deliver_subject": deliver_subject, "deliver_group": group,
+            "metadata": {"ringmesh.redeliver_on_disconnect": "0s"},
+        });
+        admin.js_ok("CONSUMER.CREATE.JOBS.C", json!({"stream_name": "JOBS", "config": config}));
+        // The observer is a worker of another consumer, and a second subscriber outside a queue
+        // group would be a worker of this one.
+        observer.publish_with_reply("$JS.API.CONSUMER.MSG.NEXT.JOBS.workers", "own", "1");
+        observer.send("SUB * 1\r\n");
+        if deliver_subject.is_empty() || !group.is_empty() {
+            observer.send("SUB work 2\r\nSUB work other 3\r\n");
+        }
+        observer.flush();
+        let sid = if group.is_empty() {
+            worker.subscribe("work")
+        } else {
+            worker.queue_subscribe("work", group)
+        };
+        if deliver_subject.is_empty() {
+            worker.publish_with_reply("$JS.API.CONSUMER.MSG.NEXT.JOBS.C", "work", "2");
+        }
+        worker.flush();
+        // A stored header of that name must not decide.
+        admin.request_with_headers("jobs", &["Ringmesh-Holder: push other"], "job");
+        worker.message_of(sid);
+        while observer.message().reply.is_none_or(|ack| !ack.starts_with("$JS.ACK.JOBS.workers.")) {
+        }
+        // The redelivery of the observer's own job shows that its disconnect has been reported.
+        drop(observer);
+        assert_eq!(admin.request("$JS.API.CONSUMER.MSG.NEXT.JOBS.workers", "1").text(), "job");
+        let deliveries = |admin: &mut Client| {
+            admin.js_ok("CONSUMER.INFO.JOBS.C", "")["delivered"]["consumer_seq"].clone()
+        };
+        assert_eq!(deliveries(&mut admin), 1, "{deliver_subject} {group}");
+
+        drop(worker);
+        admin.send(format!("SUB work {group} 99\r\n"));
+        admin.publish_with_reply("$JS.API.CONSUMER.MSG.NEXT.JOBS.C", "work", "1");
+        eventually("the worker's job is redelivered", || deliveries(&mut admin) == 2);
+    }
 }
 
 #[test]

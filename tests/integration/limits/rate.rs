@@ -114,6 +114,18 @@ fn a_reload_limits_and_releases_an_open_connection() {
 }
 
 #[test]
+fn a_new_connection_takes_over_the_debt_of_a_closed_one() {
+    let broker = Broker::sharded(&config("", "rate_limit { bytes: 1 }"));
+    let mut subscriber = subscribed(broker.login("free", "p"));
+    broker.login("slow", "p").publish("data", [b'x'; SIZE]);
+    eventually("it has closed", || broker.monitor("/connz")["num_connections"] == 1);
+    let mut second = broker.connect(Listener::Client);
+    second.send(format!("CONNECT {{{}}}\r\n", credentials("slow", "p")));
+    send_three(&mut second);
+    assert_held(&broker, &mut subscriber);
+}
+
+#[test]
 fn mqtt_clients_are_limited() {
     let config = |limit: &str| {
         format!(

@@ -53,7 +53,7 @@ fn external() -> Value {
 /// Sends every request, in A's own account and across the import, with the names of B's objects.
 fn attack(client: &mut Client, peers: &[String]) {
     let options = json!({
-        "ringmesh.order_by": "subject", "ringmesh.dead_letter": "dead",
+        "ringmesh.order_by": "subject", "ringmesh.dead_letter": "true",
         "ringmesh.redeliver_on_disconnect": "1s",
     });
     let consumer = json!({"durable_name": "mine", "ack_policy": "explicit", "metadata": options});
@@ -128,7 +128,9 @@ fn an_importer_changes_only_consumers() {
     let peers: Vec<_> = cluster.nodes.iter().map(|node| node.plan.name.to_string()).collect();
     let mut owner = cluster.nodes[0].login("b", "p");
     eventually("JetStream", || !owner.request("$JS.API.INFO", "").is_no_responders());
-    let info = owner.js_ok("STREAM.CREATE.VAULT", json!({"name": "VAULT", "subjects": ["vault"]}));
+    let metadata = json!({"ringmesh.dead_letter_prefix": "dead"});
+    let stream = json!({"name": "VAULT", "subjects": ["vault"], "metadata": metadata});
+    let info = owner.js_ok("STREAM.CREATE.VAULT", stream);
     let home = peers.iter().position(|peer| info["cluster"]["leader"] == **peer).unwrap();
     let other = (home + 1) % 3;
     let mut owner = cluster.nodes[other].login("b", "p");

@@ -16,6 +16,7 @@ fn create_stream(client: &mut Client) {
         "name": "S", "subjects": ["s.>"], "allow_direct": true, "allow_msg_ttl": true,
         "allow_atomic": true, "allow_msg_schedules": true, "allow_rollup_hdrs": true,
         "republish": {"src": "s.>", "dest": "copy.>"},
+        "metadata": {"ringmesh.dead_letter_prefix": "dead"},
     });
     client.js_ok("STREAM.CREATE.S", config);
     client.store("s.a", 1, "m");
@@ -25,7 +26,8 @@ fn stream_configs() -> Vec<Value> {
     let transform = json!({"src": "s.*", "dest": "t.$1"});
     let external = json!({"api": "api", "deliver": "deliver"});
     let mut configs = vec![json!({
-        "name": "S", "description": "d", "subjects": ["s.*"], "metadata": {"?": "v"},
+        "name": "S", "description": "d", "subjects": ["s.*"],
+        "metadata": {"?": "v", "ringmesh.dead_letter_prefix": "dead"},
         "retention": "limits", "subject_transform": transform,
         "republish": {"src": "t.*", "dest": "copy.$1"},
     })];
@@ -149,7 +151,7 @@ fn consumer_options_dead_letters_and_redrive() {
         json!({"stream_name": "S", "config": config})
     };
     let options = json!({
-        "ringmesh.order_by": "subject", "ringmesh.dead_letter": "dead",
+        "ringmesh.order_by": "subject", "ringmesh.dead_letter": "true",
         "ringmesh.redeliver_on_disconnect": "1s",
     });
     check(|node, value| {

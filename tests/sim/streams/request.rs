@@ -224,8 +224,11 @@ fn config(name: &str, spec: Spec) -> Value {
     }
     match spec.kind {
         Kind::Log => {}
-        Kind::DeadLetters => config["subjects"] = json!([format!("{name}.>")]),
-        Kind::WorkQueue | Kind::Outbox => config["retention"] = json!("workqueue"),
+        Kind::DeadLetters => config["subjects"] = json!(["dead.>"]),
+        Kind::WorkQueue | Kind::Outbox => {
+            config["retention"] = json!("workqueue");
+            config["metadata"] = json!({ "ringmesh.dead_letter_prefix": "dead" });
+        }
         Kind::Mirror(origin) => config["mirror"] = json!({ "name": format!("S{origin}") }),
         Kind::Source(origin) => config["sources"] = json!([{ "name": format!("S{origin}") }]),
         Kind::KeyValue(history) => config["max_msgs_per_subject"] = json!(history),

@@ -10,6 +10,7 @@ use super::handle::{ConsumerHandle, ReadHandle};
 use super::streams::{INFOS_PER_PAGE, NAMES_PER_PAGE};
 use super::{ApiResult, Page, PageRequest, Request, json_response};
 use crate::consumer::config::{AckPolicy, ConsumerConfig, PriorityPolicy, is_group_name};
+use crate::consumer::options::Options;
 use crate::consumer::{Consumer, SequencePair, StreamRef};
 use crate::core::Core;
 use crate::error::{
@@ -255,6 +256,7 @@ pub(super) fn create(
         config.pause_until = stream.consumers[slot].config.pause_until;
     }
     let mut config = config.check(&stream.config, pedantic)?;
+    Options::check_stream(&config, &stream.config)?;
     // A consumer may keep the count that it had before its stream was scaled.
     let kept = known.map_or(0, |slot| stream.consumers[slot].config.num_replicas);
     if stream.config.retention != Retention::Limits

@@ -213,7 +213,7 @@ impl ConsumerConfig {
         self.check_filters()?;
         self.check_start()?;
         self.check_rest()?;
-        Options::check(&self, stream)?;
+        Options::check(&self)?;
         self.metadata.remove(CONFIRMATION);
         let paused = self.pause_until != Stamp::default();
         let level = if self.ack_policy == AckPolicy::FlowControl {

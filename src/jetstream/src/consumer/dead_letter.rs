@@ -1,8 +1,9 @@
 //! Dead letters: the option `ringmesh.dead_letter`.
 //!
 //! A message that reaches `max_deliver` or is terminated has *failed*. The leader records the
-//! [`Failure`], and once that has committed publishes a *copy* like any other publisher. The PubAck
-//! of the copy acknowledges the original. Until then the original is pending, without a deadline.
+//! [`Failure`], and once that has committed publishes a *copy* like any other publisher, under the
+//! [prefix](crate::stream::options) of its stream. The PubAck of the copy acknowledges the
+//! original. Until then the original is pending, without a deadline.
 //!
 //! A copy that is too large for its target can never be stored, and its publisher chose its size.
 //! Its original is *set aside* instead: it stays in its stream as an exhausted message, which
@@ -14,7 +15,8 @@
 //!   of committed state only. The target stream therefore stores it once within its duplicate
 //!   window.
 //! - No client of Ringmesh can publish to the reply subject of a copy, or use it as its own
-//!   ([`Namespace::DeadLetterAck`]). That authenticates both the PubAck and the copy.
+//!   ([`Namespace::DeadLetterAck`]). Nor can a leaf node that is not trusted with it. That
+//!   authenticates both the PubAck and the copy.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -380,8 +382,8 @@ fn encode_copy(message: LoadedMessage<'_>, origin: &Origin<'_>) -> (u32, Vec<u8>
 impl Consumer {
     /// `None` unless the consumer has the option.
     pub(crate) fn dead_letter_metrics(&self) -> Option<DeadLetterMetrics> {
-        self.options.dead_letter.as_ref()?;
-        Some(self.state.dead_letters.as_ref().map(|dead| dead.metrics).unwrap_or_default())
+        let metrics = self.state.dead_letters.as_ref().map(|dead| dead.metrics);
+        self.options.dead_letter.then(|| metrics.unwrap_or_default())
     }
 
     /// Records the TERM of a message as a failure. Returns false if the message gets no copy, in
@@ -392,7 +394,7 @@ impl Consumer {
             return true;
         }
         let is_unacked = self.state.is_unacked(seq);
-        if self.options.dead_letter.is_none() || !is_unacked {
+        if !self.options.dead_letter || !is_unacked {
             return false;
         }
         let mut text = printable(text);
@@ -429,7 +431,7 @@ impl Consumer {
         bus: &mut GatedBus<'_>,
         log: &MessageLog,
     ) {
-        if self.options.dead_letter.is_none() && self.state.dead_letters.is_none() {
+        if !self.options.dead_letter && self.state.dead_letters.is_none() {
             return;
         }
         if self.state.dead_letters_mut().inbox.is_none() {
@@ -488,13 +490,14 @@ impl Consumer {
             (dead.oversized.text.take(), "leaves the message in its stream for a redrive"),
         ] {
             let Some(text) = text else { continue };
+            let prefix = log.config.dead_letter_prefix();
+            let place = prefix.map(|prefix| format!(" under '{prefix}.>'")).unwrap_or_default();
             tracing::warn!(
-                "JetStream consumer '{} > {} > {}' cannot store a dead letter under '{}.>', and \
+                "JetStream consumer '{} > {} > {}' cannot store a dead letter{place}, and \
                  {consequence}: {text}",
                 log.account_name,
                 log.config.name,
                 self.name,
-                self.options.dead_letter.as_deref().unwrap_or_default(),
             );
         }
     }
@@ -523,8 +526,7 @@ impl Consumer {
         let block = if is_intact { message.headers() } else { b"" };
         let hops = headers::value(block, HOPS.as_bytes()).and_then(number).unwrap_or(0);
         let failure = self.state.dead_letters_mut().letters[&seq].failure.clone();
-        let prefix = if hops < HOPS_MAX { self.options.dead_letter.as_ref() } else { None };
-        let Some(prefix) = prefix else {
+        if !self.options.dead_letter || hops >= HOPS_MAX {
             // The option was removed, or the message has too many hops. The failure has the effect
             // that it would have had without the option.
             if failure.term.is_some() {
@@ -536,10 +538,13 @@ impl Consumer {
             }
             self.wake(core, log.slot);
             return Ok(());
-        };
-        let subject = [prefix.as_bytes(), b".", &stored.subject].concat();
+        }
+        let prefix = log.config.dead_letter_prefix();
+        let subject = [prefix.unwrap_or_default().as_bytes(), b".", &stored.subject].concat();
         let problem = if !is_intact {
             Some("it is corrupt")
+        } else if prefix.is_none() {
+            Some("its stream no longer has ringmesh.dead_letter_prefix")
         } else if !bus.has_interest(log.account, &subject, None) {
             Some("no stream of the account has its subject")
         } else {
@@ -570,6 +575,17 @@ impl Consumer {
 }
 
 impl Consumers {
+    /// Repeats all attempts at once, because the stream in this slot has a new prefix.
+    pub(crate) fn retry_dead_letters(&mut self, core: &mut Core, stream: u32) {
+        core.charge(self.len());
+        for consumer in self.iter_mut() {
+            if let Some(dead) = &mut consumer.state.dead_letters {
+                dead.retry_all();
+                consumer.wake(core, stream);
+            }
+        }
+    }
+
     /// Handles the reply to a copy. Clients of a nats-server can publish to the reply subject, so
     /// anything but a PubAck is ignored. Returns the message that now counts as acknowledged.
     pub(crate) fn on_dead_letter_reply(

@@ -13,6 +13,7 @@ use ringmesh_storage::Meta;
 use serde::Serialize;
 
 use super::config::{AckPolicy, PriorityPolicy};
+use super::disconnect::HolderHeader;
 use super::held::{Kind, Needs, SLOW_BACKOFF};
 use super::pull::Pin;
 use super::state::Change;
@@ -323,8 +324,8 @@ impl Consumer {
         let is_new = deliveries == 1 && !self.state.is_pending(seq);
         let left = self.state.cursor.num_pending.saturating_sub(u64::from(is_new && !is_evicted));
         let (reply, size) = self.encode_reply(core, &stored, deliveries, left);
-        let holder_len = self.holder_header_len(&stored, bus.max_payload());
-        let size = size + holder_len.unwrap_or(0) as u64;
+        let holder = self.holder_header(&stored, bus.max_payload());
+        let size = size + holder.as_ref().map_or(0, |holder| holder.len as u64);
         if let Some(pull_index) = pull_index
             && self.pulls.waiting[pull_index].bytes_left.is_some_and(|left| left < size)
         {
@@ -346,7 +347,7 @@ impl Consumer {
         };
         let found = LoadedMessage { stored: &stored, body: &core.body };
         let (header_len, body) =
-            encode_body(found, self.config.headers_only, pin.as_deref(), holder_len.is_some());
+            encode_body(found, self.config.headers_only, pin.as_deref(), holder);
         let message = Outgoing { to, reply: Some(&reply), header_len, body: &body };
         let kind = if is_new { Kind::Delivery } else { Kind::Redelivery };
         let sent = self.window.send(core.now, bus, message, kind, needs);
@@ -394,9 +395,9 @@ fn encode_body<'a>(
     found: LoadedMessage<'a>,
     headers_only: bool,
     pin: Option<&str>,
-    has_holder: bool,
+    holder: Option<HolderHeader>,
 ) -> (u32, Cow<'a, [u8]>) {
-    if !headers_only && pin.is_none() && !has_holder {
+    if !headers_only && pin.is_none() && holder.is_none() {
         return (found.stored.header_len, found.body.into());
     }
     let mut body = Vec::with_capacity(found.body.len() + 64);
@@ -408,8 +409,8 @@ fn encode_body<'a>(
         if let Some(pin) = pin {
             line(lines, "Nats-Pin-Id", pin);
         }
-        if has_holder {
-            line(lines, ringmesh_routing::outbound::HOLDER_HEADER, super::disconnect::HOLDER_VALUE);
+        if let Some(holder) = holder {
+            line(lines, ringmesh_routing::outbound::HOLDER_HEADER, &*holder.value);
         }
     });
     body.extend_from_slice(if headers_only { b"" } else { payload });
@@ -599,9 +600,10 @@ impl Consumer {
         stream_seq: u64,
     ) {
         let deliveries = self.state.delivery_count(stream_seq);
-        let change = match self.options.dead_letter {
-            Some(_) => Change::Failed { seq: stream_seq, at: core.date(), term: None },
-            None => Change::Exhausted { seq: stream_seq },
+        let change = if self.options.dead_letter {
+            Change::Failed { seq: stream_seq, at: core.date(), term: None }
+        } else {
+            Change::Exhausted { seq: stream_seq }
         };
         self.record(core, change);
         core.charge(4 * MESSAGE_VISITS);

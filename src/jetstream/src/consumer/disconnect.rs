@@ -2,35 +2,45 @@
 //!
 //! The leader does not know which connection holds a message, and loss of interest does not tell
 //! it: clients unsubscribe their inbox while the application still works on a batch. Deliveries
-//! therefore carry [`HOLDER_HEADER`]. The server of the recipient remembers them, and acknowledges
-//! those that are left with `-GONE` when the connection closes.
+//! therefore carry [`HOLDER_HEADER`]. The server of the connection that has asked for them
+//! remembers them, and acknowledges those that are left with `-GONE` when the connection closes.
 
+use std::borrow::Cow;
 use std::time::Duration;
 
-use ringmesh_routing::outbound::HOLDER_HEADER;
+use ringmesh_routing::outbound::{HELD_BY_PULL, HELD_BY_PUSH, HOLDER_HEADER};
 use ringmesh_storage::Meta;
 
 use super::Consumer;
 use super::state::Change;
 use crate::core::Core;
 
-/// The value of [`HOLDER_HEADER`].
-pub(super) const HOLDER_VALUE: &str = "1";
+/// The [`HOLDER_HEADER`] of one delivery.
+pub(super) struct HolderHeader {
+    pub(super) value: Cow<'static, str>,
+    /// The bytes that it adds to the delivery, which count towards `max_bytes`.
+    pub(super) len: usize,
+}
 
 impl Consumer {
-    /// The bytes that [`HOLDER_HEADER`] adds to a delivery, which count towards `max_bytes`.
+    /// The header that tells the recipient's server which connection holds a delivery.
     ///
     /// `None` without the option, and if the delivery would then exceed `max_payload`: a leaf node
     /// would close its connection at every attempt.
-    pub(super) fn holder_header_len(&self, stored: &Meta, max_payload: u32) -> Option<usize> {
-        const LINE: usize = HOLDER_HEADER.len() + ": \r\n".len() + HOLDER_VALUE.len();
+    pub(super) fn holder_header(&self, stored: &Meta, max_payload: u32) -> Option<HolderHeader> {
         self.options.redeliver_on_disconnect?;
+        let value: Cow<'_, str> = match &*self.config.deliver_group {
+            _ if self.push.is_none() => HELD_BY_PULL.into(),
+            "" => HELD_BY_PUSH.into(),
+            group => format!("{HELD_BY_PUSH} {group}").into(),
+        };
+        let line = HOLDER_HEADER.len() + ": \r\n".len() + value.len();
         if self.config.headers_only {
-            return Some(LINE);
+            return Some(HolderHeader { value, len: line });
         }
-        let added = if stored.header_len == 0 { LINE + "NATS/1.0\r\n\r\n".len() } else { LINE };
+        let len = if stored.header_len == 0 { line + "NATS/1.0\r\n\r\n".len() } else { line };
         let size = stored.body_len as usize - "\r\n".len();
-        (size + added <= max_payload as usize).then_some(added)
+        (size + len <= max_payload as usize).then_some(HolderHeader { value, len })
     }
 
     /// Handles `-GONE` for the `deliveries`-th delivery of a message: shortens its ack wait to the

@@ -7,7 +7,7 @@
 //! |---|---|
 //! | [`AckState`] | what is delivered and acknowledged, with deadlines; all that is persisted |
 //! | its [`Cursor`](cursor::Cursor) | the position in the stream, and the count of what remains |
-//! | its [`Keys`](keys::Keys), [`DeadLetters`](dead_letter::DeadLetters) | the state of one option each |
+//! | its [`keys`] and [dead letters](dead_letter) | the state of one option each |
 //! | [`Pulls`] | the waiting pull requests, and the pins of priority groups |
 //! | [`Push`] | the binding, heartbeats and flow control of a push consumer |
 //! | [`Pace`] | when the next delivery may leave |
@@ -188,14 +188,11 @@ impl Consumer {
     /// Applies a validated configuration, except for its filters.
     fn configure(&mut self, config: ConsumerConfig) {
         self.permit.resize(config.memory_size());
-        let options_before = std::mem::replace(&mut self.options, Options::of(&config));
+        self.options = Options::of(&config);
         let before = std::mem::replace(&mut *self.config, config);
         if before.rate_limit_bps != self.config.rate_limit_bps {
             // The remaining delay was computed for the old rate.
             self.pace = Pace::default();
-        }
-        if options_before.dead_letter != self.options.dead_letter {
-            self.state.dead_letters_mut().retry_all();
         }
         self.state.configure(&self.config, &self.options);
     }

@@ -6,15 +6,15 @@
 
 use std::time::Duration;
 
-use ringmesh_base::{duration, subject};
+use ringmesh_base::duration;
 
 use super::Consumer;
 use super::config::{AckPolicy, ConsumerConfig, DeliverPolicy, PriorityPolicy, ReplayPolicy};
 use crate::error::ApiError;
 use crate::stream::config::{StreamConfig, add_dynamic};
+use crate::stream::options::{DEAD_LETTER_PREFIX, PREFIX, QUOTED_CHARS_MAX};
 use crate::time::span;
 
-const PREFIX: &str = "ringmesh.";
 const DEAD_LETTER: &str = "dead_letter";
 const ORDER_BY: &str = "order_by";
 const REDELIVER_ON_DISCONNECT: &str = "redeliver_on_disconnect";
@@ -23,10 +23,6 @@ pub(super) const CONFIRMATION: &str = "_nats.ringmesh";
 
 /// The largest `N` of `prefix:N`.
 const KEY_TOKENS_MAX: u8 = 32;
-/// The longest prefix of dead letters, in bytes.
-const DEAD_LETTER_BYTES_MAX: usize = 255;
-/// The characters of an unknown option's name that its error repeats.
-const QUOTED_CHARS_MAX: usize = 64;
 
 /// The part of a subject that is a message's ordering key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,8 +36,8 @@ pub(crate) enum OrderBy {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Options {
     pub(crate) order_by: Option<OrderBy>,
-    /// The subject prefix of dead letters, without a final dot.
-    pub(crate) dead_letter: Option<Box<str>>,
+    /// Failed messages are copied to the prefix that the stream names.
+    pub(crate) dead_letter: bool,
     /// The grace period after a worker's disconnect; at most `ack_wait`.
     pub(crate) redeliver_on_disconnect: Option<Duration>,
 }
@@ -54,12 +50,19 @@ impl Options {
     }
 
     /// Validates the options of a configuration whose defaults have been applied.
-    pub(super) fn check(config: &ConsumerConfig, stream: &StreamConfig) -> Result<(), ApiError> {
-        let Some(prefix) = Self::parse(config)?.dead_letter else { return Ok(()) };
-        let copies = format!("{prefix}.>");
-        let is_captured = |filter: &String| subject::overlap(filter.as_bytes(), copies.as_bytes());
-        if stream.subjects.iter().any(is_captured) {
-            return Err(invalid(DEAD_LETTER, "must not overlap the subjects of its own stream"));
+    pub(super) fn check(config: &ConsumerConfig) -> Result<(), ApiError> {
+        Self::parse(config).map(drop)
+    }
+
+    /// Refuses a request for dead letters that would have nowhere to go. A consumer can outlive its
+    /// stream's prefix, so a backup need not pass this check.
+    pub(crate) fn check_stream(
+        config: &ConsumerConfig,
+        stream: &StreamConfig,
+    ) -> Result<(), ApiError> {
+        if Self::of(config).dead_letter && stream.dead_letter_prefix().is_none() {
+            let problem = format!("requires {DEAD_LETTER_PREFIX} in the metadata of its stream");
+            return Err(invalid(DEAD_LETTER, &problem));
         }
         Ok(())
     }
@@ -69,7 +72,7 @@ impl Options {
         for (key, value) in &config.metadata {
             let Some(name) = key.strip_prefix(PREFIX) else { continue };
             match name {
-                DEAD_LETTER => options.dead_letter = Some(parse_dead_letter(value)?),
+                DEAD_LETTER => options.dead_letter = parse_dead_letter(value)?,
                 ORDER_BY => options.order_by = Some(parse_order_by(value, config)?),
                 REDELIVER_ON_DISCONNECT => {
                     options.redeliver_on_disconnect = Some(parse_grace(value, config)?);
@@ -90,7 +93,7 @@ impl Options {
     /// The names of the active options, sorted and separated by commas.
     fn names(&self) -> String {
         let all = [
-            (DEAD_LETTER, self.dead_letter.is_some()),
+            (DEAD_LETTER, self.dead_letter),
             (ORDER_BY, self.order_by.is_some()),
             (REDELIVER_ON_DISCONNECT, self.redeliver_on_disconnect.is_some()),
         ];
@@ -146,17 +149,12 @@ fn parse_order_by(value: &str, config: &ConsumerConfig) -> Result<OrderBy, ApiEr
     Err(invalid(ORDER_BY, &format!("can not be used with {conflict}")))
 }
 
-fn parse_dead_letter(value: &str) -> Result<Box<str>, ApiError> {
-    if value.len() > DEAD_LETTER_BYTES_MAX {
-        Err(invalid(DEAD_LETTER, &format!("must not exceed {DEAD_LETTER_BYTES_MAX} bytes")))
-    } else if !subject::is_valid_literal(value.as_bytes()) || value.contains(char::is_control) {
-        Err(invalid(DEAD_LETTER, "must be a subject prefix without wildcards or a final dot"))
-    } else if value.starts_with(['$', '_']) {
-        // Buckets, inboxes and the server's own subjects begin with these.
-        Err(invalid(DEAD_LETTER, "must not begin with '$' or '_'"))
-    } else {
-        Ok(value.into())
-    }
+fn parse_dead_letter(value: &str) -> Result<bool, ApiError> {
+    value.parse().map_err(|_| {
+        let problem =
+            format!("must be true or false; the stream's {DEAD_LETTER_PREFIX} is the prefix");
+        invalid(DEAD_LETTER, &problem)
+    })
 }
 
 fn parse_grace(value: &str, config: &ConsumerConfig) -> Result<Duration, ApiError> {
@@ -191,7 +189,10 @@ mod tests {
         let parsed = |name, value| check(name, value, &json!({})).unwrap();
         assert_eq!(parsed(ORDER_BY, "subject").order_by, Some(OrderBy::Subject));
         assert_eq!(parsed(ORDER_BY, "prefix:32").order_by, Some(OrderBy::Prefix(32)));
-        assert_eq!(parsed(DEAD_LETTER, "dead.s").dead_letter.as_deref(), Some("dead.s"));
+        assert_eq!(
+            ["true", "false"].map(|value| parsed(DEAD_LETTER, value).dead_letter),
+            [true, false]
+        );
         assert_eq!(
             parsed(REDELIVER_ON_DISCONNECT, "0s").redeliver_on_disconnect,
             Some(Duration::ZERO)
@@ -206,17 +207,16 @@ mod tests {
             assert_eq!(error.err_code, 10012, "{name} {value} {fields}");
             assert!(error.description.contains(name), "{}", error.description);
         };
-        let long = "x".repeat(DEAD_LETTER_BYTES_MAX + 1);
         let values: [(&str, &[&str]); 4] = [
             ("orderby", &["subject"]),
             (ORDER_BY, &["", "Subject", "prefix:", "prefix:0", "prefix:33", "prefix:+1"]),
-            (DEAD_LETTER, &["", "dead.", "dead.*", "a b", "a\0", "$KV.b", "_x", "s", "s.d", &long]),
+            (DEAD_LETTER, &["", "dead", "1"]),
             (REDELIVER_ON_DISCONNECT, &["", "soon", "5", "-1s", "31s"]),
         ];
         for (name, values) in values {
             values.iter().for_each(|value| refused(name, value, &json!({})));
         }
-        refused(DEAD_LETTER, "dead", &json!({"ack_policy": "all"}));
+        refused(DEAD_LETTER, "true", &json!({"ack_policy": "all"}));
         for fields in [
             json!({"ack_policy": "none"}),
             json!({"priority_policy": "overflow", "priority_groups": ["a"]}),

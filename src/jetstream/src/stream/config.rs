@@ -193,6 +193,7 @@ impl StreamConfig {
         self.check_sources(pedantic, find)?;
         self.check_subjects()?;
         self.check_transforms(pedantic)?;
+        self.check_options()?;
         self.placement = self.placement.filter(|placement| *placement != Placement::default());
         let level = self.level();
         require_level(&mut self.metadata, level);

@@ -35,6 +35,7 @@ mod last_id;
 pub(super) mod log;
 pub(super) mod matching;
 pub(super) mod messages;
+pub(super) mod options;
 pub(super) mod prefetch;
 pub(super) mod publish;
 mod released;
@@ -264,6 +265,7 @@ impl Stream {
         let has_new_subject_limit = before.max_msgs_per_subject != config.max_msgs_per_subject;
         let has_new_retention = before.retention != config.retention;
         let has_new_replica_count = before.num_replicas != config.num_replicas;
+        let has_new_prefix = before.dead_letter_prefix() != config.dead_letter_prefix();
         // While TTLs are disabled, only mirrors and sources can store messages that have one.
         let has_new_ttls = config.allow_msg_ttl
             && !before.allow_msg_ttl
@@ -285,6 +287,9 @@ impl Stream {
             }
             if has_new_ttls {
                 self.runner().apply_ttls(core);
+            }
+            if has_new_prefix {
+                self.consumers.retry_dead_letters(core, self.log.slot);
             }
             self.reaper().expire(core);
             self.arm(core);

@@ -9,9 +9,13 @@ use super::{SECOND, Server};
 const STORED: &str = r#"{"stream":"DEAD","seq":1}"#;
 const REJECTED: &str = r#"{"error":{"code":503,"description":"full"},"stream":"DEAD","seq":0}"#;
 
-/// Copies go to `in.dead.>`, which has interest on the test bus.
+/// A work queue. With the prefix `in.dead`, its copies have interest on the test bus.
+fn queue(prefix: &str) -> Value {
+    json!({"retention": "workqueue", "metadata": {"ringmesh.dead_letter_prefix": prefix}})
+}
+
 fn config() -> Value {
-    json!({"metadata": {"ringmesh.dead_letter": "in.dead"}, "max_deliver": 1, "ack_wait": 9 * SECOND})
+    json!({"metadata": {"ringmesh.dead_letter": "true"}, "max_deliver": 1, "ack_wait": 9 * SECOND})
 }
 
 fn hops_header(hops: u64) -> String {
@@ -20,7 +24,7 @@ fn hops_header(hops: u64) -> String {
 
 /// A work queue whose consumer has delivered its only message.
 fn delivered(config: &Value) -> Server {
-    let mut server = Server::new(&json!({"retention": "workqueue"}));
+    let mut server = Server::new(&queue("in.dead"));
     server.consumer("C", config);
     server.publish(["s.a"]);
     assert_eq!(server.pull_seqs(), [1]);
@@ -79,6 +83,10 @@ fn every_kind_of_failure_is_copied_without_a_pull_request() {
 #[test]
 fn a_copy_waits_for_the_commit_of_its_failure() {
     let mut server = Server::replicated();
+    let mut stream = queue("in.dead");
+    stream["num_replicas"] = json!(3);
+    stream["retention"] = json!("limits");
+    server.configure("UPDATE", &stream);
     server.consumer("C", &config());
     server.publish(["s.a"]);
     assert_eq!(server.pull_seqs(), [1]);
@@ -143,19 +151,28 @@ fn a_late_ack_or_a_removal_ends_the_attempts() {
 }
 
 #[test]
-fn a_missing_target_stalls_the_consumer_until_the_option_is_updated() {
-    let mut config = config();
-    config["max_ack_pending"] = json!(1);
-    config["metadata"]["ringmesh.dead_letter"] = json!("absent");
-    let mut server = delivered(&config);
-    server.publish(["s.b"]);
-    server.ack("C", 1, "+TERM");
-    assert_eq!((server.pull_seqs(), server.dead_letter_counts()), (vec![], (0, 1)));
-    config["metadata"]["ringmesh.dead_letter"] = json!("in.dead");
-    server.consumer("C", &config);
-    let copy = server.copy();
-    server.reply(&copy, STORED);
-    assert_eq!(server.pull_seqs(), [2]);
+fn a_missing_target_or_prefix_stalls_the_consumer_until_the_stream_is_updated() {
+    for stream in [queue("absent"), json!({"retention": "workqueue"})] {
+        let mut config = config();
+        config["max_ack_pending"] = json!(1);
+        let mut server = delivered(&config);
+        server.configure("UPDATE", &stream);
+        server.publish(["s.b"]);
+        server.ack("C", 1, "+TERM");
+        assert_eq!((server.pull_seqs(), server.dead_letter_counts()), (vec![], (0, 1)));
+        server.configure("UPDATE", &queue("in.dead"));
+        let copy = server.copy();
+        server.reply(&copy, STORED);
+        assert_eq!(server.pull_seqs(), [2]);
+    }
+}
+
+#[test]
+fn a_consumer_gets_dead_letters_only_where_its_stream_names_a_prefix() {
+    let mut server = Server::new(&json!({}));
+    let number = server.request("CONSUMER.CREATE.S.C", &Server::consumer_request("C", &config()));
+    server.run_until_idle();
+    assert_eq!(server.response(number).unwrap()["error"]["err_code"], 10012);
 }
 
 #[test]
@@ -168,7 +185,7 @@ fn without_the_option_or_after_eight_hops_a_failure_has_its_usual_effect() {
         assert_eq!((server.copies(), &*server.seqs()), (vec![], left));
         assert_eq!(server.info()["num_ack_pending"], 0);
 
-        let mut server = Server::new(&json!({"retention": "workqueue"}));
+        let mut server = Server::new(&queue("in.dead"));
         server.consumer("C", &config());
         server.store_copy(8);
         server.store_copy(7);
@@ -221,7 +238,7 @@ fn a_term_copies_a_message_that_was_exhausted_before_the_option_was_set() {
 fn a_publisher_cannot_exempt_its_message() {
     let repeated = "NATS/1.0\r\nRingmesh-Dead-Hops: 8\nA: 1\r\nRingmesh-Dead-Hops:9\r\n\r\n";
     for headers in [&hops_header(8), &hops_header(u64::MAX), repeated] {
-        let mut server = Server::new(&json!({"retention": "workqueue"}));
+        let mut server = Server::new(&queue("in.dead"));
         server.consumer("C", &config());
         server.process.send_with(b"s.a", headers, "x");
         assert_eq!(server.pull_seqs(), [1]);
@@ -237,7 +254,7 @@ fn blocked_by(payload: &str) -> Server {
     config["max_deliver"] = json!(5);
     config["max_ack_pending"] = json!(1);
     config["metadata"]["ringmesh.order_by"] = json!("subject");
-    let mut server = Server::new(&json!({"retention": "workqueue"}));
+    let mut server = Server::new(&queue("in.dead"));
     server.consumer("C", &config);
     server.process.send("s.a", payload);
     server.publish(["s.a"]);

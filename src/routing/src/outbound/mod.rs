@@ -27,4 +27,4 @@ pub use queue::{Queue, SHARE_BYTES_MIN};
 pub use registered::{Eviction, RegisteredBlocks, RegisteredCounters};
 pub use shedding::Shedding;
 pub(crate) use shedding::{Cargo, Traffic};
-pub use unacked::{ACK_GONE, HOLDER_HEADER, Unacked};
+pub use unacked::{ACK_GONE, HELD_BY_PULL, HELD_BY_PUSH, HOLDER_HEADER, Unacked};

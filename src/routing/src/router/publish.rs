@@ -249,11 +249,8 @@ impl Publication<'_> {
                 Some(guard) => guard.note_request(reply, router.now),
                 None => {}
             }
-            if is_rewritten
-                && message.header_len.is_some()
-                && Unacked::applies_to(message.headers(), reply)
-            {
-                link.unacked.get_or_insert_default().insert(reply);
+            if is_rewritten && message.header_len.is_some() {
+                Unacked::on_delivery(link, subscription, message, reply);
             }
         }
         let (header_len, from) = headers_for(link, message);

@@ -272,7 +272,11 @@ impl LoginDriver<'_> {
         let Some(client) = self.conns.sessions.get_mut(slot) else { return };
         client.open(identity);
         let account = self.cx.options.accounts.get(client.account);
+        let was_limited = client.rate_limiter.is_some();
         client.apply_account_limits(account.session_limits, self.cx.now);
+        if !was_limited && client.rate_limiter.is_some() {
+            client.inherit_rate_debt(&mut self.cx.shared.rate_debts(), self.cx.now);
+        }
         self.conns.schedule_expiry(self.conns.links.token(slot));
     }
 

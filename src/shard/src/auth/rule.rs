@@ -13,6 +13,8 @@ pub(crate) enum Rule {
     MqttState,
     /// A request reaches subjects of the exporter that are not imported.
     BeyondImport,
+    /// A leaf node has sent or confirmed a dead letter, and is not trusted with that.
+    DeadLetter,
     /// Strict: no allow entry covers the whole filter of a subscription.
     WideSubscription,
     /// Strict: a reply subject would let the sender write where it may not publish.
@@ -45,6 +47,10 @@ impl Rule {
             Self::BeyondImport => {
                 "its wildcard, schedule or roll-up reaches subjects that are not imported: export \
                  and import them too"
+            }
+            Self::DeadLetter => {
+                "dead letters cross only to and from unrestricted Ringmesh leaf nodes: add \
+                 $JS.DEAD.> to the publish allow list of any other that you trust to store them"
             }
             Self::WideSubscription => {
                 "strict_permissions needs an allow entry that covers the whole filter: end the \

@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use ringmesh_auth::HashJob;
 use ringmesh_base::close::CloseReason;
@@ -41,6 +41,8 @@ pub struct Shared {
     pub(crate) lent_descriptors: LentDescriptors,
     /// The leaf node connections.
     pub(crate) leafs: Mutex<ringmesh_conn::leaf::Registry>,
+    /// The debts of closed connections with a rate limit.
+    rate_debts: Mutex<ringmesh_conn::RateDebts>,
     /// The MQTT sessions.
     pub(crate) mqtt: Mutex<crate::protocols::mqtt::Registry>,
     /// The JetStream domains of the other cluster members.
@@ -48,6 +50,10 @@ pub struct Shared {
 }
 
 impl Shared {
+    pub(crate) fn rate_debts(&self) -> MutexGuard<'_, ringmesh_conn::RateDebts> {
+        self.rate_debts.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// The counter of the open connections of a kind that is counted.
     pub(crate) const fn open_connections(&self, kind: ConnectionKind) -> &AtomicUsize {
         if kind.is_leaf() { &self.leaf_nodes } else { &self.clients }

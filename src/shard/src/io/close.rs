@@ -107,6 +107,9 @@ impl Closer<'_> {
         if client.kind.profile().is_counted {
             self.cx.shared.open_connections(client.kind).fetch_sub(1, Ordering::Relaxed);
         }
+        if client.rate_limiter.is_some() {
+            client.leave_rate_debt(&mut self.cx.shared.rate_debts(), self.cx.now);
+        }
         let ids = self.take_subscriptions(slot, &client);
         self.tear_down(slot, ids, EndedSession::Client(client));
     }

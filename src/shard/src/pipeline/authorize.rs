@@ -106,10 +106,10 @@ impl Authorizer<'_> {
             Namespace::Ack if is_server => {
                 self.is_delivered_as_denied(sender, reply).then_some(Rule::DeniedDelivery)
             }
-            Namespace::FlowControl | Namespace::Snapshot | Namespace::DeadLetterAck
-                if is_server =>
-            {
-                None
+            Namespace::FlowControl | Namespace::Snapshot if is_server => None,
+            // Any stream that it publishes to would confirm the dead letter on its behalf.
+            Namespace::DeadLetterAck if is_server => {
+                (!self.may_confirm_dead_letters(sender)).then_some(Rule::DeadLetter)
             }
             Namespace::MqttResponse | Namespace::MqttInbox if is_server => {
                 // A leaf node requests an acknowledgement of each QoS message that it may store.
@@ -200,7 +200,8 @@ impl Authorizer<'_> {
     fn check_reserved<'a>(&self, sender: Sender, subject: &'a [u8]) -> Result<(), Denial<'a>> {
         let Sender { slot, account, policy } = sender;
         let violation = Violation::Publish(subject);
-        let is_mqtt = Namespace::of(account, subject).is_mqtt();
+        let addressed = Namespace::of(account, subject);
+        let is_mqtt = addressed.is_mqtt();
         if !policy.principal.may_address(account, subject) {
             return Err(if is_mqtt {
                 Denial::Rule(violation, Rule::MqttState)
@@ -227,9 +228,30 @@ impl Authorizer<'_> {
             Err(Denial::Reserved(violation))
         } else if is_closed_storage {
             Err(Denial::Rule(violation, Rule::MqttStorage))
+        } else if addressed == Namespace::DeadLetterAck && !self.may_confirm_dead_letters(sender) {
+            Err(Denial::Rule(violation, Rule::DeadLetter))
         } else {
             Ok(())
         }
+    }
+
+    /// Whether we believe another server that it has stored a dead letter, whose original is then
+    /// removed.
+    ///
+    /// Any client of a nats-server can send such a confirmation, whereas Ringmesh passes on only
+    /// those of its streams. A leaf node can falsely claim to be Ringmesh, so that claim counts
+    /// only if no permission keeps it from acknowledging the original itself.
+    fn may_confirm_dead_letters(&self, sender: Sender) -> bool {
+        if sender.policy.trust != Trust::Leaf {
+            return true;
+        }
+        let Some(session) = self.conns.sessions.get(sender.slot) else { return false };
+        let is_ringmesh = session.state.leaf().is_some_and(|leaf| leaf.connect.ringmesh_fences);
+        session.permissions.as_deref().map_or(is_ringmesh, |permissions| {
+            let lists = &permissions.rules().publish;
+            (is_ringmesh && lists.allow.is_empty() && lists.deny.is_empty())
+                || lists.allow.iter().any(|entry| entry.starts_with("$JS.DEAD."))
+        })
     }
 
     /// MQTT session state can carry any topic, so under strict enforcement a restricted leaf node

@@ -185,6 +185,7 @@ impl Pipeline<'_> {
         if let Err(denial) = verdict {
             return self.reject(sender, message, denial);
         }
+        self.conns.note_pull(slot, message.subject, message);
         self.import_and_deliver(stages, message);
         Ingested::Published { mapped }
     }

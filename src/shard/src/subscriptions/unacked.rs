@@ -1,11 +1,12 @@
 //! Tells consumers about the deliveries that a disconnected client has left unacknowledged.
 //!
-//! The router remembers each marked delivery in the recipient's link. When the client has closed
-//! and its subscriptions are removed, so that no redelivery can go to it, the shard publishes
-//! `-GONE` to the remaining ack subjects. That message takes the way of the client's own
+//! The router remembers each marked delivery in the link that has asked for it. When the client
+//! has closed and its subscriptions are removed, so that no redelivery can go to it, the shard
+//! publishes `-GONE` to the remaining ack subjects. That message takes the way of the client's own
 //! acknowledgements, to any shard, server or account.
 
 use ringmesh_auth::permissions::Publishing;
+use ringmesh_auth::permissions::namespace::Namespace;
 use ringmesh_base::ids::{AccountId, ConnSlot};
 use ringmesh_base::subject::Subject;
 use ringmesh_base::work;
@@ -59,6 +60,26 @@ impl Pipeline<'_> {
 }
 
 impl Connections {
+    /// Notes the reply subject of a client's pull request, so that it holds the deliveries.
+    /// `subject` is the one that the request has after mappings and imports.
+    #[inline]
+    pub(crate) fn note_pull(&mut self, slot: ConnSlot, subject: &[u8], message: &Message<'_>) {
+        let Some(reply) = message.reply else { return };
+        let addressed = Namespace::of(message.account, subject);
+        let is_pull = if let Namespace::JetStreamApi(call) = addressed {
+            call.starts_with(b"CONSUMER.MSG.NEXT.")
+        } else {
+            addressed == Namespace::Ack
+                && message.body[message.headers().len()..].starts_with(b"+NXT")
+        };
+        if is_pull
+            && matches!(message.origin, Origin::Client { .. })
+            && let Some(link) = self.links.at_mut(slot)
+        {
+            link.unacked.get_or_insert_default().on_pull(reply);
+        }
+    }
+
     /// Forgets a delivery once its recipient has sent anything but `+WPI` to its ack subject.
     pub(crate) fn note_ack(&mut self, slot: ConnSlot, message: &Message<'_>) {
         if let Some(unacked) = self.links.at_mut(slot).and_then(|link| link.unacked.as_mut())

@@ -108,7 +108,7 @@ impl Workers {
             "max_deliver": MAX_DELIVER,
             "metadata": {
                 "ringmesh.order_by": "subject",
-                "ringmesh.dead_letter": world.streams[dead].name,
+                "ringmesh.dead_letter": "true",
                 "ringmesh.redeliver_on_disconnect": format!("{}ms", GRACE.as_millis()),
             },
         });

@@ -127,10 +127,13 @@ fn a_memory_stream_that_restarts_empty_keeps_its_durable_consumers() {
 fn a_failover_keeps_the_order_of_keys_and_stores_each_dead_letter_once() {
     const KEYS: u64 = 40;
     let mut cluster = Cluster::start(3, "");
-    let queue = json!({ "num_replicas": 3, "subjects": ["s.>"], "retention": "workqueue" });
+    let queue = json!({
+        "num_replicas": 3, "subjects": ["s.>"], "retention": "workqueue",
+        "metadata": { "ringmesh.dead_letter_prefix": "dead" },
+    });
     cluster.create("S", queue);
     cluster.create("DEAD", json!({ "num_replicas": 3, "subjects": ["dead.>"] }));
-    let metadata = json!({ "ringmesh.order_by": "subject", "ringmesh.dead_letter": "dead" });
+    let metadata = json!({ "ringmesh.order_by": "subject", "ringmesh.dead_letter": "true" });
     cluster.put_durable("S", "C", json!({ "ack_wait": HOUR, "metadata": metadata }));
     for seq in 1..=3 * KEYS {
         cluster.store(&format!("s.{}", seq % KEYS), seq, &seq.to_string());

@@ -9,7 +9,7 @@
 //!               Delivered           deadline, or NAK
 //! undelivered ─────────────▶ waiting ───────────────▶ queued ── max_deliver ─▶ exhausted
 //!                               ▲                       │            │
-//!                               └────── Delivered ──────┘            └─ with dead letters ─▶ failed
+//!                               └────── Delivered ──────┘            └─ dead letter ─▶ failed
 //! ```
 //!
 //! Waiting, queued and failed messages are *pending*, and count towards `max_ack_pending`. An
@@ -85,7 +85,7 @@ impl Rules {
             ack_waits,
             max_deliver: u32::try_from(config.max_deliver).unwrap_or(u32::MAX),
             max_ack_pending: usize::try_from(config.max_ack_pending).ok().filter(|max| *max > 0),
-            has_dead_letters: options.dead_letter.is_some(),
+            has_dead_letters: options.dead_letter,
         }
     }
 }

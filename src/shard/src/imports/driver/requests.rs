@@ -213,6 +213,9 @@ impl Pipeline<'_> {
                 let exporter = crossing.exporter();
                 let mapped = self.cx.map_in(exporter, crossing.subject());
                 let wanted = mapped.unwrap_or_else(|| crossing.subject().into());
+                if let Some(slot) = slot {
+                    self.conns.note_pull(slot, &wanted, message);
+                }
                 all.add(&self.publish_request(&request, &hop, service, &crossing, &wanted));
                 let traced = if service.allow_trace { hop.traced } else { None };
                 chain.follow(Hop { account: exporter, subject: wanted, traced });
