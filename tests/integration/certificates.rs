@@ -43,7 +43,35 @@ fn names_match_as_in_nats_server() {
     compare(cases.map(|(host, names)| Certificate { host, names, ..Certificate::PLAIN }));
 }
 
+#[test]
+fn keys_and_digests_are_accepted_as_in_nats_server() {
+    let mut keys = vec![P256, P384, P521, ED25519, RSA];
+    if is_full() {
+        keys.extend(["RSA -pkeyopt rsa_keygen_bits:3072", "RSA -pkeyopt rsa_keygen_bits:4096"]);
+    }
+    let mut signers = vec![(ED25519, "")];
+    for digest in ["-sha1", "-sha224", "-sha256", "-sha384", "-sha512"] {
+        signers.extend([P256, P384, P521, RSA].map(|ca_key| (ca_key, digest)));
+    }
+    signers.extend([
+        (RSA, "-sha256 -sigopt rsa_padding_mode:pss -sigopt rsa_pss_saltlen:digest"),
+        (RSA, "-sha512 -sigopt rsa_padding_mode:pss -sigopt rsa_pss_saltlen:digest"),
+    ]);
+    // A key and the signature of its CA are verified independently, so the keys take turns.
+    let cases = signers.into_iter().zip(keys.into_iter().cycle());
+    compare(cases.map(|((ca_key, digest), key)| Certificate {
+        key,
+        ca_key,
+        digest,
+        ..Certificate::PLAIN
+    }));
+}
+
 const P256: &str = "EC -pkeyopt ec_paramgen_curve:P-256";
+const P384: &str = "EC -pkeyopt ec_paramgen_curve:P-384";
+const P521: &str = "EC -pkeyopt ec_paramgen_curve:P-521";
+const ED25519: &str = "ED25519";
+const RSA: &str = "RSA -pkeyopt rsa_keygen_bits:2048";
 
 /// A certificate, and the host for which it is verified.
 #[derive(Clone, Copy, Debug)]

@@ -207,7 +207,7 @@ pub(crate) mod tests {
     ) -> (Stream, JoinHandle<T>) {
         let CertifiedKey { cert, signing_key } =
             generate_simple_self_signed(["localhost".into()]).unwrap();
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let mut roots = RootCertStore::empty();
         roots.add(cert.der().clone()).unwrap();
         let client = ClientConfig::builder_with_provider(Arc::clone(&provider))

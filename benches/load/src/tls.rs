@@ -29,7 +29,7 @@ impl Tls {
     /// [`Fault::Usage`] if a file is unreadable or invalid.
     pub(crate) fn new(args: &TlsArgs) -> Result<Self, Fault> {
         let TlsArgs { tls_ca, tls_cert, tls_key, tls_first } = args;
-        let provider = rustls::crypto::ring::default_provider();
+        let provider = rustls::crypto::aws_lc_rs::default_provider();
         let builder = ClientConfig::builder_with_provider(provider.into())
             .with_safe_default_protocol_versions()
             .expect("the provider speaks the versions that are the default")

@@ -19,9 +19,9 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use ring::aead::{self, Aad, LessSafeKey, Nonce, Tag, UnboundKey};
-use ring::hkdf;
-use ring::rand::{SecureRandom, SystemRandom};
+use aws_lc_rs::aead::{self, Aad, LessSafeKey, Nonce, UnboundKey};
+use aws_lc_rs::hkdf;
+use aws_lc_rs::rand::{SecureRandom, SystemRandom};
 use ringmesh_base::encryption::{Algorithm, Encryption};
 
 use crate::error::{Error, Result};
@@ -337,9 +337,9 @@ fn checksum(place: Place, frame: &[u8]) -> u32 {
 fn decrypt(key: &LessSafeKey, place: Place, frame: &mut [u8]) -> bool {
     let aad = Aad::from(associated_data(place, frame));
     let (head, trailer) = frame.split_at_mut(frame.len() - TRAILER);
-    let tag = Tag::from(array_at::<TAG>(trailer, 0));
     let number = u64_at(trailer, TAG + SALT);
-    key.open_in_place_separate_tag(nonce(number), aad, tag, &mut head[FRAME_HEADER..], 0..).is_ok()
+    key.open_in_place_separate_tag(nonce(number), aad, &trailer[..TAG], &mut head[FRAME_HEADER..])
+        .is_ok()
 }
 
 /// Derives a key with HKDF-SHA256.

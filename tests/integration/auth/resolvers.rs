@@ -133,7 +133,7 @@ fn the_url_resolver_verifies_its_server_with_resolver_tls(kind: Kind) {
     authority.tls(home.path(), "web", &["127.0.0.1"]);
     let chain = vec![CertificateDer::from_pem_file(home.path().join("web-cert.pem")).unwrap()];
     let private = PrivateKeyDer::from_pem_file(home.path().join("web-key.pem")).unwrap();
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let tls = rustls::ServerConfig::builder_with_provider(provider);
     let tls = tls.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
     let tls = Arc::new(tls.with_single_cert(chain, private).unwrap());

@@ -213,7 +213,7 @@ fn tls_options_restrict_the_handshake(kind: Kind) {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(ca.path("ca.pem")).unwrap()).unwrap();
     let builder =
-        ClientConfig::builder_with_provider(rustls::crypto::ring::default_provider().into());
+        ClientConfig::builder_with_provider(rustls::crypto::aws_lc_rs::default_provider().into());
     let builder = builder.with_protocol_versions(&[&rustls::version::TLS12]).unwrap();
     let client = Arc::new(builder.with_root_certificates(roots).with_no_client_auth());
     let negotiate = |options: &str| {

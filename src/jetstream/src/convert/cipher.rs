@@ -11,9 +11,9 @@ use aes::Aes256;
 use aes::cipher::consts::U16;
 use aes::cipher::{KeyIvInit, StreamCipher, StreamCipherSeek};
 use aes_gcm::aead::{Aead, KeyInit};
+use aws_lc_rs::hmac;
 use chacha20::XChaCha20;
 use chacha20poly1305::XChaCha20Poly1305;
-use ring::hmac;
 use ringmesh_storage::Encryption;
 
 use super::layout::is_absence;

@@ -470,11 +470,7 @@ impl fmt::Display for TlsError {
         match self {
             Self::BadServerName { name } => write!(f, "tls: {name:?} is not a valid server name"),
             Self::NotTls => f.write_str("tls: first record does not look like a TLS handshake"),
-            Self::NoCertificate => f.write_str(
-                // A client withholds a certificate whose signature scheme was not offered.
-                "tls: client didn't provide a certificate, or has an unsupported key such as P-521: \
-                 issue it one with a P-256, P-384, RSA or Ed25519 key",
-            ),
+            Self::NoCertificate => f.write_str("tls: client didn't provide a certificate"),
             Self::BadCertificate(error) => write!(f, "tls: bad certificate of the peer: {error}"),
             Self::NotPinned => f.write_str("tls: certificate not pinned"),
             // Go reports an unknown CA in these words too.

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use rustls::crypto::{CryptoProvider, SupportedKxGroup, ring};
+use rustls::crypto::{CryptoProvider, SupportedKxGroup, aws_lc_rs};
 
 /// Whether a named algorithm is supported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,8 +52,7 @@ const INSECURE_SUITES: &[&str] = &[
     "TLS_ECDHE_RSA_WITH_AES_128_CBC_SHA256",
 ];
 
-const UNSUPPORTED_CURVES: &[&str] =
-    &["X25519MLKEM768", "SecP256r1MLKEM768", "SecP384r1MLKEM1024", "CurveP521"];
+const UNSUPPORTED_CURVES: &[&str] = &["SecP384r1MLKEM1024", "CurveP521"];
 
 /// Classifies an entry of `cipher_suites`.
 #[must_use]
@@ -78,9 +77,11 @@ pub fn curve(name: &str) -> AlgorithmSupport {
 
 fn group(name: &str) -> Option<&'static dyn SupportedKxGroup> {
     match name {
-        "X25519" => Some(ring::kx_group::X25519),
-        "CurveP256" => Some(ring::kx_group::SECP256R1),
-        "CurveP384" => Some(ring::kx_group::SECP384R1),
+        "X25519MLKEM768" => Some(aws_lc_rs::kx_group::X25519MLKEM768),
+        "SecP256r1MLKEM768" => Some(aws_lc_rs::kx_group::SECP256R1MLKEM768),
+        "X25519" => Some(aws_lc_rs::kx_group::X25519),
+        "CurveP256" => Some(aws_lc_rs::kx_group::SECP256R1),
+        "CurveP384" => Some(aws_lc_rs::kx_group::SECP384R1),
         _ => None,
     }
 }
@@ -93,7 +94,7 @@ pub(super) fn iana_name(name: &str) -> &'static str {
 
 /// A crypto provider restricted to these TLS 1.2 suites and curves. An empty list allows all.
 pub(super) fn provider(suites: &[String], curves: &[String]) -> Arc<CryptoProvider> {
-    let mut provider = ring::default_provider();
+    let mut provider = aws_lc_rs::default_provider();
     if !suites.is_empty() {
         provider.cipher_suites.retain(|suite| {
             let name = iana_name(suite.suite().as_str().unwrap_or_default());

@@ -180,25 +180,6 @@ fn a_leaf_may_be_marked_as_a_ca_or_for_any_usage() {
 }
 
 #[test]
-fn a_p521_key_is_named_in_the_error() {
-    /// The last arc of P-384's OID 1.3.132.0.34 is one less than that of P-521's.
-    const P384: &[u8] = &[0x06, 0x05, 0x2b, 0x81, 0x04, 0x00, 0x22];
-    let dir = tempfile::tempdir().unwrap();
-    let params = CertificateParams::default();
-    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P384_SHA384).unwrap();
-    let mut der = params.self_signed(&key).unwrap().der().to_vec();
-    let at = der.windows(P384.len()).position(|window| window == P384).unwrap();
-    der[at + P384.len() - 1] += 1;
-    let large = Party { params, key, der: der.into() };
-    let error = TlsAcceptor::new(&large.options(&dir, &large)).err().unwrap();
-    assert!(error.to_string().contains("P-521 keys are not supported"), "{error}");
-
-    let options = Party::new("a.test", Some(&large), |_| ()).options(&dir, &large);
-    let error = Pair::new(&options, &options, "a.test").exchange_all(usize::MAX).unwrap_err();
-    assert!(error.to_string().starts_with("tls: P-521 keys are not supported"), "{error}");
-}
-
-#[test]
 fn a_short_rsa_key_is_named_in_the_error() {
     struct RsaKey(Vec<u8>);
 

@@ -136,7 +136,7 @@ fn a_peer_without_a_certificate_is_refused() {
     let acceptor = TlsAcceptor::new(&ca.options(&["a.test"])).unwrap();
     let mut roots = rustls::RootCertStore::empty();
     roots.add(ca.issuer.der().clone()).unwrap();
-    let provider = rustls::crypto::ring::default_provider();
+    let provider = rustls::crypto::aws_lc_rs::default_provider();
     let config = rustls::ClientConfig::builder_with_provider(provider.into())
         .with_safe_default_protocol_versions()
         .unwrap()

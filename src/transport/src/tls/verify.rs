@@ -32,9 +32,7 @@ const PIN_LEN: usize = 64;
 const INTERMEDIATES_MAX: usize = 8;
 /// The shortest RSA modulus that the crypto provider accepts.
 const RSA_BYTES_MIN: usize = 2048 / 8;
-/// The errors for keys that Go accepts and the crypto provider does not.
-const P521_UNSUPPORTED: &str =
-    "P-521 keys are not supported: issue the certificate with a P-256, P-384, RSA or Ed25519 key";
+/// The error for the only keys that Go accepts and the crypto provider does not.
 const SHORT_RSA_UNSUPPORTED: &str =
     "RSA keys below 2048 bits are not supported: issue the certificate with a longer key";
 
@@ -182,14 +180,8 @@ fn map_unknown_issuer(error: Error) -> Error {
 
 /// Fails, with the remedy, if the crypto provider cannot use a certificate's key.
 pub(super) fn check_key(certificate: &[u8]) -> Result<(), Error> {
-    /// The OID 1.3.132.0.35.
-    const P521: &[u8] = &[0x2b, 0x81, 0x04, 0x00, 0x23];
     let Ok((_, parsed)) = X509Certificate::from_der(certificate) else { return Ok(()) };
-    let key = parsed.public_key();
-    if key.algorithm.parameters.as_ref().is_some_and(|curve| curve.data == P521) {
-        return Err(Error::General(P521_UNSUPPORTED.to_owned()));
-    }
-    if let Ok(PublicKey::RSA(rsa)) = key.parsed()
+    if let Ok(PublicKey::RSA(rsa)) = parsed.public_key().parsed()
         && rsa.modulus.iter().skip_while(|byte| **byte == 0).count() < RSA_BYTES_MIN
     {
         return Err(Error::General(SHORT_RSA_UNSUPPORTED.to_owned()));
