@@ -17,8 +17,8 @@
 //!
 //! Acknowledgements never slow a sender. They travel behind the peer's own data, so they are held
 //! up whenever this side stops reading, and waiting for them could stall both directions. At the
-//! link's limit, a connected session [forgets](crate::outbound::Link::trim_retained) its oldest output instead. It then
-//! cannot be resumed until the peer has caught up.
+//! link's limit, a connected session [forgets](crate::outbound::Link::trim_retained) its oldest
+//! output instead. It then cannot be resumed until the peer has caught up.
 //!
 //! Invariant: each side reads exactly a prefix of what the other has written, whatever happens to
 //! the connections.
@@ -371,7 +371,7 @@ impl Resumable {
     }
 
     /// The time for which the shard must set a timer, unless it has been asked for an earlier one.
-    /// Ask after every event but input and output.
+    /// Call it after anything that changes the recovery state. Reads and writes do not.
     pub fn take_timer(&mut self) -> Option<Time> {
         let deadline = self.can_resume().then(|| self.recovery.deadline())?;
         if self.timer_at.is_some_and(|at| at <= deadline) {
@@ -395,6 +395,11 @@ impl Resumable {
     /// Records the end of an attempt that has not led to [`reconnect`](Self::reconnect).
     pub fn on_attempt_failed(&mut self) {
         self.recovery.on_attempt_ended();
+    }
+
+    /// Records that a dial has timed out or found no way to the peer's host.
+    pub const fn on_unreachable(&mut self) {
+        self.recovery.on_unreachable();
     }
 
     /// The claim for an attempt that has reached the peer. `None` if this side does not dial, or if
@@ -438,6 +443,8 @@ impl Resumable {
         debug_assert!(self.is_down(), "the previous connection may still be sending");
         if let Some(offset) = offset {
             self.replay.rewind(pool, offset)?;
+            // The attempt counts as failed until a frame arrives, so that a connection which dies
+            // at once is redialled with a backoff.
             self.recovery.on_attempt_ended();
         }
         self.recovery.on_reconnected(now);

@@ -76,6 +76,8 @@ struct Outage {
     loss: Loss,
     /// A new connection is in place, but no frame has arrived on it yet.
     is_reconnected: bool,
+    /// A dial has not reached the peer's host.
+    is_unreachable: bool,
 }
 
 impl Recovery {
@@ -119,7 +121,8 @@ impl Recovery {
             outage.is_reconnected = false;
             return false;
         }
-        self.outage = Some(Outage { since: now, loss, is_reconnected: false });
+        self.outage =
+            Some(Outage { since: now, loss, is_reconnected: false, is_unreachable: false });
         if self.role == Role::Probes && !loss.is_orderly {
             self.attempt_at = self.attempt_at.map(|_| now + PROBE_DELAY);
         }
@@ -147,6 +150,12 @@ impl Recovery {
         self.attempt_at = Some(self.attempted_at + doubled.min(BACKOFF_MAX).mul_f64(self.jitter));
     }
 
+    pub(super) const fn on_unreachable(&mut self) {
+        if let Some(outage) = &mut self.outage {
+            outage.is_unreachable = true;
+        }
+    }
+
     /// Whether the session has a reason to dial.
     pub(super) fn needs_attempt(&self, now: Time) -> bool {
         self.needs_attempt_from().is_some_and(|at| at <= now)
@@ -168,13 +177,16 @@ impl Recovery {
         let outage = self.outage.as_ref()?;
         // A network does not close a connection in an orderly way. The kernel does that for a
         // process that was killed, and a proxy for a connection that the peer can replace at once.
-        // A side that cannot probe has no other sign of its peer's death.
-        let is_probably_dead = self.role == Role::Waits && outage.loss.is_orderly;
+        // A side that cannot probe has no other sign of its peer's death. Neither has one whose
+        // dials go unanswered, because the peer's address has gone with it, as a pod's does.
+        let is_probably_dead =
+            outage.loss.is_orderly && (self.role == Role::Waits || outage.is_unreachable);
         let window = if is_probably_dead { Duration::ZERO } else { self.window };
         Some(outage.since + window + COMEBACK)
     }
 
-    /// Whether a fault within the window may be why the peer has not reacted for `waited`.
+    /// Whether a timeout must be ignored, because a fault may be why the peer has not reacted:
+    /// during an outage, and until `waited` exceeds the window.
     pub(super) fn excuses(&self, waited: Duration) -> bool {
         self.outage.is_some() || waited < self.window + COMEBACK
     }

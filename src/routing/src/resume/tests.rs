@@ -291,3 +291,15 @@ fn silence_leads_to_attempts_and_excuses_timeouts_for_the_window() {
     session.on_input(at(60_000));
     assert_eq!(session.claim(at(60_000)), None);
 }
+
+#[test]
+fn an_unreachable_peer_is_given_up_early_only_if_it_has_closed_the_connection() {
+    for (loss, is_given_up) in [(EOF, true), (RESET, false)] {
+        let mut recovery = Recovery::new(Role::Dials, WINDOW, 0.5, at(0));
+        recovery.on_loss(at(0), loss);
+        assert_eq!(recovery.poll(at(0)), Some(Due::Attempt));
+        recovery.on_unreachable();
+        recovery.on_attempt_ended();
+        assert_eq!(recovery.poll(at(3000)) == Some(Due::Expiry(loss.reason)), is_given_up);
+    }
+}

@@ -47,7 +47,7 @@ enum Rank {
     Leafs,
     /// The cluster behind this gateway, which may be on another shard.
     Gateway(Owner),
-    /// Members behind suspected routes; see [`is_avoided`].
+    /// Members behind links that are suspected or down; see [`is_avoided`].
     Suspected,
 }
 
@@ -56,7 +56,12 @@ impl Rank {
     fn of(owner: Owner, links: &LinkTable, group: &Name) -> Self {
         match owner {
             Owner::Gateway(_) | Owner::ShardGateway(..) => Self::Gateway(owner),
-            Owner::Route(slot) | Owner::RouteLeafs(slot, _) if is_avoided(links, slot, group) => {
+            Owner::Route(slot)
+            | Owner::RouteLeafs(slot, _)
+            | Owner::Leaf(slot)
+            | Owner::Import(Importer::Leaf(slot, _))
+                if is_avoided(links, slot, group) =>
+            {
                 Self::Suspected
             }
             Owner::Import(Importer::Leaf(..)) => Self::Leafs,
@@ -66,11 +71,11 @@ impl Rank {
     }
 }
 
-/// Whether a route is the last choice for a group. The interest of a server that has failed
-/// silently stays until its routes time out, and would swallow its share of the messages. A fence
-/// group has one member, and so no choice.
-pub(super) fn is_avoided(links: &LinkTable, route: ConnSlot, group: &Name) -> bool {
-    links.at(route).is_some_and(|link| link.is_suspected || link.is_down())
+/// Whether a link is the last choice for a group. The interest of a server that has failed stays
+/// until its link times out or its session ends, and would swallow its share of the messages. A
+/// fence group has one member, and so no choice.
+pub(super) fn is_avoided(links: &LinkTable, link: ConnSlot, group: &Name) -> bool {
+    links.at(link).is_some_and(|link| link.is_suspected || link.is_down())
         && !fence::is_group(group)
 }
 
@@ -170,11 +175,11 @@ impl Publication<'_> {
         }
     }
 
-    /// Finds a member if all the eligible ones are behind suspected routes.
+    /// Finds a member if all the eligible ones are behind [avoided](is_avoided) links.
     ///
-    /// Other shards know only how many members this shard's routes have, and so keep sending their
-    /// share. Such a message goes to a client of this shard instead, or is left to be redirected to
-    /// another shard. That happens once, because the routes there may be suspected too.
+    /// Other shards and servers know only how many members this shard's links have, and so keep
+    /// sending their share. Such a message goes to a client of this shard instead, or is left to be
+    /// redirected. That happens once, because the links at its next stop may be avoided too.
     #[cold]
     fn draw_last(
         &mut self,
@@ -186,15 +191,24 @@ impl Publication<'_> {
     ) -> Option<Selected> {
         let suspected = Allowed { rank: Rank::Suspected, ..allowed };
         groups.choose(queue, &self.eligible(suspected, queue, message), random)?;
-        if matches!(message.origin, Origin::Shard { .. }) {
+        if matches!(message.origin, Origin::Shard { .. } | Origin::Route { .. }) {
             let here = Allowed { here: true, ..allowed };
             if let Some(selected) = self.draw(groups, queue, message, here, random) {
                 return Some(selected);
             }
-            let is_on_other_shard = |member| {
-                matches!(self.owner(member), Some(Owner::Shard(_) | Owner::ShardRoutes(_)))
+            let is_elsewhere = |member| match self.owner(member) {
+                Some(Owner::Route(slot) | Owner::RouteLeafs(slot, _)) => {
+                    !is_avoided(self.links, slot, &queue.name)
+                }
+                Some(
+                    Owner::Shard(_)
+                    | Owner::ShardRoutes(_)
+                    | Owner::ShardLeafs(..)
+                    | Owner::ShardRouteLeafs(..),
+                ) => true,
+                _ => false,
             };
-            if !message.origin.is_redirected() && groups.others(queue).any(is_on_other_shard) {
+            if !message.origin.is_redirected() && groups.others(queue).any(is_elsewhere) {
                 return None;
             }
         }
@@ -393,7 +407,7 @@ impl Publication<'_> {
         let is_delivered = match self.owner(member)? {
             Owner::Client(slot) => self.publish_to_client(member.id, slot, message, is_permitted),
             Owner::Import(importer) => self.publish_to_importer(member.id, importer, message),
-            Owner::Internal(number) => self.publish_to_server(number, message),
+            Owner::Internal(number) => self.publish_to_internal(number, message),
             Owner::Shard(shard) | Owner::ShardLeafs(shard, _) | Owner::ShardGateway(shard, _) => {
                 return Some(Selected::Remote(RemoteTarget::Shard(shard)));
             }

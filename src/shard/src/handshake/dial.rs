@@ -134,7 +134,7 @@ impl Dialer<'_> {
             dial.timed_out = true;
             self.conns.ops.push((token, Op::CancelConnect));
             match dial.session {
-                Some(session) => self.conns.on_attempt_failed(session),
+                Some(session) => self.conns.on_unreachable(session),
                 None => self.cx.emit(dial.failed("i/o timeout")),
             }
         }

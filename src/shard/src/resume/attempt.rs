@@ -134,7 +134,7 @@ impl Resumer<'_> {
 impl Closer<'_> {
     /// Handles a dial that has failed.
     pub(crate) fn on_dial_failed(&mut self, session: Token, error: Errno) {
-        self.conns.on_attempt_failed(session);
+        self.conns.on_unreachable(session);
         if error == Errno::REFUSED {
             self.on_peer_gone(session, "the peer refuses connections");
         }
@@ -171,6 +171,16 @@ impl Connections {
         }
         self.resumptions.destinations.insert(slot, destination);
         true
+    }
+
+    /// Ends an attempt whose dial has failed.
+    pub(crate) fn on_unreachable(&mut self, session: Token) {
+        if self.links.is_live(session)
+            && let Some(session) = session_of(&mut self.links, ConnSlot::of(session))
+        {
+            session.on_unreachable();
+        }
+        self.on_attempt_failed(session);
     }
 
     /// Lets a session make its next attempt.

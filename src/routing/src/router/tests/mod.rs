@@ -584,3 +584,27 @@ fn queue_selection_skips_a_full_member() {
     }
     assert_eq!(shard.links.at(empty).unwrap().out_msgs, 50);
 }
+
+#[test]
+fn a_leaf_node_that_is_avoided_gets_only_what_no_other_member_can_take() {
+    let mut shard = Shard::new(7);
+    let key = InterestKey {
+        account: AccountId::GLOBAL,
+        subject: valid::filter(SUBJECT),
+        queue: Some(valid::name(GROUP)),
+    };
+    let [avoided, healthy] = [true, false].map(|is_suspected| {
+        let mut link = leaf(Rules::default());
+        link.is_suspected = is_suspected;
+        let slot = ConnSlot::of(shard.links.insert(link));
+        shard.router.set_interest(Owner::Leaf(slot), key, 1);
+        slot
+    });
+    for _ in 0..100 {
+        shard.deliver(Origin::Internal);
+    }
+    shard.router.set_interest(Owner::Leaf(healthy), key, 0);
+    shard.deliver(Origin::Internal);
+    let received = [avoided, healthy].map(|slot| shard.links.at(slot).unwrap().out_msgs);
+    assert_eq!(received, [1, 100]);
+}
