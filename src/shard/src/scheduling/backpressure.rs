@@ -14,13 +14,11 @@
 //! A route or gateway is never paused for a recipient. Its holds are passed on in a
 //! [control line](ringmesh_proto::route::Backlog), and the server at its other end pauses the
 //! publishers. A leaf node connection is told about slow clients too, but paused for a link that is
-//! at its limit.
+//! at its limit. JetStream's inbox holds publishers in the same way; see `jetstream::inbox`.
 //!
 //! The other [reasons](PauseReason) here wait for this server, not for a peer:
 //! - The publisher has filled another shard's mailbox. It resumes when that is half empty.
 //! - The publisher has changed interest while a mailbox has a backlog.
-//! - The publisher adds to an account's JetStream backlog; see `jetstream::inbox`.
-//!   This does not apply to routes and gateways.
 //!
 //! Invariant: a publisher that has recently fed a recipient that keeps up does not wait for a
 //! client.

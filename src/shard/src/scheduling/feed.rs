@@ -57,7 +57,8 @@ impl Feed {
         for &(slot, account) in &load.healthy {
             let token = queues.links.token(slot);
             let is_own = |place: &Option<Fed>| place.is_some_and(|fed| fed.token == token);
-            // Else a place whose recipient no longer counts, or else the oldest.
+            // Reuse this recipient's entry. Otherwise replace one that lags or has expired, or
+            // else the oldest.
             let at = self.recipients.iter().position(is_own).or_else(|| {
                 let counting = |at: &usize| self.recipients[*at].filter(|fed| fed.keeps_up(queues));
                 (0..REMEMBERED_MAX).min_by_key(|at| counting(at).map(|fed| fed.expires_at))

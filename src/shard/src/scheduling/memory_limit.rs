@@ -1,7 +1,8 @@
 //! `max_pending_total`: at the server's limit, the connections with the largest backlogs pay.
 //!
 //! A client is closed. A link to a server sheds while the total is above the limit, and is
-//! closed only if the total still reaches one and a half times the limit.
+//! closed only if the total still reaches one and a half times the limit. A link that is down is
+//! closed, and one that holds mostly unacknowledged output forgets that instead.
 //!
 //! Each shard that holds much of the memory publishes its largest backlog, and acts only if no
 //! other shard has a larger one.

@@ -76,7 +76,8 @@ impl<'a> Queues<'a> {
     ) -> Pressure {
         let Some(link) = self.open_link(token) else { return Pressure::Low };
         match cause {
-            // Its peer may be gone for good. The session ends instead if the link reaches its limit.
+            // Nobody waits for a link that is down, because its peer may never return. The session
+            // ends instead if the link reaches its limit.
             _ if link.is_down() => Pressure::Low,
             _ if self.options.drop_for_slow && source != Source::Internal => Pressure::Low,
             HoldCause::Link(..) => self.of_link(link, account, source),
@@ -90,12 +91,14 @@ impl<'a> Queues<'a> {
     fn of_link(&self, link: &Link, account: AccountId, source: Source) -> Pressure {
         let marks = self.options.marks_of(link);
         let own = link.pending_of(account);
-        // JetStream waits with all the streams of the account. It does so only beyond the size at
-        // which connections stop, so that their messages alone cannot cause that.
+        // JetStream waits with all the streams of the account. It does so only at 125 % of the size
+        // at which connections stop, so that their messages alone cannot cause that.
         let discounted = |bytes| if source == Source::Internal { bytes / 5 * 4 } else { bytes };
         let is_at_limit = discounted(link.pending_bytes()) >= marks.max
             || is_near(discounted(self.memory_used()), self.options.max_pending_total);
-        if link.lag.held_accounts.contains(&account) || (is_at_limit && own > marks.high_water) {
+        // For the same reason it ignores the peer's hold, which connections alone can cause.
+        let is_held = source != Source::Internal && link.lag.held_accounts.contains(&account);
+        if is_held || (is_at_limit && own > marks.high_water) {
             Pressure::AtLimit
         } else if own >= marks.pause && source == Source::Client {
             Pressure::Full

@@ -40,10 +40,21 @@ struct Stall {
 
 impl Stall {
     fn pressure(&self, cause: HoldCause, queues: &Queues<'_>) -> Pressure {
+        let is_beyond_max_pending = || {
+            queues.open_link(self.queue).is_some_and(|link| {
+                link.pending_of(self.account) > queues.options.outbound.max_pending
+            })
+        };
         match (cause, queues.pressure(self.queue, self.account, self.source, cause)) {
-            // A link that is slower than a slowed publisher would grow to its limit. That is only
-            // worth it for the sake of another recipient, which keeps up.
-            (HoldCause::Slowest, Pressure::Full) if self.has_been_held => Pressure::AtLimit,
+            // The publisher has been slowed, and the link is still full. Slowing it only that much
+            // would let the queue grow to its limit, which helps nobody unless another recipient
+            // keeps up. If the queue outgrows `max_pending` all the same, others are filling it,
+            // and would starve this publisher for as long as they do.
+            (HoldCause::Slowest, Pressure::Full)
+                if self.has_been_held && !is_beyond_max_pending() =>
+            {
+                Pressure::AtLimit
+            }
             (_, pressure) => pressure,
         }
     }

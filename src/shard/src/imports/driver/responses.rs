@@ -158,6 +158,15 @@ impl Pipeline<'_> {
             principal: responses::principal_of(response.principal, account, &reply),
             traced: None,
         });
+        if account != response.account {
+            // The responder serves other accounts too. If it waited for this requester's leaf node, one
+            // tenant could stop the service for all. The memory limit bounds that link instead.
+            let links = &self.conns.links;
+            self.routing.router.load.to_servers.retain(|added| {
+                added.account != account
+                    || links.at(added.slot).is_none_or(|link| link.kind.leaf().is_none())
+            });
+        }
         if is_tracked(&response.subject)
             && let Some(finished) = self
                 .routing

@@ -269,7 +269,8 @@ impl Reader<'_> {
 }
 
 impl Closer<'_> {
-    /// Closes the recipients that have exceeded `max_pending`.
+    /// Closes the clients above `max_pending`, and ends the sessions whose backlog has reached the
+    /// limit while their link is down.
     pub(crate) fn close_overflowed(&mut self) {
         while let Some(slot) = self.routing.router.overflowed.pop() {
             if self.conns.links.at(slot).is_some_and(|link| link.is_down()) {
