@@ -113,7 +113,7 @@ impl Mesh {
         let mut seen = BTreeSet::new();
         let mut links = Vec::new();
         for (id, target) in self.targets.iter().filter(|(id, target)| self.is_absent(id, target)) {
-            if seen.insert(target.remote.as_deref().ok_or(id.named())) {
+            if seen.insert(target.remote.as_deref().ok_or_else(|| id.named())) {
                 links.push(Link {
                     id: target.remote.clone().unwrap_or_default(),
                     name: target.name.clone(),

@@ -8,10 +8,13 @@
 //! it, or it does not compile. The calls between drivers therefore form no cycle, and the order of
 //! the entries tells what a call can do:
 //!
-//! - Up to [`LoginDriver`], no driver closes a connection. In particular, publishing does not. A
+//! - No driver before [`Closer`] closes a connection. In particular, publishing does not. A
 //!   recipient that has overflowed is only noted, and closed once the read ends.
 //! - Only [`Reader`] executes a connection's input. Any other driver that ends a pause
 //!   [wakes](Connections::wake) the connection.
+//!
+//! A publish can touch nearly all state, so the later drivers borrow most of the owners. What
+//! restricts those is the list of their calls.
 
 use crate::Engine;
 use crate::owners::{Connections, Context, Flow, Logins, Peers, Routing, Services};

@@ -141,12 +141,6 @@ impl Transport {
         self.tls.is_none() && self.s2.is_none() && self.websocket.is_none()
     }
 
-    /// Whether the connection is under TLS.
-    #[must_use]
-    pub const fn is_tls(&self) -> bool {
-        self.tls.is_some()
-    }
-
     /// The outbound compression level, or `None` without S2.
     #[must_use]
     pub fn level(&self) -> Option<Level> {

@@ -273,6 +273,7 @@ const ERRORS: &[&str] = &[
     "No route for account",
     "Not possible to have a dedicated route",
     "unsupported route compression mode",
+    "upgrade it to nats-server 2.10.0 or later",
 ];
 
 /// Prefixes of valid server operations.

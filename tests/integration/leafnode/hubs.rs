@@ -590,7 +590,7 @@ fn leaf_node_identifies_itself_to_the_hub(kind: Kind) {
     assert_eq!(before, "CONNECT {\"version\":\"2.15.1\",\"user\":\"a\",\"pass\":\"p\",");
     let expected = ",\"name\":\"SP\",\"cluster\":\"SP\",\"headers\":true,\"deny_pub\":[\"in.\\u003e\"],\
                     \"compress_mode\":\"off\",\"remote_account\":\"$G\",\"protocol\":3,\
-                    \"ringmesh_queues_only\":true}\r\n";
+                    \"ringmesh_queues_only\":true,\"ringmesh_session\":\"new\"}\r\n";
     assert_eq!(tail, expected);
     raw.send(JOINED);
     raw.await_text("LS+ $LDS.");

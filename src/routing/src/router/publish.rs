@@ -149,7 +149,7 @@ impl Publication<'_> {
                 Owner::Internal(fence::INTEREST_ONLY) => {}
                 Owner::Internal(_) if is_gateway_reply(message) => {}
                 Owner::Internal(id) => {
-                    self.publish_to_server(id, message);
+                    self.publish_to_internal(id, message);
                 }
                 remote if is_stored_here && remote.is_leaf() => {}
                 remote => self.select_remote(remote, message),
@@ -267,7 +267,7 @@ impl Publication<'_> {
     }
 
     /// Delivers to an internal subscription. Returns whether it did.
-    pub(super) fn publish_to_server(&mut self, id: u32, message: &Message<'_>) -> bool {
+    pub(super) fn publish_to_internal(&mut self, id: u32, message: &Message<'_>) -> bool {
         // Only streams understand trace-only messages. Other handlers would execute the request.
         let is_for_stream = id >= WITH_CRLF && !message.subject.starts_with(b"$JS.");
         if !self.has_capacity() || (message.is_trace_only() && !is_for_stream) {

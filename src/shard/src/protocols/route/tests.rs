@@ -159,7 +159,8 @@ fn a_route_is_asked_to_hold_an_account_while_its_messages_find_a_link_at_its_lim
         rig.output(route);
         let load = &mut rig.routing.router.load;
         let account = AccountId::GLOBAL;
-        load.to_servers.push(Addition { slot, account, messages: 1, bytes: 10_000, is_imported });
+        // More than the trickle that a link at its limit allows in a second.
+        load.to_servers.push(Addition { slot, account, messages: 1, bytes: 100_000, is_imported });
         // A recipient that keeps up makes no difference.
         load.has_stored = true;
         rig.route().flow_control().end_publisher(route);
