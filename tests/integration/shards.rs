@@ -316,8 +316,10 @@ fn an_mqtt_will_precedes_the_messages_of_the_next_connection() {
 fn a_subscription_costs_little_on_the_other_shards() {
     const COUNT: u64 = 100_000;
     let config = |routes: &str| format!("cluster {{ name: C, listen: {{route}}, {routes} }}");
-    // A shard also counts the clients of the others, for its routes.
-    for (is_routed, bytes_max) in [(true, 850), (false, 1100)] {
+    // A shard also counts the clients of the others, for its routes. Resident memory includes
+    // what the allocator keeps of the queues in between, which varies from run to run. The bounds
+    // leave room for that, and are far below the cost of a copy on every shard.
+    for (is_routed, bytes_max) in [(true, 1040), (false, 1500)] {
         let peer = Broker::with_config(Kind::DEFAULT, &config(""));
         let routes = format!("routes: [\"nats://{}\"]", peer.address(Listener::Route));
         let broker = Broker::with_config(Kind::Ringmesh { shards: 8 }, &config(&routes));

@@ -43,7 +43,7 @@ impl LeafDriver<'_> {
         outcome
     }
 
-    /// Like [`run`], and closes the connection on an error.
+    /// Like [`run`](Self::run), and closes the connection on an error.
     pub(super) fn run_or_close(
         &mut self,
         slot: ConnSlot,

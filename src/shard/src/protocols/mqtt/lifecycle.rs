@@ -115,7 +115,7 @@ pub(crate) fn reject_connect(conns: &mut Connections, slot: ConnSlot, text: Erro
 }
 
 /// Detaches the session from a closing connection. A close can happen during a publish, so
-/// everything that publishes is left to [`finish_disconnects`].
+/// everything that publishes is left to [`MqttDriver::finish_disconnects`].
 pub(crate) fn detach_session(closer: &mut Closer<'_>, slot: ConnSlot) {
     let Some(client) = closer.conns.sessions.get_mut(slot) else { return };
     let account = client.account;

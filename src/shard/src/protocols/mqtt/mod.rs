@@ -12,7 +12,7 @@
 //! items, for a build without the `mqtt` feature.
 //!
 //! Publishing can close any connection, including the one being served. A session is therefore
-//! borrowed only within [`drive`]'s closure, and looked up again for each action.
+//! borrowed only within the closure of [`MqttDriver::drive`], and looked up again for each action.
 
 mod authorize;
 mod jetstream;
