@@ -6,9 +6,9 @@
 //! servers, whose weight is the number of members behind them. A stuck member among working ones is
 //! skipped by its own shard. If it has a shard or server to itself, the hop before that skips it.
 //!
-//! The router draws a member and lets the balancer [`examine`](Balancer::examine) it. If that asks
-//! for it, the router offers the alternatives to a [`Comparison`]. It then delivers the request and
-//! has it [recorded](Balancer::record).
+//! The router draws a member and lets the balancer `examine` it. If that asks
+//! for it, the router offers the alternatives to a `Comparison`. It then delivers the request and
+//! has it recorded.
 //!
 //! | module | responsibility |
 //! |---|---|
