@@ -171,6 +171,7 @@ impl World {
 
 /// Runs a cluster through several faults under traffic. Returns the number of resumptions.
 fn outlast_faults(seed: u64) -> u64 {
+    let _log = std::env::var_os("SIM_LOG").map(|_| crate::streams::log::print());
     let mut rng = Rng::new(seed).fork("resumption");
     let shape = Shape {
         nodes: [2, 2, 3][rng.below(3)],

@@ -178,9 +178,11 @@ impl Recovery {
         // A network does not close a connection in an orderly way. The kernel does that for a
         // process that was killed, and a proxy for a connection that the peer can replace at once.
         // A side that cannot probe has no other sign of its peer's death. Neither has one whose
-        // dials go unanswered, because the peer's address has gone with it, as a pod's does.
-        let is_probably_dead =
-            outage.loss.is_orderly && (self.role == Role::Waits || outage.is_unreachable);
+        // dials go unanswered, because the peer's address has gone with it, as a pod's does. That
+        // side must have read the end of the input: a broken pipe can follow a reset too, and a
+        // reset and unanswered dials are what a network fault looks like.
+        let has_vanished = outage.is_unreachable && outage.loss.reason == CloseReason::ClientClosed;
+        let is_probably_dead = outage.loss.is_orderly && (self.role == Role::Waits || has_vanished);
         let window = if is_probably_dead { Duration::ZERO } else { self.window };
         Some(outage.since + window + COMEBACK)
     }

@@ -294,7 +294,8 @@ fn silence_leads_to_attempts_and_excuses_timeouts_for_the_window() {
 
 #[test]
 fn an_unreachable_peer_is_given_up_early_only_if_it_has_closed_the_connection() {
-    for (loss, is_given_up) in [(EOF, true), (RESET, false)] {
+    let broken_pipe = Loss { reason: CloseReason::WriteError, is_orderly: true };
+    for (loss, is_given_up) in [(EOF, true), (RESET, false), (broken_pipe, false)] {
         let mut recovery = Recovery::new(Role::Dials, WINDOW, 0.5, at(0));
         recovery.on_loss(at(0), loss);
         assert_eq!(recovery.poll(at(0)), Some(Due::Attempt));
