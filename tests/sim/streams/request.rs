@@ -224,10 +224,16 @@ fn config(name: &str, spec: Spec) -> Value {
     }
     match spec.kind {
         Kind::Log => {}
-        Kind::DeadLetters => config["subjects"] = json!(["dead.>"]),
+        Kind::DeadLetters => config["subjects"] = json!([format!("{name}.>")]),
         Kind::WorkQueue | Kind::Outbox => {
             config["retention"] = json!("workqueue");
-            config["metadata"] = json!({ "ringmesh.dead_letter_prefix": "dead" });
+            // A run can have several queues of workers. Each is created right after the stream of its
+            // dead letters, which no other queue may share.
+            let number: usize = name[1..].parse().unwrap();
+            if let Some(previous) = number.checked_sub(1) {
+                config["metadata"] =
+                    json!({ "ringmesh.dead_letter_prefix": format!("S{previous}") });
+            }
         }
         Kind::Mirror(origin) => config["mirror"] = json!({ "name": format!("S{origin}") }),
         Kind::Source(origin) => config["sources"] = json!([{ "name": format!("S{origin}") }]),
