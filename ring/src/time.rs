@@ -1,6 +1,15 @@
 //! The two kinds of time: [`Time`] for intervals and [`WallTime`] for dates.
 //!
 //! The types cannot be compared or subtracted from each other. Only [`Clocks`] converts them.
+//!
+//! | | [`Time`] | [`WallTime`] |
+//! |---|---|---|
+//! | clock | monotonic, with an arbitrary origin | the system's, which can be stepped either way |
+//! | used for | timeouts, PINGs, ack waits, Raft, rates | timestamps, retention, schedules, JWTs |
+//! | timers, in the crate `base` | `Wheel` | `Calendar` |
+//!
+//! A [`Time`] means nothing to another process. A wait that must outlive its process or its leader
+//! is therefore stored as the date of its start and its length.
 
 use std::ops::{Add, Sub};
 use std::time::Duration;

@@ -110,7 +110,7 @@ counters! {
     fixed_buffer_sends,
     /// Zero-copy sends from ordinary memory.
     fallback_sends,
-    /// Journal writes from the registered pool.
+    /// WAL writes from the registered pool.
     fixed_buffer_writes,
     /// Payloads put in ordinary memory because the registered pool was exhausted.
     registered_pool_misses,

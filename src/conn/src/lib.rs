@@ -10,8 +10,8 @@
 //! the drivers pass them directly to the publish pipeline.
 //!
 //! A new kind needs its state machines, a [`ConnectionKind`] variant with its `Profile`, a
-//! configuration block, a driver, and its arms in `src/shard/src/dispatch.rs`. ARCHITECTURE.md has
-//! the full list.
+//! configuration block, a driver, and its arms in the shard's dispatch.
+//! `src/shard/src/protocols/mod.rs` has the full list.
 
 #![forbid(unsafe_code)]
 

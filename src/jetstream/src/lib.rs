@@ -39,7 +39,8 @@
 //!
 //! # Invariants
 //!
-//! - No response, advisory or delivery reveals a change that has not committed.
+//! - No response, advisory or delivery reveals a change that has not committed, unless the stream
+//!   has `persist_mode: async`.
 //! - A deposed leader delivers nothing, and a redelivery is sent only once it is recorded.
 //! - In a cluster, a stream's leader accepts only publishes that were routed after its election;
 //!   see [`ringmesh_routing::router::fence`], and `docs/replication.md` for the exceptions.

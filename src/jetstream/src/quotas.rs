@@ -3,6 +3,16 @@
 //! Whatever occupies such a resource owns a [`Permit`], which releases it on drop, so no error path
 //! can leak quota. There is deliberately no server-wide pool, which one tenant could exhaust for
 //! all. The limits that operators configure are in [`limits`](super::limits).
+//!
+//! Other resources that tenants share are bounded per account where they are used:
+//!
+//! | resource | where |
+//! |---|---|
+//! | storage limits in a cluster | `lease` |
+//! | bytes that await a commit | `overload` |
+//! | the margin of a full disk | `margin` |
+//! | messages queued for JetStream | `jetstream::inbox` of the crate `shard` |
+//! | pending requests to imported services | `imports::responses` of the crate `shard` |
 
 use std::cell::Cell;
 use std::rc::Rc;

@@ -9,6 +9,10 @@
 //! The engine only decides the order of the work. Its state belongs to a few *owners*, and the work
 //! is done by *drivers*, which borrow the owners that they need. Read `owners` and `drivers` first.
 //!
+//! A connection is a *session*, which has its protocol state, and a *link*, which has its socket
+//! and outbound queue. Both are found by its *slot*. Slots are reused, so whatever can outlive the
+//! connection, such as a timer or a completion, carries a *token*: the slot and a generation.
+//!
 //! | module | responsibility |
 //! |---|---|
 //! | `dispatch` | selects the protocol of a connection |

@@ -1,4 +1,4 @@
-//! Single-server simulation: the guarantees of ARCHITECTURE.md hold for many clients under faults.
+//! Single-server simulation: the guarantees of core NATS hold for many clients under faults.
 //!
 //! A failure prints its seed; `SEED=n cargo test -p ringmesh-sim NAME` replays it. `SEEDS=n` sets
 //! the number of seeds.

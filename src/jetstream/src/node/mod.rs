@@ -1,6 +1,11 @@
 //! JetStream on one shard: a replication node, the streams that it leads, and the routing of API
 //! requests. A standalone server runs the same code as a cluster.
 //!
+//! A server's first shard receives the API requests of its clients, and has a replica of the
+//! catalog. `frontend` orders a request and chooses its destination, and `calls` finds that leader,
+//! retries and times out. There, `metadata` decides a change of the catalog, or `replicas` passes
+//! the request to its stream. `responses` returns the result to the server that has asked.
+//!
 //! | module | role | shard |
 //! |---|---|---|
 //! | `subscriptions`, `frontend`, `rescue` | receive API requests and route them | first |

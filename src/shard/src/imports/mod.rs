@@ -3,6 +3,10 @@
 //! [`Imports`] holds the requests that are in flight between accounts. Its parts decide what
 //! happens to a request or a response and return that decision. [`driver`] then
 //! publishes, subscribes and sets timers.
+//!
+//! A request to an imported service is published again in the exporting account, with a generated
+//! reply subject that maps the response back. A stream import instead adds a *shadow* subscription
+//! to the exporting account, which propagates like any other interest.
 
 mod driver;
 mod jetstream_import;

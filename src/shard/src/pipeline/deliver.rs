@@ -9,6 +9,9 @@
 //! A publisher that sends payloads of one size to one subject repeats its control line byte for
 //! byte. Such messages skip parsing and matching: the recipients are cached on the first
 //! repetition, until interest changes. Any other message is parsed and matched on its own.
+//!
+//! A client's line stays cached only if its message was authorized, had no headers, and was neither
+//! mapped nor sent to an imported service, because the fast path runs none of those stages.
 
 use std::sync::Arc;
 
