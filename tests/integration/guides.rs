@@ -1,16 +1,20 @@
 //! Runs the guides in `docs/` from top to bottom against real servers, with the `nats` CLI.
 //!
+//! Getting started runs as one shell script. The other guides assume several hosts. There,
 //! `ssh HOST …` acts on a local server that has the `conf` block with that `server_name`, or else
 //! the first. Other commands run in a shell, and are repeated until they succeed and print the text
 //! after `# prints:`. Only addresses, the store directory and passwords are substituted, and lame
 //! duck mode is shortened.
 
 use std::collections::BTreeMap;
+use std::fs::File;
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use ringmesh_test_support::ports::Port;
-use ringmesh_test_support::{Broker, Kind, cli_home, nats_cli, poll, root};
+use ringmesh_test_support::{Broker, Kind, cli_home, nats_cli, poll, root, wait_exit};
+use rustix::process::{Pid, Signal, kill_process_group};
 
 const STORE_DIR: &str = "/var/lib/ringmesh";
 const PASSWORDS: [(&str, &str); 2] = [("ADMIN_PASSWORD", "admin1"), ("SHOP_PASSWORD", "shop1")];
@@ -34,9 +38,70 @@ fn the_reference_has_every_option() {
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }
 
+/// Runs everything after the installation in one shell, with only the ports replaced. Each command
+/// must succeed, and the lines of the `text` blocks must be printed in their order.
 #[test]
 fn getting_started() {
-    run_guide("getting-started.md", &["a"]);
+    if !ringmesh_test_support::has_program("curl") {
+        return;
+    }
+    let Some(cli) = nats_cli() else { return };
+    let page = std::fs::read_to_string(root().join("docs/getting-started.md")).unwrap();
+    let (_, steps) = page.split_once("## Start a server").unwrap();
+    let (script, _ports) = with_reserved_ports(&blocks(steps, "sh").concat());
+
+    let temporary = tempfile::tempdir().unwrap();
+    let home = temporary.path();
+    std::os::unix::fs::symlink(Kind::DEFAULT.binary(), home.join("ringmesh")).unwrap();
+    std::os::unix::fs::symlink(cli, home.join("nats")).unwrap();
+    let log = File::create(home.join("output")).unwrap();
+    let mut shell = Command::new("bash")
+        .args(["-e", "-c", &script])
+        .env_clear()
+        .env("PATH", format!("{}:{}", home.display(), std::env::var("PATH").unwrap()))
+        .env("TMPDIR", home)
+        .envs(cli_home(home))
+        .stdin(Stdio::null())
+        .stdout(log.try_clone().unwrap())
+        .stderr(log)
+        .process_group(0)
+        .spawn()
+        .unwrap();
+    let status = wait_exit(&mut shell);
+    let has_left_processes = kill_process_group(Pid::from_child(&shell), Signal::KILL).is_ok();
+    shell.wait().unwrap();
+
+    let output = std::fs::read_to_string(home.join("output")).unwrap();
+    assert!(status.is_some_and(|status| status.success()), "{status:?}\n{output}");
+    assert!(!has_left_processes, "the page does not stop all that it starts");
+    let mut rest = output.as_str();
+    for line in blocks(steps, "text").concat().lines() {
+        rest = rest.split_once(line).unwrap_or_else(|| panic!("no {line:?} in:\n{output}")).1;
+    }
+}
+
+/// Replaces the ports of Getting started, whose last digit is the number of a server. The page
+/// writes them out (`4221`) or computes them (`422$1`); the latter become lookups in an array.
+fn with_reserved_ports(script: &str) -> (String, Vec<Port>) {
+    let listeners = [("422", "client"), ("622", "route"), ("822", "monitor")];
+    // A reserved port can contain the digits of a prefix, so all prefixes go first.
+    let mut script = listeners.iter().fold(script.to_owned(), |script, (prefix, name)| {
+        script.replace(prefix, &format!("<{name}>"))
+    });
+    let mut reserved = Vec::new();
+    for (_, name) in listeners {
+        for server in 1..=3 {
+            let port = Port::reserve();
+            script = script.replace(&format!("<{name}>{server}"), &port.number.to_string());
+            script = format!("{name}[{server}]={}\n{script}", port.number);
+            reserved.push(port);
+        }
+        for variable in ["$1", "$leader"] {
+            let lookup = format!("${{{name}[{variable}]}}");
+            script = script.replace(&format!("<{name}>{variable}"), &lookup);
+        }
+    }
+    (script, reserved)
 }
 
 #[test]
