@@ -37,7 +37,7 @@ class Result:
 def main():
     options = parse_arguments()
     if stale := intended.undocumented():
-        sys.exit(f"intended differences that docs/differences.md does not list: {stale}")
+        sys.exit(f"intended differences that no document lists: {stale}")
     options.reference = options.reference or output_of(launcher.ROOT / "scripts/tools", "server")
     options.ours = options.ours or launcher.build()
     seeds = [

@@ -1,4 +1,4 @@
-"""The differences that are not failures. Each quotes its entry in docs/differences.md."""
+"""The differences that are not failures. Each quotes its entry in one of the `DOCUMENTS`."""
 
 import pathlib
 import re
@@ -7,7 +7,8 @@ from dataclasses import dataclass
 
 from .plan import is_leaf
 
-DOCUMENT = pathlib.Path(__file__).resolve().parents[2] / "docs" / "differences.md"
+HERE = pathlib.Path(__file__).resolve().parent
+DOCUMENTS = [HERE / "../../docs/differences.md", HERE / "README.md"]
 
 
 @dataclass(frozen=True)
@@ -326,8 +327,8 @@ def is_divergent(steps, difference):
 
 
 def undocumented():
-    """The quotations that the document no longer contains."""
-    text = " ".join(DOCUMENT.read_text().split())
+    """The quotations that no document contains."""
+    text = " ".join(word for document in DOCUMENTS for word in document.read_text().split())
     quotations = [LEAF_DENY, PURGED_REDELIVERIES, GATEWAY_WILDCARDS]
     quotations += (entry.quotation for entry in INTENDED + DIVERGENT)
     return [quotation for quotation in quotations if quotation not in text]
