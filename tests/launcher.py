@@ -135,3 +135,16 @@ def build():
     except subprocess.CalledProcessError:
         sys.exit(2)
     return str(target / "quick" / "ringmesh")
+
+
+def build_release(package):
+    """Builds the executable of a package with the `release` profile, and returns its path."""
+    target = pathlib.Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")).absolute()
+    command = ["cargo", "build", "--release", "--package", package, "--target-dir", target]
+    subprocess.run(command, cwd=ROOT, check=True)
+    return str(target / "release" / package)
+
+
+def tool(name):
+    """The path of a program of `scripts/tools`, which installs it if necessary."""
+    return subprocess.check_output([ROOT / "scripts/tools", name], text=True).strip()
