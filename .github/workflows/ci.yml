@@ -22,6 +22,9 @@ jobs:
     timeout-minutes: 20
     steps:
       - uses: actions/checkout@v5
+        with:
+          # scripts/check-fixtures compares with the release tags.
+          fetch-depth: 0
       - uses: Swatinem/rust-cache@v2
       - run: .ci/lint
 

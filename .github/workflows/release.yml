@@ -1,30 +1,99 @@
 name: Release
 
-# Builds and checks the artifacts of a tag, and attaches them to the run. It publishes nothing.
+# A tag publishes a release. A manual run builds and tries the same files, and publishes nothing.
+# docs/releasing.md has the checklist.
 on:
   push:
-    tags: ["v*"]
+    tags: ["v[0-9]*"]
+  workflow_dispatch:
 
 permissions:
   contents: read
 
+defaults:
+  run:
+    # Naming the shell turns on pipefail.
+    shell: bash
+
 jobs:
-  artifacts:
+  build:
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: 120
     steps:
       - uses: actions/checkout@v5
-      - name: Check that the tag names the version
-        run: grep -qxF "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
+        with:
+          # scripts/check-fixtures compares with the earlier tags.
+          fetch-depth: 0
+          persist-credentials: false
+      - name: Check that the tag, the version and the changelog agree
+        if: github.event_name == 'push'
+        run: scripts/release-notes "${GITHUB_REF_NAME#v}"
+      - run: scripts/check-fixtures
       - name: Install the cross toolchain
         run: |
           sudo apt-get update
-          sudo apt-get install -y gcc-aarch64-linux-gnu libc6-dev-arm64-cross qemu-user
+          sudo apt-get install -y gcc-aarch64-linux-gnu libc6-dev-arm64-cross qemu-user skopeo
           rustup target add aarch64-unknown-linux-gnu
       - run: scripts/package
-      - run: scripts/check-arm64 target/package/ringmesh-*-linux-aarch64
+        env:
+          RINGMESH_REQUIRE_TOOLS: 1
+      - name: Try the amd64 package
+        run: |
+          sudo apt-get install -y ./target/package/ringmesh_*_amd64.deb
+          RINGMESH_BIN=/usr/bin/ringmesh cargo test --locked --test integration -- \
+            protocol::transcripts:: upgrades::the_stores process::packaging::a_stream_survives_a_kill
+      - name: Try the arm64 binary
+        run: scripts/check-arm64 target/package/ringmesh-*-linux-aarch64
+      - name: Try the image
+        run: |
+          skopeo copy "oci-archive:$(echo target/package/*.oci.tar)" \
+            "docker-archive:$RUNNER_TEMP/image.tar:ringmesh:candidate"
+          docker load --input "$RUNNER_TEMP/image.tar"
+          docker run --detach --publish 127.0.0.1:8222:8222 ringmesh:candidate
+          curl --fail --retry 10 --retry-all-errors http://127.0.0.1:8222/healthz
       - uses: actions/upload-artifact@v4
         with:
-          name: ringmesh-${{ github.ref_name }}
+          name: release
           path: target/package
           if-no-files-found: error
+
+  # Only this job can write, and it runs no code of a dependency.
+  publish:
+    if: github.event_name == 'push'
+    needs: build
+    runs-on: ubuntu-24.04
+    timeout-minutes: 20
+    permissions:
+      contents: write
+      packages: write
+    env:
+      GH_TOKEN: ${{ github.token }}
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/download-artifact@v4
+        with:
+          name: release
+          path: release
+      - run: sha256sum --check SHA256SUMS
+        working-directory: release
+      - name: Publish the image
+        run: |
+          version=${GITHUB_REF_NAME#v}
+          archive=oci-archive:release/ringmesh-$version.oci.tar
+          image=docker://ghcr.io/${GITHUB_REPOSITORY,,}
+          skopeo login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$GH_TOKEN"
+          skopeo copy --all "$archive" "$image:$version"
+          [[ $version == *-* ]] || skopeo copy --all "$archive" "$image:latest"
+      # Last, so that a release never names an image that does not exist.
+      - name: Publish the release
+        run: |
+          version=${GITHUB_REF_NAME#v}
+          {
+            scripts/release-notes "$version" "$GITHUB_SERVER_URL/$GITHUB_REPOSITORY/blob/$GITHUB_REF_NAME"
+            printf '\n### Container image\n\n    docker pull %s\n' "ghcr.io/${GITHUB_REPOSITORY,,}:$version"
+          } >notes.md
+          flags=(--verify-tag --title "Ringmesh $version" --notes-file notes.md)
+          [[ $version != *-* ]] || flags+=(--prerelease)
+          gh release create "$GITHUB_REF_NAME" "${flags[@]}" release/*

@@ -4,7 +4,7 @@
 #   helm install nats nats/nats -f helm-values.yaml
 container:
   image:
-    # No image is published. Build one, and push it to your own registry.
+    # Build the image, and push it to your own registry.
     repository: registry.example.com/ringmesh
     tag: latest
 # The image runs as user 1000, which must be able to write to the JetStream volume. `fsGroup`

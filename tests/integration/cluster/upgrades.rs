@@ -188,6 +188,10 @@ fn write_fixture() {
     cluster.nodes.iter().zip(["a", "b", "c"]).for_each(|(node, name)| save(node.dir(), name));
     std::fs::create_dir_all(fixtures()).unwrap();
     let archive = fixtures().join(format!("level-{level}.tar.xz"));
+    assert!(
+        !archive.exists(),
+        "level {level} has a fixture, which is frozen: see docs/releasing.md"
+    );
     let anonymous = ["--owner=0", "--group=0", "--numeric-owner"];
     run(
         "tar",

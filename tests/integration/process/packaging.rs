@@ -23,7 +23,11 @@ fn a_release_has_a_tarball_a_package_a_list_of_dependencies_and_right_checksums(
     let for_image = dir.path().join("image/licences");
     succeed(Command::new(root().join("scripts/package")).arg("--licences").arg(&for_image));
     let licences = std::fs::read_to_string(dir.path().join("THIRD-PARTY-LICENSES")).unwrap();
-    assert!(licences.contains("==== tokio "));
+    for part in ["tokio", "uPlot", "The Rust standard library"] {
+        assert!(licences.contains(&format!("==== {part}")), "{part}");
+    }
+    let without_text = licences.split("\n==== ").skip(1).find(|part| !part.contains("\n---- "));
+    assert_eq!(without_text, None);
     assert!(std::fs::read_to_string(for_image).unwrap() == licences);
     let tarball = find(dir.path(), ".tar.gz").expect("a tarball");
     let entries = succeed(Command::new("tar").arg("-tf").arg(tarball));
