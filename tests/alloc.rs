@@ -14,11 +14,17 @@ use std::net::{SocketAddr, TcpStream};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
+use ringmesh_auth::account::Accounts;
+use ringmesh_base::ids::{ConnSlot, ShardId};
 use ringmesh_base::secrets::Secrets;
+use ringmesh_base::subject::valid;
 use ringmesh_conn::EngineOptions;
 use ringmesh_ring::uring::{Uring, UringOptions};
 use ringmesh_ring::{Clocks, Completion, Counters, Doorbell, Op, Ring, Time, Token};
 use ringmesh_routing::mailbox;
+use ringmesh_routing::outbound::PendingWatermarks;
+use ringmesh_routing::router::{InterestKey, Router};
+use ringmesh_routing::sublist::Owner;
 use ringmesh_shard::event_loop::Shard;
 use ringmesh_shard::{Engine, Shared};
 
@@ -388,4 +394,47 @@ fn pending_requests_do_not_keep_the_names_of_their_queue_groups() {
     });
     let [Some(short), Some(long)] = held else { return };
     assert!(long - short < 1000, "{short} and {long} bytes per request");
+}
+
+/// A removed account keeps its id and its sublist, but nothing that its traffic has allocated.
+#[test]
+fn accounts_that_lose_their_last_subscription_keep_no_buffers() {
+    const ACCOUNTS: usize = 100;
+    let marks = PendingWatermarks {
+        high_water: usize::MAX,
+        hard_high_water: usize::MAX,
+        pause: usize::MAX,
+        drop: usize::MAX,
+        max: usize::MAX,
+        low_bandwidth_millis: u64::MAX,
+        low_bandwidth_min: usize::MAX,
+    };
+    let mut accounts = Accounts::default();
+    let ids: Vec<_> = (0..ACCOUNTS).map(|at| accounts.add(&format!("T{at}"), false)).collect();
+    let mut router = Router::new(marks, Arc::new(accounts), 1);
+    let subjects: Vec<_> = (0..20).map(|at| format!("orders.{at}")).collect();
+    let owners = [Owner::Route(ConnSlot::of(Token::new(0, 0))), Owner::Shard(ShardId(1))];
+    let set_interest = |router: &mut Router, account, weight| {
+        for (subject, owner) in subjects.iter().zip(owners.iter().cycle()) {
+            for queue in [None, Some(valid::name(b"workers"))] {
+                let subject = valid::filter(subject.as_bytes());
+                router.set_interest(*owner, InterestKey { account, subject, queue }, weight);
+            }
+        }
+    };
+
+    let before = HELD.get();
+    IS_COUNTED.set(true);
+    for account in ids {
+        set_interest(&mut router, account, 1);
+        // The cache admits a subject on its second lookup.
+        for subject in subjects.iter().chain(&subjects) {
+            assert!(router.has_interest(account, subject.as_bytes()));
+        }
+        set_interest(&mut router, account, 0);
+    }
+    IS_COUNTED.set(false);
+    // The router's own tables have grown once, for all accounts.
+    let held = (HELD.get() - before) / ACCOUNTS.cast_signed();
+    assert!(held < 100, "{held} bytes per account");
 }

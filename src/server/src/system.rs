@@ -135,6 +135,11 @@ impl Control {
                         Scope::Shard => self.send_to_each(|| ShardCommand::Internal(command())),
                     }
                 }
+                Action::Unsubscribe(account) => {
+                    self.send_to_each(|| {
+                        ShardCommand::Internal(InternalCommand::Unsubscribe(account))
+                    });
+                }
                 Action::Publish { principal, account, subject, reply, header_len, mut body } => {
                     body.extend_from_slice(b"\r\n");
                     let command = InternalCommand::Publish {

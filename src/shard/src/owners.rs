@@ -2,10 +2,11 @@
 //!
 //! The eighth owner is [`Telemetry`](crate::telemetry::Telemetry).
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::sync::mpsc::Sender;
 
+use ringmesh_base::ids::{AccountId, SubscriptionId};
 use ringmesh_base::secrets::Secrets;
 use ringmesh_conn::leaf::Leafs;
 use ringmesh_conn::peer::InterestTables;
@@ -152,6 +153,8 @@ pub(crate) struct Routing {
     pub(crate) interest: InterestTables,
     /// The number of internal subscriptions.
     pub(crate) internal_subscriptions: usize,
+    /// The internal client's subscriptions that serve only this shard's connections.
+    pub(crate) shard_scoped: BTreeMap<AccountId, Vec<SubscriptionId>>,
     pub(crate) own_fences: OwnFences,
     pub(crate) teardowns: Teardowns,
     pub(crate) incoming: Incoming,
@@ -173,6 +176,7 @@ impl Routing {
             router,
             interest: InterestTables::new(cx.seed),
             internal_subscriptions: 0,
+            shard_scoped: BTreeMap::new(),
             own_fences: OwnFences::default(),
             teardowns: Teardowns::default(),
             incoming: Incoming::default(),

@@ -92,6 +92,8 @@ pub enum Action {
         /// Whether the subscription is cluster-wide or local to each shard.
         scope: Scope,
     },
+    /// Remove the subscriptions of an account that have the scope [`Scope::Shard`].
+    Unsubscribe(AccountId),
     /// Publish a message.
     Publish {
         /// The principal on whose authority the message is published.

@@ -44,8 +44,8 @@ const COUNTS_BATCH_MAX: usize = 256;
 pub struct Events {
     pub(super) stamper: Stamper,
     pub(super) accounts: Arc<Accounts>,
-    /// The number of accounts that have their subscriptions.
-    subscribed: usize,
+    /// By account id, whether the account has the subscriptions of the tenant endpoints.
+    subscribed: Vec<bool>,
     /// Topics by subscription id.
     pub(super) topics: Vec<Topic>,
     pub(super) random: Rng,
@@ -87,7 +87,7 @@ impl Events {
         Self {
             stamper: Stamper::new(server, clocks),
             accounts,
-            subscribed: 0,
+            subscribed: Vec::new(),
             topics: Vec::new(),
             random: Rng::with_seed(seed),
             peers: Peers::default(),
@@ -133,9 +133,19 @@ impl Events {
         self.subscribe_accounts(out);
     }
 
-    /// Subscribes to the tenant endpoints in new accounts.
+    /// Subscribes to the tenant endpoints in the accounts that have become active, and
+    /// unsubscribes in those that no longer are.
     fn subscribe_accounts(&mut self, out: &mut Vec<Action>) {
-        for (account, _) in self.accounts.iter().skip(self.subscribed) {
+        self.subscribed.resize(self.accounts.len(), false);
+        for ((account, _), is_subscribed) in self.accounts.iter().zip(&mut self.subscribed) {
+            let is_active = self.accounts.is_active(account);
+            if std::mem::replace(is_subscribed, is_active) == is_active {
+                continue;
+            }
+            if !is_active {
+                out.push(Action::Unsubscribe(account));
+                continue;
+            }
             for (id, (_, endpoint)) in (0..).zip(topic::of_tenants()) {
                 if !endpoint.scope.admits(account) {
                     continue;
@@ -145,7 +155,6 @@ impl Events {
                 out.push(Action::Subscribe { id, account, subject, queue: None, scope });
             }
         }
-        self.subscribed = self.accounts.len();
     }
 
     /// Handles an event.

@@ -149,6 +149,7 @@ fn published(actions: &[Action]) -> Vec<(String, Value)> {
             Action::Subscribe { .. }
             | Action::Query { .. }
             | Action::PeerShutdown { .. }
+            | Action::Unsubscribe(_)
             | Action::CloseExcess(_) => None,
         })
         .collect()
@@ -162,6 +163,7 @@ fn queries(actions: &[Action]) -> Vec<(u64, Query)> {
             Action::Subscribe { .. }
             | Action::Publish { .. }
             | Action::PeerShutdown { .. }
+            | Action::Unsubscribe(_)
             | Action::CloseExcess(_) => None,
         })
         .collect()
@@ -222,6 +224,24 @@ fn an_account_that_is_new_gets_its_subscriptions_once() {
         |action: &Action| matches!(action, Action::Subscribe { account, .. } if *account == new);
     assert!(!out.is_empty() && out.iter().all(in_new));
     assert!(world.handle(Event::Accounts(Arc::new(accounts))).is_empty());
+}
+
+#[test]
+fn an_account_has_its_subscriptions_only_while_it_is_active() {
+    let mut world = World::new();
+    let mut accounts = (*world.events.accounts).clone();
+    let mut apply = |accounts: &Accounts| world.handle(Event::Accounts(Arc::new(accounts.clone())));
+    accounts.reserve("C");
+    assert!(apply(&accounts).is_empty());
+    for deactivate in [Accounts::remove, Accounts::disable] {
+        let account = accounts.add("C", false);
+        let out = apply(&accounts);
+        assert!(!out.is_empty());
+        assert!(out.iter().all(|one| matches!(one, Action::Subscribe { scope: Scope::Shard, .. })));
+        deactivate(&mut accounts, account);
+        assert!(matches!(apply(&accounts)[..], [Action::Unsubscribe(id)] if id == account));
+        assert!(apply(&accounts).is_empty());
+    }
 }
 
 #[test]

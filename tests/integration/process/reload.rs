@@ -2,7 +2,7 @@
 
 use super::{on_each_broker, text};
 use ringmesh_test_support::Listener;
-use ringmesh_test_support::{Broker, Kind};
+use ringmesh_test_support::{Broker, Kind, poll};
 
 #[test]
 fn a_reload_needs_a_file() {
@@ -177,4 +177,44 @@ fn reload_with_a_client(
             broker.await_log("Client connection closed: Authentication Failure");
         }
     }
+}
+
+/// The server subscribes in each account: to system requests, and to the responses of a service
+/// that the account exports. No gauge shows these subscriptions, but the counters of `/subsz` do.
+#[test]
+fn replaced_accounts_leave_none_of_the_servers_subscriptions_behind() {
+    let with_tenant = |number: usize| {
+        format!(
+            "accounts {{
+                A {{
+                    users: [{{ user: a, password: a }}]
+                    imports: [{{ service: {{ account: T{number}, subject: work }} }}]
+                }}
+                T{number} {{ users: [{{ user: t, password: t }}], exports: [{{ service: work }}] }}
+            }}"
+        )
+    };
+    let broker = Broker::new(&with_tenant(0));
+    let subscriptions = || {
+        let subsz = broker.monitor("/subsz");
+        subsz["num_inserts"].as_u64().unwrap() - subsz["num_removes"].as_u64().unwrap()
+    };
+    broker.reload(&with_tenant(1));
+    let before = subscriptions();
+    // Accounts that return need these subscriptions again.
+    for next in [2, 0, 1, 3] {
+        let (mut requester, mut tenant) = (broker.login("a", "a"), broker.login("t", "t"));
+        assert!(!tenant.request("$SYS.REQ.USER.INFO", "").payload.is_empty());
+        tenant.subscribe("work");
+        tenant.flush();
+        requester.subscribe("inbox");
+        requester.publish_with_reply("work", "inbox", "");
+        let request = tenant.message();
+        tenant.publish(&request.reply.unwrap(), "done");
+        assert_eq!(requester.message().subject, "inbox");
+        drop((requester, tenant));
+        broker.reload(&with_tenant(next));
+    }
+    let is_level = poll(|| (subscriptions() <= before).then_some(())).is_some();
+    assert!(is_level, "{} subscriptions instead of {before}", subscriptions());
 }

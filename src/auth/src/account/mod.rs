@@ -7,6 +7,9 @@
 //! removed. The interest of other servers is thus in place whenever the account arrives. An id
 //! alone does not make an account exist: see [`Status`].
 //!
+//! A table that is indexed by id therefore keeps an entry for each account that ever was. Its owner
+//! must free the buffers of that entry when the account is no longer [active](Accounts::is_active).
+//!
 //! Invariant: ids are stable for the life of the process.
 
 pub mod crossing;
@@ -365,6 +368,12 @@ impl Accounts {
             let id = self.add(name, false);
             self.remove(id);
         }
+    }
+
+    /// Whether an account is [active](Status::Active). `false` for an id that this table lacks.
+    #[must_use]
+    pub fn is_active(&self, id: AccountId) -> bool {
+        self.list.get(id.index()).is_some_and(|account| account.status == Status::Active)
     }
 
     /// Whether an account exists and is [unconfirmed](Account::is_unconfirmed).

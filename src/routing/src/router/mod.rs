@@ -480,13 +480,9 @@ impl Router {
     /// Updates the accounts. Existing ids are stable.
     pub fn set_accounts(&mut self, accounts: Arc<Accounts>) {
         let seed = self.seed;
-        let is_cached = self.is_cached;
-        self.sublists.resize_with(accounts.len(), || {
-            let mut sublist = Sublist::new(seed);
-            sublist.set_cached(is_cached);
-            sublist
-        });
+        self.sublists.resize_with(accounts.len(), || Sublist::new(seed));
         self.accounts = accounts;
+        self.set_cached(self.is_cached);
     }
 
     /// Sets the export deny list. It is checked per message, because wildcard interest can overlap
@@ -512,9 +508,14 @@ impl Router {
     }
 
     /// Enables or disables the match cache.
+    ///
+    /// An account that is not active never has one. Its sublist stays for the life of the process,
+    /// and a single late message from another server would otherwise allocate 80 KiB for good.
     pub fn set_cached(&mut self, is_cached: bool) {
         self.is_cached = is_cached;
-        self.sublists.iter_mut().for_each(|sublist| sublist.set_cached(is_cached));
+        for ((id, _), sublist) in self.accounts.iter().zip(&mut self.sublists) {
+            sublist.set_cached(is_cached && self.accounts.is_active(id));
+        }
     }
 
     /// The generation of an account's sublist, which changes with its interest.

@@ -2,7 +2,7 @@
 //!
 //! The cache is four-way set-associative. A subject is admitted only on its second lookup, tracked
 //! by ghost entries, so one-off subjects such as inboxes evict nothing. Slots keep their buffers
-//! across evictions, so a warm cache does not allocate. Stale slots are evicted first.
+//! across evictions, so a warm cache does not allocate. Stale slots are reused first.
 //!
 //! A change of interest invalidates only the results that it can affect. A literal filter has one
 //! subject. The subjects of a wildcard filter are found by *class*, a hash of the first token: each
@@ -193,8 +193,14 @@ impl Cache {
     }
 
     /// The bytes that the slots' buffers take.
+    #[cfg(test)]
     pub(super) fn heap_bytes(&self) -> usize {
         self.heap_bytes
+    }
+
+    #[cfg(test)]
+    pub(super) fn len(&self) -> usize {
+        self.slots.len()
     }
 
     #[cfg(test)]
@@ -212,19 +218,26 @@ impl Cache {
             .map(|slot| slot.matches.fanout())
     }
 
-    /// Allocates a way in the subject's set, preferring empty and then stale ones.
+    /// Allocates a way in the subject's set, preferring stale and then empty ones.
+    ///
+    /// Many subjects are used only briefly, such as the inbox of a connection. If they took the
+    /// empty ways first, the cache would grow for hours under light load, with nothing valid in it.
     fn allocate(&mut self, hash: u64) -> usize {
         let set = &mut self.sets[set_index(hash)];
-        if let Some(way) = set.tags.iter().position(|&tag| tag == 0) {
+        let stale = (0..WAYS).find(|&way| {
+            set.tags[way] != 0
+                && !self.slots[usize::from(set.slots[way])].is_valid(&self.generations)
+        });
+        if stale.is_none()
+            && let Some(way) = set.tags.iter().position(|&tag| tag == 0)
+        {
             let index = self.slots.len();
             self.slots.push(Slot::default());
             set.tags[way] = tag(hash);
             set.slots[way] = u16::try_from(index).expect("slot indexes fit in u16");
             return index;
         }
-        let is_outdated =
-            |&index: &u16| !self.slots[usize::from(index)].is_valid(&self.generations);
-        let way = set.slots.iter().position(is_outdated).unwrap_or(self.evictions % WAYS);
+        let way = stale.unwrap_or(self.evictions % WAYS);
         self.evictions = self.evictions.wrapping_add(1);
         set.tags[way] = tag(hash);
         usize::from(set.slots[way])

@@ -344,9 +344,18 @@ impl Sublist {
         }
     }
 
-    /// Enables or disables the cache.
+    /// Enables the cache, or disables and frees it.
     pub fn set_cached(&mut self, is_cached: bool) {
         self.is_cached = is_cached;
+        if !is_cached {
+            self.free_cache();
+        }
+    }
+
+    fn free_cache(&mut self) {
+        self.cache = Cache::default();
+        self.publishers_of = None;
+        self.latest = None;
     }
 
     /// Invalidates all cached results.
@@ -420,12 +429,14 @@ impl Sublist {
         self.stats.num_subscriptions == 0
     }
 
-    /// Releases large result buffers once the sublist is empty.
+    /// Frees all buffers once the sublist is empty, because that of a removed account is kept.
     fn release(&mut self) {
-        if self.is_empty() && self.cache.heap_bytes() + self.found.heap_bytes() > RESULT_BYTES_KEPT
-        {
-            self.cache = Cache::default();
+        if self.is_empty() {
+            self.trie = Trie::new();
+            self.groups = Groups::default();
+            self.walk = Walk::default();
             self.found = Matches::default();
+            self.free_cache();
         }
     }
 
@@ -575,6 +586,3 @@ impl SublistStats {
 
 /// Larger queue groups are not checked in advance, since only one member receives each message.
 const PRECHECKED_MEMBERS_MAX: usize = 64;
-
-/// An empty table keeps at most this many bytes of old results for their capacity.
-const RESULT_BYTES_KEPT: usize = 256 << 10;

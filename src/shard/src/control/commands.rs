@@ -108,6 +108,7 @@ impl Reloader<'_> {
         self.jetstream().update_jetstream_accounts();
         self.subscriptions().renew_shadows(&before);
         crate::protocols::leaf::refresh_imports(&mut self.subscriptions());
+        self.subscriptions().end_requests_of_removed_accounts(&before.accounts);
         if recheck {
             self.recheck_pins(&before);
             self.recheck_server_names(&before);

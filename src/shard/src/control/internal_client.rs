@@ -26,6 +26,8 @@ pub enum InternalCommand {
         /// How far the interest is propagated.
         scope: Scope,
     },
+    /// Removes the subscriptions of an account that have the scope [`Scope::Shard`].
+    Unsubscribe(AccountId),
     /// Publishes a message.
     Publish {
         /// The authority with which the message is published.
@@ -60,7 +62,15 @@ impl Pipeline<'_> {
                     }
                     Scope::Shard => drop(self.routing.interest.unannounced.insert(id)),
                 }
-                self.subscriptions().subscribe_internal(id, key);
+                let subscription = self.subscriptions().subscribe_internal(id, key);
+                if scope == Scope::Shard {
+                    self.routing.shard_scoped.entry(account).or_default().push(subscription);
+                }
+            }
+            InternalCommand::Unsubscribe(account) => {
+                for id in self.routing.shard_scoped.remove(&account).unwrap_or_default() {
+                    self.subscriptions().remove_internal(id);
+                }
             }
             InternalCommand::Publish { principal, account, subject, reply, header_len, body } => {
                 let (subject, reply) = match Subject::with_reply(&subject, reply.as_deref()) {

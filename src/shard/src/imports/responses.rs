@@ -16,7 +16,7 @@ use hashbrown::HashMap;
 use ringmesh_auth::account::imports::ResponsePolicy;
 use ringmesh_auth::permissions::Principal;
 use ringmesh_auth::permissions::namespace::Namespace;
-use ringmesh_base::ids::{AccountId, ConnSlot};
+use ringmesh_base::ids::{AccountId, ConnSlot, SubscriptionId};
 use ringmesh_base::secrets::Secrets;
 use ringmesh_base::subject::{Subject, SubjectBuf};
 use ringmesh_ring::{Time, Token};
@@ -45,8 +45,8 @@ pub(super) type Name = [u8; 6];
 pub(super) struct PendingResponses {
     /// This shard's token in reply subjects, generated on first use.
     shard: Option<Name>,
-    /// Accounts in which this shard subscribes to responses.
-    subscribed_in: Vec<AccountId>,
+    /// This shard's wildcard subscription in each responding account.
+    pub(super) subscriptions: BTreeMap<AccountId, SubscriptionId>,
     waiting: HashMap<Name, Pending, FixedState>,
     /// Usage by requesting and responding account.
     quotas: BTreeMap<(AccountId, AccountId), Quota>,
@@ -114,18 +114,36 @@ pub(super) struct Destination {
 
 impl PendingResponses {
     /// The wildcard subject on which this shard must subscribe to responses from an account;
-    /// `None` if it was returned before.
+    /// `None` if [`subscriptions`](Self::subscriptions) has it.
     pub(super) fn first_subscription(
         &mut self,
         from: AccountId,
         secrets: &mut Secrets,
     ) -> Option<Vec<u8>> {
         let shard = *self.shard.get_or_insert_with(|| random_name(secrets));
-        if self.subscribed_in.contains(&from) {
-            return None;
+        (!self.subscriptions.contains_key(&from)).then(|| [PREFIX, &shard, b".>"].concat())
+    }
+
+    /// Drops the requests from and to the accounts that have left, and returns the wildcard
+    /// subscriptions in those accounts, which the caller must remove.
+    ///
+    /// A request that times out is removed only by a later one between the same accounts, so the
+    /// last requests of an account would stay forever.
+    pub(super) fn remove_accounts(
+        &mut self,
+        has_left: impl Fn(AccountId) -> bool,
+    ) -> Vec<SubscriptionId> {
+        let is_kept = |(requester, responder)| !has_left(requester) && !has_left(responder);
+        let pairs = self.quotas.len();
+        self.quotas.retain(|accounts, _| is_kept(*accounts));
+        if self.quotas.len() < pairs {
+            for (name, ended) in self.waiting.extract_if(|_, waiting| !is_kept(waiting.accounts()))
+            {
+                self.pulls.remove(&ended.request, name);
+            }
         }
-        self.subscribed_in.push(from);
-        Some([PREFIX, &shard, b".>"].concat())
+        let left: Vec<_> = self.subscriptions.keys().copied().filter(|id| has_left(*id)).collect();
+        left.iter().filter_map(|account| self.subscriptions.remove(account)).collect()
     }
 
     /// Adds a request that expects responses from an account. Returns its name, and the evicted
@@ -363,6 +381,18 @@ mod tests {
     }
 
     #[test]
+    fn requests_and_the_subscription_end_with_their_account() {
+        let mut responses = PendingResponses::default();
+        let subscription = SubscriptionId::at(7);
+        responses.subscriptions.insert(AccountId::GLOBAL, subscription);
+        (0..10).for_each(|number| insert_request(&mut responses, number, Time::ZERO));
+        assert!(responses.remove_accounts(|account| account != AccountId::GLOBAL).is_empty());
+        assert_eq!((responses.waiting.len(), queued(&responses)), (10, 10));
+        assert_eq!(responses.remove_accounts(|_| true), [subscription]);
+        assert_eq!((responses.waiting.len(), responses.quotas.len()), (0, 0));
+    }
+
+    #[test]
     fn a_response_is_forwarded_only_while_its_request_is_pending() {
         const EXPORTER: AccountId = AccountId(5);
         let single = ResponsePolicy::default();
@@ -382,6 +412,7 @@ mod tests {
             let mut responses = PendingResponses::default();
             let secrets = &mut Secrets::simulated(1);
             assert!(responses.first_subscription(EXPORTER, secrets).is_some());
+            responses.subscriptions.insert(EXPORTER, SubscriptionId::at(0));
             assert!(responses.first_subscription(EXPORTER, secrets).is_none());
             let message = crate::imports::test_request("a");
             let request = ImportedRequest::of(&message, message.reply.unwrap());

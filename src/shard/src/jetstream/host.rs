@@ -245,6 +245,7 @@ impl JetStreamDriver<'_> {
         self.with_jetstream(|jetstream, bus| {
             jetstream.configure(own, &options.accounts, &options.cluster_name, bus);
         });
+        self.services.jetstream_host.inbox.shrink_inactive(&options.accounts);
     }
 
     /// Responds to the messages that a full inbox has rejected, and logs a rate-limited warning.

@@ -15,6 +15,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use ringmesh_auth::account::Accounts;
 use ringmesh_base::ids::AccountId;
 use ringmesh_base::jetstream::InboxLimits;
 use ringmesh_jetstream::{DISCARDED_ID, JetStream, StreamBacklog};
@@ -103,6 +104,15 @@ impl Inbox {
     /// Changes the limits. Queued messages stay.
     pub(crate) const fn set_limits(&mut self, limits: InboxLimits) {
         self.limits = limits;
+    }
+
+    /// Frees the spare capacity of the accounts that are not active, which can be megabytes each.
+    pub(crate) fn shrink_inactive(&mut self, accounts: &Accounts) {
+        for ((account, _), queue) in accounts.iter().zip(&mut self.queues) {
+            if !accounts.is_active(account) {
+                queue.messages.shrink_to_fit();
+            }
+        }
     }
 
     /// Replaces the backlogs of the streams.
@@ -212,7 +222,9 @@ impl Inbox {
 
     /// Marks the queued messages of a subscription as discarded, without scanning the queue.
     pub(super) fn discard(&mut self, account: AccountId, subscription: u32) {
-        if let Some(queue) = self.queues.get_mut(account.index()) {
+        if let Some(queue) = self.queues.get_mut(account.index())
+            && !queue.messages.is_empty()
+        {
             queue.discarded.insert(subscription, queue.served + queue.messages.len() as u64);
         }
     }

@@ -88,10 +88,17 @@ impl Subscriptions<'_> {
 
     /// Removes an internal subscription that was announced.
     pub(crate) fn unsubscribe_internal(&mut self, id: SubscriptionId) {
-        let Some(subscription) = self.routing.router.unsubscribe(id) else { return };
+        if let Some(subscription) = self.remove_internal(id) {
+            self.announce(subscription.key(), -1);
+        }
+    }
+
+    /// Removes an internal subscription from this shard, and tells no other.
+    pub(crate) fn remove_internal(&mut self, id: SubscriptionId) -> Option<Subscription> {
+        let subscription = self.routing.router.unsubscribe(id)?;
         self.routing.internal_subscriptions -= 1;
         self.unsubscribe_shadows(id);
-        self.announce(subscription.key(), -1);
+        Some(subscription)
     }
 }
 

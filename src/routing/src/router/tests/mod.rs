@@ -3,6 +3,9 @@
 mod balanced;
 mod permitted;
 
+use std::sync::Arc;
+
+use ringmesh_auth::account::Accounts;
 use ringmesh_auth::permissions::{
     Enforcement, Guard, Lists, Permissions, Publishing, Responses, Rules,
 };
@@ -36,10 +39,7 @@ struct Shard {
 
 impl Shard {
     fn new(seed: u64) -> Self {
-        Self {
-            router: Router::new(UNLIMITED, std::sync::Arc::default(), seed),
-            links: LinkTable::default(),
-        }
+        Self { router: Router::new(UNLIMITED, Arc::default(), seed), links: LinkTable::default() }
     }
 
     /// Adds a client with one member of the group; returns its link's slot.
@@ -607,4 +607,25 @@ fn a_leaf_node_that_is_avoided_gets_only_what_no_other_member_can_take() {
     shard.deliver(Origin::Internal);
     let received = [avoided, healthy].map(|slot| shard.links.at(slot).unwrap().out_msgs);
     assert_eq!(received, [1, 100]);
+}
+
+#[test]
+fn an_account_has_a_cache_only_while_it_is_active() {
+    let mut accounts = Accounts::default();
+    let account = accounts.add("A", false);
+    let mut router = Router::new(UNLIMITED, Arc::new(accounts.clone()), 1);
+    let key = InterestKey { account, subject: valid::filter(SUBJECT), queue: None };
+    router.set_interest(Owner::Route(NOBODY), key, 1);
+    let mut cached_with = |accounts: &Accounts| {
+        router.set_accounts(Arc::new(accounts.clone()));
+        for _ in 0..2 {
+            assert!(router.has_interest(account, SUBJECT));
+        }
+        router.sublist_stats().num_cache
+    };
+    assert_eq!(cached_with(&accounts), 1);
+    accounts.remove(account);
+    assert_eq!(cached_with(&accounts), 0);
+    accounts.add("A", false);
+    assert_eq!(cached_with(&accounts), 1);
 }

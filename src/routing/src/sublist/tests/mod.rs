@@ -343,6 +343,21 @@ fn the_cache_stays_within_its_bytes() {
 }
 
 #[test]
+fn short_lived_subjects_take_one_slot_per_set() {
+    let mut list = Sublist::new(1);
+    list.insert(valid::filter(b"lasting"), None, local(0));
+    for id in 1..10_000 {
+        let inbox = format!("inbox.{id}");
+        list.insert(valid::filter(inbox.as_bytes()), None, local(id));
+        for _ in 0..2 {
+            assert_eq!(list.matches(inbox.as_bytes()).plain.len(), 1);
+        }
+        assert!(list.remove(inbox.as_bytes(), None, numbered(id)));
+    }
+    assert!(list.cache.len() <= 2048, "{}", list.cache.len());
+}
+
+#[test]
 fn reused_cache_slot_has_no_stale_members() {
     let mut list = Sublist::new(1);
     let mut rng = fastrand::Rng::with_seed(7);

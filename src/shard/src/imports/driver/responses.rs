@@ -1,5 +1,6 @@
 //! Subscribes to the responses of imported services, and forwards them to their requesters.
 
+use ringmesh_auth::account::Accounts;
 use ringmesh_auth::account::imports::ResponsePolicy;
 use ringmesh_base::ids::{AccountId, ConnSlot};
 use ringmesh_base::subject::{Subject, SubjectBuf};
@@ -104,7 +105,8 @@ impl Pipeline<'_> {
         {
             let key = InterestKey::plain(from, &subject).expect("names are alphanumeric");
             self.subscriptions().announce(key, 1);
-            self.subscriptions().subscribe_internal(RESPONSES, key);
+            let id = self.subscriptions().subscribe_internal(RESPONSES, key);
+            self.routing.imports.responses.subscriptions.insert(from, id);
         }
         let requester = request.client.filter(|slot| self.conns.wants_no_responders(*slot));
         let requester = requester.map(|slot| self.conns.links.token(slot));
@@ -206,6 +208,16 @@ impl Subscriptions<'_> {
             self.flow.budget.spend(keys.len() as u64 * work::MESSAGE);
             self.check_pulls(keys);
         }
+    }
+
+    /// Ends the requests from and to the accounts that were active `before`, and no longer are.
+    pub(crate) fn end_requests_of_removed_accounts(&mut self, before: &Accounts) {
+        let now = &self.cx.options.accounts;
+        let has_left = |account| before.is_active(account) && !now.is_active(account);
+        for id in self.routing.imports.responses.remove_accounts(has_left) {
+            self.unsubscribe_internal(id);
+        }
+        self.unsubscribe_ended_pulls();
     }
 
     /// Examines the next batch of pulls.
