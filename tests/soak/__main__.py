@@ -3,6 +3,7 @@ reconnects, slow consumers, reloads and restarts.
 
     scripts/soak 1h                 with the `quick` build
     scripts/soak 90s --ours PATH    with another binary
+    scripts/soak 90m --light        only look for leaks; see below
 
 Every acknowledged message must reach its consumer. The streams are also read back: every minute,
 from each replica at the end, and once more after all servers were killed at once. A message may be
@@ -10,6 +11,12 @@ absent only if the stream's limit has removed it.
 
 The run also fails if a server exits by itself or a workload stops making progress. Runs of 50
 minutes or more fail if memory, descriptors or disk use keep growing.
+
+With --light, three servers get no faults and little traffic, so the run can share a machine with
+other work. Each round creates and removes connections, queue groups, consumers, streams and an
+account. The run fails unless the heap, the descriptors, the subscriptions and the size of /metrics
+are level in its second half.
+
 Exit status: 0 passed; 1 failed; 2 setup error.
 """
 import argparse
@@ -26,10 +33,11 @@ import time
 
 import launcher
 
-from . import streams, workloads
+from . import light, streams, workloads
+from .churn import Churn
 from .resources import LEVELLING_SECONDS_MIN, check_resources
 from .run import TRANSIENT, Run, call, persevere
-from .servers import Deployment
+from .servers import Deployment, TenantDeployment
 
 DRAIN_SECONDS = 90
 AUDIT_SECONDS = streams.RETENTION_SECONDS / 3
@@ -143,6 +151,35 @@ async def soak(run, options, samples):
     assert slow or options.duration < LEVELLING_SECONDS_MIN, "no slow consumer was detected"
 
 
+def complete(deployment, work):
+    """Runs a coroutine, kills the servers, and returns the problem that ended it early, if any."""
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    try:
+        asyncio.new_event_loop().run_until_complete(work)
+    except (Exception, KeyboardInterrupt) as error:
+        return [str(error) if isinstance(error, AssertionError) else repr(error)]
+    finally:
+        deployment.kill()
+    return []
+
+
+def run_with_faults(program, home, options):
+    run, samples = Run(Deployment(program, home), options.rate), []
+    problems = complete(run.deployment, soak(run, options, samples))
+    is_complete = not problems
+    problems += check_ledgers(run)
+    if samples:
+        problems += check_resources(samples, is_complete and options.duration >= LEVELLING_SECONDS_MIN)
+    return problems
+
+
+def run_light(program, home, options):
+    churn, samples = Churn(TenantDeployment(program, home)), []
+    problems = complete(churn.deployment, light.run(churn, options.duration, options.round_interval, samples))
+    print("\nchurn:", ", ".join(f"{count} {name}" for name, count in churn.counts.items()) or "none")
+    return problems + light.check_level(samples)
+
+
 def main():
     parser = argparse.ArgumentParser("scripts/soak", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("duration", type=seconds)
@@ -150,25 +187,17 @@ def main():
     parser.add_argument("--rate", type=int, default=10, help="messages per second and workload (default: 10)")
     parser.add_argument("--fault-interval", type=seconds, default=20, metavar="DURATION", help="default: 20s")
     parser.add_argument("--seed", type=int, default=1, help="chooses the faults")
+    parser.add_argument("--light", action="store_true", help="light churn instead of traffic and faults")
+    parser.add_argument("--round-interval", type=seconds, default=20, metavar="DURATION", help="with --light; default: 20s")
     options = parser.parse_args()
+    if options.light and options.duration < max(light.SECONDS_MIN, light.ROUNDS_MIN * options.round_interval):
+        parser.error(f"--light needs at least {light.SECONDS_MIN} s, and time for {light.ROUNDS_MIN} rounds")
     if options.ours and not os.access(options.ours, os.X_OK):
         parser.error(f"{options.ours} is not executable")
     # Clients log every reconnect.
     logging.disable(logging.CRITICAL)
     home = pathlib.Path(tempfile.mkdtemp(prefix="ringmesh-soak-"))
-    deployment = Deployment(options.ours or launcher.build(), home)
-    run, samples, problems = Run(deployment, options.rate), [], []
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
-    try:
-        asyncio.new_event_loop().run_until_complete(soak(run, options, samples))
-    except (Exception, KeyboardInterrupt) as error:
-        problems.append(str(error) if isinstance(error, AssertionError) else repr(error))
-    finally:
-        deployment.kill()
-    is_complete = not problems
-    problems += check_ledgers(run)
-    if samples:
-        problems += check_resources(samples, is_complete and options.duration >= LEVELLING_SECONDS_MIN)
+    problems = (run_light if options.light else run_with_faults)(options.ours or launcher.build(), home, options)
     if problems:
         print("\nFAILED", *problems, f"Logs and stores: {home}", sep="\n  ", flush=True)
     else:

@@ -65,10 +65,10 @@ def retry_unless(condition, reason):
         raise nats.errors.Error(reason)
 
 
-async def call(client, endpoint, request=None):
+async def call(client, endpoint, request=None, seconds=5):
     """A JetStream API request. An error response raises."""
     payload = json.dumps(request).encode() if request else b""
-    response = json.loads((await client.request(f"$JS.API.{endpoint}", payload, timeout=5)).data)
+    response = json.loads((await client.request(f"$JS.API.{endpoint}", payload, timeout=seconds)).data)
     if "error" in response:
         nats.js.errors.APIError.from_error(response["error"])
     return response

@@ -100,3 +100,52 @@ class Deployment:
     def kill(self):
         for server in self.servers:
             server.kill()
+
+
+class TenantDeployment(Deployment):
+    """A JetStream cluster of three with a lasting account, `APP`, and a tenant that is replaced."""
+
+    def __init__(self, program, home):
+        super().__init__(program, home)
+        self.servers = self.members
+
+    @property
+    def tenant(self):
+        """The name of the tenant's account, and its user and password."""
+        return f"T{self.reloads:06}"
+
+    def configure(self):
+        routes = ", ".join(f'"nats://{member.address("route")}"' for member in self.members)
+        for member in self.members:
+            member.configure(f"""
+                shards: 2
+                accounts {{
+                    $SYS {{ users: [{{ user: admin, password: admin }}] }}
+                    APP {{
+                        jetstream: enabled
+                        users: [{{ user: app, password: app }}]
+                        exports: [{{ stream: "events.>" }}, {{ service: "service.>" }}]
+                    }}
+                    {self.tenant} {{
+                        jetstream: enabled
+                        users: [{{ user: {self.tenant}, password: {self.tenant} }}]
+                        imports: [
+                            {{ stream: {{ account: APP, subject: "events.>" }}, prefix: news }}
+                            {{ service: {{ account: APP, subject: "service.>" }} }}
+                        ]
+                    }}
+                }}
+                jetstream {{ store_dir: "{member.store}" }}
+                cluster {{ name: soak, listen: {member.address("route")}, routes: [{routes}] }}
+            """)
+
+    async def replace_tenant(self):
+        self.reloads += 1
+        self.configure()
+        deadline = time.monotonic() + HEALTHY_SECONDS
+        for member in self.members:
+            member.process.send_signal(signal.SIGHUP)
+            while self.tenant not in (await asyncio.to_thread(member.monitor, "accountz")).get("accounts", ()):
+                self.check_alive()
+                assert time.monotonic() < deadline, f"{member.name} has not reloaded after {HEALTHY_SECONDS} s"
+                await asyncio.sleep(0.02)
