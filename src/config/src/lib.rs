@@ -86,6 +86,7 @@ pub use jetstream::JetStreamConfig;
 pub use leafnodes::remotes::{LeafRemote, RemoteCredentials};
 pub use leafnodes::{LeafWriteOptions, LeafnodeOptions, LeafnodeUser};
 pub use log_format::LogFormat;
+pub use memory::usable_bytes as usable_memory_bytes;
 pub use monitoring::{HttpUser, MonitoringOptions};
 pub use mqtt::MqttOptions;
 pub use operator::{CheckedAccount, OperatorOptions, ResolvedAccounts};

@@ -5,7 +5,8 @@ use rustix::system::sysinfo;
 use super::options::MEMORY_BYTES_ASSUMED;
 
 /// The minimum of physical memory and all enclosing cgroup limits.
-pub(super) fn usable_bytes() -> u64 {
+#[must_use]
+pub fn usable_bytes() -> u64 {
     let read = |path: &str| std::fs::read_to_string(path).ok();
     let machine = sysinfo();
     let machine = machine.totalram.checked_mul(u64::from(machine.mem_unit));

@@ -1,17 +1,20 @@
 //! `--doctor`: checks the host for restrictions, and reports their cost and remedy.
 
 mod cores;
+mod store;
 
 use std::fmt::Write;
 use std::fs;
 use std::path::Path;
 
-use ringmesh_config::Options;
+use ringmesh_config::{Io, Options, usable_memory_bytes};
 use ringmesh_ring::epoll::Epoll;
 use ringmesh_ring::{BusyPoll, PoolState, RegisteredPool, uring};
+use ringmesh_shard::ZERO_COPY_BYTES_MIN;
 use rustix::process::{Resource, getrlimit};
-use rustix::system::uname;
+use rustix::system::{sysinfo, uname};
 
+use self::store::Trial;
 use crate::dedicated::RAISE_MEMLOCK;
 
 /// Runs all checks. Returns the report and whether a server with these options can run on this
@@ -19,10 +22,17 @@ use crate::dedicated::RAISE_MEMLOCK;
 #[must_use]
 pub fn examine(options: &Options) -> (String, bool) {
     let root = Path::new("/");
-    let mut machine = Machine::probe(cores::governor(root, options));
+    let mut machine = Machine::probe(options, cores::governor(root, options));
     machine.failure = machine.failure.or_else(|| cores::try_options(options).err());
+    let mut findings = Vec::from(machine.findings());
+    findings.extend(cores::findings(root, options));
+    match options.jetstream.as_ref().map(|config| Trial::run(Path::new(&config.store_dir))) {
+        None => findings.push(ok("JetStream is off, so no store was tried.".to_owned())),
+        Some(Ok(trial)) => findings.extend(trial.findings()),
+        Some(Err(error)) => machine.failure = machine.failure.or(Some(error)),
+    }
     let mut text = String::new();
-    for finding in machine.findings().into_iter().chain(cores::findings(root, options)) {
+    for finding in findings {
         let mark = if finding.remedy.is_empty() { "ok  " } else { "cost" };
         let _ = writeln!(text, "{mark}  {}{}", finding.text, finding.remedy);
     }
@@ -47,6 +57,14 @@ struct Machine {
     locked_bytes_max: Option<u64>,
     /// The result of registering the buffer pool of a server with one shard.
     pool: PoolState,
+    /// The configuration has `io: epoll`.
+    wants_epoll: bool,
+    /// The machine's memory, in bytes.
+    memory_bytes: u64,
+    /// The limit of the process's cgroups, if that is lower.
+    memory_bytes_max: Option<u64>,
+    /// `max_memory_store`; 0 without JetStream.
+    memory_store_bytes: u64,
     /// Files that may be open; `None` without a limit.
     descriptors_max: Option<u64>,
     cpus: usize,
@@ -64,7 +82,7 @@ struct Finding {
 }
 
 impl Machine {
-    fn probe(governor: Option<String>) -> Self {
+    fn probe(options: &Options, governor: Option<String>) -> Self {
         let read = |path: &str| fs::read_to_string(path).ok().map(|text| text.trim().to_owned());
         let status = read("/proc/self/status").unwrap_or_default();
         let io_uring = uring::probe().map_err(|error| error.to_string());
@@ -72,6 +90,8 @@ impl Machine {
         // The server does not raise this limit, unlike that of open files.
         let locked_bytes_max = getrlimit(Resource::Memlock).current;
         let pool = uring::probe_pool(RegisteredPool::size_for(locked_bytes_max, 1));
+        let system = sysinfo();
+        let memory_bytes = system.totalram.saturating_mul(system.mem_unit.into());
         Self {
             kernel: uname().release().to_string_lossy().into_owned(),
             failure: if io_uring.is_ok() { None } else { epoll() },
@@ -79,6 +99,10 @@ impl Machine {
             is_filtered: status.lines().any(|line| line.starts_with("Seccomp:\t2")),
             locked_bytes_max,
             pool: pool.unwrap_or_default(),
+            wants_epoll: options.io == Io::Epoll,
+            memory_bytes,
+            memory_bytes_max: Some(usable_memory_bytes()).filter(|bytes| *bytes < memory_bytes),
+            memory_store_bytes: options.jetstream.as_ref().map_or(0, |config| config.max_memory),
             descriptors_max: getrlimit(Resource::Nofile).maximum,
             cpus: std::thread::available_parallelism().map_or(1, usize::from),
             quota: ringmesh_ring::cpu_quota(),
@@ -86,12 +110,14 @@ impl Machine {
         }
     }
 
-    fn findings(&self) -> [Finding; 7] {
+    fn findings(&self) -> [Finding; 9] {
         [
             self.sockets(),
             self.filter(),
             self.locked_memory(),
             self.registered_buffers(),
+            self.zero_copy(),
+            self.memory(),
             self.descriptors(),
             self.cpu_time(),
             self.frequency(),
@@ -146,6 +172,9 @@ impl Machine {
             let cost = "Large messages are sent from ordinary memory, for a little more CPU time";
             warning(format!("Registered buffers are not used: {reason}. {cost}."), remedy)
         };
+        if self.wants_epoll {
+            return unused("io is set to epoll", "Remove that option.");
+        }
         match self.pool {
             PoolState::Registered | PoolState::Idle => ok(format!(
                 "Registered buffers work: a server with one shard has a pool of {} KiB. \
@@ -161,6 +190,48 @@ impl Machine {
                 unused("this user's processes have locked too much memory", RAISE_MEMLOCK)
             }
         }
+    }
+
+    /// Every kernel that passes the probe of io_uring has zero-copy sends. They lock their memory.
+    fn zero_copy(&self) -> Finding {
+        let unused = |reason: &str, remedy| {
+            let cost = "The kernel copies large messages, for a little more CPU time";
+            warning(format!("Zero-copy sends are not used: {reason}. {cost}."), remedy)
+        };
+        if self.wants_epoll {
+            unused("io is set to epoll", "Remove that option.")
+        } else if self.io_uring.is_err() {
+            unused("they need io_uring and Linux 6.1", "Upgrade the kernel, and allow io_uring.")
+        } else if self.locked_bytes_max.is_some_and(|bytes| bytes <= ZERO_COPY_BYTES_MIN as u64) {
+            unused("the locked memory limit is too low", RAISE_MEMLOCK)
+        } else {
+            ok(format!(
+                "Zero-copy sends are available, for {} KiB and more to another host. A connection \
+                 stops using them if its network device makes the kernel copy.",
+                ZERO_COPY_BYTES_MIN >> 10
+            ))
+        }
+    }
+
+    fn memory(&self) -> Finding {
+        let machine = self.memory_bytes >> 20;
+        let text = self.memory_bytes_max.map_or_else(
+            || format!("There is no memory limit below the machine's {machine} MiB."),
+            |bytes| {
+                format!("The memory limit is {} MiB, of the machine's {machine} MiB.", bytes >> 20)
+            },
+        );
+        if self.memory_store_bytes < self.memory_bytes_max.unwrap_or(self.memory_bytes) {
+            return ok(text);
+        }
+        warning(
+            format!(
+                "{text} max_memory_store is {} MiB: the kernel kills the server before memory \
+                 streams are full.",
+                self.memory_store_bytes >> 20
+            ),
+            "Lower max_memory_store, or give the server more memory.",
+        )
     }
 
     fn descriptors(&self) -> Finding {
@@ -232,6 +303,10 @@ mod tests {
             is_filtered: false,
             locked_bytes_max: None,
             pool: PoolState::Registered,
+            wants_epoll: false,
+            memory_bytes: 8 << 30,
+            memory_bytes_max: None,
+            memory_store_bytes: 1 << 30,
             descriptors_max: Some(1 << 20),
             cpus: 4,
             quota: None,
@@ -254,8 +329,11 @@ mod tests {
         check(&good(), &[]);
         let forbidden = Err("forbidden".to_owned());
         let docker = Machine { io_uring: forbidden, is_filtered: true, ..good() };
-        check(&docker, &["epoll serves", "seccomp filter"]);
-        check(&Machine { locked_bytes_max: Some(64 << 10), ..good() }, &["64 KiB"]);
+        check(&docker, &["epoll serves", "seccomp filter", "Zero-copy"]);
+        check(&Machine { locked_bytes_max: Some(64 << 10), ..good() }, &["64 KiB", "Zero-copy"]);
+        check(&Machine { wants_epoll: true, ..good() }, &["Registered buffers", "Zero-copy"]);
+        check(&Machine { memory_bytes_max: Some(2 << 30), ..good() }, &[]);
+        check(&Machine { memory_bytes_max: Some(256 << 20), ..good() }, &["limit is 256 MiB"]);
         check(&Machine { pool: PoolState::Unsupported, ..good() }, &["Linux 6.15"]);
         check(&Machine { pool: PoolState::LimitTooLow, ..good() }, &["limit is too low"]);
         check(&Machine { pool: PoolState::Refused, ..good() }, &["locked too much"]);

@@ -89,6 +89,7 @@ pub use control::internal_client::{
 pub use control::messages::{HashRequest, HashWaiter, JetStreamOpener, ShardCommand, Shared};
 pub use handshake::descriptors::{DescriptorReserve, ReservePolicy};
 pub use handshake::tls::{HandshakeOffload, HandshakeRate, HandshakeStep, HandshakeStepDone};
+pub use io::flush::ZERO_COPY_BYTES_MIN;
 pub use jetstream::JetStream;
 
 /// The token of timers and operations that belong to no connection.

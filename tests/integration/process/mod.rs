@@ -8,6 +8,7 @@ mod dashboard;
 mod dedicated;
 mod descriptors;
 mod diagnostics;
+mod doctor;
 mod examples;
 mod logging;
 mod packaging;

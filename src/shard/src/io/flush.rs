@@ -14,7 +14,7 @@ use crate::io::evict;
 use crate::telemetry::incidents::Recipient;
 
 /// The minimum size of a zero-copy send.
-const ZERO_COPY_BYTES_MIN: usize = 64 << 10;
+pub const ZERO_COPY_BYTES_MIN: usize = 64 << 10;
 /// The bytes and sends whose completions may go unreaped while the ring sleeps. Until reaped they
 /// hold memory and count as pending.
 const UNREAPED_BYTES_MAX: usize = 64 << 10;
