@@ -5,8 +5,6 @@ import re
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from .plan import is_leaf
-
 HERE = pathlib.Path(__file__).resolve().parent
 DOCUMENTS = [HERE / "../../docs/differences.md", HERE / "README.md"]
 
@@ -222,18 +220,12 @@ DIVERGENT = (
 
 # Sessions skip a purge while a redelivery is queued.
 PURGED_REDELIVERIES = "keeps the redeliveries of the remaining messages"
-LEAF_DENY = "A leaf node's subscribe deny list applies only to messages from the hub"
 GATEWAY_WILDCARDS = "A wildcard subscription in another cluster does not bind a push consumer"
 
 
 def avoids_subscription(plan, subject):
     """A subscription that would drain the consumers of nats-server; see `GATEWAY_WILDCARDS`."""
     return plan.topology == "gateways" and subject == "out.>"
-
-
-def avoids_publish(plan, server, subject):
-    """A message that would make all later state differ; see `LEAF_DENY`."""
-    return "permissions" in plan.setup and is_leaf(server) and subject == "ev.private"
 
 
 def collapsed(responses):
@@ -329,6 +321,6 @@ def is_divergent(steps, difference):
 def undocumented():
     """The quotations that no document contains."""
     text = " ".join(word for document in DOCUMENTS for word in document.read_text().split())
-    quotations = [LEAF_DENY, PURGED_REDELIVERIES, GATEWAY_WILDCARDS]
+    quotations = [PURGED_REDELIVERIES, GATEWAY_WILDCARDS]
     quotations += (entry.quotation for entry in INTENDED + DIVERGENT)
     return [quotation for quotation in quotations if quotation not in text]

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from . import intended, normalise
 from .jetstream import JetStream, Skipped
 from .network import Network
-from .plan import RESTRICTED_SITE
+from .plan import RESTRICTED_SITE, is_leaf
 
 SKIPPED = "skipped"
 
@@ -144,7 +144,9 @@ class Session:
         self.propagate(subscription.client)
 
     def publish(self, client, subject, payload, headers=None):
-        if intended.avoids_publish(self.plan, self.network.server(client), subject):
+        is_at_leaf = is_leaf(self.network.server(client))
+        if "permissions" in self.plan.setup and is_at_leaf and subject == "ev.private":
+            # Earlier subscriptions decide whether it reaches the hub, so no barrier can await it.
             raise Skipped
         denied = self.deployment.config.denied_subject(self.network.account(client))
         is_denied = int(client[1]) == RESTRICTED_SITE and subject == denied

@@ -69,6 +69,32 @@ impl Default for InboxLimits {
     }
 }
 
+/// The format of acknowledgement and flow control subjects. A server accepts both, and issues the
+/// one that the feature flag `js_ack_fc_v2` selects.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum AckFormat {
+    /// `$JS.ACK.<stream>.<consumer>.…` and `$JS.FC.<stream>.<consumer>.…`.
+    #[default]
+    V1,
+    /// With `<domain>.<account hash>` before the stream, which tells apart the streams of one name
+    /// in different domains and accounts.
+    V2,
+}
+
+impl AckFormat {
+    /// The name of the feature flag that selects [`V2`](Self::V2).
+    pub const FLAG: &str = "js_ack_fc_v2";
+
+    /// The tokens of a subject in this format, from the stream's name on.
+    pub fn fields(self, subject: &[u8]) -> impl Iterator<Item = &[u8]> {
+        let prefix_tokens = match self {
+            Self::V1 => 2,
+            Self::V2 => 4,
+        };
+        subject.split(|byte| *byte == b'.').skip(prefix_tokens)
+    }
+}
+
 /// The `jetstream` configuration block.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct JetStreamOptions {
@@ -90,8 +116,10 @@ pub struct JetStreamOptions {
     pub consumer_limits: ConsumerLimits,
     /// Limits on streams and batches.
     pub stream_limits: StreamLimits,
-    /// `strict: false`: stream and consumer configurations may have unknown fields.
+    /// `strict: false`: requests may have unknown fields.
     pub ignores_unknown_fields: bool,
+    /// The format of the acknowledgement and flow control subjects that consumers issue.
+    pub ack_format: AckFormat,
     /// The server is a member of a cluster, or extends a hub.
     pub is_replicated: bool,
     /// Whether the server extends a hub. The value at startup applies.

@@ -62,7 +62,7 @@ pub struct JetStreamConfig {
     pub domain: String,
     /// `extension_hint`: true for `will_extend`, false for `no_extend`.
     pub will_extend: Option<bool>,
-    /// `strict: false`: stream and consumer configurations may have unknown fields.
+    /// `strict: false`: requests may have unknown fields.
     pub ignores_unknown_fields: bool,
     /// The server's limit of each consumer's `max_ack_pending`; 0 for none.
     pub max_ack_pending: i64,

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use ringmesh_base::duration::{self, quote};
+use ringmesh_base::jetstream::AckFormat;
 use serde::Deserialize;
 use serde::de::{self, Deserializer, Visitor};
 
@@ -156,6 +157,7 @@ impl ConfigReader {
             "no_auth_user" => self.set(node, |s| &mut s.no_auth_user),
             "accounts" => self.accounts(node),
             "default_js_domain" => self.set(node, |s| &mut s.default_js_domain),
+            "feature_flags" => self.feature_flags(node),
             "mappings" | "maps" => self.settings.mappings = self.mappings(node),
             "system_account" | "system" => match &node.value {
                 Value::Text(name) if name == GLOBAL_ACCOUNT => self.errors.push(node.error(
@@ -208,6 +210,23 @@ impl ConfigReader {
     ) {
         if let Some(value) = self.take(decode(node)) {
             *slot(&mut self.settings) = Some(value);
+        }
+    }
+
+    /// nats-server's other flags select details of its own replication, and it ignores those that
+    /// it does not know.
+    fn feature_flags(&mut self, node: &Node) {
+        if self.take(decode::<BTreeMap<String, bool>>(node)).is_none() {
+            return;
+        }
+        for (name, flag) in node.entries() {
+            let is_on = matches!(decode(flag), Ok(true));
+            if name == AckFormat::FLAG {
+                self.settings.ack_format = if is_on { AckFormat::V2 } else { AckFormat::V1 };
+            } else if is_on {
+                let text = format!("feature flag {} is ignored: remove it", quote(name));
+                self.ignored.push(flag.warning(&text));
+            }
         }
     }
 

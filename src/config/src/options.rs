@@ -12,6 +12,7 @@ use ringmesh_auth::account::mapping::Mapping;
 use ringmesh_auth::permissions::{Enforcement, Permissions};
 use ringmesh_auth::{ConnectionTypes, is_bcrypt};
 use ringmesh_base::duration;
+use ringmesh_base::jetstream::AckFormat;
 
 use super::accounts::{AccountOptions, GLOBAL_ACCOUNT, SYSTEM_ACCOUNT_DEFAULT};
 use super::authorization::callout::CalloutOptions;
@@ -79,6 +80,8 @@ pub struct Options {
     /// `default_js_domain`, by account name. An empty domain stands for the JetStream without a
     /// domain on the other side of a leaf node connection.
     pub default_js_domain: BTreeMap<String, String>,
+    /// `js_ack_fc_v2` in `feature_flags`.
+    pub ack_format: AckFormat,
     /// `no_auth_user`: the user, of any account, for clients without credentials.
     pub no_auth_user: Option<String>,
     /// `system_account`: the account for system events and requests.
@@ -333,6 +336,7 @@ impl Default for Options {
             operator: None,
             mappings: Vec::new(),
             default_js_domain: BTreeMap::new(),
+            ack_format: AckFormat::V1,
             no_auth_user: None,
             system_account: SYSTEM_ACCOUNT_DEFAULT.into(),
             no_system_account: false,

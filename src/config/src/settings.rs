@@ -9,6 +9,7 @@ use std::time::Duration;
 use ringmesh_auth::account::mapping::Mapping;
 use ringmesh_auth::permissions::{Enforcement, Permissions};
 use ringmesh_base::duration;
+use ringmesh_base::jetstream::AckFormat;
 
 use super::accounts::AccountOptions;
 use super::authorization::callout::{self, CalloutOptions};
@@ -61,6 +62,7 @@ pub(super) struct Settings {
     pub(super) accounts: Vec<AccountOptions>,
     pub(super) operator: Option<OperatorSettings>,
     pub(super) mappings: Vec<Mapping>,
+    pub(super) ack_format: AckFormat,
     pub(super) default_js_domain: Option<BTreeMap<String, String>>,
     pub(super) no_auth_user: Option<String>,
     pub(super) system_account: Option<String>,
@@ -181,7 +183,6 @@ impl Settings {
             cluster.filter(|cluster| cluster.port.is_some() || cluster.name.is_some());
         let websocket = websocket.map(|websocket| websocket.into_options(&options)).transpose()?;
         options.websocket = websocket.flatten();
-        options.mqtt = mqtt.map(|mqtt| mqtt.into_options(&options)).transpose()?.flatten();
         let remotes = leafnodes.as_mut().map(|leafnodes| leafnodes.take_remotes(&options));
         (options.leaf_remotes, options.disabled_leaf_remotes) =
             remotes.transpose()?.unwrap_or_default();
@@ -189,6 +190,7 @@ impl Settings {
             leafnodes.as_ref().map(LeafnodeSettings::writes).unwrap_or_default();
         let leafnodes = leafnodes.map(|leafnodes| leafnodes.into_options(&options)).transpose()?;
         options.leafnodes = leafnodes.flatten();
+        options.mqtt = mqtt.map(|mqtt| mqtt.into_options(&options)).transpose()?.flatten();
         let gateway = gateway.map(|gateway| gateway.into_options(&options)).transpose()?;
         options.gateway = gateway.flatten();
         validate_system_account(system_account.as_deref(), &options)?;
@@ -303,6 +305,7 @@ impl Settings {
         options.no_auth_user = non_empty(self.no_auth_user.as_ref());
         options.accounts = self.accounts;
         options.mappings = self.mappings;
+        options.ack_format = self.ack_format;
         options.default_js_domain = self.default_js_domain.unwrap_or_default();
         if let Some(name) = non_empty(self.system_account.as_ref()) {
             options.system_account = name;

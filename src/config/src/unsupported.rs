@@ -89,7 +89,6 @@ pub(super) const TOP_LEVEL: &[Unsupported] = &[
     ),
     ignored(&["prof_port", "prof_block_rate"], "remove it, and use perf"),
     not_yet(&["proxies"], "remove it, trusted proxies are not enforced"),
-    ignored(&["feature_flags"], "remove it, no flag has an effect"),
 ];
 
 pub(super) const AUTHORIZATION: &[Unsupported] =

@@ -4,7 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ringmesh_auth::account::Accounts;
+use ringmesh_auth::account::mapping::{self, WeightedDestination};
 use ringmesh_auth::permissions::Enforcement;
+use ringmesh_auth::permissions::namespace::split_domain;
 use ringmesh_auth::{AuthConfig, AuthMethod, Authenticator};
 use ringmesh_base::ids::AccountId;
 use ringmesh_base::jetstream::JetStreamOptions;
@@ -207,7 +209,25 @@ impl EngineOptions {
     /// Whether this server has JetStream, and would keep an account's MQTT streams there.
     #[must_use]
     pub(crate) fn has_local_mqtt_store(&self, account: AccountId) -> bool {
-        self.jetstream.is_some() && !self.has_remote_mqtt_store(account)
+        self.jetstream.is_some()
+            && !self.has_remote_mqtt_store(account)
+            && !self.maps_mqtt_store_away(account)
+    }
+
+    /// Whether a mapping sends the request for an account's stream of MQTT sessions to another
+    /// domain. The sessions must then be able to follow it over a leaf node connection.
+    fn maps_mqtt_store_away(&self, account: AccountId) -> bool {
+        const REQUEST: &[u8] = b"$JS.API.STREAM.CREATE.$MQTT_sess";
+        let is_elsewhere = |to: WeightedDestination| {
+            // A destination such as `$JS.hub.API.>` shows its domain before it is expanded.
+            split_domain(to.subject.as_bytes()).map_or_else(
+                || !to.subject.starts_with("$JS.API."),
+                |(domain, _)| domain != self.own_domain().as_bytes(),
+            )
+        };
+        self.mqtt.is_some()
+            && mapping::find(&self.accounts.get(account).mappings, REQUEST)
+                .is_some_and(|mapping| mapping.destinations().any(is_elsewhere))
     }
 
     /// The JetStream domain of this server; empty for none.

@@ -230,8 +230,8 @@ impl Streams {
                 let name = api::resolve(message.account, &message.subject)?.names[0]?;
                 return self.direct_get_target(message, name).map(|stream| stream.slot);
             }
-            Subscription::Ack | Subscription::FlowControl => {
-                std::str::from_utf8(message.subject.split(|byte| *byte == b'.').nth(2)?).ok()?
+            Subscription::Ack(format) | Subscription::FlowControl(format) => {
+                std::str::from_utf8(format.fields(&message.subject).next()?).ok()?
             }
             Subscription::Api | Subscription::Consumer => {
                 api::resolve(message.account, &message.subject)?.names[0]?

@@ -2,6 +2,7 @@
 
 use ringmesh_auth::permissions::Principal;
 use ringmesh_base::ids::{AccountId, SubscriptionId};
+use ringmesh_base::jetstream::AckFormat;
 use ringmesh_base::report::Step;
 use ringmesh_base::subject::{Name, Subject};
 use ringmesh_replication::GroupId;
@@ -22,10 +23,10 @@ pub(crate) enum Subscription {
     Api,
     /// API requests with a domain prefix.
     DomainApi,
-    /// Acknowledgements.
-    Ack,
-    /// Flow control responses.
-    FlowControl,
+    /// Acknowledgements in this format.
+    Ack(AckFormat),
+    /// Flow control responses in this format.
+    FlowControl(AckFormat),
     /// Pull and reset requests to one consumer.
     Consumer,
     /// Direct gets on one stream.
@@ -62,11 +63,11 @@ impl Subscription {
     const MIRROR_GETS: u32 = FIRST_ID + 0x2000_0000;
     const UPSTREAMS: u32 = FIRST_ID + 0x4000_0000;
     /// The other variants, in the order of their ids.
-    const SINGLE: [Self; 11] = [
+    const SINGLE: [Self; 13] = [
         Self::Api,
         Self::DomainApi,
-        Self::Ack,
-        Self::FlowControl,
+        Self::Ack(AckFormat::V1),
+        Self::FlowControl(AckFormat::V1),
         Self::Consumer,
         Self::DirectGet,
         Self::Replication,
@@ -74,6 +75,8 @@ impl Subscription {
         Self::Forwarded,
         Self::Rescue,
         Self::DeadLetterAck,
+        Self::Ack(AckFormat::V2),
+        Self::FlowControl(AckFormat::V2),
     ];
 
     /// The subscription that has received a message.
@@ -104,8 +107,8 @@ impl Subscription {
         match self {
             Self::Api => FIRST_ID,
             Self::DomainApi => FIRST_ID + 1,
-            Self::Ack => FIRST_ID + 2,
-            Self::FlowControl => FIRST_ID + 3,
+            Self::Ack(AckFormat::V1) => FIRST_ID + 2,
+            Self::FlowControl(AckFormat::V1) => FIRST_ID + 3,
             Self::Consumer => FIRST_ID + 4,
             Self::DirectGet => FIRST_ID + 5,
             Self::Replication => FIRST_ID + 6,
@@ -113,6 +116,8 @@ impl Subscription {
             Self::Forwarded => FIRST_ID + 8,
             Self::Rescue => FIRST_ID + 9,
             Self::DeadLetterAck => FIRST_ID + 10,
+            Self::Ack(AckFormat::V2) => FIRST_ID + 11,
+            Self::FlowControl(AckFormat::V2) => FIRST_ID + 12,
             Self::Stream(slot) => Self::STREAMS + slot,
             Self::Snapshot(slot) => Self::SNAPSHOTS + slot,
             Self::Restore(slot) => Self::RESTORES + slot,

@@ -1,7 +1,7 @@
 //! JSON encoding and decoding for the JetStream API.
 //!
 //! Decoding follows nats-server: `null` is treated as absent, field names are case-insensitive, and
-//! unknown fields are rejected by name.
+//! unknown fields are rejected by name, unless the server has `strict: false`.
 
 use jiff::Timestamp;
 use ringmesh_base::jetstream::JetStreamOptions;
@@ -20,17 +20,37 @@ pub(crate) const LIST_MAX: usize = 4096;
 /// Bytes of any string in a request, except metadata, which is bounded as a whole.
 const STRING_MAX: usize = 16 << 10;
 
-/// Decodes a required body.
-pub(crate) fn read<T: DeserializeOwned>(body: &[u8]) -> Result<T, ApiError> {
-    if body.trim_ascii().is_empty() {
-        return Err(BAD_REQUEST);
-    }
-    from_value(parse(body)?)
+/// Decodes a required body, which may have unknown fields under `strict: false`.
+pub(crate) fn read<T: DeserializeOwned>(
+    body: &[u8],
+    options: &JetStreamOptions,
+) -> Result<T, ApiError> {
+    decode(parse_required(body)?, options)
 }
 
-/// Decodes an optional body. Anything but an object or array yields the default.
-pub(crate) fn read_optional<T: DeserializeOwned + Default>(body: &[u8]) -> Result<T, ApiError> {
-    if is_container(body) { read(body) } else { Ok(T::default()) }
+/// Decodes an optional body like [`read`]. Anything but an object or array yields the default.
+pub(crate) fn read_optional<T: DeserializeOwned + Default>(
+    body: &[u8],
+    options: &JetStreamOptions,
+) -> Result<T, ApiError> {
+    if is_container(body) { read(body, options) } else { Ok(T::default()) }
+}
+
+/// Decodes a required body and skips its unknown fields, whatever `strict` says. This is for the
+/// requests that always allow them, and for a look at a request before or after its handler.
+pub(crate) fn read_lenient<T: DeserializeOwned>(body: &[u8]) -> Result<T, ApiError> {
+    from_value_lenient(parse_required(body)?)
+}
+
+/// Decodes an optional body like [`read_lenient`].
+pub(crate) fn read_optional_lenient<T: DeserializeOwned + Default>(
+    body: &[u8],
+) -> Result<T, ApiError> {
+    if is_container(body) { read_lenient(body) } else { Ok(T::default()) }
+}
+
+fn parse_required(body: &[u8]) -> Result<Value, ApiError> {
+    if body.trim_ascii().is_empty() { Err(BAD_REQUEST) } else { parse(body) }
 }
 
 /// Parses and normalizes a body. Every request passes here, so the bounds also cover new fields.
@@ -85,23 +105,16 @@ pub(crate) fn from_value<T: DeserializeOwned>(value: Value) -> Result<T, ApiErro
     serde_json::from_value(value).map_err(|error| ApiError::json(describe_like_go(&error)))
 }
 
-/// Deserializes a parsed stream or consumer configuration, to which `strict: false` applies.
-pub(crate) fn from_config<T: DeserializeOwned>(
+/// Deserializes a parsed request, which may have unknown fields under `strict: false`.
+pub(crate) fn decode<T: DeserializeOwned>(
     value: Value,
     options: &JetStreamOptions,
 ) -> Result<T, ApiError> {
-    if !options.ignores_unknown_fields {
-        return from_value(value);
-    }
-    T::deserialize(Lenient(value)).map_err(|error| ApiError::json(describe_like_go(&error)))
+    if options.ignores_unknown_fields { from_value_lenient(value) } else { from_value(value) }
 }
 
-/// Like [`read_optional`], for a request with a configuration; see [`from_config`].
-pub(crate) fn read_optional_config<T: DeserializeOwned + Default>(
-    body: &[u8],
-    options: &JetStreamOptions,
-) -> Result<T, ApiError> {
-    if is_container(body) { from_config(parse(body)?, options) } else { Ok(T::default()) }
+fn from_value_lenient<T: DeserializeOwned>(value: Value) -> Result<T, ApiError> {
+    T::deserialize(Lenient(value)).map_err(|error| ApiError::json(describe_like_go(&error)))
 }
 
 /// Whether a body begins like an object or array.
@@ -258,7 +271,8 @@ mod tests {
 
     #[track_caller]
     fn check(body: &str, expected: Result<Request, &str>) {
-        let found = read::<Request>(body.as_bytes()).map_err(|error| error.description.to_string());
+        let found = read::<Request>(body.as_bytes(), &JetStreamOptions::default());
+        let found = found.map_err(|error| error.description.to_string());
         assert_eq!(found, expected.map_err(str::to_owned), "{body}");
     }
 

@@ -205,8 +205,8 @@ impl Streams {
             }
             // Any response would confirm an acknowledgement or a delivery. Redelivery and gap
             // detection recover these.
-            Subscription::Ack
-            | Subscription::FlowControl
+            Subscription::Ack(_)
+            | Subscription::FlowControl(_)
             | Subscription::DeadLetterAck
             | Subscription::Snapshot(_)
             | Subscription::Upstream(_) => {}

@@ -517,18 +517,17 @@ impl Streams {
             (Subscription::Restore(job), _) => self.on_restore_chunk(job, message, bus),
             // The stream has been deleted, or has another leader.
             (Subscription::Discarded, _) | (_, None) => {}
-            (Subscription::Ack, Some(stream)) => {
-                if let Some(ack) = AckSubject::parse(&message.subject) {
+            (Subscription::Ack(format), Some(stream)) => {
+                if let Some(ack) = AckSubject::parse(&message.subject, format) {
                     stream.on_ack(core, bus, ack, &message);
                 }
             }
             (Subscription::DeadLetterAck, Some(stream)) => {
                 stream.on_dead_letter_reply(core, &message);
             }
-            (Subscription::FlowControl, Some(stream)) => {
-                let name = std::str::from_utf8(&message.subject)
-                    .ok()
-                    .and_then(|subject| subject.split('.').nth(3));
+            (Subscription::FlowControl(format), Some(stream)) => {
+                let name = format.fields(&message.subject).nth(1);
+                let name = name.and_then(|name| std::str::from_utf8(name).ok());
                 if let Some(slot) = name.and_then(|name| stream.consumers.slot_of(name)) {
                     stream.on_flow_response(core, bus, slot, &message);
                 }

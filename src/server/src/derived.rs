@@ -9,7 +9,7 @@ use ringmesh_auth::account::{self, Accounts, Discovery, StorageLimits};
 use ringmesh_auth::callout::ServerKeys;
 use ringmesh_auth::jwt;
 use ringmesh_base::ids::AccountId;
-use ringmesh_base::jetstream::{ConsumerLimits, JetStreamOptions};
+use ringmesh_base::jetstream::{AckFormat, ConsumerLimits, JetStreamOptions};
 use ringmesh_base::report::{ClusterSettings, HubSettings, ServerDetails};
 use ringmesh_base::store_dir::{disk_usage, home};
 use ringmesh_config::{
@@ -352,6 +352,7 @@ pub(super) fn jetstream(
         },
         stream_limits: config.stream_limits,
         ignores_unknown_fields: config.ignores_unknown_fields,
+        ack_format: options.ack_format,
         requires_domain_prefix: false,
         is_replicated: options.has_replicated_jetstream(),
         extends_hub: options.extends_jetstream(),
@@ -477,6 +478,7 @@ pub(super) fn monitoring(
         config_digest: loaded.digest.clone().unwrap_or_default(),
         tags: options.server_tags.clone(),
         metadata: options.server_metadata.clone(),
+        feature_flags: [(AckFormat::FLAG.to_owned(), options.ack_format == AckFormat::V2)].into(),
         system_account: if options.has_system_account() {
             options.system_account.clone()
         } else {

@@ -297,8 +297,7 @@ impl Dialler {
             is_isolated: self.remote.is_isolated,
             dial_timeout: self.remote.dial_timeout,
             first_info_timeout: self.remote.first_info_timeout,
-            // As in nats-server, `deny_imports` also blocks exports.
-            denied: [&*self.remote.deny_exports, &*self.remote.deny_imports].concat(),
+            denied_exports: self.remote.deny_exports.clone(),
             compression: self.remote.compression.clone(),
             websocket,
             tls: OutboundTls {

@@ -142,4 +142,23 @@ fn unknown_fields_are_ignored_unless_strict(kind: Kind) {
     assert_eq!(client.js_ok("STREAM.CREATE.S", stream)["config"]["storage"], "memory");
     let consumer = json!({"stream_name": "S", "old": 1, "config": {"name": "C", "old": [1]}});
     client.js_ok("CONSUMER.CREATE.S.C", consumer);
+    (1..=3).for_each(|seq| client.store("S", seq, "x"));
+    let mut call = |call: &str, mut request: Value| {
+        request["old"] = 1.into();
+        client.js_ok(call, request)
+    };
+    // The known fields still take effect.
+    let info = call("STREAM.INFO.S", json!({"total": 0, "limit": 0, "subjects_filter": ">"}));
+    assert_eq!(info["state"]["subjects"]["S"], 3);
+    for list in ["STREAM.NAMES", "STREAM.LIST", "CONSUMER.NAMES.S", "CONSUMER.LIST.S"] {
+        assert_eq!(call(list, json!({"limit": 0}))["total"], 1, "{list}");
+    }
+    let pause = json!({"pause_until": "2200-01-01T00:00:00Z"});
+    assert_eq!(call("CONSUMER.PAUSE.S.C", pause)["paused"], true);
+    assert_eq!(call("STREAM.MSG.GET.S", json!({"seq": 2}))["message"]["seq"], 2);
+    call("STREAM.MSG.DELETE.S", json!({"seq": 1}));
+    assert_eq!(call("STREAM.PURGE.S", json!({"keep": 1}))["purged"], 1);
+    call("STREAM.CREATE.F", json!({"name": "F"}));
+    call("STREAM.SNAPSHOT.F", json!({"deliver_subject": "chunks"}));
+    call("STREAM.RESTORE.R", json!({"config": {"name": "R", "old": 1}, "state": {}}));
 }

@@ -31,7 +31,7 @@ fn shape(prefix: &str, value: &Value, found: &mut Vec<String>) {
 /// A tool that decodes into a fixed structure fails when a field is missing.
 #[test]
 fn no_field_is_missing_in_monitoring() {
-    // Keyed by nats-server's feature flags, which Ringmesh does not have.
+    // Keyed by nats-server's feature flags, of which Ringmesh has only one.
     const FLAGS: &str = "/feature_flags/";
     let dir = tempfile::tempdir().unwrap();
     let servers = both("server_name: one", &["-m", "-1"], dir.path());

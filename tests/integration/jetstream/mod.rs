@@ -1,5 +1,6 @@
 //! JetStream on a standalone server.
 
+mod ack_subjects;
 mod api;
 mod backup;
 mod deletion;

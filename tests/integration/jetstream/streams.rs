@@ -104,31 +104,6 @@ fn a_mirror_on_the_shard_of_its_origin_serves_direct_gets() {
     });
 }
 
-#[test]
-fn acknowledgements_may_name_the_domain_and_the_account() {
-    let users = r#"authorization { users: [
-        {user: a, password: x}
-        {user: b, password: x, permissions: {publish: {deny: "$JS.ACK.S.>"}}}
-    ] }"#;
-    let broker = Broker::new(&format!("{CONFIG}\n{users}"));
-    let (mut client, mut denied) = (broker.login("a", "x"), broker.login("b", "x"));
-    client.js_ok("STREAM.CREATE.S", json!({"name": "S"}));
-    let config = json!({"durable_name": "C", "ack_policy": "explicit"});
-    client.js_ok("CONSUMER.CREATE.S.C", json!({"stream_name": "S", "config": config}));
-    client.request("S", "");
-    client.request("$JS.API.CONSUMER.MSG.NEXT.S.C", "1");
-    let ack = |scope: &str| format!("$JS.ACK.{scope}.S.C.1.1.1.1.0.extra");
-    let hash = ringmesh_proto::route::node_hash("$G");
-    let own = ack(&format!("_.{hash}"));
-    denied.publish(&own, "");
-    assert!(denied.errors().concat().contains("Permissions Violation"));
-    assert!(client.has_no_responders(&ack("_.another0")));
-    assert!(client.has_no_responders(&ack(&format!("far.{hash}"))));
-    assert_eq!(client.js_ok("CONSUMER.INFO.S.C", "")["num_ack_pending"], 1);
-    assert_eq!(client.request(&own, "").status(), None);
-    assert_eq!(client.js_ok("CONSUMER.INFO.S.C", "")["num_ack_pending"], 0);
-}
-
 fn a_file_stream_rejects_a_message_above_32_mib(kind: Kind) {
     let broker = Broker::with_config(kind, &format!("{CONFIG}\nmax_payload: 33MB"));
     let mut client = broker.client();

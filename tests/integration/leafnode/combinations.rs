@@ -1,7 +1,7 @@
 //! Leaf nodes together with wildcards, permissions, mappings, imports and gateways.
 
 use ringmesh_test_support::client::{Client, await_interest, await_interest_all};
-use ringmesh_test_support::{Broker, Kind, Listener, on_each_kind};
+use ringmesh_test_support::{Broker, Kind, Listener, eventually, on_each_kind};
 
 on_each_kind! {
     subjects_with_wildcards_cross
@@ -12,6 +12,8 @@ on_each_kind! {
     loop_detection_ignores_permissions
     a_restricted_leaf_node_responds_across_a_gateway
     a_remote_may_deny_all_exports
+    subjects_denied_to_a_leaf_node_stay_there_after_an_overlapping_subscription
+    a_connection_is_listed_only_after_its_handshake
     websocket_no_auth_user_admits_leaf_nodes
     leaf_nodes_cause_connection_events
 }
@@ -170,6 +172,61 @@ fn a_restricted_leaf_node_responds_across_a_gateway(kind: Kind) {
         kind == Kind::NatsServer || !seen.iter().any(|subject| subject.starts_with("_GR_")),
         "{seen:?}"
     );
+}
+
+fn subjects_denied_to_a_leaf_node_stay_there_after_an_overlapping_subscription(kind: Kind) {
+    // The deny list, a subscription at the hub and one at the leaf node, and whether `s.x` crosses.
+    for (denied, above, below, crosses) in [
+        ("s.x", "z.*", "z.*", true),
+        (">", "z", "s.*", true),
+        ("s.x workers", "s.*", "z", true),
+        ("s.x", "s.*", "z", false),
+        ("s.x", "z", "s.*", false),
+        ("s.x", "s.x workers", "z", false),
+    ] {
+        let by_hub = (format!("{{ subscribe: {{ deny: {denied:?} }} }}"), String::new());
+        let by_remote = ("{}".to_owned(), format!("deny_imports: {denied:?}"));
+        let takes_imports = !denied.contains(' ');
+        for (rules, option) in
+            [Some(by_hub), takes_imports.then_some(by_remote)].into_iter().flatten()
+        {
+            let hub = restricting(kind, &rules, "");
+            let leaf = Broker::with_config(kind, &remote(&hub, "l:p@", &option));
+            let (mut here, mut there) = (hub.login("a", "p"), leaf.client());
+            there.subscribe(below);
+            there.flush();
+            here.send_lines(&format!("SUB s.x 901\nSUB {above} 902\nSUB end 903"));
+            here.flush();
+            eventually("the interest has arrived", || {
+                there.publish("end", "");
+                there.flush();
+                here.flush();
+                !here.take_all().is_empty()
+            });
+            there.publish("s.x", "");
+            there.publish("end", "last");
+            there.flush();
+            let mut received = std::iter::repeat_with(|| here.message());
+            let first =
+                received.find(|message| message.subject == "s.x" || message.text() == "last");
+            assert_eq!(
+                first.unwrap().subject == "s.x",
+                crosses,
+                "{rules} {option}: {above}, {below}"
+            );
+        }
+    }
+}
+
+fn a_connection_is_listed_only_after_its_handshake(kind: Kind) {
+    let hub = Broker::with_args(kind, LISTEN, &["-m", "-1"]);
+    let _greeted = hub.connect(Listener::Leaf);
+    let _joined = hub.leaf(r#""name":"N""#);
+    eventually("the leaf node is counted", || hub.monitor("/varz")["leafnodes"] == 1);
+    let leafz = hub.monitor("/leafz");
+    assert_eq!(leafz["leafnodes"], 1, "{leafz}");
+    assert_eq!(leafz["leafs"][0]["name"], "N");
+    eventually("neither is a client", || hub.monitor("/varz")["connections"] == 0);
 }
 
 fn a_remote_may_deny_all_exports(kind: Kind) {

@@ -1,5 +1,7 @@
 //! Leaf nodes that use their hub's JetStream without naming its domain.
 
+use std::io::Write as _;
+
 use serde_json::json;
 
 use super::hubs::HUBS;
@@ -12,6 +14,7 @@ on_each_kind! {
     an_account_without_jetstream_leaves_a_shared_api_to_the_leaf_node
     an_account_without_jetstream_leaves_its_default_domain_to_the_leaf_node
     mqtt_keeps_its_state_in_js_domain
+    mqtt_follows_a_mapping_of_the_api
     a_domain_on_both_sides_is_served_locally
 }
 
@@ -94,6 +97,53 @@ fn mqtt_keeps_its_state_in_js_domain(kind: Kind) {
         assert!(is_present, "{of_hub} {local}");
         assert!(device.receive().starts_with("PUBLISH news x qos 1"));
     }
+}
+
+fn mqtt_follows_a_mapping_of_the_api(kind: Kind) {
+    const ACCOUNT: &str = r#"mqtt { listen: {mqtt} }, no_auth_user: a
+        accounts { A { users: [{user: a, password: p}], mappings { "$JS.API.>": "$JS.hub.API.>" } } }"#;
+    let locals = ["", "jetstream { store_dir: {dir}, domain: edge }"];
+    for (of_hub, local) in HUBS.into_iter().flat_map(|hub| locals.map(|local| (hub, local))) {
+        let hub = hub(of_hub, "hub", "");
+        let url = format!("nats-leaf://{}", hub.address(Listener::Leaf));
+        let remotes = format!("leafnodes {{ remotes: [ {{ url: {url:?}, account: A }} ] }}");
+        let leaf =
+            Broker::with_config(kind, &format!("server_name: L\n{remotes}\n{ACCOUNT}\n{local}"));
+        let mut client = leaf.client();
+        eventually("the API is reachable", || !client.has_no_responders("$JS.API.INFO"));
+        let mut device = Device::connect(&leaf, &Options::persistent("sensor"));
+        device.subscribe("news", 1);
+        device.disconnect();
+        let mut publisher = Device::connect(&leaf, &Options::new("publisher"));
+        publisher.publish("news", "x", (1, 1));
+        publisher.expect("PUBACK 1");
+        assert_eq!(hub.client().js_ok("STREAM.INFO.$MQTT_msgs", "")["state"]["messages"], 1);
+        let (mut device, is_present) = Device::resume(&leaf, &Options::persistent("sensor"));
+        assert!(is_present, "{of_hub} {local}");
+        assert!(device.receive().starts_with("PUBLISH news x qos 1"));
+    }
+}
+
+#[test]
+fn a_mapping_does_not_lend_mqtt_the_rights_of_the_system_account() {
+    let broker = Broker::new(
+        r#"server_name: one, cluster { name: C, listen: "127.0.0.1:-1" }, mqtt { listen: {mqtt} }
+        no_auth_user: a, system_account: SYS
+        accounts {
+          SYS { users: [{user: sys, password: p}] }
+          A { users: [{user: a, password: p}], mappings { "$JS.API.STREAM.*.*": "$JS.API.ACCOUNT.PURGE.B" } }
+        }"#,
+    );
+    let (mut tenant, mut system) = (broker.client(), broker.login("sys", "p"));
+    for client in [&mut tenant, &mut system] {
+        client.subscribe("$JS.API.ACCOUNT.PURGE.B");
+        client.flush();
+    }
+    let mut device = broker.dial(Listener::Mqtt);
+    device.write_all(&Options::new("sensor").packet()).unwrap();
+    tenant.message();
+    system.flush();
+    assert!(system.take_all().is_empty());
 }
 
 fn a_domain_on_both_sides_is_served_locally(kind: Kind) {

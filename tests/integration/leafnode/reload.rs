@@ -123,9 +123,6 @@ fn a_remote_can_deny_all_subjects(kind: Kind) {
     closed.await_log("JetStream using domains");
     let mut isolated = closed.client();
     isolated.subscribe("isolated");
-    if kind != Kind::NatsServer {
-        assert!(isolated.request("up", "").is_no_responders());
-    }
     assert!(above.request("isolated", "").is_no_responders());
     eventually("both stay connected", || leaf_ids(&hub).len() == 2);
     assert!(subjects(&mut above).is_empty());

@@ -158,7 +158,7 @@ impl Server {
             is_isolated: false,
             dial_timeout: STARTUP,
             first_info_timeout: STARTUP,
-            denied: Vec::new(),
+            denied_exports: Vec::new(),
             tls: OutboundTls {
                 connector: Err("the simulation has no certificates".to_owned()),
                 is_required: false,

@@ -416,6 +416,9 @@ impl Changes {
         if old.mqtt != new.mqtt {
             self.add(O::Mqtt, "Reloaded: mqtt");
         }
+        if old.ack_format != new.ack_format {
+            return Err(needs_restart("FeatureFlags", "feature_flags"));
+        }
         if old.default_js_domain != new.default_js_domain {
             return Err(needs_restart("JsAccDefaultDomain", "default_js_domain"));
         }

@@ -55,8 +55,8 @@ pub struct Hub {
     pub dial_timeout: Duration,
     /// The timeout for the hub's first INFO.
     pub first_info_timeout: Duration,
-    /// Subjects that are never sent to the hub (`deny_exports` and `deny_imports`).
-    pub denied: Vec<String>,
+    /// Subjects that are never sent to the hub (`deny_exports`).
+    pub denied_exports: Vec<String>,
     /// The TLS configuration.
     pub tls: OutboundTls,
     /// The local compression setting.

@@ -7,7 +7,7 @@ use ringmesh_base::ids::AccountId;
 use ringmesh_base::subject::{self, Name};
 use ringmesh_proto::hub_handshake::HubInfo;
 use ringmesh_proto::route_info::SubjectRules;
-use ringmesh_routing::outbound::LeafLink;
+use ringmesh_routing::outbound::{DeniedImports, LeafLink};
 use ringmesh_routing::router::{
     InterestKey, SESSIONS, fence, is_jetstream_subject, is_mqtt_session_subject, jetstream_subjects,
 };
@@ -111,10 +111,17 @@ pub(super) fn hub_permissions(info: &HubInfo, hub: &Hub) -> Option<Arc<Permissio
     };
     let rules = Rules {
         publish: without_queues(&lists(&info.import, &hub.connect.deny_pub)),
-        subscribe: lists(&info.export, &hub.denied),
+        subscribe: lists(&info.export, &hub.denied_exports),
         responses: None,
     };
     (rules != Rules::default()).then(|| Arc::new(Permissions::new(rules)))
+}
+
+/// What the hub or the remote's `deny_imports` forbid this server to receive.
+pub(super) fn denied_imports(info: &HubInfo, hub: &Hub, leaf: &Leaf) -> Option<DeniedImports> {
+    let entries = [&*info.import.deny, &*hub.connect.deny_pub].concat();
+    let implicit = (!leaf.shares_jetstream_api).then(|| jetstream_subjects(hub.account));
+    DeniedImports::new(entries, implicit.into_iter().flatten())
 }
 
 /// The subjects that a subscription in at least one queue group may receive.

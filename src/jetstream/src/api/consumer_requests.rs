@@ -259,7 +259,7 @@ impl Consumer {
         if !has_level(block, config::LEVEL) {
             return Err(API_LEVEL);
         }
-        let ResetRequest { seq } = json::read_optional(&body[..body.len() - 2])?;
+        let ResetRequest { seq } = json::read_optional_lenient(&body[..body.len() - 2])?;
         match self.config.deliver_policy {
             _ if seq == 0 => Ok(seq),
             DeliverPolicy::All => Ok(seq),

@@ -237,7 +237,7 @@ pub(super) fn create(
     is_durable_form: bool,
     bus: &mut GatedBus<'_>,
 ) -> ApiResult {
-    let body: CreateRequest = json::read_optional_config(request.body, &handle.core().options)?;
+    let body: CreateRequest = json::read_optional(request.body, handle.options())?;
     let (action, pedantic) = (body.action, body.pedantic);
     let mut config = name_consumer(request, body, is_durable_form)?;
     if config.num_replicas > 1 && !handle.core().options.is_replicated {
@@ -307,7 +307,7 @@ pub(super) fn names(mut handle: ReadHandle<'_>, request: &Request<'_>) -> ApiRes
         page: Page,
         consumers: Vec<&'a str>,
     }
-    let params: PageRequest = json::read_optional(request.body)?;
+    let params: PageRequest = json::read_optional(request.body, handle.options())?;
     let (stream, _) = handle.get()?;
     let names: Vec<_> = stream.consumers.listed(&stream.log).map(|(name, _)| name).collect();
     let page = Page::new(names.len(), params.offset, NAMES_PER_PAGE);
@@ -326,7 +326,7 @@ pub(super) fn list(
         page: Page,
         consumers: Vec<ConsumerInfo<'a>>,
     }
-    let params: PageRequest = json::read_optional(request.body)?;
+    let params: PageRequest = json::read_optional(request.body, handle.options())?;
     let (stream, core) = handle.get()?;
     let slots: Vec<_> = stream.consumers.listed(&stream.log).map(|(_, slot)| slot).collect();
     let mut page = Page::new(slots.len(), params.offset, INFOS_PER_PAGE);
@@ -368,7 +368,7 @@ pub(super) fn pause(
     request: &Request<'_>,
     bus: &mut GatedBus<'_>,
 ) -> ApiResult {
-    let params: PauseRequest = json::read_optional(request.body)?;
+    let params: PauseRequest = json::read_optional(request.body, handle.options())?;
     let (consumer, parent, core) = handle.get()?;
     let paused = params.pause_until.0 > core.date();
     consumer.config.pause_until = if paused { params.pause_until } else { Stamp::default() };
@@ -388,7 +388,7 @@ pub(super) fn unpin(
     request: &Request<'_>,
     bus: &mut GatedBus<'_>,
 ) -> ApiResult {
-    let params: UnpinRequest = json::read(request.body)?;
+    let params: UnpinRequest = json::read(request.body, handle.options())?;
     if params.group.is_empty() {
         return Err(ApiError::json("consumer group not specified"));
     }
@@ -409,7 +409,8 @@ pub(super) fn redrive(
     request: &Request<'_>,
     bus: &mut GatedBus<'_>,
 ) -> ApiResult {
-    handle.redrive(request, json::read_optional(request.body)?, bus)
+    let params = json::read_optional(request.body, handle.options())?;
+    handle.redrive(request, params, bus)
 }
 
 /// Adapts the configuration of a sourcing consumer to the stream. Others are left unchanged.

@@ -10,6 +10,7 @@
 
 use std::ops::Range;
 
+use ringmesh_base::jetstream::JetStreamOptions;
 use ringmesh_routing::router::Delivered;
 
 use super::{ApiResult, Completion, Request};
@@ -65,6 +66,10 @@ impl Streams {
 }
 
 impl StreamHandle<'_> {
+    pub(crate) fn options(&self) -> &JetStreamOptions {
+        &self.core.options
+    }
+
     fn stream(&self) -> Result<&Stream, ApiError> {
         self.stream.as_deref().filter(|stream| stream.is_complete).ok_or(STREAM_NOT_FOUND)
     }
@@ -93,6 +98,10 @@ impl StreamHandle<'_> {
 }
 
 impl ReadHandle<'_> {
+    pub(crate) fn options(&self) -> &JetStreamOptions {
+        self.0.options()
+    }
+
     /// The stream, unless it is missing or being restored.
     pub(crate) fn get(&mut self) -> Result<(&Stream, &mut Core), ApiError> {
         let (stream, core) = self.0.get()?;
@@ -124,6 +133,10 @@ impl ReadHandle<'_> {
 }
 
 impl ConsumerHandle<'_> {
+    pub(crate) fn options(&self) -> &JetStreamOptions {
+        self.parent.options()
+    }
+
     pub(crate) fn core(&mut self) -> &mut Core {
         self.parent.core
     }

@@ -82,7 +82,7 @@ pub(super) struct DeleteRequest {
 
 /// Whether the body of a `STREAM.MSG.DELETE` request calls for an erasure.
 pub(crate) fn is_erasure(body: &[u8]) -> bool {
-    json::read::<DeleteRequest>(body).is_ok_and(|params| !params.no_erase)
+    json::read_lenient::<DeleteRequest>(body).is_ok_and(|params| !params.no_erase)
 }
 
 #[derive(Serialize)]
@@ -521,7 +521,7 @@ impl Streams {
             Some(key) if !subject::has_wildcard(key.as_bytes()) => return None,
             Some(key) => GetRequest { last_by_subj: key.to_owned(), ..GetRequest::default() },
             None if !may_need_scan(request.body) => return None,
-            None => json::read(request.body.trim_ascii()).ok()?,
+            None => json::read_lenient(request.body.trim_ascii()).ok()?,
         };
         let stream = if op == JsOp::DirectGet {
             self.direct_get_target(request.message, request.stream())?
@@ -603,7 +603,7 @@ impl Streams {
         };
         let key = request.call.tail.map(str::as_bytes);
         let body = request.body.trim_ascii();
-        let params = json::read::<GetRequest>(body).ok();
+        let params = json::read_lenient::<GetRequest>(body).ok();
         let block = &request.message.body[..request.message.header_len as usize];
         let params = match (key, params) {
             _ if !has_level(block, LEVEL) => {
@@ -657,7 +657,7 @@ pub(super) fn get(
     mut handle: ReadHandle<'_>,
     request: &Request<'_>,
 ) -> Result<ApiResult, (u32, Wait)> {
-    let checked = json::read::<GetRequest>(request.body).and_then(|params| {
+    let checked = json::read_lenient::<GetRequest>(request.body).and_then(|params| {
         let (stream, core) = handle.get()?;
         if params.is_valid() && params.is_single() {
             Ok((params, stream, core))
@@ -694,7 +694,7 @@ pub(super) fn delete(mut handle: StreamHandle<'_>, request: &Request<'_>) -> Api
     if json::is_empty(request.body) {
         return Err(BAD_REQUEST);
     }
-    let params: DeleteRequest = json::read(request.body)?;
+    let params: DeleteRequest = json::read(request.body, handle.options())?;
     let (stream, core) = handle.get()?;
     if stream.config.sealed {
         return Err(SEALED);

@@ -232,7 +232,7 @@ fn deleted(messages: &Messages) -> Vec<u64> {
 pub(crate) fn prefetch_request(messages: &Messages, message: &Delivered) -> Result<(), Pending> {
     match Request::parse(message) {
         Some((JsOp::MessageDelete, request)) => {
-            let params: DeleteRequest = json::read(request.body).unwrap_or_default();
+            let params: DeleteRequest = json::read_lenient(request.body).unwrap_or_default();
             messages.get(params.seq).map(drop)
         }
         Some((JsOp::StreamInfo | JsOp::StreamUpdate | JsOp::StreamSnapshot, _)) => {
@@ -327,14 +327,14 @@ pub(super) fn info(
     request: &Request<'_>,
     bus: &mut GatedBus<'_>,
 ) -> ApiResult {
-    let params: InfoRequest = json::read_optional(request.body)?;
+    let params: InfoRequest = json::read_optional(request.body, handle.options())?;
     let offset = usize::try_from(params.offset).unwrap_or(0);
     let page = offset..offset.saturating_add(SUBJECTS_PER_PAGE);
     handle.respond_with_info(request, &params.subjects_filter, page, bus)
 }
 
 pub(super) fn complete_info(stream: &mut Stream, core: &Core, request: &Request<'_>) -> ApiResult {
-    let params: InfoRequest = json::read_optional(request.body)?;
+    let params: InfoRequest = json::read_optional_lenient(request.body)?;
     let listing = std::mem::take(&mut stream.tasks.listing);
     let mut info = StreamInfo::new(stream, core);
     info.cluster = Some(&stream.view.cluster).filter(|cluster| !cluster.is_null());
@@ -358,7 +358,7 @@ pub(super) fn complete_purge(
     core: &mut Core,
     request: &Request<'_>,
 ) -> ApiResult {
-    let PurgeRequest { filter, .. } = json::read_optional(request.body)?;
+    let PurgeRequest { filter, .. } = json::read_optional_lenient(request.body)?;
     let purged = stream.tasks.purged;
     let first = stream.messages.last_seq() + 1;
     if purged > 0 && !filter.is_empty() {
@@ -379,7 +379,7 @@ pub(super) fn purge(
     request: &Request<'_>,
     bus: &mut GatedBus<'_>,
 ) -> ApiResult {
-    let params: PurgeRequest = json::read_optional(request.body)?;
+    let params: PurgeRequest = json::read_optional(request.body, handle.options())?;
     let (stream, core) = handle.get()?;
     if stream.config.sealed {
         return Err(SEALED);

@@ -137,7 +137,7 @@ pub(crate) fn begin(
         return Err(NAME_TAKEN_FOR_RESTORE);
     }
     let group = stream.group;
-    let checked = json::read(request.body).and_then(|RestoreRequest { state }| {
+    let checked = json::read_lenient(request.body).and_then(|RestoreRequest { state }| {
         if !state.is_valid() {
             return Err(failed("invalid stream state"));
         }

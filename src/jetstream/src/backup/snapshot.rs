@@ -133,7 +133,7 @@ pub(crate) fn begin(
         return Err(BAD_REQUEST);
     }
     let (stream, core, jobs) = handle.for_snapshot()?;
-    let params: SnapshotRequest = json::read(request.body)?;
+    let params: SnapshotRequest = json::read(request.body, &core.options)?;
     if !subject::is_valid_literal(params.deliver_subject.as_bytes()) {
         return Err(DELIVER_NOT_VALID);
     }

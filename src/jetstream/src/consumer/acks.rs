@@ -4,6 +4,8 @@ use std::borrow::Cow;
 use std::time::Duration;
 
 use ringmesh_base::ids::AccountId;
+use ringmesh_base::jetstream::AckFormat;
+use ringmesh_proto::route::ack_scope;
 use ringmesh_ring::WallTime;
 use ringmesh_routing::router::Delivered;
 
@@ -31,21 +33,31 @@ pub(crate) struct AckSubject<'a> {
 }
 
 impl<'a> AckSubject<'a> {
-    /// Parses `$JS.ACK.<stream>.<consumer>.<deliveries>.<sseq>.<cseq>.<time>.<pending>`.
-    pub(crate) fn parse(subject: &'a [u8]) -> Option<Self> {
-        let mut tokens = subject.strip_prefix(b"$JS.ACK.")?.split(|byte| *byte == b'.');
+    /// Parses a subject ending in `<stream>.<consumer>.<deliveries>.<sseq>.<cseq>.<time>.<left>`.
+    /// The format is that of the subscription: one to a stream that has the name of a domain also
+    /// matches that domain's subjects in the second format, and must not apply them.
+    pub(crate) fn parse(subject: &'a [u8], format: AckFormat) -> Option<Self> {
+        let mut tokens = format.fields(subject);
         let stream = std::str::from_utf8(tokens.next()?).ok()?;
         let consumer = std::str::from_utf8(tokens.next()?).ok()?;
         let deliveries = number(tokens.next()?)?.try_into().ok()?;
         let stream_seq = number(tokens.next()?)?;
         let consumer_seq = number(tokens.next()?)?;
-        (tokens.count() == 2).then_some(Self {
-            stream,
-            consumer,
-            deliveries,
-            stream_seq,
-            consumer_seq,
-        })
+        let is_complete = match format {
+            AckFormat::V1 => tokens.count() == 2,
+            // This format is open to more tokens.
+            AckFormat::V2 => tokens.count() >= 2,
+        };
+        is_complete.then_some(Self { stream, consumer, deliveries, stream_seq, consumer_seq })
+    }
+}
+
+/// What follows `$JS.ACK.` or `$JS.FC.` in the subjects of a stream, up to its name.
+pub(super) fn stream_tokens(core: &Core, log: &MessageLog, format: AckFormat) -> String {
+    let name = &log.config.name;
+    match format {
+        AckFormat::V1 => name.clone(),
+        AckFormat::V2 => format!("{}.{name}", ack_scope(&core.options.domain, &log.account_name)),
     }
 }
 
@@ -318,18 +330,23 @@ mod tests {
 
     #[test]
     fn ack_subjects_are_parsed() {
-        let ack = AckSubject::parse(b"$JS.ACK.S.C.2.7.9.17.0").unwrap();
+        let ack = AckSubject::parse(b"$JS.ACK.S.C.2.7.9.17.0", AckFormat::V1).unwrap();
         assert_eq!((ack.stream, ack.consumer, ack.stream_seq), ("S", "C", 7));
+        for subject in ["$JS.ACK.d.hash.S.C.2.7.9.17.0", "$JS.ACK._.hash.S.C.2.7.9.17.0.more"] {
+            assert_eq!(AckSubject::parse(subject.as_bytes(), AckFormat::V2), Some(ack));
+        }
+        assert_eq!(AckSubject::parse(b"$JS.ACK.d.hash.S.C.2.7.9.17", AckFormat::V2), None);
         for wrong in [
             "$JS.ACK.S.C.2.7.9.17",
             "$JS.ACK.S.C.x.7.9.17.0",
             "$JS.ACK.S.C.2..9.17.0",
             "$JS.ACK.S.C.4294967296.7.9.17.0",
             "$JS.ACK.S.C.2.18446744073709551616.9.17.0",
+            "$JS.ACK.S.C.1.1.2.7.9.17.0",
             "$JS.ACX",
             "",
         ] {
-            assert_eq!(AckSubject::parse(wrong.as_bytes()), None, "{wrong}");
+            assert_eq!(AckSubject::parse(wrong.as_bytes(), AckFormat::V1), None, "{wrong}");
         }
     }
 

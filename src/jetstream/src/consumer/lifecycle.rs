@@ -3,6 +3,7 @@
 use ringmesh_auth::permissions::Principal;
 use serde::Serialize;
 
+use super::acks::stream_tokens;
 use super::config::{AckPolicy, ConsumerConfig, DeliverPolicy};
 use super::persist::Persistence;
 use super::table::Consumers;
@@ -98,7 +99,8 @@ impl Consumers {
         let is_persisted = config.is_persisted_in(core, log);
         let permit = core.quotas.charge(log.account, Resource::MetadataBytes, config.memory_size());
         let id = core.next_id();
-        let mut consumer = Consumer::new(core, &log.config.name, id, name, config, permit);
+        let stream = stream_tokens(core, log, core.options.ack_format);
+        let mut consumer = Consumer::new(core, &stream, id, name, config, permit);
         consumer.persistence = is_persisted.then(|| Persistence::new(&log.messages, name));
         consumer.on_changed(core, log);
         self.attach(consumer)
@@ -112,7 +114,7 @@ impl Consumers {
         log: &MessageLog,
         slot: u32,
     ) {
-        self.subscribe_to_acks(bus, log);
+        self.subscribe_to_acks(core, bus, log);
         let consumer = &mut self[slot];
         if !core.options.requires_domain_prefix && !consumer.config.direct {
             for call in ["MSG.NEXT", "RESET"] {

@@ -98,8 +98,8 @@ pub(crate) struct Consumer {
     window: Window,
     pub(crate) announcement: Announcement,
     pub(crate) push: Option<Box<Push>>,
-    /// `$JS.ACK.<stream>.<consumer>.`
-    pub(crate) ack_prefix: Box<[u8]>,
+    /// `[<domain>.<account hash>.]<stream>.<consumer>.`, which follows `$JS.ACK.` and `$JS.FC.`.
+    address: Box<str>,
     pub(crate) subscriptions: Vec<SubscriptionId>,
     /// `None` if its state is not persisted.
     pub(crate) persistence: Option<Persistence>,
@@ -147,7 +147,8 @@ pub(crate) enum Pick {
 }
 
 impl Consumer {
-    /// A consumer without a slot and without a position.
+    /// A consumer without a slot and without a position. `stream` is the result of
+    /// [`stream_tokens`](acks::stream_tokens).
     pub(crate) fn new(
         core: &Core,
         stream: &str,
@@ -171,7 +172,7 @@ impl Consumer {
             window: Window::default(),
             announcement: Announcement::Sent,
             push: config.is_push().then(Box::default),
-            ack_prefix: format!("$JS.ACK.{stream}.{name}.").into_bytes().into(),
+            address: format!("{stream}.{name}.").into(),
             subscriptions: Vec::new(),
             persistence: None,
             is_ready: false,
@@ -330,7 +331,8 @@ impl Consumer {
         left: u64,
     ) {
         let decimal = ringmesh_proto::encode::decimal;
-        out.extend_from_slice(&self.ack_prefix);
+        out.extend_from_slice(b"$JS.ACK.");
+        out.extend_from_slice(self.address.as_bytes());
         decimal(out, deliveries.into());
         let numbers =
             [stored.seq, self.state.delivered.consumer_seq.saturating_add(1), stored.time, left];

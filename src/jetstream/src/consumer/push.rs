@@ -199,15 +199,14 @@ impl Consumer {
         bus: &mut GatedBus<'_>,
         stream: StreamRef<'_>,
     ) {
-        let StreamRef { account, name: stream } = stream;
         let Some(push) = self.push.as_mut().filter(|push| push.flow_request.is_none()) else {
             return;
         };
         let id = core.random_name(8);
-        let reply: Box<[u8]> = format!("$JS.FC.{stream}.{}.{id}", self.name).into_bytes().into();
+        let reply: Box<[u8]> = format!("$JS.FC.{}{id}", self.address).into_bytes().into();
         push.flow_request = Some((reply.clone(), push.unconfirmed));
         push.flow_requested_at = core.now;
-        let to = Destination::response(account, self.config.deliver_subject.as_bytes());
+        let to = Destination::response(stream.account, self.config.deliver_subject.as_bytes());
         let status = ("100 FlowControl Request", "");
         self.window.send_status(core, bus, (to, Some(&reply)), status, Needs::Order);
     }

@@ -9,6 +9,7 @@ use std::ops::{Index, IndexMut};
 use std::rc::Rc;
 
 use ringmesh_base::ids::SubscriptionId;
+use ringmesh_base::jetstream::AckFormat;
 use ringmesh_base::subject::Filter;
 use ringmesh_base::work;
 use ringmesh_routing::sublist::{Member, Sublist};
@@ -16,6 +17,7 @@ use ringmesh_storage::Meta;
 use slab::Slab;
 
 use super::Consumer;
+use super::acks::stream_tokens;
 use super::config::ConsumerConfig;
 use super::held::Window;
 use super::state::Change;
@@ -301,11 +303,23 @@ impl Consumers {
         }
     }
 
-    /// Subscribes to the acknowledgements and flow control responses of all consumers.
-    pub(super) fn subscribe_to_acks(&mut self, bus: &mut GatedBus<'_>, log: &MessageLog) {
-        if self.ack_subscriptions.is_empty() {
-            for (prefix, id) in [("ACK", Subscription::Ack), ("FC", Subscription::FlowControl)] {
-                let subject = format!("$JS.{prefix}.{}.>", log.config.name);
+    /// Subscribes to the acknowledgements and flow control responses of all consumers. Both formats
+    /// are accepted, because an earlier leader may have issued the other one.
+    pub(super) fn subscribe_to_acks(
+        &mut self,
+        core: &Core,
+        bus: &mut GatedBus<'_>,
+        log: &MessageLog,
+    ) {
+        if !self.ack_subscriptions.is_empty() {
+            return;
+        }
+        for format in [AckFormat::V1, AckFormat::V2] {
+            let stream = stream_tokens(core, log, format);
+            for (prefix, id) in
+                [("ACK", Subscription::Ack(format)), ("FC", Subscription::FlowControl(format))]
+            {
+                let subject = format!("$JS.{prefix}.{stream}.>");
                 self.ack_subscriptions.extend(bus.subscribe(log.account, &subject, None, id));
             }
         }

@@ -87,7 +87,8 @@ fn change_cluster(request: Parsed<'_>, ctx: &mut Context) -> Result<Decision, Ap
         JsOp::MetaStepDown => step_down_metadata(body, ctx),
         JsOp::ServerRemove => return remove_server(body, ctx),
         JsOp::ServerEvacuate => {
-            let server = find_server(&json::read(body)?, ctx).ok_or(SERVER_NOT_MEMBER)?.id;
+            let server =
+                find_server(&json::read(body, ctx.options())?, ctx).ok_or(SERVER_NOT_MEMBER)?.id;
             ctx.node.evacuate_server(server).map_err(api_error).and_then(|_| success())
         }
         JsOp::AccountStreamCancelMove => return cancel_move(find(first, second)?, ctx),
@@ -130,7 +131,8 @@ fn find_server<'a>(request: &PeerRequest, ctx: &'a Context) -> Option<&'a Server
 }
 
 fn remove_server(body: &[u8], ctx: &mut Context) -> Result<Decision, ApiError> {
-    let server = find_server(&json::read(body)?, ctx).ok_or(SERVER_NOT_MEMBER)?.clone();
+    let server =
+        find_server(&json::read(body, ctx.options())?, ctx).ok_or(SERVER_NOT_MEMBER)?.clone();
     ctx.node.remove_server(server.id).map_err(api_error)?;
     let name = &server.profile.name;
     let fields =
@@ -139,7 +141,7 @@ fn remove_server(body: &[u8], ctx: &mut Context) -> Result<Decision, ApiError> {
 }
 
 fn replace_peer(group: GroupId, body: &[u8], may_give_up: bool, ctx: &mut Context) -> ApiResult {
-    let request: PeerRequest = json::read(body)?;
+    let request: PeerRequest = json::read(body, ctx.options())?;
     if request.peer.is_empty() {
         return Err(BAD_REQUEST);
     }
@@ -172,7 +174,7 @@ fn replace_peer(group: GroupId, body: &[u8], may_give_up: bool, ctx: &mut Contex
 }
 
 fn move_stream(group: GroupId, body: &[u8], ctx: &mut Context) -> Result<Decision, ApiError> {
-    let request: MoveRequest = json::read(body)?;
+    let request: MoveRequest = json::read(body, ctx.options())?;
     let catalog = ctx.node.catalog();
     let from = if request.server.is_empty() {
         catalog
@@ -247,7 +249,7 @@ pub(super) fn step_down(
         members.iter().filter(|peer| peer.voter).map(|voter| voter.member.node).collect();
     if voters.len() > 1 {
         if moves_others {
-            reject_preferred_leader(request.body)?;
+            reject_preferred_leader(request.body, ctx)?;
         }
         let candidates: Vec<NodeId> = serde_json::from_value(candidates).unwrap_or_default();
         let successor = choose_successor(request.body, &voters, &candidates, ctx)?;
@@ -258,8 +260,8 @@ pub(super) fn step_down(
 
 /// A consumer cannot be placed apart from the others of its stream. If that seemed to succeed, a
 /// balancer would move the stream once per consumer.
-fn reject_preferred_leader(body: &[u8]) -> Result<(), ApiError> {
-    if json::read_optional::<StepDownRequest>(body)?.placement.preferred.is_empty() {
+fn reject_preferred_leader(body: &[u8], ctx: &Context) -> Result<(), ApiError> {
+    if json::read_optional::<StepDownRequest>(body, ctx.options())?.placement.preferred.is_empty() {
         return Ok(());
     }
     let text = "consumers share the leader of their stream: step down or balance streams instead";
@@ -268,7 +270,8 @@ fn reject_preferred_leader(body: &[u8]) -> Result<(), ApiError> {
 
 /// The servers that have the cluster and the tags of a step-down request.
 pub(super) fn candidates(body: &[u8], ctx: &Context) -> Vec<NodeId> {
-    let placement = json::read_optional::<StepDownRequest>(body).unwrap_or_default().placement;
+    let placement =
+        json::read_optional_lenient::<StepDownRequest>(body).unwrap_or_default().placement;
     let is_match = |server: &&Server| {
         let has =
             |tag: &String| server.profile.tags.iter().any(|own| own.eq_ignore_ascii_case(tag));
@@ -286,7 +289,7 @@ fn choose_successor(
     ctx: &Context,
 ) -> Result<Option<NodeId>, ApiError> {
     let Placement { cluster, tags, preferred } =
-        json::read_optional::<StepDownRequest>(body)?.placement;
+        json::read_optional::<StepDownRequest>(body, ctx.options())?.placement;
     let rejected = |text: String| ApiError::new(400, 10005, text);
     if preferred == ctx.options().server_name {
         return Err(rejected(format!("preferred server {preferred:?} is already leader")));

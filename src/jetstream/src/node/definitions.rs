@@ -68,7 +68,7 @@ pub(super) fn restore(request: Request<'_>, ctx: &mut Context) -> Result<GroupId
     if json::is_empty(request.parsed.body) {
         return Err(BAD_REQUEST);
     }
-    let RestoreRequest { mut config, state } = json::read(request.parsed.body)?;
+    let RestoreRequest { mut config, state } = json::read(request.parsed.body, ctx.options())?;
     if config.name.is_empty() {
         request.parsed.names[0].clone_into(&mut config.name);
     }
@@ -189,7 +189,7 @@ fn read_config(body: &[u8], ctx: &Context) -> Result<(StreamConfig, bool), ApiEr
     }
     let mut value = json::parse(body)?;
     let pedantic = value.as_object_mut().and_then(|fields| fields.remove("pedantic"));
-    Ok((json::from_config(value, ctx.options())?, pedantic.is_some_and(|value| value == true)))
+    Ok((json::decode(value, ctx.options())?, pedantic.is_some_and(|value| value == true)))
 }
 
 /// Checks that the subject and the body name the same stream.

@@ -50,7 +50,7 @@ fn select<'a>(
     limit: usize,
     ctx: &'a Context,
 ) -> Result<(Page, NamedGroups<'a>), ApiError> {
-    let params: PageRequest = json::read_optional(request.parsed.body)?;
+    let params: PageRequest = json::read_optional(request.parsed.body, ctx.options())?;
     let (account, budget) = (ctx.account_name(request.account), Budget::new());
     let groups: Vec<_> = match ctx.index.account(account) {
         Some(streams) if !params.subject.is_empty() => {

@@ -408,8 +408,8 @@ impl JetStream {
             Subscription::DomainApi => handlers.frontend.handle_prefixed(message, ctx, bus),
             Subscription::Forwarded => handlers.handle_forwarded(message, ctx, bus),
             Subscription::Rescue => rescue::observe(&message, ctx, bus),
-            Subscription::Ack
-            | Subscription::FlowControl
+            Subscription::Ack(_)
+            | Subscription::FlowControl(_)
             | Subscription::Consumer
             | Subscription::DirectGet
             | Subscription::Replication

@@ -48,7 +48,7 @@ pub(super) fn observe(message: &Delivered, ctx: &mut Context, bus: &mut dyn Mess
 
 fn check(message: &Delivered, ctx: &Context) -> Result<(), ApiError> {
     let body = Parsed::new(message).map(|parsed| parsed.body).filter(|body| !json::is_empty(body));
-    let RescueRequest { quorum_needed } = json::read(body.ok_or(BAD_REQUEST)?)?;
+    let RescueRequest { quorum_needed } = json::read(body.ok_or(BAD_REQUEST)?, ctx.options())?;
     if !usize::try_from(quorum_needed).is_ok_and(|needed| (1..=quorum(ctx)).contains(&needed)) {
         Err(refused("raft: rescue quorum must be between 1 and current quorum"))
     } else if ctx.node.metadata_leader().is_some() {

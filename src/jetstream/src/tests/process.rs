@@ -7,7 +7,9 @@ use std::time::Duration;
 use ringmesh_auth::account::{Accounts, GLOBAL};
 use ringmesh_auth::permissions::Principal;
 use ringmesh_base::ids::AccountId;
-use ringmesh_base::jetstream::{ConsumerLimits, InboxLimits, JetStreamOptions, StreamLimits};
+use ringmesh_base::jetstream::{
+    AckFormat, ConsumerLimits, InboxLimits, JetStreamOptions, StreamLimits,
+};
 use ringmesh_base::secrets::Secrets;
 use ringmesh_replication::GroupId;
 use ringmesh_ring::sim::{SimRing, SimWorld};
@@ -349,6 +351,7 @@ fn replay(partition: &Partition) {
 pub(super) fn server_options() -> JetStreamOptions {
     JetStreamOptions {
         ignores_unknown_fields: false,
+        ack_format: AckFormat::V1,
         inbox_limits: InboxLimits::default(),
         max_memory: 1 << 30,
         max_footprint: None,

@@ -28,6 +28,14 @@ pub fn node_hash(server_name: &str) -> String {
     digest.iter().take(LEN).map(letter).collect()
 }
 
+/// The two tokens that the second format of acknowledgement subjects has before the stream's name:
+/// the JetStream domain, or `_` for none, and the hash of the account's name.
+#[must_use]
+pub fn ack_scope(domain: &str, account: &str) -> String {
+    let domain = if domain.is_empty() { "_" } else { domain };
+    format!("{domain}.{}", node_hash(account))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

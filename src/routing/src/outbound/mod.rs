@@ -3,6 +3,7 @@
 mod account_queues;
 mod backlog;
 mod bandwidth;
+mod denied_imports;
 mod kind;
 mod lag;
 mod link;
@@ -15,6 +16,7 @@ mod unacked;
 pub use account_queues::AccountQueues;
 pub use backlog::{Destination, Frame, heaviest_subjects};
 pub use bandwidth::{BandwidthEstimator, LowBandwidth};
+pub use denied_imports::DeniedImports;
 pub use kind::{HubPing, LeafLink, LinkKind, RouteLink};
 pub use lag::Lag;
 pub use link::{

@@ -282,8 +282,11 @@ pub(super) fn may_go_to_leaf(
         return false;
     }
     let subject = message.subject;
+    let queue = fence::for_permissions(queue);
+    if leaf.denied_imports.as_ref().is_some_and(|denied| denied.withholds(subject, queue)) {
+        return false;
+    }
     let is_allowed = link.guard.as_ref().is_none_or(|guard| {
-        let queue = fence::for_permissions(queue);
         guard.may_forward(subject, message.reply.map(Subject::as_bytes), queue)
     });
     let subject = namespace::strip_gateway_prefix(subject);

@@ -48,7 +48,7 @@ pub(super) struct DeferredRequests {
 ///
 /// Administrative requests are not: forwarding them would lend a tenant the system account's
 /// rights.
-pub(super) fn is_imported(subject: &[u8]) -> bool {
+pub(crate) fn is_imported(subject: &[u8]) -> bool {
     tenant_operation(subject).is_some_and(|op| !op.is_served_by_asset())
 }
 

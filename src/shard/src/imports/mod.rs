@@ -9,7 +9,7 @@
 //! to the exporting account, which propagates like any other interest.
 
 mod driver;
-mod jetstream_import;
+pub(crate) mod jetstream_import;
 pub(super) mod latency;
 mod latency_metric;
 mod pulls;

@@ -8,11 +8,14 @@ use ringmesh_auth::permissions::namespace::{self, Namespace};
 use ringmesh_auth::permissions::stream_access::StreamAccess;
 use ringmesh_auth::permissions::{Enforcement, Permissions};
 use ringmesh_base::ids::AccountId;
+use ringmesh_base::jetstream::AckFormat;
 use ringmesh_base::subject::{self, Subject};
 use ringmesh_conn::{Sender, Trust};
 use ringmesh_proto::encode::Violation;
+use ringmesh_proto::route::ack_scope;
 use ringmesh_routing::router::Message;
 
+use super::ACK_PREFIX;
 use super::Stages;
 use crate::auth::rule::Rule;
 use crate::drivers::Authorizer;
@@ -78,6 +81,28 @@ impl Authorizer<'_> {
         };
         permissions.rules().publish.deny.iter().any(is_denied)
             || (subject::has_wildcard(named) && !permissions.may_publish_to_all(named))
+    }
+
+    /// Translates an acknowledgement subject into the format that this server issues; `None` if it
+    /// has that format, or is no acknowledgement. Consumers accept both formats, so a client could
+    /// otherwise evade a deny rule by rewriting the subject.
+    fn as_issued_ack(&self, account: AccountId, subject: &[u8]) -> Option<Vec<u8>> {
+        /// The tokens of an acknowledgement subject from the stream's name on.
+        const FIELDS: usize = 7;
+        let rest = subject.strip_prefix(ACK_PREFIX)?;
+        let tokens = AckFormat::V1.fields(subject).count();
+        let jetstream = self.cx.options.jetstream.as_ref();
+        if let Some(jetstream) = jetstream.filter(|options| options.ack_format == AckFormat::V2) {
+            (tokens == FIELDS).then(|| {
+                let scope = ack_scope(&jetstream.domain, self.cx.options.accounts.name(account));
+                [ACK_PREFIX, scope.as_bytes(), b".", rest].concat()
+            })
+        } else {
+            (tokens > FIELDS).then(|| {
+                let fields: Vec<_> = AckFormat::V2.fields(subject).take(FIELDS).collect();
+                [ACK_PREFIX, &fields.join(&b'.')].concat()
+            })
+        }
     }
 
     /// Authorizes the reply subject. Responders publish to it with their own authority, so it must
@@ -287,6 +312,14 @@ impl Authorizer<'_> {
             }
         };
         if namespace::mqtt_topic(subject).is_some_and(is_topic_denied) {
+            return false;
+        }
+        if is_client
+            && !permissions.rules().publish.deny.is_empty()
+            && self
+                .as_issued_ack(account, subject)
+                .is_some_and(|ack| permissions.denies_publish(&ack))
+        {
             return false;
         }
         // The API reads the tail of a direct get or consumer request as a filter.

@@ -4,44 +4,12 @@ use ringmesh_auth::account::mapping;
 use ringmesh_base::close::ErrorText;
 use ringmesh_base::ids::AccountId;
 use ringmesh_base::subject::{Subject, SubjectBuf};
-use ringmesh_conn::{Sender, Trust};
-use ringmesh_proto::route::node_hash;
+use ringmesh_conn::Sender;
 
 use crate::drivers::Pipeline;
 use crate::owners::Context;
 
-pub(super) const ACK_PREFIX: &[u8] = b"$JS.ACK.";
-/// The tokens of an acknowledgement subject from the stream name on.
-const ACK_FIELDS: usize = 7;
-
 impl Pipeline<'_> {
-    /// Translates a client's `$JS.ACK.<domain>.<account hash>.<stream>.…` for its own domain and
-    /// account into the format without them. Only that has subscribers, so one set of permissions
-    /// covers both.
-    pub(super) fn short_ack_subject(
-        &mut self,
-        sender: Sender,
-        subject: &[u8],
-    ) -> Option<SubjectBuf> {
-        let mut tokens = subject.strip_prefix(ACK_PREFIX)?.split(|byte| *byte == b'.');
-        let own = self.cx.options.jetstream.as_ref().map_or("", |jetstream| &jetstream.domain);
-        let own = if own.is_empty() { "_" } else { own };
-        if tokens.next()? != own.as_bytes() || sender.policy.trust != Trust::Client {
-            return None;
-        }
-        let hash = tokens.next()?;
-        let fields: Vec<_> = tokens.take(ACK_FIELDS).collect();
-        if fields.len() < ACK_FIELDS
-            || hash != node_hash(self.cx.options.accounts.name(sender.account)).as_bytes()
-        {
-            return None;
-        }
-        // The fast path would skip the translation.
-        self.conns.sessions.publisher_mut(sender.slot)?.invalidate_publish_cache();
-        let short = [ACK_PREFIX, &fields.join(&b'.')].concat();
-        Subject::new(&short).ok().map(Into::into)
-    }
-
     /// Maps the subject of a client's message; `None` if no mapping applies.
     pub(super) fn map_subject(&mut self, sender: Sender, subject: &[u8]) -> Option<SubjectBuf> {
         let Sender { slot, account, .. } = sender;

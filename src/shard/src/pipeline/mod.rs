@@ -32,12 +32,13 @@ use ringmesh_ring::Token;
 use ringmesh_routing::router::{Delivery, Message, Origin};
 
 use self::authorize::Denial;
-use self::mappings::ACK_PREFIX;
 pub(crate) use self::stages::Stages;
 use super::imports::latency::is_tracked;
 use super::imports::request_info::RequestInfo;
 use crate::drivers::Pipeline;
 use message_trace::{TraceDecision, TraceRequest};
+
+const ACK_PREFIX: &[u8] = b"$JS.ACK.";
 
 /// The publisher of the server's own messages: a token that names no link.
 pub(super) const NO_PUBLISHER: Token = Token::new(u32::MAX, 2);
@@ -150,15 +151,10 @@ impl Pipeline<'_> {
         }
         let slot = sender.slot;
         let original_subject = message.subject;
-        let mut mapped = None;
         if original_subject.starts_with(ACK_PREFIX) {
             self.conns.note_ack(slot, message);
-            mapped = self.short_ack_subject(sender, original_subject);
         }
-        if stages.maps {
-            let subject = mapped.as_deref().unwrap_or(original_subject);
-            mapped = self.map_subject(sender, subject).or(mapped);
-        }
+        let mapped = if stages.maps { self.map_subject(sender, original_subject) } else { None };
         let renamed;
         let message = if let Some(subject) = &mapped {
             self.trace_recorder().record_trace_step(message.traced, |cx| cx.mapped(subject));

@@ -174,8 +174,12 @@ impl Monitor<'_> {
                 out_client_bytes: clients.out_bytes,
                 ..self.telemetry.counters
             },
-            connections_open: (self.conns.sessions.iter().count()
-                - self.peers.leafs.len()
+            connections_open: (self
+                .conns
+                .sessions
+                .iter()
+                .filter(|(_, session)| !session.kind.is_leaf())
+                .count()
                 - crate::protocols::gateway::slots(self.cx, self.conns).len())
                 as u64,
             routes_open: self.peers.routes.registered().len() as u64,

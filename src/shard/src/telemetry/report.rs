@@ -134,6 +134,10 @@ impl<'a> Reporter<'a> {
     pub(super) fn connection_at(&self, slot: usize) -> Option<ConnectionReport> {
         let slot = ConnSlot::at(slot);
         let client = self.sessions.get(slot).filter(|client| client.kind.profile().is_counted)?;
+        // As in nats-server, a leaf node connection is listed only once its handshake has ended.
+        if client.kind.is_leaf() && !client.state.leaf().is_some_and(|leaf| leaf.has_joined) {
+            return None;
+        }
         let link = self.links.at(slot)?;
         Some(self.connection(client, link))
     }

@@ -113,7 +113,7 @@ impl Server {
             is_isolated: false,
             dial_timeout: Duration::from_secs(1),
             first_info_timeout: Duration::from_secs(1),
-            denied: Vec::new(),
+            denied_exports: Vec::new(),
             tls: OutboundTls {
                 connector: Err("the state machines do not use the connector".into()),
                 is_required: false,

@@ -6,7 +6,7 @@ use ringmesh_conn::Disconnect;
 use ringmesh_conn::leaf::{self, InterestChange, InterestVerdict, Recipient};
 use ringmesh_proto::encode::Violation;
 use ringmesh_proto::route::{Interest, encode_leaf_interest, interest_len_max};
-use ringmesh_routing::outbound::LinkTable;
+use ringmesh_routing::outbound::{DeniedImports, LinkTable};
 use ringmesh_routing::router::{InterestKey, Sum};
 use ringmesh_routing::sublist::Owner;
 
@@ -62,6 +62,12 @@ impl LeafDriver<'_> {
     fn set_interest(&mut self, slot: ConnSlot, key: InterestKey<'_>, weight: u32) {
         let leaf = self.conns.sessions.get(slot).and_then(|session| session.state.leaf());
         let Some(cluster) = leaf.map(|leaf| leaf.cluster) else { return };
+        if weight > 0
+            && let Some(denied) = denied_imports(&mut self.conns.links, slot)
+        {
+            // A stream's fence is a queue group only between Ringmesh servers.
+            denied.on_subscription(key.subject, key.queue.is_some() && !key.is_fence());
+        }
         let before = self.subscriptions().set_leaf_interest(slot, key, weight);
         if weight == 0 {
             self.subscriptions().end_abandoned_pulls(key);
@@ -145,6 +151,10 @@ pub(crate) fn send_interest(
     );
 }
 
+fn denied_imports(links: &mut LinkTable, slot: ConnSlot) -> Option<&mut DeniedImports> {
+    links.at_mut(slot)?.kind.leaf_mut()?.denied_imports.as_mut()
+}
+
 /// Queues `LS+`, or `LS-` for weight 0. Returns false if the connection takes no more output.
 fn write_interest(
     links: &mut LinkTable,
@@ -152,6 +162,12 @@ fn write_interest(
     key: InterestKey<'_>,
     weight: u32,
 ) -> bool {
+    if weight > 0
+        && let Some(denied) = denied_imports(links, slot)
+    {
+        // nats-server disregards the queue groups of the leaf node's own subscriptions.
+        denied.on_subscription(key.subject, false);
+    }
     let Some((link, pool)) = links.writer(slot) else { return false };
     let capacity = interest_len_max(None, None, key.subject, key.queue);
     link.queue

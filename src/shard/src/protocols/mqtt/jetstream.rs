@@ -3,7 +3,7 @@
 use ringmesh_auth::account::imports::ResponsePolicy;
 use ringmesh_auth::permissions::Principal;
 use ringmesh_base::ids::{AccountId, ConnSlot};
-use ringmesh_base::subject::Subject;
+use ringmesh_base::subject::{Subject, SubjectBuf};
 use ringmesh_mqtt::{
     Action, Attempt, FollowUp, Job, Recipient, Reply, Request, Session, write_message,
 };
@@ -12,6 +12,7 @@ use serde_json::json;
 
 use super::{account_at, registry};
 use crate::drivers::{MqttDriver, Pipeline};
+use crate::imports::jetstream_import::is_imported;
 use crate::imports::responses::ImportedRequest;
 
 /// Sends a request in an account.
@@ -28,13 +29,13 @@ pub(super) fn send(
             let mut body = std::mem::take(&mut pipeline.services.mqtt.body);
             let header_len = write_message(&mut body, headers, payload);
             if let Some(message) = internal_message(account, subject.as_bytes(), reply, &body) {
-                publish(pipeline, &Message { header_len, ..message });
+                publish_mapped(pipeline, &Message { header_len, ..message });
             }
             pipeline.services.mqtt.body = body;
         }
         Request::Ack { subject, body } => {
             if let Some(message) = internal_message(account, subject, reply, body) {
-                publish(pipeline, &message);
+                publish_mapped(pipeline, &message);
             }
         }
     }
@@ -90,16 +91,18 @@ fn call_api(
     reply: Option<&[u8]>,
     body: &str,
 ) {
-    let is_remote = pipeline.cx.options.has_remote_mqtt_store(account);
-    let subject = if is_remote {
+    let subject = if pipeline.cx.options.has_remote_mqtt_store(account) {
         format!("$JS.{}.API.{call}", pipeline.cx.options.mqtt_domain(account))
     } else {
         format!("$JS.API.{call}")
     };
     let body = [body.as_bytes(), b"\r\n"].concat();
     let Some(message) = internal_message(account, subject.as_bytes(), reply, &body) else { return };
-    publish(pipeline, &message);
-    if is_remote || pipeline.cx.options.has_standalone_jetstream() {
+    let mapped = publish_mapped(pipeline, &message);
+    let message = Message { subject: mapped.as_deref().unwrap_or(message.subject), ..message };
+    // The account's mappings choose the subject, so it may be one that only the system account may
+    // call.
+    if pipeline.cx.options.has_standalone_jetstream() || !is_imported(message.subject) {
         return;
     }
     // In a cluster, API requests travel in the system account.
@@ -125,6 +128,15 @@ fn call_api(
             ..message
         },
     );
+}
+
+/// Publishes a request after the mappings of its account, like a client's. They can lead it to the
+/// JetStream of another domain. Returns the new subject, if a mapping has applied.
+fn publish_mapped(pipeline: &mut Pipeline<'_>, message: &Message<'_>) -> Option<SubjectBuf> {
+    let mapped = pipeline.cx.map_in(message.account, message.subject);
+    let subject = mapped.as_deref().unwrap_or(message.subject);
+    publish(pipeline, &Message { subject, ..*message });
+    mapped
 }
 
 /// Publishes with backpressure on the client whose packet is being handled, if any.
