@@ -57,6 +57,12 @@ tests:
         values: 5x30
       - series: jetstream_consumer_delivered_consumer_seq{consumer_name="C"}
         values: 0+1x30
+      - series: ringmesh_stream_rejecting{stream_name="S"}
+        values: 0x27 1x2
+      - series: ringmesh_stream_rejected_total{stream_name="S"}
+        values: 7x30
+      - series: ringmesh_stream_broken_sources{stream_name="M"}
+        values: 0x27 1x2
       - series: ringmesh_mesh_missing_links
         values: 0x29 1
       - series: ringmesh_jetstream_metrics_omitted{kind="stream"}
@@ -117,7 +123,13 @@ tests:
         values: 5x30
       - series: jetstream_consumer_delivered_consumer_seq{consumer_name="C"}
         values: 7x30
-      - series: ringmesh_dead_letters_blocked{consumer_name="C"}
+      - series: ringmesh_stream_rejecting{stream_name="FULL"}
+        values: 1x30
+      - series: ringmesh_stream_rejected_total{stream_name="BUSY"}
+        values: 0+60x30
+      - series: ringmesh_stream_broken_sources{stream_name="M"}
+        values: 1x30
+      - series: ringmesh_stream_blocked_dead_letters{stream_name="S"}
         values: 1x30
       - series: ringmesh_dead_letters_oversized_total{consumer_name="C"}
         values: 0+1x30
@@ -147,6 +159,8 @@ tests:
           - { labels: '{alertname="RingmeshStreamsWithoutLeader"}', value: 1 }
           - { labels: '{alertname="RingmeshStreamsUnderReplicated"}', value: 1 }
           - { labels: '{alertname="RingmeshReplicaLag"}', value: 1 }
+          - { labels: '{alertname="RingmeshStreamRejectsPublishes"}', value: 2 }
+          - { labels: '{alertname="RingmeshSourceBroken"}', value: 1 }
           - { labels: '{alertname="RingmeshConsumerStalled"}', value: 1 }
           - { labels: '{alertname="RingmeshDeadLettersBlocked"}', value: 1 }
           - { labels: '{alertname="RingmeshDeadLettersOversized"}', value: 1 }

@@ -100,6 +100,18 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: A follower is far behind. See ringmesh_stream_replica_lag.
+      - alert: RingmeshStreamRejectsPublishes
+        expr: ringmesh_stream_rejecting > 0 or rate(ringmesh_stream_rejected_total[2m]) > 0
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: Stream {{ $labels.stream_name }} has no room for publishes. /ui names the limit.
+      - alert: RingmeshSourceBroken
+        expr: ringmesh_stream_broken_sources > 0
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: Stream {{ $labels.stream_name }} does not copy from its origin. /ui says why.
       - alert: RingmeshConsumerStalled
         expr: >-
           (jetstream_consumer_num_pending > 0
@@ -111,11 +123,11 @@ groups:
         annotations:
           summary: Consumer {{ $labels.consumer_name }} has messages, but receives none.
       - alert: RingmeshDeadLettersBlocked
-        expr: ringmesh_dead_letters_blocked > 0
+        expr: ringmesh_stream_blocked_dead_letters > 0
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: Consumer {{ $labels.consumer_name }} cannot store its dead letters. See the log.
+          summary: Dead letters of stream {{ $labels.stream_name }} cannot be stored. See the log.
       - alert: RingmeshDeadLettersOversized
         expr: increase(ringmesh_dead_letters_oversized_total[1h]) > 0
         labels: { severity: warning }

@@ -159,6 +159,7 @@ errors! {
     WORKQUEUE_FILTERS = 400, 10100, "filtered consumer not unique on workqueue stream";
     WORKQUEUE_DELIVER_ALL = 400, 10101, "consumer must be deliver all on workqueue stream";
     FLOW_WITHOUT_HEARTBEAT = 400, 10108, "consumer with flow control also needs heartbeats";
+    SUBJECT_MESSAGES_MAX = 503, 10077, "maximum messages per subject exceeded";
     SEALED = 400, 10109, "invalid operation on sealed stream";
     DELIVER_INVALID = 400, 10112, "invalid push consumer deliver subject";
     MAX_BYTES_MISSING = 400, 10113, "account requires a stream config to have max bytes set";

@@ -24,6 +24,9 @@ pub(super) struct Inventory {
     pub(super) stores: Vec<(String, StoreMetrics)>,
     /// The selected replicas.
     pub(super) streams: Vec<StreamMetrics>,
+    /// The led streams that have a fault or have rejected publishes. They are selected apart from
+    /// the others, so that healthy streams cannot hide them.
+    pub(super) faulty: Vec<StreamMetrics>,
     /// The number of consumers and the number of sources of all led streams, selected or not.
     pub(super) children: [u64; 2],
 }
@@ -40,16 +43,12 @@ impl Inventory {
     /// Selects up to `streams_max` streams: within each account, the oldest.
     pub(super) async fn collect(source: &dyn Source, streams_max: usize) -> Self {
         let mut inventory = Self::collect_replicas(source).await;
-        let streams = &mut inventory.streams;
-        streams.sort_unstable_by_key(|stream| stream.group);
-        let costs = streams.iter().map(|stream| (stream.account.as_str(), cost([&stream.name])));
-        let mut selected = share(costs, streams_max).into_iter();
-        // Prometheus rejects duplicate series, and shards can briefly have two streams of one name.
-        let mut names = BTreeSet::new();
-        streams.retain(|stream| {
-            selected.next() == Some(true)
-                && names.insert((stream.account.clone(), stream.name.clone()))
-        });
+        let is_faulty = |stream: &&StreamMetrics| {
+            stream.led.as_ref().is_some_and(|led| !led.faults.is_empty() || led.rejected_total > 0)
+        };
+        inventory.faulty = inventory.streams.iter().filter(is_faulty).cloned().collect();
+        select_oldest(&mut inventory.faulty, streams_max);
+        select_oldest(&mut inventory.streams, streams_max);
         inventory.collect_children(source).await;
         inventory.limit_children();
         inventory
@@ -165,6 +164,18 @@ impl Inventory {
             led.children.consumers.retain(|_| selected.next() == Some(true));
         }
     }
+}
+
+/// Keeps up to `max` streams: within each account, the oldest.
+fn select_oldest(streams: &mut Vec<StreamMetrics>, max: usize) {
+    streams.sort_unstable_by_key(|stream| stream.group);
+    let costs = streams.iter().map(|stream| (stream.account.as_str(), cost([&stream.name])));
+    let mut selected = share(costs, max).into_iter();
+    // Prometheus rejects duplicate series, and shards can briefly have two streams of one name.
+    let mut names = BTreeSet::new();
+    streams.retain(|stream| {
+        selected.next() == Some(true) && names.insert((stream.account.clone(), stream.name.clone()))
+    });
 }
 
 pub(super) fn request(page: MetricsRequest) -> ReportRequest {

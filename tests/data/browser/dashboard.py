@@ -1,6 +1,6 @@
 """Tests the dashboard in headless Chromium against a live cluster of three servers.
 
-    dashboard.py BROKER CHROMIUM failure|scale
+    dashboard.py BROKER CHROMIUM failure|faults|scale
 
 With SCREENSHOTS=DIRECTORY, it saves each view at two widths and in both colour schemes.
 """
@@ -310,6 +310,38 @@ def failure(stack, broker, chromium, home):
     del stalled
 
 
+def faults(stack, broker, chromium, home):
+    cluster = Cluster(stack, broker, home)
+    admin, page = cluster.admin, cluster.servers[1].page
+    cluster.add_stream("FULL", "full", retention="workqueue", discard="new", max_msgs=1)
+    cluster.add_stream("JOBS", "jobs", metadata={"ringmesh.dead_letter_prefix": "dead"})
+    wait_for(None, lambda: admin.api("STREAM.CREATE.COPY", {"name": "COPY", "mirror": {"name": "ORIGIN"}}))
+    config = {"durable_name": "worker", "ack_policy": "explicit", "deliver_subject": "work", "metadata": {"ringmesh.dead_letter": "true"}}
+    wait_for(None, lambda: admin.api("CONSUMER.CREATE.JOBS.worker", {"stream_name": "JOBS", "config": config}))
+    Client(cluster.servers[0], "worker", "work").respond("+TERM")
+    admin.publish("jobs", "job")
+    admin.publish("full", "job", 2)
+    browser = Browser(stack, chromium, home)
+    browser.resize(1280, 1000)
+
+    browser.open(page(""))
+    browser.expect("full stream", "#problems", r"rejects publishes1 stream: FULL \(maximum messages exceeded\)")
+    browser.expect("broken mirror", "#problems", r"broken mirror1 stream: COPY \(ORIGIN: stream not found\)")
+    browser.expect("dead letters", "#problems", r"blocked dead letters1 stream: JOBS / worker \(1 message")
+    browser.expect("consumers", "#consumers", r"worker blocked dead letters")
+    browser.screenshot("faults")
+    browser.open(page("stream/%24G/FULL"))
+    browser.expect("stream", "#replicas", "Rejects publishesmaximum messages exceeded")
+    browser.open(page("consumer/%24G/JOBS/worker"))
+    browser.expect("consumer", "#totals", "Blocked dead letters1")
+    browser.screenshot("blocked")
+
+    wait_for(None, lambda: admin.api("STREAM.PURGE.FULL", {}) and admin.api("STREAM.PURGE.JOBS", {}))
+    cluster.add_stream("ORIGIN", "origin")
+    browser.expect("recovery", "#health", "healthy")
+    check_isolation(browser, cluster.servers)
+
+
 def scale(stack, broker, chromium, home):
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     cluster = Cluster(stack, broker, home)
@@ -345,4 +377,4 @@ def scale(stack, broker, chromium, home):
 if __name__ == "__main__":
     broker, chromium, scene = sys.argv[1:]
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as home, contextlib.ExitStack() as stack:
-        {"failure": failure, "scale": scale}[scene](stack, broker, chromium, pathlib.Path(home))
+        {"failure": failure, "faults": faults, "scale": scale}[scene](stack, broker, chromium, pathlib.Path(home))

@@ -5,7 +5,7 @@ use std::io::Write;
 use std::process::{Command, Output, Stdio};
 
 use ringmesh_test_support::{Broker, Client, Cluster, Listener, eventually, http, poll, root};
-use serde_json::json;
+use serde_json::{Value, json};
 
 const CONFIG: &str = "server_name: one, jetstream { store_dir: {dir} }";
 
@@ -164,6 +164,90 @@ fn metrics_show_the_loss_of_a_replica_and_of_the_quorum() {
     cluster.kill(1);
     eventually("no leader", || sum(&cluster, 1, "ringmesh_jetstream_leaderless_streams") == 1);
     eventually("no quorum", || sum(&cluster, 1, "ringmesh_jetstream_metadata_current") == 0);
+}
+
+/// The faults that the dashboard is told of a stream, or null.
+fn faults(broker: &Broker, stream: &str) -> Value {
+    let mut survey = broker.monitor(&format!("/ui/data?topic=streams&stream={stream}"));
+    survey["servers"][0]["data"]["rows"][0]["faults"].take()
+}
+
+#[test]
+fn a_stream_is_reported_while_it_has_no_room_for_a_rejected_publish() {
+    let limits = "accounts { A { jetstream { max_mem: 4096 }, users: [{user: a, password: p}] } }";
+    let broker = Broker::sharded(&format!("{CONFIG}\n{limits}\nno_auth_user: a"));
+    let mut client = broker.client();
+    let rejecting = || Scrape::of(&broker).sum("ringmesh_stream_rejecting");
+    let large = "x".repeat(3000);
+
+    // Publishers provoke these errors on purpose.
+    let config = json!({
+        "name": "K", "discard": "new", "max_msgs_per_subject": 1, "discard_new_per_subject": true,
+        "max_msg_size": 100,
+    });
+    client.js_ok("STREAM.CREATE.K", config);
+    client.request("K", "");
+    for payload in ["", &large] {
+        assert!(client.request("K", payload).json()["error"].is_object());
+    }
+    assert_eq!(Scrape::of(&broker).sum("ringmesh_stream_rejected_total"), 0);
+
+    for (mut config, error) in [
+        (json!({"name": "N", "max_msgs": 1}), "maximum messages exceeded"),
+        (json!({"name": "B", "max_bytes": 4096}), "maximum bytes exceeded"),
+        (json!({"name": "A", "storage": "memory"}), "resource limits exceeded for account"),
+    ] {
+        let name = config["name"].as_str().unwrap().to_owned();
+        config["discard"] = "new".into();
+        client.js_ok(&format!("STREAM.CREATE.{name}"), config);
+        client.store(&name, 1, &large);
+        assert_eq!(rejecting(), 0);
+        assert_eq!(client.request(&name, &large).json()["error"]["description"], error);
+        assert_eq!(rejecting(), 1);
+        eventually("the dashboard knows", || faults(&broker, &name)["rejection"] == error);
+        client.js_ok(&format!("STREAM.PURGE.{name}"), "");
+        assert_eq!(rejecting(), 0);
+    }
+    assert_eq!(Scrape::of(&broker).sum("ringmesh_stream_rejected_total"), 3);
+}
+
+#[test]
+fn a_mirror_or_source_is_reported_until_it_copies() {
+    let broker = Broker::sharded(CONFIG);
+    let mut client = broker.client();
+    let broken = |stream: &str| {
+        let label = format!("stream_name={stream:?}");
+        Scrape::of(&broker).values("ringmesh_stream_broken_sources", &label).iter().sum::<i64>()
+    };
+    client.js_ok("STREAM.CREATE.M", json!({"name": "M", "mirror": {"name": "S"}}));
+    let far = json!({"name": "F", "external": {"api": "$JS.far.API"}});
+    client.js_ok("STREAM.CREATE.T", json!({"name": "T", "sources": [{"name": "S"}, far]}));
+    eventually("all are broken", || (broken("M"), broken("T")) == (1, 2));
+    let missing =
+        json!({"count": 1, "is_mirror": true, "origin": "S", "error": "stream not found"});
+    eventually("the dashboard knows", || faults(&broker, "M")["broken_sources"] == missing);
+    client.js_ok("STREAM.CREATE.S", json!({"name": "S"}));
+    eventually("only the unreachable one is broken", || (broken("M"), broken("T")) == (0, 1));
+    eventually("the dashboard knows", || {
+        faults(&broker, "T")["broken_sources"]["error"] == "the origin does not respond"
+    });
+}
+
+#[test]
+fn a_mirror_whose_flow_control_is_denied_is_reported() {
+    let hub =
+        Broker::new("jetstream { store_dir: {dir}, domain: hub }, leafnodes { listen: {leaf} }");
+    let mut origin = hub.client();
+    origin.js_ok("STREAM.CREATE.S", json!({"name": "S"}));
+    (1..=12).for_each(|seq| origin.store("S", seq, &"x".repeat(500_000)));
+    let url = format!("nats-leaf://{}", hub.address(Listener::Leaf));
+    let remote = format!("{{ url: {url:?}, deny_exports: '$JS.FC.>' }}");
+    let broker = Broker::new(&format!("{CONFIG}\nleafnodes {{ remotes: [{remote}] }}"));
+    let mirror = json!({"name": "S", "external": {"api": "$JS.hub.API"}});
+    broker.client().js_ok("STREAM.CREATE.M", json!({"name": "M", "mirror": mirror}));
+    eventually("the stall is reported", || {
+        faults(&broker, "M")["broken_sources"]["error"].to_string().contains("$JS.FC.>")
+    });
 }
 
 #[test]

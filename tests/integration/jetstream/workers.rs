@@ -74,6 +74,13 @@ fn a_dead_letter_waits_for_its_stream_across_a_crash_and_is_reported() {
     ack(&mut client, &first, "+TERM");
     broker.await_log("'$G > S > C' cannot store a dead letter under 'dead.>'");
     assert!(has_metric(&broker, "blocked", 1));
+    let row = |topic: &str| {
+        broker.monitor(&format!("/ui/data?topic={topic}"))["servers"][0]["data"]["rows"][0].take()
+    };
+    eventually("the dashboard knows", || {
+        row("streams")["faults"]["blocked_letters"] == json!({"count": 1, "consumer": "C"})
+            && row("consumers")["blocked"] == 1
+    });
     broker.kill();
     broker.restart();
     let mut client = broker.client();

@@ -28,6 +28,11 @@ fn every_page_shows_a_killed_server_and_its_streams_in_a_browser() {
     in_browser("failure");
 }
 
+#[test]
+fn faults_of_streams_are_problems_in_a_browser() {
+    in_browser("faults");
+}
+
 /// The status code and the body of a response.
 fn get(broker: &Broker, path: &str, login: Option<&str>) -> (u16, String) {
     let encode = |login: &str| data_encoding::BASE64.encode(login.as_bytes());

@@ -3,6 +3,8 @@
 use std::ops::Range;
 use std::time::Duration;
 
+use serde::Serialize;
+
 use super::JetStreamReport;
 
 /// Requests one page from each shard.
@@ -166,8 +168,63 @@ pub struct LeaderMetrics {
     pub followers: Vec<FollowerMetrics>,
     /// The number of the stream's sources; 1 for a mirror.
     pub source_count: u64,
+    /// The publishes that were rejected for lack of room since this server became the leader.
+    pub rejected_total: u64,
+    /// What keeps the stream's applications from working.
+    pub faults: StreamFaults,
     /// The sources and consumers; empty until [`MetricsRequest::Children`] requests them.
     pub children: Children,
+}
+
+/// What keeps applications from working although a stream has a leader and all its replicas.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct StreamFaults {
+    /// Why the last publish was rejected, if the stream still has no room for it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub rejection: Option<String>,
+    /// The sources that copy nothing, or a mirror's origin.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub broken_sources: Option<BrokenSources>,
+    /// The dead letters that could not be stored yet.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub blocked_letters: Option<BlockedLetters>,
+}
+
+impl StreamFaults {
+    /// Whether the stream has no fault.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+
+    /// The names and error texts in the faults, which tenants may have chosen.
+    pub fn texts(&self) -> impl Iterator<Item = &str> {
+        let source = self.broken_sources.iter().flat_map(|first| [&first.origin, &first.error]);
+        let consumer = self.blocked_letters.iter().map(|first| &first.consumer);
+        self.rejection.iter().chain(source).chain(consumer).map(String::as_str)
+    }
+}
+
+/// The broken sources of a stream, with the details of the first.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct BrokenSources {
+    /// How many there are.
+    pub count: u64,
+    /// Whether the stream is a mirror.
+    pub is_mirror: bool,
+    /// The name of the origin stream.
+    pub origin: String,
+    /// Why nothing is copied.
+    pub error: String,
+}
+
+/// The blocked dead letters of a stream's consumers.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct BlockedLetters {
+    /// How many all consumers have.
+    pub count: u64,
+    /// The name of the first consumer that has some.
+    pub consumer: String,
 }
 
 /// A follower, as its leader sees it.

@@ -29,9 +29,10 @@ pub use jetstream::{
     JetStreamAccount, JetStreamProblem, JetStreamReport, JetStreamRequest, MissingAsset,
 };
 pub use metrics::{
-    Children, ConsumerMetrics, ConsumerPosition, DeadLetterMetrics, FollowerMetrics, LeaderMetrics,
-    METRICS_ACCOUNTS_MAX, METRICS_PAGE_WORK, MetricsPage, MetricsRequest, Placement, ReplicaHealth,
-    ServerMetrics, SourceMetrics, StoreMetrics, StreamMetrics,
+    BlockedLetters, BrokenSources, Children, ConsumerMetrics, ConsumerPosition, DeadLetterMetrics,
+    FollowerMetrics, LeaderMetrics, METRICS_ACCOUNTS_MAX, METRICS_PAGE_WORK, MetricsPage,
+    MetricsRequest, Placement, ReplicaHealth, ServerMetrics, SourceMetrics, StoreMetrics,
+    StreamFaults, StreamMetrics,
 };
 pub use route::{RouteReport, TransportCost, WireCounts};
 pub use service::{SERVICES_MAX, ServiceReport};

@@ -36,6 +36,8 @@ pub(crate) struct Consumers {
     by_filter: Option<Box<RefCell<Sublist>>>,
     /// Consumers without filters.
     unfiltered: BTreeSet<u32>,
+    /// Consumers with dead letters, so that monitoring need not visit the others.
+    with_dead_letters: BTreeSet<u32>,
     /// The number of direct consumers, which are hidden from clients.
     direct: usize,
     /// Numbers the searches, to visit a consumer once even if several of its filters match.
@@ -54,6 +56,7 @@ impl Consumers {
             by_name: BTreeMap::new(),
             by_filter: None,
             unfiltered: BTreeSet::new(),
+            with_dead_letters: BTreeSet::new(),
             direct: 0,
             search: 0,
             seed,
@@ -106,9 +109,17 @@ impl Consumers {
         Some(before)
     }
 
+    /// The consumers that have the option `ringmesh.dead_letter`.
+    pub(crate) fn with_dead_letters(&self) -> impl ExactSizeIterator<Item = &Consumer> {
+        self.with_dead_letters.iter().map(|slot| &self[*slot])
+    }
+
     fn link(&mut self, slot: u32) {
         let consumer = &self.slots[slot as usize];
         self.direct += usize::from(consumer.config.direct);
+        if consumer.options.dead_letter {
+            self.with_dead_letters.insert(slot);
+        }
         if consumer.filters.is_empty() {
             self.unfiltered.insert(slot);
         }
@@ -129,6 +140,7 @@ impl Consumers {
         let consumer = &self.slots[slot as usize];
         self.direct -= usize::from(consumer.config.direct);
         self.unfiltered.remove(&slot);
+        self.with_dead_letters.remove(&slot);
         let Some(index) = &mut self.by_filter else { return };
         for filter in &consumer.filters {
             index.get_mut().remove(filter, None, SubscriptionId::at(slot as usize));

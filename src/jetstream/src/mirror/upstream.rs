@@ -73,6 +73,8 @@ pub(crate) struct Upstream {
     /// Deliveries that overtook the create response, and their quota.
     early: (Vec<Delivered>, Option<Permit>),
     failures: u32,
+    /// The consecutive heartbeats in which the origin has asked for flow control again.
+    stalled_heartbeats: u32,
     /// The next retry or timeout.
     pub(crate) due: Time,
 }
@@ -219,6 +221,7 @@ impl Upstream {
             subscriptions: Vec::new(),
             early: Default::default(),
             failures: 0,
+            stalled_heartbeats: 0,
             due: Time::ZERO,
         }
     }
@@ -316,6 +319,22 @@ impl Upstream {
         self.error.as_ref().is_none_or(|error| codes.contains(&error.err_code))
     }
 
+    /// Why the link copies nothing, if an attempt has failed or the origin has stopped delivering.
+    /// Only some of these causes are an `error` in the stream's info.
+    pub(crate) fn fault(&self) -> Option<&str> {
+        /// A response to flow control waits for a commit, so it can miss a heartbeat or two.
+        const STALLED_HEARTBEATS_MAX: u32 = 3;
+        if let Some(error) = &self.error {
+            Some(&error.description)
+        } else if self.failures > 0 {
+            Some("the origin does not respond")
+        } else if self.stalled_heartbeats > STALLED_HEARTBEATS_MAX {
+            Some("responses on $JS.FC.> do not reach the origin")
+        } else {
+            None
+        }
+    }
+
     /// The error for a create response that describes neither a consumer nor an error.
     pub(crate) fn invalid_response(&self) -> ApiError {
         let err_code = if self.is_mirror { 10029 } else { 10045 };
@@ -327,6 +346,7 @@ impl Upstream {
         self.phase = Phase::Active;
         self.consumer = consumer;
         (self.consumer_seq, self.failures) = (0, 0);
+        self.stalled_heartbeats = 0;
         (self.error, self.last_seen) = (None, Some(now));
     }
 
@@ -480,8 +500,11 @@ impl Upstream {
             }
             let stalled = headers::value(block, b"Nats-Consumer-Stalled");
             let stalled = stalled.filter(|reply| subject::is_valid_literal(reply));
+            self.stalled_heartbeats =
+                if stalled.is_some() { self.stalled_heartbeats.saturating_add(1) } else { 0 };
             return stalled.map_or(Event::Ignored, Event::FlowControl);
         }
+        self.stalled_heartbeats = 0;
         if reply.is_none() && block.starts_with(b"NATS/1.0 409") {
             return Event::Gap;
         }

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use ringmesh_base::ids::AccountId;
 use ringmesh_base::report::{
-    Children, ConsumerMetrics, ConsumerPosition, FollowerMetrics, JetStreamReport,
-    JetStreamRequest, LeaderMetrics, METRICS_ACCOUNTS_MAX, METRICS_PAGE_WORK, MetricsPage,
-    MetricsRequest, Placement, ReplicaHealth, ServerMetrics, SourceMetrics, StoreMetrics,
-    StreamMetrics,
+    BlockedLetters, BrokenSources, Children, ConsumerMetrics, ConsumerPosition, FollowerMetrics,
+    JetStreamReport, JetStreamRequest, LeaderMetrics, METRICS_ACCOUNTS_MAX, METRICS_PAGE_WORK,
+    MetricsPage, MetricsRequest, Placement, ReplicaHealth, ServerMetrics, SourceMetrics,
+    StoreMetrics, StreamFaults, StreamMetrics,
 };
 use ringmesh_replication::{Assignment, GroupId, Role, Status, Unhealthy};
 use ringmesh_ring::{Time, WallTime};
@@ -166,10 +166,13 @@ fn add_replica(
     let status = ctx.node.status(assignment.group);
     let followers = check_health(&mut page.health, assignment, status.as_ref(), replicas, ctx);
     let stream = ctx.streams.stream(assignment.group).filter(|stream| !stream.is_reader);
-    // A follower has scanned its table to count the consumers.
-    let work = 2 + if stream.is_none() { own.consumers / 8 } else { 0 };
+    // A follower has scanned its table to count the consumers, and a leader looks for faults.
+    let visited = stream.map_or(own.consumers, |stream| {
+        (stream.consumers.with_dead_letters().len() + stream.inputs.sources.links().len()) as u64
+    });
+    let work = 2 + visited / 8;
     if let Some(metrics) = stream_metrics(assignment, status.as_ref(), &own, ctx) {
-        let led = stream.map(|stream| leader_metrics(stream, followers));
+        let led = stream.map(|stream| leader_metrics(stream, followers, &ctx.streams.core));
         page.streams.push(StreamMetrics { led, ..metrics });
     }
     page.totals = std::mem::take(&mut page.totals).merge(own);
@@ -237,15 +240,42 @@ fn stream_metrics(
     })
 }
 
-fn leader_metrics(stream: &Stream, followers: Vec<FollowerMetrics>) -> LeaderMetrics {
+fn leader_metrics(stream: &Stream, followers: Vec<FollowerMetrics>, core: &Core) -> LeaderMetrics {
     LeaderMetrics {
         subjects: stream.messages.recent_subject_count(),
         max_messages: stream.config.max_msgs,
         max_bytes: stream.config.max_bytes,
         followers,
         source_count: stream.inputs.sources.links().len() as u64,
+        rejected_total: stream.rejections.total(),
+        faults: StreamFaults {
+            rejection: stream.current_rejection(core).map(|error| label(&error.description)),
+            broken_sources: broken_sources(stream),
+            blocked_letters: blocked_letters(stream),
+        },
         children: Children::default(),
     }
+}
+
+fn broken_sources(stream: &Stream) -> Option<BrokenSources> {
+    let mut broken = stream.inputs.sources.links().filter_map(|link| Some((link, link.fault()?)));
+    let (first, error) = broken.next()?;
+    Some(BrokenSources {
+        count: 1 + broken.count() as u64,
+        is_mirror: first.is_mirror,
+        origin: label(&first.source.name),
+        error: label(error),
+    })
+}
+
+fn blocked_letters(stream: &Stream) -> Option<BlockedLetters> {
+    let mut blocked = stream.consumers.with_dead_letters().filter_map(|consumer| {
+        let count = consumer.dead_letter_metrics()?.blocked;
+        (count > 0).then_some((consumer, count))
+    });
+    let (first, count) = blocked.next()?;
+    let others: u64 = blocked.map(|(_, count)| count).sum();
+    Some(BlockedLetters { count: count + others, consumer: first.name.to_string() })
 }
 
 /// Describes at most `limit` sources and consumers.

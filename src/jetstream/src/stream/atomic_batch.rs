@@ -22,7 +22,7 @@ use super::validate::Effects;
 use crate::core::{Core, VISITS_PER_REQUEST};
 use crate::error::{
     API_LEVEL, ApiError, BATCH_COMMIT, BATCH_DUPLICATE, BATCH_ID, BATCH_INCOMPLETE, BATCH_SEQUENCE,
-    BATCHES_MAX, INSUFFICIENT, MESSAGE_TOO_LARGE, SEALED, WRONG_SEQUENCE,
+    BATCHES_MAX, INSUFFICIENT, MESSAGE_TOO_LARGE, SEALED, SUBJECT_MESSAGES_MAX, WRONG_SEQUENCE,
 };
 use crate::limits::Demand;
 use crate::operation::GatedBus;
@@ -279,7 +279,8 @@ pub(super) fn check_staged(
     if log.config.sealed {
         return Err(SEALED);
     }
-    log.admit(core, Demand { bytes: size, ids: 0 })?;
+    let demand = Demand { bytes: size, ids: 0 };
+    log.admit(core, demand).inspect_err(|error| log.rejections.on_rejected(demand, error))?;
     if usize::try_from(log.config.max_msg_size).is_ok_and(|max| len > max) {
         return Err(MESSAGE_TOO_LARGE);
     }
@@ -322,9 +323,10 @@ fn commit(
         }
         checked.push(draft.check(core, target, message)?);
     }
-    let mut admission =
-        target.log().admit(core, Demand { bytes: draft.bytes, ids: draft.ids.len() })?;
-    target.log().check_disk(core, draft.bytes)?;
+    let (log, demand) = (target.log(), draft.demand());
+    let on_rejected = |error: &ApiError| log.rejections.on_rejected(demand, error);
+    let mut admission = log.admit(core, demand).inspect_err(on_rejected)?;
+    log.check_disk(core, draft.bytes).inspect_err(on_rejected)?;
     for Checked { message, expires, is_marker, effects } in checked {
         let Staged { subject, header_len, body } = message;
         let (time, subject) = (core.date(), &*subject);
@@ -395,7 +397,8 @@ impl Draft {
         }
         let (storage, len) = (target.log().config.storage, body.len() - 2);
         self.add(&subject, message_size(storage, subject.len(), header_len as usize, len));
-        self.check_discard_new(target, &subject, rolls_up)?;
+        self.check_discard_new(target, &subject, rolls_up)
+            .inspect_err(|error| target.log().rejections.on_rejected(self.demand(), error))?;
         let message = Staged { subject, header_len, body };
         Ok(Checked { message, expires, is_marker, effects })
     }
@@ -413,6 +416,10 @@ impl Draft {
         let last = target.log().messages.last_seq() + self.messages;
         target.validator().check_sequences(headers, subject, last, is_written)?;
         if headers.last_seq.is_some() && self.messages > 0 { Err(WRONG_SEQUENCE) } else { Ok(()) }
+    }
+
+    fn demand(&self) -> Demand {
+        Demand { bytes: self.bytes, ids: self.ids.len() }
     }
 
     /// Enforces the stream limits under `discard: new`.
@@ -439,7 +446,7 @@ impl Draft {
         let before = target.log().messages.of_subject(subject).map_or(0, |state| state.count);
         let of_subject = before + self.subjects.get(subject).copied().unwrap_or(0);
         if is_over(config.max_msgs_per_subject, of_subject) {
-            return Err(ApiError::store("maximum messages per subject exceeded"));
+            return Err(SUBJECT_MESSAGES_MAX);
         }
         Ok(())
     }

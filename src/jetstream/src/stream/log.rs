@@ -12,6 +12,7 @@ use super::bodies::Readers;
 use super::commit::Commits;
 use super::config::{Compression, PersistMode, Storage, StreamConfig};
 use super::messages::Messages;
+use super::rejections::Rejections;
 use super::table::{Definition, Key};
 use super::{Identity, Role};
 use crate::consumer::StreamRef;
@@ -44,6 +45,7 @@ pub(crate) struct MessageLog {
     pub(crate) charged_index_bytes: u64,
     pub(crate) commits: Commits,
     pub(crate) readers: Readers,
+    pub(crate) rejections: Rejections,
     /// The last sequence stored from each source.
     pub(crate) source_tracker: SourceTracker,
     /// The stream's state goes into the table, because it is a file stream or in a cluster.
@@ -93,6 +95,7 @@ impl MessageLog {
                 && (config.storage == Storage::File || core.options.is_replicated),
             is_reader,
             is_complete: !is_restoring,
+            rejections: Rejections::default(),
             armed_date: None,
             config,
         }

@@ -38,6 +38,7 @@ pub(super) mod messages;
 pub(super) mod options;
 pub(super) mod prefetch;
 pub(super) mod publish;
+mod rejections;
 mod released;
 pub(super) mod retention;
 pub(super) mod scan;

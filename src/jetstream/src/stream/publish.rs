@@ -278,8 +278,14 @@ impl Appender<'_> {
         let size = message_size(log.config.storage, subject.len(), header_len as usize, len - 2);
         let has_interest = self.has_interest(subject);
         let (bytes, ids) = (if has_interest { size } else { 0 }, usize::from(effects.id.is_some()));
-        let mut admission = log.admit_with(core, Demand { bytes, ids }, privilege)?;
-        log.check_disk(core, size)?;
+        let on_rejected = |error: &ApiError| {
+            if origin == Origin::Publisher && !is_trace_only {
+                log.rejections.on_rejected(Demand { bytes: size, ids }, error);
+            }
+        };
+        let mut admission =
+            log.admit_with(core, Demand { bytes, ids }, privilege).inspect_err(on_rejected)?;
+        log.check_disk(core, size).inspect_err(on_rejected)?;
         let (seq, time) = match origin {
             Origin::Mirror(seq, time) => (seq, time),
             Origin::Publisher | Origin::Source(_) | Origin::Schedule => {
@@ -289,7 +295,9 @@ impl Appender<'_> {
         let expires = log.config.expiry_of(time, &headers, origin)?;
         let is_marker = headers.marker.is_some();
         if has_interest {
-            validator.check_discard_new(subject, size, effects.rollup.is_some())?;
+            validator
+                .check_discard_new(subject, size, effects.rollup.is_some())
+                .inspect_err(on_rejected)?;
         }
         if is_trace_only {
             return Ok(Accepted { seq, is_duplicate: false, is_stored: has_interest, count: None });
@@ -317,6 +325,7 @@ impl Appender<'_> {
         let Effects { id, rollup, source, cancelled_schedule } = effects;
         let is_stored = admission.is_some();
         if let Some(admission) = admission {
+            self.log().rejections.on_stored();
             self.store(core, bus, seq, message, rollup, admission);
             if let Some((key, progress)) = source
                 && self.log().source_tracker.admits(&self.log().config, &key, &progress)

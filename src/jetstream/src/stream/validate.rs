@@ -12,7 +12,8 @@ use super::messages::{Expires, Messages, message_size};
 use super::publish::{HEADERS_MAX, Origin};
 use crate::error::{
     ApiError, BATCH_DISABLED, Cause, HEADERS_TOO_LARGE, LAST_SUBJECT_WITHOUT_SEQUENCE,
-    MESSAGE_TOO_LARGE, OTHER_STREAM, SEALED, SOURCE_HEADER, TTL_DISABLED, WRONG_SEQUENCE,
+    MESSAGE_TOO_LARGE, OTHER_STREAM, SEALED, SOURCE_HEADER, SUBJECT_MESSAGES_MAX, TTL_DISABLED,
+    WRONG_SEQUENCE,
 };
 use crate::mirror::config::{SourceProgress, read_header};
 use crate::time::{SECOND, nanos, span};
@@ -226,11 +227,21 @@ impl Validator<'_> {
         let full = max
             .and_then(|max| self.messages.of_subject(subject).filter(|state| state.count >= max));
         if full.is_some() && config.discard_new_per_subject && !rolls_up {
-            return Err(ApiError::store("maximum messages per subject exceeded"));
+            return Err(SUBJECT_MESSAGES_MAX);
         }
         // The per-subject limit evicts the oldest message, which frees capacity.
         let evicted = full.and_then(|state| blocking(|| self.messages.get(state.first)));
-        let freed = evicted.as_ref().map_or(0, |meta| self.messages.size_of(meta));
+        self.check_totals(size, evicted.as_ref().map(|meta| self.messages.size_of(meta)))
+    }
+
+    /// Enforces `max_msgs` and `max_bytes` under `discard: new`, for a message of `size` bytes that
+    /// may evict one of `evicted` bytes.
+    pub(super) fn check_totals(&self, size: u64, evicted: Option<u64>) -> Result<(), ApiError> {
+        let config = &self.config;
+        if config.discard == Discard::Old {
+            return Ok(());
+        }
+        let freed = evicted.unwrap_or(0);
         if u64::try_from(config.max_msgs)
             .is_ok_and(|max| self.messages.len() >= max && evicted.is_none())
         {

@@ -89,6 +89,21 @@ impl Inventory {
         write_rows(text, "jetstream_consumer", &CONSUMER_ROWS, &consumers);
         self.write_followers(text);
         self.write_dead_letters(text);
+        self.write_faults(text);
+    }
+
+    fn write_faults(&self, text: &mut Text) {
+        let mut streams = Vec::new();
+        for stream in &self.faulty {
+            let labels = [("account", stream.account.as_str()), ("stream_name", &stream.name)];
+            streams.extend(stream.led.as_ref().map(|led| (Labels::new(&labels), led)));
+        }
+        for (name, kind, help, of) in FAULT_ROWS {
+            let mut family = text.family(MetricName::new(name), help, kind);
+            for (labels, led) in &streams {
+                family.sample(labels, of(led));
+            }
+        }
     }
 
     fn write_dead_letters(&self, text: &mut Text) {
@@ -322,6 +337,36 @@ const CONSUMER_ROWS: [Row<ConsumerMetrics>; 10] = [
     ("num_redelivered", |consumer| Some(float(consumer.redelivered))),
     ("num_waiting", |consumer| Some(float(consumer.waiting))),
     ("num_pending", |consumer| Some(float(consumer.pending))),
+];
+
+/// The name, type, help text and value of a metric of streams with faults.
+type FaultRow = (&'static str, Kind, &'static str, fn(&LeaderMetrics) -> u64);
+
+const FAULT_ROWS: [FaultRow; 4] = [
+    (
+        "ringmesh_stream_rejecting",
+        Kind::Gauge,
+        "1 while the stream has no room for the last publish.",
+        |led| led.faults.rejection.is_some().into(),
+    ),
+    (
+        "ringmesh_stream_rejected_total",
+        Kind::Counter,
+        "Publishes that were rejected for lack of room.",
+        |led| led.rejected_total,
+    ),
+    (
+        "ringmesh_stream_broken_sources",
+        Kind::Gauge,
+        "Sources that copy nothing; 1 for a broken mirror.",
+        |led| led.faults.broken_sources.as_ref().map_or(0, |sources| sources.count),
+    ),
+    (
+        "ringmesh_stream_blocked_dead_letters",
+        Kind::Gauge,
+        "Dead letters of all consumers that could not be stored yet.",
+        |led| led.faults.blocked_letters.as_ref().map_or(0, |letters| letters.count),
+    ),
 ];
 
 /// The name, type, help text and value of a store's metric.

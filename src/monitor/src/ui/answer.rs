@@ -6,7 +6,7 @@ use std::rc::Rc;
 
 use ringmesh_base::report::{
     ConsumerMetrics, FollowerMetrics, JetStreamRequest, METRICS_PAGE_WORK, MetricsPage,
-    MetricsRequest, Placement, StreamMetrics,
+    MetricsRequest, Placement, StreamFaults, StreamMetrics,
 };
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -205,6 +205,8 @@ struct StreamRow<'a> {
     consumers: u64,
     /// `None` unless this server leads the stream.
     followers: Option<Vec<FollowerRow<'a>>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    faults: Option<&'a StreamFaults>,
 }
 
 #[derive(Serialize)]
@@ -232,14 +234,16 @@ impl<'a> StreamRow<'a> {
             last_seq: stream.last_seq,
             consumers: stream.consumer_count,
             followers: stream.led.as_ref().map(|led| led.followers.iter().map(follower).collect()),
+            faults: stream.led.as_ref().map(|led| &led.faults).filter(|faults| !faults.is_empty()),
         }
     }
 
     fn is_healthy(&self) -> bool {
-        self.followers.as_ref().is_some_and(|followers| {
-            followers.len() + 1 >= self.replicas
-                && followers.iter().all(|follower| follower.current && !follower.offline)
-        })
+        self.faults.is_none()
+            && self.followers.as_ref().is_some_and(|followers| {
+                followers.len() + 1 >= self.replicas
+                    && followers.iter().all(|follower| follower.current && !follower.offline)
+            })
     }
 }
 
@@ -256,7 +260,8 @@ async fn streams(source: &dyn Source, question: &Question) -> Answer {
     rows.sort_by_key(StreamRow::is_healthy);
     table(&rows, |row| {
         let followers = row.followers.iter().flatten().map(|follower| follower.name);
-        [row.account, row.name].into_iter().chain(followers).collect()
+        let faults = row.faults.into_iter().flat_map(StreamFaults::texts);
+        [row.account, row.name].into_iter().chain(followers).chain(faults).collect()
     })
 }
 
@@ -272,6 +277,8 @@ struct ConsumerRow<'a> {
     delivered: u64,
     /// Seconds since the last delivery.
     idle: Option<u64>,
+    /// Dead letters that could not be stored yet.
+    blocked: u64,
 }
 
 impl<'a> ConsumerRow<'a> {
@@ -286,6 +293,7 @@ impl<'a> ConsumerRow<'a> {
             waiting: consumer.waiting,
             delivered: consumer.delivered.consumer_seq,
             idle: consumer.delivered.age.map(|age| age.as_secs()),
+            blocked: consumer.dead_letters.map_or(0, |letters| letters.blocked),
         }
     }
 }
@@ -308,8 +316,8 @@ async fn consumers(source: &dyn Source, question: &Question) -> Answer {
             );
         }
     }
-    // If rows must be omitted, they are those with the least lag.
-    rows.sort_by_key(|row| Reverse(row.pending.saturating_add(row.ack_pending)));
+    // If rows must be omitted, they are those with the least lag and no blocked dead letters.
+    rows.sort_by_key(|row| Reverse((row.blocked > 0, row.pending.saturating_add(row.ack_pending))));
     table(&rows, |row| vec![row.account, row.stream, &row.name])
 }
 

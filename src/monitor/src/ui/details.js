@@ -156,6 +156,7 @@ export function stream({ cluster }, account = "", streamName = "") {
       ["Messages in", perSecond(count(row.rate))], ["Subjects", exact(detail && (state.num_subjects ?? 0))], ["Consumers", exact(state.consumer_count)],
     ),
     card({ id: "replicas", title: "Replicas", half: true }, replicaTable(row, replicas), facts([
+      ...row.faults.map(({ label, detail }) => [label[0].toUpperCase() + label.slice(1), detail]),
       ["Created", dateTime(detail?.created)],
       ["First message", state.messages > 0 && `${exact(state.first_seq)}, ${dateTime(state.first_ts)}`],
       ["Last message", state.messages > 0 && `${exact(state.last_seq)}, ${dateTime(state.last_ts)}`],
@@ -185,13 +186,18 @@ export function consumer({ cluster }, account = "", streamName = "", consumerNam
     `stream sequence ${exact(stream_seq)}${last_active ? `, ${age(secondsBetween(last_active, info.ts))} ago` : ""}`;
   const { max_ack_pending: unackedMax, deliver_subject: isPush } = info.config ?? {};
   const isBlocked = unackedMax > 0 && info.num_ack_pending >= unackedMax;
+  // A consumer's info has nats-server's fields, so only the table of consumers has this count.
+  const hasBlockedLetters = row?.faults.some((fault) => fault.consumer);
+  const listed = hasBlockedLetters ? cluster.consumers({ account, stream: streamName, search: consumerName }, row.consumers) : [];
+  const blockedLetters = listed.find((candidate) => candidate.name === consumerName)?.blocked ?? 0;
   const hindrance = (info.paused && "paused") || (isBlocked && "at its limit of unacknowledged messages");
   return [
-    heading(trail, consumerName, hindrance ? { tone: "warn", label: hindrance } : row?.state),
+    heading(trail, consumerName, (blockedLetters > 0 && { tone: "bad", label: "blocked dead letters" }) || (hindrance && { tone: "warn", label: hindrance }) || row?.replicaState),
     tiles(
       ["Lag", exact(info.num_pending), "not delivered yet"], ["Unacknowledged", exact(info.num_ack_pending), unackedMax > 0 && `of at most ${exact(unackedMax)}`],
       ["Redelivered", exact(info.num_redelivered)], ["Deliveries", exact(info.delivered.consumer_seq)],
       isPush ? ["Subscriber", info.push_bound ? "bound" : "none"] : ["Waiting pulls", exact(info.num_waiting)],
+      blockedLetters > 0 && ["Blocked dead letters", exact(blockedLetters), "no stream stores them; see the log"],
     ),
     card({ id: "facts", title: "Position", half: true }, facts([
       ["Delivered", position(info.delivered)], ["Acknowledged up to", position(info.ack_floor)], ["End of the stream", row && `stream sequence ${exact(row.last_seq)}`],

@@ -4,7 +4,7 @@
 // less often as they grow, so that an open dashboard does not affect the latency that it shows.
 
 import { quantilesBetween } from "./charts.js";
-import { byText, count, duration, parseDuration } from "./view.js";
+import { byText, count, duration, parseDuration, plural } from "./view.js";
 
 const TIMEOUT_MS = 5000;
 // A server that leaves a question unanswered for this long counts as unavailable.
@@ -92,6 +92,16 @@ function serverState(answer, health) {
   if (answer.error) return state("warn", "no data", `cannot be shown: ${answer.error}`);
   if (!answer.data || !health) return state("muted", "loading");
   return health.status === "ok" ? state("good", "healthy") : state("warn", "unhealthy", `is unhealthy: ${health.error ?? health.status}`);
+}
+
+// What keeps the applications of a stream from working, whatever the state of its replicas.
+function faultStates({ rejection, broken_sources: sources, blocked_letters: letters } = {}) {
+  const others = sources?.count > 1 ? `, and ${sources.count - 1} more` : "";
+  return [
+    rejection && state("bad", "rejects publishes", rejection),
+    sources && state("bad", sources.is_mirror ? "broken mirror" : "broken source", `${sources.origin}: ${sources.error}${others}`),
+    letters && { ...state("bad", "blocked dead letters", `${plural(letters.count, "message")} cannot be stored`), consumer: letters.consumer },
+  ].filter(Boolean);
 }
 
 // nats-server reports no state, and lists only the peers that are connected.
@@ -298,6 +308,9 @@ export class Cluster {
     else if (lacksLeader) row.state = state("bad", "no leader");
     else if (isImpaired || members.some((member) => member.state.tone === "warn")) row.state = state("warn", "degraded");
     else row.state = leader ? state("good", "healthy") : state("muted", "unknown");
+    row.replicaState = row.state;
+    row.faults = faultStates(report?.faults);
+    if (row.state.tone !== "bad") row.state = row.faults[0] ?? row.state;
     return row;
   }
 
@@ -333,7 +346,13 @@ function streamRows(server, data, params) {
     account: stream.account, name: stream.name, replicas: Math.max(1, (stream.cluster?.replicas?.length ?? 0) + isLedBy(server, stream)),
     messages: stream.state.messages, bytes: stream.state.bytes, last_seq: stream.state.last_seq, consumers: stream.state.consumer_count,
     followers: isLedBy(server, stream) ? (stream.cluster?.replicas ?? []) : null,
+    faults: { broken_sources: brokenSources(stream) },
   }));
+}
+
+function brokenSources({ mirror, sources }) {
+  const broken = [mirror, ...(sources ?? [])].filter((source) => source?.error);
+  return broken[0] && { count: broken.length, is_mirror: Boolean(mirror), origin: broken[0].name, error: broken[0].error.description };
 }
 
 function consumerRows(server, data, params) {

@@ -9,6 +9,7 @@ import { badge, bytes, card, choices, count, duration, element, empty, exact, hr
 
 const EXCERPT = 5;
 const PROBLEMS_MAX = 6;
+const STREAM_PROBLEMS = ["unavailable", "no leader", "rejects publishes", "broken mirror", "broken source", "blocked dead letters", "degraded"];
 
 export const STAGES = [
   ["delivery", "Delivery", "From receiving a message to the completion of its send"],
@@ -32,12 +33,17 @@ export function trafficCharts(owner, params) {
 export function findProblems(cluster, streams) {
   const problems = cluster.servers.filter((server) => server.state.detail)
     .map((server) => [server.state, [link(["server", server.name]), ` ${server.state.detail}`]]);
-  for (const label of ["unavailable", "no leader", "degraded"]) {
-    const affected = streams.filter((stream) => stream.state.label === label);
+  for (const label of STREAM_PROBLEMS) {
+    const stateOf = (stream) => [stream.replicaState, ...stream.faults].find((state) => state.label === label);
+    const affected = streams.filter(stateOf);
     if (affected.length === 0) continue;
-    const names = affected.slice(0, 3).map((stream, index) => [index > 0 && ", ", link(["stream", stream.account, stream.name])]);
+    const describe = (stream) => {
+      const { consumer, detail } = stateOf(stream);
+      return [link(["stream", stream.account, stream.name]), consumer && [" / ", link(["consumer", stream.account, stream.name, consumer])], detail && ` (${detail})`];
+    };
+    const names = affected.slice(0, 3).map((stream, index) => [index > 0 && ", ", describe(stream)]);
     const all = more("streams", { only: "problems" }, plural(affected.length, "stream"));
-    problems.push([affected[0].state, [all, ": ", names.flat(), affected.length > 3 && ", …"]]);
+    problems.push([stateOf(affected[0]), [all, ": ", names.flat(3), affected.length > 3 && ", …"]]);
   }
   // The routes to an unavailable server would only repeat that it is.
   const routes = cluster.routes().filter((route) => route.state.tone === "bad" && !cluster.isDown(route.peer));

@@ -77,7 +77,9 @@ export function streamTable(rows, options) {
 
 export function consumerTable(rows, options) {
   return show([
-    text("Consumer", "name", (row) => row.name, { cell: (row) => link(["consumer", row.account, row.stream, row.name]) }),
+    text("Consumer", "name", (row) => row.name, {
+      cell: (row) => [link(["consumer", row.account, row.stream, row.name]), row.blocked > 0 && [" ", badge({ tone: "bad", label: "blocked dead letters" })]],
+    }),
     text("Stream", "stream", (row) => row.stream, { cell: (row) => link(["stream", row.account, row.stream]) }),
     ACCOUNT,
     number("Lag", "lag", (row) => row.pending, count, { help: "Messages that are not delivered yet" }),
