@@ -7,6 +7,7 @@ use ringmesh_base::report::Step;
 use ringmesh_base::subject::{Name, Subject};
 use ringmesh_replication::GroupId;
 use ringmesh_routing::router::{Delivered, InterestKey, Message, Origin, WITH_CRLF, fence};
+use ringmesh_storage::Gather;
 
 /// The lowest id of JetStream's internal subscriptions.
 pub const FIRST_ID: u32 = WITH_CRLF;
@@ -221,6 +222,11 @@ pub trait MessageBus {
     fn count_replicated(&mut self, _account: AccountId, _messages: u64, _bytes: u64) {}
     /// Publishes a message.
     fn publish(&mut self, message: &Message<'_>) -> PublishOutcome;
+    /// Like [`publish`](Self::publish), with `body` in place of the message's own. A shard copies
+    /// the pieces straight into the buffer from which it sends.
+    fn publish_gathered(&mut self, message: &Message<'_>, body: &Gather) -> PublishOutcome {
+        self.publish(&Message { body: &body.to_vec(), ..*message })
+    }
     /// Completes JetStream's part of a message trace. `step` is `None` if no stream was involved.
     fn record_trace_event(&mut self, trace: u32, step: Option<Step>);
 }
@@ -267,15 +273,29 @@ pub(crate) fn publish(
     header_len: u32,
     body: &[u8],
 ) -> PublishOutcome {
+    let message = message(to, reply, header_len, body);
+    message.map_or(PublishOutcome::NoInterest, |message| bus.publish(&message))
+}
+
+/// Like [`publish`], for a body in pieces, without headers or a reply subject.
+pub(crate) fn publish_gathered(bus: &mut dyn MessageBus, to: Destination<'_>, body: &Gather) {
+    if let Some(message) = message(to, None, 0, &[]) {
+        bus.publish_gathered(&message, body);
+    }
+}
+
+/// The message to `to`; `None` if a subject is invalid, which is logged.
+fn message<'a>(
+    to: Destination<'a>,
+    reply: Option<&'a [u8]>,
+    header_len: u32,
+    body: &'a [u8],
+) -> Option<Message<'a>> {
     let Destination { principal, account, subject } = to;
-    let (subject, reply) = match Subject::with_reply(subject, reply) {
-        Ok(subjects) => subjects,
-        Err(error) => {
-            tracing::warn!("JetStream message dropped: subject {error}");
-            return PublishOutcome::NoInterest;
-        }
-    };
-    bus.publish(&Message {
+    let (subject, reply) = Subject::with_reply(subject, reply)
+        .inspect_err(|error| tracing::warn!("JetStream message dropped: subject {error}"))
+        .ok()?;
+    Some(Message {
         account,
         subject,
         reply,

@@ -24,6 +24,7 @@ use aws_lc_rs::hkdf;
 use aws_lc_rs::rand::{SecureRandom, SystemRandom};
 use ringmesh_base::encryption::{Algorithm, Encryption};
 
+use crate::Gather;
 use crate::error::{Error, Result};
 
 /// The size of a frame's header.
@@ -212,17 +213,43 @@ impl Sealer {
         self.seal(&mut out[start..], kind, place);
     }
 
-    /// Completes a frame in place. Its payload starts at [`FRAME_HEADER`], and `frame` is longer
-    /// than the payload by [`overhead`](Self::overhead). Returns the checksum.
-    pub(crate) fn seal(&self, frame: &mut [u8], kind: u8, place: Place) -> u32 {
-        let len = u32::try_from(frame.len()).expect("a frame is shorter than 4 GiB");
+    /// Turns a payload into its frame, and returns the checksum. Only encryption copies it.
+    pub(crate) fn seal_gathered(&self, payload: &mut Gather, kind: u8, place: Place) -> u32 {
+        let len = payload.len() + self.overhead();
+        if self.0.is_some() {
+            let mut frame = Vec::with_capacity(len);
+            frame.resize(FRAME_HEADER, 0);
+            payload.copy_to(&mut frame);
+            frame.resize(len, 0);
+            let checksum = self.seal(&mut frame, kind, place);
+            *payload = frame.into();
+            return checksum;
+        }
+        let mut header = [0; FRAME_HEADER];
+        self.begin_header(&mut header, len, kind);
+        let checksum = payload.slices().fold(checksum(place, &header), crc32c::crc32c_append);
+        header[CHECKSUM..].copy_from_slice(&checksum.to_le_bytes());
+        payload.prepend(&header);
+        checksum
+    }
+
+    /// Writes the fields before the checksum, for a frame of `len` bytes.
+    fn begin_header(&self, frame: &mut [u8], len: usize, kind: u8) {
+        let len = u32::try_from(len).expect("a frame is shorter than 4 GiB");
         frame[..4].copy_from_slice(&len.to_le_bytes());
         let cipher = self.0.as_ref().map_or(0, |sealing| sealing.algorithm as u8);
         frame[4..CHECKSUM].copy_from_slice(&[kind, cipher, 0, 0]);
+    }
+
+    /// Completes a frame in place. Its payload starts at [`FRAME_HEADER`], and `frame` is longer
+    /// than the payload by [`overhead`](Self::overhead). Returns the checksum.
+    pub(crate) fn seal(&self, frame: &mut [u8], kind: u8, place: Place) -> u32 {
+        let len = frame.len();
+        self.begin_header(frame, len, kind);
         if let Some(sealing) = &self.0 {
             let aad = Aad::from(associated_data(place, frame));
             let number = sealing.nonce.fetch_add(1, Ordering::Relaxed);
-            let (head, trailer) = frame.split_at_mut(len as usize - TRAILER);
+            let (head, trailer) = frame.split_at_mut(len - TRAILER);
             let tag = sealing.key.seal_in_place_separate_tag(
                 nonce(number),
                 aad,

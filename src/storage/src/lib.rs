@@ -40,6 +40,7 @@
 //! | `manifest` | the last checkpoint of each partition, in two copies |
 //! | `directory` | the directory layout, and changes of the shard count |
 //! | `frame` | checksums, encryption and file headers |
+//! | `gather` | byte strings in pieces, with which WAL blocks and Raft frames share an entry |
 //! | `conversion` | the first start of an unencrypted store with a key |
 //! | `io` | file operations and background jobs |
 //! | `verify` | the offline check |
@@ -64,6 +65,7 @@ mod conversion;
 mod directory;
 mod error;
 mod frame;
+mod gather;
 mod io;
 mod manifest;
 mod options;
@@ -77,6 +79,7 @@ mod wal;
 
 pub use directory::Directory;
 pub use error::Error;
+pub use gather::Gather;
 pub use io::TOKEN_INDEX;
 pub use options::Options;
 pub use partition::{

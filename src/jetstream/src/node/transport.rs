@@ -12,7 +12,7 @@ use bytes::Bytes;
 use ringmesh_auth::permissions::Principal;
 use ringmesh_base::ids::{AccountId, ShardId, SubscriptionId};
 use ringmesh_base::jetstream::replication_prefix;
-use ringmesh_replication::{Address, Destination, Frame, Node, NodeId};
+use ringmesh_replication::{Address, Destination, FRAME_HEADER_BYTES, Frame, Node, NodeId};
 use ringmesh_ring::Time;
 
 use super::envelope::{Caller, Envelope, Head, Outcome};
@@ -50,7 +50,6 @@ pub(super) struct Transport {
     reassembly: Reassembly,
     frames: Vec<Frame>,
     flows: BTreeMap<NodeId, Flow>,
-    buffer: Vec<u8>,
 }
 
 /// The traffic to one server.
@@ -80,7 +79,6 @@ impl Transport {
             reassembly: Reassembly::default(),
             frames: Vec::new(),
             flows: BTreeMap::new(),
-            buffer: Vec::new(),
         }
     }
 
@@ -209,7 +207,7 @@ impl Transport {
         let mut frames = std::mem::take(&mut self.frames);
         node.take_frames(&mut frames);
         let envelopes = std::mem::take(&mut self.local);
-        frames.drain(..).for_each(|frame| self.send_frame(&frame, bus));
+        frames.drain(..).for_each(|frame| self.send_frame(frame, bus));
         self.local.extend(envelopes);
         self.frames = frames;
         self.send_queued(now, bus);
@@ -248,21 +246,24 @@ impl Transport {
         }
     }
 
-    fn send_frame(&mut self, frame: &Frame, bus: &mut dyn MessageBus) {
-        let parts = [&[FRAME][..], &frame.header, &frame.body];
-        let subject = match frame.to {
-            Destination::Local(shard) => return self.post(shard, parts.concat()),
+    fn send_frame(&mut self, frame: Frame, bus: &mut dyn MessageBus) {
+        let Frame { to, header, body: mut packet } = frame;
+        let body_bytes = packet.len() as u64;
+        let mut head = [FRAME; 1 + FRAME_HEADER_BYTES];
+        head[1..].copy_from_slice(&header);
+        packet.prepend(&head);
+        let subject = match to {
+            Destination::Local(shard) => return self.post(shard, packet.to_vec()),
             Destination::Broadcast => self.broadcast.clone(),
             Destination::Remote(to) => {
                 let flow = self.flows.entry(to.node).or_default();
-                flow.window.on_sent(frame.body.len() as u64);
+                flow.window.on_sent(body_bytes);
                 flow.shard = to.shard;
                 self.subject_of(to)
             }
         };
-        self.buffer.clear();
-        parts.iter().for_each(|part| self.buffer.extend_from_slice(part));
-        publish(bus, &subject, &mut self.buffer);
+        packet.extend_from_slice(b"\r\n");
+        bus::publish_gathered(bus, destination(&subject), &packet);
     }
 
     fn probe(&mut self, now: Time, node: &mut Node) {
@@ -314,6 +315,9 @@ fn subject_of(prefix: &str, to: Address) -> String {
 
 fn publish(bus: &mut dyn MessageBus, subject: &str, packet: &mut Vec<u8>) {
     packet.extend_from_slice(b"\r\n");
-    let to = bus::Destination::new(Principal::Server, AccountId::SYSTEM, subject.as_bytes());
-    bus::publish(bus, to, None, 0, packet);
+    bus::publish(bus, destination(subject), None, 0, packet);
+}
+
+const fn destination(subject: &str) -> bus::Destination<'_> {
+    bus::Destination::new(Principal::Server, AccountId::SYSTEM, subject.as_bytes())
 }

@@ -6,6 +6,7 @@
 use std::collections::VecDeque;
 
 use bytes::{Buf, Bytes};
+use ringmesh_storage::Gather;
 use serde::{Deserialize, Serialize};
 
 use super::{Address, DiskHealth};
@@ -49,9 +50,9 @@ impl Header {
         (header.from.shard < header.shards).then_some(header)
     }
 
-    /// Starts a frame with capacity for `bytes` of fragments.
-    pub(super) fn encode(&self, bytes: usize) -> Vec<u8> {
-        let mut frame = Vec::with_capacity(HEADER_BYTES_MAX + bytes);
+    /// Starts a frame.
+    pub(super) fn encode(&self) -> Vec<u8> {
+        let mut frame = Vec::with_capacity(FRAME_BYTES_MIN);
         frame.push(VERSION);
         postcard::to_extend(self, frame).expect("a header serializes")
     }
@@ -88,7 +89,7 @@ impl Queue {
     }
 
     /// Moves messages into `frame` until it has `frame_bytes`.
-    pub(super) fn fill(&mut self, priority: Priority, frame: &mut Vec<u8>, frame_bytes: usize) {
+    pub(super) fn fill(&mut self, priority: Priority, frame: &mut Gather, frame_bytes: usize) {
         while let Some(&length) = self.lengths.front() {
             let free = frame_bytes.saturating_sub(frame.len() + FRAGMENT_HEADER_BYTES);
             // A message that fits the next frame waits for it, which saves the receiver a copy.
@@ -98,9 +99,10 @@ impl Queue {
             let taken = length.min(free);
             let first = if self.is_mid_message { 0 } else { FIRST };
             self.is_mid_message = taken < length;
-            frame.push(priority as u8 | first | if self.is_mid_message { 0 } else { LAST });
-            frame.extend(u32::try_from(taken).expect("frames are small").to_le_bytes());
-            self.copy(taken, frame);
+            let last = if self.is_mid_message { 0 } else { LAST };
+            frame.extend_from_slice(&[priority as u8 | first | last]);
+            frame.extend_from_slice(&u32::try_from(taken).expect("frames are small").to_le_bytes());
+            self.take(taken, frame);
             if self.is_mid_message {
                 self.lengths[0] -= taken;
             } else {
@@ -109,12 +111,12 @@ impl Queue {
         }
     }
 
-    fn copy(&mut self, mut bytes: usize, frame: &mut Vec<u8>) {
+    fn take(&mut self, mut bytes: usize, frame: &mut Gather) {
         self.bytes -= bytes;
         while bytes > 0 {
             let part = &mut self.parts[0];
             let taken = bytes.min(part.len());
-            frame.extend_from_slice(&part[..taken]);
+            frame.share(part, 0..taken);
             part.advance(taken);
             bytes -= taken;
             if part.is_empty() {
@@ -124,9 +126,10 @@ impl Queue {
     }
 }
 
-/// The partly received message of each priority.
+/// The partly received message of each priority. Its fragments stay in their frames until the last
+/// one has shown its size, and are then copied once.
 #[derive(Default)]
-pub(super) struct Reassembly([Option<Vec<u8>>; Priority::ALL.len()]);
+pub(super) struct Reassembly([Option<Gather>; Priority::ALL.len()]);
 
 impl Reassembly {
     /// Appends the messages that `fragments` complete. Stops at the first malformed fragment.
@@ -143,24 +146,27 @@ impl Reassembly {
                 return;
             };
             let partial = &mut self.0[priority as usize];
+            // A small message or fragment that is retained must not pin a large frame.
+            let is_small = length < frame_bytes / 4;
             if flags & FIRST != 0 && flags & LAST != 0 {
                 *partial = None;
-                // A small message that is retained must not pin a large frame.
-                let must_copy = priority != Priority::Control && length < frame_bytes / 4;
+                let must_copy = is_small && priority != Priority::Control;
                 messages.push(if must_copy { Bytes::copy_from_slice(&data) } else { data });
                 continue;
             }
             if flags & FIRST != 0 {
-                *partial = Some(Vec::new());
+                *partial = Some(Gather::default());
             }
             partial.take_if(|message| message.len() + length > message_bytes_max(priority));
-            if let Some(message) = partial {
-                message.extend_from_slice(&data);
+            match partial {
+                Some(message) if is_small => message.extend_from_slice(&data),
+                Some(message) => message.share(&data, 0..length),
+                None => {}
             }
             if flags & LAST != 0
                 && let Some(message) = partial.take()
             {
-                messages.push(message.into());
+                messages.push(message.to_vec().into());
             }
         }
     }

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use ringmesh_ring::Time;
+use ringmesh_storage::Gather;
 
 use super::frame::{FRAME_BYTES_MIN, Header, Priority, Queue, Reassembly};
 use super::timeouts::{self, Timeouts};
@@ -279,7 +280,7 @@ impl Links {
         self.is_relieved || !self.pending.is_empty()
     }
 
-    pub(super) fn take_frames(&mut self, now: Time, frames: &mut Vec<(Address, Bytes)>) {
+    pub(super) fn take_frames(&mut self, now: Time, frames: &mut Vec<(Address, Gather)>) {
         for address in mem::take(&mut self.pending) {
             // Without credit only control messages leave, so that heartbeats and votes still flow.
             let (classes, credit) = match self.credit(address.node) {
@@ -327,10 +328,10 @@ impl Link {
         self.queues[Priority::Bulk as usize] = Queue::default();
     }
 
-    fn take_frame(&mut self, local: Header, classes: usize, frame_bytes: usize) -> Bytes {
+    fn take_frame(&mut self, local: Header, classes: usize, frame_bytes: usize) -> Gather {
         self.sequence += 1;
         let header = Header { sequence: self.sequence, wants_heartbeats: self.is_watched, ..local };
-        let mut frame = header.encode(self.bytes(classes).min(frame_bytes));
+        let mut frame = Gather::from(header.encode());
         // Every eighth frame reverses the priorities, so that a busy queue cannot starve others.
         let is_reversed = self.sequence.is_multiple_of(8);
         for position in 0..classes {
@@ -341,7 +342,7 @@ impl Link {
                 queue.fill(priority, &mut frame, frame_bytes);
             }
         }
-        frame.into()
+        frame
     }
 }
 

@@ -26,7 +26,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use ringmesh_ring::Time;
-use ringmesh_storage::{Partition, PartitionId};
+use ringmesh_storage::{Gather, Partition, PartitionId};
 
 use hard_state::HardState;
 pub(crate) use inspect::apply_log;
@@ -276,7 +276,7 @@ impl Groups {
     }
 
     /// Appends the frames to send. The transport may lose them, but must not reorder them.
-    pub fn take_frames(&mut self, frames: &mut Vec<(Address, Bytes)>) {
+    pub fn take_frames(&mut self, frames: &mut Vec<(Address, Gather)>) {
         self.shard.links.take_frames(self.shard.now, frames);
     }
 

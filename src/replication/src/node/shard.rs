@@ -4,7 +4,7 @@ use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use ringmesh_ring::Time;
-use ringmesh_storage::{Health, PartitionId, Store};
+use ringmesh_storage::{Gather, Health, PartitionId, Store};
 use serde::Serialize;
 
 use super::{Destination, Event, Frame, Options};
@@ -25,7 +25,7 @@ pub(super) struct Shard {
     /// The replicas that have been found divergent since the start.
     pub(super) divergences: u64,
     frames: Vec<Frame>,
-    raft_frames: Vec<(Address, Bytes)>,
+    raft_frames: Vec<(Address, Gather)>,
     /// Partitions to remove once the host has seen that they have stopped.
     doomed: Vec<PartitionId>,
 }
@@ -122,7 +122,7 @@ impl Shard {
 
     pub(super) fn push_frame(&mut self, to: Destination, kind: Kind, body: Bytes) {
         let envelope = Envelope { kind, cluster: self.view.cluster, boot: self.options.boot_id };
-        self.frames.push(Frame { to, header: envelope.encode(), body });
+        self.frames.push(Frame { to, header: envelope.encode(), body: body.into() });
     }
 
     pub(super) fn take_frames(&mut self, frames: &mut Vec<Frame>) {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use ringmesh_storage::Ticket;
+use ringmesh_storage::{Gather, Ticket};
 use serde::{Deserialize, Serialize};
 
 use crate::catalog::{Profile, Server, Spec};
@@ -70,7 +70,7 @@ pub enum Destination {
 pub const FRAME_HEADER_BYTES: usize = 18;
 
 /// A message for another node, whose [`handle_frame`](super::Node::handle_frame) takes the header
-/// followed by the body. The two are separate so that the host copies the body only once.
+/// followed by the body.
 #[derive(Clone, Debug)]
 pub struct Frame {
     /// The frame's destination.
@@ -78,14 +78,16 @@ pub struct Frame {
     /// The format version and the cluster id.
     pub header: [u8; FRAME_HEADER_BYTES],
     /// The payload. For another server, its size follows that server's credit, and is about 512 KiB
-    /// at most.
-    pub body: Bytes,
+    /// at most. It shares the entries that it carries with the log and with other frames.
+    pub body: Gather,
 }
 
 impl Frame {
     /// The header and the body in one buffer.
     pub fn to_bytes(&self) -> Bytes {
-        [&self.header[..], &self.body].concat().into()
+        let mut bytes = self.header.to_vec();
+        self.body.copy_to(&mut bytes);
+        bytes.into()
     }
 }
 

@@ -22,7 +22,8 @@ use ringmesh_base::report::{
     JetStreamReport, JetStreamRequest, MetricsPage, MetricsRequest, Stage, Step,
 };
 use ringmesh_base::work;
-use ringmesh_jetstream::{JetStream, MessageBus, PublishOutcome, SharedState};
+use ringmesh_conn::INLINE_MESSAGE_MAX;
+use ringmesh_jetstream::{Gather, JetStream, MessageBus, PublishOutcome, SharedState};
 use ringmesh_ring::{FileOutcome, Time, Token};
 use ringmesh_routing::mailbox::{HoldCause, ShardMessage};
 use ringmesh_routing::router::{Delivered, InterestKey, Message, Requester, WITH_CRLF};
@@ -568,6 +569,23 @@ impl MessageBus for JetStreamDriver<'_> {
         } else {
             PublishOutcome::Queued
         }
+    }
+
+    fn publish_gathered(&mut self, message: &Message<'_>, body: &Gather) -> PublishOutcome {
+        // A route's queue copies a short body, and refers to the block of a long one.
+        if body.len() <= INLINE_MESSAGE_MAX {
+            let mut buffer = self.conns.links.pool.block(body.len());
+            body.copy_to(&mut buffer);
+            let outcome = self.publish(&Message { body: &buffer, ..*message });
+            self.conns.links.pool.recycle_block(buffer);
+            return outcome;
+        }
+        let mut block = self.conns.links.pool.payload(body.len());
+        let bytes = Arc::get_mut(&mut block).expect("a new block is unique");
+        body.slices().for_each(|slice| bytes.extend_from_slice(slice));
+        let outcome = self.publish(&Message { body: &block, block: Some(&block), ..*message });
+        self.conns.links.pool.recycle_shared(block);
+        outcome
     }
 
     fn count_replicated(&mut self, account: AccountId, messages: u64, bytes: u64) {

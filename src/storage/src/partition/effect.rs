@@ -171,7 +171,8 @@ pub(super) struct Changes {
     /// Consecutive removals that are not encoded yet. A removal commutes with all later effects,
     /// so the range can stay open across them: a stream at its limit logs one range per turn.
     removed: Option<(u64, u64)>,
-    /// The size of the last entry, to allocate the next one only once.
+    /// A little more than the size of recent entries. The next one is allocated with it, because
+    /// growing would copy its messages.
     size_hint: usize,
 }
 
@@ -211,7 +212,8 @@ impl Changes {
 
     pub(super) fn take(&mut self) -> Bytes {
         self.close_range();
-        let size_hint = self.encoded.len().min(1 << 20);
+        // One short turn must not make the long entries after it grow, so the hint falls slowly.
+        let size_hint = (self.encoded.len() * 5 / 4).max(self.size_hint * 7 / 8).min(1 << 20);
         let mut entry = std::mem::replace(self, Self { size_hint, ..Self::default() }).encoded;
         // Entries are cached and accounted by their length.
         if entry.capacity() > 2 * entry.len() + 64 {

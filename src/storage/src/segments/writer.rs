@@ -66,8 +66,8 @@ struct Buffer {
     file: u64,
     offset: u64,
     bytes: Vec<u8>,
-    /// The length of the previous buffer, which predicts that of the next.
-    capacity_hint: usize,
+    /// Whether the previous buffer was worth a write. This one then gets its full size at once.
+    is_busy: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -113,15 +113,20 @@ impl Writer {
             self.flush();
             self.buffer.file = file;
             self.buffer.offset = start;
-            self.buffer.bytes.reserve(std::mem::take(&mut self.buffer.capacity_hint));
+            if std::mem::take(&mut self.buffer.is_busy) {
+                self.buffer.bytes.reserve_exact(self.buffer_bytes_max());
+            }
         }
         *self.unsynced.entry(file).or_default() |= start == 0;
         let sealer = &self.shared.files.sealer;
         let partition = self.partition;
         let out = &mut self.buffer.bytes;
+        let len_before = out.len();
         let result = encode(&mut Appender { sealer, partition, summary, out });
         self.shared.buffered_bytes.update(|bytes| bytes + summary.len - start);
-        if self.buffer.bytes.len() >= WRITE_BYTES_MAX {
+        // Growing the buffer would copy it, so it is queued before a similar batch overflows it.
+        let len = self.buffer.bytes.len();
+        if len + (len - len_before) * 9 / 8 > self.buffer_bytes_max() {
             self.flush();
         } else if self.is_worth_writing() {
             self.shared.schedule(partition);
@@ -134,9 +139,9 @@ impl Writer {
         if self.buffer.bytes.is_empty() {
             return;
         }
-        let hint = if self.is_worth_writing() { self.buffer.bytes.len() } else { 0 };
+        let is_busy = self.is_worth_writing();
         let Buffer { file, offset, bytes, .. } = std::mem::take(&mut self.buffer);
-        self.buffer.capacity_hint = hint.min(WRITE_BYTES_MAX * 9 / 8);
+        self.buffer.is_busy = is_busy;
         self.shared.buffered_bytes.update(|buffered| buffered - bytes.len() as u64);
         self.push(Op::Write { file, offset, bytes: bytes.into() });
     }
@@ -315,6 +320,11 @@ impl Writer {
         self.buffer.bytes.len() >= self.shared.options.batch_bytes * BATCHES_PER_WRITE_MIN
     }
 
+    /// All busy buffers have this one size, so the allocator reuses their memory.
+    fn buffer_bytes_max(&self) -> usize {
+        self.shared.options.batch_bytes * BATCHES_PER_WRITE_MAX
+    }
+
     fn push(&mut self, op: Op) {
         self.last_id += 1;
         self.shared.queued_bytes.update(|bytes| bytes + op.len());
@@ -412,6 +422,6 @@ fn remove(files: &Files, partition: PartitionId, removals: &[Removal]) -> Result
 
 const WHOLE_FILE: Range<u64> = 0..u64::MAX;
 const BATCHES_PER_WRITE_MIN: usize = 8;
-const WRITE_BYTES_MAX: usize = 1 << 20;
+const BATCHES_PER_WRITE_MAX: usize = 16;
 const OPS_PER_JOB_MAX: usize = 64;
 const RETRY_DELAY: Duration = Duration::from_millis(200);

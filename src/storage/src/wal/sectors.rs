@@ -12,6 +12,7 @@ use std::sync::LazyLock;
 
 use ringmesh_ring::file::PAGE;
 
+use crate::Gather;
 use crate::frame::Place;
 use crate::io::Pages;
 
@@ -43,22 +44,28 @@ pub(super) const fn block_len(len: usize) -> usize {
     (len.div_ceil(DATA) * SECTOR).next_multiple_of(PAGE)
 }
 
-/// Turns a frame into the block for `place`, in the same buffer.
-pub(super) fn encode(pages: &mut Pages, place: Place) {
-    let frame_len = pages.len();
-    pages.grow(block_len(frame_len));
-    let bytes = &mut pages[..];
-    bytes[frame_len..].fill(0);
-    for index in (0..bytes.len() / SECTOR).rev() {
-        let from = index * DATA;
-        let crc = if from < frame_len {
-            bytes.copy_within(from..from + DATA, index * SECTOR);
-            crc32c::crc32c(&bytes[index * SECTOR..][..DATA])
-        } else {
-            *PADDING_CRC
-        };
-        let check = crc.wrapping_add(file_id(place));
-        bytes[index * SECTOR..][DATA..SECTOR].copy_from_slice(&check.to_le_bytes());
+/// Replaces the contents of `pages` with the block that holds `frame` at `place`.
+pub(super) fn encode(frame: &Gather, pages: &mut Pages, place: Place) {
+    pages.grow(block_len(frame.len()));
+    let mut slices = frame.slices().filter(|slice| !slice.is_empty());
+    let mut rest: &[u8] = &[];
+    for sector in pages.chunks_exact_mut(SECTOR) {
+        let (data, check) = sector.split_at_mut(DATA);
+        let mut filled = 0;
+        while filled < DATA {
+            if rest.is_empty() {
+                let Some(next) = slices.next() else { break };
+                rest = next;
+            }
+            let taken;
+            (taken, rest) = rest.split_at(rest.len().min(DATA - filled));
+            data[filled..][..taken.len()].copy_from_slice(taken);
+            filled += taken.len();
+        }
+        // The buffer is reused, and may still hold a message that has been erased.
+        data[filled..].fill(0);
+        let crc = if filled == 0 { *PADDING_CRC } else { crc32c::crc32c(data) };
+        check.copy_from_slice(&crc.wrapping_add(file_id(place)).to_le_bytes());
     }
 }
 
@@ -105,9 +112,10 @@ mod tests {
         for len in [1, DATA, DATA + 1, capacity(PAGE), capacity(PAGE) + 1] {
             let frame: Vec<u8> = (0..len).map(|_| random.u8(..)).collect();
             let mut block = Pages::from(&[0xff; 3 * PAGE][..]);
-            block.clear();
-            block.extend_from_slice(&frame);
-            encode(&mut block, Place { file, offset: 0 });
+            let (head, tail) = frame.split_at(random.usize(..len));
+            let mut pieces = Gather::from(bytes::Bytes::copy_from_slice(tail));
+            pieces.prepend(head);
+            encode(&pieces, &mut block, Place { file, offset: 0 });
             assert_eq!(block.len(), if len <= capacity(PAGE) { PAGE } else { 2 * PAGE });
 
             let decoded = decode(&block);

@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use bytes::Bytes;
-use ringmesh_ring::file::{Durable, PAGE};
+use ringmesh_ring::file::Durable;
 use ringmesh_ring::{Errno, FileOp, FileOutcome, RegisteredPool, Time};
 use serde::{Deserialize, Serialize};
 
@@ -19,9 +19,9 @@ use super::files::{FIRST_BLOCK, Files, RETRY_INTERVAL};
 use super::sectors;
 use super::syncer::{Syncer, Written};
 use crate::error::Error;
-use crate::frame::{FRAME_HEADER, Sealer};
+use crate::frame::Sealer;
 use crate::io::{File, Io, Pages, Task};
-use crate::{Options, PartitionId};
+use crate::{Gather, Options, PartitionId};
 
 const WRITES_MAX: usize = 2;
 /// The latencies that are kept for a host that does not take them.
@@ -409,13 +409,13 @@ impl Writer {
             usize::try_from(self.files.active().size - self.cursor.offset).unwrap_or(usize::MAX);
         let at = self.cursor;
         let capacity = space.min(self.block_bytes);
-        let mut pages = self.begin_block(capacity);
-        let trailer = self.sealer.overhead() - FRAME_HEADER;
-        let partitions = self.fill(&mut pages, sectors::capacity(capacity) - trailer);
-        pages.grow(pages.len() + trailer);
+        let mut frame = self.begin_block();
+        let payload_max = sectors::capacity(capacity) - self.sealer.overhead();
+        let partitions = self.fill(&mut frame, payload_max);
         let place = self.files.location.place(at.file, at.offset);
-        self.cursor.checksum = self.sealer.seal(&mut pages, BLOCK, place);
-        sectors::encode(&mut pages, place);
+        self.cursor.checksum = self.sealer.seal_gathered(&mut frame, BLOCK, place);
+        let mut pages = self.buffer(sectors::block_len(frame.len()));
+        sectors::encode(&frame, &mut pages, place);
         if partitions.is_empty() {
             pages.copy_within(..COPY_OFFSET, COPY_OFFSET);
         }
@@ -454,16 +454,14 @@ impl Writer {
         true
     }
 
-    /// A buffer with the headers of the next block.
-    fn begin_block(&mut self, capacity: usize) -> Pages {
-        let expected = usize::try_from(self.queued_bytes)
-            .map_or(capacity, |queued| capacity.min(sectors::block_len(queued + PAGE)));
-        let registered =
-            (expected >= REGISTERED_BYTES_MIN).then(|| self.registered.allocate(expected).ok());
-        let mut pages =
-            registered.flatten().map(Pages::from).or_else(|| self.spare.pop()).unwrap_or_default();
-        pages.clear();
-        pages.grow(FRAME_HEADER);
+    /// A buffer for a block of `len` bytes.
+    fn buffer(&mut self, len: usize) -> Pages {
+        let registered = (len >= REGISTERED_BYTES_MIN).then(|| self.registered.allocate(len).ok());
+        registered.flatten().map(Pages::from).or_else(|| self.spare.pop()).unwrap_or_default()
+    }
+
+    /// The header of the next block, as the start of its payload.
+    fn begin_block(&mut self) -> Gather {
         let header = BlockHeader {
             number: self.cursor.block,
             durable: self.durable_block,
@@ -472,26 +470,25 @@ impl Writer {
             session: self.session,
             previous_partitions: self.previous_partitions.take(),
         };
-        let mut buffer = [0; BLOCK_HEADER_MAX];
-        pages.extend_from_slice(postcard::to_slice(&header, &mut buffer).expect("the bound holds"));
-        pages
+        let buffer = Vec::with_capacity(BLOCK_HEADER_MAX);
+        postcard::to_extend(&header, buffer).expect("a header serializes").into()
     }
 
     /// Moves queued records into the block, and returns their partitions.
-    fn fill(&mut self, pages: &mut Pages, capacity: usize) -> Vec<PartitionId> {
+    fn fill(&mut self, payload: &mut Gather, capacity: usize) -> Vec<PartitionId> {
         let mut partitions = Vec::new();
         let mut buffer = [0; PART_HEADER_MAX];
         while let Some(Record { header, data }) = self.queue.front()
-            && pages.len() + PART_HEADER_MAX < capacity
+            && payload.len() + PART_HEADER_MAX < capacity
         {
             let before = self.sent;
             let rest = &data[self.sent..];
-            let len = rest.len().min(capacity - pages.len() - PART_HEADER_MAX);
+            let len = rest.len().min(capacity - payload.len() - PART_HEADER_MAX);
             let part = PartHeader { record: *header, before, len, after: rest.len() - len };
-            pages.extend_from_slice(
+            payload.extend_from_slice(
                 postcard::to_slice(&part, &mut buffer).expect("the bound holds"),
             );
-            pages.extend_from_slice(&rest[..len]);
+            payload.share(data, before..before + len);
             partitions.push(header.partition);
             self.cursor.record = header.number + 1;
             self.queued_bytes -= len as u64;

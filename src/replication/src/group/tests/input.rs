@@ -80,7 +80,8 @@ fn a_stale_rejection_does_not_send_a_follower_what_it_has_acknowledged() {
         groups.end_turn(now);
         let (mut frames, mut messages) = (Vec::new(), Vec::new());
         groups.take_frames(&mut frames);
-        for (_, mut frame) in frames.into_iter().filter(|(to, _)| to.node == node(1)) {
+        for (_, frame) in frames.into_iter().filter(|(to, _)| to.node == node(1)) {
+            let mut frame = Bytes::from(frame.to_vec());
             Header::parse(&mut frame).unwrap();
             Reassembly::default().parse(frame, &mut messages);
         }
@@ -103,13 +104,17 @@ fn messages_are_fragmented_and_keep_their_order() {
     let mut reassembly = Reassembly::default();
     sent.iter().for_each(|message| queue.push([message.clone()]));
     let mut received = Vec::new();
+    let mut shared = 0;
     while !queue.is_empty() {
-        let mut frame = Vec::new();
+        let mut frame = ringmesh_storage::Gather::default();
         queue.fill(Priority::Entries, &mut frame, 1000);
         assert!(frame.len() <= 1000);
-        reassembly.parse(frame.into(), &mut received);
+        let is_shared = |slice: &&[u8]| sent[0].as_ptr_range().contains(&slice.as_ptr());
+        shared += frame.slices().filter(is_shared).map(<[u8]>::len).sum::<usize>();
+        reassembly.parse(frame.to_vec().into(), &mut received);
     }
     assert_eq!(received, sent);
+    assert!(shared > 99_000, "the frames copy a long message");
 }
 
 /// Delivers a frame and all that follow from it, without the checks of the model.
@@ -124,7 +129,9 @@ fn exchange(cluster: &mut Cluster, server: usize, frame: Bytes) -> Vec<Event> {
             groups.handle_frame(now, frame);
             groups.end_turn(now);
             events.extend(std::iter::from_fn(|| groups.poll_event()));
-            groups.take_frames(&mut frames);
+            let mut sent = Vec::new();
+            groups.take_frames(&mut sent);
+            frames.extend(sent.into_iter().map(|(to, frame)| (to, frame.to_vec().into())));
         }
     }
     events
@@ -200,8 +207,8 @@ fn frame(from: u64, to: u64, term: u64, body: Body, payload: Bytes) -> Vec<u8> {
     let to = ReplicaId(to);
     let envelope = Envelope { group: id(0), epoch: 0, to, from, partition: 0, term, body };
     let mut queue = Queue::default();
-    let mut frame = header.encode(0);
+    let mut frame = ringmesh_storage::Gather::from(header.encode());
     queue.push([envelope.encode(), payload]);
     queue.fill(Priority::Control, &mut frame, 1 << 20);
-    frame
+    frame.to_vec()
 }

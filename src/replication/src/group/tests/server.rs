@@ -139,6 +139,6 @@ impl Server {
             process.groups.on_loaded(partition);
         }
         process.groups.take_frames(&mut frames);
-        frames
+        frames.into_iter().map(|(to, frame)| (to, frame.to_vec().into())).collect()
     }
 }
