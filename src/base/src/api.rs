@@ -15,6 +15,10 @@ pub enum Scope {
     Tenant,
     /// The system account only.
     System,
+    /// The system account, and the global account of a server that has no others configured. Such
+    /// a server has no system user, and its clients own all streams. The handler checks that
+    /// condition.
+    Owner,
     /// Every account.
     Any,
 }
@@ -26,6 +30,7 @@ impl Scope {
         match self {
             Self::Tenant => account != AccountId::SYSTEM,
             Self::System => account == AccountId::SYSTEM,
+            Self::Owner => account == AccountId::SYSTEM || account == AccountId::GLOBAL,
             Self::Any => true,
         }
     }
@@ -259,7 +264,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
     jetstream("$JS.API.CONSUMER.PEER.EVACUATE.*.*", Scope::Tenant, JsOp::ConsumerPeerEvacuate),
     jetstream("$JS.API.META.LEADER.STEPDOWN", Scope::System, JsOp::MetaStepDown),
     jetstream("$JS.API.META.RESCUE", Scope::System, JsOp::MetaRescue),
-    jetstream("$JS.API.META.UPGRADE.FINALIZE", Scope::System, JsOp::MetaFinalize),
+    jetstream("$JS.API.META.UPGRADE.FINALIZE", Scope::Owner, JsOp::MetaFinalize),
     jetstream("$JS.API.SERVER.REMOVE", Scope::System, JsOp::ServerRemove),
     jetstream("$JS.API.SERVER.EVACUATE", Scope::System, JsOp::ServerEvacuate),
     jetstream("$JS.API.ACCOUNT.PURGE.*", Scope::System, JsOp::AccountPurge),
@@ -408,11 +413,12 @@ mod tests {
     }
 
     #[test]
-    fn only_the_system_account_changes_the_cluster() {
+    fn no_tenant_changes_the_cluster() {
         for endpoint in ENDPOINTS {
             if let Operation::JetStream(op) = endpoint.operation {
                 let changes_cluster = op.changes() == Some(Object::Cluster);
-                assert_eq!(changes_cluster, endpoint.scope == Scope::System, "{op:?}");
+                let scope = if op == JsOp::MetaFinalize { Scope::Owner } else { Scope::System };
+                assert_eq!(changes_cluster, endpoint.scope == scope, "{op:?}");
             }
         }
     }

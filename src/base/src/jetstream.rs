@@ -145,6 +145,9 @@ pub struct JetStreamOptions {
     pub is_encrypted: bool,
     /// `defer_to_nats_server`: the server is healthy while nats-server members store the streams.
     pub defers_to_nats_server: bool,
+    /// The configuration has neither accounts nor an operator, so all users are in the global
+    /// account.
+    pub is_single_tenant: bool,
 }
 
 /// The other servers of the cluster, as the mesh sees them, and the remote clusters.

@@ -161,7 +161,9 @@ pub(crate) fn should_dissolve(peers: &Peers, phase: Phase) -> bool {
     let is_foreign =
         |peer: &&Heartbeat| peer.membership.is_some_and(|theirs| theirs.cluster != cluster);
     let mut ranks = peers.electable().filter(is_foreign).filter_map(rank);
+    // A catalog that has restarted empty is in an early phase, but its servers never leave it.
     phase < Phase::Used
+        && peers.own().phase != Some(Phase::Used)
         && (peers.topology().has_hub || ranks.any(|theirs| theirs > (phase, Reverse(cluster))))
 }
 
@@ -211,9 +213,12 @@ pub(crate) fn has_lost_catalog(peers: &Peers, now: Time) -> bool {
     peers.own().phase == Some(Phase::Used)
         && !peers.own().is_observer
         && peers.electable().chain([peers.own()]).all(is_empty)
-        && !is_alone(peers)
-        && !misses_peers(peers)
-        && peers.stable_for(now) >= RECOVERY_STABLE_TIME
+        && has_met_all_peers(peers, now)
+}
+
+/// Whether all known servers are online, and unknown ones have had the time to connect.
+pub(crate) fn has_met_all_peers(peers: &Peers, now: Time) -> bool {
+    !is_alone(peers) && !misses_peers(peers) && peers.stable_for(now) >= RECOVERY_STABLE_TIME
 }
 
 /// The online server with the latest metadata, if it has committed changes that this one lacks.

@@ -29,6 +29,7 @@
 //! | [`offline`] | lists, restores and discards the abandoned replicas of a stopped server |
 //! | `placement` | the choice of servers for a group |
 //! | `bootstrap` | which cluster a server founds, joins or leaves |
+//! | `memory_only` | how the catalog of a cluster without file storage recovers by itself |
 //! | `peers` | the liveness of servers, from their heartbeats |
 //! | `protocol` | the messages between nodes, other than Raft's |
 //!
@@ -42,8 +43,9 @@
 //! - The controller keeps all work in progress in the catalog, so any leader can resume it.
 //! - A stream's partition is deleted only after its removal from the catalog has committed. One
 //!   that the catalog does not know is kept.
-//! - No step discards a committed write unless an operator has asked for it. A replica that may
-//!   have the only copy of one is [abandoned](Abandoned): kept, and able to return.
+//! - No step discards a committed write to a file stream unless an operator has asked for it. A
+//!   replica that may have the only copy of one is [abandoned](Abandoned): kept, and able to
+//!   return.
 //! - Clusters that both have data never merge.
 //! - The crate is sans-io, and its random choices are seeded, so simulations are reproducible.
 
@@ -53,6 +55,7 @@ mod bootstrap;
 mod catalog;
 mod controller;
 pub mod group;
+mod memory_only;
 mod node;
 pub mod offline;
 mod peers;

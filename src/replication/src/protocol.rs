@@ -65,7 +65,10 @@ pub(crate) struct Heartbeat {
     pub(crate) dissolved: Vec<u64>,
     /// The number of members in the sender's catalog.
     pub(crate) servers: usize,
+    /// The sender is registered, and knows a metadata leader.
     pub(crate) is_current: bool,
+    /// The sender's metadata replica is running, and needs no snapshot.
+    pub(crate) has_catalog: bool,
     /// The sender knows of a server or a cluster whose heartbeats it does not receive.
     pub(crate) misses_peers: bool,
     pub(crate) is_writable: bool,

@@ -366,6 +366,7 @@ pub(super) fn jetstream(
         failure_timeout: config.failure_timeout,
         is_encrypted: config.encryption.is_some(),
         defers_to_nats_server: config.defers_to_nats_server,
+        is_single_tenant: options.accounts.is_empty() && options.operator.is_none(),
     }))
 }
 

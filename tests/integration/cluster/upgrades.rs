@@ -69,6 +69,19 @@ fn a_single_server_takes_the_same_command() {
     assert!(system.js(FINALIZE, json!({ "dry_run": true }))["error"].is_object());
 }
 
+#[test]
+fn any_client_may_finalize_unless_accounts_are_configured() {
+    let cluster = Cluster::new(2, STANDALONE);
+    for node in 0..2 {
+        assert_eq!(cluster.client(node).js_when_available(FINALIZE, "")["success"], true);
+    }
+    let users = "authorization { users: [{ user: app, password: p }] }";
+    let accounts = "accounts { $SYS { users: [{ user: sys, password: p }] } }";
+    let broker = Broker::new(&format!("{STANDALONE}\n{users}\n{accounts}"));
+    let refusal = broker.login("app", "p").js(FINALIZE, "")["error"].to_string();
+    assert!(refusal.contains("a user of the system account"), "{refusal}");
+}
+
 /// Creates what every fixture holds: a stream with a gap and message ids, a consumer with a pending
 /// acknowledgement, and a key-value bucket.
 fn fill(client: &mut Client, replicas: u64) {

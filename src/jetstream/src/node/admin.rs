@@ -1,6 +1,7 @@
 //! Requests that change where streams are and who leads them.
 
 use ringmesh_base::api::{JsOp, Object};
+use ringmesh_base::ids::AccountId;
 use ringmesh_replication::{Error, GroupId, NodeId, Server};
 use ringmesh_routing::router::Delivered;
 use serde::Deserialize;
@@ -49,7 +50,10 @@ struct StepDownRequest {
 pub(super) fn decide(request: Request<'_>, ctx: &mut Context) -> Result<Decision, ApiError> {
     let Parsed { op, names: [name, _], body } = request.parsed;
     match op.changes() {
-        Some(Object::Cluster) => change_cluster(request.parsed, ctx),
+        Some(Object::Cluster) => {
+            check_owner(op, request.account, ctx)?;
+            change_cluster(request.parsed, ctx)
+        }
         Some(Object::Stream) => {
             let (group, _) = definitions::find(ctx.account_name(request.account), name, ctx)?;
             change_replicas(op, group, body, ctx)
@@ -61,6 +65,19 @@ pub(super) fn decide(request: Request<'_>, ctx: &mut Context) -> Result<Decision
         }
         None => Err(NOT_CLUSTERED),
     }
+}
+
+/// Refuses a change of the whole cluster by the global account, if there can be other tenants or a
+/// system user. The API table keeps all other tenants from such requests.
+///
+/// Both the client's server and the metadata leader check, because their accounts may differ.
+pub(super) fn check_owner(op: JsOp, account: AccountId, ctx: &Context) -> Result<(), ApiError> {
+    let is_owner = account == AccountId::SYSTEM || ctx.options().is_single_tenant;
+    if op.changes() == Some(Object::Cluster) && !is_owner {
+        let text = "accounts are configured: send this request as a user of the system account";
+        return Err(ApiError::new(403, 10003, text));
+    }
+    Ok(())
 }
 
 fn change_replicas(

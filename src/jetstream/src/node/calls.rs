@@ -22,6 +22,8 @@ const BACKOFF_MAX: Duration = Duration::from_millis(50);
 const LIVENESS_INTERVAL: Duration = Duration::from_millis(250);
 /// Redirections that are followed without a pause. Stale leaders may name each other.
 const REDIRECTS_MAX: u32 = 3;
+/// How long a call waits for the local catalog to list its stream, if it has other directions.
+const CATALOG_LAG_MAX: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Target {
@@ -80,6 +82,9 @@ struct Active {
     attempts: u32,
     /// The catalog has had its stream, so a missing one is deleted rather than new.
     was_listed: bool,
+    /// Where the replicas of its stream are, according to the metadata leader. May be empty.
+    replicas: Vec<Address>,
+    started_at: Time,
     /// Where and when the attempt in progress was sent.
     sent: Option<(Address, Time)>,
     due: Time,
@@ -110,10 +115,30 @@ impl Calls {
     }
 
     pub(super) fn start(&mut self, call: Call, network: &mut Network<'_>) {
+        self.start_with_replicas(call, Vec::new(), network);
+    }
+
+    /// Starts a call to the leader of a stream whose `replicas` the metadata leader has named.
+    ///
+    /// A server whose disk is stalled or full cannot update its catalog, so it does not learn of
+    /// new streams. Without these addresses its clients could neither create nor manage one.
+    pub(super) fn start_with_replicas(
+        &mut self,
+        call: Call,
+        replicas: Vec<Address>,
+        network: &mut Network<'_>,
+    ) {
         self.last_id += 1;
-        let account = call.method.account(network.node).into();
-        let active =
-            Active { call, account, attempts: 0, was_listed: false, sent: None, due: network.now };
+        let active = Active {
+            account: call.method.account(network.node).into(),
+            call,
+            attempts: 0,
+            was_listed: false,
+            replicas,
+            started_at: network.now,
+            sent: None,
+            due: network.now,
+        };
         self.attempt(self.last_id, active, None, network);
     }
 
@@ -177,6 +202,14 @@ impl Calls {
             }
             Target::Leader(group) => group,
         };
+        if node.catalog().get(group).is_none() && network.now >= active.started_at + CATALOG_LAG_MAX
+        {
+            let mut online = active.replicas.clone();
+            online.retain(|replica| network.is_online(replica.node));
+            let hinted = online.iter().position(|replica| Some(replica.node) == hint);
+            let next = (active.attempts as usize).checked_rem(online.len())?;
+            return Some(online[hinted.unwrap_or(next)]);
+        }
         if let Some(shard) = hint.and_then(|server| node.shard_of(group, server)) {
             return hint.map(|node| Address { node, shard });
         }

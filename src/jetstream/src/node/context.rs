@@ -140,7 +140,7 @@ impl Context {
 
     /// Ends a forwarded request without a response for its client.
     pub(super) fn finish(&mut self, message: &Delivered, outcome: Outcome) {
-        self.responses.finish(message, outcome, &mut self.transport);
+        self.responses.finish(message, outcome, Bytes::new(), &mut self.transport);
     }
 
     /// Tells the server that forwarded a request not to hold back others for its response.

@@ -78,7 +78,8 @@ pub(super) enum Method {
 pub(super) enum Outcome {
     /// The payload is the result. That of a client's request starts with this many header bytes.
     Done(u32),
-    /// The catalog has committed. The stream's leader responds, once it has this version.
+    /// The catalog has committed. The stream's leader responds, once it has this version. The
+    /// payload has the addresses of the stream's replicas, encoded with `postcard`.
     Proceed(GroupId, u64),
     /// Nothing was done, because the receiver does not lead. It names the leader if it knows one.
     Retry(Option<NodeId>),

@@ -105,6 +105,9 @@ impl Frontend {
         if is_admin && !admin::is_own_request(&message, ctx) {
             return;
         }
+        if let Err(error) = admin::check_owner(op, message.account, ctx) {
+            return ctx.respond(&message, Err(error), bus);
+        }
         if !is_admin && let Err(error) = ctx.streams.admit(&request) {
             return ctx.respond(&message, Err(error), bus);
         }
@@ -224,12 +227,15 @@ impl Frontend {
         match finished.outcome {
             Outcome::Proceed(group, version) => {
                 let hold = if version == 0 { HOLD } else { STARTUP_HOLD };
-                routed.call(id, Some((group, version)), ctx.now + hold, ctx);
+                let call = routed.to_call(id, Some((group, version)), ctx.now + hold, ctx);
+                let replicas = postcard::from_bytes(payload).unwrap_or_default();
+                ctx.with_calls(|calls, network| calls.start_with_replicas(call, replicas, network));
                 self.in_flight.insert(id, routed);
                 return;
             }
             Outcome::Retry(_) if matches!(route_of(routed.op), Route::Stream | Route::StepDown) => {
-                routed.call(id, None, ctx.now + HOLD, ctx);
+                let call = routed.to_call(id, None, ctx.now + HOLD, ctx);
+                ctx.with_calls(|calls, network| calls.start(call, network));
                 self.in_flight.insert(id, routed);
                 return;
             }
@@ -327,12 +333,19 @@ impl Routed {
             if is_for_stream { find(self.message.account, &self.stream, ctx) } else { None };
         self.is_blocking =
             !self.stream.is_empty() && !group.is_some_and(|group| ctx.calls.knows_leader(group));
-        self.call(id, group.map(|group| (group, 0)), hold_until, ctx);
+        let call = self.to_call(id, group.map(|group| (group, 0)), hold_until, ctx);
+        ctx.with_calls(|calls, network| calls.start(call, network));
     }
 
-    /// Sends the request to the leader of a stream, with the version that it needs, or else to the
-    /// metadata leader.
-    fn call(&self, id: u64, stream: Option<(GroupId, u64)>, hold_until: Time, ctx: &mut Context) {
+    /// The call that takes the request to the leader of a stream, with the version that it needs,
+    /// or else to the metadata leader.
+    fn to_call(
+        &self,
+        id: u64,
+        stream: Option<(GroupId, u64)>,
+        hold_until: Time,
+        ctx: &Context,
+    ) -> Call {
         let request = Forwarded::new(&self.message, &ctx.streams.core.accounts, &ctx.cluster);
         let (target, method) = if let Some((group, version)) = stream {
             let from_catalog = match self.op {
@@ -347,7 +360,7 @@ impl Routed {
         } else {
             (Target::Metadata, Method::Catalog(request))
         };
-        let call = Call {
+        Call {
             target,
             method,
             payload: self.payload.clone(),
@@ -358,8 +371,7 @@ impl Routed {
             hold_until,
             timeout: if ctx.is_clustered() { CLUSTER_TIMEOUT } else { STANDALONE_TIMEOUT },
             _permit: None,
-        };
-        ctx.with_calls(|calls, network| calls.start(call, network));
+        }
     }
 }
 

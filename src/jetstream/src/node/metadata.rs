@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use ringmesh_base::api::JsOp;
 use ringmesh_base::ids::AccountId;
-use ringmesh_replication::GroupId;
+use ringmesh_replication::{Address, GroupId};
 use ringmesh_routing::router::Delivered;
 use ringmesh_storage::Ticket;
 
@@ -156,7 +156,8 @@ impl Metadata {
                 ctx.respond(&message, success(), bus);
             }
             Decision::Proceed(group, version) => {
-                ctx.finish(&message, Outcome::Proceed(group, version))
+                let (outcome, payload) = (Outcome::Proceed(group, version), addresses(group, ctx));
+                ctx.responses.finish(&message, outcome, payload, &mut ctx.transport);
             }
             Decision::NotFound => ctx.serve(message, bus),
             Decision::Gather(query) => self.gathers.start(message, query, ctx, bus),
@@ -202,6 +203,16 @@ impl Metadata {
 /// The reply of a server that is not the metadata leader.
 pub(super) fn redirect(ctx: &Context) -> Outcome {
     Outcome::Retry(ctx.node.metadata_leader().filter(|leader| *leader != ctx.address().node))
+}
+
+/// The payload of [`Outcome::Proceed`].
+fn addresses(group: GroupId, ctx: &Context) -> Bytes {
+    let replicas = ctx.node.catalog().get(group).into_iter().flat_map(|found| &found.replicas);
+    let addresses: Vec<_> = replicas
+        .map(|replica| replica.member.node)
+        .filter_map(|node| Some(Address { node, shard: ctx.node.shard_of(group, node)? }))
+        .collect();
+    postcard::to_extend(&addresses, Vec::new()).expect("addresses serialize").into()
 }
 
 fn decide(request: Request<'_>, is_checked: bool, ctx: &mut Context) -> Result<Decision, ApiError> {

@@ -115,12 +115,13 @@ impl Responses {
         &mut self,
         message: &Delivered,
         outcome: Outcome,
+        payload: Bytes,
         transport: &mut Transport,
     ) {
         let id =
             message.reply.as_deref().and_then(|reply| id_of(&self.prefix, message.account, reply));
         if let Some((inbound, _)) = id.and_then(|id| self.inbound.remove(&id)) {
-            transport.reply(inbound.caller, outcome, Bytes::new());
+            transport.reply(inbound.caller, outcome, payload);
         }
     }
 

@@ -42,6 +42,7 @@ impl Subscriptions {
         let accounts = &ctx.streams.core.accounts;
         let queue = ctx.is_clustered().then_some(API_QUEUE);
         let (tenant, system) = (tenant_subjects(ctx), system_subjects(ctx));
+        let global = [tenant.clone(), owner_subjects(ctx)].concat();
         self.0.resize_with(accounts.len(), Vec::new);
         for (id, account) in accounts.iter() {
             let held = &mut self.0[id.index()];
@@ -62,7 +63,12 @@ impl Subscriptions {
             if id != AccountId::SYSTEM && (is_gone || is_declined) {
                 held.drain(..).for_each(|id| bus.unsubscribe(id));
             } else if held.is_empty() {
-                for (subject, tag) in if id == AccountId::SYSTEM { &system } else { &tenant } {
+                let subjects = match id {
+                    AccountId::SYSTEM => &system,
+                    AccountId::GLOBAL => &global,
+                    _ => &tenant,
+                };
+                for (subject, tag) in subjects {
                     let queue = if *tag == Subscription::Rescue { None } else { queue };
                     held.extend(subscribe(bus, id, subject, queue, *tag));
                 }
@@ -86,6 +92,15 @@ fn tenant_subjects(ctx: &Context) -> Vec<(String, Subscription)> {
         .collect()
 }
 
+/// The requests that the global account may send, unlike other tenants.
+fn owner_subjects(ctx: &Context) -> Vec<(String, Subscription)> {
+    if ctx.options().requires_domain_prefix {
+        return Vec::new();
+    }
+    let rows = ENDPOINTS.iter().filter(|row| row.scope == Scope::Owner);
+    rows.map(|row| (row.pattern.to_owned(), Subscription::Api)).collect()
+}
+
 /// As in nats-server, a standalone server does not subscribe to requests about clusters.
 fn system_subjects(ctx: &Context) -> Vec<(String, Subscription)> {
     if ctx.options().requires_domain_prefix {
@@ -96,7 +111,7 @@ fn system_subjects(ctx: &Context) -> Vec<(String, Subscription)> {
             || matches!(op, JsOp::AccountPurge | JsOp::MetaRescue | JsOp::MetaFinalize)
     };
     let rows = ENDPOINTS.iter().filter(|row| {
-        matches!(row.operation, Operation::JetStream(op) if row.scope == Scope::System && is_served(op))
+        matches!(row.operation, Operation::JetStream(op) if row.scope != Scope::Tenant && is_served(op))
     });
     let mut all: Vec<_> = rows.map(|row| (row.pattern.to_owned(), Subscription::Api)).collect();
     if ctx.is_clustered() {

@@ -373,5 +373,6 @@ pub(super) fn server_options() -> JetStreamOptions {
         failure_timeout: Duration::from_millis(700),
         is_encrypted: false,
         defers_to_nats_server: false,
+        is_single_tenant: false,
     }
 }

@@ -190,6 +190,9 @@ pub(crate) struct Header {
     pub(crate) format_level: u32,
     /// The last rescue that the catalog has accounted for.
     pub(crate) epoch: u64,
+    /// Whether any member has ever had file storage. If not, all file streams are empty.
+    #[serde(skip_serializing_if = "std::ops::Not::not", deserialize_with = "appended_flag")]
+    pub(crate) has_had_file_storage: bool,
 }
 
 /// The life cycle of a cluster. The phase never goes back.

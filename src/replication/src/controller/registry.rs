@@ -207,6 +207,8 @@ impl Controller<'_> {
         }
         // A rescued catalog may have forgotten a level that this server has already used.
         header.format_level = header.format_level.max(self.peers.own().format_level);
+        header.has_had_file_storage |=
+            self.catalog().records().any(|server| server.profile.store_bytes_max > 0);
         self.table.put_header(header);
     }
 

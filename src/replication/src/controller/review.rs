@@ -43,7 +43,12 @@ impl Controller<'_> {
             assignment.is_blocked &= old == loss;
         }
         let has_losses = assignment.replicas.iter().any(|replica| replica.loss.is_some());
-        assignment.may_force = has_removal || (assignment.may_force && has_losses);
+        // A cluster without file storage lets clients create a file stream, as nats-server does.
+        // Such a stream has never held a message, so there is no loss to consent to.
+        let is_always_empty =
+            assignment.spec.durable && !self.catalog().header().has_had_file_storage;
+        assignment.may_force =
+            has_removal || (has_losses && (assignment.may_force || is_always_empty));
         assignment.is_blocked &= has_losses;
         let is_empty = !assignment.replicas.iter().any(Replica::may_have_data);
         // The memory streams of a standalone server do not outlive the process.

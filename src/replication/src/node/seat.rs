@@ -8,6 +8,7 @@ use super::{Levels, OpenError};
 use crate::bootstrap::{Identity, Step};
 use crate::catalog::{self, FORMAT, Table, is_managed};
 use crate::group::{self, GroupId, Groups, Member, NodeId, ReplicaId, Role};
+use crate::memory_only::Takeover;
 use crate::protocol::{self, ClusterMembership, Decision, View};
 
 /// The metadata group. The catalog never allocates this id.
@@ -165,6 +166,17 @@ impl Seat {
     pub(super) fn rescue(&mut self, shard: &mut Shard, rescue: Rescue) {
         if let Some(membership) = self.raise_epoch(rescue) {
             shard.groups.force(METADATA, membership.metadata.replica, membership.epoch);
+        }
+    }
+
+    /// Makes this server the only voter of an epoch that all servers will follow.
+    pub(super) fn take_over(&mut self, shard: &mut Shard, table: &mut Table, takeover: Takeover) {
+        let Some(membership) = &mut self.identity.membership else { return };
+        membership.epoch = takeover.latest_epoch;
+        if takeover.has_catalog {
+            self.rescue(shard, Rescue::Safe);
+        } else if let Some(raised) = self.raise_epoch(Rescue::Safe) {
+            self.start_empty(shard, table, raised.cluster, raised.epoch, true);
         }
     }
 

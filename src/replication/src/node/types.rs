@@ -258,6 +258,12 @@ pub enum Unhealthy {
          if those are lost, send $JS.API.META.RESCUE to a server that has it"
     )]
     MajorityLost,
+    /// The same in a cluster without file storage, which recovers once the named member is online.
+    #[error(
+        "a majority of the servers has restarted, and '{0}' may have the latest metadata: start or \
+         reconnect it, or if it is gone for good, stop all servers and start them with empty stores"
+    )]
+    AwaitsServer(String),
     /// The local catalog lags, or does not list this server yet.
     #[error("not current with the metadata leader")]
     MetadataBehind,

@@ -53,7 +53,8 @@ pub(crate) fn is_imported(subject: &[u8]) -> bool {
 }
 
 fn tenant_operation(subject: &[u8]) -> Option<JsOp> {
-    api::resolve(AccountId::GLOBAL, subject)?.jetstream()
+    let call = api::resolve(AccountId::GLOBAL, subject)?;
+    if call.endpoint.scope == api::Scope::Tenant { call.jetstream() } else { None }
 }
 
 /// An API request that is outside the scope of its account, and so has no subscriber.
@@ -179,6 +180,7 @@ mod tests {
         check("$JS.API.DIRECT.GET.S", false);
         check("$JS.ACK.S.C.1.1.1.1.1", false);
         check("$JS.API.SERVER.REMOVE", false);
+        check("$JS.API.META.UPGRADE.FINALIZE", false);
         check("$JS.API.STREAM.DELETE.S.x", false);
         check("orders", false);
     }

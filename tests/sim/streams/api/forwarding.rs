@@ -43,6 +43,23 @@ fn a_get_with_a_domain_prefix_is_told_that_no_replica_serves_it() {
     assert_eq!(get(&mut cluster, "S").status, NO_RESPONDERS);
 }
 
+#[test]
+fn a_server_with_a_stalled_disk_creates_and_manages_streams() {
+    let mut cluster = Cluster::start(3, "");
+    let stalled = (cluster.metadata_leader() + 1) % 3;
+    cluster.world.machines[stalled].disk.set_stalled(true);
+    let login = ("app", stalled);
+    // The first stream is created before any server has noticed the stall.
+    for (stream, replicas) in [("R3", 3), ("R1", 1)] {
+        let config = named(stream, json!({ "num_replicas": replicas }));
+        cluster.ok_as(login, &format!("STREAM.CREATE.{stream}"), &config);
+        cluster.store_as(login, stream, 1, "x");
+        let info = cluster.ok_as(login, &format!("STREAM.INFO.{stream}"), &Value::Null);
+        assert_eq!(info["state"]["messages"], 1);
+        cluster.run_for(FAILOVER);
+    }
+}
+
 /// Two servers, of which `b` has the streams `S` of two accounts. Each shard schedules its own
 /// traffic, so only streams of the same shard compete.
 fn start_with_remote_streams() -> Cluster {

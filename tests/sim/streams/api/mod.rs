@@ -8,6 +8,7 @@
 
 mod failover;
 mod forwarding;
+mod memory_only;
 mod placement;
 mod sources;
 
@@ -91,11 +92,12 @@ impl Cluster {
             world.machines.iter().map(|peer| format!("nats://{}:{ROUTE_PORT}", peer.ip)).collect();
         for machine in &mut world.machines {
             let (name, ip, zone) = (NAMES[machine.index], machine.ip, machine.index.max(1));
+            let max_file = if options.contains("max_file") { "" } else { "max_file: 1GB," };
             machine.config = format!(
                 r#"server_name: {name}, server_tags: [{name}, "az:{zone}"]
                 listen: "{ip}:{CLIENT_PORT}"
                 cluster {{ name: C, listen: "{ip}:{ROUTE_PORT}", routes: {routes:?} }}
-                jetstream {{ store_dir: "/store", max_mem: 1GB, max_file: 1GB, {options} }}
+                jetstream {{ store_dir: "/store", max_mem: 1GB, {max_file} {options} }}
                 {ACCOUNTS}"#
             );
             machine.start_with_shards(&mut world.sim, shards[machine.index]);

@@ -9,7 +9,7 @@ use super::feed::{Feed, Readiness};
 use super::reports::{Reports, Topic};
 use super::seat::{METADATA, Seat};
 use super::shard::Shard;
-use super::{Error, Event, OpenError, Usage};
+use super::{Error, Event, OpenError, Unhealthy, Usage};
 use crate::catalog::{Phase, Table};
 use crate::controller::{self, Controller};
 use crate::group::{self, DiskHealth, GroupId, Member, ReplicaId, Status};
@@ -29,9 +29,8 @@ pub(super) struct Metadata {
     /// Whether the replica has applied what it knew to be committed when it started.
     has_replayed: bool,
     has_warned_of_conflict: bool,
-    has_warned_of_loss: bool,
-    has_warned_of_majority: bool,
     has_warned_of_stall: bool,
+    reported_loss: Option<Unhealthy>,
     next_heartbeat: Time,
     next_report: Time,
 }
@@ -65,9 +64,8 @@ impl Metadata {
             is_dirty: true,
             has_replayed: false,
             has_warned_of_conflict: false,
-            has_warned_of_loss: false,
-            has_warned_of_majority: false,
             has_warned_of_stall: false,
+            reported_loss: None,
             next_heartbeat: shard.now,
             next_report: shard.now,
         })

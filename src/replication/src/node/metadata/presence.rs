@@ -10,6 +10,7 @@ use crate::bootstrap::{self, Step};
 use crate::catalog::{Phase, ServerState};
 use crate::controller::VOTERS_MAX;
 use crate::group::{DiskHealth, ReplicaId, Role, Status};
+use crate::memory_only::{self, Takeover};
 use crate::node::seat::{METADATA, Rescue};
 use crate::node::shard::Shard;
 use crate::node::{Destination, Error, Levels, Topology, Unhealthy, Usage};
@@ -93,10 +94,8 @@ impl Metadata {
             Err(Unhealthy::NameTaken)
         } else if let Some(rival) = bootstrap::rival(&self.peers, self.peers.own().servers) {
             Err(Unhealthy::Conflict(rival.profile.name.clone()))
-        } else if self.has_lost_majority(shard) {
-            Err(Unhealthy::MajorityLost)
-        } else if bootstrap::has_lost_catalog(&self.peers, shard.now) {
-            Err(Unhealthy::MetadataLost)
+        } else if let Some(loss) = self.metadata_loss(shard) {
+            Err(loss)
         } else if shard.view.leader.is_none() {
             Err(Unhealthy::NoMetadataLeader)
         } else if self.is_registered(shard)
@@ -153,6 +152,8 @@ impl Metadata {
             dissolved: identity.dissolved.clone(),
             servers: self.feed.servers.values().filter(|server| server.state.is_member()).count(),
             is_current: self.is_registered(shard) && shard.view.leader.is_some(),
+            has_catalog: status
+                .is_some_and(|status| !matches!(status.role, Role::Joining | Role::Failed(_))),
             misses_peers: bootstrap::misses_peers(&self.peers),
             is_writable: shard.is_disk_healthy(),
             progress: Progress { applied, last, store_bytes, memory_bytes },
@@ -203,10 +204,16 @@ impl Metadata {
             tracing::warn!("JetStream continues from this server: the other has lost its metadata");
             self.stop_leading(shard);
             self.seat.rescue(shard, Rescue::Safe);
+        } else if let Some(takeover) = self.takeover(shard) {
+            tracing::warn!(
+                "JetStream has no file storage, and too many servers have restarted: it {}",
+                if takeover.has_catalog { "continues from this server" } else { "restarts empty" }
+            );
+            self.stop_leading(shard);
+            self.seat.take_over(shard, &mut self.table, takeover);
         } else {
             self.warn_if_unformed(shard);
-            self.warn_of_lost_catalog(shard);
-            self.warn_of_lost_majority(shard);
+            self.warn_of_metadata_loss(shard);
             return self.warn_of_conflict();
         }
         self.is_dirty = true;
@@ -228,6 +235,32 @@ impl Metadata {
             && self.table.is_loaded()
             && bootstrap::has_lost_partner(&self.peers, catalog)
             && shard.groups.status(METADATA).is_some_and(is_in_every_quorum)
+    }
+
+    fn takeover(&self, shard: &Shard) -> Option<Takeover> {
+        let status = shard.groups.status(METADATA).filter(|status| status.leader.is_none())?;
+        // A catalog that is still being read may not list every member and file stream yet.
+        if self.peers.own().has_catalog && !(self.has_replayed && self.table.is_loaded()) {
+            return None;
+        }
+        memory_only::takeover(&self.peers, self.table.catalog(), &status.voters, shard.now)
+    }
+
+    /// What the metadata group waits for, if it has lost too many replicas to elect a leader.
+    fn metadata_loss(&self, shard: &Shard) -> Option<Unhealthy> {
+        let loss = if self.has_lost_majority(shard) {
+            Unhealthy::MajorityLost
+        } else if bootstrap::has_lost_catalog(&self.peers, shard.now) {
+            Unhealthy::MetadataLost
+        } else {
+            return None;
+        };
+        let catalog = self.table.catalog();
+        if !memory_only::applies(&self.peers, catalog) {
+            return Some(loss);
+        }
+        let absent = memory_only::absent_member(&self.peers, catalog)?;
+        Some(Unhealthy::AwaitsServer(absent.profile.name.clone()))
     }
 
     fn has_lost_majority(&self, shard: &Shard) -> bool {
@@ -262,18 +295,14 @@ impl Metadata {
         }
     }
 
-    fn warn_of_lost_catalog(&mut self, shard: &Shard) {
-        let is_lost = bootstrap::has_lost_catalog(&self.peers, shard.now);
-        if !std::mem::replace(&mut self.has_warned_of_loss, is_lost) && is_lost {
-            tracing::error!("JetStream cannot start: {}", Unhealthy::MetadataLost);
+    fn warn_of_metadata_loss(&mut self, shard: &Shard) {
+        let loss = self.metadata_loss(shard);
+        if loss != self.reported_loss
+            && let Some(loss) = &loss
+        {
+            tracing::error!("JetStream waits: {loss}");
         }
-    }
-
-    fn warn_of_lost_majority(&mut self, shard: &Shard) {
-        let is_lost = self.has_lost_majority(shard);
-        if !std::mem::replace(&mut self.has_warned_of_majority, is_lost) && is_lost {
-            tracing::error!("JetStream waits: {}", Unhealthy::MajorityLost);
-        }
+        self.reported_loss = loss;
     }
 
     fn warn_of_conflict(&mut self) {

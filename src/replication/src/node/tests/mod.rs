@@ -5,6 +5,7 @@ mod cluster;
 mod divergence;
 mod forming;
 mod membership;
+mod memory_only;
 mod model;
 mod observers;
 mod placement;

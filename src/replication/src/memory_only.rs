@@ -1,0 +1,103 @@
+//! Recovers the catalog of a cluster in which no server has file storage.
+//!
+//! When most servers come back with empty stores, the catalog normally waits for an operator. Their
+//! volumes may only be unmounted, and hold the latest catalog and the only copies of file streams.
+//!
+//! A cluster with `max_file_store: 0` usually has no volumes, so every restart empties a store, and
+//! there is nothing to wait for. Its catalog therefore follows the rule of memory streams: once all
+//! members are online and too few of them remember their votes, it continues from the most advanced
+//! replica. If no replica is left, it restarts empty.
+//!
+//! A member that is offline may only be cut off, and have a later catalog or a quorum on its side.
+//! Nothing happens until it is back, so a partition never leads to two catalogs.
+
+use ringmesh_ring::Time;
+
+use crate::bootstrap;
+use crate::catalog::{Catalog, Phase, Server};
+use crate::group::ReplicaId;
+use crate::peers::Peers;
+use crate::protocol::Heartbeat;
+
+/// The decision that the metadata group continues from this server, in a new epoch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Takeover {
+    /// Whether it continues from this server's replica, rather than empty.
+    pub(crate) has_catalog: bool,
+    /// The latest epoch of any server. It can be later than this server's own: the others may have
+    /// followed an earlier takeover, whose server restarted before they had its catalog.
+    pub(crate) latest_epoch: u64,
+}
+
+/// Whether no server can store a message in a file, and no stream can have one from earlier.
+pub(crate) fn applies(peers: &Peers, catalog: &Catalog) -> bool {
+    let running = peers.online().chain([peers.own()]).map(|heartbeat| &heartbeat.profile);
+    let mut profiles = running.chain(catalog.servers().map(|server| &server.profile));
+    let has_file_stream = || catalog.assignments().any(|assignment| assignment.spec.durable);
+    profiles.all(|profile| profile.store_bytes_max == 0)
+        && !(catalog.header().has_had_file_storage && has_file_stream())
+}
+
+/// A member that is online neither with its old store nor with an empty one.
+pub(crate) fn absent_member<'a>(peers: &Peers, catalog: &'a Catalog) -> Option<&'a Server> {
+    let is_online = |member: &Server| {
+        peers.electable().chain([peers.own()]).any(|Heartbeat { node, profile, .. }| {
+            let is_successor =
+                profile.name == member.profile.name && profile.cluster == member.profile.cluster;
+            *node == member.id || is_successor
+        })
+    };
+    catalog.electable().find(|member| !is_online(member))
+}
+
+/// Whether this server, which knows no leader, has to take over. `voters` are both halves of its
+/// replica's configuration.
+pub(crate) fn takeover(
+    peers: &Peers,
+    catalog: &Catalog,
+    voters: &[Vec<ReplicaId>; 2],
+    now: Time,
+) -> Option<Takeover> {
+    let own = peers.own();
+    // A server sends a heartbeat as soon as it loses its leader. Only from then on does its last
+    // heartbeat show how long its log is.
+    let is_leaderless = servers(peers).all(|server| !server.is_current);
+    let is_lost = if own.has_catalog {
+        voters.iter().any(|half| !half.is_empty() && 2 * intact(peers, half) <= half.len())
+    } else {
+        // Without a catalog, only the routes show which servers exist. A cluster that has never had
+        // a stream needs no takeover then, because its servers leave it and found another.
+        own.phase == Some(Phase::Used) && bootstrap::has_met_all_peers(peers, now)
+    };
+    let is_due = is_lost
+        && !own.is_observer
+        && is_leaderless
+        && servers(peers).all(|server| rank(server) <= rank(own))
+        && absent_member(peers, catalog).is_none()
+        && applies(peers, catalog);
+    let epochs = servers(peers).filter_map(|server| Some(server.membership?.epoch));
+    is_due
+        .then(|| Takeover { has_catalog: own.has_catalog, latest_epoch: epochs.fold(0, u64::max) })
+}
+
+/// The servers of this one's cluster that are online and may vote, this one included.
+///
+/// Restarted servers that have missed the survivors may have founded another cluster, and lost its
+/// quorum in turn. That needs a takeover of its own, because only a leader can dissolve it.
+fn servers(peers: &Peers) -> impl Iterator<Item = &Heartbeat> {
+    let cluster = |server: &Heartbeat| server.membership.map(|membership| membership.cluster);
+    let own = cluster(peers.own());
+    peers.electable().chain([peers.own()]).filter(move |server| cluster(server) == own)
+}
+
+/// How many of the `voters` are running.
+fn intact(peers: &Peers, voters: &[ReplicaId]) -> usize {
+    let replicas = servers(peers).filter_map(|server| Some(server.membership?.metadata.replica));
+    replicas.filter(|replica| voters.contains(replica)).count()
+}
+
+/// Orders the servers by how advanced their catalog is. No two are equal, so only one takes over.
+fn rank(server: &Heartbeat) -> impl Ord + use<> {
+    let epoch = server.membership.map(|membership| membership.epoch);
+    (server.has_catalog.then_some((epoch, server.progress.last)), server.phase, server.node)
+}
