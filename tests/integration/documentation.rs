@@ -73,7 +73,7 @@ fn authentication_enforces_passwords_and_permissions() {
 
 #[test]
 fn tls_is_required_and_carries_messages() {
-    let [example, _] = examples("tls.md");
+    let [example, _, _] = examples("tls.md");
     let ca = Authority::new();
     let broker = start(&example, &[certificates(&ca)]);
     assert!(broker.connect(Listener::Client).handshake("").is_err());
@@ -83,7 +83,7 @@ fn tls_is_required_and_carries_messages() {
 
 #[test]
 fn mutual_tls_admits_only_the_mapped_user() {
-    let [_, example] = examples("tls.md");
+    let [_, example, _] = examples("tls.md");
     let ca = Authority::new();
     let broker = start(&example, &[certificates(&ca)]);
     let connect = |name: &str| {
@@ -92,6 +92,16 @@ fn mutual_tls_admits_only_the_mapped_user() {
     };
     connect("ann").handshake("").unwrap();
     assert_unauthorized(connect("bob"), "");
+}
+
+/// The tests in `ocsp` have a responder.
+#[test]
+fn revocation_admits_a_certificate_without_a_responder() {
+    let [_, _, example] = examples("tls.md");
+    let ca = Authority::new();
+    let broker = start(&example, &[certificates(&ca)]);
+    assert_eq!(broker.monitor("/varz")["tls_ocsp_peer_verify"], true);
+    broker.connect_tls(Listener::Client, &ca.client(Some("server"))).handshake("").unwrap();
 }
 
 #[test]

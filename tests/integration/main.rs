@@ -24,6 +24,7 @@ mod limits;
 mod message_tracing;
 #[cfg(feature = "mqtt")]
 mod mqtt;
+mod ocsp;
 mod older_peers;
 mod process;
 mod protocol;

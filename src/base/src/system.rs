@@ -1,7 +1,7 @@
 //! The events and commands that the shards and the system account exchange about clients.
 
 use crate::ids::AccountId;
-use crate::report::ConnectionReport;
+use crate::report::{ConnectionKind, ConnectionReport};
 
 /// The subject of an auth callout's rejections, in the account of its service.
 pub const ACCOUNT_AUTH_ERRORS: &str = "$SYS.ACCOUNT.CLIENT.AUTH.ERR";
@@ -13,6 +13,39 @@ pub struct ClientEvent {
     pub change: ClientChange,
     /// The connection, with its close reason if it has closed.
     pub client: ConnectionReport,
+}
+
+/// A peer that `ocsp_peer` has found fault with.
+#[derive(Debug)]
+pub struct OcspEvent {
+    /// The peer's own certificate.
+    pub peer: CertificateSummary,
+    /// What has happened.
+    pub finding: OcspFinding,
+    /// The cause, in nats-server's words.
+    pub reason: String,
+}
+
+/// The type of an [`OcspEvent`].
+#[derive(Debug)]
+pub enum OcspFinding {
+    /// This certificate, in one of the peer's certification paths, is not cleared.
+    InvalidLink(CertificateSummary),
+    /// No path is cleared, and a connection of this kind is closed.
+    Rejected(ConnectionKind),
+}
+
+/// Identifies a certificate in logs and events.
+#[derive(Clone, Debug, Default)]
+pub struct CertificateSummary {
+    /// The subject, as Go writes it.
+    pub subject: String,
+    /// The issuer, as Go writes it.
+    pub issuer: String,
+    /// The SHA-256 digest of `der`, in base64.
+    pub fingerprint: String,
+    /// The certificate.
+    pub der: Vec<u8>,
 }
 
 /// The type of a [`ClientEvent`].

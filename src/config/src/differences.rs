@@ -103,11 +103,6 @@ const DIFFERENCES: &[Difference] = &[
                enforced: leave out those that should not apply",
     },
     Difference {
-        path: "resolver|account_resolver|accounts_resolver",
-        applies: |_, node| text_of(node).to_lowercase().starts_with("url"),
-        text: "the resolver follows no redirects and uses no HTTP proxy: give the final URL",
-    },
-    Difference {
         path: "resolver|account_resolver|accounts_resolver.type",
         applies: |root, node| {
             text_of(node).eq_ignore_ascii_case("cache") && !has(root, "resolver_preload")

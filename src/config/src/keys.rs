@@ -175,6 +175,7 @@ impl ConfigReader {
             "leafnodes" | "leaf" => self.leafnodes(node),
             "gateway" => self.gateway(node),
             "tls" => self.settings.tls = self.tls(node, tls::Side::Clients),
+            "ocsp_cache" => self.settings.ocsp_cache = self.take(super::ocsp::cache(node)),
             "allow_non_tls" => self.set(node, |s| &mut s.allow_non_tls),
 
             "jetstream" => self.server_jetstream(node),

@@ -51,6 +51,7 @@ mod log_format;
 mod memory;
 mod monitoring;
 mod mqtt;
+mod ocsp;
 mod operator;
 mod options;
 mod rate_limit;
@@ -83,12 +84,14 @@ pub use flags::{Flags, Manual, StoreCommand};
 pub use gateway::{GatewayLogin, GatewayOptions, GatewayRemote};
 pub use io::Io;
 pub use jetstream::JetStreamConfig;
+pub use leafnodes::proxy::LeafProxy;
 pub use leafnodes::remotes::{LeafRemote, RemoteCredentials};
 pub use leafnodes::{LeafWriteOptions, LeafnodeOptions, LeafnodeUser};
 pub use log_format::LogFormat;
 pub use memory::usable_bytes as usable_memory_bytes;
 pub use monitoring::{HttpUser, MonitoringOptions};
 pub use mqtt::MqttOptions;
+pub use ocsp::OcspCacheOptions;
 pub use operator::{CheckedAccount, OperatorOptions, ResolvedAccounts};
 pub use options::{
     Advertise, Authorization, BusyPoll, Options, QueueBalance, Shards, SubBarrier, User,

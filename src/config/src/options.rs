@@ -25,6 +25,7 @@ use super::leafnodes::{LeafWriteOptions, LeafnodeOptions};
 use super::log_format::LogFormat;
 use super::monitoring::MonitoringOptions;
 use super::mqtt::MqttOptions;
+use super::ocsp::OcspCacheOptions;
 use super::operator::OperatorOptions;
 use super::resolver::Resolver;
 use super::tls::TlsOptions;
@@ -117,6 +118,8 @@ pub struct Options {
     pub tls: Option<TlsOptions>,
     /// `allow_non_tls`: make TLS optional for clients.
     pub allow_non_tls: bool,
+    /// `ocsp_cache`.
+    pub ocsp_cache: OcspCacheOptions,
     /// `websocket`; `None` disables the listener.
     pub websocket: Option<WebSocketOptions>,
     /// `mqtt`; `None` disables the listener.
@@ -353,6 +356,7 @@ impl Default for Options {
             no_fast_producer_stall: false,
             tls: None,
             allow_non_tls: false,
+            ocsp_cache: OcspCacheOptions::default(),
             websocket: None,
             mqtt: None,
             leafnodes: None,

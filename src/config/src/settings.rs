@@ -22,6 +22,7 @@ use super::leafnodes::LeafnodeSettings;
 use super::log_format::LogFormat;
 use super::monitoring::MonitoringOptions;
 use super::mqtt::MqttSettings;
+use super::ocsp::OcspCacheOptions;
 use super::operator::OperatorSettings;
 use super::options::{
     Advertise, BusyPoll, DEFAULT_PORT, MEMORY_BYTES_ASSUMED, Options, PENDING_SHARE, QueueBalance,
@@ -74,6 +75,7 @@ pub(super) struct Settings {
     pub(super) leafnodes: Option<LeafnodeSettings>,
     pub(super) gateway: Option<GatewaySettings>,
     pub(super) tls: Option<TlsOptions>,
+    pub(super) ocsp_cache: Option<OcspCacheOptions>,
     pub(super) allow_non_tls: Option<bool>,
     pub(super) ping_interval: Option<i64>,
     pub(super) ping_max: Option<i64>,
@@ -315,6 +317,7 @@ impl Settings {
         options.sub_barrier = self.sub_barrier.unwrap_or_default();
         options.allow_non_tls = self.allow_non_tls.unwrap_or(false);
         options.tls = self.tls;
+        options.ocsp_cache = self.ocsp_cache.unwrap_or_default();
         options.authorization.present = self.has_authorization;
         let authorization = &mut options.authorization;
         authorization.user = non_empty(self.user.as_ref());

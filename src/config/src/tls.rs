@@ -9,11 +9,12 @@ use ringmesh_base::duration::{self, quote};
 use ringmesh_transport::tls;
 pub use ringmesh_transport::tls::HandshakeFirst;
 use ringmesh_transport::tls::names::{self, AlgorithmSupport};
+use ringmesh_transport::tls::ocsp::OcspPolicy;
 
 use super::authorization::timeout_seconds;
 use super::syntax::parser::read_file;
 use super::syntax::tree::{ConfigError, Node, Value, ValueKind};
-use super::unsupported;
+use super::{ocsp, unsupported};
 
 /// TLS options.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -46,6 +47,8 @@ pub struct TlsOptions {
     pub cipher_suites: Vec<String>,
     /// The supported entries of `curve_preferences`; empty offers all.
     pub curve_preferences: Vec<String>,
+    /// `ocsp_peer`: check the peer's certificates for revocation; `None` if off.
+    pub ocsp_peer: Option<OcspPolicy>,
 }
 
 /// The fallback delay of `handshake_first: auto`.
@@ -80,6 +83,7 @@ impl Default for TlsOptions {
             connection_rate_limit: 0,
             cipher_suites: Vec::new(),
             curve_preferences: Vec::new(),
+            ocsp_peer: None,
         }
     }
 }
@@ -161,6 +165,9 @@ pub(super) fn read(
             {
                 options.handshake_first = handshake_first(key, value)?;
             }
+            "ocsp_peer" if matches!(side, Side::Clients | Side::Hubs) => {
+                options.ocsp_peer = ocsp::peer(value)?;
+            }
             "verify_and_map" if matches!(side, Side::Clients | Side::Routes) => {
                 options.verify_and_map = boolean("verify_and_map", value)?;
             }
@@ -182,6 +189,7 @@ pub(super) fn read(
         }
     }
     options.verify |= options.verify_and_map;
+    check_ocsp_peer(&options, side).map_err(|text| node.error(text))?;
     names.finish(&mut options).map_err(|text| node.error(text))?;
     options.ca_file = options.ca_file.filter(|path| !path.is_empty());
     let listed = !options.certificates.is_empty();
@@ -192,6 +200,20 @@ pub(super) fn read(
         return Err(node.error("missing 'cert_file' and 'key_file' in TLS configuration"));
     }
     Ok(options)
+}
+
+/// Rejects `ocsp_peer` where no certificate is verified, and so none could be checked.
+fn check_ocsp_peer(options: &TlsOptions, side: Side) -> Result<(), &'static str> {
+    if options.ocsp_peer.is_none() {
+        Ok(())
+    } else if side == Side::Clients && !options.verify {
+        Err("OCSP peer verification for client connections requires TLS verify (mTLS) to be \
+             enabled")
+    } else if side == Side::Hubs && options.insecure {
+        Err("ocsp_peer needs a verified certificate, and would refuse every hub: remove insecure")
+    } else {
+        Ok(())
+    }
 }
 
 fn handshake_first(key: &str, node: &Node) -> Result<HandshakeFirst, ConfigError> {
@@ -347,6 +369,7 @@ impl TlsFlags<'_> {
         }
         options.ca_file = given(self.ca_file).or(options.ca_file);
         options.verify = self.verify.unwrap_or(options.verify) || options.verify_and_map;
+        check_ocsp_peer(&options, Side::Clients)?;
         check_files(&options, false)?;
         Ok(options)
     }

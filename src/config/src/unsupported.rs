@@ -81,8 +81,10 @@ fn is_switched_off(node: &Node) -> bool {
 }
 
 pub(super) const TOP_LEVEL: &[Unsupported] = &[
-    not_yet_even_if_empty(&["ocsp"], "remove it, and renew certificates in time"),
-    ignored(&["ocsp_cache"], "remove it, no OCSP responses are fetched"),
+    not_yet_even_if_empty(
+        &["ocsp"],
+        "remove it, responses are not stapled; ocsp_peer checks peers",
+    ),
     ignored(
         &["syslog", "remote_syslog"],
         "use log_file, or let the service manager collect standard error",
@@ -106,13 +108,10 @@ pub(super) const GATEWAY: &[Unsupported] =
     &[ignored(&["write_deadline", "write_timeout"], "remove it, the top-level setting applies")];
 
 /// Unsupported keys of `remotes` in the `leafnodes` block.
-pub(super) const LEAF_REMOTES: &[Unsupported] = &[
-    ignored(
-        &["jetstream_cluster_migrate", "js_cluster_migrate"],
-        "remove it, leaders do not move when a hub is lost",
-    ),
-    not_yet(&["proxy"], "remove it, hubs are dialled directly"),
-];
+pub(super) const LEAF_REMOTES: &[Unsupported] = &[ignored(
+    &["jetstream_cluster_migrate", "js_cluster_migrate"],
+    "remove it, leaders do not move when a hub is lost",
+)];
 
 /// Unsupported keys of the `jetstream` block.
 pub(super) const JETSTREAM: &[Unsupported] = &[
@@ -138,7 +137,7 @@ pub(super) const TLS: &[Unsupported] = &[
         "remove it, between servers the handshake comes first",
     ),
     ignored(&["connection_rate_limit"], "remove it, only listeners are rate limited"),
-    not_yet(&["ocsp_peer"], "remove it, and pin or renew certificates"),
+    ignored(&["ocsp_peer"], "remove it, as in nats-server it checks only clients and leaf nodes"),
     not_yet(
         &["cert_store", "cert_match_by", "cert_match", "cert_match_skip_invalid", "ca_certs_match"],
         "use cert_file and key_file",

@@ -128,7 +128,13 @@ impl Monitor {
             accepted = timeout(self.limits.header_timeout, accepted) => accepted,
             () = permit.evicted() => return,
         };
-        if let Ok(Ok(stream)) = accepted {
+        let Ok(Ok(stream)) = accepted else { return };
+        let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
+        let is_cleared = tokio::select! {
+            is_cleared = self.source.check_revocation(chain) => is_cleared,
+            () = permit.evicted() => return,
+        };
+        if is_cleared {
             self.serve_stream(stream, peer, permit).await;
         }
     }
@@ -306,7 +312,14 @@ impl Monitor {
         };
         let requests = self.requests.borrow();
         let remotes = self.source.mesh().map_or(0, |mesh| mesh.remotes()) as u64;
-        render(&Varz::new(info, process, &requests, (reports, remotes), clocks))
+        render(&Varz::new(
+            info,
+            process,
+            &requests,
+            (reports, remotes),
+            self.source.ocsp_cache(),
+            clocks,
+        ))
     }
 }
 

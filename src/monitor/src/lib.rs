@@ -63,9 +63,10 @@ use std::sync::Arc;
 
 use ringmesh_auth::HashJob;
 use ringmesh_auth::account::Accounts;
-use ringmesh_base::report::{ReportRequest, ServerDetails, ShardReport};
+use ringmesh_base::report::{OcspCacheReport, ReportRequest, ServerDetails, ShardReport};
 use ringmesh_config::{AccountOptions, MonitoringOptions};
 use ringmesh_ring::Clocks;
+use rustls::pki_types::CertificateDer;
 
 pub use account_stats::{AccountStats, Traffic};
 pub use body::{Body, Refused};
@@ -81,6 +82,16 @@ pub trait Source: 'static {
 
     /// The TLS configuration for HTTPS, or `None` for unencrypted HTTP.
     fn tls(&self) -> Option<Arc<rustls::ServerConfig>> {
+        None
+    }
+
+    /// Whether `ocsp_peer` admits the certificates, if any, that an HTTPS client has presented.
+    fn check_revocation(&self, _chain: &[CertificateDer<'_>]) -> Verification<'_> {
+        Box::pin(async { true })
+    }
+
+    /// The state of the cache of OCSP responses, if there is one.
+    fn ocsp_cache(&self) -> Option<OcspCacheReport> {
         None
     }
 
@@ -117,7 +128,7 @@ pub trait Source: 'static {
 /// The pending result of [`Source::reports`].
 pub type Reports<'a> = Pin<Box<dyn Future<Output = Vec<ShardReport>> + 'a>>;
 
-/// The pending result of [`Source::verify_password`].
+/// The pending result of [`Source::verify_password`] or [`Source::check_revocation`].
 pub type Verification<'a> = Pin<Box<dyn Future<Output = bool> + 'a>>;
 
 /// Request counts by endpoint path.

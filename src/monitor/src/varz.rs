@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use ringmesh_base::report::{
-    ClusterSettings, GatewaySettings, HubSettings, MqttSettings, ServerDetails, ShardReport,
-    WebSocketSettings,
+    ClusterSettings, GatewaySettings, HubSettings, MqttSettings, OcspCacheReport, ServerDetails,
+    ShardReport, WebSocketSettings,
 };
 use ringmesh_base::stats::Counters;
 use ringmesh_ring::Clocks;
@@ -55,12 +55,46 @@ pub(super) struct Varz<'a> {
     trusted_operators_claim: Vec<&'a serde_json::Value>,
     #[serde(skip_serializing_if = "is_zero")]
     pinned_account_fails: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    ocsp_peer_cache: Option<OcspCache>,
     slow_consumer_stats: ByKind,
     stale_connection_stats: ByKind,
     registered_buffers: RegisteredBuffers,
     disk_io_wait_stats: DiskWaits,
     #[serde(skip_serializing_if = "Option::is_none")]
     tls_cert_not_after: Option<String>,
+}
+
+/// The cache of OCSP responses.
+#[derive(Debug, Serialize)]
+struct OcspCache {
+    cache_type: &'static str,
+    #[serde(skip_serializing_if = "is_zero")]
+    cache_hits: u64,
+    #[serde(skip_serializing_if = "is_zero")]
+    cache_misses: u64,
+    #[serde(skip_serializing_if = "is_zero")]
+    cached_responses: u64,
+    #[serde(skip_serializing_if = "is_zero")]
+    cached_revoked_responses: u64,
+    #[serde(skip_serializing_if = "is_zero")]
+    cached_good_responses: u64,
+    #[serde(skip_serializing_if = "is_zero")]
+    cached_unknown_responses: u64,
+}
+
+impl OcspCache {
+    const fn new(report: OcspCacheReport) -> Self {
+        Self {
+            cache_type: "local",
+            cache_hits: report.hits,
+            cache_misses: report.misses,
+            cached_responses: report.revoked + report.good + report.unknown,
+            cached_revoked_responses: report.revoked,
+            cached_good_responses: report.good,
+            cached_unknown_responses: report.unknown,
+        }
+    }
 }
 
 /// The registered buffer pools and zero-copy sends of all shards. Our own addition.
@@ -120,6 +154,8 @@ struct Settings<'a> {
     tls_required: bool,
     #[serde(skip_serializing_if = "is_false")]
     tls_verify: bool,
+    #[serde(skip_serializing_if = "is_false")]
+    tls_ocsp_peer_verify: bool,
     #[serde(skip_serializing_if = "<[String]>::is_empty")]
     connect_urls: &'a [String],
     #[serde(skip_serializing_if = "<[String]>::is_empty")]
@@ -249,6 +285,8 @@ struct Leaf<'a> {
     tls_required: bool,
     #[serde(skip_serializing_if = "is_false")]
     tls_verify: bool,
+    #[serde(skip_serializing_if = "is_false")]
+    tls_ocsp_peer_verify: bool,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     remotes: Vec<Remote<'a>>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -266,6 +304,7 @@ impl<'a> Leaf<'a> {
             tls_timeout: Float(listener.tls_timeout),
             tls_required: listener.tls_required,
             tls_verify: listener.tls_verify,
+            tls_ocsp_peer_verify: listener.tls_ocsp_peer_verify,
             remotes,
             tls_cert_not_after: listener.tls_cert_not_after.map(time_of_seconds),
         }
@@ -281,6 +320,8 @@ struct Remote<'a> {
     deny: BTreeMap<&'static str, &'a [String]>,
     local_account: &'a str,
     urls: &'a [String],
+    #[serde(skip_serializing_if = "is_false")]
+    tls_ocsp_peer_verify: bool,
 }
 
 impl<'a> Remote<'a> {
@@ -288,7 +329,13 @@ impl<'a> Remote<'a> {
         let deny = [("exports", &*hub.deny_exports), ("imports", &*hub.deny_imports)];
         let deny = deny.into_iter().filter(|(_, subjects)| !subjects.is_empty()).collect();
         let tls_timeout = Float(hub.tls_timeout);
-        Self { tls_timeout, deny, local_account: &hub.account, urls: &hub.urls }
+        Self {
+            tls_timeout,
+            deny,
+            local_account: &hub.account,
+            urls: &hub.urls,
+            tls_ocsp_peer_verify: hub.tls_ocsp_peer_verify,
+        }
     }
 }
 
@@ -340,6 +387,8 @@ struct WebSocket<'a> {
     no_tls: bool,
     #[serde(skip_serializing_if = "is_false")]
     tls_map: bool,
+    #[serde(skip_serializing_if = "is_false")]
+    tls_ocsp_peer_verify: bool,
     #[serde(skip_serializing_if = "<[String]>::is_empty")]
     tls_pinned_certs: &'a [String],
     #[serde(skip_serializing_if = "is_false")]
@@ -363,6 +412,7 @@ impl<'a> WebSocket<'a> {
             auth_timeout: Float(settings.auth_timeout),
             no_tls: settings.no_tls,
             tls_map: settings.tls_map,
+            tls_ocsp_peer_verify: settings.tls_ocsp_peer_verify,
             tls_pinned_certs: &settings.tls_pinned_certs,
             same_origin: settings.same_origin,
             allowed_origins: &settings.allowed_origins,
@@ -387,6 +437,8 @@ struct Mqtt<'a> {
     auth_timeout: Float,
     #[serde(skip_serializing_if = "is_false")]
     tls_map: bool,
+    #[serde(skip_serializing_if = "is_false")]
+    tls_ocsp_peer_verify: bool,
     #[serde(skip_serializing_if = "Float::is_zero")]
     tls_timeout: Float,
     #[serde(skip_serializing_if = "<[String]>::is_empty")]
@@ -407,6 +459,7 @@ impl<'a> Mqtt<'a> {
             no_auth_user: &settings.no_auth_user,
             auth_timeout: Float(settings.auth_timeout),
             tls_map: settings.tls_map,
+            tls_ocsp_peer_verify: settings.tls_ocsp_peer_verify,
             tls_timeout: Float(settings.tls_timeout),
             tls_pinned_certs: &settings.tls_pinned_certs,
             js_domain: &settings.js_domain,
@@ -442,6 +495,7 @@ impl<'a> Varz<'a> {
         process: ProcessStats,
         requests: &'a RequestCounts,
         (reports, remotes): (&[ShardReport], u64),
+        ocsp_cache: Option<OcspCacheReport>,
         clocks: Clocks,
     ) -> Self {
         let counters = merged(reports);
@@ -465,6 +519,7 @@ impl<'a> Varz<'a> {
             trusted_operators_jwt: info.operators.iter().map(|(text, _)| &**text).collect(),
             trusted_operators_claim: info.operators.iter().map(|(_, claims)| claims).collect(),
             pinned_account_fails: counters.pinned_account_fails,
+            ocsp_peer_cache: ocsp_cache.map(OcspCache::new),
             slow_consumer_stats: slow_consumers_by_kind(&counters),
             stale_connection_stats: stale_by_kind(&counters),
             registered_buffers: RegisteredBuffers::new(&counters, reports),
@@ -491,6 +546,7 @@ impl<'a> Settings<'a> {
             auth_required: info.auth_required,
             tls_required: info.tls_required,
             tls_verify: info.tls_verify,
+            tls_ocsp_peer_verify: info.tls_ocsp_peer_verify,
             connect_urls: &info.connect_urls,
             ws_connect_urls: &info.ws_connect_urls,
             max_connections: info.max_connections,

@@ -11,6 +11,7 @@ use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use ringmesh_auth::account::Discovery;
 use ringmesh_auth::jwt::{self, Jwt};
 use ringmesh_auth::permissions::Principal;
@@ -24,11 +25,12 @@ use ringmesh_transport::tls::TlsConnector;
 use tokio::sync::watch;
 use tokio::task::{JoinSet, spawn_local};
 use tokio::time::timeout;
+use url::Url;
 
-use super::account_server;
 use super::control::Control;
 use super::descriptors::Shares;
 use super::fair_queue::{FairSlots, Source};
+use super::http::Client;
 use super::logins::{LoginTasks, Registration};
 
 /// Maximum requests to full resolvers that await their first response. More could overflow the
@@ -38,6 +40,8 @@ const REQUESTS_MAX: usize = 256;
 const REQUEST_PATIENCE: Duration = Duration::from_millis(50);
 /// How long a request to the account server keeps its connection while others wait.
 const CONNECTION_PATIENCE: Duration = Duration::from_millis(500);
+/// The size limit of a JWT from the account server.
+const JWT_BYTES_MAX: usize = (1 << 20) + (64 << 10);
 /// Maximum exporters that are looked up at once for one account.
 const PARALLEL_MAX: usize = 16;
 
@@ -296,9 +300,27 @@ async fn get(
     account: &str,
     tls: Option<&TlsConnector>,
 ) -> Result<String, String> {
-    let response = timeout(resolver.timeout(), account_server::get(url, account, tls)).await;
+    // nats-server's resolver ignores the proxies of the environment. They are usually set for other
+    // programs, and could not reach an account server on the internal network.
+    let client = Client { tls: tls.cloned(), ..Client::default() };
+    let request = async {
+        let jwt =
+            client.get(location(url, account).map_err(io::Error::other)?, JWT_BYTES_MAX).await?;
+        Ok(String::from_utf8_lossy(&jwt).into_owned())
+    };
+    let response: Result<io::Result<_>, _> = timeout(resolver.timeout(), request).await;
     let response = response.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
     response.map_err(|error| format!("could not fetch <\"{url}{}{account}\">: {error}", url.path))
+}
+
+/// The URL of an account's JWT, with the credentials of the account server.
+fn location(server: &RouteUrl, account: &str) -> Result<Url, url::ParseError> {
+    let encode = |part: &Option<String>| {
+        utf8_percent_encode(part.as_deref().unwrap_or_default(), NON_ALPHANUMERIC).to_string()
+    };
+    // Empty credentials count as none.
+    let login = format!("{}:{}@", encode(&server.user), encode(&server.password));
+    Url::parse(&format!("{}://{login}{}{}{account}", server.scheme, server.address(), server.path))
 }
 
 /// Checks that the account server, if there is one, responds. Otherwise nobody could log in.

@@ -46,12 +46,13 @@ pub(super) fn blocks(options: &Options) -> impl Iterator<Item = &TlsOptions> {
         options.websocket.as_ref().and_then(|websocket| websocket.tls.as_ref()),
     ];
     let remotes = options.leaf_remotes.iter().map(|remote| remote.tls.as_ref());
+    let proxies = options.leaf_remotes.iter().map(|remote| remote.proxy.as_ref()?.tls.as_ref());
     let gateways = options
         .gateway
         .iter()
         .flat_map(|gateway| &gateway.remotes)
         .map(|remote| remote.tls.as_ref());
-    listeners.into_iter().chain(remotes).chain(gateways).flatten()
+    listeners.into_iter().chain(remotes).chain(proxies).chain(gateways).flatten()
 }
 
 fn paths(tls: &TlsOptions) -> impl Iterator<Item = &String> {

@@ -15,7 +15,7 @@ use ringmesh_auth::jwt::{self, Jwt};
 use ringmesh_base::close::CloseReason;
 use ringmesh_base::files::{self, Ports, PortsFile};
 use ringmesh_base::ids::ShardId;
-use ringmesh_base::report::{ReportRequest, ServerDetails};
+use ringmesh_base::report::{OcspCacheReport, ReportRequest, ServerDetails};
 use ringmesh_base::secrets::Secrets;
 use ringmesh_config::{
     AccountOptions, ChangedOption, LeafRemote, Loaded, MonitoringOptions, Options, Reloaded,
@@ -27,6 +27,7 @@ use ringmesh_ring::{Clocks, WallTime};
 use ringmesh_shard::{AccountReservation, ShardCommand, ShardEvent};
 use ringmesh_system_account::{ClaimsRequest, QueryResult, ResolverApi};
 use ringmesh_transport::tls::TlsAcceptor;
+use rustls_pki_types::CertificateDer;
 use tokio::sync::{mpsc, oneshot};
 
 use super::Shared;
@@ -39,6 +40,7 @@ use super::derived::{self, DerivedOptions, Identity};
 use super::gateways::Gateways;
 use super::leaf_remotes::LeafRemotes;
 use super::monitoring::HttpHasher;
+use super::revocation::Revocations;
 use super::shards::Shards;
 use super::streams::StoreDir;
 use super::system::{self, QueryMessage, SystemEvents};
@@ -61,6 +63,7 @@ pub(super) struct Control {
     pub(super) callouts: Callouts,
     pub(super) lookups: Lookups,
     pub(super) logins: LoginTasks,
+    pub(super) revocations: Revocations,
     monitor: OnceCell<Weak<Monitor>>,
     http_hasher: HttpHasher,
     shards: RefCell<Shards>,
@@ -141,6 +144,7 @@ impl Control {
         let control = Self {
             lookups: Lookups::new(&identity.info.server_id),
             logins: LoginTasks::default(),
+            revocations: Revocations::new(),
             loaded: RefCell::new(loaded),
             identity,
             derived: RefCell::new(derived),
@@ -267,6 +271,7 @@ impl Control {
         on_ready: impl FnOnce(),
     ) {
         let (done, mut lame_duck_done) = mpsc::unbounded_channel();
+        self.revocations.configure(&self.options());
         self.step_mesh(None);
         self.lookups.subscribe(self);
         self.subscribe_dashboard();
@@ -310,6 +315,7 @@ impl Control {
         tracing::info!("Initiating Shutdown...");
         self.publish_shutdown().await;
         self.shards.borrow_mut().end();
+        self.revocations.cache.stop();
         *self.files.ports_file.borrow_mut() = None;
     }
 
@@ -332,6 +338,10 @@ impl Control {
             }
             ShardEvent::Callout(request) => {
                 self.call_out(*request);
+                return Next::Wait;
+            }
+            ShardEvent::CheckPeer(request) => {
+                Revocations::on_request(self, *request);
                 return Next::Wait;
             }
             ShardEvent::Account(request) => {
@@ -718,6 +728,7 @@ impl Control {
         }
         let loaded = self.loaded.borrow();
         super::warn_of_insecure_tls(&loaded.options);
+        self.revocations.configure(&loaded.options);
         self.derived.borrow_mut().accounts = Arc::new(accounts);
         self.derived.borrow_mut().tls = tls;
         self.derived.borrow_mut().cluster = self.cluster_info(&loaded.options);
@@ -770,6 +781,18 @@ impl Source for Control {
 
     fn tls(&self) -> Option<Arc<rustls::ServerConfig>> {
         self.derived.borrow().tls.monitor.as_ref().map(TlsAcceptor::config)
+    }
+
+    fn check_revocation(&self, chain: &[CertificateDer<'_>]) -> Verification<'_> {
+        let check = self.derived().tls.monitor.as_ref().and_then(|tls| tls.peer_check(chain));
+        Box::pin(async move {
+            let Some(check) = check else { return true };
+            self.revocations.is_cleared(&check, |_, _| {}).await
+        })
+    }
+
+    fn ocsp_cache(&self) -> Option<OcspCacheReport> {
+        self.revocations.cache.report()
     }
 
     fn details(&self) -> Arc<ServerDetails> {

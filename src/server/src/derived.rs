@@ -468,6 +468,7 @@ pub(super) fn monitoring(
         gateway: options.gateway.as_ref().map(|gateway| gateways::settings(gateway, derived)),
         hubs: options.leaf_remotes.iter().map(hub_settings).collect(),
         tls_cert_not_after: derived.tls.clients.as_ref().and_then(|tls| tls.not_after),
+        tls_ocsp_peer_verify: crate::tls::has_ocsp_peer(options.tls.as_ref()),
         tls_required: options.tls.is_some() && !is_tls_optional(options),
         tls_verify: options.tls.as_ref().is_some_and(|tls| tls.verify),
         tls_timeout: options
@@ -537,6 +538,7 @@ fn hub_settings(remote: &LeafRemote) -> HubSettings {
         urls,
         deny_exports: remote.deny_exports.clone(),
         deny_imports: remote.deny_imports.clone(),
+        tls_ocsp_peer_verify: crate::tls::has_ocsp_peer(remote.tls.as_ref()),
         tls_timeout: remote.tls.as_ref().map_or(0.0, |tls| tls.timeout.as_secs_f64()),
     }
 }

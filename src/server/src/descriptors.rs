@@ -40,6 +40,11 @@ impl Shares {
         (self.limit / 16).clamp(4, 1024)
     }
 
+    /// The concurrent connections to OCSP responders.
+    pub(super) fn ocsp_responders(self) -> usize {
+        (self.limit / 16).clamp(4, 256)
+    }
+
     /// The connections that the server dials, and as many routes and gateways that it accepts.
     pub(super) fn servers(self) -> usize {
         (self.limit / 8).min(256)

@@ -1,7 +1,8 @@
 //! Outbound leaf node connections.
 //!
 //! One task per remote resolves an address and has a shard connect to it. After a failure
-//! or a close, it waits and tries the next URL.
+//! or a close, it waits and tries the next URL. It connects to a Unix socket or through a proxy
+//! itself, and hands the connection to the shard.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -15,19 +16,23 @@ use ringmesh_auth::UserKey;
 use ringmesh_auth::jwt::{self, Jwt};
 use ringmesh_base::ids::ShardId;
 use ringmesh_base::report::ReportRequest;
-use ringmesh_config::{LeafRemote, Options, RemoteCredentials, RouteUrl};
+use ringmesh_config::{LeafProxy, LeafRemote, Options, RemoteCredentials, RouteUrl};
 use ringmesh_conn::leaf::{Hub, HubEvent};
 use ringmesh_conn::peer::OutboundTls;
 use ringmesh_monitor::Source as _;
 use ringmesh_proto::hub_handshake::HubConnect;
 use ringmesh_proto::leaf_handshake::ExtensionRequest;
-use ringmesh_shard::ShardCommand;
+use ringmesh_ring::Token;
+use ringmesh_ring::socket::UNIX_PEER;
+use ringmesh_shard::{HubConnection, ShardCommand};
 use ringmesh_transport::websocket::upgrade::ClientHandshake;
 use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 
 use super::account_lookup::Lookups;
 use super::control::Control;
+use super::derived::TLS_TIMEOUT_DEFAULT;
+use super::leaf_proxy::Tunnel;
 use super::tls_names::TlsNames;
 
 /// Maximum jitter, which prevents synchronized reconnects.
@@ -162,8 +167,8 @@ impl Dialler {
 
     /// Connects and waits for the close. Returns the reconnect delay.
     async fn connect(&mut self, url: &RouteUrl, dial: u64) -> Result<Duration, String> {
-        let address =
-            if url.is_unix() { None } else { Some(resolve(url, &mut self.random).await?) };
+        let is_direct = !url.is_unix() && self.remote.proxy.is_none();
+        let address = if is_direct { Some(resolve(url, &mut self.random).await?) } else { None };
         let shown = address
             .filter(|address| url.host.parse() != Ok(address.ip()))
             .map_or_else(String::new, |address| format!(" ({address})"));
@@ -172,8 +177,8 @@ impl Dialler {
         Lookups::load_missing(&self.control, &self.remote.account).await;
         let hub = Arc::new(self.hub(url)?);
         let command = match address {
-            Some(address) => ShardCommand::DialHub { dial, address, hub },
-            None => ShardCommand::AdoptHub { socket: crate::unix_socket::dial(&url.path)?, hub },
+            Some(address) => ShardCommand::DialHub { dial, address, hub: Arc::clone(&hub) },
+            None => self.open(url, &hub, None).await?,
         };
         self.control.send_to(self.shard, command);
         loop {
@@ -185,6 +190,16 @@ impl Dialler {
                         self.log_missing_hint(&at);
                     }
                 }
+                HubEvent::Redial { session } => {
+                    let command =
+                        self.open(url, &hub, Some(session)).await.unwrap_or_else(|error| {
+                            tracing::debug!(
+                                "Error trying to resume the session with {at:?}: {error}"
+                            );
+                            ShardCommand::RedialFailed(session)
+                        });
+                    self.control.send_to(self.shard, command);
+                }
                 HubEvent::Ended { reason, reconnect_delay, urls } => {
                     self.tls_names.on_closed(url, &self.urls, reason);
                     self.learn(url, &urls);
@@ -195,6 +210,43 @@ impl Dialler {
                 HubEvent::Failed { error } => return Err(error),
             }
         }
+    }
+
+    /// Connects through the proxy, or else to a Unix socket. Returns the command that hands the
+    /// connection to the shard.
+    async fn open(
+        &self,
+        url: &RouteUrl,
+        hub: &Arc<Hub>,
+        resumes: Option<Token>,
+    ) -> Result<ShardCommand, String> {
+        let connection = match &self.remote.proxy {
+            Some(proxy) => self.tunnel(proxy, url)?.open().await?,
+            None => {
+                let socket = crate::unix_socket::dial(&url.path)?;
+                HubConnection { socket, peer: UNIX_PEER, received: Vec::new() }
+            }
+        };
+        Ok(ShardCommand::AdoptHub {
+            connection: Box::new(connection),
+            hub: Arc::clone(hub),
+            resumes,
+        })
+    }
+
+    /// The way through the proxy, with its certificates as they are now.
+    fn tunnel(&self, proxy: &LeafProxy, url: &RouteUrl) -> Result<Tunnel, String> {
+        let remotes = &self.control.options().leaf_remotes;
+        let position = remotes.iter().position(|remote| *remote == self.remote);
+        let tls = position.and_then(|at| self.control.derived().tls.hub_proxies.get(at).cloned());
+        let tls_timeout = Duration::from_secs_f64(TLS_TIMEOUT_DEFAULT);
+        Ok(Tunnel {
+            proxy: proxy.url.clone(),
+            target: url.address(),
+            timeout: proxy.timeout.unwrap_or(self.remote.dial_timeout),
+            tls: tls.ok_or("the remote is gone")?,
+            tls_timeout: proxy.tls.as_ref().map_or(tls_timeout, |tls| tls.timeout),
+        })
     }
 
     /// Compares a tenant's name with that of the account that the hub at `at` has bound it to.
@@ -296,6 +348,7 @@ impl Dialler {
             key,
             is_isolated: self.remote.is_isolated,
             dial_timeout: self.remote.dial_timeout,
+            is_proxied: self.remote.proxy.is_some(),
             first_info_timeout: self.remote.first_info_timeout,
             denied_exports: self.remote.deny_exports.clone(),
             compression: self.remote.compression.clone(),

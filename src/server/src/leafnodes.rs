@@ -90,6 +90,7 @@ pub(super) fn settings(leafnodes: &LeafnodeOptions, derived: &DerivedOptions) ->
         tls_timeout,
         tls_required: tls.is_some(),
         tls_verify: tls.is_some_and(|tls| tls.verify),
+        tls_ocsp_peer_verify: crate::tls::has_ocsp_peer(tls),
         tls_cert_not_after: derived.tls.leafnodes.as_ref().and_then(|tls| tls.not_after),
     }
 }

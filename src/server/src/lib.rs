@@ -15,10 +15,12 @@
 //! - `derived` turns the configuration into the options of shards and monitoring, with the help of
 //!   `authenticators`, `tls`, `websocket`, `mqtt` and `leafnodes`. `certificate_watch` notices
 //!   renewed certificates.
-//! - `gateways` and `leaf_remotes` dial other clusters and hubs, with `tls_names` and
-//!   `leaf_bindings`.
-//! - `account_store`, `account_lookup` and `account_server` are the account resolvers, and
-//!   `callout` queries the auth service. `logins` ties their tasks to connections.
+//! - `gateways` and `leaf_remotes` dial other clusters and hubs, with `tls_names`,
+//!   `leaf_bindings` and `leaf_proxy`.
+//! - `account_store` and `account_lookup` are the account resolvers, and `callout` queries the auth
+//!   service. `logins` ties their tasks to connections.
+//! - `revocation` checks the certificates of peers by OCSP. `http` is the client that it shares
+//!   with the URL resolver and `leaf_proxy`.
 //! - `hashing` and `handshakers` are the worker threads for bcrypt and TLS handshakes.
 //!   `fair_queue` orders the work that unauthenticated peers cause.
 //! - `logging` writes the log. [`signals`], [`doctor`] and [`run_store_command`] implement the
@@ -38,7 +40,6 @@
 #![forbid(unsafe_code)]
 
 mod account_lookup;
-mod account_server;
 mod account_store;
 mod authenticators;
 mod callout;
@@ -54,8 +55,10 @@ mod fair_queue;
 mod gateways;
 mod handshakers;
 mod hashing;
+mod http;
 mod io;
 mod leaf_bindings;
+mod leaf_proxy;
 mod leaf_remotes;
 mod leafnodes;
 mod listener;
@@ -63,6 +66,7 @@ mod logging;
 mod logins;
 mod monitoring;
 mod mqtt;
+mod revocation;
 mod shards;
 pub mod signals;
 #[cfg_attr(not(feature = "jetstream"), path = "streams/absent.rs")]

@@ -40,6 +40,7 @@ pub(super) fn settings(mqtt: &MqttOptions, derived: &DerivedOptions) -> MqttSett
         no_auth_user: mqtt.auth.no_auth_user.clone().unwrap_or_default(),
         auth_timeout: mqtt.auth.timeout.unwrap_or_default().as_secs_f64(),
         tls_map: tls.is_some_and(|tls| tls.maps_users),
+        tls_ocsp_peer_verify: crate::tls::has_ocsp_peer(mqtt.tls.as_ref()),
         tls_timeout: tls_timeout.unwrap_or(TLS_TIMEOUT_DEFAULT),
         tls_pinned_certs: tls.map_or_else(Vec::new, |tls| tls.pins.clone()),
         js_domain: mqtt.js_domain.clone(),

@@ -36,9 +36,11 @@ pub(super) struct Certificates {
     pub(super) gateway_remotes: BTreeMap<String, OutboundTls>,
     /// Leaf node remotes, in configuration order.
     pub(super) hubs: Vec<OutboundTls>,
-    /// The account server, if it has an `https` URL.
+    /// The proxies of those remotes, where they have a `tls` block.
+    pub(super) hub_proxies: Vec<Option<TlsConnector>>,
+    /// The account server, if `resolver_tls` is set or its URL is `https`.
     pub(super) resolver: Option<TlsConnector>,
-    /// HTTPS monitoring, which requests no client certificate.
+    /// HTTPS monitoring.
     pub(super) monitor: Option<TlsAcceptor>,
     /// The files that were read; `None` if there are none.
     pub(super) fingerprint: Option<Fingerprint>,
@@ -79,6 +81,7 @@ impl Certificates {
             gateways: gateways(options)?,
             gateway_remotes: gateway_remotes(options)?,
             hubs: options.leaf_remotes.iter().map(hub).collect::<Result<_, _>>()?,
+            hub_proxies: options.leaf_remotes.iter().map(hub_proxy).collect::<Result<_, _>>()?,
             resolver: resolver(options)?,
             monitor: monitor(options)?,
         })
@@ -122,7 +125,9 @@ fn chains(options: &Options) -> BTreeMap<String, Chain> {
 fn resolver(options: &Options) -> Result<Option<TlsConnector>, String> {
     let is_secure =
         |resolver: &Resolver| matches!(resolver, Resolver::Url(url) if url.scheme == "https");
-    let operator = options.operator.as_ref().filter(|operator| is_secure(&operator.resolver));
+    // An `http` URL may redirect to `https`.
+    let operator = (options.operator.as_ref())
+        .filter(|operator| is_secure(&operator.resolver) || operator.resolver_tls.is_some());
     let tls = operator.map(|operator| files(&operator.resolver_tls.clone().unwrap_or_default()));
     tls.map(|tls| TlsConnector::new(&tls).map_err(|error| error.to_string())).transpose()
 }
@@ -133,7 +138,19 @@ fn monitor(options: &Options) -> Result<Option<TlsAcceptor>, String> {
     }
     let files = options.tls.as_ref().and_then(for_transport);
     let files = files.ok_or("Can't start monitoring: TLS cert and key required for HTTPS")?;
-    TlsAcceptor::for_clients(&files, false).map(Some).map_err(|error| error.to_string())
+    // nats-server asks for a client certificate here only if some block has `ocsp_peer`.
+    let verify = checks_revocation(options) && options.tls.as_ref().is_some_and(|tls| tls.verify);
+    TlsAcceptor::for_clients(&files, verify).map(Some).map_err(|error| error.to_string())
+}
+
+/// Whether any `tls` block has `ocsp_peer`.
+pub(super) fn checks_revocation(options: &Options) -> bool {
+    blocks(options).any(|tls| tls.ocsp_peer.is_some())
+}
+
+/// Whether a block exists and has `ocsp_peer`.
+pub(super) fn has_ocsp_peer(tls: Option<&TlsOptions>) -> bool {
+    tls.is_some_and(|tls| tls.ocsp_peer.is_some())
 }
 
 fn clients(tls: Option<&TlsOptions>, is_optional: bool) -> Result<Option<Arc<ClientTls>>, String> {
@@ -248,6 +265,11 @@ fn hub(remote: &LeafRemote) -> Result<OutboundTls, String> {
     })
 }
 
+fn hub_proxy(remote: &LeafRemote) -> Result<Option<TlsConnector>, String> {
+    let tls = remote.proxy.as_ref().and_then(|proxy| proxy.tls.as_ref());
+    tls.map(|tls| TlsConnector::new(&files(tls)).map_err(|error| error.to_string())).transpose()
+}
+
 /// Converts to transport options; `None` without a certificate.
 fn for_transport(tls: &TlsOptions) -> Option<tls::TlsOptions> {
     (!tls.certificates.is_empty()).then(|| files(tls))
@@ -274,6 +296,7 @@ fn files(tls: &TlsOptions) -> tls::TlsOptions {
         timeout: tls.timeout,
         cipher_suites: tls.cipher_suites.clone(),
         curves: tls.curve_preferences.clone(),
+        ocsp_peer: tls.ocsp_peer,
     }
 }
 

@@ -78,6 +78,7 @@ pub(super) fn settings(
         auth_timeout: websocket.auth.timeout.unwrap_or_default().as_secs_f64(),
         no_tls: websocket.tls.is_none(),
         tls_map: tls.is_some_and(|tls| tls.maps_users),
+        tls_ocsp_peer_verify: crate::tls::has_ocsp_peer(websocket.tls.as_ref()),
         tls_pinned_certs: tls.map_or_else(Vec::new, |tls| tls.pins.clone()),
         same_origin: websocket.same_origin,
         allowed_origins: websocket.allowed_origins.iter().map(ToString::to_string).collect(),

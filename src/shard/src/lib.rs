@@ -88,6 +88,8 @@ pub use control::internal_client::{
 };
 pub use control::messages::{HashRequest, HashWaiter, JetStreamOpener, ShardCommand, Shared};
 pub use handshake::descriptors::{DescriptorReserve, ReservePolicy};
+pub use handshake::dial::HubConnection;
+pub use handshake::revocation::PeerCheckRequest;
 pub use handshake::tls::{HandshakeOffload, HandshakeRate, HandshakeStep, HandshakeStepDone};
 pub use io::flush::ZERO_COPY_BYTES_MIN;
 pub use jetstream::JetStream;
@@ -117,6 +119,8 @@ pub enum ShardEvent {
     Clients(Inbound<ClientEvent>),
     /// An auth callout request, which gets exactly one result unless its login is abandoned.
     Callout(Box<CalloutRequest>),
+    /// A TLS handshake waits for a revocation check.
+    CheckPeer(Box<PeerCheckRequest>),
     /// A request for an account that is not known yet.
     Account(Box<AccountRequest>),
     /// A route or gateway waits for the ids of accounts.

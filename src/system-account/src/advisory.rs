@@ -1,8 +1,10 @@
-//! Client connect and disconnect advisories.
+//! Advisories about clients: connects, disconnects and failed revocation checks.
 
 use std::time::Duration;
 
+use data_encoding::BASE64;
 use ringmesh_base::report::{ConnectionKind, ConnectionReport};
+use ringmesh_base::system::{CertificateSummary, OcspEvent, OcspFinding};
 use ringmesh_monitor::Traffic;
 use ringmesh_ring::Clocks;
 use serde::Serialize;
@@ -34,6 +36,31 @@ pub(super) struct Disconnected<'a> {
 pub(super) struct LeafConnected<'a> {
     pub(super) server: ServerInfo<'a>,
     pub(super) acc: &'a str,
+}
+
+/// `ocsp_peer` has rejected a peer, or one certificate in its chain.
+#[derive(Debug, Serialize)]
+pub(super) struct OcspFailure<'a> {
+    r#type: &'static str,
+    id: String,
+    timestamp: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    kind: Option<&'static str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    link: Option<Certificate<'a>>,
+    peer: Certificate<'a>,
+    server: ServerInfo<'a>,
+    reason: &'a str,
+}
+
+#[derive(Debug, Serialize)]
+struct Certificate<'a> {
+    #[serde(skip_serializing_if = "str::is_empty")]
+    subject: &'a str,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    issuer: &'a str,
+    fingerprint: &'a str,
+    raw: String,
 }
 
 /// Client information, in nats-server's field order.
@@ -98,6 +125,35 @@ impl<'a> Disconnected<'a> {
 
     pub(super) fn with_reason(self, reason: &'a str) -> Self {
         Self { reason, ..self }
+    }
+}
+
+impl<'a> OcspFailure<'a> {
+    pub(super) fn new(
+        event: &'a OcspEvent,
+        id: String,
+        clocks: Clocks,
+        server: ServerInfo<'a>,
+    ) -> Self {
+        let (r#type, kind, link) = match &event.finding {
+            OcspFinding::InvalidLink(link) => {
+                ("io.nats.server.advisory.v1.ocsp_peer_link_invalid", None, Some(link.into()))
+            }
+            OcspFinding::Rejected(kind) => {
+                ("io.nats.server.advisory.v1.ocsp_peer_reject", Some(kind.name()), None)
+            }
+        };
+        let timestamp = time(clocks.wall);
+        let peer = (&event.peer).into();
+        Self { r#type, id, timestamp, kind, link, peer, server, reason: &event.reason }
+    }
+}
+
+impl<'a> From<&'a CertificateSummary> for Certificate<'a> {
+    fn from(
+        CertificateSummary { subject, issuer, fingerprint, der }: &'a CertificateSummary,
+    ) -> Self {
+        Self { subject, issuer, fingerprint, raw: BASE64.encode(der) }
     }
 }
 

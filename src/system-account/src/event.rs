@@ -8,7 +8,7 @@ use ringmesh_auth::permissions::Principal;
 use ringmesh_base::ids::AccountId;
 use ringmesh_base::report::{AccountReport, MessageTrace};
 use ringmesh_base::stats::Counters;
-use ringmesh_base::system::{ClientCommand, ClientEvent, Scope};
+use ringmesh_base::system::{ClientCommand, ClientEvent, OcspEvent, Scope};
 use ringmesh_monitor::{Body, Refused};
 use ringmesh_ring::WallTime;
 use ringmesh_routing::router::Delivered;
@@ -54,6 +54,8 @@ pub enum Event {
     Changed(BTreeSet<AccountId>),
     /// Client connects and disconnects.
     Clients(Vec<ClientEvent>),
+    /// A revocation check has failed.
+    Ocsp(Box<OcspEvent>),
     /// Message traces to publish.
     Traces(Vec<MessageTrace>),
     /// Another server is connected now.

@@ -9,11 +9,13 @@ use ringmesh_auth::account::Accounts;
 use ringmesh_auth::permissions::Principal;
 use ringmesh_base::ids::AccountId;
 use ringmesh_base::report::{AccountReport, ConnectionKind};
-use ringmesh_base::system::{ACCOUNT_AUTH_ERRORS, ClientChange, ClientEvent, Scope};
+use ringmesh_base::system::{
+    ACCOUNT_AUTH_ERRORS, ClientChange, ClientEvent, OcspEvent, OcspFinding, Scope,
+};
 use ringmesh_monitor::AccountStats;
 use ringmesh_ring::{Clocks, Time};
 
-use super::advisory::{Connected, Disconnected, LeafConnected};
+use super::advisory::{Connected, Disconnected, LeafConnected, OcspFailure};
 use super::connection_count::{CONNECTION_COUNT, ConnectionCount};
 use super::event::{Action, Event, Query, ServerMetadata, Statistics};
 use super::peers::Peers;
@@ -179,6 +181,7 @@ impl Events {
                     self.publish_advisory(now, event, out);
                 }
             }
+            Event::Ocsp(event) => self.publish_ocsp_failure(now, &event, out),
             Event::Traces(traces) => {
                 for trace in &traces {
                     self.publish_trace(now, trace, out);
@@ -390,6 +393,17 @@ impl Events {
             let subject = of_account("LEAFNODE.CONNECT");
             publish_as(Principal::Server, subject.as_bytes(), json(&event), out);
         }
+    }
+
+    fn publish_ocsp_failure(&mut self, now: Time, event: &OcspEvent, out: &mut Vec<Action>) {
+        let subject = self.subject_of(match event.finding {
+            OcspFinding::InvalidLink(_) => "OCSP.PEER.LINK.INVALID",
+            OcspFinding::Rejected(_) => "OCSP.PEER.CONN.REJECT",
+        });
+        let id = self.event_id();
+        let clocks = self.stamper.clocks;
+        let body = json(&OcspFailure::new(event, id, clocks, self.stamper.stamp(now)));
+        publish_as(Principal::Server, subject.as_bytes(), body, out);
     }
 
     /// A unique event id.

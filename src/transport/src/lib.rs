@@ -13,7 +13,7 @@
 //! |---|---|
 //! | [`Transport`] | the layers of one connection: S2 or WebSocket, over optional TLS |
 //! | [`Scratch`] | buffers and compression tables that the connections of a shard share |
-//! | [`tls`] | TLS on rustls, its options, and certificate verification |
+//! | [`tls`] | TLS on rustls, its options, certificate verification and OCSP |
 //! | [`websocket`] | the HTTP upgrade, framing and `permessage-deflate` |
 //! | [`s2`] | the compression format of routes and leaf nodes |
 //! | [`Mode`], [`negotiate`], [`Level`] | whether two servers compress, and how hard each tries |

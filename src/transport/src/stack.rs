@@ -135,6 +135,11 @@ impl Transport {
         self.tls.as_deref()
     }
 
+    /// The TLS layer, for its revocation check.
+    pub fn tls_layer_mut(&mut self) -> Option<&mut Tls> {
+        self.tls.as_deref_mut()
+    }
+
     /// Whether there are no layers, so that data need not be copied.
     #[must_use]
     pub const fn is_passthrough(&self) -> bool {

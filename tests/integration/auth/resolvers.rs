@@ -21,6 +21,7 @@ use ringmesh_test_support::{Broker, Client, Kind, Listener, eventually, on_each_
 on_each_kind! {
     the_url_resolver_loads_accounts_and_their_exporters
     the_url_resolver_verifies_its_server_with_resolver_tls
+    the_url_resolver_follows_redirects_and_ignores_proxy_variables
     the_cache_resolver_looks_accounts_up_in_its_cluster
 }
 
@@ -61,9 +62,27 @@ fn respond(
     let lines = BufReader::new(&mut stream).lines().map_while(Result::ok);
     let head: Vec<_> = lines.take_while(|line| !line.is_empty()).collect();
     let path = head.first().and_then(|line| line.split(' ').nth(1)).unwrap_or_default();
-    let jwt = jwts.lock().unwrap().get(path).cloned();
-    let (status, body) = jwt.map_or(("404 Not Found", String::new()), |jwt| ("200 OK", jwt));
-    write!(stream, "HTTP/1.0 {status}\r\nContent-Length: {}\r\n\r\n{body}", body.len())?;
+    let has_login = head.iter().any(|line| line == "Authorization: Basic YW5uOnNAY3JldA==");
+    let empty =
+        |status: &str| format!("{status}\r\nConnection: close\r\nContent-Length: 0\r\n\r\n");
+    let response = if !head.first().is_some_and(|line| line.ends_with("HTTP/1.1")) {
+        // As a service mesh does.
+        empty("426 Upgrade Required")
+    } else if let Some(account) = path.strip_prefix("/moved/").filter(|_| has_login) {
+        empty(&format!("307 Temporary Redirect\r\nLocation: ../accounts/{account}"))
+    } else if path == "/loop/" {
+        empty("302 Found\r\nLocation: /loop/")
+    } else if let Some(jwt) = jwts.lock().unwrap().get(path) {
+        let chunks = jwt.as_bytes().chunks(100).map(String::from_utf8_lossy);
+        let chunks: String =
+            chunks.map(|chunk| format!("{:x}\r\n{chunk}\r\n", chunk.len())).collect();
+        format!(
+            "200 OK\r\nConnection: close\r\nTransfer-Encoding: chunked\r\n\r\n{chunks}0\r\n\r\n"
+        )
+    } else {
+        empty("404 Not Found")
+    };
+    stream.write_all(format!("HTTP/1.1 {response}").as_bytes())?;
     stream.flush()
 }
 
@@ -125,6 +144,39 @@ fn the_url_resolver_loads_accounts_and_their_exporters(kind: Kind) {
     reader.flush();
     revoke(&tree, &broker);
     reader.await_text("User Authentication Revoked");
+}
+
+fn the_url_resolver_follows_redirects_and_ignores_proxy_variables(kind: Kind) {
+    let (tree, home) = (Operator::new(), tempfile::tempdir().unwrap());
+    let server = AccountServer::start(&tree, None);
+    server.set(&tree.account, tree.account_jwt(&tree.account, "A", &json!({})));
+    // Loopback is never proxied, but this address leads there too.
+    let address = server.address.replace("127.0.0.1", "0.0.0.0");
+    let path = home.path().join("server.conf");
+    let resolver = format!("resolver: \"URL(http://ann:s%40cret@{address}/moved/)\"");
+    std::fs::write(&path, config(&tree, &resolver)).unwrap();
+    let broker = poll(|| {
+        let mut command = kind.command();
+        command.args(["-a", "127.0.0.1", "-p", "-1", "-c"]).arg(&path);
+        let mut broker = Broker::spawn(kind, command.env("HTTP_PROXY", "proxy.invalid:1"));
+        match broker.await_ready() {
+            Err(log) if log.contains("timed out") => None,
+            ready => Some(ready.map(|()| broker).unwrap()),
+        }
+    });
+    await_login(&broker.expect("the account server never responds"), &tree.account);
+}
+
+#[test]
+fn the_url_resolver_bounds_redirects_and_responses() {
+    let tree = Operator::new();
+    let server = AccountServer::start(&tree, None);
+    server.jwts.lock().unwrap().insert("/large/".into(), "x".repeat(2 << 20));
+    for (path, error) in [("loop", "stopped after 10 redirects"), ("large", "is too large")] {
+        let config = config(&tree, &format!("resolver: URL(http://{}/{path}/)", server.address));
+        let log = poll(|| Broker::try_new(&config).err().filter(|log| !log.contains("timed out")));
+        assert!(log.as_ref().unwrap().contains(error), "{log:?}");
+    }
 }
 
 fn the_url_resolver_verifies_its_server_with_resolver_tls(kind: Kind) {

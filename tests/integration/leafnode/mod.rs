@@ -13,6 +13,7 @@ mod handshake;
 mod hubs;
 mod limits;
 mod multiple_remotes;
+mod proxy;
 mod reload;
 #[cfg(feature = "mqtt")]
 mod streams;
@@ -57,8 +58,9 @@ fn unsupported_options_are_rejected_with_their_location() {
         let location = format!("{}:{location}", path.display());
         assert!(contents.contains(&location) && contents.contains(remedy), "{text}: {contents}");
     };
-    let proxy = "leafnodes { remotes: [ { url: \"nats://h\"\n proxy { url: \"http://p\" } } ] }\n";
-    check(proxy, "2:", "hubs are dialled directly");
+    let proxy =
+        "leafnodes { remotes: [ { url: \"nats://h\"\n proxy { url: \"socks5://p\" } } ] }\n";
+    check(proxy, "2:", "proxy URL scheme must be http or https");
     let old = "leafnodes { port: 7422\n min_version: 2.7.9 }\n";
     check(old, "2:", "the minimum version should be at least 2.8.0");
     let account = "\nleafnodes { port: 7422, authorization { account: X } }\n";

@@ -105,6 +105,7 @@ impl ControlLoop {
                 | ShardEvent::ReserveAccounts(_)
                 | ShardEvent::LoginAbandoned(..)
                 | ShardEvent::MissingAccount(_)
+                | ShardEvent::CheckPeer(_)
                 | ShardEvent::Callout(_)
                 | ShardEvent::Traces(_) => {}
             }

@@ -157,6 +157,7 @@ impl Server {
             key: None,
             is_isolated: false,
             dial_timeout: STARTUP,
+            is_proxied: false,
             first_info_timeout: STARTUP,
             denied_exports: Vec::new(),
             tls: OutboundTls {

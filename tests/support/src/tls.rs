@@ -13,8 +13,8 @@ use tempfile::TempDir;
 /// A client's end of a connection.
 pub type TlsStream<S = TcpStream> = StreamOwned<ClientConnection, S>;
 
-/// A CA in a temporary directory, which starts out with `ca.pem` and a `server` certificate for
-/// 127.0.0.1.
+/// A CA in a temporary directory, which starts out with `ca.pem`, `ca.key` and a `server`
+/// certificate for 127.0.0.1.
 pub struct Authority {
     issuer: CertifiedIssuer<'static, KeyPair>,
     pub home: TempDir,
@@ -34,6 +34,7 @@ impl Authority {
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let issuer = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
         std::fs::write(home.path().join("ca.pem"), issuer.pem()).unwrap();
+        std::fs::write(home.path().join("ca.key"), issuer.key().serialize_pem()).unwrap();
         let ca = Self { issuer, home };
         ca.sign("server", vec![SanType::IpAddress([127, 0, 0, 1].into())]);
         ca

@@ -410,6 +410,8 @@ pub struct ServerDetails {
     pub tls_required: bool,
     /// Whether clients must present a certificate.
     pub tls_verify: bool,
+    /// Whether `ocsp_peer` is on.
+    pub tls_ocsp_peer_verify: bool,
     /// The cluster's client URLs.
     pub connect_urls: Vec<String>,
     /// The cluster's WebSocket URLs.
@@ -600,6 +602,8 @@ pub struct HubSettings {
     pub deny_imports: Vec<String>,
     /// Seconds that a TLS handshake may take; zero without a `tls` block.
     pub tls_timeout: f64,
+    /// Whether `ocsp_peer` is on.
+    pub tls_ocsp_peer_verify: bool,
     /// The local account that is bound to the remote.
     pub account: String,
     /// Where the hub listens.
@@ -621,6 +625,8 @@ pub struct LeafnodeSettings {
     pub tls_required: bool,
     /// Whether leaf nodes must present a certificate.
     pub tls_verify: bool,
+    /// Whether `ocsp_peer` is on.
+    pub tls_ocsp_peer_verify: bool,
     /// When the certificate expires, in Unix seconds.
     pub tls_cert_not_after: Option<i64>,
 }
@@ -644,6 +650,8 @@ pub struct WebSocketSettings {
     pub no_tls: bool,
     /// Whether client certificates are mapped to users.
     pub tls_map: bool,
+    /// Whether `ocsp_peer` is on.
+    pub tls_ocsp_peer_verify: bool,
     /// The pinned public key digests; empty allows any key.
     pub tls_pinned_certs: Vec<String>,
     /// Whether the `Origin` header must match the requested host.
@@ -671,6 +679,8 @@ pub struct MqttSettings {
     pub auth_timeout: f64,
     /// Whether client certificates are mapped to users.
     pub tls_map: bool,
+    /// Whether `ocsp_peer` is on.
+    pub tls_ocsp_peer_verify: bool,
     /// Seconds that a TLS handshake may take.
     pub tls_timeout: f64,
     /// The pinned public key digests; empty allows any key.
@@ -681,6 +691,21 @@ pub struct MqttSettings {
     pub max_ack_pending: u16,
     /// When the certificate expires, in Unix seconds.
     pub tls_cert_not_after: Option<i64>,
+}
+
+/// The state of the cache of OCSP responses.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct OcspCacheReport {
+    /// Lookups that found a current response.
+    pub hits: u64,
+    /// Lookups that did not.
+    pub misses: u64,
+    /// Cached responses with the status `good`.
+    pub good: u64,
+    /// Cached responses with the status `revoked`.
+    pub revoked: u64,
+    /// Cached responses with the status `unknown`.
+    pub unknown: u64,
 }
 
 /// The TLS parameters of a connection.

@@ -1,5 +1,6 @@
 //! The `leafnodes {}` block.
 
+pub(super) mod proxy;
 pub(super) mod remotes;
 
 use std::fmt;

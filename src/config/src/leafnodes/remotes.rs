@@ -8,6 +8,7 @@ use ringmesh_auth::jwt::is_public_key;
 use ringmesh_base::duration::quote;
 use ringmesh_transport::{Compression, Mode};
 
+use super::proxy::{self, LeafProxy};
 use crate::accounts::GLOBAL_ACCOUNT;
 use crate::cluster::permissions::subjects_without_queues;
 use crate::cluster::route_url::RouteUrl;
@@ -44,6 +45,8 @@ pub struct LeafRemote {
     pub deny_exports: Vec<String>,
     /// `tls`. Without it, TLS is still used if the hub or the URL requires it.
     pub tls: Option<TlsOptions>,
+    /// `proxy`: the HTTP proxy through which every URL is dialled.
+    pub proxy: Option<LeafProxy>,
     /// `request_isolation`: request that the hub withhold other leaf nodes' interest.
     pub requests_isolation: bool,
     /// `isolate_leafnode_interest`, here or in `leafnodes`: withhold other leaf nodes' interest
@@ -103,6 +106,7 @@ pub(crate) struct RemoteSettings {
     deny_imports: Vec<String>,
     deny_exports: Vec<String>,
     tls: Option<TlsOptions>,
+    proxy: Option<LeafProxy>,
     requests_isolation: bool,
     is_isolated: bool,
     ignores_discovered: bool,
@@ -146,6 +150,7 @@ impl ConfigReader {
             deny_imports: Vec::new(),
             deny_exports: Vec::new(),
             tls: None,
+            proxy: None,
             requests_isolation: false,
             is_isolated: false,
             ignores_discovered: false,
@@ -176,6 +181,7 @@ impl ConfigReader {
                 "deny_imports" | "deny_import" => remote.deny_imports = self.hub_denials(value),
                 "deny_exports" | "deny_export" => remote.deny_exports = self.hub_denials(value),
                 "tls" => remote.tls = self.tls(value, Side::Hubs),
+                "proxy" => remote.proxy = self.leaf_proxy(value),
                 "compression" => {
                     let read = remote.compression.read(value);
                     self.take(read);
@@ -264,6 +270,10 @@ impl RemoteSettings {
                 "remote leaf node configuration cannot have a mix of websocket and non-websocket urls: [{}]",
                 urls.join(" ")
             ))
+        } else if self.proxy.is_some()
+            && let Some(problem) = proxy::problem_with(&self.urls, self.tls.is_some())
+        {
+            Some(problem)
         } else if options.operator.is_some() {
             // The resolver may load the account later.
             (!is_public_key(&account, &['A'])).then(|| ACCOUNT_KEY_NEEDED.to_owned())
@@ -289,6 +299,7 @@ impl RemoteSettings {
                 deny_imports: self.deny_imports,
                 deny_exports: self.deny_exports,
                 tls: self.tls,
+                proxy: self.proxy,
                 requests_isolation: self.requests_isolation,
                 is_isolated: self.is_isolated || parent.are_isolated,
                 ignores_discovered: self.ignores_discovered,

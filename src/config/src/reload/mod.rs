@@ -84,6 +84,8 @@ pub enum ChangedOption {
     TlsPinnedCerts,
     /// `tls.handshake_first`
     TlsHandshakeFirst,
+    /// `ocsp_cache`
+    OcspCache,
     /// `max_control_line`
     MaxControlLine,
     /// `max_payload`
@@ -461,6 +463,9 @@ impl Changes {
         if was.pinned_certs != is.pinned_certs {
             let line = format!("Reloaded: {} pinned_certs", is.pinned_certs.len());
             self.add(O::TlsPinnedCerts, line);
+        }
+        if old.ocsp_cache != new.ocsp_cache {
+            self.add(O::OcspCache, "Reloaded OCSP peer cache");
         }
         require_unchanged("TLSRateLimit", was.connection_rate_limit, is.connection_rate_limit)?;
         require_unchanged("AllowNonTLS", old.allow_non_tls, new.allow_non_tls)?;

@@ -352,8 +352,22 @@ fn tls_files_must_be_readable() {
 }
 
 #[test]
+fn ocsp_options_are_validated() {
+    for (text, error) in [
+        ("tls { ocsp_peer: true }", "requires TLS verify (mTLS)"),
+        ("tls { ocsp_peer: 1 }", "should be a boolean or a block"),
+        ("tls { ocsp_peer { x: 1 } }", "unknown field [\"x\"]"),
+        ("tls { ocsp_peer { ca_timeout: soon } }", "error parsing 'ca_timeout'"),
+        ("ocsp_cache { type: shared }", "unknown type [shared]"),
+    ] {
+        let output = diagnostics(text);
+        assert!(output.starts_with("x.conf:1:") && output.contains(error), "{text}: {output}");
+    }
+}
+
+#[test]
 fn unsupported_tls_keys_are_rejected() {
-    for key in ["ocsp_peer: true", "cert_store: a"] {
+    for key in ["cert_match: a", "cert_store: a"] {
         let name = key.split(':').next().unwrap();
         let output = diagnostics(&format!("cluster {{ tls {{ {key} }} }}"));
         let start = format!("x.conf:1:16: \"{name}\" is not supported yet: ");

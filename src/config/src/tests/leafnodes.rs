@@ -80,6 +80,7 @@ fn only_remotes_with_the_location_of_the_system_remote_extend_jetstream() {
 #[test]
 fn remote_errors_have_positions() {
     let url = "url: \"nats-leaf://h\"";
+    let proxy = |keys: &str| format!("[{{ {url}, proxy {{ {keys} }} }}]");
     for (remotes, error) in [
         ("{}".into(), "Expected remotes field to be an array, got a block".into()),
         ("[x]".into(), "Expected remote leafnode entry to be a map/struct, got x".into()),
@@ -94,7 +95,17 @@ fn remote_errors_have_positions() {
                 .into(),
         ),
         (format!("[{{ {url}, foo: 1 }}]"), "unknown field \"foo\"".to_owned()),
-        (format!("[{{ {url}, proxy {{ x: 1 }} }}]"), "\"proxy\" is not supported yet".into()),
+        (proxy("x: 1"), "unknown field \"x\"".into()),
+        (proxy("timeout: \"1s\""), "proxy URL must be specified".into()),
+        (proxy("url: \"p:3128\""), "scheme must be http or https".into()),
+        (proxy("url: \"http://\""), "must specify a host".into()),
+        (proxy("url: \"http://p\", username: u"), "must both be specified".into()),
+        (proxy("url: \"http://p\", timeout: \"-1s\""), "timeout must be >= 0".into()),
+        (proxy("url: \"http://p\", tls {}"), "requires an https proxy URL".into()),
+        (proxy("url: \"https://p\", tls { ocsp_peer: true }"), "for proxy TLS".into()),
+        ("[{ url: \"wss://h\", proxy { url: \"http://p\" } }]".into(), "add a tls block".into()),
+        ("[{ url: \"unix:///h\", proxy { url: \"http://p\" } }]".into(), "a unix url".into()),
+        (format!("[{{ {url}, tls {{ ocsp_peer: true, insecure: true }} }}]"), "every hub".into()),
         (format!("[{{ {url}, nkey: SU }}]"), "Remote leafnode nkey is not a valid seed".into()),
         (
             format!("[{{ {url}, deny_imports: \"a b\" }}]"),

@@ -53,6 +53,8 @@ pub struct Hub {
     pub is_isolated: bool,
     /// The TCP connect timeout.
     pub dial_timeout: Duration,
+    /// The hub is behind an HTTP proxy, so the control plane makes each connection.
+    pub is_proxied: bool,
     /// The timeout for the hub's first INFO.
     pub first_info_timeout: Duration,
     /// Subjects that are never sent to the hub (`deny_exports`).

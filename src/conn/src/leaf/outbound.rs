@@ -21,7 +21,7 @@ use ringmesh_proto::leaf_handshake::{LeafConnect, LeafInfo};
 use ringmesh_proto::resume::Request;
 use ringmesh_proto::route::RouteOp;
 use ringmesh_proto::route_info::{MESSAGE_TRACES, SubjectRules};
-use ringmesh_ring::Time;
+use ringmesh_ring::{Time, Token};
 use ringmesh_routing::outbound::LeafLink;
 use ringmesh_routing::router::UNNAMED;
 use ringmesh_transport::Mode;
@@ -81,6 +81,12 @@ pub enum HubEvent {
         /// The account is the hub's system account, and the hub has JetStream in this server's
         /// domain.
         shares_domain: bool,
+    },
+    /// A resumable session needs another connection through the remote's proxy. The control plane
+    /// responds with that connection, or reports that there is none.
+    Redial {
+        /// The session's link.
+        session: Token,
     },
     /// The connection closed.
     Ended {
@@ -181,6 +187,20 @@ impl Outbound {
 
     pub(super) fn upgrade_request(&self) -> Option<(ClientHandshake, Key)> {
         Some((self.hub.websocket.clone()?, self.key))
+    }
+
+    /// Gives the current step its time again, after it has waited for the revocation check of the
+    /// hub's certificate.
+    pub fn restart_timeout(&mut self, now: Time, out: &mut Vec<Action>) {
+        let (deadline, timeout) = match &mut self.phase {
+            Phase::Dialled { deadline } => (deadline, self.hub.first_info_timeout),
+            Phase::Compressed { deadline, .. } | Phase::Connecting { deadline } => {
+                (deadline, CONNECT_TIMEOUT)
+            }
+            Phase::Joined { .. } => return,
+        };
+        *deadline = (*deadline).max(now + timeout);
+        out.push(Action::SetTimer(*deadline));
     }
 
     /// Handles a timer. Timers cannot be cancelled, so it may belong to an earlier step.

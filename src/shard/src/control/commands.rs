@@ -38,6 +38,9 @@ impl Engine {
                 let progress = self.handshaker().on_offloaded_step(*done);
                 self.reader().continue_after_tls(token, progress);
             }
+            ShardCommand::PeerChecked { token, is_cleared } => {
+                self.reader().on_peer_checked(token, is_cleared);
+            }
             ShardCommand::Report { request, respond } => respond(self.monitor().report(&request)),
             ShardCommand::Options { options, recheck, announce } => {
                 self.reloader().set_options(options, recheck, announce);
@@ -50,9 +53,10 @@ impl Engine {
             ShardCommand::DialHub { dial, address, hub } => {
                 self.dialer().dial_hub(dial, address, hub)
             }
-            ShardCommand::AdoptHub { socket, hub } => {
-                self.leaf().on_connected(socket, ringmesh_ring::socket::UNIX_PEER, hub, None);
+            ShardCommand::AdoptHub { connection, hub, resumes } => {
+                self.reader().adopt_hub(*connection, hub, resumes);
             }
+            ShardCommand::RedialFailed(session) => self.conns.on_unreachable(session),
             ShardCommand::CloseHub { index } => self.closer().close_hub(index),
             ShardCommand::DialGateway { dial, address, cluster } => {
                 self.dialer().dial_gateway(dial, address, cluster);

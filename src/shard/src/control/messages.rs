@@ -18,7 +18,9 @@ use ringmesh_ring::{Clocks, Token};
 
 use crate::auth::domains::ClusterDomains;
 use crate::handshake::descriptors::LentDescriptors;
-use crate::{CalloutOutcome, HandshakeRate, HandshakeStepDone, InternalCommand, JetStream};
+use crate::{
+    CalloutOutcome, HandshakeRate, HandshakeStepDone, HubConnection, InternalCommand, JetStream,
+};
 
 /// The counters and registries that all shards share.
 #[derive(Debug, Default)]
@@ -83,6 +85,13 @@ pub enum ShardCommand {
     CloseExcess(AccountId),
     /// The outcome of a step of a client's TLS handshake.
     Handshake(Box<HandshakeStepDone>),
+    /// The response to a [`PeerCheckRequest`](crate::PeerCheckRequest).
+    PeerChecked {
+        /// The connection that waits.
+        token: Token,
+        /// Whether the peer is admitted.
+        is_cleared: bool,
+    },
     /// Requests a monitoring report.
     Report {
         /// The sections to include.
@@ -110,13 +119,17 @@ pub enum ShardCommand {
         /// The remote's options.
         hub: Arc<Hub>,
     },
-    /// Starts a leaf node connection on a Unix socket that the control plane has connected.
+    /// Starts a leaf node connection that the control plane has made.
     AdoptHub {
-        /// The connected socket.
-        socket: ringmesh_ring::OwnedSocket,
+        /// The connection.
+        connection: Box<HubConnection>,
         /// The remote's options.
         hub: Arc<Hub>,
+        /// The resumable session that has asked for the connection, if any.
+        resumes: Option<Token>,
     },
+    /// The connection that this resumable session has asked for could not be made.
+    RedialFailed(Token),
     /// Closes the connection of a leaf node remote, or cancels its dial.
     CloseHub {
         /// The [index](Hub::index) of the remote.

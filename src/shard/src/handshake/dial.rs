@@ -12,11 +12,21 @@ use ringmesh_conn::leaf::{Hub, HubEvent};
 use ringmesh_conn::route::RouteEvent;
 use ringmesh_ring::{Errno, Op, OwnedSocket, Token};
 
-use crate::drivers::{Closer, Dialer, Handshaker};
+use crate::drivers::{Closer, Dialer, Handshaker, Reader};
 use crate::owners::{Connections, Context};
 use crate::protocols::route::RouteDial;
 use crate::resume::Destination;
 use crate::{NO_CONNECTION, ShardEvent};
+
+/// A connection to a hub that the control plane has made: on a Unix socket, or through a proxy.
+pub struct HubConnection {
+    /// The connected socket, in blocking mode.
+    pub socket: OwnedSocket,
+    /// The address to report, which is that of the proxy if there is one.
+    pub peer: SocketAddr,
+    /// What the hub has sent together with the proxy's response.
+    pub received: Vec<u8>,
+}
 
 /// Pending connection attempts.
 #[derive(Default)]
@@ -107,6 +117,12 @@ impl Dialer<'_> {
     /// Dials the peer of a resumable session.
     pub(crate) fn dial_for_session(&mut self, session: Token, destination: Destination) {
         let Destination { address, tls_name, target } = destination;
+        if let Target::Hub(hub) = &target
+            && hub.is_proxied
+        {
+            let event = HubEvent::Redial { session };
+            return self.cx.emit(ShardEvent::Hub { index: hub.index, event });
+        }
         let (id, session) = (self.cx.random.u64(..), Some(session));
         self.begin_dial(Dial { id, address, tls_name, target, timed_out: false, session });
     }
@@ -161,15 +177,13 @@ impl Handshaker<'_> {
             return;
         };
         let session = dial.session;
-        let has_ended = session.is_some_and(|session| {
-            !self.conns.links.is_live(session) || !self.conns.links.is_open(ConnSlot::of(session))
-        });
+        let has_ended = session.is_some_and(|session| self.conns.has_closed(session));
         match outcome {
             Ok(socket) if dial.timed_out || has_ended => self.conns.close_socket(self.cx, socket),
             Ok(socket) => {
                 let address = dial.address;
                 match dial.target.clone() {
-                    Target::Hub(hub) => self.leaf().on_connected(socket, address, hub, session),
+                    Target::Hub(hub) => _ = self.leaf().on_connected(socket, address, hub, session),
                     Target::Cluster(cluster) => {
                         self.gateway().on_connected(socket, address, cluster, session)
                     }
@@ -189,12 +203,37 @@ impl Handshaker<'_> {
     }
 }
 
+impl Reader<'_> {
+    /// Starts the handshake on a connection that the control plane has made. `resumes` is the link
+    /// that has asked for it, if any.
+    pub(crate) fn adopt_hub(
+        &mut self,
+        HubConnection { socket, peer, received }: HubConnection,
+        hub: Arc<Hub>,
+        resumes: Option<Token>,
+    ) {
+        if resumes.is_some_and(|session| self.conns.has_closed(session)) {
+            return self.conns.close_socket(self.cx, socket);
+        }
+        if let Some(token) = self.leaf().on_connected(socket, peer, hub, resumes)
+            && !received.is_empty()
+        {
+            self.received(token, &received);
+        }
+    }
+}
+
 fn dial_token(index: usize, id: u64) -> Token {
     #[expect(clippy::cast_possible_truncation, reason = "the low bits detect reuse of an index")]
     Token::new(DIALS + index as u32, id as u32)
 }
 
 impl Connections {
+    /// Whether a connection is closing or gone.
+    pub(crate) fn has_closed(&self, token: Token) -> bool {
+        !self.links.is_live(token) || !self.links.is_open(ConnSlot::of(token))
+    }
+
     /// Closes a socket that has no session.
     pub(crate) fn close_socket(&mut self, cx: &Context, socket: OwnedSocket) {
         cx.shared.lent_descriptors.release(socket.id());

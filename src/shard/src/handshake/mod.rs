@@ -4,5 +4,6 @@ pub(super) mod accept;
 pub(super) mod descriptors;
 pub(super) mod dial;
 pub(super) mod proxy_protocol;
+pub(super) mod revocation;
 pub(super) mod tls;
 pub(super) mod websocket;

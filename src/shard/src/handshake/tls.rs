@@ -6,6 +6,9 @@
 //!                           └── other input, if TLS is optional ───────────▲
 //! ```
 //!
+//! With `ocsp_peer`, a complete handshake is `Checking` until [`revocation`](super::revocation) has
+//! cleared the client.
+//!
 //! One handshake costs as much CPU time as hundreds of messages. Its steps therefore run on worker
 //! threads, so that a connection storm delays no message. Without workers, as in simulations, they
 //! run inline.
@@ -29,6 +32,7 @@ use ringmesh_conn::{
 use ringmesh_ring::{Time, Token};
 use ringmesh_routing::outbound::{Closing, ReceiveMode, Wire};
 use ringmesh_transport::Transport;
+use ringmesh_transport::tls::ocsp::Role;
 use ringmesh_transport::tls::{self, HandshakeFirst, Tls, TlsError};
 
 use crate::NO_CONNECTION;
@@ -170,6 +174,13 @@ enum Stage {
         /// Bytes that arrived meanwhile.
         waiting: Vec<u8>,
     },
+    /// The control plane checks the client's certificates for revocation. The connection is
+    /// paused, so that an EOF does not discard what the client has sent before it.
+    Checking {
+        tls: Box<Tls>,
+        /// Bytes that arrived meanwhile.
+        waiting: Vec<u8>,
+    },
 }
 
 impl Handshakes {
@@ -252,6 +263,9 @@ impl Handshaker<'_> {
     pub(crate) fn on_tls_timeout(&mut self, token: Token) {
         let slot = ConnSlot::of(token);
         let Some(entry) = self.logins.handshakes.entries.get(&slot) else { return };
+        if matches!(entry.stage, Stage::Checking { .. }) {
+            return;
+        }
         let is_optional = self.tls_at(slot).is_none_or(|tls| tls.is_optional);
         if matches!(entry.stage, Stage::Awaited) && entry.has_sent_info && is_optional {
             return self.continue_plaintext(token);
@@ -288,6 +302,11 @@ impl Handshaker<'_> {
         }
         match &mut entry.stage {
             Stage::Awaited => self.begin_handshake(token, bytes),
+            Stage::Checking { waiting, .. } => {
+                waiting.extend_from_slice(bytes);
+                self.conns.stop_receiving(slot);
+                TlsProgress::Pending
+            }
             Stage::InProgress { tls, waiting } => {
                 if let Some(tls) = tls.take() {
                     let time_left = entry.due - self.cx.now;
@@ -379,9 +398,12 @@ impl Handshaker<'_> {
             return TlsProgress::Pending;
         }
         let slot = ConnSlot::of(token);
-        // A peer that does not use TLS gets no alert.
-        let has_output =
-            error.as_ref().map_or_else(|| tls.is_handshaking(), |error| *error != TlsError::NotTls);
+        let has_output = match &error {
+            // A peer that does not use TLS gets no alert.
+            Some(error) => *error != TlsError::NotTls,
+            // The last flight is sent with the session's first output.
+            None => tls.is_handshaking() && !tls.awaits_clearance(),
+        };
         if has_output {
             self.conns.links.touch(slot);
             if let Some((link, pool)) = self.conns.links.with_pool(slot) {
@@ -400,6 +422,14 @@ impl Handshaker<'_> {
             return TlsProgress::Pending;
         };
         let waiting = std::mem::take(waiting);
+        if let Some(check) = tls.take_peer_check() {
+            entry.stage = Stage::Checking { tls, waiting };
+            if let Some(publisher) = self.conns.sessions.publisher_mut(slot) {
+                publisher.pause(PauseReason::Login);
+            }
+            self.conns.request_peer_check(self.cx, token, check);
+            return TlsProgress::Pending;
+        }
         if !tls.is_handshaking() {
             let has_sent_info = entry.has_sent_info;
             return self.finish_tls_handshake(token, tls, has_sent_info, plaintext, waiting);
@@ -416,6 +446,24 @@ impl Handshaker<'_> {
         } else {
             let time_left = entry.due - self.cx.now;
             self.advance_handshake(token, tls, waiting, time_left)
+        }
+    }
+
+    /// Applies the result of a client's revocation check.
+    pub(crate) fn on_client_checked(&mut self, token: Token, is_cleared: bool) -> TlsProgress {
+        let slot = ConnSlot::of(token);
+        if !is_cleared {
+            return self.fail_handshake(slot, &TlsError::NotCleared(Role::Client));
+        }
+        let entry = self.logins.handshakes.entries.remove(&slot);
+        let Some(Entry { stage: Stage::Checking { mut tls, waiting }, has_sent_info, .. }) = entry
+        else {
+            unreachable!("a connection stays in this stage until its check ends")
+        };
+        let mut plaintext = Vec::new();
+        match tls.clear_peer().and_then(|()| tls.open(&mut Vec::new(), &[], &mut plaintext)) {
+            Ok(()) => self.finish_tls_handshake(token, tls, has_sent_info, plaintext, waiting),
+            Err(error) => self.fail_handshake(slot, &error),
         }
     }
 

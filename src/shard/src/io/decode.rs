@@ -8,6 +8,7 @@ use ringmesh_conn::Disconnect;
 use ringmesh_conn::route::{Route, RoutePhase};
 use ringmesh_ring::Token;
 use ringmesh_routing::outbound::Closing;
+use ringmesh_transport::tls::Tls;
 use ringmesh_transport::{Progress, Transport, TransportError};
 
 use crate::drivers::Reader;
@@ -99,6 +100,11 @@ impl Reader<'_> {
         let wants_write = transport.wants_write();
         let has_ended = transport.peer_has_closed();
         let is_handshaking = transport.is_handshaking();
+        if is_handshaking
+            && let Some(check) = transport.tls_layer_mut().and_then(Tls::take_peer_check)
+        {
+            self.conns.request_peer_check(self.cx, token, check);
+        }
         if wants_write {
             self.conns.links.touch(slot);
         }

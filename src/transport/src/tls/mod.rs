@@ -2,11 +2,13 @@
 //!
 //! [`Tls::open`] decrypts input, [`Tls::seal`] encrypts output, and [`Tls::take_output`] yields
 //! handshake records and alerts. Invariant: a connection buffers at most one record or handshake
-//! message, plus 64 KiB of output during the handshake. Between records it holds no buffer.
+//! message, plus 64 KiB in each direction during the handshake, which includes the [`ocsp`] check.
+//! Between records it holds no buffer.
 
 mod chain;
 mod host;
 pub mod names;
+pub mod ocsp;
 mod options;
 mod roots;
 mod stand_in;
@@ -18,6 +20,7 @@ pub mod user;
 mod verify;
 
 use std::fmt;
+use std::sync::Arc;
 
 use ringmesh_base::report::TlsReport;
 use rustls::client::UnbufferedClientConnection;
@@ -25,6 +28,8 @@ use rustls::server::UnbufferedServerConnection;
 use rustls::unbuffered::{ConnectionState, EncodeError, EncryptError, UnbufferedStatus};
 use rustls::{AlertDescription, CertificateError, CommonState, InvalidMessage};
 use rustls_pki_types::ServerName;
+
+use ocsp::{Checker, PeerCheck};
 
 pub use chain::{Chain, ChainError};
 pub use verify::is_pinned;
@@ -35,7 +40,7 @@ pub use options::{
 
 /// Maximum buffered partial input: the largest handshake message.
 const INCOMING_MAX: usize = 64 << 10;
-/// Maximum plaintext buffered until the handshake completes.
+/// Maximum plaintext buffered, in each direction, until the handshake completes.
 const EARLY_MAX: usize = 64 << 10;
 /// The plaintext capacity of a record, and its maximum overhead.
 pub(super) const RECORD_BYTES: usize = 16 << 10;
@@ -50,6 +55,10 @@ pub struct Tls {
     outgoing: Vec<u8>,
     /// Plaintext buffered until the handshake completes.
     early: Vec<u8>,
+    /// The revocation check; `None` once the peer is cleared, or if it needs none.
+    revocation: Option<Revocation>,
+    /// Plaintext that has arrived before the peer was cleared.
+    withheld: Vec<u8>,
     /// Whether `close_notify` was received.
     peer_has_closed: bool,
     /// Whether `close_notify` was sent.
@@ -69,6 +78,16 @@ impl<'a> VerifiedCertificate<'a> {
     pub const fn der(self) -> &'a [u8] {
         self.0
     }
+}
+
+/// The progress of a revocation check.
+enum Revocation {
+    /// The peer has yet to prove its identity.
+    Due(Arc<Checker>),
+    /// The caller has yet to take the check.
+    Ready(Box<PeerCheck>),
+    /// The caller is running the check.
+    Running,
 }
 
 enum End {
@@ -94,7 +113,9 @@ pub enum TlsError {
     NotPinned,
     /// The peer sent this fatal alert.
     Refused(AlertDescription),
-    /// Too much output was buffered during the handshake.
+    /// The revocation check has not cleared the peer, which has this role.
+    NotCleared(ocsp::Role),
+    /// Too much data was buffered during the handshake.
     HandshakeBufferFull,
     /// Anything else that ends a TLS connection.
     Broken(rustls::Error),
@@ -107,7 +128,7 @@ impl Tls {
     /// If the system's random number generator fails.
     pub fn accept(acceptor: &TlsAcceptor) -> Result<Self, TlsError> {
         let connection = UnbufferedServerConnection::new(acceptor.config())?;
-        Ok(Self::new(End::Server(Box::new(connection))))
+        Ok(Self::new(End::Server(Box::new(connection)), acceptor.checker.clone()))
     }
 
     /// Creates the client side. The server's certificate must be valid for `server_name`.
@@ -119,18 +140,20 @@ impl Tls {
         let bare = server_name.trim_start_matches('[').trim_end_matches(']');
         let name = ServerName::try_from(bare.to_owned()).map_err(bad_name)?;
         let connection = UnbufferedClientConnection::new(connector.config(), name)?;
-        let mut tls = Self::new(End::Client(Box::new(connection)));
+        let mut tls = Self::new(End::Client(Box::new(connection)), connector.checker.clone());
         // Produce the ClientHello.
         tls.open(&mut Vec::new(), &[], &mut Vec::new())?;
         Ok(tls)
     }
 
-    const fn new(end: End) -> Self {
+    fn new(end: End, checker: Option<Arc<Checker>>) -> Self {
         Self {
             end,
             incoming: Vec::new(),
             outgoing: Vec::new(),
             early: Vec::new(),
+            revocation: checker.map(Revocation::Due),
+            withheld: Vec::new(),
             peer_has_closed: false,
             has_closed: false,
             is_broken: false,
@@ -144,10 +167,36 @@ impl Tls {
         }
     }
 
-    /// Whether the handshake is in progress. Output is buffered until it completes.
+    /// Whether the handshake, or the revocation check that concludes it, is in progress. No data
+    /// passes in either direction until both are complete.
     #[must_use]
     pub fn is_handshaking(&self) -> bool {
-        self.state().is_handshaking()
+        self.state().is_handshaking() || self.revocation.is_some()
+    }
+
+    /// Whether the handshake waits only for [`clear_peer`](Self::clear_peer).
+    #[must_use]
+    pub const fn awaits_clearance(&self) -> bool {
+        matches!(self.revocation, Some(Revocation::Ready(_) | Revocation::Running))
+    }
+
+    /// Returns, once, the revocation check that the handshake waits for.
+    pub fn take_peer_check(&mut self) -> Option<Box<PeerCheck>> {
+        let ready = self.revocation.take_if(|state| matches!(state, Revocation::Ready(_)));
+        let Some(Revocation::Ready(check)) = ready else { return None };
+        self.revocation = Some(Revocation::Running);
+        Some(check)
+    }
+
+    /// Completes the handshake after a successful revocation check. The next call of
+    /// [`open`](Self::open), even without input, yields what the peer has sent meanwhile.
+    ///
+    /// # Errors
+    /// If the buffered output cannot be sealed.
+    pub fn clear_peer(&mut self) -> Result<(), TlsError> {
+        debug_assert!(matches!(self.revocation, Some(Revocation::Running)), "no check is running");
+        self.revocation = None;
+        self.seal_early()
     }
 
     /// Whether the peer sent `close_notify`.
@@ -216,6 +265,9 @@ impl Tls {
         wire: &[u8],
         plaintext: &mut Vec<u8>,
     ) -> Result<(), TlsError> {
+        if self.revocation.is_none() && !self.withheld.is_empty() {
+            plaintext.extend(std::mem::take(&mut self.withheld));
+        }
         if self.peer_has_closed || self.is_broken {
             // Ignore input after `close_notify` or a fatal error.
             return Ok(());
@@ -225,7 +277,11 @@ impl Tls {
         scratch.extend_from_slice(wire);
         self.incoming = Vec::new();
         let was_handshaking = self.is_handshaking();
+        let before = plaintext.len();
         let opened = self.process(scratch, plaintext);
+        if self.revocation.is_some() {
+            self.withheld.extend(plaintext.drain(before..));
+        }
         let used = match opened {
             Ok(used) => used,
             Err(error) => {
@@ -238,7 +294,28 @@ impl Tls {
             return Err(TlsError::NotTls);
         }
         self.incoming = scratch[used..].to_vec();
-        if was_handshaking && !self.is_handshaking() && !self.early.is_empty() {
+        if !was_handshaking {
+            return Ok(());
+        }
+        if let Some(Revocation::Due(checker)) = &self.revocation
+            && !self.state().is_handshaking()
+        {
+            let check = checker.check_of(self.peer_certificates());
+            self.revocation = check.map(|check| Revocation::Ready(Box::new(check)));
+            if self.revocation.is_none() {
+                plaintext.extend(std::mem::take(&mut self.withheld));
+            }
+        }
+        if self.withheld.len() > EARLY_MAX {
+            self.fail();
+            return Err(TlsError::HandshakeBufferFull);
+        }
+        self.seal_early()
+    }
+
+    /// Seals the output that has waited for the handshake, if that is complete.
+    fn seal_early(&mut self) -> Result<(), TlsError> {
+        if !self.is_handshaking() && !self.early.is_empty() {
             let early = std::mem::take(&mut self.early);
             let mut sealed = Vec::new();
             self.seal(&early, &mut sealed)?;
@@ -478,6 +555,8 @@ impl fmt::Display for TlsError {
                 alert @ (AlertDescription::BadCertificate | AlertDescription::UnknownCA),
             ) => write!(f, "tls: refused by the peer: {alert:?} (bad certificate)"),
             Self::Refused(alert) => write!(f, "tls: refused by the peer: {alert:?}"),
+            Self::NotCleared(ocsp::Role::Client) => f.write_str("client not OCSP valid"),
+            Self::NotCleared(ocsp::Role::Server) => f.write_str("server not OCSP valid"),
             Self::HandshakeBufferFull => {
                 f.write_str("tls: too much data buffered during the handshake")
             }

@@ -18,6 +18,7 @@ use rustls::{ClientConfig, InconsistentKeys, ServerConfig, SupportedProtocolVers
 use rustls_pki_types::pem::{self, PemObject as _};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 
+use super::ocsp::{Checker, OcspPolicy, PeerCheck, Role};
 use super::roots::Roots;
 use super::stand_in::parsable;
 use super::verify::{Anchors, ClientPaths, ClientVerifier, Pins, ServerVerifier, check_key};
@@ -46,6 +47,8 @@ pub struct TlsOptions {
     pub cipher_suites: Vec<String>,
     /// The enabled curves in order of preference; all if empty.
     pub curves: Vec<String>,
+    /// Whether and how verified certificates are checked for revocation.
+    pub ocsp_peer: Option<OcspPolicy>,
 }
 
 /// The default handshake timeout.
@@ -81,11 +84,15 @@ pub struct TlsAcceptor {
     config: Arc<ServerConfig>,
     /// `None` if clients need no certificate.
     verifier: Option<Arc<ClientVerifier>>,
+    pub(super) checker: Option<Arc<Checker>>,
 }
 
 /// The TLS configuration for outbound connections.
 #[derive(Clone)]
-pub struct TlsConnector(Arc<ClientConfig>);
+pub struct TlsConnector {
+    config: Arc<ClientConfig>,
+    pub(super) checker: Option<Arc<Checker>>,
+}
 
 /// An error loading a `tls {}` block.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -140,6 +147,7 @@ impl TlsOptions {
             timeout: HANDSHAKE_TIMEOUT_DEFAULT,
             cipher_suites: Vec::new(),
             curves: Vec::new(),
+            ocsp_peer: None,
         }
     }
 
@@ -182,6 +190,17 @@ impl TlsOptions {
             return Err(bad("no CA certificate found".to_owned()));
         }
         Ok((roots, anchors))
+    }
+
+    /// Derives the revocation checks of peers in this `role`, if they are enabled.
+    fn checker(&self, role: Role, roots: &Roots, anchors: &Anchors) -> Option<Arc<Checker>> {
+        Some(Arc::new(Checker {
+            policy: self.ocsp_peer?,
+            role,
+            roots: roots.clone(),
+            anchors: anchors.clone(),
+            algorithms: names::provider(&[], &[]).signature_verification_algorithms,
+        }))
     }
 
     /// Loads all certificate and key pairs.
@@ -269,8 +288,10 @@ impl TlsAcceptor {
         let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
             .with_protocol_versions(options.versions())
             .map_err(|error| options.bad_pair(&error))?;
+        let mut checker = None;
         let verifier = if verify {
             let (roots, anchors) = options.roots()?;
+            checker = options.checker(Role::Client, &roots, &anchors);
             let paths =
                 ClientPaths::new(roots, provider).map_err(|error| options.bad_ca(&error))?;
             Some(Arc::new(ClientVerifier { paths, anchors, pins }))
@@ -285,7 +306,7 @@ impl TlsAcceptor {
         // Disable session resumption, so that reloaded CAs and pins apply to every new connection.
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
-        Ok(Self { config: config.into(), verifier })
+        Ok(Self { config: config.into(), verifier, checker })
     }
 
     /// Whether a handshake with this certificate chain would succeed at `now`, the time since the
@@ -310,6 +331,13 @@ impl TlsAcceptor {
         verifier.path(own, rest, UnixTime::since_unix_epoch(now))
     }
 
+    /// The revocation check that a chain needs, if any, for callers that do not use
+    /// [`Tls`](super::Tls). Their handshake must have accepted the chain.
+    #[must_use]
+    pub fn peer_check(&self, chain: &[CertificateDer<'_>]) -> Option<PeerCheck> {
+        self.checker.as_ref()?.check_of(chain)
+    }
+
     /// The rustls configuration, for callers that do not use [`Tls`](super::Tls).
     #[must_use]
     pub fn config(&self) -> Arc<ServerConfig> {
@@ -325,10 +353,12 @@ impl TlsConnector {
     pub fn new(options: &TlsOptions) -> Result<Self, TlsFileError> {
         let provider = names::provider(&options.cipher_suites, &options.curves);
         let pins = Pins::parse(&options.pinned_certs)?;
+        let mut checker = None;
         let verifier = if options.insecure {
             ServerVerifier::insecure(&provider, pins)
         } else {
             let (roots, anchors) = options.roots()?;
+            checker = options.checker(Role::Server, &roots, &anchors);
             ServerVerifier::new(roots, anchors, &provider, pins)
         };
         let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
@@ -343,13 +373,13 @@ impl TlsConnector {
             builder.with_client_cert_resolver(Arc::new(identity))
         };
         config.resumption = Resumption::disabled();
-        Ok(Self(config.into()))
+        Ok(Self { config: config.into(), checker })
     }
 
     /// The rustls configuration.
     #[must_use]
     pub fn config(&self) -> Arc<ClientConfig> {
-        Arc::clone(&self.0)
+        Arc::clone(&self.config)
     }
 }
 

@@ -13,7 +13,7 @@ const OUT_OF_DATE: &str = "the CA of the peer's certificate has expired or is no
                            a current certificate of that CA to ca_file";
 
 /// The certificates in `ca_file`, or the system's roots.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Roots {
     all: Arc<RootCertStore>,
     /// The validity period of each root in `all`, in Unix seconds.

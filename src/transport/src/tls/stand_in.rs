@@ -16,7 +16,7 @@ use rustls::{CertificateError, Error, OtherError, RootCertStore};
 use rustls_pki_types::{
     AlgorithmIdentifier, CertificateDer, InvalidSignature, SignatureVerificationAlgorithm, UnixTime,
 };
-use webpki::{EndEntityCert, KeyUsage};
+use webpki::{EndEntityCert, KeyUsage, VerifiedPath};
 use x509_parser::asn1_rs::{Any, FromDer as _};
 use x509_parser::extensions::{ParsedExtension, X509Extension};
 use x509_parser::oid_registry::OID_X509_EXT_BASIC_CONSTRAINTS;
@@ -63,15 +63,57 @@ impl<'a> StandIn<'a> {
         usage: KeyUsage,
         now: UnixTime,
     ) -> Result<(), Error> {
+        self.visit_paths(intermediates, roots, algorithms, usage, now, &|_| Ok(()))
+    }
+
+    fn visit_paths(
+        &self,
+        intermediates: &[CertificateDer<'_>],
+        roots: &RootCertStore,
+        algorithms: &WebPkiSupportedAlgorithms,
+        usage: KeyUsage,
+        now: UnixTime,
+        visit: &PathVisitor<'_>,
+    ) -> Result<(), Error> {
         let adapt = |algorithm: &_| OverOriginal { algorithm: *algorithm, certificate: self };
         let adapted: Vec<_> = algorithms.all.iter().map(adapt).collect();
         let adapted: Vec<&dyn SignatureVerificationAlgorithm> =
             adapted.iter().map(|algorithm| algorithm as _).collect();
         let leaf = EndEntityCert::try_from(&self.der).map_err(convert_error)?;
-        leaf.verify_for_usage(&adapted, &roots.roots, intermediates, now, usage, None, None)
+        leaf.verify_for_usage(&adapted, &roots.roots, intermediates, now, usage, None, Some(visit))
             .map(drop)
             .map_err(convert_error)
     }
+}
+
+/// Accepts or rejects a valid certification path.
+type PathVisitor<'a> = dyn Fn(&VerifiedPath<'_>) -> Result<(), webpki::Error> + 'a;
+
+/// Passes the valid paths of a certificate, with or without a stand-in, to `visit` until that
+/// accepts one.
+pub(super) fn visit_paths(
+    (leaf, intermediates): (&CertificateDer<'_>, &[CertificateDer<'_>]),
+    roots: &RootCertStore,
+    algorithms: &WebPkiSupportedAlgorithms,
+    usage: KeyUsage,
+    now: UnixTime,
+    visit: &PathVisitor<'_>,
+) -> Result<(), Error> {
+    if let Some(stand_in) = StandIn::parse(leaf) {
+        return stand_in.visit_paths(intermediates, roots, algorithms, usage, now, visit);
+    }
+    let leaf = EndEntityCert::try_from(leaf).map_err(convert_error)?;
+    leaf.verify_for_usage(
+        algorithms.all,
+        &roots.roots,
+        intermediates,
+        now,
+        usage,
+        None,
+        Some(visit),
+    )
+    .map(drop)
+    .map_err(convert_error)
 }
 
 /// Splits off the serial number, signature algorithm, issuer, validity, subject and public key.

@@ -144,7 +144,7 @@ fn a_peer_without_a_certificate_is_refused() {
         .with_no_client_auth();
     let name = "a.test".try_into().unwrap();
     let connection = UnbufferedClientConnection::new(config.into(), name).unwrap();
-    let mut connector = Tls::new(End::Client(Box::new(connection)));
+    let mut connector = Tls::new(End::Client(Box::new(connection)), None);
     connector.open(&mut Vec::new(), &[], &mut Vec::new()).unwrap();
     let mut pair = Pair { acceptor: Tls::accept(&acceptor).unwrap(), connector };
     assert_eq!(pair.exchange_all(usize::MAX), Err(TlsError::NoCertificate));

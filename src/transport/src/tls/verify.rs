@@ -115,6 +115,10 @@ impl Anchors {
         }
     }
 
+    pub(super) fn contains(&self, certificate: &CertificateDer<'_>) -> bool {
+        self.0.contains(certificate.as_ref())
+    }
+
     /// The certificates with this subject.
     fn named<'a>(&'a self, subject: &'a [u8]) -> impl Iterator<Item = CertificateDer<'a>> {
         let all = self.0.iter().map(|der| CertificateDer::from(&**der));
@@ -145,7 +149,7 @@ impl Anchors {
         now: UnixTime,
         is_client: bool,
     ) -> Result<bool, Error> {
-        if !self.0.contains(certificate.as_ref()) {
+        if !self.contains(certificate) {
             return Ok(false);
         }
         let bad = || Error::from(CertificateError::BadEncoding);

@@ -112,6 +112,7 @@ impl Server {
             key: None,
             is_isolated: false,
             dial_timeout: Duration::from_secs(1),
+            is_proxied: false,
             first_info_timeout: Duration::from_secs(1),
             denied_exports: Vec::new(),
             tls: OutboundTls {

@@ -13,6 +13,7 @@ use ringmesh_proto::resume::Request;
 use ringmesh_proto::route::RouteOp;
 use ringmesh_ring::{OwnedSocket, Token};
 use ringmesh_routing::mailbox::ListenerKind;
+use ringmesh_transport::tls::Tls;
 
 use crate::ShardEvent;
 use crate::drivers::{Closer, LeafDriver};
@@ -22,16 +23,17 @@ use ringmesh_conn::Disconnect;
 
 impl LeafDriver<'_> {
     /// Creates the session of an outbound connection, and starts its handshake. `resumes` is the
-    /// link that it was dialled for, if any.
+    /// link that it was dialled for, if any. Returns the new link, unless the server is stopping.
     pub(crate) fn on_connected(
         &mut self,
         socket: OwnedSocket,
         peer: SocketAddr,
         hub: Arc<Hub>,
         resumes: Option<Token>,
-    ) {
+    ) -> Option<Token> {
         if self.conns.accepting.has_stopped(ListenerKind::Leafnodes) {
-            return self.conns.close_socket(self.cx, socket);
+            self.conns.close_socket(self.cx, socket);
+            return None;
         }
         let (token, mut session) = self.conns.new_outbound(self.cx, socket, peer);
         let slot = ConnSlot::of(token);
@@ -54,6 +56,7 @@ impl LeafDriver<'_> {
             leafs.insert_outbound(slot, outbound);
             Ok(())
         });
+        Some(token)
     }
 
     /// Responds to the hub's first INFO on a connection that is to resume a session.
@@ -73,9 +76,23 @@ impl LeafDriver<'_> {
 
     /// Closes an outbound connection if its current handshake step has timed out.
     pub(crate) fn on_handshake_timeout(&mut self, slot: ConnSlot) {
+        if self.conns.tls_session(slot).is_some_and(Tls::awaits_clearance) {
+            return;
+        }
         let now = self.cx.now;
         self.run_or_close(slot, |leafs, _, _, out| {
             leafs.outbound(slot).map_or(Ok(()), |outbound| outbound.on_timeout(now, out))
+        });
+    }
+
+    /// Resumes the timeout of an outbound connection whose hub has been cleared.
+    pub(crate) fn restart_handshake_timeout(&mut self, slot: ConnSlot) {
+        let now = self.cx.now;
+        self.run_or_close(slot, |leafs, _, _, out| {
+            if let Some(outbound) = leafs.outbound_mut(slot) {
+                outbound.restart_timeout(now, out);
+            }
+            Ok(())
         });
     }
 

@@ -1,0 +1,172 @@
+//! Connects to a hub through an HTTP proxy.
+//!
+//! Once an `http` proxy has agreed to the tunnel, its socket is like any other, and a shard takes
+//! it over. With an `https` proxy, everything must also be encrypted for the proxy, below the TLS
+//! to the hub. Rather than give every connection's transport a second layer, a thread of its own
+//! relays between such a proxy and a loopback connection, whose other end the shard gets.
+
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::os::fd::OwnedFd;
+use std::thread;
+use std::time::Duration;
+
+use ringmesh_config::RouteUrl;
+use ringmesh_ring::{OwnedSocket, socket};
+use ringmesh_shard::HubConnection;
+use ringmesh_transport::tls::TlsConnector;
+use tokio::io::AsyncWriteExt as _;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::oneshot;
+use tokio::time::{sleep, timeout};
+
+use super::http::{self, Stream};
+
+/// The buffer of a relay, in each direction.
+const RELAY_BUFFER_BYTES: usize = 64 << 10;
+/// How long a relay keeps one direction open after the other has ended.
+const RELAY_LINGER: Duration = Duration::from_secs(2);
+
+/// The way to a hub.
+pub(super) struct Tunnel {
+    /// The proxy and its credentials.
+    pub(super) proxy: RouteUrl,
+    /// The hub's host and port. The proxy resolves the name, which may be unknown on this side.
+    pub(super) target: String,
+    /// The time to connect to the proxy, and again for its response.
+    pub(super) timeout: Duration,
+    /// For an `https` proxy; `None` trusts the system's CAs.
+    pub(super) tls: Option<TlsConnector>,
+    pub(super) tls_timeout: Duration,
+}
+
+/// The socket for the shard, and the address of the proxy.
+type Opened = (std::net::TcpStream, SocketAddr);
+
+impl Tunnel {
+    /// Opens the tunnel. Dropping the future leaves nothing open.
+    pub(super) async fn open(self) -> Result<HubConnection, String> {
+        let ((stream, peer), received) = if self.proxy.scheme == "https" {
+            (self.start_relay().await?, Vec::new())
+        } else {
+            let (stream, peer) = self.connect().await?;
+            let (stream, received) = self.request(stream).await?;
+            ((into_blocking(stream).map_err(|error| error.to_string())?, peer), received)
+        };
+        let socket = OwnedSocket::from(OwnedFd::from(stream));
+        socket::set_notsent_lowat(socket.id());
+        Ok(HubConnection { socket, peer, received })
+    }
+
+    async fn connect(&self) -> Result<(TcpStream, SocketAddr), String> {
+        let connected = within(self.timeout, async {
+            let stream = http::connect(&self.proxy).await?;
+            let peer = stream.peer_addr()?;
+            Ok((stream, peer))
+        });
+        let at = self.proxy.address();
+        connected.await.map_err(|error| format!("failed to connect to proxy {at}: {error}"))
+    }
+
+    async fn request<S: Stream>(&self, stream: S) -> Result<(S, Vec<u8>), String> {
+        let opened = within(self.timeout, http::tunnel(stream, &self.proxy, &self.target)).await;
+        let at = self.proxy.address();
+        let (stream, received) = opened.map_err(|error| format!("proxy {at}: {error}"))?;
+        Ok((stream, received.to_vec()))
+    }
+
+    /// Opens the tunnel on a new thread, which ends with it.
+    async fn start_relay(self) -> Result<Opened, String> {
+        let failed = |error| format!("cannot start the relay to the proxy: {error}");
+        let (opened, outcome) = oneshot::channel();
+        let work = move || match tokio::runtime::Builder::new_current_thread().enable_all().build()
+        {
+            Ok(runtime) => runtime.block_on(self.run_relay(opened)),
+            Err(error) => drop(opened.send(Err(failed(error)))),
+        };
+        thread::Builder::new().name("leaf-proxy".into()).spawn(work).map_err(failed)?;
+        outcome.await.map_err(|error| error.to_string())?
+    }
+
+    async fn run_relay(self, opened: oneshot::Sender<Result<Opened, String>>) {
+        let prepared = async {
+            let (stream, peer) = self.connect().await?;
+            let secured = http::secure(stream, &self.proxy.host, self.tls.as_ref());
+            let stream = within(self.tls_timeout, secured).await;
+            let stream = stream.map_err(|error| format!("proxy TLS handshake failed: {error}"))?;
+            let (far, received) = self.request(stream).await?;
+            let pair = within(self.timeout, loopback_pair(&received)).await;
+            let (near, shard) =
+                pair.map_err(|error| format!("cannot relay on loopback: {error}"))?;
+            Ok((near, far, (shard, peer)))
+        };
+        match prepared.await {
+            Ok((near, far, for_shard)) => {
+                // If nobody waits any more, this closes the shard's end, and the relay ends.
+                drop(opened.send(Ok(for_shard)));
+                relay(near, far).await;
+            }
+            Err(error) => drop(opened.send(Err(error))),
+        }
+    }
+}
+
+/// The relay's and the shard's end of a new connection, on which the shard will first read `first`.
+///
+/// A Unix socket pair would be simpler, but shards use features of TCP, such as zero-copy sends, on
+/// every link whose peer is on another host.
+async fn loopback_pair(first: &[u8]) -> io::Result<(TcpStream, std::net::TcpStream)> {
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
+    let shard = TcpStream::connect(listener.local_addr()?).await?;
+    let (mut near, from) = listener.accept().await?;
+    if from != shard.local_addr()? {
+        return Err(io::Error::other("another process has connected first"));
+    }
+    near.set_nodelay(true)?;
+    shard.set_nodelay(true)?;
+    near.write_all(first).await?;
+    Ok((near, into_blocking(shard)?))
+}
+
+/// Copies in both directions until one has ended.
+async fn relay(mut near: TcpStream, far: impl Stream) {
+    let (from_near, mut to_near) = near.split();
+    let (from_far, mut to_far) = tokio::io::split(far);
+    let (has_ended, ended) = tokio::sync::watch::channel(false);
+    let outbound = async {
+        let mut from_near = tokio::io::BufReader::with_capacity(RELAY_BUFFER_BYTES, from_near);
+        tokio::io::copy_buf(&mut from_near, &mut to_far).await?;
+        has_ended.send_replace(true);
+        to_far.shutdown().await
+    };
+    let inbound = async {
+        let mut from_far = tokio::io::BufReader::with_capacity(RELAY_BUFFER_BYTES, from_far);
+        tokio::io::copy_buf(&mut from_far, &mut to_near).await?;
+        has_ended.send_replace(true);
+        to_near.shutdown().await
+    };
+    let lingered = async {
+        let _ = ended.clone().changed().await;
+        sleep(RELAY_LINGER).await;
+    };
+    let error = tokio::select! {
+        copied = async { tokio::try_join!(outbound, inbound) } => copied.err(),
+        () = lingered => None,
+    };
+    // A resumable session takes the end of the input for a sign that the hub may be gone, and a
+    // reset for a fault of the network. The shard must therefore see a reset as a reset.
+    if error.is_some_and(|error| error.kind() != io::ErrorKind::UnexpectedEof) {
+        let _ = rustix::net::sockopt::set_socket_linger(&near, Some(Duration::ZERO));
+    }
+}
+
+/// Takes a socket from tokio, in the mode of those that a ring connects.
+fn into_blocking(stream: TcpStream) -> io::Result<std::net::TcpStream> {
+    let stream = stream.into_std()?;
+    stream.set_nonblocking(false)?;
+    Ok(stream)
+}
+
+async fn within<T>(limit: Duration, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    timeout(limit, work).await.unwrap_or_else(|_| Err(io::Error::other("i/o timeout")))
+}
