@@ -455,7 +455,7 @@ impl Ring for Epoll {
                 close(socket);
             }
             Op::File(FileOp::Read { file, at, mut bytes }) => {
-                if read_cached(file, at, &mut bytes) {
+                if read_cached(file, at, &mut bytes) == bytes.len() {
                     self.finish(token, Outcome::File(FileOutcome::Read { bytes, result: Ok(()) }));
                 } else {
                     self.push_file(token, FileOp::Read { file, at, bytes });

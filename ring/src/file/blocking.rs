@@ -67,6 +67,10 @@ impl Disk for LocalDisk {
         read(file, at, bytes).map_err(errno)
     }
 
+    fn read_cached(&self, file: File, at: u64, bytes: &mut [u8]) -> usize {
+        read_cached(file, at, bytes)
+    }
+
     fn write_at(&self, file: File, at: u64, bytes: &[u8]) -> Result<(), Errno> {
         write(file, at, bytes, Durable::No).map_err(errno)
     }
@@ -157,13 +161,13 @@ fn read(file: File, at: u64, bytes: &mut [u8]) -> io::Result<usize> {
     Ok(filled)
 }
 
-/// Fills `bytes` from the page cache without waiting for the disk. Returns whether it had them all.
-pub(crate) fn read_cached(file: File, at: u64, bytes: &mut [u8]) -> bool {
-    let Ok(at) = libc::off_t::try_from(at) else { return false };
+/// See [`Disk::read_cached`].
+pub(crate) fn read_cached(file: File, at: u64, bytes: &mut [u8]) -> usize {
+    let Ok(at) = libc::off_t::try_from(at) else { return 0 };
     let buffer = libc::iovec { iov_base: bytes.as_mut_ptr().cast(), iov_len: bytes.len() };
     // SAFETY: the descriptor is open, and the buffer is borrowed for the call.
     let read = || unsafe { libc::preadv2(file.fd, &raw const buffer, 1, at, libc::RWF_NOWAIT) };
-    file.is_open() && usize::try_from(read()) == Ok(bytes.len())
+    if file.is_open() { usize::try_from(read()).unwrap_or(0) } else { 0 }
 }
 
 fn create(

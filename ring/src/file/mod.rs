@@ -339,6 +339,15 @@ pub trait Disk: fmt::Debug + Send + Sync {
     /// The OS error.
     fn read_at(&self, file: File, at: u64, bytes: &mut [u8]) -> Result<usize, Errno>;
 
+    /// Fills `bytes` from the page cache without waiting for the disk, and returns the count.
+    ///
+    /// The read ends at the first page that is not cached. The count is 0 after any error, and on a
+    /// file system that cannot read without waiting. A miss may make the kernel start a read, which
+    /// can sleep while the queue of a hung disk is full.
+    fn read_cached(&self, _file: File, _at: u64, _bytes: &mut [u8]) -> usize {
+        0
+    }
+
     /// Writes all bytes, not durably.
     ///
     /// # Errors

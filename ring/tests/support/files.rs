@@ -232,6 +232,10 @@ pub(crate) fn synchronous_disk_sees_the_same_files<W: World>(mut harness: Harnes
         FileOutcome::Read { bytes, result: Ok(()) } => assert_eq!(&bytes[..], b"\0a"),
         other => panic!("{other:?}"),
     }
+    // How much the page cache yields depends on the file system.
+    let mut bytes = [9; 3];
+    let count = disk.read_cached(file.id(), 0, &mut bytes);
+    assert_eq!(bytes[..count], b"\0a"[..count]);
     assert_eq!(disk.run(FileOp::Close { file }).error(), None);
 }
 

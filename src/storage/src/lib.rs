@@ -23,9 +23,10 @@
 //! leader [rolls back](Partition::rollback).
 //!
 //! A running store is sans-io: the host submits the file operations of [`Store::take_ops`] and
-//! passes their completions to [`Store::complete`]. A read that misses the cache returns
-//! [`Pending`], and is retried when [`Store::take_ready`] names the partition. Opening a store
-//! blocks, and so do reads inside [`blocking`] and removals of messages that are not cached.
+//! passes their completions to [`Store::complete`]. A read that misses the store's caches and the
+//! page cache returns [`Pending`], and is retried when [`Store::take_ready`] names the partition.
+//! Opening a store blocks, and so do reads inside [`blocking`] and removals of messages that are
+//! not cached.
 //!
 //! # Modules
 //!
@@ -89,8 +90,8 @@ pub use partition::{
 pub use ringmesh_base::encryption::{Algorithm, Encryption};
 pub use store::{Health, Stats, Store};
 pub use types::{
-    Entry, ErasureMark, LogMark, Lost, Message, Meta, PartitionId, Pending, SEQ_MAX, Scan,
-    SubjectState, Totals, Visit, blocking,
+    Entry, ErasureMark, Footprint, LogMark, Lost, Message, Meta, PartitionId, Pending, SEQ_MAX,
+    Scan, SubjectState, Totals, Visit, blocking,
 };
 pub use verify::{Verification, verify};
 pub use wal::WriteStats;

@@ -46,6 +46,38 @@ pub struct Meta {
     pub flags: u8,
 }
 
+impl Meta {
+    /// The message's share of the totals.
+    #[must_use]
+    pub const fn footprint(&self) -> Footprint {
+        Footprint { body_len: self.body_len, has_headers: self.header_len > 0 }
+    }
+}
+
+/// What a message adds to the [`Totals`] besides its subject. Whoever knows that and the subject
+/// can remove the message without reading it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Footprint {
+    /// The length of the body.
+    pub body_len: u32,
+    /// Whether the body starts with a header block.
+    pub has_headers: bool,
+}
+
+impl Footprint {
+    /// The number that the subject index and log entries store. It is never 0, and a body is short
+    /// enough for it to fit.
+    pub(crate) fn pack(self) -> u32 {
+        (self.body_len << 1 | u32::from(self.has_headers)) + 1
+    }
+
+    /// The inverse of [`pack`](Self::pack).
+    pub(crate) fn unpack(packed: u64) -> Option<Self> {
+        let bits = u32::try_from(packed).ok()?.checked_sub(1)?;
+        Some(Self { body_len: bits >> 1, has_headers: bits & 1 == 1 })
+    }
+}
+
 /// A message to append.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Message<'a> {
@@ -64,6 +96,13 @@ pub struct Message<'a> {
     pub flags: u8,
     /// The headers and the payload, up to 64 MiB.
     pub body: &'a [u8],
+}
+
+impl Message<'_> {
+    pub(crate) fn footprint(&self) -> Footprint {
+        let body_len = u32::try_from(self.body.len()).expect("bodies are bounded");
+        Footprint { body_len, has_headers: self.header_len > 0 }
+    }
 }
 
 /// The counters of a partition. They are always resident.

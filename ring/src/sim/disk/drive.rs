@@ -8,7 +8,7 @@ use super::namespace::{Namespace, Node, parent};
 use super::{DiskCounts, HALF};
 use crate::file::{Access, Durable, PAGE};
 use crate::generation::Generation;
-use crate::sim::rng::Rng;
+use crate::sim::rng::{Rng, scramble};
 use crate::{Errno, File, FileOp, FileOutcome, OwnedFile};
 
 /// File descriptors start far above socket descriptors, to expose mix-ups.
@@ -30,6 +30,10 @@ pub(super) struct Drive {
     /// Free space in bytes; `None` is unlimited.
     pub(super) free_space: Option<u64>,
     pub(super) error_rate: u32,
+    /// The share of pages that are in the page cache, per ten thousand.
+    pub(super) cached_rate: u32,
+    /// Chooses those pages.
+    cache_seed: u64,
     pub(super) ignored_syncs: Option<PathFilter>,
     /// The mutations that complete before the power is cut.
     pub(super) power_left: Option<u64>,
@@ -63,6 +67,8 @@ impl Drive {
             created: 0,
             opened: 0,
             unlinks: 0,
+            cached_rate: 7_500,
+            cache_seed: rng.fork("page cache").any(),
             rng,
             counts: DiskCounts::default(),
             free_space: None,
@@ -203,6 +209,31 @@ impl Drive {
         bytes[..count].copy_from_slice(&rest[..count]);
         self.counts.read_bytes += count as u64;
         Ok(count)
+    }
+
+    /// Reads up to the first page that is not cached. A page does not change sides, so that a
+    /// read which has just succeeded can be repeated, as on a real machine.
+    pub(super) fn read_cached(&mut self, file: File, at: u64, bytes: &mut [u8]) -> usize {
+        let mut count = 0;
+        if let Ok(inode) = self.aligned(file, at, bytes)
+            && !self.is_off
+        {
+            let is_missing = |page: &usize| {
+                let hash = scramble(scramble(self.cache_seed ^ inode) ^ *page as u64);
+                hash % 10_000 >= u64::from(self.cached_rate)
+            };
+            let start = offset(at);
+            let end = self.size(inode).min(start + bytes.len());
+            let missing = (start / PAGE..end.div_ceil(PAGE)).find(is_missing);
+            let end = missing.map_or(end, |page| page * PAGE);
+            let found = self.inode(inode).content.bytes().get(start..end).unwrap_or_default();
+            count = found.len();
+            bytes[..count].copy_from_slice(found);
+        }
+        self.counts.read_bytes += count as u64;
+        self.counts.cache_hits += u64::from(count == bytes.len());
+        self.counts.cache_misses += u64::from(count < bytes.len());
+        count
     }
 
     pub(super) fn write(

@@ -32,6 +32,10 @@ pub struct DiskCounts {
     pub syncs: u64,
     /// Bytes read.
     pub read_bytes: u64,
+    /// Calls of [`Disk::read_cached`] that found all their bytes.
+    pub cache_hits: u64,
+    /// Calls of [`Disk::read_cached`] that did not.
+    pub cache_misses: u64,
     /// Bytes written.
     pub written_bytes: u64,
 }
@@ -52,6 +56,12 @@ impl SimDisk {
     /// its pages clean, so a retry succeeds without making them durable.
     pub fn set_error_rate(&self, rate: u32) {
         self.drive().error_rate = rate;
+    }
+
+    /// Sets the share of pages that [`Disk::read_cached`] finds, per ten thousand. The default is
+    /// three quarters. With 0, the disk is like a file system that does not support such reads.
+    pub fn set_cached_rate(&self, rate: u32) {
+        self.drive().cached_rate = rate;
     }
 
     /// While set, no operation that was submitted to a ring completes.
@@ -152,6 +162,10 @@ impl Disk for SimDisk {
         self.drive().read(file, at, bytes)
     }
 
+    fn read_cached(&self, file: File, at: u64, bytes: &mut [u8]) -> usize {
+        self.drive().read_cached(file, at, bytes)
+    }
+
     fn write_at(&self, file: File, at: u64, bytes: &[u8]) -> Result<(), Errno> {
         self.drive().write(file, at, bytes, Durable::No)
     }
@@ -212,6 +226,20 @@ mod tests {
         for directory in ["/d", "/"] {
             assert!(outcomes(|disk, file| sync(disk, file, &[directory])).contains(&Vec::new()));
         }
+    }
+
+    #[test]
+    fn a_read_from_the_page_cache_may_be_complete_short_or_empty() {
+        let count = |seed| {
+            let disk = SimDisk::new(seed);
+            let file = create(&disk, "/d/f");
+            disk.write_at(file, 0, &[7; 8192]).unwrap();
+            let mut bytes = [0; 200];
+            let count = disk.read_cached(file, 4000, &mut bytes);
+            assert!(bytes[..count].iter().all(|byte| *byte == 7));
+            count
+        };
+        assert_eq!((0..50).map(count).collect::<BTreeSet<_>>(), [0, 96, 200].into());
     }
 
     #[test]

@@ -108,6 +108,9 @@ const BATCH_MAX: usize = 32_768;
 /// The default and maximum bytes per batch.
 const BYTES_MAX: usize = 64 << 20;
 
+/// The largest buffer of a response that is kept for the next.
+const RECYCLED_BYTES_MAX: usize = 64 << 10;
+
 /// The effort of a search for the next match before the subjects are scanned in steps instead.
 const SEARCH_EFFORT_MAX: usize = 1024;
 
@@ -278,8 +281,9 @@ impl Stream {
             return Err(NOT_FOUND);
         }
         let found = LoadedMessage { stored: &meta, body: &core.body };
-        let response = self.encode_message(found, params.no_hdr, None);
+        let response = self.encode_message(&mut core.scratch, found, params.no_hdr, None);
         self.send_get_response(bus, to, &response, visible);
+        response.recycle(core);
         Ok(())
     }
 
@@ -354,8 +358,8 @@ impl Stream {
         };
         let found = LoadedMessage { stored: &meta, body: &core.body };
         let pending = get.batch.left + get.seqs.len() as u64 - 1;
-        let response =
-            self.encode_message(found, get.no_headers, Some((pending, get.batch.last_seq)));
+        let progress = Some((pending, get.batch.last_seq));
+        let response = self.encode_message(&mut core.scratch, found, get.no_headers, progress);
         let to = Destination::response(get.account, &get.reply);
         let is_slow = self.send_get_response(bus, to, &response, visible);
         if visible.is_none() {
@@ -364,7 +368,9 @@ impl Stream {
         }
         get.batch.bytes_left = get.batch.bytes_left.saturating_sub(counted_size(&meta));
         get.batch.last_seq = seq;
-        Ok(get.flow.on_sent(response.body.len(), is_slow))
+        let next = get.flow.on_sent(response.body.len(), is_slow);
+        response.recycle(core);
+        Ok(next)
     }
 
     /// Permits the next response at once, unless it would reveal an uncommitted change or overtake
@@ -412,15 +418,18 @@ impl Stream {
     }
 
     /// Encodes a message with its stream metadata headers. In a batch they include the number of
-    /// pending messages and the previous sequence.
+    /// pending messages and the previous sequence. The response takes over the buffer `scratch`.
     fn encode_message(
         &self,
+        scratch: &mut Vec<u8>,
         found: LoadedMessage<'_>,
         no_headers: bool,
         progress: Option<(u64, u64)>,
     ) -> Encoded {
         let Meta { subject, seq, .. } = found.stored;
-        let mut body = Vec::with_capacity(found.body.len() + 256);
+        let mut body = std::mem::take(scratch);
+        body.clear();
+        body.reserve(found.body.len() + 256);
         let mut header_len = 0;
         if !no_headers {
             header_len = extend_headers(&mut body, found.headers(), |lines| {
@@ -467,6 +476,15 @@ struct Encoded {
     header_len: u32,
     /// Headers, payload and CR LF.
     body: Vec<u8>,
+}
+
+impl Encoded {
+    /// Keeps the buffer for the next response, unless a large message has grown it.
+    fn recycle(self, core: &mut Core) {
+        if self.body.capacity() <= RECYCLED_BYTES_MAX {
+            core.scratch = self.body;
+        }
+    }
 }
 
 /// Encodes a status message. `lines` are complete header lines.

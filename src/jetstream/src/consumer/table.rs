@@ -13,7 +13,6 @@ use ringmesh_base::jetstream::AckFormat;
 use ringmesh_base::subject::Filter;
 use ringmesh_base::work;
 use ringmesh_routing::sublist::{Member, Sublist};
-use ringmesh_storage::Meta;
 use slab::Slab;
 
 use super::Consumer;
@@ -258,13 +257,14 @@ impl Consumers {
         &mut self,
         core: &mut Core,
         stream: u32,
-        meta: &Meta,
+        subject: &[u8],
+        seq: u64,
         is_purged: bool,
     ) -> usize {
-        self.for_each_matching(&meta.subject, |consumer| {
-            let is_terminated = !is_purged && consumer.note_terminated(meta.seq);
-            if consumer.state.on_removed(meta.seq, &meta.subject) {
-                consumer.log_removed(core, meta.seq);
+        self.for_each_matching(subject, |consumer| {
+            let is_terminated = !is_purged && consumer.note_terminated(seq);
+            if consumer.state.on_removed(seq, subject) {
+                consumer.log_removed(core, seq);
                 if is_terminated || consumer.has_demand() {
                     consumer.wake(core, stream);
                 }

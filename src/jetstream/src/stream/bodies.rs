@@ -84,7 +84,12 @@ impl Readers {
         self.for_disk.is_empty() && self.for_commit.is_empty()
     }
 
-    /// Whether a consumer has waited for the commit of a message that is about to be removed.
+    /// Whether a consumer has waited for the commit of a message.
+    pub(super) fn is_awaited(&self, seq: u64) -> bool {
+        self.awaited.contains(&seq)
+    }
+
+    /// Like [`is_awaited`](Self::is_awaited), for a message that is about to be removed.
     pub(super) fn take_awaited(&mut self, seq: u64) -> bool {
         self.awaited.remove(&seq)
     }

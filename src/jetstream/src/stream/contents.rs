@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use ringmesh_ring::WallTime;
-use ringmesh_storage::{Message, Meta};
+use ringmesh_storage::{Footprint, Message, Meta};
 
 use super::bodies::{COPIED_BYTES_PER_VISIT, Evicted};
 use super::dedup::DedupWindow;
@@ -108,15 +108,41 @@ impl Contents<'_> {
     }
 
     fn on_removed(&mut self, core: &mut Core, meta: &Meta, is_purged: bool) {
-        self.schedules.unindex(self.log, meta);
         self.expiry.unindex(self.log, Expires::of(meta), meta.seq);
+        self.account_for_removal(core, &meta.subject, (meta.seq, meta.footprint()), is_purged);
+    }
+
+    /// The part of a removal that needs only what the subject index knows of the message.
+    fn account_for_removal(
+        &mut self,
+        core: &mut Core,
+        subject: &[u8],
+        (seq, footprint): (u64, Footprint),
+        is_purged: bool,
+    ) {
+        self.schedules.unindex(self.log, subject, seq);
         self.log.commits.removed_at = self.log.messages.ticket();
-        let size = self.log.messages.size_of(meta).min(self.log.charged_bytes);
+        let size = self.log.messages.size_of(subject, footprint).min(self.log.charged_bytes);
         self.log.charged_bytes -= size;
         core.ledger.remove(self.log.account, &self.log.config, size);
         self.log.charge_index(core);
-        let visits = self.consumers.on_removed(core, self.log.slot, meta, is_purged);
+        let visits = self.consumers.on_removed(core, self.log.slot, subject, seq, is_purged);
         core.charge(REMOVAL_VISITS + visits);
+    }
+
+    /// Like [`evict`](Self::evict), for the oldest message of a subject, whose sequence is `seq`.
+    /// It does not read the message unless a consumer needs the copy.
+    pub(super) fn evict_oldest(&mut self, core: &mut Core, subject: &[u8], seq: u64) -> bool {
+        // A memory stream has the message at hand, and may have no table to look its TTL up in.
+        if !self.log.messages.is_durable() || self.log.readers.is_awaited(seq) {
+            return self.evict(core, seq);
+        }
+        let Some((seq, footprint)) = self.log.messages.remove_oldest_of(subject) else {
+            return false;
+        };
+        self.expiry.unindex_unread(self.log, seq);
+        self.account_for_removal(core, subject, (seq, footprint), false);
+        true
     }
 
     /// Removes a message to enforce a limit. Consumers that wait for its commit get a copy.

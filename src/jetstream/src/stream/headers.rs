@@ -1,8 +1,9 @@
 //! Parsing and writing of JetStream's message headers.
 
+use std::io::Write;
 use std::time::Duration;
 
-use ringmesh_proto::encode::single_line;
+use ringmesh_proto::encode::{decimal, single_line};
 use ringmesh_proto::headers;
 use ringmesh_ring::WallTime;
 use ringmesh_routing::router::Delivered;
@@ -208,8 +209,9 @@ pub(crate) fn write_origin_headers(
 ) {
     line(out, "Nats-Stream", stream);
     line(out, "Nats-Subject", subject);
-    line(out, "Nats-Sequence", &seq.to_string());
-    line(out, "Nats-Time-Stamp", &Stamp(time).to_string());
+    out.extend_from_slice(b"Nats-Sequence: ");
+    decimal(out, seq);
+    write!(out, "\r\nNats-Time-Stamp: {}\r\n", Stamp(time)).expect("a vector has no size limit");
 }
 
 /// Whether `Nats-Required-Api-Level` is absent or at most `ours`.

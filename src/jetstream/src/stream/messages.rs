@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use ringmesh_base::subject;
 use ringmesh_ring::WallTime;
-use ringmesh_storage::{Meta, Partition, Pending, Scan, SubjectState, blocking};
+use ringmesh_storage::{Footprint, Meta, Partition, Pending, Scan, SubjectState, blocking};
 
 use super::config::Storage;
 use super::filters::any_matches;
@@ -171,9 +171,9 @@ impl Messages {
     }
 
     /// The [`message_size`] of a stored message.
-    pub(crate) fn size_of(&self, meta: &Meta) -> u64 {
-        let body_len = (meta.body_len as usize).saturating_sub(2);
-        message_size(self.storage, meta.subject.len(), meta.header_len as usize, body_len)
+    pub(crate) fn size_of(&self, subject: &[u8], footprint: Footprint) -> u64 {
+        let body_len = (footprint.body_len as usize).saturating_sub(2);
+        message_size(self.storage, subject.len(), footprint.has_headers.into(), body_len)
     }
 
     /// The timestamp for a message that is stored at `date`.

@@ -55,9 +55,10 @@ fn prefetch_subject(
     rolls_up: bool,
 ) -> Result<(), Pending> {
     let Some(state) = log.messages.subject(subject)? else { return Ok(()) };
-    let max = u64::try_from(log.config.max_msgs_per_subject).unwrap_or(u64::MAX);
-    if rolls_up || (max > 0 && state.count >= max) {
+    if rolls_up {
         log.messages.get(state.first)?;
+    } else if log.config.subject_limit().is_some_and(|max| state.count >= max) {
+        log.messages.oldest_of(subject)?;
     }
     if log.config.allow_msg_counter {
         log.messages.read_body(state.last, &mut core.body)?;

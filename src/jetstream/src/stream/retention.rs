@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use ringmesh_ring::{Time, WallTime};
-use ringmesh_storage::{Meta, Pending, blocking};
+use ringmesh_storage::{Meta, Pending};
 
 use super::config::{Discard, Retention, StreamConfig};
 use super::contents::Contents;
@@ -77,6 +77,17 @@ impl Expiry {
         }
     }
 
+    /// Like [`unindex`](Self::unindex), for a message of a file stream that was not read. If it
+    /// has a TTL, the table has the date.
+    pub(super) fn unindex_unread(&mut self, log: &MessageLog, seq: u64) {
+        if !self.ttls.is_empty()
+            && let Some(value) = log.messages.value(&Key::Expiry(seq).encode())
+            && let Ok(nanos) = codec::decode(&value)
+        {
+            self.unindex(log, Expires::At(WallTime::from_unix_nanos(nanos)), seq);
+        }
+    }
+
     /// Forgets all messages. Returns the deadline and sequence of those with a key in the table.
     pub(super) fn clear(&mut self) -> BTreeSet<(WallTime, u64)> {
         self.oldest = None;
@@ -111,8 +122,7 @@ impl Expiry {
 
 /// The oldest message of a subject, if it exceeds `max_msgs_per_subject`.
 pub(super) fn excess_of_subject(log: &MessageLog, subject: &[u8]) -> Result<Option<u64>, Pending> {
-    let max = u64::try_from(log.config.max_msgs_per_subject).ok().filter(|max| *max > 0);
-    let Some(max) = max else { return Ok(None) };
+    let Some(max) = log.config.subject_limit() else { return Ok(None) };
     Ok(log.messages.subject(subject)?.filter(|state| state.count > max).map(|state| state.first))
 }
 
@@ -140,9 +150,13 @@ impl<'a> Reaper<'a> {
 
     /// Enforces the limits after a message was stored on `subject`.
     pub(crate) fn enforce(&mut self, core: &mut Core, subject: &[u8]) {
-        while let Some(seq) = blocking(|| excess_of_subject(self.contents.log, subject))
-            && self.contents.evict(core, seq)
-        {}
+        if let Some(max) = self.contents.log.config.subject_limit() {
+            while let Some(state) = self.contents.log.messages.of_subject(subject)
+                && state.count > max
+                && self.contents.evict_oldest(core, subject, state.first)
+                && state.count - 1 > max
+            {}
+        }
         if self.contents.log.config.discard == Discard::Old
             && is_over_limits(self.contents.log, 0, 0)
         {

@@ -13,7 +13,7 @@ use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use ringmesh_base::subject;
 use ringmesh_ring::{Time, WallTime};
-use ringmesh_storage::{Meta, Pending};
+use ringmesh_storage::Pending;
 
 use super::contents::Contents;
 use super::cron::Cron;
@@ -188,9 +188,9 @@ impl Schedules {
     }
 
     /// Cancels the schedule, if any, that a removed message defined.
-    pub(crate) fn unindex(&mut self, log: &MessageLog, meta: &Meta) {
-        if self.by_subject.get(&*meta.subject).is_some_and(|schedule| schedule.seq == meta.seq) {
-            self.cancel(log, &meta.subject);
+    pub(crate) fn unindex(&mut self, log: &MessageLog, subject: &[u8], seq: u64) {
+        if self.by_subject.get(subject).is_some_and(|schedule| schedule.seq == seq) {
+            self.cancel(log, subject);
         }
     }
 

@@ -220,18 +220,22 @@ impl Validator<'_> {
         rolls_up: bool,
     ) -> Result<(), ApiError> {
         let config = &self.config;
-        if config.discard == Discard::Old {
+        // A key-value bucket discards new messages, but usually has no limit at which it would.
+        let has_limit =
+            config.max_msgs >= 0 || config.max_bytes >= 0 || config.discard_new_per_subject;
+        if config.discard == Discard::Old || !has_limit {
             return Ok(());
         }
-        let max = u64::try_from(config.max_msgs_per_subject).ok();
-        let full = max
+        let full = config
+            .subject_limit()
             .and_then(|max| self.messages.of_subject(subject).filter(|state| state.count >= max));
         if full.is_some() && config.discard_new_per_subject && !rolls_up {
             return Err(SUBJECT_MESSAGES_MAX);
         }
         // The per-subject limit evicts the oldest message, which frees capacity.
-        let evicted = full.and_then(|state| blocking(|| self.messages.get(state.first)));
-        self.check_totals(size, evicted.as_ref().map(|meta| self.messages.size_of(meta)))
+        let evicted = full.and_then(|_| blocking(|| self.messages.oldest_of(subject)));
+        let freed = evicted.map(|(_, footprint)| self.messages.size_of(subject, footprint));
+        self.check_totals(size, freed)
     }
 
     /// Enforces `max_msgs` and `max_bytes` under `discard: new`, for a message of `size` bytes that
@@ -257,6 +261,11 @@ impl Validator<'_> {
 }
 
 impl StreamConfig {
+    /// `max_msgs_per_subject`, if it is a limit.
+    pub(super) fn subject_limit(&self) -> Option<u64> {
+        u64::try_from(self.max_msgs_per_subject).ok().filter(|max| *max > 0)
+    }
+
     /// When a message that is stored at `time` expires.
     pub(crate) fn expiry_of(
         &self,

@@ -10,6 +10,7 @@ mod deliveries;
 mod flow_control;
 mod full_disk;
 mod handover;
+mod key_value;
 mod keys;
 mod model;
 pub(super) mod process;

@@ -21,7 +21,7 @@ pub(crate) struct Fs {
     waits_for_descriptors: bool,
 }
 
-/// An open file, which closes when the last clone is dropped. Its methods block.
+/// An open file, which closes when the last clone is dropped. Most methods block.
 #[derive(Clone, Debug)]
 pub(crate) struct File(Arc<Handle>);
 
@@ -202,6 +202,11 @@ impl File {
     pub(crate) fn read_into(&self, at: u64, bytes: &mut [u8]) -> Result<usize> {
         let result = self.0.fs.disk().read_at(self.id(), at, bytes);
         result.map_err(|errno| Error::io(self.path(), "read", errno))
+    }
+
+    /// Fills `bytes` without waiting for the disk. Returns whether the page cache had them all.
+    pub(crate) fn read_cached(&self, at: u64, bytes: &mut [u8]) -> bool {
+        self.0.fs.disk().read_cached(self.id(), at, bytes) == bytes.len()
     }
 
     pub(crate) fn write(&self, at: u64, bytes: &[u8]) -> Result<()> {

@@ -6,7 +6,9 @@ use std::ops::Bound;
 use super::checkpoint::Captured;
 use crate::segments::Segments;
 use crate::subjects::{DurableIndex, SubjectStore};
-use crate::types::{Message, Meta, Pending, Scan, SubjectState, Visit, blocking, is_blocking};
+use crate::types::{
+    Footprint, Message, Meta, Pending, Scan, SubjectState, Visit, blocking, is_blocking,
+};
 use crate::wal::Log;
 
 /// Messages indexed per step of a rebuild.
@@ -32,6 +34,37 @@ impl Durable {
     pub(super) fn append(&self, message: &Message<'_>) {
         self.segments.append(*message);
         self.subjects.insert(message.subject, message.seq);
+        if self.keeps_footprints() {
+            self.subjects.note_footprint(message.seq, message.footprint());
+        }
+    }
+
+    /// Only a limit per subject removes messages by their subject, and makes reads random. Other
+    /// partitions would pay for footprints without using them.
+    fn keeps_footprints(&self) -> bool {
+        self.segments.settings().has_random_reads
+    }
+
+    /// See [`Partition::oldest_of`](super::Partition::oldest_of).
+    pub(super) fn oldest_of(&self, subject: &[u8]) -> Result<Option<(u64, Footprint)>, Pending> {
+        let Some((seq, known)) = self.read_subjects(|index| index.oldest(subject))? else {
+            return Ok(None);
+        };
+        let footprint = match known {
+            // This loads the segment's bitmap, which the removal changes.
+            Some(footprint) => self.segments.contains(seq)?.then_some(footprint),
+            None => self.segments.get(seq)?.as_ref().map(Meta::footprint),
+        };
+        Ok(footprint.map(|footprint| (seq, footprint)))
+    }
+
+    /// Removes a message without reading it. Returns whether it existed.
+    pub(super) fn remove_known(&self, seq: u64, subject: &[u8], footprint: Footprint) -> bool {
+        let is_removed = self.segments.remove_known(seq, subject, footprint);
+        if is_removed {
+            self.subjects.remove(subject, seq);
+        }
+        is_removed
     }
 
     pub(super) fn remove(&self, seq: u64, is_erasure: bool) -> Option<Meta> {
@@ -137,8 +170,12 @@ impl Durable {
     fn rebuild_some(&self) -> bool {
         self.absorb_losses();
         let Some(from) = self.subjects.rebuild_from() else { return false };
-        let scan = self.segments.scan(from, REBUILD_STEP, &mut |seq, subject| {
+        let keeps_footprints = self.keeps_footprints();
+        let scan = self.segments.scan_with_footprints(from, REBUILD_STEP, |seq, subject, known| {
             self.subjects.rebuild(subject, seq);
+            if keeps_footprints {
+                self.subjects.note_footprint(seq, known);
+            }
             false
         });
         if scan == Scan::End {

@@ -7,7 +7,7 @@ use ringmesh_base::varint;
 
 use super::Settings;
 use super::codec::{ParseError, Reader, encode_bytes};
-use crate::types::{Message, SEQ_MAX};
+use crate::types::{Footprint, Message, SEQ_MAX};
 
 /// The first byte of entries, snapshot requests and snapshots.
 pub(super) const VERSION: u8 = 1;
@@ -26,6 +26,7 @@ const CONFIGURE: u8 = 6;
 const PUT: u8 = 7;
 const EXTEND: u8 = 8;
 const DELETE: u8 = 9;
+const REMOVE_KNOWN: u8 = 10;
 
 /// One change to a partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,6 +34,8 @@ pub(super) enum Effect<'a> {
     Append(Message<'a>),
     /// Removes whatever exists in an inclusive range.
     Remove(u64, u64),
+    /// Removes a message if it exists. Its subject and footprint spare a follower the read.
+    RemoveKnown(u64, &'a [u8], Footprint),
     Erase(u64),
     Clear,
     Skip(u64),
@@ -57,6 +60,12 @@ impl<'a> Effect<'a> {
             Self::Remove(first, last) => {
                 out.push(REMOVE);
                 encode_range(out, first, last);
+            }
+            Self::RemoveKnown(seq, subject, footprint) => {
+                out.push(REMOVE_KNOWN);
+                varint::encode(out, seq);
+                encode_bytes(out, subject);
+                varint::encode(out, footprint.pack().into());
             }
             Self::Erase(seq) => {
                 out.push(ERASE);
@@ -93,6 +102,16 @@ impl<'a> Effect<'a> {
             REMOVE => {
                 let (first, last) = parse_range(input)?;
                 Self::Remove(first, last)
+            }
+            REMOVE_KNOWN => {
+                let seq = parse_seq(input)?;
+                let subject = input.bytes(SUBJECT_BYTES_MAX)?;
+                let footprint = Footprint::unpack(input.varint()?);
+                Self::RemoveKnown(
+                    seq,
+                    subject,
+                    footprint.ok_or(ParseError::Invalid("no footprint"))?,
+                )
             }
             ERASE => Self::Erase(parse_seq(input)?),
             CLEAR => Self::Clear,

@@ -6,7 +6,7 @@ use super::durable::Durable;
 use super::signals::Signals;
 use super::volatile::Volatile;
 use super::{Settings, Ticket};
-use crate::types::{Lost, Message, Meta, Pending, Scan, SubjectState, Totals, Visit};
+use crate::types::{Footprint, Lost, Message, Meta, Pending, Scan, SubjectState, Totals, Visit};
 
 /// The read methods are documented on [`Partition`](super::Partition).
 #[derive(Debug)]
@@ -157,6 +157,16 @@ impl Messages {
         match self {
             Self::Volatile(volatile) => Ok(volatile.live.subjects.subject(subject)),
             Self::Durable(durable) => durable.read_subjects(|index| index.subject(subject)),
+        }
+    }
+
+    pub(super) fn oldest_of(&self, subject: &[u8]) -> Result<Option<(u64, Footprint)>, Pending> {
+        match self {
+            Self::Volatile(volatile) => {
+                let Some(state) = volatile.live.subjects.subject(subject) else { return Ok(None) };
+                Ok(self.get(state.first)?.map(|meta| (meta.seq, meta.footprint())))
+            }
+            Self::Durable(durable) => durable.oldest_of(subject),
         }
     }
 

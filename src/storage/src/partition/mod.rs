@@ -104,7 +104,8 @@ pub struct Settings {
     pub compress: bool,
     /// About how many bytes the partition will hold at most. It sizes the segments.
     pub retained_bytes_hint: Option<u64>,
-    /// Messages are mostly read one at a time and in no order, so new batches are small.
+    /// Messages are mostly read one at a time and in no order, and replaced by subject. New batches
+    /// are small, and the subject index keeps [footprints](crate::Footprint).
     pub has_random_reads: bool,
     /// Nothing waits for a commit, so the unreplicated entries of 10 ms share a write.
     pub is_async: bool,

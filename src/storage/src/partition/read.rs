@@ -6,7 +6,7 @@
 use std::ops::Bound;
 
 use super::Partition;
-use crate::types::{Lost, Meta, Pending, Scan, SubjectState, Totals, Visit};
+use crate::types::{Footprint, Lost, Meta, Pending, Scan, SubjectState, Totals, Visit};
 
 impl Partition {
     /// The partition's counters. They need no I/O.
@@ -81,6 +81,14 @@ impl Partition {
     /// The state of a subject that has messages.
     pub fn subject(&self, subject: &[u8]) -> Result<Option<SubjectState>, Pending> {
         self.state().messages.subject(subject)
+    }
+
+    /// The sequence and the footprint of a subject's oldest message.
+    ///
+    /// With [`Settings::has_random_reads`](super::Settings::has_random_reads), the subject index
+    /// has the footprints of subjects with up to 64 messages. Otherwise the message is read.
+    pub fn oldest_of(&self, subject: &[u8]) -> Result<Option<(u64, Footprint)>, Pending> {
+        self.state().messages.oldest_of(subject)
     }
 
     /// The number of subjects that have messages.

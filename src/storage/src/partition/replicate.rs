@@ -282,10 +282,24 @@ impl PartitionData {
             Effect::Append(message) if message.seq <= last_seq => {
                 return Err(InvalidEntry("sequences do not ascend"));
             }
-            Effect::Remove(_, last) | Effect::Erase(last) if last > last_seq => {
+            Effect::Remove(_, last) | Effect::RemoveKnown(last, ..) | Effect::Erase(last)
+                if last > last_seq =>
+            {
                 return Err(InvalidEntry("removal beyond the last sequence"));
             }
             Effect::Remove(first, last) => return Ok(self.remove_range(first, last, false, budget)),
+            Effect::RemoveKnown(seq, subject, footprint) => {
+                if let Some(durable) = self.messages.as_durable() {
+                    if durable.segments.contains(seq).is_err() {
+                        return Ok(Applied::Pending);
+                    }
+                    if durable.remove_known(seq, subject, footprint) {
+                        self.messages.clear_lost(seq, seq);
+                        return Ok(Applied::Done);
+                    }
+                }
+                return Ok(self.remove_range(seq, seq, false, budget));
+            }
             Effect::Erase(seq) => {
                 let applied = self.remove_range(seq, seq, true, budget);
                 self.erasures += u64::from(applied == Applied::Done);

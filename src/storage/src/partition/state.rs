@@ -8,7 +8,7 @@ use super::replicate::Cursor;
 use super::signals::Signals;
 use super::table::Table;
 use super::{Settings, Ticket};
-use crate::types::{Meta, PartitionId};
+use crate::types::{Footprint, Meta, PartitionId};
 
 #[derive(Debug)]
 pub(super) struct PartitionData {
@@ -115,6 +115,23 @@ impl PartitionData {
         Some(meta)
     }
 
+    /// Like [`remove`](Self::remove), without reading the message. Returns whether it existed.
+    pub(super) fn remove_known(&mut self, seq: u64, subject: &[u8], footprint: Footprint) -> bool {
+        let Some(durable) = self.messages.as_durable() else {
+            return self.remove(seq, false).is_some();
+        };
+        if !durable.remove_known(seq, subject, footprint) {
+            return false;
+        }
+        // A sole member applies its entries only in a recovery, so it logs the shorter form.
+        self.record(if self.is_replicated {
+            Effect::RemoveKnown(seq, subject, footprint)
+        } else {
+            Effect::Remove(seq, seq)
+        });
+        true
+    }
+
     #[inline]
     fn record(&mut self, effect: Effect<'_>) {
         assert!(self.cursor.is_none() && self.partial_snapshot.is_none(), "only a leader mutates");
@@ -123,7 +140,7 @@ impl PartitionData {
             return;
         }
         match effect {
-            Effect::Remove(..) | Effect::Erase(_) | Effect::Clear => {
+            Effect::Remove(..) | Effect::RemoveKnown(..) | Effect::Erase(_) | Effect::Clear => {
                 self.messages_ticket = self.ticket;
                 self.removal_ticket = self.ticket;
             }
@@ -143,7 +160,9 @@ impl PartitionData {
     pub(super) fn perform(&mut self, effect: Effect<'_>, undo: Option<Ticket>) {
         match effect {
             Effect::Append(message) => self.messages.append(&message),
-            Effect::Remove(..) | Effect::Erase(_) => unreachable!("removals read first"),
+            Effect::Remove(..) | Effect::RemoveKnown(..) | Effect::Erase(_) => {
+                unreachable!("removals read first")
+            }
             Effect::Clear => self.messages.clear(undo, &self.signals),
             Effect::Skip(seq) => self.messages.skip_to(seq),
             Effect::Configure(settings) => {

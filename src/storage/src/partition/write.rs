@@ -2,7 +2,7 @@
 
 use super::effect::{BODY_BYTES_MAX, Effect, KEY_BYTES_MAX, SUBJECT_BYTES_MAX, VALUE_BYTES_MAX};
 use super::{Partition, Settings};
-use crate::types::{ErasureMark, Message, Meta, SEQ_MAX};
+use crate::types::{ErasureMark, Footprint, Message, Meta, SEQ_MAX, blocking};
 
 impl Partition {
     /// Appends a message.
@@ -18,6 +18,13 @@ impl Partition {
     /// Removes a message. It blocks unless `get` has just succeeded.
     pub fn remove(&self, seq: u64) -> Option<Meta> {
         self.state_mut().remove(seq, false)
+    }
+
+    /// Removes a subject's oldest message, and returns what [`oldest_of`](Self::oldest_of) would
+    /// have. It blocks unless that has just succeeded. Followers need not read the message.
+    pub fn remove_oldest_of(&self, subject: &[u8]) -> Option<(u64, Footprint)> {
+        let (seq, footprint) = blocking(|| self.oldest_of(subject))?;
+        self.state_mut().remove_known(seq, subject, footprint).then_some((seq, footprint))
     }
 
     /// Like `remove`, and also overwrites the message on disk.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Message, Meta};
+use crate::{Footprint, Message, Meta};
 
 /// A batch under construction.
 #[derive(Debug, Default)]
@@ -220,13 +220,22 @@ impl Record {
         self.body_start as usize..self.body_start as usize + self.body_len as usize
     }
 
+    pub(super) const fn footprint(&self) -> Footprint {
+        Footprint { body_len: self.body_len, has_headers: self.header_len > 0 }
+    }
+
     pub(super) fn usage(&self) -> Usage {
-        let bytes = u64::from(self.subject_len) + u64::from(self.body_len);
-        Usage { messages: 1, bytes, with_headers: (self.header_len > 0).into() }
+        Usage::of(self.subject_len.into(), self.footprint())
     }
 }
 
 impl Usage {
+    /// The usage of one message.
+    pub(super) fn of(subject_len: usize, footprint: Footprint) -> Self {
+        let bytes = subject_len as u64 + u64::from(footprint.body_len);
+        Self { messages: 1, bytes, with_headers: footprint.has_headers.into() }
+    }
+
     /// The approximate size on disk, uncompressed.
     pub(super) const fn weight(self) -> u64 {
         self.bytes + self.messages * RECORD_BYTES as u64

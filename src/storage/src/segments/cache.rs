@@ -22,7 +22,8 @@ use crate::PartitionId;
 /// A segment's key, and an offset in its file.
 pub(super) type Key = (u64, u64);
 
-/// The metadata of a batch, and its bodies if they were requested and it is not the open batch.
+/// The metadata of a batch, and its bodies at least if they were requested. The open batch keeps
+/// its bodies to itself.
 pub(super) type CachedBatch = (Arc<Records>, Option<Arc<Vec<u8>>>);
 
 pub(super) struct Caches {
@@ -31,7 +32,7 @@ pub(super) struct Caches {
     pub(super) records: Cache<Records>,
     pub(super) bodies: Cache<Vec<u8>>,
     /// The batch that was used last in this turn, with its segment's key. The next read is likely
-    /// to need it too.
+    /// to need it too, and it may be in no cache.
     pub(super) recent: Option<(u64, CachedBatch)>,
     /// Sequential readers, by the last sequence of the batch that they are reading.
     pub(super) runs: LruCache<(PartitionId, u64), Run, FixedState>,
@@ -84,6 +85,21 @@ impl Caches {
         self.records.insert((key, offset), Arc::new(records));
         if let Some(bodies) = bodies {
             self.bodies.insert((key, offset), Arc::new(bodies));
+        }
+    }
+
+    /// A batch, if all that is wanted of it is cached.
+    pub(super) fn batch(&mut self, key: Key, wants_bodies: bool) -> Option<CachedBatch> {
+        let records = self.records.get(key)?;
+        let bodies = if wants_bodies { Some(self.bodies.get(key)?) } else { None };
+        Some((records, bodies))
+    }
+
+    /// Caches a batch that can be had again without a wait, if the hard limits allow it.
+    pub(super) fn offer_batch(&mut self, key: Key, (records, bodies): CachedBatch) {
+        self.records.offer(key, records);
+        if let Some(bodies) = bodies {
+            self.bodies.offer(key, bodies);
         }
     }
 
@@ -158,7 +174,7 @@ impl<T> Cache<T> {
         self.bytes = self.bytes + bytes - replaced.map_or(0, |slot| slot.bytes);
     }
 
-    /// Inserts a value that was just written, unless that would exceed the hard limit.
+    /// Inserts a value that no reader waits for, unless that would exceed the hard limit.
     pub(super) fn offer(&mut self, key: Key, value: Arc<T>) {
         if self.bytes + (self.weigh)(&value) as u64 <= self.limit() {
             self.insert(key, value);

@@ -77,6 +77,16 @@ pub(super) fn previous(bitmap: &RoaringTreemap, seq: u64) -> Option<u64> {
     })
 }
 
+/// A copy without run-length encoding. Scattered removals split a run into thousands, and each
+/// further one would then move tens of kilobytes.
+pub(super) fn without_runs(bitmap: &RoaringTreemap) -> RoaringTreemap {
+    RoaringTreemap::from_bitmaps(bitmap.bitmaps().map(|(key, part)| {
+        let mut part = part.clone();
+        part.remove_run_compression();
+        (key, part)
+    }))
+}
+
 pub(super) fn encode_bitmap(bitmap: &RoaringTreemap) -> Vec<u8> {
     let mut out = Vec::with_capacity(bitmap.serialized_size());
     bitmap.serialize_into(&mut out).expect("a vector has no size limit");

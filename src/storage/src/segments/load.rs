@@ -1,6 +1,5 @@
 //! Access to directories, bitmaps and batches through the caches: misses, loads and read-ahead.
 
-use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use roaring::RoaringTreemap;
@@ -128,23 +127,46 @@ impl SegmentList {
         let directory = self.directory(index)?;
         let at = position(&directory, seq);
         let entry = *directory.get(at).ok_or_else(|| Miss::damaged(index))?;
-        if ![(entry.last, true), (entry.last, wants_bodies)].contains(&self.loads.cursor) {
-            self.loads.cursor = (entry.last, wants_bodies);
-            self.read_ahead(index, &directory, at, wants_bodies);
-        }
-        let mut caches = self.shared.caches.borrow_mut();
-        let records = caches.records.get((key, entry.offset));
-        let bodies = if wants_bodies { caches.bodies.get((key, entry.offset)) } else { None };
-        if let Some(records) = records
-            && bodies.is_some() == wants_bodies
-        {
-            caches.recent = Some((key, (records.clone(), bodies.clone())));
-            return Ok((records, bodies));
-        }
         // Small bodies cost less than the second read that is likely to follow.
         let with_bodies =
             wants_bodies || entry.bodies_len as usize <= self.shared.options.batch_bytes;
-        Err(Miss { index, request: Some(Request::Batches { entries: vec![entry], with_bodies }) })
+        let mut found = self.shared.caches.borrow_mut().batch((key, entry.offset), wants_bodies);
+        let mut needs_read_ahead = true;
+        if found.is_none()
+            && !self.loads.is_loading(key, entry)
+            && let Some(loaded) = self.read_inline(index, entry, with_bodies)
+        {
+            let batch = (Arc::new(loaded.records), loaded.bodies.map(Arc::new));
+            if self.is_worth_caching() {
+                self.shared.caches.borrow_mut().offer_batch((key, entry.offset), batch.clone());
+            } else {
+                // Among many random reads, some look like a run. Reading ahead of them would fill
+                // the cache after all, and a true run does not need it while it never waits.
+                needs_read_ahead = false;
+            }
+            found = Some(batch);
+        }
+        if needs_read_ahead
+            && ![(entry.last, true), (entry.last, wants_bodies)].contains(&self.loads.cursor)
+        {
+            self.loads.cursor = (entry.last, wants_bodies);
+            self.read_ahead(index, &directory, at, wants_bodies);
+        }
+        let Some(batch) = found else {
+            let request = Request::Batches { entries: vec![entry], with_bodies };
+            return Err(Miss { index, request: Some(request) });
+        };
+        self.shared.caches.borrow_mut().recent = Some((key, batch.clone()));
+        Ok(batch)
+    }
+
+    /// Whether to cache the batches that are written or read inline.
+    ///
+    /// Random reads of more than the cache holds would mostly miss it, and each miss would copy a
+    /// batch into cold memory and evict another. That costs more than the hits save. A batch that a
+    /// reader had to wait for is always cached, since that is where its retry finds it.
+    pub(super) fn is_worth_caching(&self) -> bool {
+        !self.settings.has_random_reads || self.usage.weight() <= self.shared.options.cache_bytes
     }
 
     /// Starts the load that resolves a miss, unless it is in flight.
@@ -313,6 +335,11 @@ impl Loads {
         self.in_flight.is_empty()
     }
 
+    /// Whether a batch is part of a load in flight, so that another read of it would be wasted.
+    fn is_loading(&self, key: u64, entry: Entry) -> bool {
+        self.in_flight.iter().any(|load| load.key == key && load.request.spans(entry))
+    }
+
     pub(super) fn is_running(&self, number: u64) -> bool {
         let found = self.in_flight.binary_search_by_key(&number, |load| load.number);
         found.is_ok_and(|at| !self.in_flight[at].task.is_done())
@@ -338,16 +365,17 @@ impl Request {
     /// Whether `other` should wait for this request. If the wait turns out to be in vain, the
     /// reader's retry makes the request again.
     fn covers(&self, other: &Self) -> bool {
-        let span = |entries: &[Entry]| -> RangeInclusive<u64> {
-            entries[0].first..=entries[entries.len() - 1].first
-        };
         match (self, other) {
             (Self::Footer(_), Self::Footer(_)) | (Self::Bitmap(_), Self::Bitmap(_)) => true,
-            (Self::Batches { entries, .. }, Self::Batches { entries: others, .. }) => {
-                matches!(others[..], [other] if span(entries).contains(&other.first))
-            }
-            (Self::Footer(_) | Self::Bitmap(_) | Self::Batches { .. }, _) => false,
+            (_, Self::Batches { entries, .. }) => matches!(entries[..], [one] if self.spans(one)),
+            (_, Self::Footer(_) | Self::Bitmap(_)) => false,
         }
+    }
+
+    /// Whether a batch lies between the first and the last that are requested.
+    fn spans(&self, entry: Entry) -> bool {
+        let Self::Batches { entries, .. } = self else { return false };
+        (entries[0].first..=entries[entries.len() - 1].first).contains(&entry.first)
     }
 
     /// Whether the request continues a long run, whose next bytes are likely to be read too.

@@ -18,10 +18,10 @@ mod load;
 mod query;
 mod reader;
 mod repair;
-mod ring_reads;
 mod salvage;
 mod scrub;
 mod segment;
+mod small_reads;
 mod state;
 mod store;
 #[cfg(test)]
@@ -31,6 +31,7 @@ mod writer;
 use std::cell::RefCell;
 use std::rc::Rc;
 
+use self::batch::Usage;
 pub(crate) use self::checkpoint::Checkpoint;
 use self::checkpoint::Image;
 pub(crate) use self::direct::{Reference, Referenced};
@@ -42,7 +43,7 @@ pub(crate) use self::store::SegmentStore;
 pub(crate) use self::writer::SyncMark;
 use crate::error::{Error, Result};
 use crate::types::{ErasureCounts, is_blocking};
-use crate::{Lost, Message, Meta, Pending, Scan, Settings, Totals};
+use crate::{Footprint, Lost, Message, Meta, Pending, Scan, Settings, Totals};
 
 /// The messages of one partition. The methods that [`Partition`](crate::Partition) also has behave
 /// like those.
@@ -105,11 +106,20 @@ impl Segments {
 
     pub(crate) fn scan(
         &self,
-        mut from: u64,
-        mut limit: usize,
+        from: u64,
+        limit: usize,
         matches: &mut dyn FnMut(u64, &[u8]) -> bool,
     ) -> Scan {
-        let scan = self.read(|state| state.scan(&mut from, &mut limit, matches).map(Some));
+        self.scan_with_footprints(from, limit, |seq, subject, _| matches(seq, subject))
+    }
+
+    pub(crate) fn scan_with_footprints(
+        &self,
+        mut from: u64,
+        mut limit: usize,
+        mut matches: impl FnMut(u64, &[u8], Footprint) -> bool,
+    ) -> Scan {
+        let scan = self.read(|state| state.scan(&mut from, &mut limit, &mut matches).map(Some));
         scan.map_or(Scan::Pending(from), |scan| scan.unwrap_or(Scan::End))
     }
 
@@ -119,6 +129,12 @@ impl Segments {
 
     pub(crate) fn remove(&self, seq: u64) -> Option<Meta> {
         self.run_blocking(|state| state.remove(seq, false))
+    }
+
+    /// Removes a message without reading it, and returns whether it existed. It blocks unless
+    /// [`contains`](Self::contains) has just succeeded.
+    pub(crate) fn remove_known(&self, seq: u64, subject: &[u8], footprint: Footprint) -> bool {
+        self.run_blocking(|state| state.remove_known(seq, Usage::of(subject.len(), footprint)))
     }
 
     pub(crate) fn erase(&self, seq: u64) -> Option<Meta> {

@@ -1,10 +1,10 @@
-//! Lookups by sequence and time. They do no I/O: a [`Miss`] says what to load before a retry.
+//! Lookups by sequence and time. They never wait: a [`Miss`] says what to load before a retry.
 
 use super::live::LiveSet;
 use super::load::Miss;
 use super::segment::Segment;
 use super::state::SegmentList;
-use crate::{Meta, Scan};
+use crate::{Footprint, Meta, Scan};
 
 impl SegmentList {
     /// The segment that holds `seq`, if it is live.
@@ -110,7 +110,7 @@ impl SegmentList {
         &mut self,
         from: &mut u64,
         limit: &mut usize,
-        matches: &mut dyn FnMut(u64, &[u8]) -> bool,
+        matches: &mut impl FnMut(u64, &[u8], Footprint) -> bool,
     ) -> Result<Scan, Miss> {
         while let Some((index, seq)) = self.next(*from)? {
             *from = seq;
@@ -125,7 +125,7 @@ impl SegmentList {
                 if *limit == 0 {
                     return Ok(Scan::Paused(record.seq));
                 }
-                if matches(record.seq, records.subject(record)) {
+                if matches(record.seq, records.subject(record), record.footprint()) {
                     return Ok(Scan::Found(records.meta(record)));
                 }
                 *from = record.seq + 1;

@@ -10,7 +10,7 @@ use super::batch::{Batch, Usage};
 use super::checkpoint::Obsolete;
 use super::compaction::Compaction;
 use super::excision::Excision;
-use super::live::LiveSet;
+use super::live::{self, LiveSet};
 use super::load::{Loads, Miss};
 use super::salvage::Salvage;
 use super::segment::{Erasure, Part, Phase, Segment, Summary};
@@ -134,10 +134,29 @@ impl SegmentList {
         let records = self.records(index, seq)?;
         let record = records.find(seq).ok_or_else(|| Miss::damaged(index))?;
         let meta = records.meta(record);
+        let usage = record.usage();
+        drop(records);
+        self.remove_located((index, live), seq, usage, is_erasure);
+        Ok(Some(meta))
+    }
+
+    /// Removes a message without reading it. Returns whether it existed.
+    pub(super) fn remove_known(&mut self, seq: u64, usage: Usage) -> Result<bool, Miss> {
+        let Some(location) = self.locate(seq)? else { return Ok(false) };
+        self.remove_located(location, seq, usage, false);
+        Ok(true)
+    }
+
+    fn remove_located(
+        &mut self,
+        (index, live): (usize, LiveSet),
+        seq: u64,
+        usage: Usage,
+        is_erasure: bool,
+    ) {
         // The segment ends with its last live message, even if the manifest counts more.
         let is_only = seq == live.first && live.next(seq + 1).is_none();
-        let usage = if is_only { self.segments[index].summary.usage } else { record.usage() };
-        drop(records);
+        let usage = if is_only { self.segments[index].summary.usage } else { usage };
         self.usage -= usage;
         self.segments[index].summary.usage -= usage;
         if is_erasure {
@@ -151,7 +170,6 @@ impl SegmentList {
                 self.seal(index);
             }
         }
-        Ok(Some(meta))
     }
 
     pub(super) fn clear(&mut self) {
@@ -183,17 +201,20 @@ impl SegmentList {
         }
         let index = self.segments.len() - 1;
         let target = self.segment_target();
+        let is_worth_caching = self.is_worth_caching();
         let segment = &mut self.segments[index];
         let compress = self.settings.compress;
         let entry =
             self.writer.append(&mut segment.summary, |appender| appender.batch(&batch, compress));
-        let mut caches = self.shared.caches.borrow_mut();
-        caches.records.offer((segment.key, entry.offset), batch.records);
-        if self.cache_credit > 0 {
+        let key = (segment.key, entry.offset);
+        if is_worth_caching && self.cache_credit > 0 {
             self.cache_credit = self.cache_credit.saturating_sub(batch.bodies.len() as u64);
-            caches.bodies.offer((segment.key, entry.offset), Arc::new(batch.bodies));
+            let batch = (batch.records, Some(Arc::new(batch.bodies)));
+            self.shared.caches.borrow_mut().offer_batch(key, batch);
+        } else if !self.settings.has_random_reads {
+            // Removals need the records, unless the subject index has the footprints.
+            self.shared.caches.borrow_mut().offer_batch(key, (batch.records, None));
         }
-        drop(caches);
         segment.directory_mut().push(entry);
         if segment.summary.len >= target || segment.directory_mut().len() >= BATCHES_MAX {
             self.seal(index);
@@ -313,6 +334,9 @@ impl SegmentList {
             self.add_debt(BITMAP_DEBT * 2);
         } else {
             let mut bitmap: RoaringTreemap = live.to_bitmap();
+            if self.settings.has_random_reads {
+                bitmap = live::without_runs(&bitmap);
+            }
             bitmap.remove(seq);
             let bytes = bitmap.serialized_size() as u64;
             segment.set_live(bitmap);

@@ -11,8 +11,8 @@ use super::Segments;
 use super::cache::Caches;
 use super::checkpoint::Image;
 use super::files::{Files, Spare};
-use super::ring_reads::RingReads;
 use super::scrub::Scrubber;
+use super::small_reads::SmallReads;
 use super::state::SegmentList;
 use crate::error::Result;
 use crate::frame::Codec;
@@ -38,7 +38,7 @@ pub(super) struct Shared {
     pub(super) files: Arc<Files>,
     pub(super) spare: Spare,
     pub(super) caches: RefCell<Caches>,
-    pub(super) ring_reads: Rc<RingReads>,
+    pub(super) small_reads: Rc<SmallReads>,
     /// Bytes that are too few to write yet.
     pub(super) buffered_bytes: Cell<u64>,
     pub(super) queued_bytes: Cell<u64>,
@@ -69,7 +69,7 @@ impl SegmentStore {
             files,
             spare: Spare::new(io.fs(), options),
             caches: RefCell::new(Caches::new(options.cache_bytes)),
-            ring_reads: Rc::default(),
+            small_reads: Rc::default(),
             buffered_bytes: Cell::new(0),
             queued_bytes: Cell::new(0),
             loading_bytes: Cell::new(0),
@@ -177,9 +177,9 @@ impl SegmentStore {
         self.shared.allows_direct_writes.set(is_allowed);
     }
 
-    /// While the disk is slow, all loads are jobs, so that none can hold up the shard.
+    /// While the disk is slow, all reads of files are jobs, so that none can hold up the shard.
     pub(crate) fn set_disk_slow(&self, is_slow: bool) {
-        self.shared.ring_reads.is_suspended.set(is_slow);
+        self.shared.small_reads.is_suspended.set(is_slow);
     }
 
     pub(crate) fn set_free_bytes(&self, bytes: u64) {

@@ -12,7 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use ringmesh_ring::Time;
 
-use super::files::Files;
+use super::files::{Files, to_usize};
 use super::format::Appender;
 use super::reader::Reader;
 use super::segment::Summary;
@@ -203,6 +203,19 @@ impl Writer {
             op.file() == Some(file) && matches!(op, Op::Write { offset, .. } if *offset < end)
         });
         !is_buffered && !is_queued
+    }
+
+    /// A range of a file, if it lies within one write that is buffered or queued.
+    pub(super) fn queued(&self, file: u64, at: u64, len: usize) -> Option<&[u8]> {
+        let buffered = (self.buffer.file, self.buffer.offset, &self.buffer.bytes[..]);
+        let queued = self.queue.iter().rev().filter_map(|(_, op)| match op {
+            Op::Write { file, offset, bytes } => Some((*file, *offset, &bytes[..])),
+            Op::Truncate { .. } | Op::Sync { .. } => None,
+        });
+        let mut writes = std::iter::once(buffered).chain(queued).filter(|write| write.0 == file);
+        writes.find_map(|(_, offset, bytes)| {
+            bytes.get(to_usize(at.checked_sub(offset)?)..)?.get(..len)
+        })
     }
 
     pub(super) fn reader(&mut self, summary: &Summary) -> Reader {

@@ -63,6 +63,8 @@ pub struct Stats {
     pub checkpoints: u64,
     /// Reads that stalled the shard.
     pub blocking_reads: u64,
+    /// Searches for a single subject in the subject index.
+    pub subject_lookups: u64,
     /// The memory of the segment caches and the subject index.
     pub cache_bytes: u64,
     /// How often the subject index was unreadable and had to be rebuilt.
@@ -268,6 +270,7 @@ impl Store {
             index_failures: durable.subjects.failures(),
             cache_bytes: durable.segments.cached_bytes() + durable.subjects.memory_bytes(),
             blocking_reads: durable.io.blocking_reads(),
+            subject_lookups: durable.subjects.lookups(),
             free_bytes: durable.space.free,
             segment_cache_bytes: durable.segments.cached_bytes(),
             scrubbed_bytes: durable.segments.scrubbed_bytes(),

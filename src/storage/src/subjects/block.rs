@@ -87,8 +87,8 @@ impl Block {
         self.high().is_none_or(|high| subject < high)
     }
 
-    /// The encoded posting list of a subject.
-    pub(super) fn find(&self, subject: &[u8]) -> Option<&[u8]> {
+    /// The place of a subject's encoded posting list in [`bytes`](Self::bytes).
+    pub(super) fn find(&self, subject: &[u8]) -> Option<Range<usize>> {
         let mut rest = self.restart_before(subject);
         // The prefix that `subject` shares with the previous entry, which is below it.
         let mut matched = 0;
@@ -102,7 +102,10 @@ impl Block {
             let common = common_prefix(suffix, wanted);
             match suffix.get(common).cmp(&wanted.get(common)) {
                 Ordering::Less => matched += common,
-                Ordering::Equal => return Some(value),
+                Ordering::Equal => {
+                    let end = self.restarts - rest.len();
+                    return Some(end - value.len()..end);
+                }
                 Ordering::Greater => return None,
             }
         }

@@ -1,9 +1,9 @@
 //! The shard's cache of encoded blocks and pages, with CLOCK eviction.
 
-use std::cell::{Cell, RefCell};
+use std::cell::Cell;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 
 use super::block::Block;
 use super::key::Key;
@@ -42,8 +42,6 @@ pub(super) struct Rows {
     /// By lower bound.
     blocks: BTreeMap<Key, Slot<Block>>,
     pages: BTreeMap<u64, Slot<[u8]>>,
-    /// The block that was found last. An insert usually follows the lookup of its subject.
-    recent: RefCell<Weak<Block>>,
     bytes: usize,
 }
 
@@ -83,16 +81,9 @@ impl Cache {
     }
 
     pub(super) fn block(&self, version: Version, subject: &[u8]) -> Option<Arc<Block>> {
-        let Rows { blocks, recent, .. } = self.versions.get(&version)?;
-        let covers = |block: &Arc<Block>| *block.low <= *subject && block.reaches(subject);
-        if let Some(block) = recent.borrow().upgrade().filter(covers) {
-            return Some(block);
-        }
         let up_to = (Bound::Unbounded, Bound::Included(subject));
-        let (_, slot) = blocks.range::<[u8], _>(up_to).next_back()?;
-        let block = slot.row.reaches(subject).then(|| slot.reference())?;
-        recent.replace(Arc::downgrade(&block));
-        Some(block)
+        let (_, slot) = self.versions.get(&version)?.blocks.range::<[u8], _>(up_to).next_back()?;
+        slot.row.reaches(subject).then(|| slot.reference())
     }
 
     pub(super) fn page(&self, version: Version, first: u64) -> Option<Arc<[u8]>> {

@@ -9,10 +9,11 @@ use foldhash::fast::FixedState;
 use hashbrown::HashTable;
 use slab::Slab;
 
+use super::footprints::Footprints;
 use super::key::Key;
 use super::overlay::Delta;
 
-/// An ordered map with a hash index, since a KV put looks its subject up three times.
+/// An ordered map with a hash index, since every key-value get and put looks a subject up.
 #[derive(Debug)]
 pub(super) struct Deltas {
     entries: Slab<Entry>,
@@ -20,6 +21,7 @@ pub(super) struct Deltas {
     by_hash: HashTable<(u32, u32)>,
     in_order: BTreeMap<Key, u32>,
     hasher: FixedState,
+    pub(super) footprints: Footprints,
 }
 
 #[derive(Debug)]
@@ -41,6 +43,7 @@ impl Deltas {
             by_hash: HashTable::new(),
             in_order: BTreeMap::new(),
             hasher: FixedState::with_seed(seed),
+            footprints: Footprints::default(),
         }
     }
 
@@ -61,13 +64,23 @@ impl Deltas {
         self.slot(subject).map(|slot| &mut self.entries[slot].delta)
     }
 
-    /// Adds a subject that is not present.
-    pub(super) fn insert(&mut self, subject: Key, delta: Delta) {
+    /// The delta in a [slot](Self::slot).
+    pub(super) fn at(&self, slot: usize) -> &Delta {
+        &self.entries[slot].delta
+    }
+
+    pub(super) fn at_mut(&mut self, slot: usize) -> &mut Delta {
+        &mut self.entries[slot].delta
+    }
+
+    /// Adds a subject that is not present, and returns its slot.
+    pub(super) fn insert(&mut self, subject: Key, delta: Delta) -> usize {
         let hash = self.hash(&subject);
         let slot = self.entries.insert(Entry { subject: subject.clone(), delta });
         let slot = u32::try_from(slot).expect("a layer has fewer than four billion subjects");
         self.by_hash.insert_unique(widen(hash), (hash, slot), |(hash, _)| widen(*hash));
         self.in_order.insert(subject, slot);
+        slot as usize
     }
 
     pub(super) fn remove(&mut self, subject: &[u8]) -> Option<Key> {
@@ -84,7 +97,8 @@ impl Deltas {
         Iter { slots, entries: &self.entries }
     }
 
-    fn slot(&self, subject: &[u8]) -> Option<usize> {
+    /// The place of a subject, which stays the same until the subject is removed.
+    pub(super) fn slot(&self, subject: &[u8]) -> Option<usize> {
         let hash = self.hash(subject);
         let matches = |&(found, slot): &(u32, u32)| {
             found == hash && *self.entries[slot as usize].subject == *subject

@@ -10,7 +10,7 @@ use super::state::Layers;
 use super::store::SubjectStore;
 use super::sweep::Sweep;
 use super::view::View;
-use crate::types::{Pending, SubjectState, Visit, is_blocking};
+use crate::types::{Footprint, Pending, SubjectState, Visit, is_blocking};
 
 /// The sequences of each subject: an overlay in memory over the shard's database.
 ///
@@ -33,6 +33,12 @@ impl DurableIndex {
     /// Adds a sequence that is not present, in any order.
     pub(crate) fn insert(&self, subject: &[u8], seq: u64) {
         self.state_mut().change(Change::Insert, subject, seq);
+    }
+
+    /// Keeps the footprint of the message that was inserted last, for [`oldest`](Self::oldest).
+    pub(crate) fn note_footprint(&self, seq: u64, footprint: Footprint) {
+        // Not refreshed, for the same reason as in `rebuild`.
+        self.state.borrow_mut().note_footprint(seq, footprint);
     }
 
     /// Removes a sequence that is present.
@@ -70,6 +76,17 @@ impl DurableIndex {
 
     pub(crate) fn subject(&self, subject: &[u8]) -> Result<Option<SubjectState>, Pending> {
         self.view(subject, |view| view.state())
+    }
+
+    /// A subject's lowest sequence, with its footprint if the index has that.
+    pub(crate) fn oldest(
+        &self,
+        subject: &[u8],
+    ) -> Result<Option<(u64, Option<Footprint>)>, Pending> {
+        let state = self.readable()?;
+        state.view(subject, |view| {
+            Ok(view.next_from(0)?.map(|seq| (seq, state.stack().footprint(view, seq))))
+        })
     }
 
     pub(crate) fn subject_next(&self, subject: &[u8], seq: u64) -> Result<Option<u64>, Pending> {
@@ -170,7 +187,7 @@ impl DurableIndex {
         subject: &[u8],
         read: impl FnOnce(&View<'_>) -> Result<T, Pending>,
     ) -> Result<T, Pending> {
-        self.readable()?.stack().view(subject, read)
+        self.readable()?.view(subject, read)
     }
 
     fn readable(&self) -> Result<Ref<'_, Layers>, Pending> {

@@ -25,6 +25,8 @@ pub(super) struct Loader {
     pub(super) snapshot: RefCell<Option<Arc<Snapshot>>>,
     /// Counts the databases that were given up.
     pub(super) epoch: Cell<u64>,
+    /// Counts the searches for a single subject.
+    pub(super) lookups: Cell<u64>,
     /// The partitions that have an index.
     pub(super) partitions: RefCell<BTreeSet<PartitionId>>,
     queue: Arc<Mutex<VecDeque<Request>>>,
@@ -81,6 +83,7 @@ impl Loader {
             cache: RefCell::new(Cache::new(cache_bytes)),
             snapshot: RefCell::new(snapshot),
             epoch: Cell::new(0),
+            lookups: Cell::new(0),
             partitions: RefCell::default(),
             queue: Arc::default(),
             requested: RefCell::default(),

@@ -7,6 +7,7 @@ use redb::Table;
 use super::block::{Block, Builder, ROW_BYTES_MAX};
 use super::database::{Bytes, Record, RedbResult, block_key, page_key, read_block, read_page};
 use super::deltas::Deltas;
+use super::footprints::Footprints;
 use super::overlay::Delta;
 use super::postings::{Packed, Postings};
 
@@ -26,7 +27,8 @@ struct List {
     encoded: Vec<u8>,
 }
 
-/// The sequences that may be inline. Slow subjects thus rewrite a page only now and then.
+/// The sequences that may be inline. Slow subjects thus rewrite a page only now and then. It
+/// is also the longest history of a key-value bucket, whose keys thus always have footprints.
 const TAIL_MAX: usize = 64;
 /// A page with fewer sequences is merged with a changed neighbour.
 const PAGE_LEN_MIN: usize = 256;
@@ -41,7 +43,7 @@ impl Rows<'_, '_> {
         let mut out = Builder::new(&block.low);
         let mut list = List::default();
         loop {
-            self.merge_block(&block, &mut changes, &mut out, &mut list)?;
+            self.merge_block(&block, &mut changes, &deltas.footprints, &mut out, &mut list)?;
             let wanted = match block.high() {
                 Some(high) if out.is_underfull() => Some(high),
                 _ => changes.peek().map(|(subject, _)| *subject),
@@ -68,6 +70,7 @@ impl Rows<'_, '_> {
         &mut self,
         block: &Block,
         changes: &mut Peekable<impl Iterator<Item = (&'d [u8], &'d Delta)>>,
+        footprints: &Footprints,
         out: &mut Builder,
         list: &mut List,
     ) -> RedbResult<()> {
@@ -82,8 +85,12 @@ impl Rows<'_, '_> {
                 self.record.subjects -= 1;
                 cursor.advance();
             }
-            self.merge_list(old.map(Postings::parse).unwrap_or_default(), delta, list)?;
+            let old = old.map(Postings::parse).unwrap_or_default();
+            self.merge_list(old, delta, list)?;
             if !list.encoded.is_empty() {
+                if list.pages.is_empty() {
+                    merge_footprints(old, footprints, list);
+                }
                 self.record.subjects += 1;
                 out.push(subject, &list.encoded);
             }
@@ -180,6 +187,17 @@ impl Rows<'_, '_> {
         self.delete(&page_key(self.record.generation, first))?;
         Ok(bytes)
     }
+}
+
+/// Completes the encoding of a list without pages with the footprints that either side has.
+fn merge_footprints(old: Postings<'_>, added: &Footprints, list: &mut List) {
+    let mut old = old.footprints().peekable();
+    let footprints = list.seqs.iter().map(|seq| {
+        while old.next_if(|(other, _)| other < seq).is_some() {}
+        let kept = old.next_if(|(other, _)| other == seq).and_then(|(_, footprint)| footprint);
+        kept.or_else(|| added.get(*seq))
+    });
+    Postings::encode_footprints(footprints, &mut list.encoded);
 }
 
 /// Appends `old` with the changes below `end` applied.

@@ -5,7 +5,7 @@
 //!
 //! | runs on | modules |
 //! |---|---|
-//! | the shard | `store`, `durable`, `state`, `overlay`, `read`, `view`, `sweep`, `loader` |
+//! | the shard | `store`, `durable`, `state`, `overlay`, `position`, `read`, `view`, `sweep`, `loader` |
 //! | a worker | `writer`, `merge`, `database`, `backend` |
 //!
 //! `block` and `postings` are the formats of rows. Their parsers trust the page checksums.
@@ -16,10 +16,12 @@ mod cache;
 mod database;
 mod deltas;
 mod durable;
+mod footprints;
 mod key;
 mod loader;
 mod merge;
 mod overlay;
+mod position;
 mod postings;
 mod read;
 mod sequences;

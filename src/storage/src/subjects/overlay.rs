@@ -12,6 +12,7 @@ use super::deltas::Deltas;
 use super::key::Key;
 use super::sequences::Sequences;
 use super::view::Changes;
+use crate::types::Footprint;
 
 /// The changes to one subject.
 #[derive(Debug, Default)]
@@ -63,7 +64,7 @@ const LIST_BYTES: usize = 112;
 /// A sequence in a list that grows by doubling.
 const SEQ_BYTES: usize = 12;
 
-static NONE: Sequences = Sequences::Empty;
+pub(super) static NONE: Sequences = Sequences::Empty;
 
 impl Delta {
     pub(super) const fn is_empty(&self) -> bool {
@@ -122,20 +123,30 @@ impl Layer<Deltas> {
         self.deltas.is_empty() && !self.clears
     }
 
-    /// Records a change. `below` counts the subject's sequences in the lower layers, if that needs
-    /// no read.
+    /// Records the first change to a subject, and returns its slot. `below` counts the subject's
+    /// sequences in the lower layers, if that is known.
+    pub(super) fn start(
+        &mut self,
+        change: Change,
+        subject: &[u8],
+        seq: u64,
+        below: Option<u64>,
+    ) -> usize {
+        let mut delta = Delta { below, ..Delta::default() };
+        delta.apply(change, seq);
+        self.insert(subject.into(), delta)
+    }
+
+    /// Records a further change to the subject in `slot`. Returns the slot, unless the changes have
+    /// cancelled out.
     pub(super) fn apply(
         &mut self,
         change: Change,
         subject: &[u8],
         seq: u64,
-        below: impl FnOnce() -> Option<u64>,
-    ) {
-        let Some(delta) = self.deltas.get_mut(subject) else {
-            let mut delta = Delta { below: below(), ..Delta::default() };
-            delta.apply(change, seq);
-            return self.insert(subject.into(), delta);
-        };
+        slot: usize,
+    ) -> Option<usize> {
+        let delta = self.deltas.at_mut(slot);
         let net = |delta: &Delta| delta.below.map_or(0, |below| delta.net_subjects(below));
         let net_before = net(delta);
         let bytes_before = delta.bytes();
@@ -147,10 +158,23 @@ impl Layer<Deltas> {
             && let Some(key) = self.deltas.remove(subject)
         {
             self.charge.adjust(Deltas::entry_bytes(&key), 0);
+            return None;
         }
+        Some(slot)
     }
 
-    fn insert(&mut self, key: Key, delta: Delta) {
+    pub(super) fn note_footprint(&mut self, seq: u64, footprint: Footprint) {
+        let footprints = &mut self.deltas.footprints;
+        let bytes_before = footprints.heap_bytes();
+        footprints.push(seq, footprint);
+        self.charge.adjust(bytes_before, footprints.heap_bytes());
+    }
+
+    pub(super) fn clear_footprints(&mut self) {
+        self.charge.adjust(std::mem::take(&mut self.deltas.footprints).heap_bytes(), 0);
+    }
+
+    fn insert(&mut self, key: Key, delta: Delta) -> usize {
         self.charge.adjust(0, Deltas::entry_bytes(&key));
         if let Some(below) = delta.below {
             self.net_subjects += delta.net_subjects(below);
@@ -158,7 +182,7 @@ impl Layer<Deltas> {
             self.charge.adjust(0, size_of::<Key>() + key.heap_bytes());
             self.uncounted.push_back(key.clone());
         }
-        self.deltas.insert(key, delta);
+        self.deltas.insert(key, delta)
     }
 
     pub(super) fn note_erased(&mut self, subject: &[u8]) {

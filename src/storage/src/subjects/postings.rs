@@ -1,6 +1,15 @@
 //! The encoding of one subject's sequences on disk. All of it is searched in place.
+//!
+//! ```text
+//! posting list = tail [firsts ends | 0 footprint...]
+//! ```
+//!
+//! A list without pages may have a varint for each sequence: its packed footprint, or 0. The 0 in
+//! front tells them from `firsts`, which begins with a length.
 
 use ringmesh_base::varint;
+
+use crate::types::Footprint;
 
 /// Ascending integers in frame-of-reference encoding: their number and the first as varints, then
 /// a width in bytes and the offsets of the others from the first.
@@ -21,6 +30,8 @@ pub(super) struct Postings<'a> {
     pub(super) firsts: Packed<'a>,
     /// For each page, the number of sequences up to its end.
     pub(super) ends: Packed<'a>,
+    /// The encoded footprints of the tail, if it has any.
+    footprints: &'a [u8],
 }
 
 impl<'a> Packed<'a> {
@@ -85,10 +96,39 @@ impl<'a> Packed<'a> {
 impl<'a> Postings<'a> {
     pub(super) fn parse(mut input: &'a [u8]) -> Self {
         let tail = Packed::parse(&mut input);
-        if input.is_empty() {
-            return Self { tail, ..Self::default() };
+        match input {
+            [] => Self { tail, ..Self::default() },
+            [0, footprints @ ..] => Self { tail, footprints, ..Self::default() },
+            _ => {
+                let firsts = Packed::parse(&mut input);
+                Self { tail, firsts, ends: Packed::parse(&mut input), footprints: &[] }
+            }
         }
-        Self { tail, firsts: Packed::parse(&mut input), ends: Packed::parse(&mut input) }
+    }
+
+    /// The sequences of the tail, each with its footprint if that is known.
+    pub(super) fn footprints(self) -> impl Iterator<Item = (u64, Option<Footprint>)> {
+        let mut rest = self.footprints;
+        self.tail
+            .iter()
+            .map(move |seq| (seq, varint::parse(&mut rest).ok().and_then(Footprint::unpack)))
+    }
+
+    /// Appends the footprints of its sequences to a list without pages, if any of them is known.
+    pub(super) fn encode_footprints(
+        footprints: impl Iterator<Item = Option<Footprint>>,
+        out: &mut Vec<u8>,
+    ) {
+        let start = out.len();
+        let mut is_any_known = false;
+        out.push(0);
+        for footprint in footprints {
+            is_any_known |= footprint.is_some();
+            varint::encode(out, footprint.map_or(0, Footprint::pack).into());
+        }
+        if !is_any_known {
+            out.truncate(start);
+        }
     }
 
     /// Appends the encoding of a posting list. `pages` has the first sequence and the length of

@@ -9,11 +9,12 @@ use super::block::Block;
 use super::deltas::{Deltas, Iter};
 use super::key::Key;
 use super::loader::{Loader, Source};
-use super::overlay::FrozenLayer;
+use super::overlay::{FrozenLayer, NONE};
+use super::position::{Position, Stored};
 use super::postings::Postings;
 use super::state::Layers;
 use super::view::{Changes, View};
-use crate::types::{Pending, SubjectState, Visit, blocking, is_blocking};
+use crate::types::{Footprint, Pending, SubjectState, Visit, blocking, is_blocking};
 
 /// The layers that a read sees.
 #[derive(Clone, Copy)]
@@ -70,32 +71,43 @@ impl<'a> Stack<'a> {
         }
     }
 
-    /// Runs `read` on the sequences of a subject.
+    /// Runs `read` on the sequences of a subject. `position` must be used with no other stack.
     pub(super) fn view<T>(
         self,
+        position: &mut Position,
         subject: &[u8],
         read: impl FnOnce(&View<'_>) -> Result<T, Pending>,
     ) -> Result<T, Pending> {
-        let mut changes = Vec::new();
-        for delta in self.layers().filter_map(|layer| layer.get(subject)) {
-            if delta.is_complete() && changes.is_empty() {
-                return self.with_view(None, &[delta.changes()], read);
-            }
-            changes.push(delta.changes());
+        position.seek(self.loader, subject);
+        // There are more layers only while checkpoints fail.
+        let mut few = [(&NONE, &NONE); 2];
+        let mut many;
+        let changes = if self.frozen.len() < few.len() {
+            &mut few[..]
+        } else {
+            many = vec![(&NONE, &NONE); self.frozen.len() + 1];
+            &mut many[..]
+        };
+        let mut count = 0;
+        for (depth, layer) in self.layers().enumerate() {
+            let Some(delta) = position.delta(depth, layer) else { continue };
+            changes[count] = delta.changes();
+            count += 1;
             if delta.is_complete() {
-                return self.with_view(None, &changes, read);
+                return self.with_view(None, &changes[..count], read);
             }
         }
-        let block = self.source.map(|source| self.loader.block(source, subject, 0)).transpose()?;
-        self.with_view(block.as_ref().and_then(|block| block.find(subject)), &changes, read)
+        let stored = self.source.map(|source| position.load(self.loader, source)).transpose()?;
+        self.with_view(stored.as_ref().and_then(Stored::list), &changes[..count], read)
     }
 
-    /// The number of a subject's sequences, if that needs no read.
-    pub(super) fn cached_count(self, subject: &[u8]) -> Option<u64> {
+    /// The number of sequences of the subject at `position`, if that needs no read.
+    pub(super) fn cached_count(self, position: &mut Position) -> Option<u64> {
         let mut added = 0;
         let mut removed = 0;
         let mut below = None;
-        for delta in self.layers().filter_map(|layer| layer.get(subject)) {
+        for (depth, layer) in self.layers().enumerate() {
+            let Some(delta) = position.delta(depth, layer) else { continue };
             added += delta.added.len();
             removed += delta.removed.len();
             below = delta.below;
@@ -106,10 +118,16 @@ impl<'a> Stack<'a> {
         if below.is_none()
             && let Some(source) = self.source
         {
-            let block = self.loader.cache.borrow().block(source.version, subject)?;
-            below = block.find(subject).map(|value| Postings::parse(value).len());
+            let stored = position.cached(self.loader, source)?;
+            below = stored.list().map(|list| Postings::parse(list).len());
         }
         Some((below.unwrap_or(0) + added).saturating_sub(removed))
+    }
+
+    /// The footprint of a sequence of `view`, if the index has it.
+    pub(super) fn footprint(self, view: &View<'_>, seq: u64) -> Option<Footprint> {
+        let added = self.layers().find_map(|layer| layer.footprints.get(seq));
+        added.or_else(|| view.base.footprints().find(|(other, _)| *other == seq)?.1)
     }
 
     /// Newest first.
@@ -129,6 +147,15 @@ impl<'a> Stack<'a> {
 }
 
 impl Layers {
+    /// Runs `read` on the sequences of a subject.
+    pub(super) fn view<T>(
+        &self,
+        subject: &[u8],
+        read: impl FnOnce(&View<'_>) -> Result<T, Pending>,
+    ) -> Result<T, Pending> {
+        self.stack().view(&mut self.position.borrow_mut(), subject, read)
+    }
+
     /// Visits the subjects from `from`, inclusive.
     pub(super) fn scan(
         &self,
@@ -190,12 +217,14 @@ impl Layers {
         let top = self.frozen.len();
         let mut budget = COUNTED_MAX;
         let mut result = Ok(());
+        let mut position = Position::default();
         for layer in top - self.stack().frozen.len()..=top {
             let uncounted = self.uncounted_of(layer);
             let batch: Vec<Key> = uncounted.drain(..budget.min(uncounted.len())).collect();
             budget -= batch.len();
             for subject in batch.into_iter().rev() {
-                match self.stack_below(layer).view(&subject, |view| Ok(view.len())) {
+                position.reset();
+                match self.stack_below(layer).view(&mut position, &subject, |view| Ok(view.len())) {
                     Ok(below) => self.resolve(layer, &subject, below),
                     Err(Pending { .. }) => {
                         self.uncounted_of(layer).push_front(subject);

@@ -11,10 +11,11 @@ use super::deltas::Deltas;
 use super::key::Key;
 use super::loader::{Loader, Source};
 use super::overlay::{Change, FrozenLayer, Layer};
+use super::position::Position;
 use super::read::Stack;
 use super::sweep::Sweep;
 use super::writer::Update;
-use crate::types::PartitionId;
+use crate::types::{Footprint, PartitionId};
 
 /// A partition's index: the last checkpoint, and the layers of changes on top of it.
 pub(super) struct Layers {
@@ -33,6 +34,7 @@ pub(super) struct Layers {
     /// The coverage of the base with the frozen layers.
     frozen_coverage: Coverage,
     pub(super) top: Layer<Deltas>,
+    pub(super) position: RefCell<Position>,
     /// Which messages the index has. Never `Unknown`.
     pub(super) coverage: Coverage,
     pub(super) sweep: Option<Sweep>,
@@ -76,6 +78,7 @@ impl Layers {
             frozen: Vec::new(),
             frozen_coverage: base.coverage,
             top: Layer::new(overlay_bytes, seed, false),
+            position: RefCell::default(),
             coverage: Coverage::Complete,
             sweep: None,
             empty_ranges: RefCell::default(),
@@ -133,14 +136,23 @@ impl Layers {
                 .get_mut()
                 .retain(|range| subject < &*range.start || subject >= &*range.end);
         }
-        let source = (self.base.subjects > 0).then_some(self.source);
-        let clears = self.top.clears;
-        self.top.apply(change, subject, seq, || {
-            if clears {
-                return Some(0);
+        let position = &mut *self.position.borrow_mut();
+        position.seek(&self.loader, subject);
+        let slot = match position.slot(0, &self.top.deltas) {
+            Some(slot) => self.top.apply(change, subject, seq, slot),
+            None => {
+                let below = self.stack().cached_count(position);
+                Some(self.top.start(change, subject, seq, below))
             }
-            Stack::below(&self.loader, source, &self.frozen).cached_count(subject)
-        });
+        };
+        position.set_top(slot);
+    }
+
+    /// Keeps the footprint of a message, unless a rebuild has yet to reach it.
+    pub(super) fn note_footprint(&mut self, seq: u64, footprint: Footprint) {
+        if !matches!(self.coverage, Coverage::Below(end) if seq >= end) {
+            self.top.note_footprint(seq, footprint);
+        }
     }
 
     /// Replaces the top layer with one that hides everything.
@@ -175,6 +187,10 @@ impl Layers {
             let top =
                 std::mem::replace(&mut self.top, Layer::new(&self.overlay_bytes, self.seed, false));
             self.frozen.push(top.map(Arc::new));
+            self.position.get_mut().reset();
+        } else {
+            // Their messages were all removed again.
+            self.top.clear_footprints();
         }
         self.frozen_coverage = if self.sweep.is_some() { Coverage::Unknown } else { self.coverage };
         if self.frozen.is_empty() && self.frozen_coverage == self.base.coverage {
@@ -197,9 +213,13 @@ impl Layers {
         let Some(below) = self.frozen.pop_if(is_free) else { return };
         let below = below.map(|deltas| Arc::into_inner(deltas).expect("no job holds the layer"));
         let top = std::mem::replace(&mut self.top, below);
+        self.position.get_mut().reset();
         for (subject, delta) in top.deltas.iter_from(&[]) {
             delta.added.iter().for_each(|seq| self.apply(Change::Insert, subject, seq));
             delta.removed.iter().for_each(|seq| self.apply(Change::Remove, subject, seq));
+        }
+        for (seq, footprint) in top.deltas.footprints.iter() {
+            self.top.note_footprint(seq, footprint);
         }
         top.erased.iter().for_each(|subject| self.top.note_erased(subject));
     }
@@ -233,11 +253,13 @@ impl Layers {
         let top =
             std::mem::replace(&mut self.top, Layer::new(&self.overlay_bytes, self.seed, clears));
         self.free(top);
+        self.position.get_mut().reset();
         self.sweep = None;
         self.empty_ranges.get_mut().clear();
     }
 
     fn drop_frozen(&mut self) {
+        self.position.get_mut().reset();
         std::mem::take(&mut self.frozen).into_iter().for_each(|layer| self.free(layer));
     }
 

@@ -155,6 +155,11 @@ impl SubjectStore {
         u64::from(self.0.was_unreadable) + self.0.loader.epoch.get()
     }
 
+    /// How often an index has been searched for a single subject.
+    pub(crate) fn lookups(&self) -> u64 {
+        self.0.loader.lookups.get()
+    }
+
     /// The estimated memory of the overlays and the cache.
     pub(crate) fn memory_bytes(&self) -> u64 {
         (self.0.overlay_bytes.get() + self.0.loader.cache.borrow().bytes()) as u64

@@ -86,7 +86,7 @@ fn remove_some(
         return Ok(*budget > 0);
     }
     while *budget > 0 {
-        let next = state.stack().view(from, |view| view.next_from(*range.start()))?;
+        let next = state.view(from, |view| view.next_from(*range.start()))?;
         let Some(seq) = next.filter(|seq| range.contains(seq)) else {
             from.push(0);
             break;

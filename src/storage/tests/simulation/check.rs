@@ -171,6 +171,8 @@ impl Check<'_> {
             self.read(|partition| partition.subject_prev(subject, seq))?,
             before().rfind(has_subject).copied()
         );
+        let oldest = all.keys().find(has_subject).map(|seq| (*seq, all[seq].meta.footprint()));
+        assert_eq!(self.read(|partition| partition.oldest_of(subject))?, oldest);
         let count = after().filter(has_subject).count() as u64;
         assert_eq!(self.read(|partition| partition.subject_count_from(subject, seq))?, count);
         assert_eq!(self.scan(seq, subject)?, after().find(has_subject).copied());

@@ -3,7 +3,7 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
-pub(crate) const EXPECTED: [&str; 9] = [
+pub(crate) const EXPECTED: [&str; 11] = [
     "power cut",
     "power cut during recovery",
     "rollback to a checkpoint",
@@ -12,6 +12,8 @@ pub(crate) const EXPECTED: [&str; 9] = [
     "repair",
     "erasure",
     "full disk",
+    "inline read",
+    "failed inline read",
     "removal of a partition",
 ];
 

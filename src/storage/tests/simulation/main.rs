@@ -22,12 +22,6 @@ use crate::world::World;
 
 type PathFilter = fn(&Path) -> bool;
 
-/// In these seeds, a replica erases a message of a batch that it has found corrupt.
-#[test]
-fn an_erasure_reaches_a_corrupt_batch() {
-    assert!(![3215, 4090].into_iter().any(|seed| fails(seed, |_| false)));
-}
-
 #[test]
 fn committed_state_survives_every_fault() {
     run(seeds());

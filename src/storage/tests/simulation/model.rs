@@ -35,7 +35,8 @@ impl Model {
         match random.u32(..200) {
             _ if self.messages.len() > MESSAGES_MAX => self.remove_some(partition, random),
             0..120 => self.append(partition, subjects, random),
-            120..140 => self.remove_some(partition, random),
+            120..130 => self.remove_some(partition, random),
+            130..140 => self.remove_oldest(partition, random),
             140..143 => self.erase(partition, random),
             143 => {
                 partition.clear();
@@ -50,7 +51,7 @@ impl Model {
                 partition.configure(Settings {
                     compress: random.bool(),
                     retained_bytes_hint,
-                    has_random_reads: random.bool(),
+                    has_random_reads: random.u8(..4) > 0,
                     is_async: false,
                 });
             }
@@ -110,6 +111,17 @@ impl Model {
             assert_eq!(partition.remove(seq), expected);
             assert_eq!(partition.remove(seq), None);
         }
+    }
+
+    /// Removes the oldest message of a subject, as an overwrite does.
+    fn remove_oldest(&mut self, partition: &Partition, random: &mut Rng) {
+        let Some(chosen) = random.choice(self.messages.values()) else { return };
+        let subject = Rc::clone(&chosen.meta.subject);
+        let mut metas = self.messages.values().map(|stored| &stored.meta);
+        let oldest = metas.find(|meta| meta.subject == subject).expect("the subject was chosen");
+        let seq = oldest.seq;
+        assert_eq!(partition.remove_oldest_of(&subject), Some((seq, oldest.footprint())));
+        self.messages.remove(&seq);
     }
 
     fn erase(&mut self, partition: &Partition, random: &mut Rng) {

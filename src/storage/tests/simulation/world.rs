@@ -47,6 +47,10 @@ impl World {
             world.handle(result);
         }
         world.finish();
+        for server in &world.servers {
+            count_if(server.disk.counts().cache_hits > 0, "inline read");
+            count_if(server.disk.counts().cache_misses > 0, "failed inline read");
+        }
     }
 
     fn new(seed: u64) -> Self {
@@ -54,6 +58,7 @@ impl World {
         let mut servers = [Server::new(random.u64(..)), Server::new(random.u64(..))];
         for server in &mut servers {
             server.options.cache_bytes >>= random.u32(..3);
+            server.disk.set_cached_rate(2500 * random.u32(..=4));
             let algorithm =
                 if random.bool() { Algorithm::ChaCha20Poly1305 } else { Algorithm::Aes256Gcm };
             server.options.encryption = (random.u8(..3) == 0).then(|| Encryption {

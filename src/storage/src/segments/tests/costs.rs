@@ -20,6 +20,7 @@ fn cold(count: u64, len: usize) -> Shard {
 #[test]
 fn cold_get_reads_a_footer_and_one_batch() {
     let mut shard = cold(50_000, 128);
+    shard.disk.set_cached_rate(0);
     for seq in [7, 20_000, 31_000, 49_000] {
         let before = shard.disk.counts().read_bytes;
         assert!(shard.wait(|segments| segments.get(seq)).is_some());

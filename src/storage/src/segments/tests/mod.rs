@@ -3,7 +3,7 @@
 mod costs;
 mod faults;
 mod model;
-mod ring_reads;
+mod small_reads;
 mod store;
 
 use std::path::PathBuf;

@@ -1,6 +1,7 @@
 //! Erasure: its progress, also on a full disk, and its cost for the rest of the shard.
 
 use std::collections::{BTreeSet, VecDeque};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use super::{A, B, Server, append, propose};
@@ -240,4 +241,37 @@ fn an_erasure_in_place_survives_power_loss_at_any_point() {
             return;
         }
     }
+}
+
+#[test]
+fn an_erasure_reaches_a_batch_that_a_follower_has_found_corrupt() {
+    let mut leader = Server::new();
+    let original = leader.create(A);
+    let mut follower = Server::new();
+    follower.create(A);
+    let mut replicate = |copy: &Partition| {
+        assert!(leader.commit(&original));
+        let entry = super::entries(&original, original.last_index()).remove(0);
+        copy.append_entries(std::slice::from_ref(&entry));
+        super::apply(copy, &entry);
+    };
+    (1..=30).for_each(|seq| append(&original, &marker(seq).repeat(20)));
+    replicate(&follower.partition(A));
+    follower.shut_down();
+    follower.restart();
+    let find = |(path, _): (PathBuf, u64)| {
+        let at = memchr::memmem::find(&follower.disk.content(&path), &marker(10))?;
+        Some((path, at))
+    };
+    let (path, at) = follower.files(".seg").into_iter().find_map(find).unwrap();
+    follower.disk.damage(&path, at);
+    let copy = follower.partition(A);
+    assert!(!blocking(|| copy.read_body(10, &mut Vec::new())));
+
+    assert!(original.erase(10).is_some());
+    replicate(&copy);
+    assert_eq!(copy.erasure_mark().segments, 1, "the erasure waits for the segment's file");
+    follower.wait(Duration::from_secs(5));
+    assert!(!copy.has_pending_erasure());
+    assert_eq!(follower.find(&marker(10)), None);
 }

@@ -6,6 +6,7 @@ mod descriptors;
 mod direct_io;
 mod encryption;
 mod erasure;
+mod overwrites;
 mod resources;
 mod stalls;
 mod sync_interval;

@@ -12,7 +12,7 @@ use ringmesh_ring::sim::SimDisk;
 use super::{DurableIndex, SubjectStore};
 use crate::frame::Codec;
 use crate::io::Io;
-use crate::types::{PartitionId, Pending, SubjectState, Visit, blocking};
+use crate::types::{Footprint, PartitionId, Pending, SubjectState, Visit, blocking};
 use crate::{Encryption, Options};
 
 /// A shard with the part of its manifest that matters here.
@@ -98,6 +98,10 @@ const fn only(seq: u64) -> Option<SubjectState> {
     Some(SubjectState { count: 1, first: seq, last: seq })
 }
 
+fn footprint(seq: u64) -> Footprint {
+    Footprint { body_len: u32::try_from(seq % 70_000).unwrap(), has_headers: seq.is_multiple_of(3) }
+}
+
 fn disk_use(disk: &SimDisk) -> u64 {
     disk.files().iter().map(|(_, size)| size).sum()
 }
@@ -143,6 +147,42 @@ fn the_lookups_of_a_turn_share_one_job() {
     };
     shard.io.complete(token, shard.io.fs().disk().run(op));
     (1..500).for_each(|seq| assert_eq!(index.subject(&key(seq * 37)), Ok(only(seq * 37))));
+}
+
+#[test]
+fn footprints_survive_checkpoints_that_succeed_or_are_abandoned() {
+    for history in [1, 5, 64] {
+        let mut shard = Shard::new(&SimDisk::new(1));
+        let index = shard.index(0);
+        for seq in 1..=600 {
+            let subject = key(seq % 3);
+            index.insert(&subject, seq);
+            index.note_footprint(seq, footprint(seq));
+            if let Some(old) = seq.checked_sub(3 * history).filter(|old| *old > 0) {
+                let oldest = shard.wait(|| index.oldest(&subject));
+                assert_eq!(oldest, Some((old, Some(footprint(old)))), "{history}");
+                index.remove(&subject, old);
+            }
+            if seq % 100 == 0 {
+                shard.checkpoint(&[&index]);
+            } else if seq % 29 == 0 {
+                drop(index.freeze());
+            }
+        }
+    }
+}
+
+#[test]
+fn the_footprints_of_removed_messages_do_not_pile_up() {
+    let mut shard = Shard::new(&SimDisk::new(1));
+    let index = shard.index(0);
+    for seq in 1..=1000 {
+        index.insert(b"job", seq);
+        index.note_footprint(seq, footprint(seq));
+        index.remove(b"job", seq);
+    }
+    shard.checkpoint(&[&index]);
+    assert_eq!(shard.store.memory_bytes(), 0);
 }
 
 #[test]

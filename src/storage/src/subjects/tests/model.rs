@@ -7,6 +7,7 @@ use std::sync::Arc;
 use ringmesh_ring::sim::SimDisk;
 
 use super::Shard;
+use super::footprint;
 use crate::subjects::{DurableIndex, VolatileIndex};
 use crate::types::{PartitionId, Pending, SubjectState, Visit, blocking};
 use crate::{Encryption, Options};
@@ -205,6 +206,9 @@ impl Simulation {
             let prev = seqs.range(..=seq).next_back();
             let count = seqs.range(seq..).count() as u64;
             assert_eq!(found, (state(seqs), next.copied(), prev.copied(), count));
+            let oldest = self.read(id, mode, || index.oldest(&subject));
+            assert_eq!(oldest.map(|(seq, _)| seq), seqs.first().copied());
+            assert!(oldest.is_none_or(|(seq, known)| known.is_none_or(|it| it == footprint(seq))));
             assert_eq!(volatile.subject_count_from(&subject, seq), count);
         }
         if random.bool() {
@@ -311,6 +315,9 @@ impl Replica {
         self.last_seq += if random.u8(..) == 0 { 1 << 48 } else { 1 };
         let subject = subject(random);
         self.index.insert(&subject, self.last_seq);
+        if !self.last_seq.is_multiple_of(50) {
+            self.index.note_footprint(self.last_seq, footprint(self.last_seq));
+        }
         self.messages.insert(self.last_seq, subject);
     }
 

@@ -1,0 +1,102 @@
+//! Where the subject that was used last is in the layers of an index.
+//!
+//! A key-value put checks its subject, adds a sequence, checks the limit and removes a sequence.
+//! Only the first of these steps searches. The others go straight to the entries that it found.
+//!
+//! A position holds places, never results, so changes to the subject leave it valid, and a change
+//! to another subject moves it. It must be [reset](Position::reset) when the layers are replaced.
+
+use std::ops::Range;
+use std::rc::Rc;
+use std::sync::{Arc, Weak};
+
+use super::block::Block;
+use super::deltas::Deltas;
+use super::loader::{Loader, Source};
+use super::overlay::Delta;
+use crate::types::Pending;
+
+#[derive(Default)]
+pub(super) struct Position {
+    subject: Vec<u8>,
+    /// The subject's slot in the layers that have been searched so far, newest first.
+    slots: Vec<Option<usize>>,
+    /// The block that covers the subject, and the place of its posting list. The block stays the
+    /// cache's to evict, or every partition would hold one beyond the budget.
+    stored: Option<(Weak<Block>, Option<Range<usize>>)>,
+}
+
+/// What the database has of a subject.
+pub(super) struct Stored {
+    block: Arc<Block>,
+    list: Option<Range<usize>>,
+}
+
+impl Position {
+    /// Moves to `subject`, unless it is there.
+    pub(super) fn seek(&mut self, loader: &Loader, subject: &[u8]) {
+        if self.slots.is_empty() && self.stored.is_none() || self.subject != subject {
+            loader.lookups.update(|count| count + 1);
+            self.reset();
+            subject.clone_into(&mut self.subject);
+        }
+    }
+
+    pub(super) fn reset(&mut self) {
+        self.slots.clear();
+        self.stored = None;
+    }
+
+    /// The subject's slot in `layer`, which has `depth` layers above it. Those must have been asked
+    /// first.
+    pub(super) fn slot(&mut self, depth: usize, layer: &Deltas) -> Option<usize> {
+        if depth == self.slots.len() {
+            self.slots.push(layer.slot(&self.subject));
+        }
+        self.slots[depth]
+    }
+
+    /// Like [`slot`](Self::slot), and returns what is there.
+    pub(super) fn delta<'a>(&mut self, depth: usize, layer: &'a Deltas) -> Option<&'a Delta> {
+        self.slot(depth, layer).map(|slot| layer.at(slot))
+    }
+
+    /// Notes that the top layer has gained or lost the subject.
+    pub(super) fn set_top(&mut self, slot: Option<usize>) {
+        self.slots[0] = slot;
+    }
+
+    /// The subject's row. If it is not cached, this starts to load it.
+    pub(super) fn load(&mut self, loader: &Rc<Loader>, source: Source) -> Result<Stored, Pending> {
+        match self.known() {
+            Some(stored) => Ok(stored),
+            None => loader.block(source, &self.subject, 0).map(|block| self.search(block)),
+        }
+    }
+
+    /// The subject's row, if it is cached.
+    pub(super) fn cached(&mut self, loader: &Loader, source: Source) -> Option<Stored> {
+        self.known().or_else(|| {
+            let block = loader.cache.borrow().block(source.version, &self.subject)?;
+            Some(self.search(block))
+        })
+    }
+
+    fn known(&self) -> Option<Stored> {
+        let (block, list) = self.stored.as_ref()?;
+        Some(Stored { block: block.upgrade()?, list: list.clone() })
+    }
+
+    fn search(&mut self, block: Arc<Block>) -> Stored {
+        let list = block.find(&self.subject);
+        self.stored = Some((Arc::downgrade(&block), list.clone()));
+        Stored { block, list }
+    }
+}
+
+impl Stored {
+    /// The encoded posting list, if the subject has one.
+    pub(super) fn list(&self) -> Option<&[u8]> {
+        Some(&self.block.bytes()[self.list.clone()?])
+    }
+}
