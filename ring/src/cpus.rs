@@ -1,13 +1,11 @@
 //! CPU affinity: gives a ring's thread a CPU of its own, and keeps other threads off it.
 //!
 //! A thread inherits the affinity of the one that starts it. A program therefore first [`avoid`]s
-//! the dedicated CPUs, and each ring's thread then [dedicates](dedicate) one to itself. The threads
-//! that work for such a ring, in this process and in the kernel, run where its thread ran before.
+//! the dedicated CPUs, and each ring's thread then [dedicates](dedicate) one to itself. The
+//! kernel's workers for such a ring run where its thread ran before.
 
 use std::cell::Cell;
 use std::io;
-use std::os::unix::thread::JoinHandleExt;
-use std::thread::JoinHandle;
 
 /// The number of CPUs that an affinity mask can name.
 const CPUS_MAX: usize = 8 * size_of::<libc::cpu_set_t>();
@@ -36,12 +34,7 @@ pub fn avoid(cpus: &[usize]) -> io::Result<()> {
 /// `EINVAL` if the CPU does not exist, is offline, or is outside the process's cpuset.
 pub fn dedicate(cpu: usize) -> io::Result<()> {
     let shared = affinity()?;
-    let mut own = empty();
-    if cpu < CPUS_MAX {
-        // SAFETY: the index is within the set.
-        unsafe { libc::CPU_SET(cpu, &mut own) };
-    }
-    set_affinity(&own)?;
+    set_affinity(&only(cpu))?;
     SHARED.set(Some(shared));
     Ok(())
 }
@@ -51,20 +44,45 @@ pub(crate) fn shared() -> Option<libc::cpu_set_t> {
     SHARED.get()
 }
 
-/// Moves a thread that the calling one has just started off the dedicated CPU, if there is one. The
-/// new thread could move itself only after it had preempted the caller.
-pub fn move_to_shared<T>(thread: &JoinHandle<T>) {
-    if let Some(set) = shared() {
-        // SAFETY: the handle keeps the thread's id valid, and the set outlives the call. The call
-        // fails only if the cpuset has lost all those CPUs, and the thread then stays where it is.
-        unsafe {
-            libc::pthread_setaffinity_np(
-                thread.as_pthread_t() as _,
-                size_of_val(&set),
-                &raw const set,
-            )
-        };
+/// The CPU on which the calling thread is running.
+pub(crate) fn current() -> Option<usize> {
+    // SAFETY: the call has no arguments.
+    usize::try_from(unsafe { libc::sched_getcpu() }).ok().filter(|cpu| *cpu < CPUS_MAX)
+}
+
+/// A thread, and the CPUs on which it normally runs.
+pub(crate) struct Placement {
+    thread: libc::pid_t,
+    /// `None` if the machine has more CPUs than a mask can name.
+    usual: Option<libc::cpu_set_t>,
+}
+
+impl Placement {
+    /// The placement of the calling thread.
+    pub(crate) fn current() -> Self {
+        // SAFETY: the call has no arguments.
+        let thread = unsafe { libc::syscall(libc::SYS_gettid) };
+        Self { thread: thread.try_into().expect("a thread id"), usual: affinity().ok() }
     }
+
+    /// Binds the thread, which must be alive, to a CPU from [`current`], or with `None` to its
+    /// usual ones. If the system refuses, the thread stays where it is, which only costs time.
+    pub(crate) fn bind(&self, cpu: Option<usize>) {
+        let Some(usual) = self.usual else { return };
+        let set = cpu.map_or(usual, only);
+        // SAFETY: the set has the given size and outlives the call.
+        unsafe { libc::sched_setaffinity(self.thread, size_of_val(&set), &raw const set) };
+    }
+}
+
+/// The set of one CPU; empty if a mask cannot name it.
+fn only(cpu: usize) -> libc::cpu_set_t {
+    let mut set = empty();
+    if cpu < CPUS_MAX {
+        // SAFETY: the index is within the set.
+        unsafe { libc::CPU_SET(cpu, &mut set) };
+    }
+    set
 }
 
 const fn empty() -> libc::cpu_set_t {

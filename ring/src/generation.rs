@@ -68,7 +68,7 @@ mod tests {
 
     use super::*;
     use crate::epoll::Epoll;
-    use crate::file::{Disk, Durable, LocalDisk, Pages};
+    use crate::file::{Disk, Durable, LocalDisk, Pages, ThreadPool};
     use crate::uring::{Uring, UringOptions};
     use crate::{
         Batch, BusyPoll, Direction, EndReason, Errno, FileOp, Op, Outcome, OwnedFile, OwnedSocket,
@@ -76,10 +76,13 @@ mod tests {
     };
 
     fn rings() -> [Box<dyn Ring>; 2] {
-        [
-            Box::new(Uring::new(UringOptions::default()).unwrap()),
-            Box::new(Epoll::new(BusyPoll::Off).unwrap()),
-        ]
+        let pool = ThreadPool::default();
+        pool.start(2).unwrap();
+        let mut uring = Uring::new(UringOptions::default()).unwrap();
+        let mut epoll = Epoll::new(BusyPoll::Off).unwrap();
+        uring.set_thread_pool(&pool);
+        epoll.set_thread_pool(&pool);
+        [Box::new(uring), Box::new(epoll)]
     }
 
     /// Duplicates a descriptor to the number `fd`, which is too high for other tests to get.

@@ -476,6 +476,8 @@ impl Errno {
     pub const INVALID: Self = Self(libc::EINVAL);
     /// The file or socket is not open.
     pub const BAD_FILE: Self = Self(libc::EBADF);
+    /// The kernel has no memory for the operation.
+    pub const NO_MEMORY: Self = Self(libc::ENOMEM);
     /// A resource is temporarily unavailable.
     pub const AGAIN: Self = Self(libc::EAGAIN);
 

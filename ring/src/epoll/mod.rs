@@ -20,7 +20,7 @@ use crate::block::LeasePool;
 use crate::buffer_pool::{self, BufferPool};
 use crate::busy_poll::PollPolicy;
 use crate::clock::{clock, clocks_at};
-use crate::file::{FileOp, FileOutcome, Worker, read_cached};
+use crate::file::{FileOp, FileOutcome, ThreadPool, Worker, read_cached};
 use crate::send_buffer::SendBuffers;
 use crate::socket::{self, close};
 use crate::{
@@ -101,11 +101,9 @@ impl Epoll {
         self.early.push(Completion { token, outcome });
     }
 
-    /// Passes a file operation to a thread, because the disk would hold up the turn.
-    fn push_file(&mut self, token: Token, op: FileOp) {
-        if let Err(refused) = self.files.push(token, op) {
-            self.finish(token, refused.outcome);
-        }
+    /// Sets the threads for file operations. Without them, pushing one panics.
+    pub fn set_thread_pool(&mut self, pool: &ThreadPool) {
+        self.files.set_pool(pool);
     }
 
     fn watch(&mut self, socket: Socket) -> Result<(), Errno> {
@@ -458,16 +456,17 @@ impl Ring for Epoll {
                 if read_cached(file, at, &mut bytes) == bytes.len() {
                     self.finish(token, Outcome::File(FileOutcome::Read { bytes, result: Ok(()) }));
                 } else {
-                    self.push_file(token, FileOp::Read { file, at, bytes });
+                    self.files.push(token, FileOp::Read { file, at, bytes });
                 }
             }
-            Op::File(op) => self.push_file(token, op),
+            Op::File(op) => self.files.push(token, op),
         }
     }
 
     fn turn(&mut self, wait: Duration, done: &mut Vec<Completion>) -> io::Result<()> {
         let deadline = self.now + wait;
         let before = done.len();
+        self.files.begin_turn(!wait.is_zero());
         self.files.take(done);
         let has_event = std::mem::take(&mut self.has_early_event) || done.len() > before;
         let may_wait = !wait.is_zero() && !has_event && self.sockets.queued() == 0;

@@ -2,13 +2,14 @@
 //!
 //! They are submitted to a [`Ring`](crate::Ring) as [`Op::File`](crate::Op::File), and each
 //! completes with exactly one [`Outcome::File`](crate::Outcome::File). Everything but reads, writes
-//! and flushes always runs on a [`Worker`] thread. A [`Disk`] runs the same operations
+//! and flushes always runs in a [`ThreadPool`]. A [`Disk`] runs the same operations
 //! synchronously, during startup and in [jobs](Job).
 //!
 //! Concurrent operations may complete in any order.
 
 mod blocking;
 mod pages;
+mod threads;
 mod worker;
 
 use std::any::Any;
@@ -19,7 +20,8 @@ use std::{fmt, io};
 pub use blocking::LocalDisk;
 pub(crate) use blocking::read_cached;
 pub use pages::{PAGE, Pages};
-pub use worker::Worker;
+pub use threads::ThreadPool;
+pub(crate) use worker::{Worker, is_quick_write};
 
 use crate::Errno;
 use crate::generation::Generation;
@@ -205,7 +207,8 @@ impl fmt::Debug for Job {
     }
 }
 
-/// The queue of a [`Job`]. Each has its own thread.
+/// The queue of a [`Job`]. Queues run concurrently, as far as the [`ThreadPool`] has threads for
+/// them, so a job must never wait for another one to start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Queue {
     /// Work that a client waits for, such as an index lookup.

@@ -1,122 +1,114 @@
-//! Background threads for blocking file operations.
+//! One ring's use of the [`ThreadPool`].
 
-use std::io;
-use std::sync::mpsc::{Receiver, SendError, Sender, channel};
+use std::sync::{Arc, Mutex};
 use std::thread;
 
-use super::{Disk, FileOp, FileOutcome, Lane, LocalDisk, Queue};
-use crate::{Completion, Doorbell, Errno, Outcome, Token, pacing};
+use super::threads::{Strand, Task, ThreadPool, lock};
+use super::{Disk, Durable, FileOp, FileOutcome, LocalDisk};
+use crate::{Completion, Doorbell, Outcome, Token, cpus};
 
-/// Runs file operations, and wakes the ring after each.
-///
-/// Each class of operations has a thread, so that slow work never delays an open or a log write. A
-/// thread starts with its first operation and exits after the worker is dropped.
-#[derive(Debug)]
-pub struct Worker {
-    bell: Doorbell,
-    threads: [Option<Thread>; THREADS],
+/// The largest write that takes less time than waking another CPU.
+const QUICK_WRITE_BYTES_MAX: usize = 32 << 10;
+
+/// Runs file operations on a pool's threads, and wakes the ring after each. Operations that have
+/// not started when it is dropped never do.
+pub(crate) struct Worker {
+    /// The pool, and this ring's number in it.
+    pool: Option<(ThreadPool, u64)>,
+    results: Arc<Results>,
+    /// Operations that the next turn starts.
+    held: Vec<(Token, FileOp)>,
+    /// Operations that were submitted, and whose completion has not been taken.
     in_flight: usize,
 }
 
-/// The request and result channels.
-type Thread = (Sender<(Token, FileOp)>, Receiver<(Token, FileOutcome)>);
+struct Results {
+    outcomes: Mutex<Vec<(Token, FileOutcome)>>,
+    bell: Doorbell,
+}
+
+/// Whether `op` is a small write to the page cache, which takes microseconds unless the disk hangs.
+pub(crate) fn is_quick_write(op: &FileOp) -> bool {
+    matches!(op, FileOp::Write { bytes, durable: Durable::No, .. }
+        if bytes.len() <= QUICK_WRITE_BYTES_MAX)
+}
 
 impl Worker {
     /// A worker for the ring with this bell.
-    #[must_use]
-    pub const fn new(bell: Doorbell) -> Self {
-        Self { bell, threads: [const { None }; THREADS], in_flight: 0 }
+    pub(crate) fn new(bell: Doorbell) -> Self {
+        let results = Arc::new(Results { outcomes: Mutex::default(), bell });
+        Self { pool: None, results, held: Vec::new(), in_flight: 0 }
+    }
+
+    pub(crate) fn set_pool(&mut self, pool: &ThreadPool) {
+        self.pool = Some((pool.clone(), pool.add_ring()));
     }
 
     /// Starts an operation. Its completion comes from [`take`](Self::take).
-    ///
-    /// # Errors
-    /// Returns a failed completion if the thread cannot be started.
-    pub fn push(&mut self, token: Token, op: FileOp) -> Result<(), Completion> {
-        let (index, name) = thread_of(&op);
-        if self.threads[index].is_none() {
-            self.threads[index] = start(name, self.bell.clone()).ok();
+    pub(crate) fn push(&mut self, token: Token, op: FileOp) {
+        if is_quick_write(&op) {
+            self.held.push((token, op));
+        } else {
+            self.submit(token, op, None);
         }
-        let refused = match &self.threads[index] {
-            Some((requests, _)) => match requests.send((token, op)) {
-                Ok(()) => {
-                    self.in_flight += 1;
-                    return Ok(());
-                }
-                Err(SendError((_, op))) => op,
-            },
-            None => op,
-        };
-        let outcome = Outcome::File(refused.refused(Errno::AGAIN));
-        Err(Completion { token, outcome })
     }
 
-    /// Appends the completions of all finished operations.
-    pub fn take(&mut self, done: &mut Vec<Completion>) {
+    /// Starts an operation in the next turn, and keeps this one from sleeping. If the ring is being
+    /// dropped, the operation does not start.
+    pub(crate) fn push_later(&mut self, token: Token, op: FileOp) {
+        self.held.push((token, op));
+        self.results.bell.ring();
+    }
+
+    /// Starts the operations that were held back. `is_idle` means that the ring has nothing to do
+    /// but wait.
+    ///
+    /// The ring cannot make a quick write itself: any write to a file can block for as long as the
+    /// disk hangs, and ext4 has no non-blocking form. But a thread on another CPU costs two wakeups
+    /// of a sleeping CPU, which take several times as long as the write. So an idle ring lends its
+    /// own CPU: it wakes a thread there and yields. The scheduler returns to the ring when that
+    /// thread sleeps, whether because it is done or because it waits for the disk.
+    pub(crate) fn begin_turn(&mut self, is_idle: bool) {
+        if self.held.is_empty() {
+            return;
+        }
+        let mut has_lent = false;
+        let mut held = std::mem::take(&mut self.held);
+        for (token, op) in held.drain(..) {
+            let cpu = if is_idle && is_quick_write(&op) { cpus::current() } else { None };
+            has_lent |= self.submit(token, op, cpu) && cpu.is_some();
+        }
+        self.held = held;
+        // The thread may have preempted the ring, and be done already.
+        if has_lent && self.results.outcomes.try_lock().is_ok_and(|outcomes| outcomes.is_empty()) {
+            thread::yield_now();
+        }
+    }
+
+    /// Appends the completions of finished operations. It never waits for another thread.
+    pub(crate) fn take(&mut self, done: &mut Vec<Completion>) {
         if self.in_flight == 0 {
             return;
         }
-        for (_, results) in self.threads.iter().flatten() {
-            let before = done.len();
-            let completion =
-                |(token, outcome)| Completion { token, outcome: Outcome::File(outcome) };
-            done.extend(results.try_iter().map(completion));
-            self.in_flight -= done.len() - before;
-        }
+        // A thread that holds the lock rings the bell afterwards, which causes another turn.
+        let Ok(mut outcomes) = self.results.outcomes.try_lock() else { return };
+        self.in_flight -= outcomes.len();
+        let completion = |(token, outcome)| Completion { token, outcome: Outcome::File(outcome) };
+        done.extend(outcomes.drain(..).map(completion));
     }
 
-    /// The number of operations whose completion has not been taken.
-    #[must_use]
-    pub const fn in_flight(&self) -> usize {
-        self.in_flight
-    }
-}
-
-const THREADS: usize = 5 + Lane::COUNT;
-
-/// The index and the name of the thread that runs `op`.
-const fn thread_of(op: &FileOp) -> (usize, &'static str) {
-    match op {
-        FileOp::Create { .. } | FileOp::Job { queue: Queue::Allocation, .. } => (1, "preallocate"),
-        FileOp::Read { .. } | FileOp::Job { queue: Queue::Short, .. } => (2, "short-jobs"),
-        FileOp::Job { queue: Queue::Long, .. } => (3, "long-jobs"),
-        FileOp::Flush { .. } => (4, "flushes"),
-        FileOp::Job { queue: Queue::Write(Lane(lane)), .. } => (5 + *lane, "write-jobs"),
-        _ => (0, "files"),
-    }
-}
-
-fn start(name: &str, bell: Doorbell) -> io::Result<Thread> {
-    let (requests, request_receiver) = channel();
-    let (result_sender, results) = channel();
-    let work = move || {
-        for (token, op) in request_receiver {
-            pacing::begin_background_work();
-            if result_sender.send((token, LocalDisk.run(op))).is_err() {
-                return;
-            }
-            bell.ring();
-            pacing::offer_cpu();
-        }
-    };
-    crate::cpus::move_to_shared(&thread::Builder::new().name(name.to_owned()).spawn(work)?);
-    Ok((requests, results))
-}
-
-#[cfg(test)]
-mod tests {
-    use std::collections::BTreeSet;
-
-    use super::*;
-
-    #[test]
-    fn keys_that_differ_only_in_high_bits_use_every_write_thread() {
-        for shift in [0, 3, 16] {
-            let thread = |key: u64| {
-                let queue = Queue::Write(Lane::of(key << shift));
-                thread_of(&FileOp::Job { queue, job: crate::file::Job::new(|_| ()) }).0
-            };
-            assert_eq!((0..20).map(thread).collect::<BTreeSet<_>>(), (5..THREADS).collect());
-        }
+    /// Returns whether a thread was woken for the operation.
+    fn submit(&mut self, token: Token, op: FileOp, cpu: Option<usize>) -> bool {
+        let (pool, ring) = self.pool.as_ref().expect("file operations need a thread pool");
+        let strand = Strand::of(*ring, &op);
+        let results = Arc::downgrade(&self.results);
+        let work = move || {
+            let Some(results) = results.upgrade() else { return };
+            let outcome = LocalDisk.run(op);
+            lock(&results.outcomes).push((token, outcome));
+            results.bell.ring();
+        };
+        self.in_flight += 1;
+        pool.submit(strand, Task { work: Box::new(work), cpu })
     }
 }

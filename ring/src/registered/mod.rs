@@ -17,8 +17,6 @@ use crate::file::PAGE;
 
 /// The largest pool of a ring. Registering it takes a few milliseconds.
 const POOL_BYTES_MAX: u64 = 8 << 20;
-/// A smaller pool would be exhausted by a few messages.
-const POOL_BYTES_MIN: u64 = 256 << 10;
 /// The locked memory that the queues of one io_uring instance take, rounded up.
 const RING_LOCKED_BYTES: u64 = 128 << 10;
 /// Locked memory that a registration leaves free, so that other processes can still create rings.
@@ -70,6 +68,9 @@ pub enum AllocateError {
 }
 
 impl RegisteredPool {
+    /// The smallest useful pool. A smaller one would be exhausted by a few messages.
+    pub const BYTES_MIN: usize = 256 << 10;
+
     /// The pool size of each of `rings` rings under a locked memory limit; `None` is no limit.
     ///
     /// The pools take half of what the rings leave. The limit is per user, and also covers other
@@ -79,7 +80,7 @@ impl RegisteredPool {
         let rings = u64::from(rings.max(1));
         let reserved = rings * RING_LOCKED_BYTES + HEADROOM_BYTES as u64;
         let share = locked_bytes_max.unwrap_or(u64::MAX).saturating_sub(reserved) / 2 / rings;
-        let bytes = if share < POOL_BYTES_MIN { 0 } else { share.min(POOL_BYTES_MAX) };
+        let bytes = if share < Self::BYTES_MIN as u64 { 0 } else { share.min(POOL_BYTES_MAX) };
         usize::try_from(bytes).unwrap_or(0) / PAGE * PAGE
     }
 

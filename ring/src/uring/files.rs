@@ -1,10 +1,11 @@
-//! File operations in flight. Reads, writes and flushes use io_uring; the rest go to the worker.
+//! File operations in flight. Reads, writes and flushes use io_uring; the rest go to the worker,
+//! and so do small writes to the page cache, which most file systems would pass to a kernel thread.
 
 use io_uring::{opcode, squeue, types};
 use slab::Slab;
 
 use super::fixed::POOL_INDEX;
-use crate::file::{Durable, Pages, Worker};
+use crate::file::{Durable, File, Pages, ThreadPool, Worker, is_quick_write};
 use crate::{Completion, Doorbell, Errno, FileOp, FileOutcome, Outcome, Token};
 
 /// Maximum submission entries per operation.
@@ -27,17 +28,28 @@ pub(super) struct Files {
 
 struct Slot {
     token: Token,
+    file: File,
     pending: Pending,
 }
 
 enum Pending {
-    Write(Pages),
-    Read(Pages),
+    Write { at: u64, bytes: Pages, durable: Durable },
+    Read { at: u64, bytes: Pages },
     Flush,
 }
 
+impl Pending {
+    fn into_op(self, file: File) -> FileOp {
+        match self {
+            Self::Write { at, bytes, durable } => FileOp::Write { file, at, bytes, durable },
+            Self::Read { at, bytes } => FileOp::Read { file, at, bytes },
+            Self::Flush => FileOp::Flush { file },
+        }
+    }
+}
+
 impl Files {
-    pub(super) const fn new(bell: Doorbell) -> Self {
+    pub(super) fn new(bell: Doorbell) -> Self {
         Self { slots: Slab::new(), worker: Worker::new(bell) }
     }
 
@@ -49,6 +61,15 @@ impl Files {
     /// Leaks all buffers, because the kernel may still access them.
     pub(super) fn leak(&mut self) {
         std::mem::forget(std::mem::take(&mut self.slots));
+    }
+
+    pub(super) fn set_pool(&mut self, pool: &ThreadPool) {
+        self.worker.set_pool(pool);
+    }
+
+    /// See [`Worker::begin_turn`].
+    pub(super) fn begin_turn(&mut self, is_idle: bool) {
+        self.worker.begin_turn(is_idle);
     }
 
     /// Appends the worker's completions.
@@ -73,10 +94,14 @@ impl Files {
                 done.push(Completion { token, outcome });
                 [None, None]
             }
+            op if !is_fixed && is_quick_write(&op) => {
+                self.worker.push(token, op);
+                [None, None]
+            }
             FileOp::Write { file, at, bytes, durable } => {
                 let address = bytes.as_ptr();
                 let len = length(&bytes);
-                let slot = self.insert(token, Pending::Write(bytes));
+                let slot = self.insert(token, file, Pending::Write { at, bytes, durable });
                 let fd = types::Fd(file.fd);
                 let flags = if durable == Durable::Synced { libc::RWF_DSYNC } else { 0 };
                 let write = if is_fixed {
@@ -103,12 +128,12 @@ impl Files {
             FileOp::Read { file, at, mut bytes } => {
                 let address = bytes.as_mut_ptr();
                 let len = length(&bytes);
-                let slot = self.insert(token, Pending::Read(bytes));
+                let slot = self.insert(token, file, Pending::Read { at, bytes });
                 let read = opcode::Read::new(types::Fd(file.fd), address, len).offset(at);
                 [Some((read.build(), slot, PRIMARY)), None]
             }
             FileOp::Flush { file } => {
-                let slot = self.insert(token, Pending::Flush);
+                let slot = self.insert(token, file, Pending::Flush);
                 [Some((flush(types::Fd(file.fd)), slot, PRIMARY)), None]
             }
             slow @ (FileOp::Create { .. }
@@ -122,14 +147,14 @@ impl Files {
             | FileOp::Close { .. }
             | FileOp::Remove { .. }
             | FileOp::Replace { .. }) => {
-                done.extend(self.worker.push(token, slow).err());
+                self.worker.push(token, slow);
                 [None, None]
             }
         }
     }
 
-    fn insert(&mut self, token: Token, pending: Pending) -> u32 {
-        u32::try_from(self.slots.insert(Slot { token, pending })).unwrap_or(u32::MAX)
+    fn insert(&mut self, token: Token, file: File, pending: Pending) -> u32 {
+        u32::try_from(self.slots.insert(Slot { token, file, pending })).unwrap_or(u32::MAX)
     }
 
     /// Handles a completion entry.
@@ -140,11 +165,18 @@ impl Files {
         result: i32,
         done: &mut Vec<Completion>,
     ) {
-        let Some(Slot { token, pending }) = self.slots.try_remove(at as usize) else { return };
+        let Some(Slot { token, file, pending }) = self.slots.try_remove(at as usize) else {
+            return;
+        };
+        // The kernel starts its workers on demand, and cancels an operation for which it can start
+        // none. That says nothing about the disk. The pool's threads exist already.
+        if result == -libc::ECANCELED {
+            return self.worker.push_later(token, pending.into_op(file));
+        }
         let count = usize::try_from(result).map_err(|_| Errno(-result));
         let outcome = match pending {
             Pending::Flush => FileOutcome::Done { result: count.map(|_| ()) },
-            Pending::Write(bytes) => {
+            Pending::Write { bytes, .. } => {
                 // A short write to a file means that the file system is full.
                 let check_len = |count| {
                     if stage == FLUSH || count == bytes.len() {
@@ -156,7 +188,7 @@ impl Files {
                 let result = count.and_then(check_len);
                 FileOutcome::Written { bytes, result }
             }
-            Pending::Read(mut bytes) => {
+            Pending::Read { mut bytes, .. } => {
                 bytes.truncate(count.unwrap_or(0));
                 FileOutcome::Read { bytes, result: count.map(|_| ()) }
             }
@@ -172,4 +204,35 @@ fn flush(fd: types::Fd) -> squeue::Entry {
 /// The kernel takes at most 2 GiB at once; buffers here are far smaller.
 fn length(bytes: &Pages) -> u32 {
     u32::try_from(bytes.len()).unwrap_or(u32::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::fd::AsRawFd;
+
+    use super::*;
+    use crate::file::PAGE;
+
+    #[test]
+    fn a_write_for_which_the_kernel_has_no_thread_moves_to_the_pool() {
+        let pool = ThreadPool::default();
+        pool.start(1).unwrap();
+        let mut files = Files::new(Doorbell::new(None));
+        files.set_pool(&pool);
+        let target = tempfile::NamedTempFile::new().unwrap();
+        let file = File::current(target.as_raw_fd());
+        let bytes = Pages::from(&[7; PAGE][..]);
+        let op = FileOp::Write { file, at: 0, bytes, durable: Durable::Flushed };
+        let mut done = Vec::new();
+        let [entry, _] = files.prepare(Token::new(0, 0), op, false, &mut done);
+        let (_, slot, stage) = entry.unwrap();
+        files.complete(slot, stage, -libc::ECANCELED, &mut done);
+        files.begin_turn(true);
+        while done.is_empty() {
+            std::thread::yield_now();
+            files.take_from_worker(&mut done);
+        }
+        assert!(matches!(&done[0].outcome, Outcome::File(outcome) if outcome.error().is_none()));
+        assert_eq!(std::fs::read(target.path()).unwrap(), [7; PAGE]);
+    }
 }

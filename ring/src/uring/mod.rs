@@ -25,6 +25,7 @@ use io_uring::{IoUring, cqueue, opcode, squeue, types};
 
 use crate::busy_poll::PollPolicy;
 use crate::clock::{clock, clocks_at};
+use crate::file::ThreadPool;
 use crate::generation::Generation;
 use crate::registered::registration::Registration;
 use crate::send_buffer::SendBuffers;
@@ -149,6 +150,11 @@ impl Uring {
             ring.registration = Registration::new(RegisteredPool::new(pool_bytes));
         }
         Ok(ring)
+    }
+
+    /// Sets the threads for blocking file operations. Without them, pushing one panics.
+    pub fn set_thread_pool(&mut self, pool: &ThreadPool) {
+        self.files.set_pool(pool);
     }
 
     /// Keeps the kernel's workers for this ring off the thread's [dedicated](crate::cpus::dedicate)
@@ -526,6 +532,7 @@ impl Ring for Uring {
         done.append(&mut self.early);
         self.listeners.accept(done);
         let wait = if self.listeners.has_backlog() { Duration::ZERO } else { wait };
+        self.files.begin_turn(!wait.is_zero());
         self.files.take_from_worker(done);
         let may_wait = done.len() == before && !wait.is_zero();
         if may_wait && self.may_submit_asleep() {

@@ -8,7 +8,7 @@ use std::thread;
 use std::time::Duration;
 
 use ringmesh_ring::epoll::Epoll;
-use ringmesh_ring::file::LocalDisk;
+use ringmesh_ring::file::{LocalDisk, ThreadPool};
 use ringmesh_ring::uring::{Uring, UringOptions};
 use ringmesh_ring::{BusyPoll, Doorbell, OwnedSocket, Ring, socket};
 
@@ -26,15 +26,26 @@ pub(crate) trait KernelRing: Ring {
     fn open() -> Self;
 }
 
+fn threads() -> ThreadPool {
+    let pool = ThreadPool::default();
+    pool.start(1).unwrap();
+    pool
+}
+
 impl KernelRing for Uring {
     fn open() -> Self {
-        Self::with_pool(UringOptions::default(), super::registered::POOL_BYTES).unwrap()
+        let mut ring =
+            Self::with_pool(UringOptions::default(), super::registered::POOL_BYTES).unwrap();
+        ring.set_thread_pool(&threads());
+        ring
     }
 }
 
 impl KernelRing for Epoll {
     fn open() -> Self {
-        Self::new(BusyPoll::default()).unwrap()
+        let mut ring = Self::new(BusyPoll::default()).unwrap();
+        ring.set_thread_pool(&threads());
+        ring
     }
 }
 

@@ -102,6 +102,9 @@ pub struct JetStreamOptions {
     pub max_memory: u64,
     /// The memory that the messages of memory streams may take together with their indexes.
     pub max_footprint: Option<u64>,
+    /// The bytes for the caches and buffers of all shards; `None` is unlimited. The value at
+    /// startup applies. See [`MemoryShare`](crate::memory::MemoryShare).
+    pub memory_budget: Option<u64>,
     /// Total bytes of file streams.
     pub max_storage: u64,
     /// Limits of what may wait to be processed.

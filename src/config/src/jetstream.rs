@@ -54,6 +54,9 @@ pub struct JetStreamConfig {
     /// The memory that those messages may take together with their indexes: 75 % of what the
     /// machine or the cgroup has, or `max_memory_store` if that is more.
     pub max_footprint: u64,
+    /// The bytes for the caches and buffers of storage and replication: a quarter of what the
+    /// machine or the cgroup has.
+    pub memory_budget: u64,
     /// `max_file_store` in bytes; `None` is 75 % of the available disk space.
     pub max_storage: Option<u64>,
     /// `max_buffered_msgs` and `max_buffered_size`.
@@ -106,14 +109,18 @@ impl JetStreamSettings {
         let default = InboxLimits::default();
         let default_memory = memory_bytes / 4 * 3;
         let max_memory = limit(self.max_memory).unwrap_or(default_memory);
+        let memory_budget = memory_bytes / 4;
+        let budget = usize::try_from(memory_budget).unwrap_or(usize::MAX);
         Some(JetStreamConfig {
             inbox_limits: InboxLimits {
                 messages: positive(self.max_buffered_msgs).unwrap_or(default.messages),
-                bytes: positive(self.max_buffered_size).unwrap_or(default.bytes),
+                bytes: positive(self.max_buffered_size)
+                    .unwrap_or_else(|| default.bytes.min(budget / 2)),
             },
             store_dir: format!("{}/jetstream", root.trim_end_matches('/')),
             max_memory,
             max_footprint: max_memory.max(default_memory),
+            memory_budget,
             max_storage: limit(self.max_storage),
             domain: self.domain.unwrap_or_default(),
             will_extend: self.will_extend,
@@ -123,7 +130,8 @@ impl JetStreamSettings {
             stream_limits,
             max_ha_assets: positive(self.max_ha_assets).unwrap_or_default(),
             unique_tag: self.unique_tag.unwrap_or_default().trim().to_lowercase(),
-            max_outstanding_catchup: positive(self.max_outstanding_catchup).unwrap_or(64 << 20),
+            max_outstanding_catchup: positive(self.max_outstanding_catchup)
+                .unwrap_or_else(|| (budget / 4).min(64 << 20)),
             failure_timeout: self.failure_timeout.unwrap_or(Duration::from_millis(700)),
             sync_interval: self.sync_interval,
             encryption,

@@ -4,7 +4,7 @@
 use std::cell::RefCell;
 use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use ringmesh_auth::HashJob;
@@ -17,7 +17,7 @@ use ringmesh_proto::info::COMPATIBLE_VERSION;
 use ringmesh_proto::route_info;
 use ringmesh_ring::{Clocks, Time};
 use ringmesh_shard::ShardCommand;
-use tokio::sync::mpsc;
+use tokio::sync::{Mutex, mpsc};
 
 use super::derived::Identity;
 use super::listener::{accepting_addresses, address};
@@ -187,12 +187,15 @@ impl Cluster {
     fn check_password(&self, conn: ConnId, job: HashJob) {
         let results = self.results.clone();
         let verified = Arc::clone(&self.verified);
-        tokio::task::spawn_blocking(move || {
-            // Serialize the checks, so that later ones hit the cache.
-            let mut verified = verified.lock().unwrap_or_else(PoisonError::into_inner);
+        tokio::task::spawn_local(async move {
+            // Serialize the checks, so that later ones hit the cache. They wait here and not on a
+            // thread, because a flood of them would take all threads from DNS lookups.
+            let mut verified = verified.lock().await;
             let accepted = verified.as_ref().is_some_and(|known| job.is_same(known)) || {
-                let is_right = job.is_right();
-                *verified = is_right.then_some(job).or_else(|| verified.take());
+                let check = tokio::task::spawn_blocking(move || job.is_right().then_some(job));
+                let right = check.await.ok().flatten();
+                let is_right = right.is_some();
+                *verified = right.or_else(|| verified.take());
                 is_right
             };
             // Sending fails only if the server has shut down.

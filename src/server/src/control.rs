@@ -708,7 +708,10 @@ impl Control {
         let shards = self.shards.borrow().count();
         let options = derived::jetstream(new, &self.identity, &self.derived().bindings);
         let store_dir = StoreDir::open(options, new.encryption(), new.sync_interval(), shards)?;
-        store_dir.iter().try_for_each(|store| store.check(shards, crate::read_clocks()))?;
+        if let Some(store) = &store_dir {
+            store.check(shards, crate::read_clocks())?;
+            self.shards.borrow().start_disk_threads()?;
+        }
         Ok(store_dir)
     }
 

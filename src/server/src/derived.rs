@@ -341,6 +341,7 @@ pub(super) fn jetstream(
         inbox_limits: config.inbox_limits,
         max_memory: config.max_memory,
         max_footprint: Some(config.max_footprint),
+        memory_budget: Some(config.memory_budget),
         max_storage: config.max_storage.unwrap_or_else(|| {
             *identity.default_max_storage.get_or_init(|| default_max_storage(&config.store_dir))
         }),

@@ -175,8 +175,8 @@ fn serve(mut loaded: Loaded, host: Host<'_>) -> Result<(), String> {
     let (shard_events, receiver) = cluster::shard_events();
     let tls = Certificates::read(&loaded.options)?;
     let bindings = leaf_bindings::Bindings::load(&loaded.options);
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(|error| format!("The control thread cannot start: {error}"))?;
+    let runtime =
+        control_runtime().map_err(|error| format!("The control thread cannot start: {error}"))?;
     runtime.block_on(account_lookup::probe(&loaded.options, tls.resolver.as_ref()))?;
     let (count, store_dir) = open_store(&loaded.options, &identity, &bindings)?;
     let (mesh, mesh_results) = start_mesh(&loaded.options, &identity, count, routes_at);
@@ -286,6 +286,23 @@ fn start_mesh(
         }
         None => (None, mpsc::unbounded_channel().1),
     }
+}
+
+/// The runtime of the control plane. Its blocking threads look up names and check credentials. They
+/// are separate from the disk's threads, which a hung disk can occupy.
+fn control_runtime() -> std::io::Result<tokio::runtime::Runtime> {
+    /// Enough that lookups which wait for a dead name server leave threads for logins.
+    const BLOCKING_THREADS_MAX: usize = 64;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .max_blocking_threads(BLOCKING_THREADS_MAX)
+        .thread_keep_alive(std::time::Duration::MAX)
+        .thread_name("blocking")
+        .build()?;
+    // When the system refuses a thread, Tokio queues the task for an existing one, and panics if it
+    // has none. So the first one starts now, and never exits.
+    drop(runtime.spawn_blocking(|| ()));
+    Ok(runtime)
 }
 
 /// Opens the JetStream store, if there is one. Also returns the number of shards to start, which

@@ -8,10 +8,12 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use ringmesh_base::ids::ShardId;
+use ringmesh_base::memory::MemoryShare;
 use ringmesh_base::secrets::Secrets;
 use ringmesh_config::Options;
 use ringmesh_conn::EngineOptions;
 use ringmesh_ring::epoll::Epoll;
+use ringmesh_ring::file::ThreadPool;
 use ringmesh_ring::uring::{Uring, UringOptions};
 use ringmesh_ring::{BusyPoll, Doorbell, RegisteredPool, Ring, socket};
 use ringmesh_routing::mailbox::{self, ListenerKind, Mailboxes};
@@ -38,6 +40,7 @@ pub(super) struct Shards {
     shared: Arc<Shared>,
     holds_clients: Arc<AtomicBool>,
     threads: Vec<JoinHandle<()>>,
+    disk_threads: ThreadPool,
     /// Holds the lock of a store that a reload has opened.
     store_dir: Option<Arc<StoreDir>>,
 }
@@ -92,6 +95,7 @@ struct Start {
     shared: Arc<Shared>,
     hash_requests: mpsc::Sender<HashRequest>,
     handshakes: Handshakers,
+    disk_threads: ThreadPool,
     secrets: Mutex<Secrets>,
     busy_poll: BusyPoll,
     napi_busy_poll: Option<Duration>,
@@ -142,6 +146,7 @@ impl Shards {
             shared: Arc::new(Shared::default()),
             hash_requests,
             handshakes,
+            disk_threads: ThreadPool::default(),
             secrets: Mutex::new(Secrets::from_os().map_err(|error| error.to_string())?),
             busy_poll: busy_poll(options.busy_poll),
             napi_busy_poll: options.napi_busy_poll,
@@ -198,13 +203,29 @@ impl Shards {
         handshakers::start(steps, move |shard, done| {
             handshakers.send_to(shard, ShardCommand::Handshake(Box::new(done)));
         })?;
-        Ok(Self {
+        let shards = Self {
             handles,
+            disk_threads: start.disk_threads.clone(),
             shared: Arc::clone(&start.shared),
             holds_clients: Arc::clone(&start.holds_clients),
             threads,
             store_dir: None,
-        })
+        };
+        // These come last, because under a limit on threads they can do with fewer.
+        if start.store_dir.is_some() {
+            shards.start_disk_threads()?;
+        }
+        Ok(shards)
+    }
+
+    /// Starts the threads that do the blocking disk work of all shards.
+    ///
+    /// # Errors
+    /// The system allows too few threads.
+    pub(super) fn start_disk_threads(&self) -> Result<(), String> {
+        self.disk_threads
+            .start(self.count())
+            .map_err(|error| format!("Cannot start thread: {error}"))
     }
 
     /// Lets the first shard accept clients. A server without configured routes does so anyway.
@@ -283,8 +304,14 @@ fn open_ring(
     }
     if !start.io.is_epoll {
         let pool_bytes = RegisteredPool::size_for(getrlimit(Resource::Memlock).current, shards);
+        // A registered pool is resident, so it shrinks with the caches.
+        let budget = start.options.jetstream.as_ref().and_then(|options| options.memory_budget);
+        let memory = MemoryShare::of(budget, shards.into());
+        let affordable = memory.scale_len(RegisteredPool::size_for(None, 1));
+        let pool_bytes = pool_bytes.min(affordable.max(RegisteredPool::BYTES_MIN));
         match Uring::with_pool(UringOptions { busy_poll: start.busy_poll }, pool_bytes) {
-            Ok(ring) => {
+            Ok(mut ring) => {
+                ring.set_thread_pool(&start.disk_threads);
                 if let Err(error) = ring.move_workers_to_shared_cpus() {
                     return start
                         .fail(format!("io_uring's workers cannot leave shard_cpus: {error}"));
@@ -303,7 +330,8 @@ fn open_ring(
         }
     }
     match Epoll::new(start.busy_poll) {
-        Ok(ring) => {
+        Ok(mut ring) => {
+            ring.set_thread_pool(&start.disk_threads);
             match dedicated::enable_napi(start.napi_busy_poll, |micros| ring.enable_napi(micros)) {
                 Ok(()) => run_shard(start, ring, mail, listeners, shards, shard_events),
                 Err(error) => start.fail(error),

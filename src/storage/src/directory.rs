@@ -192,7 +192,7 @@ impl Directory {
 
     fn create(&self, fs: &Fs) -> Result<()> {
         let root = &self.options.directory;
-        fs.replace(&readme_path(root), README.into())?;
+        fs.replace(&readme_path(root), README)?;
         // The caller may just have created the ancestors, so their entries must become durable too.
         // One that cannot be opened existed before, so errors are ignored.
         for ancestor in root.ancestors().skip(1) {
@@ -342,9 +342,9 @@ impl Directory {
         let header = FileKind::Layout.header(self.layout.generation);
         for shard in 0..self.layout.shards {
             let label = Label { shard, shards: self.layout.shards }.file_name();
-            fs.replace(&self.shard_directory(shard).join(label), header.to_vec())?;
+            fs.replace(&self.shard_directory(shard).join(label), header)?;
         }
-        fs.replace(&self.options.directory.join(self.layout.file_name()), header.to_vec())
+        fs.replace(&self.options.directory.join(self.layout.file_name()), header)
     }
 }
 

@@ -86,6 +86,11 @@ impl Error {
         matches!(self, Self::Io { errno: Errno(23) | Errno::NO_DESCRIPTORS, .. })
     }
 
+    /// Whether the kernel lacked memory or another resource that it frees by itself.
+    pub(crate) const fn is_out_of_memory(&self) -> bool {
+        matches!(self, Self::Io { errno: Errno::NO_MEMORY | Errno::AGAIN, .. })
+    }
+
     pub(crate) const fn is_disk_full(&self) -> bool {
         matches!(self, Self::DiskFull { .. })
     }

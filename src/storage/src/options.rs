@@ -7,7 +7,7 @@ use ringmesh_ring::file::Access;
 
 use crate::Encryption;
 
-/// Sizes and timeouts. Budgets are per shard.
+/// Sizes and timeouts. Budgets are per shard; see [`with_memory`](Self::with_memory).
 #[derive(Clone, Debug)]
 pub struct Options {
     /// A dedicated directory, created if it is missing.
@@ -27,10 +27,16 @@ pub struct Options {
     pub wal_file_bytes_max: u64,
     /// The largest WAL block: a multiple of the page size, up to 1 MiB.
     pub wal_block_bytes: usize,
-    /// The bytes of log entries that stay in memory.
+    /// The bytes of queued records at which writers pause. Half as many may await a deferred sync.
+    pub wal_queue_bytes: u64,
+    /// The bytes of durable log entries that stay in memory. Replication has its own cache for
+    /// followers, so a large one would only keep freed memory from being reused while it is warm.
     pub entry_cache_bytes: u64,
     /// The WAL growth that starts a checkpoint. Three times as much is congestion.
     pub checkpoint_bytes: u64,
+    /// The WAL growth that starts a checkpoint while the WAL's blocks are small, for each partition
+    /// that has changed.
+    pub early_checkpoint_bytes: u64,
     /// The longest time that a change waits for a checkpoint.
     pub checkpoint_interval: Duration,
     /// The time without writes after which the store is idle.
@@ -75,8 +81,10 @@ impl Options {
             wal_file_bytes_min: 256 << 10,
             wal_file_bytes_max: 16 << 20,
             wal_block_bytes: 1 << 20,
-            entry_cache_bytes: 16 << 20,
+            wal_queue_bytes: 64 << 20,
+            entry_cache_bytes: 1 << 20,
             checkpoint_bytes: 64 << 20,
+            early_checkpoint_bytes: 4 << 20,
             checkpoint_interval: Duration::from_secs(60),
             idle_timeout: Duration::from_millis(100),
             erasure_pause: Duration::from_secs(1),
@@ -91,6 +99,18 @@ impl Options {
             scrub_interval: Duration::from_secs(7 * 24 * 3600),
             scrub_bytes_per_second: 2 << 20,
             direct_write_bytes_min: 128 << 10,
+        }
+    }
+
+    /// Applies `scale` to every budget of memory.
+    #[must_use]
+    pub fn with_memory(self, scale: impl Fn(u64) -> u64) -> Self {
+        Self {
+            wal_queue_bytes: scale(self.wal_queue_bytes),
+            entry_cache_bytes: scale(self.entry_cache_bytes),
+            cache_bytes: scale(self.cache_bytes),
+            subject_overlay_bytes: scale(self.subject_overlay_bytes),
+            ..self
         }
     }
 
@@ -109,6 +129,7 @@ impl Options {
             wal_block_bytes: 8 << 10,
             entry_cache_bytes: 4 << 10,
             checkpoint_bytes: 128 << 10,
+            early_checkpoint_bytes: 64 << 10,
             checkpoint_interval: Duration::from_secs(2),
             erasure_pause: Duration::from_millis(50),
             manifest_bytes_min: 8 << 10,

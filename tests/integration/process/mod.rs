@@ -17,6 +17,7 @@ mod registered_buffers;
 mod reload;
 mod seccomp;
 mod slowz;
+mod threads;
 mod unix_socket;
 mod zero_copy;
 

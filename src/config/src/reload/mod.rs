@@ -488,6 +488,7 @@ impl Changes {
             max_memory,
             max_storage,
             max_footprint: _,
+            memory_budget: _,
             defers_to_nats_server: _,
             inbox_limits: _,
             ignores_unknown_fields: _,

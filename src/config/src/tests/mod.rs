@@ -238,6 +238,7 @@ fn jetstream_is_on_or_off_and_has_limits() {
         store_dir: "/a/jetstream".into(),
         max_memory: 1_000_000,
         max_footprint: 768 << 20,
+        memory_budget: 256 << 20,
         defers_to_nats_server: false,
         max_storage: Some(2_000_000_000),
         domain: "hub".into(),

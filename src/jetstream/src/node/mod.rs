@@ -56,6 +56,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
 
 use bytes::Bytes;
+use ringmesh_base::memory::MemoryShare;
 use ringmesh_base::secrets::Secrets;
 use ringmesh_replication::{Limits, Node, OpenError, Profile, Topology};
 use ringmesh_ring::{Clocks, FileOutcome, Op, Time, Token};
@@ -195,6 +196,8 @@ impl JetStream {
         let (shard, shards) = (u32::from(shard.0), u32::from(shared.shards));
         let catchup_bytes =
             (options.max_outstanding_catchup as u64 / u64::from(shards)).max(CATCHUP_BYTES_MIN);
+        let memory = MemoryShare::of(options.memory_budget, shared.shards.into());
+        let full = Limits::default();
         let node_options = ringmesh_replication::Options {
             shard,
             shards,
@@ -205,9 +208,11 @@ impl JetStream {
             may_observe: options.extends_hub,
             profile: profile(&options, cluster, shared.supported_format_level),
             limits: Limits {
+                cache_bytes: memory.scale(full.cache_bytes),
+                backlog_bytes: memory.scale(full.backlog_bytes),
                 catchup_bytes,
                 failure_timeout: options.failure_timeout,
-                ..Limits::default()
+                ..full
             },
         };
         let transport = Transport::new(shard, &options.domain, shared.boot_id);

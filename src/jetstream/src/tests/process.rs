@@ -355,6 +355,7 @@ pub(super) fn server_options() -> JetStreamOptions {
         inbox_limits: InboxLimits::default(),
         max_memory: 1 << 30,
         max_footprint: None,
+        memory_budget: None,
         max_storage: 1 << 30,
         store_dir: "".into(),
         domain: String::new(),

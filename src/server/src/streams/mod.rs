@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use ringmesh_base::ids::ShardId;
 use ringmesh_base::jetstream::JetStreamOptions;
+use ringmesh_base::memory::MemoryShare;
 use ringmesh_base::secrets::Secrets;
 use ringmesh_base::store_dir::{STORE, home};
 use ringmesh_jetstream::{JetStream, SharedState};
@@ -204,7 +205,11 @@ impl StoreDir {
             quarantine_if_lost(&path, &settings)?;
         }
         let disk: Arc<dyn Disk> = Arc::new(LocalDisk);
-        let directory = open_directory(&disk, &settings, shards.into()).map_err(cannot_start)?;
+        let directory = open_directory(&disk, &settings, options.memory_budget, shards.into())
+            .map_err(cannot_start)?;
+        let memory = MemoryShare::of(options.memory_budget, directory.shards());
+        let mebibytes = (memory.bytes() * directory.shards() as u64) >> 20;
+        tracing::info!("  Cache Memory:    up to {mebibytes} MiB");
         let shards = u16::try_from(directory.shards()).map_err(cannot_start)?;
         let shared = SharedState::with_format_level(shards, secrets.number(), format_level());
         if has_quarantined_store(&path) {
@@ -257,11 +262,14 @@ impl StoreDir {
 fn open_directory(
     disk: &Arc<dyn Disk>,
     settings: &ringmesh_storage::Options,
+    memory_budget: Option<u64>,
     shards: usize,
 ) -> Result<Directory, ringmesh_storage::Error> {
     let open = |shards| {
         let open_files_max = Shares::current().segments_per_shard(shards);
         let settings = ringmesh_storage::Options { open_files_max, ..settings.clone() };
+        let memory = MemoryShare::of(memory_budget, shards);
+        let settings = settings.with_memory(|full| memory.scale(full));
         Directory::open(Arc::clone(disk), settings, shards)
     };
     let error = match open(shards) {
@@ -337,16 +345,16 @@ mod tests {
         let drive = ringmesh_ring::sim::SimDisk::new(1);
         let disk: Arc<dyn Disk> = Arc::new(drive.clone());
         let settings = ringmesh_storage::Options::new("/store".into(), 1);
-        open_directory(&disk, &settings, 2).unwrap();
+        open_directory(&disk, &settings, None, 2).unwrap();
         // The second size is enough for a part of the new layout.
         for free in [0, settings.wal_file_bytes_min * 3 / 2] {
             drive.set_free_space(Some(free));
-            let directory = open_directory(&disk, &settings, 3).unwrap();
+            let directory = open_directory(&disk, &settings, None, 3).unwrap();
             assert_eq!(directory.shards(), 2);
             Store::open(&directory, 1, ringmesh_ring::Time::ZERO).unwrap();
         }
         drive.set_free_space(None);
-        assert_eq!(open_directory(&disk, &settings, 3).unwrap().shards(), 3);
+        assert_eq!(open_directory(&disk, &settings, None, 3).unwrap().shards(), 3);
     }
 
     #[test]

@@ -2,7 +2,7 @@
 //!
 //! | an account's queue holds | effect |
 //! |---|---|
-//! | half its [`InboxLimits`], 16,384 messages or 16 MiB | local publishers are throttled |
+//! | half its [`InboxLimits`], 16,384 messages or up to 16 MiB | local publishers are throttled |
 //! | its limits | messages from routes, gateways and stream imports are rejected |
 //! | [`HEADROOM`] more | all messages are rejected |
 //!
@@ -18,6 +18,7 @@ use std::collections::{BTreeMap, VecDeque};
 use ringmesh_auth::account::Accounts;
 use ringmesh_base::ids::AccountId;
 use ringmesh_base::jetstream::InboxLimits;
+use ringmesh_base::memory::MemoryShare;
 use ringmesh_jetstream::{DISCARDED_ID, JetStream, StreamBacklog};
 use ringmesh_routing::router::Delivered;
 
@@ -81,6 +82,7 @@ impl Queue {
 #[derive(Default)]
 pub(crate) struct Inbox {
     limits: InboxLimits,
+    memory: MemoryShare,
     /// Indexed by account.
     queues: Vec<Queue>,
     /// Accounts with queued messages; the first is being served.
@@ -99,6 +101,11 @@ pub(crate) struct Inbox {
 impl Inbox {
     pub(crate) fn new(limits: InboxLimits) -> Self {
         Self { limits, ..Self::default() }
+    }
+
+    /// Throttles publishers earlier, to stay within the shard's part of the memory budget.
+    pub(crate) const fn set_memory(&mut self, memory: MemoryShare) {
+        self.memory = memory;
     }
 
     /// Changes the limits. Queued messages stay.
@@ -137,7 +144,7 @@ impl Inbox {
         let InboxLimits { messages, bytes } = self.limits.halved();
         InboxLimits {
             messages: messages.min(THROTTLE_AT.messages),
-            bytes: bytes.min(THROTTLE_AT.bytes),
+            bytes: bytes.min(self.memory.scale_len(THROTTLE_AT.bytes)),
         }
     }
 

@@ -9,9 +9,9 @@ use ringmesh_ring::{Errno, FileOp, FileOutcome, OwnedFile};
 
 use crate::error::{Error, Result};
 
-/// How often, and how many times, a worker tries again to get a file descriptor: for an hour.
-const DESCRIPTOR_RETRY_DELAY: Duration = Duration::from_millis(20);
-const DESCRIPTOR_RETRIES_MAX: u32 = 180_000;
+/// How often, and how many times, an operation is repeated during a shortage: for an hour.
+const RETRY_DELAY: Duration = Duration::from_millis(20);
+const RETRIES_MAX: u32 = 180_000;
 
 /// A disk. Its methods block, and it may be used from any thread.
 #[derive(Clone, Debug)]
@@ -57,14 +57,14 @@ impl Fs {
     /// Opens an existing file for reading and writing, and returns its size.
     pub(crate) fn open(&self, path: &Path, access: Access) -> Result<(File, u64)> {
         let op = || FileOp::Open { path: path.into(), access };
-        self.with_descriptor(|| self.opened(path, "open", self.shared.disk.run(op())))
+        self.patiently(|| self.opened(path, "open", self.shared.disk.run(op())))
     }
 
     /// Creates or empties a file, and creates its directories. None of that is durable.
     pub(crate) fn create(&self, path: &Path, access: Access) -> Result<File> {
         let op = || FileOp::CreateEmpty { path: path.into(), access };
         let (file, _) =
-            self.with_descriptor(|| self.opened(path, "create", self.shared.disk.run(op())))?;
+            self.patiently(|| self.opened(path, "create", self.shared.disk.run(op())))?;
         Ok(file)
     }
 
@@ -78,7 +78,7 @@ impl Fs {
     ) -> Result<File> {
         let op = || FileOp::Create { path: path.into(), size, preallocation, access };
         let (file, _) =
-            self.with_descriptor(|| self.opened(path, "create", self.shared.disk.run(op())))?;
+            self.patiently(|| self.opened(path, "create", self.shared.disk.run(op())))?;
         Ok(file)
     }
 
@@ -89,47 +89,54 @@ impl Fs {
     }
 
     /// Atomically and durably creates or replaces a small file.
-    pub(crate) fn replace(&self, path: &Path, bytes: Vec<u8>) -> Result<()> {
-        self.run(path, "write", FileOp::Replace { path: path.into(), bytes })
+    pub(crate) fn replace(&self, path: &Path, bytes: impl AsRef<[u8]>) -> Result<()> {
+        self.run(path, "write", || FileOp::Replace {
+            path: path.into(),
+            bytes: bytes.as_ref().to_vec(),
+        })
     }
 
     /// Renames a file within its directory.
     pub(crate) fn rename(&self, from: &Path, to: &Path) -> Result<()> {
-        self.run(from, "rename", FileOp::Rename { from: from.into(), to: to.into() })
+        self.run(from, "rename", || FileOp::Rename { from: from.into(), to: to.into() })
     }
 
     /// Removes a file if it exists.
     pub(crate) fn remove(&self, path: &Path) -> Result<()> {
-        unless_missing(self.run(path, "remove", FileOp::Remove { path: path.into() }))
+        unless_missing(self.run(path, "remove", || FileOp::Remove { path: path.into() }))
     }
 
     /// Removes a directory with its contents if it exists.
     pub(crate) fn remove_directory(&self, path: &Path) -> Result<()> {
-        unless_missing(self.run(path, "remove", FileOp::RemoveDirectory { path: path.into() }))
+        unless_missing(self.run(path, "remove", || FileOp::RemoveDirectory { path: path.into() }))
     }
 
     /// Makes the entries in a directory durable, but not its own entry in its parent.
     pub(crate) fn sync_directory(&self, path: &Path) -> Result<()> {
-        self.with_descriptor(|| {
+        let attempt = || {
             let outcome = self.shared.disk.run(FileOp::SyncDirectory { path: path.into() });
             outcome.error().map_or(Ok(()), |errno| Err(Error::fsync(path, errno)))
-        })
+        };
+        // Only a lack of descriptors proves that the fsync itself has not failed.
+        retry(attempt, |error| self.waits_after(error))
     }
 
     /// The sorted file names in a directory; empty if it does not exist.
     pub(crate) fn list(&self, path: &Path) -> Result<Vec<String>> {
-        self.with_descriptor(|| {
-            self.shared.disk.list(path).map_err(|error| list_error(path, &error))
-        })
+        self.patiently(|| self.shared.disk.list(path).map_err(|error| list_error(path, &error)))
     }
 
     /// The sorted names of the subdirectories.
     pub(crate) fn list_directories(&self, path: &Path) -> Result<Vec<String>> {
-        self.shared.disk.list_directories(path).map_err(|error| list_error(path, &error))
+        self.patiently(|| {
+            self.shared.disk.list_directories(path).map_err(|error| list_error(path, &error))
+        })
     }
 
     pub(crate) fn free_space(&self, path: &Path) -> Result<u64> {
-        self.shared.disk.free_space(path).map_err(|errno| Error::io(path, "stat", errno))
+        self.patiently(|| {
+            self.shared.disk.free_space(path).map_err(|errno| Error::io(path, "stat", errno))
+        })
     }
 
     pub(crate) fn disk(&self) -> &Arc<dyn Disk> {
@@ -155,28 +162,21 @@ impl Fs {
         self.shared.closing.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn with_descriptor<T>(&self, attempt: impl Fn() -> Result<T>) -> Result<T> {
-        let retries = if self.waits_for_descriptors { DESCRIPTOR_RETRIES_MAX } else { 0 };
-        for retry in 0..retries {
-            match attempt() {
-                Err(error) if error.is_out_of_descriptors() && retry == 0 => {
-                    tracing::warn!("Storage waits for a file descriptor: {error}");
-                }
-                Err(error) if error.is_out_of_descriptors() => {}
-                result => return result,
-            }
-            #[expect(clippy::disallowed_methods, reason = "only background threads wait")]
-            std::thread::sleep(DESCRIPTOR_RETRY_DELAY);
-        }
-        attempt()
+    /// Repeats an operation while the system is short of memory, or of descriptors if this handle
+    /// [may wait](Self::for_worker) for those. Neither says anything about the disk.
+    fn patiently<T>(&self, attempt: impl FnMut() -> Result<T>) -> Result<T> {
+        retry(attempt, |error| error.is_out_of_memory() || self.waits_after(error))
     }
 
-    fn run(&self, path: &Path, operation: &'static str, op: FileOp) -> Result<()> {
-        self.shared
-            .disk
-            .run(op)
-            .error()
-            .map_or(Ok(()), |errno| Err(Error::io(path, operation, errno)))
+    const fn waits_after(&self, error: &Error) -> bool {
+        self.waits_for_descriptors && error.is_out_of_descriptors()
+    }
+
+    fn run(&self, path: &Path, operation: &'static str, op: impl Fn() -> FileOp) -> Result<()> {
+        self.patiently(|| {
+            let outcome = self.shared.disk.run(op());
+            outcome.error().map_or(Ok(()), |errno| Err(Error::io(path, operation, errno)))
+        })
     }
 }
 
@@ -200,8 +200,10 @@ impl File {
 
     /// Fills `bytes`, or reads up to the end of the file, and returns the count.
     pub(crate) fn read_into(&self, at: u64, bytes: &mut [u8]) -> Result<usize> {
-        let result = self.0.fs.disk().read_at(self.id(), at, bytes);
-        result.map_err(|errno| Error::io(self.path(), "read", errno))
+        self.0.fs.patiently(|| {
+            let result = self.0.fs.disk().read_at(self.id(), at, bytes);
+            result.map_err(|errno| Error::io(self.path(), "read", errno))
+        })
     }
 
     /// Fills `bytes` without waiting for the disk. Returns whether the page cache had them all.
@@ -210,12 +212,14 @@ impl File {
     }
 
     pub(crate) fn write(&self, at: u64, bytes: &[u8]) -> Result<()> {
-        let result = self.0.fs.disk().write_at(self.id(), at, bytes);
-        result.map_err(|errno| Error::io(self.path(), "write", errno))
+        self.0.fs.patiently(|| {
+            let result = self.0.fs.disk().write_at(self.id(), at, bytes);
+            result.map_err(|errno| Error::io(self.path(), "write", errno))
+        })
     }
 
     pub(crate) fn truncate(&self, size: u64) -> Result<()> {
-        self.0.fs.run(self.path(), "truncate", FileOp::Truncate { file: self.id(), size })
+        self.0.fs.run(self.path(), "truncate", || FileOp::Truncate { file: self.id(), size })
     }
 
     /// `fdatasync`. Never retry it after an error.
@@ -233,6 +237,25 @@ impl Drop for Handle {
         }
         self.fs.disk().run(FileOp::Close { file });
     }
+}
+
+fn retry<T>(
+    mut attempt: impl FnMut() -> Result<T>,
+    is_temporary: impl Fn(&Error) -> bool,
+) -> Result<T> {
+    for count in 0..RETRIES_MAX {
+        match attempt() {
+            Err(error) if is_temporary(&error) => {
+                if count == 0 {
+                    tracing::warn!("Storage waits for the system's resources: {error}");
+                }
+            }
+            result => return result,
+        }
+        #[expect(clippy::disallowed_methods, reason = "no event tells when the shortage ends")]
+        std::thread::sleep(RETRY_DELAY);
+    }
+    attempt()
 }
 
 fn unless_missing(result: Result<()>) -> Result<()> {

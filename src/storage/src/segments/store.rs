@@ -41,6 +41,8 @@ pub(super) struct Shared {
     pub(super) small_reads: Rc<SmallReads>,
     /// Bytes that are too few to write yet.
     pub(super) buffered_bytes: Cell<u64>,
+    /// The capacity that write buffers have reserved ahead of their contents.
+    pub(super) reserved_bytes: Cell<u64>,
     pub(super) queued_bytes: Cell<u64>,
     pub(super) loading_bytes: Cell<u64>,
     /// See [`SegmentStore::checkpoint_debt`].
@@ -71,6 +73,7 @@ impl SegmentStore {
             caches: RefCell::new(Caches::new(options.cache_bytes)),
             small_reads: Rc::default(),
             buffered_bytes: Cell::new(0),
+            reserved_bytes: Cell::new(0),
             queued_bytes: Cell::new(0),
             loading_bytes: Cell::new(0),
             checkpoint_debt: Cell::new(0),

@@ -68,6 +68,8 @@ struct Buffer {
     bytes: Vec<u8>,
     /// Whether the previous buffer was worth a write. This one then gets its full size at once.
     is_busy: bool,
+    /// This buffer's part of [`Shared::reserved_bytes`].
+    reserved: u64,
 }
 
 #[derive(Clone, Debug)]
@@ -114,7 +116,7 @@ impl Writer {
             self.buffer.file = file;
             self.buffer.offset = start;
             if std::mem::take(&mut self.buffer.is_busy) {
-                self.buffer.bytes.reserve_exact(self.buffer_bytes_max());
+                self.reserve();
             }
         }
         *self.unsynced.entry(file).or_default() |= start == 0;
@@ -134,14 +136,31 @@ impl Writer {
         result
     }
 
+    /// Gives an empty buffer its full size, if the shard's budget has room. Otherwise
+    /// hundreds of streams could each keep a large buffer for a few bytes.
+    fn reserve(&mut self) {
+        let size = self.buffer_bytes_max();
+        let total = self.shared.reserved_bytes.get() + size as u64;
+        if total <= self.shared.options.cache_bytes / 2 {
+            self.shared.reserved_bytes.set(total);
+            self.buffer.reserved += size as u64;
+            self.buffer.bytes.reserve_exact(size);
+        }
+    }
+
     /// Queues the buffered bytes.
     pub(super) fn flush(&mut self) {
         if self.buffer.bytes.is_empty() {
             return;
         }
         let is_busy = self.is_worth_writing();
-        let Buffer { file, offset, bytes, .. } = std::mem::take(&mut self.buffer);
+        let Buffer { file, offset, mut bytes, reserved, .. } = std::mem::take(&mut self.buffer);
         self.buffer.is_busy = is_busy;
+        self.shared.reserved_bytes.update(|total| total - reserved);
+        // The queue's budget counts lengths.
+        if bytes.len() < bytes.capacity() / 2 {
+            bytes.shrink_to_fit();
+        }
         self.shared.buffered_bytes.update(|buffered| buffered - bytes.len() as u64);
         self.push(Op::Write { file, offset, bytes: bytes.into() });
     }

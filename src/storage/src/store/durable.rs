@@ -121,7 +121,7 @@ impl Durable {
         self.subjects.poll();
         if self.failure.is_none() {
             self.space.poll(self.wal.appended_bytes(), self.unflushed_bytes());
-            self.wal.limit_file_size(self.space.checkpoint_bytes() / 4);
+            self.wal.limit_file_size(self.wal_file_bytes_limit());
             // On a full disk, a direct write that is stuck would hold up the removals behind it.
             let has_space = self.space.checkpoint_bytes() >= self.options.checkpoint_bytes / 4;
             // An entry with a direct write waits for an fsync, whatever the interval.
@@ -168,7 +168,8 @@ impl Durable {
         let is_congested = self.is_backlogged()
             || self.available_bytes() == 0
             || self.subjects.is_congested()
-            || self.wal.queued_bytes() >= self.space.checkpoint_bytes()
+            || self.wal.queued_bytes()
+                >= self.space.checkpoint_bytes().min(self.options.wal_queue_bytes)
             || self.segments.unflushed_bytes() >= 2 * self.options.cache_bytes;
         if is_congested { Health::Congested } else { Health::Ok }
     }

@@ -52,6 +52,7 @@ struct Counters {
     sealed_bytes: u64,
     changes: u64,
     record: u64,
+    partitions: u64,
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
@@ -215,11 +216,33 @@ impl Durable {
         Some(due.max(schedule.not_before.unwrap_or(Time::ZERO)))
     }
 
+    /// The WAL growth that starts a checkpoint.
+    ///
+    /// Until a checkpoint frees files for recycling, every byte of the WAL is first written as
+    /// zeros, and a lone publish waits behind those. Small blocks are mostly padding, so they leave
+    /// a checkpoint little to do, and it comes early. Each changed partition may cost it an fsync,
+    /// and so postpones it.
+    fn checkpoint_growth(&self) -> u64 {
+        let usual = self.space.checkpoint_bytes();
+        if !self.wal.has_small_blocks() {
+            return usual;
+        }
+        let partitions = self.wal.active_count().max(self.schedule.began.partitions).max(1);
+        usual.min(self.options.early_checkpoint_bytes * partitions)
+    }
+
+    /// The largest WAL file to prepare. A checkpoint should free several. While checkpoints lag the
+    /// files grow, because each takes two descriptors.
+    pub(super) fn wal_file_bytes_limit(&self) -> u64 {
+        let replayed = self.wal.bytes_since(self.checkpointer.shard.start);
+        self.checkpoint_growth().max(replayed / 2).min(self.space.checkpoint_bytes()) / 4
+    }
+
     /// Whether the volume of writes calls for a checkpoint.
     fn is_loaded(&self) -> bool {
         let growth = self.wal.sealed_bytes() - self.schedule.began.sealed_bytes
             + self.segments.checkpoint_debt();
-        growth >= self.space.checkpoint_bytes()
+        growth >= self.checkpoint_growth()
             || self.subjects.wants_checkpoint()
             || self.is_backlogged()
     }
@@ -235,6 +258,7 @@ impl Durable {
             sealed_bytes: self.wal.sealed_bytes(),
             changes: self.wal.changes(),
             record: self.wal.next_record(),
+            partitions: self.wal.active_count(),
         };
         schedule.changed_at = None;
         schedule.not_before = None;
@@ -246,7 +270,8 @@ impl Durable {
     fn on_checkpoint(&mut self, report: Report) {
         let now = self.io.now();
         let start = self.checkpointer.shard.start;
-        let limit = self.space.checkpoint_bytes();
+        let limit =
+            if self.is_full() { self.space.checkpoint_bytes() } else { self.checkpoint_growth() };
         self.schedule.ended_at = Some(now);
         if report.is_published {
             self.schedule.checkpoints += 1;

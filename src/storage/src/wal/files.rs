@@ -26,11 +26,13 @@ const READY_FILES: usize = 2;
 const GROWTH_PERIOD: Duration = Duration::from_secs(2);
 /// The mean block size above which zero-filling costs more than the metadata updates it saves.
 const BULK_BLOCK_BYTES: u64 = 32 << 10;
+/// The mean block size below which blocks are small: mostly those of lone publishes.
+const SMALL_BLOCK_BYTES: u64 = 2 * PAGE as u64;
 /// A zero-filled file is at most this fraction of what the burst has written. The files that are
 /// ready when it ends were filled in vain.
 const ZERO_FILL_DIVISOR: u64 = 4;
 /// The size of a direct write of zeros. A larger one would delay the blocks that share the disk.
-const ZERO_FILL_BYTES: usize = 256 << 10;
+const ZERO_FILL_BYTES: usize = 32 << 10;
 const TEMPORARY: &str = "new";
 
 /// The directory of one WAL.
@@ -71,6 +73,8 @@ pub(super) struct Files {
     /// A lower limit for a small disk.
     pub(super) size_limit: u64,
     preallocation: Preallocation,
+    /// Whether the last file was filled with small blocks.
+    pub(super) has_small_blocks: bool,
     rotated_at: Time,
     /// The bytes of the files that were filled since the last renewal.
     filled_bytes: u64,
@@ -206,6 +210,7 @@ impl Files {
             size_max: options.wal_file_bytes_max,
             size_limit: u64::MAX,
             preallocation: Preallocation::Written,
+            has_small_blocks: false,
             rotated_at: Time::ZERO,
             filled_bytes: 0,
             retry_at: None,
@@ -250,7 +255,9 @@ impl Files {
         let filled = self.active().size;
         if !self.is_renewing() {
             let is_fast = now.since(self.rotated_at) < GROWTH_PERIOD;
-            let is_bulk = filled / blocks.max(1) >= BULK_BLOCK_BYTES;
+            let block_bytes = filled / blocks.max(1);
+            let is_bulk = block_bytes >= BULK_BLOCK_BYTES;
+            self.has_small_blocks = block_bytes < SMALL_BLOCK_BYTES;
             self.filled_bytes += filled;
             let size = if is_fast { self.size * 4 } else { self.size / 2 };
             let limit = if is_bulk { size } else { self.filled_bytes / ZERO_FILL_DIVISOR };

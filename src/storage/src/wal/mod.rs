@@ -299,6 +299,16 @@ impl Wal {
         self.0.active.borrow().iter().copied().collect()
     }
 
+    /// The number of [`active`](Self::active) partitions.
+    pub(crate) fn active_count(&self) -> u64 {
+        self.0.active.borrow().len() as u64
+    }
+
+    /// Whether recent blocks were a page or two, as those of lone publishes are.
+    pub(crate) fn has_small_blocks(&self) -> bool {
+        self.0.writer.borrow().files.has_small_blocks
+    }
+
     /// A counter that grows with each change that a checkpoint would publish.
     pub(crate) fn changes(&self) -> u64 {
         self.0.changes.get()

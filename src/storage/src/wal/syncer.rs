@@ -55,7 +55,8 @@ impl Syncer {
     pub(super) fn new(options: &Options) -> Option<Self> {
         Some(Self {
             interval: options.sync_interval?.min(options.checkpoint_interval),
-            bytes_max: options.checkpoint_bytes / 2,
+            // An entry stays in memory until it is synced.
+            bytes_max: options.checkpoint_bytes.min(options.wal_queue_bytes) / 2,
             waiting: None,
             running: None,
         })

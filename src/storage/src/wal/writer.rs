@@ -138,8 +138,8 @@ struct Write {
 
 enum WriteState {
     Submitted(Task<(Pages, Result<(), Errno>)>),
-    /// A copy-on-write file system had no space. Writing the block again dirties all its pages, so
-    /// this is not the retry of an fsync.
+    /// A copy-on-write file system had no space, or the kernel no memory. Writing the block again
+    /// dirties all its pages, so this is not the retry of an fsync.
     Refused(Pages, Time),
     Done,
 }
@@ -522,6 +522,9 @@ impl Writer {
         };
         let error = Error::io(write.file.path(), "write", errno);
         write.state = WriteState::Refused(pages, self.io.now() + RETRY_INTERVAL);
+        if error.is_out_of_memory() {
+            return tracing::warn!("Storage waits for memory: {error}");
+        }
         if !error.is_disk_full() {
             self.fail();
         }

@@ -269,7 +269,7 @@ fn a_renamed_layout_file_does_not_hide_a_lost_shard() {
         let contents = fs(&server).read(&layout).unwrap();
         fs(&server).remove_directory("/store/shards/1-2".as_ref()).unwrap();
         fs(&server).remove(&layout).unwrap();
-        fs(&server).replace(&layout.with_file_name("layout-1-2"), contents.to_vec()).unwrap();
+        fs(&server).replace(&layout.with_file_name("layout-1-2"), contents).unwrap();
         for shards in [2, 3] {
             let error = server.open(shards).unwrap_err().to_string();
             assert!(error.contains("is shard 0 of 3"), "{error}");

@@ -99,9 +99,11 @@ fn blocks_are_written_directly_where_the_file_system_can() {
 }
 
 #[test]
-fn a_file_is_zero_filled_with_few_writes() {
+fn a_file_is_zero_filled_in_steps_of_several_pages() {
     let options = Options { wal_file_bytes_min: 4 << 20, ..Options::tiny("/store".into(), 1) };
     let server = Server::with(options, 1);
     assert_eq!(server.bytes(".wal"), 4 << 20);
-    assert!(server.disk.counts().mutations < 100, "{:?}", server.disk.counts());
+    // 128 of them are the writes of zeros.
+    let counts = server.disk.counts();
+    assert!((128..200).contains(&counts.mutations), "{counts:?}");
 }

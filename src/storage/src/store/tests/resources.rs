@@ -40,6 +40,18 @@ fn recent_entries_outlive_a_checkpoint_for_lagging_followers() {
 }
 
 #[test]
+fn lone_publishes_keep_reusing_a_few_wal_files() {
+    let mut server = Server::with(Options::new("/store".into(), 1), 1);
+    let partition = server.create(A);
+    // Each takes a page, so together they write 20 MiB.
+    for _ in 0..5000 {
+        server.publish(&partition, &[1; 100]);
+        assert!(server.stores[0].stats().wal_file_bytes <= 12 << 20);
+    }
+    assert!((3..=6).contains(&server.stores[0].stats().checkpoints));
+}
+
+#[test]
 fn an_idle_store_shrinks_its_wal_and_then_does_nothing() {
     let mut server = Server::with(Options::new("/store".into(), 1), 4);
     assert!(server.bytes("") < 2 << 20);

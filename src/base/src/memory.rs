@@ -1,0 +1,65 @@
+//! The division of the process's memory budget among the caches and buffers of its shards.
+//!
+//! Each cache and buffer has a *full size*, beyond which it gains nothing. If a shard's part of the
+//! budget is less than their sum, they all shrink by the same factor. The division is fixed at
+//! startup, so that shards need not coordinate and no stream can take another shard's memory.
+
+/// The sum of the full sizes of one shard, as listed in docs/storage.md.
+const SHARD_BYTES_FULL: u64 = 401 << 20;
+/// Smaller caches would not hold a few batches of messages.
+const SHARD_BYTES_MIN: u64 = SHARD_BYTES_FULL / 256;
+
+/// One shard's part of the memory budget. The default allows the full sizes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MemoryShare {
+    bytes: u64,
+}
+
+impl MemoryShare {
+    /// The part of each of `shards` shards in a budget of `bytes`; `None` is unlimited.
+    #[must_use]
+    pub fn of(bytes: Option<u64>, shards: usize) -> Self {
+        let share = bytes.unwrap_or(u64::MAX) / shards.max(1) as u64;
+        Self { bytes: share.clamp(SHARD_BYTES_MIN, SHARD_BYTES_FULL) }
+    }
+
+    /// The bytes that the shard's caches and buffers take when all are full.
+    #[must_use]
+    pub const fn bytes(self) -> u64 {
+        self.bytes
+    }
+
+    /// The size of a cache or buffer whose full size is `full` bytes, below 32 GiB.
+    #[must_use]
+    pub const fn scale(self, full: u64) -> u64 {
+        full * self.bytes / SHARD_BYTES_FULL
+    }
+
+    /// Like [`scale`](Self::scale), for a length.
+    #[must_use]
+    pub fn scale_len(self, full: usize) -> usize {
+        usize::try_from(self.scale(full as u64)).unwrap_or(full)
+    }
+}
+
+impl Default for MemoryShare {
+    fn default() -> Self {
+        Self { bytes: SHARD_BYTES_FULL }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn shards_divide_the_budget_between_a_floor_and_the_full_sizes() {
+        for shards in [1, 3, 8, 32] {
+            let share = MemoryShare::of(Some(64 << 20), shards);
+            assert_eq!(share.scale(SHARD_BYTES_FULL), (64 << 20) / shards as u64);
+        }
+        assert_eq!(MemoryShare::of(Some(0), 64).scale(32 << 20), 128 << 10);
+        assert_eq!(MemoryShare::of(Some(1 << 40), 8), MemoryShare::default());
+        assert_eq!(MemoryShare::of(None, 8).scale(32 << 20), 32 << 20);
+    }
+}
