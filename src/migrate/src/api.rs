@@ -23,7 +23,7 @@ const MESSAGE_NOT_FOUND: u16 = 10037;
 /// The errors of a cluster that has no leader at the moment, or is busy.
 const TEMPORARY: [u16; 4] = [10008, 10118, 10119, 10167];
 /// The API level of nats-server 2.15, which introduced the backup format and `seq` for sources.
-const LEVEL_MIN: u64 = 5;
+const LEVEL_CURRENT: u64 = 5;
 /// How long a system may fail to respond. It covers an election.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -35,6 +35,8 @@ pub(crate) struct System {
     pub(crate) role: &'static str,
     pub(crate) client: Client,
     prefix: String,
+    /// The API level, which is 0 for nats-server 2.10.
+    level: u64,
     /// The last permissions violation. It explains a request that gets no response.
     denied: watch::Receiver<Option<String>>,
 }
@@ -77,7 +79,13 @@ impl System {
         prefix: String,
         denied: watch::Receiver<Option<String>>,
     ) -> Self {
-        Self { role, client, prefix, denied }
+        Self { role, client, prefix, level: 0, denied }
+    }
+
+    /// Whether this is nats-server before 2.15. Its snapshots are copies of its files, and it does
+    /// not report the positions of sources.
+    pub(crate) const fn is_legacy(&self) -> bool {
+        self.level < LEVEL_CURRENT
     }
 
     pub(crate) fn is_nats_server(&self) -> bool {
@@ -171,7 +179,8 @@ impl System {
         self.call::<Value>(call, body).await.map(drop)
     }
 
-    pub(crate) async fn check_level(&self) -> Result<()> {
+    /// Asks for the API level, and refuses nats-server before 2.10.
+    pub(crate) async fn read_level(&mut self) -> Result<()> {
         let server = self.client.server_info();
         let role = self.role;
         let first = self.call_once::<Value>("INFO", &Value::Null, PATIENCE / 4).await;
@@ -181,11 +190,15 @@ impl System {
             }
             first => first.map_err(|error| error.about("JetStream is not available"))?,
         };
-        if account["api"]["level"].as_u64().unwrap_or(0) >= LEVEL_MIN {
-            return Ok(());
-        }
+        self.level = account["api"]["level"].as_u64().unwrap_or(0);
         let version = server.version;
-        Err(Error::failed(format!("the {role} has version {version}: upgrade it to 2.15 first")))
+        let numbers: Vec<u64> = version.split('.').map_while(|part| part.parse().ok()).collect();
+        // With a prefix, the version is that of a server on the way.
+        if self.level == 0 && self.topology().is_some() && numbers < vec![2, 10] {
+            let text = format!("the {role} has version {version}: upgrade it to 2.10 first");
+            return Err(Error::failed(text));
+        }
+        Ok(())
     }
 
     async fn names(&self, call: &str) -> Result<BTreeSet<String>> {
@@ -262,12 +275,22 @@ impl System {
     ///
     /// Unlike a delivery, this response has the headers as they are stored, and needs no consumer.
     pub(crate) async fn next_message(&self, stream: &str, seq: u64) -> Result<Option<Message>> {
+        self.next_match(stream, ">", seq).await
+    }
+
+    /// The first message at or after `seq` that matches `filter`.
+    pub(crate) async fn next_match(
+        &self,
+        stream: &str,
+        filter: &str,
+        seq: u64,
+    ) -> Result<Option<Message>> {
         #[derive(Deserialize)]
         struct Response {
             message: StoredMessage,
         }
         let call = format!("STREAM.MSG.GET.{stream}");
-        let response = self.call(&call, &json!({"seq": seq.max(1), "next_by_subj": ">"})).await;
+        let response = self.call(&call, &json!({"seq": seq.max(1), "next_by_subj": filter})).await;
         let Some(Response { message }) = unless(MESSAGE_NOT_FOUND, response)? else {
             return Ok(None);
         };

@@ -13,9 +13,10 @@ Steps:
   4. ringmesh migrate --from OLD --to NEW --cutover   Copy the rest, verify, open the streams.
   5. Start the applications on NEW, once step 4 has exited with 0.
 
-After an error or a kill, run the same command again. The origin's data is never changed, and a
-stream at the destination is never replaced unless it is an unfinished copy. Either side may be
-Ringmesh or nats-server 2.15 and later. A run moves the account that its credentials belong to.
+After an error or a kill, run the same command again. Nothing changes at the origin without
+--accept-loss, and a stream at the destination is never replaced unless it is an unfinished copy.
+Either side may be Ringmesh or nats-server: 2.10 or later as the origin, 2.15 or later as the
+destination. A run moves the account that its credentials belong to.
 
 Exit codes: 0 done, 1 error, 2 wrong usage, 3 the origin still changes, 4 --accept-loss is needed.";
 
@@ -28,7 +29,7 @@ pub(crate) struct Options {
     /// Finish the move. The applications must have stopped
     #[arg(long)]
     pub(crate) cutover: bool,
-    /// Print the plan and change nothing
+    /// Print the plan, and check every stream and message against the destination's limits
     #[arg(long)]
     pub(crate) dry_run: bool,
     /// Go on although something is not carried over. It is named in any case

@@ -38,8 +38,8 @@ pub(crate) struct Access {
 
 /// Connects, and checks that the system can take part. `role` names it in errors.
 pub(crate) async fn connect(role: &'static str, access: &Access) -> Result<System> {
-    let system = open(role, access).await.map_err(|error| error.about(role))?;
-    system.check_level().await?;
+    let mut system = open(role, access).await.map_err(|error| error.about(role))?;
+    system.read_level().await?;
     Ok(system)
 }
 
@@ -100,6 +100,8 @@ impl Access {
         let mut options = ConnectOptions::new()
             .name("ringmesh migrate")
             .connection_timeout(Duration::from_secs(15))
+            // nats-server's flow control lets 32 MiB of small messages arrive at once.
+            .subscription_capacity(1 << 20)
             .request_timeout(None);
         match (&self.user, &self.password, &self.token) {
             (Some(user), Some(password), _) => {

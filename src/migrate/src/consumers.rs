@@ -4,14 +4,15 @@ use std::collections::BTreeMap;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
 use crate::api::System;
 use crate::error::{Error, Result};
 use crate::info::{Config, ConsumerInfo, Cursor};
 use crate::message::Message;
-use crate::plan::Move;
+use crate::plan::{Method, Move};
 use crate::transfer::Snapshot;
-use crate::{Migration, pending, verify};
+use crate::{Migration, legacy, pending, verify};
 
 /// The deliver subject with which the consumer of a mirror or source is restored. Those choose a
 /// new one whenever they connect, so a consumer that still has this one has not been used.
@@ -33,16 +34,43 @@ pub(crate) struct Progress {
     pub(crate) pending: BTreeMap<u64, Pending>,
     /// The number of redeliveries, by stream sequence.
     pub(crate) redelivered: BTreeMap<u64, u64>,
+    /// The keys whose messages a consumer with `ringmesh.order_by` has passed over.
+    #[serde(rename = "ringmesh_backlogs", skip_serializing_if = "Vec::is_empty")]
+    pub(crate) backlogs: Vec<Value>,
+    /// The state with those. The other fields are then for nats-server, and end at the ack floor.
+    #[serde(rename = "ringmesh_exact", skip_serializing)]
+    pub(crate) exact: Option<Box<Self>>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub(crate) struct Pending {
-    sequence: u64,
-    timestamp: u64,
+    pub(crate) sequence: u64,
+    /// When the ack wait began. A NAK delay moves this so that the wait ends with the delay.
+    pub(crate) timestamp: u64,
 }
 
 impl Consumer {
+    /// Uses the state that only Ringmesh can restore, if there is one.
+    pub(crate) fn into_exact(mut self) -> Self {
+        if let Some(exact) = self.state.exact.take() {
+            self.state = *exact;
+        }
+        self
+    }
+
+    /// The nanoseconds until a pending message is due again, if a NAK or `backoff` has made that
+    /// longer than the `ack_wait` of a new delivery.
+    pub(crate) fn postponed_for(&self, seq: u64) -> Option<u64> {
+        let ack_wait = self.config.number("ack_wait");
+        let redeliveries = self.state.redelivered.get(&seq).copied().unwrap_or(0);
+        let steps = self.config.get("backoff").as_array().into_iter().flatten();
+        let reached = steps.zip(0..=redeliveries).last();
+        let wait = reached.and_then(|(step, _)| step.as_u64()).unwrap_or(ack_wait);
+        let due = self.state.pending.get(&seq)?.timestamp.saturating_add(wait);
+        Some(due.saturating_sub(crate::now())).filter(|delay| *delay > ack_wait)
+    }
+
     /// Moves the positions up to where a new consumer would start. nats-server silently ignores
     /// a restored state that is further back.
     pub(crate) fn start_at(&mut self, first_seq: u64) {
@@ -65,16 +93,57 @@ impl Consumer {
     /// Whether the consumer is done with a message that its filters accept.
     pub(crate) fn has_finished(&self, seq: u64) -> bool {
         let Progress { delivered, pending, redelivered, .. } = &self.state;
-        seq <= delivered.stream_seq
-            && !pending.contains_key(&seq)
-            && !redelivered.contains_key(&seq)
+        // Which of the later messages wait for their key is not known here.
+        let end = if self.state.backlogs.is_empty() { delivered } else { &self.state.ack_floor };
+        seq <= end.stream_seq && !pending.contains_key(&seq) && !redelivered.contains_key(&seq)
     }
 
     /// Whether `max_deliver` may have ended some deliveries, whose messages the stream keeps.
     pub(crate) fn may_have_given_up(&self, info: &ConsumerInfo) -> bool {
         let limit = self.config.number("max_deliver");
-        self.state.redelivered.is_empty() && (limit == 1 || (limit > 1 && info.num_redelivered > 0))
+        self.state.redelivered.is_empty()
+            && self.state.backlogs.is_empty()
+            && (limit == 1 || (limit > 1 && info.num_redelivered > 0))
     }
+}
+
+/// Names what a cutover would lose of the state that the consumers have now.
+pub(crate) fn foresee_losses(migration: &Migration, step: &Move) {
+    let (origin, stream) = (&migration.origin, &step.origin.info);
+    for info in step.origin.consumers.iter().filter(|info| !info.is_transient()) {
+        let is_reported = if origin.is_legacy() {
+            legacy::is_in_snapshot(stream, info)
+        } else {
+            let is_clustered = stream.cluster.as_ref().is_some_and(|group| !group.name.is_empty());
+            !(origin.is_nats_server() && is_clustered)
+        };
+        if !is_reported && info.has_open_jobs() {
+            report_probe(migration, step, info);
+        }
+        let has_counts = info.config.number("max_deliver") > 1 && info.num_redelivered > 0;
+        if has_counts && (!is_reported || step.method == Method::Live) {
+            report_counts(migration, step, &info.name);
+        }
+    }
+    if origin.is_legacy() && step.method == Method::Live && legacy::needs_snapshot(&step.origin) {
+        let text = "while deliveries are pending, the cutover reads all of it to find them";
+        migration.report.note(step.name(), text);
+    }
+}
+
+fn report_probe(migration: &Migration, step: &Move, info: &ConsumerInfo) {
+    let text = format!(
+        "when the {} pending messages of {} are due, which the origin does not report. To find \
+         them, the cutover ends their NAK delays, at the origin too. Let the workers finish them \
+         first",
+        info.num_ack_pending, info.name
+    );
+    migration.report.loss(step.name(), text);
+}
+
+pub(crate) fn report_counts(migration: &Migration, step: &Move, consumer: &str) {
+    let text = format!("the delivery counts of {consumer}: its max_deliver starts over");
+    migration.report.loss(step.name(), text);
 }
 
 /// The consumers of a stream that stands still, configured for the destination.
@@ -83,7 +152,11 @@ pub(crate) async fn read(migration: &Migration, step: &Move) -> Result<Vec<Consu
     if step.origin.consumers.is_empty() {
         return Ok(Vec::new());
     }
-    let saved = Snapshot::open(origin, name, true).await?.consumers;
+    let saved = if origin.is_legacy() {
+        legacy::consumers(origin, &step.origin).await?
+    } else {
+        Snapshot::open(origin, name, true).await?.consumers
+    };
     let infos = step.origin.consumers.iter().filter(|info| !info.config.has("direct"));
     let reads = stream::iter(infos).map(|info| async {
         let Some(mut consumer) =
@@ -94,6 +167,9 @@ pub(crate) async fn read(migration: &Migration, step: &Move) -> Result<Vec<Consu
             }
             return Err(Error::unavailable(format!("a snapshot lacks the consumer {}", info.name)));
         };
+        if !migration.destination.is_nats_server() {
+            consumer = consumer.into_exact();
+        }
         consumer.config = migration.adapt(&info.config);
         consumer.config.set("name", &*info.name);
         if info.is_sourcing() {
@@ -107,9 +183,11 @@ pub(crate) async fn read(migration: &Migration, step: &Move) -> Result<Vec<Consu
             consumer.state = Progress { delivered, ack_floor, ..Progress::default() };
         }
         // A backup without the pending deliveries has only the floor of acknowledgements.
-        let is_summary = consumer.state.pending.is_empty() && info.num_ack_pending > 0;
-        if is_summary && info.config.takes_acks() && !info.is_transient() {
+        if consumer.state.pending.is_empty() && info.has_open_jobs() {
             if origin.is_nats_server() {
+                // The plan has usually asked already, but a leader may have changed since.
+                report_probe(migration, step, info);
+                migration.report.check_consent()?;
                 consumer.state = probe(origin, name, &info.name).await?;
             } else {
                 let (consumer, floor) = (&info.name, info.ack_floor.stream_seq);
@@ -118,7 +196,7 @@ pub(crate) async fn read(migration: &Migration, step: &Move) -> Result<Vec<Consu
             }
         }
         if info.config.number("max_deliver") > 1 && consumer.may_have_given_up(info) {
-            migration.report.loss(name, format!("the delivery counts of {}", info.name));
+            report_counts(migration, step, &info.name);
         }
         Ok(Some(consumer))
     });
@@ -208,18 +286,19 @@ async fn remove_jobs_copied_by(
     Ok(())
 }
 
-/// The state of a consumer whose backup has only its floor of acknowledgements.
+/// The state of a consumer whose backup has only its floor of acknowledgements. This restarts the
+/// ack wait of its pending deliveries at the origin, and so needs the operator's consent.
 async fn probe(origin: &System, stream: &str, name: &str) -> Result<Progress> {
     let present = verify::sequences(origin, stream).await?;
     let info = origin.consumer(stream, name).await?;
-    let found = pending::find(origin, stream, &info, &present).await? & present;
+    let found = pending::find(origin, stream, &info, &present, |_| None).await? & present;
     let numbers = info.ack_floor.consumer_seq + 1..;
     let pending = numbers.map(|sequence| Pending { sequence, timestamp: crate::now() });
     Ok(Progress {
         pending: found.into_iter().zip(pending).collect(),
         delivered: info.delivered,
         ack_floor: info.ack_floor,
-        redelivered: BTreeMap::new(),
+        ..Progress::default()
     })
 }
 
@@ -239,6 +318,21 @@ mod tests {
         let (unclaimed, created) = find_unclaimed(&origin, &copy);
         assert_eq!(unclaimed, ["replaced"]);
         assert_eq!(created.iter().map(|info| &info.name).collect::<Vec<_>>(), ["new"]);
+    }
+
+    #[test]
+    fn a_delivery_is_postponed_by_a_nak_or_by_its_step_of_the_backoff() {
+        const HOUR: u64 = 3_600_000_000_000;
+        let config = serde_json::json!({"ack_wait": HOUR, "backoff": [HOUR, 3 * HOUR, 5 * HOUR]});
+        for (ahead, redeliveries, hours) in
+            [(0, 0, None), (7, 0, Some(8)), (0, 1, Some(3)), (0, 9, Some(5))]
+        {
+            let mut consumer = Consumer { config: Config::of(&config), ..Consumer::default() };
+            let timestamp = crate::now() + ahead * HOUR;
+            consumer.state.pending.insert(1, Pending { sequence: 1, timestamp });
+            consumer.state.redelivered.insert(1, redeliveries);
+            assert_eq!(consumer.postponed_for(1).map(|delay| delay.div_ceil(HOUR)), hours);
+        }
     }
 
     #[test]

@@ -109,17 +109,30 @@ impl Config {
         matches!(self.text("ack_policy"), "explicit" | "all")
     }
 
-    /// Whether the filters of a consumer, a mirror or a source accept a subject.
-    pub(crate) fn accepts(&self, subject: &str) -> bool {
+    /// The filters of a consumer, a mirror or a source. Without any, that is `>`.
+    pub(crate) fn filters(&self) -> Vec<&str> {
         let several = self.get("filter_subjects").as_array().into_iter().flatten();
         let transforms = self.get("subject_transforms").as_array().into_iter().flatten();
         let several = several.chain(transforms.map(|transform| &transform["src"]));
         let filters = several.chain([self.get("filter_subject")]).filter_map(Value::as_str);
-        let mut filters = filters.filter(|filter| !filter.is_empty()).peekable();
-        filters.peek().is_none()
-            || filters.any(|filter| {
-                ringmesh_base::subject::matches(filter.as_bytes(), subject.as_bytes())
-            })
+        let filters: Vec<&str> = filters.filter(|filter| !filter.is_empty()).collect();
+        if filters.is_empty() { vec![">"] } else { filters }
+    }
+
+    /// Whether one of the [`filters`](Self::filters) matches a subject.
+    pub(crate) fn accepts(&self, subject: &str) -> bool {
+        let mut filters = self.filters().into_iter();
+        filters.any(|filter| ringmesh_base::subject::matches(filter.as_bytes(), subject.as_bytes()))
+    }
+
+    /// A stream's subjects.
+    pub(crate) fn subjects(&self) -> impl Iterator<Item = &str> {
+        self.get("subjects").as_array().into_iter().flatten().filter_map(Value::as_str)
+    }
+
+    /// Whether a stream keeps its messages on disk.
+    pub(crate) fn has_file_storage(&self) -> bool {
+        self.text("storage") != "memory"
     }
 }
 
@@ -162,6 +175,8 @@ pub(crate) fn nanos(date: &str) -> Option<u64> {
 pub(crate) struct StreamInfo {
     pub(crate) config: Config,
     pub(crate) created: String,
+    /// When the server wrote this response.
+    pub(crate) ts: String,
     pub(crate) state: StreamState,
     pub(crate) cluster: Option<Cluster>,
     /// The state of the link to the mirrored stream.
@@ -222,13 +237,22 @@ impl StreamState {
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct Cluster {
+    pub(crate) name: String,
     pub(crate) leader: String,
     replicas: Vec<Replica>,
+}
+
+impl Cluster {
+    /// Whether a server has one of the replicas.
+    pub(crate) fn includes(&self, server: &str) -> bool {
+        self.leader == server || self.replicas.iter().any(|replica| replica.name == server)
+    }
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 struct Replica {
+    name: String,
     current: bool,
 }
 
@@ -263,6 +287,11 @@ impl ConsumerInfo {
     pub(crate) fn has_replicas(&self, count: u64) -> bool {
         let followers = self.cluster.as_ref().map_or(0, |cluster| cluster.replicas.len());
         count <= 1 || (self.is_replicated() && followers as u64 + 1 >= count)
+    }
+
+    /// Whether workers have deliveries to acknowledge, which must stay pending in the copy.
+    pub(crate) fn has_open_jobs(&self) -> bool {
+        self.num_ack_pending > 0 && self.config.takes_acks() && !self.is_transient()
     }
 
     /// Whether a mirror or source has created the consumer, to hold messages until it has them.

@@ -1,7 +1,7 @@
 //! `ringmesh migrate`: copies an account's streams and consumers between two running systems.
 //!
-//! The tool is a client of both, and uses only what Ringmesh and nats-server 2.15 have in common.
-//! Two facts about that API decide the design:
+//! The tool is a client of both. It writes only with what Ringmesh and nats-server 2.15 have in
+//! common, and reads from nats-server 2.10 too. Two facts about that API decide the design:
 //!
 //! - Only a restore sets sequences, timestamps and consumer state, and it always creates a new
 //!   stream. A *whole copy* is therefore exact, but must wait until the applications have stopped.
@@ -10,20 +10,23 @@
 //!   stream. A live copy that turns out to differ from its origin is replaced by a whole one.
 //!
 //! The tool keeps no files. An unfinished copy has a mark in its metadata and none of its origin's
-//! subjects, so it holds nothing but copied data and may be replaced. The last step *opens* each
-//! copy: one update removes the mark and applies the origin's configuration.
+//! subjects or sources, so it holds nothing but copied data and may be replaced. The last step
+//! *opens* each copy: one update removes the mark and applies the origin's configuration.
 //!
 //! | module | responsibility |
 //! |---|---|
 //! | `cli`, `connect` | the options, and the contexts and credentials of the `nats` CLI |
 //! | `api`, `info` | requests to one system, and their responses |
 //! | `message`, `archive`, `transfer` | messages, the backup format, snapshots and restores |
+//! | `scan` | reads a range of messages without a snapshot |
+//! | `legacy` | the consumers of nats-server before 2.15 |
 //! | `plan` | which streams move, how, in what order, and what is lost |
+//! | `dry_run` | finds what the destination would refuse |
 //! | `staging` | the configuration and the mark of an unfinished copy |
 //! | `scale_up` | adds replicas after a restore, where nats-server needs that |
 //! | `whole`, `live` | the two kinds of copy |
 //! | `consumers`, `replay` | reading consumer state; establishing it without a restore |
-//! | `pending` | the pending deliveries of a nats-server cluster, which does not report them |
+//! | `pending` | finds the pending deliveries that nats-server does not report |
 //! | `sources` | the positions of sources |
 //! | `verify` | the comparison of a copy with its origin |
 //! | `phases`, `quiet` | the two runs, and the check that the origin stands still |
@@ -36,8 +39,10 @@ mod archive;
 mod cli;
 mod connect;
 mod consumers;
+mod dry_run;
 mod error;
 mod info;
+mod legacy;
 mod live;
 mod message;
 mod pending;
@@ -47,6 +52,7 @@ mod quiet;
 mod replay;
 mod report;
 mod scale_up;
+mod scan;
 mod sources;
 mod staging;
 mod transfer;
@@ -93,6 +99,10 @@ pub fn run(program: &str, args: impl Iterator<Item = OsString>) -> u8 {
         runtime.block_on(async {
             let origin = connect::connect("origin", &options.origin()).await?;
             let destination = connect::connect("destination", &options.destination()).await?;
+            if destination.is_legacy() {
+                let text = "the destination must run Ringmesh, or nats-server 2.15 or later";
+                return Err(Error::failed(text));
+            }
             let report = Report::new(options.accept_loss);
             phases::run(&Migration { origin, destination, options, report }).await
         })

@@ -20,6 +20,7 @@ use crate::info::{Config, StreamInfo, StreamState};
 use crate::message::Message;
 use crate::phases::persist;
 use crate::plan::Move;
+use crate::scan::Scan;
 use crate::staging::{self, MARK, VERIFIED, feed_name};
 use crate::transfer::Snapshot;
 use crate::{Migration, replay, sources, verify, whole};
@@ -142,41 +143,34 @@ async fn await_sequence(
     Ok(())
 }
 
-/// Reads the messages from `next` to `last`, or their first [`FEED_BYTES`]. Returns them with the
+/// Reads the messages from `first` to `last`, or their first [`FEED_BYTES`]. Returns them with the
 /// last sequence that they cover.
-async fn read(
-    origin: &System,
-    state: &StreamState,
-    name: &str,
-    next: u64,
-) -> Result<(Vec<Message>, u64)> {
-    // Each range is walked by one task, and has about eight messages.
-    let last = state.last_seq;
-    let span = 8 * (state.holes() / state.messages.max(1) + 1).min(128);
-    let step = usize::try_from(span).unwrap_or(1);
-    let mut ranges = stream::iter((next.max(state.start())..=last).step_by(step))
-        .map(|start| async move {
-            let end = last.min(start + span - 1);
-            let (mut messages, mut seq) = (Vec::new(), start);
-            while seq <= end
-                && let Some(message) = origin.next_message(name, seq).await?
-                && message.seq <= end
-            {
-                seq = message.seq + 1;
-                messages.push(message.without_source_identity());
-            }
-            Ok::<_, Error>((messages, end))
-        })
-        .buffered(PIPELINE);
-    let (mut all, mut bytes) = (Vec::new(), 0);
-    while let Some((messages, end)) = ranges.try_next().await? {
-        bytes += messages.iter().map(|message| message.size() + 128).sum::<usize>();
-        all.extend(messages);
+async fn read(origin: &System, name: &str, first: u64, last: u64) -> Result<(Vec<Message>, u64)> {
+    let mut scan = Scan::new(origin, &origin.stream(name).await?, first, last);
+    let (mut messages, mut bytes) = (Vec::new(), 0);
+    while let Some(message) = scan.next().await? {
+        let seq = message.seq;
+        bytes += message.size() + 128;
+        messages.push(message.without_source_identity());
         if bytes >= FEED_BYTES {
-            return Ok((all, end));
+            return Ok((messages, seq));
         }
     }
-    Ok((all, last))
+    Ok((messages, last))
+}
+
+/// Fails if the copy has one of `messages` with other contents. One that is missing is noticed when
+/// the cutover compares all sequences.
+async fn read_back(destination: &System, name: &str, messages: &[Message]) -> Result<()> {
+    let (Some(first), Some(last)) = (messages.first(), messages.last()) else { return Ok(()) };
+    let mut scan = Scan::new(destination, &destination.stream(name).await?, first.seq, last.seq);
+    while let Some(found) = scan.next().await? {
+        let index = messages.binary_search_by_key(&found.seq, |message| message.seq);
+        if index.is_ok_and(|index| messages[index].digest() != found.digest()) {
+            return Err(Error::diverged(format!("message {} differs", found.seq)));
+        }
+    }
+    Ok(())
 }
 
 /// Brings a live copy up to `state`, and verifies what it adds. Returns the number of messages.
@@ -202,7 +196,7 @@ pub(crate) async fn catch_up(
     }
     let mut count = 0;
     while verified < state.last_seq {
-        let (mut messages, end) = read(origin, state, name, verified + 1).await?;
+        let (mut messages, end) = read(origin, name, verified + 1, state.last_seq).await?;
         let real = messages.len();
         // A mirror's last sequence advances only with a message. This one is deleted later.
         if messages.last().is_none_or(|last| last.seq < end) {
@@ -219,15 +213,7 @@ pub(crate) async fn catch_up(
         } else {
             feed(migration, step, &messages).await?;
         }
-        let checks = stream::iter(&messages[..real]).map(|message| async move {
-            // A message that is missing here is noticed when the cutover compares all sequences.
-            let found = destination.message(name, message.seq).await?;
-            if found.is_some_and(|found| found.digest() != message.digest()) {
-                return Err(Error::diverged(format!("message {} differs", message.seq)));
-            }
-            Ok(())
-        });
-        checks.buffer_unordered(PIPELINE).try_collect::<()>().await?;
+        read_back(destination, name, &messages[..real]).await?;
         set_watermark(migration, step, end).await?;
         verified = end;
         count += real;
@@ -277,7 +263,7 @@ pub(crate) async fn finish(migration: &Migration, step: &Move) -> Result<verify:
     let messages = async {
         catch_up(migration, step, &info.state).await?;
         reconcile(migration, step).await?;
-        check_positions(destination, info).await
+        check_positions(destination, step).await
     };
     let ((), mut consumers) = try_join(messages, consumers::read(migration, step)).await?;
     // A consumer's leader counts the messages of its own replica.
@@ -295,9 +281,7 @@ pub(crate) async fn finish(migration: &Migration, step: &Move) -> Result<verify:
     for consumer in &mut consumers {
         consumer.start_at(info.state.start());
         if consumer.config.number("max_deliver") > 1 && !consumer.state.redelivered.is_empty() {
-            migration
-                .report
-                .loss(name, format!("the delivery counts of {}", consumer.config.name()));
+            consumers::report_counts(migration, step, consumer.config.name());
         }
     }
     let replays = stream::iter(&consumers).map(|consumer| {
@@ -311,10 +295,10 @@ pub(crate) async fn finish(migration: &Migration, step: &Move) -> Result<verify:
 }
 
 /// Checks that the copy still has the last message of each source, since it has no bookmarks.
-async fn check_positions(destination: &System, origin: &StreamInfo) -> Result<()> {
+async fn check_positions(destination: &System, step: &Move) -> Result<()> {
     /// A source that has been idle for longer is looked for in a snapshot.
     const RECENT: usize = 256;
-    let (name, wanted) = (origin.name(), sources::positions(origin));
+    let (name, origin, wanted) = (step.name(), &step.origin.info, &step.positions.seqs);
     let mut found = std::collections::BTreeMap::new();
     for seq in (origin.state.start()..=origin.state.last_seq).rev().take(RECENT) {
         if wanted.keys().all(|key| found.contains_key(key)) {
@@ -332,7 +316,7 @@ async fn check_positions(destination: &System, origin: &StreamInfo) -> Result<()
             found.extend(sources::read(&message));
         }
     }
-    if wanted.iter().all(|(key, seq)| found.get(key).unwrap_or(&0) == seq) {
+    if step.positions.unrecorded(|key| found.get(key).copied().unwrap_or(0)).is_empty() {
         return Ok(());
     }
     Err(Error::diverged("the last message of a source has been removed"))

@@ -52,7 +52,8 @@ impl Message {
     /// Covers the sequence, timestamp, subject, headers and payload.
     ///
     /// It omits what a copy may lack: the identity of a source, and the conditions and batch
-    /// numbers of the original publish, which a mirror drops.
+    /// numbers of the original publish, which a mirror drops. It also ignores the order of header
+    /// names and the spaces around values, which a [scan](crate::scan) does not preserve.
     pub(crate) fn digest(&self) -> u64 {
         let mut hasher = HighwayHasher::new(Key([1, 2, 3, 4]));
         for number in [self.seq, self.time, self.subject.len() as u64, self.payload.len() as u64] {
@@ -60,14 +61,23 @@ impl Message {
         }
         hasher.append(self.subject.as_bytes());
         hasher.append(&self.payload);
+        let mut fields = Vec::new();
         for line in self.lines().skip(1) {
             let is_dropped =
                 line.starts_with(b"Nats-Expected-") || line.starts_with(b"Nats-Batch-");
             let line = without_identity(line).unwrap_or_else(|| line.trim_ascii_end());
             if !is_dropped && !line.is_empty() {
-                hasher.append(line);
-                hasher.append(b"\n");
+                let colon = line.iter().position(|byte| *byte == b':');
+                let (name, value) = line.split_at(colon.map_or(0, |colon| colon + 1));
+                fields.push((name, value.trim_ascii()));
             }
+        }
+        // The values of one name keep their order.
+        fields.sort_by_key(|(name, _)| *name);
+        for (name, value) in fields {
+            hasher.append(name);
+            hasher.append(value);
+            hasher.append(b"\n");
         }
         hasher.finalize64()
     }
@@ -102,6 +112,13 @@ mod tests {
         assert_eq!(before.digest(), after.digest());
         assert_eq!(before.without_source_identity(), after);
         assert_eq!(after.clone().without_source_identity(), after);
+    }
+
+    #[test]
+    fn only_the_order_of_the_values_of_one_header_matters() {
+        let digest = |lines| message(lines).digest();
+        assert_eq!(digest("B:1\r\nA: 2\r\nB: 3\r\n"), digest("A:2\r\nB: 1\r\nB: 3\r\n"));
+        assert_ne!(digest("B: 1\r\nB: 3\r\n"), digest("B: 3\r\nB: 1\r\n"));
     }
 
     #[test]

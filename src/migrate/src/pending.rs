@@ -1,8 +1,9 @@
-//! Finds the pending deliveries of a consumer in a nats-server cluster, whose backups omit them.
+//! Finds the pending deliveries of a consumer whose backup omits them, as in a nats-server cluster.
 //!
-//! A negative acknowledgement with a delay of `ack_wait` only restarts the deadline of a pending
-//! delivery, and the server then publishes an advisory with its sequence. For any other sequence
-//! it does nothing. The result is exact, because it must have as many entries as the server counts.
+//! A negative acknowledgement with a delay sets the deadline of a pending delivery, and the server
+//! then publishes an advisory with its sequence. For any other sequence it does nothing. The result
+//! is exact, because it must have as many entries as the server counts. The former deadlines are
+//! lost, unless the caller knows them.
 
 use futures_util::{FutureExt, StreamExt};
 use roaring::RoaringTreemap;
@@ -22,18 +23,22 @@ struct Advisory {
 }
 
 /// The pending sequences of a consumer that stands still. `present` has those of the messages.
+///
+/// Each is due after the nanoseconds that `delay` gives for it, or else after `ack_wait`.
 pub(crate) async fn find(
     system: &System,
     stream: &str,
     info: &ConsumerInfo,
     present: &RoaringTreemap,
+    delay: impl Fn(u64) -> Option<u64>,
 ) -> Result<RoaringTreemap> {
     let (name, number) = (&info.name, info.delivered.consumer_seq);
     let events = format!("$JS.EVENT.ADVISORY.CONSUMER.MSG_NAKED.{stream}.{name}");
     let mut advisories =
         system.client.subscribe(events.clone()).await.map_err(Error::unavailable)?;
     let subject = |seq: &u64| format!("$JS.ACK.{stream}.{name}.1.{seq}.{number}.1.0");
-    let body = format!(r#"-NAK {{"delay":{}}}"#, info.config.number("ack_wait"));
+    let ack_wait = info.config.number("ack_wait");
+    let body = |seq: &u64| nak(delay(*seq).unwrap_or(ack_wait));
 
     let range = info.ack_floor.stream_seq + 1..=info.delivered.stream_seq;
     // The server may still count the delivery of a removed message, so those come last.
@@ -44,11 +49,11 @@ pub(crate) async fn find(
         let batch: Vec<u64> = candidates.by_ref().take(BATCH).collect();
         let Some((last, others)) = batch.split_last() else { break };
         for seq in others {
-            let sent = system.client.publish(subject(seq), body.clone().into()).await;
+            let sent = system.client.publish(subject(seq), body(seq).into()).await;
             sent.map_err(Error::unavailable)?;
         }
         // The advisories precede this response.
-        system.request(&subject(last), body.clone().into(), PATIENCE / 6).await?;
+        system.request(&subject(last), body(last), PATIENCE / 6).await?;
         while let Some(Some(message)) = unconstrained(advisories.next()).now_or_never() {
             let advisory = serde_json::from_slice::<Advisory>(&message.payload);
             found.insert(advisory.map_err(Error::failed)?.stream_seq);
@@ -65,4 +70,9 @@ pub(crate) async fn find(
         return Err(system.silence(&events));
     }
     Ok(found)
+}
+
+/// A negative acknowledgement with a delay in nanoseconds.
+pub(crate) fn nak(delay: u64) -> Vec<u8> {
+    format!(r#"-NAK {{"delay":{}}}"#, delay.min(i64::MAX.unsigned_abs())).into_bytes()
 }

@@ -11,10 +11,10 @@ use crate::error::{Error, Kind, Result};
 use crate::info::{Config, ConsumerInfo};
 use crate::plan::{Method, Move};
 use crate::verify::Copied;
-use crate::{Migration, consumers, live, quiet, report, sources, staging, verify, whole};
+use crate::{Migration, consumers, dry_run, live, quiet, report, sources, staging, verify, whole};
 
 /// Streams that are copied at once. Ringmesh allows an account eight restores.
-const PARALLEL: usize = 6;
+pub(crate) const PARALLEL: usize = 6;
 /// Attempts to copy a stream, and rounds of catching up.
 const ATTEMPTS: usize = 3;
 /// Five seconds after a restore, a nats-server 2.15 cluster creates each restored consumer again
@@ -32,11 +32,14 @@ pub(crate) async fn run(migration: &Migration) -> Result<()> {
     let rest = moves.iter().filter(|step| step.method == Method::Whole);
     let rest = indicatif::HumanBytes(rest.map(|step| step.origin.info.state.bytes).sum());
     report.line(format!("{} streams; the cutover copies {rest} and what is new", moves.len()));
-    report.check_consent()?;
     if options.dry_run {
+        dry_run::check(migration, &moves).await?;
+        report.check_consent()?;
         report.line("This was a dry run: nothing has changed.");
         return Ok(());
     }
+    report.check_consent()?;
+    dry_run::remove_leftovers(&migration.destination).await?;
     remove_orphans(migration, &moves).await?;
     if options.cutover {
         cut_over(migration, &moves).await?;
@@ -140,22 +143,18 @@ async fn follow(migration: &Migration, step: &Move) -> Result<()> {
 
 async fn cut_over(migration: &Migration, moves: &[Move]) -> Result<()> {
     let destination = &migration.destination;
-    // An old copy with sources would take messages from the new copy of a work queue.
+    // An old copy that is not idle would take messages from the new copy of a work queue.
     for step in moves.iter().filter(|step| step.method == Method::Whole && step.level > 0) {
         staging::remove(destination, step.name()).await?;
     }
-    for step in moves.iter().filter(|step| step.method != Method::Done) {
-        for opened in moves.iter().filter(|other| other.method == Method::Done) {
-            verify::upstream(migration, step, opened).await?;
-        }
-    }
+    verify::upstreams(migration, moves).await?;
     let levels: BTreeSet<usize> = moves.iter().map(|step| step.level).collect();
     let at = |level: usize| stream::iter(moves.iter().filter(move |step| step.level == level));
     let mut ends = Vec::new();
     let copied = async {
         for level in &levels {
             let copies =
-                at(*level).map(|step| complete(migration, step, moves)).buffer_unordered(PARALLEL);
+                at(*level).map(|step| complete(migration, step)).buffer_unordered(PARALLEL);
             ends.extend(copies.try_collect::<Vec<_>>().await?);
         }
         Ok::<_, Error>(())
@@ -226,11 +225,7 @@ async fn remove_replaced_consumers(
 }
 
 /// Makes a copy complete, without opening it.
-async fn complete<'a>(
-    migration: &Migration,
-    step: &'a Move,
-    moves: &[Move],
-) -> Result<(&'a Move, Copied)> {
+async fn complete<'a>(migration: &Migration, step: &'a Move) -> Result<(&'a Move, Copied)> {
     let name = step.name();
     if step.method == Method::Done {
         // The run that opened the copy may have been killed before its last check.
@@ -261,11 +256,12 @@ async fn complete<'a>(
     }
     let copied = match finished {
         Some(copied) => copied,
-        // Another attempt would lack what this one has taken. The next run copies both streams.
-        None if moves.iter().any(|upstream| verify::may_drain(step, upstream)) => {
-            whole::copy(migration, step).await.map_err(|error| error.about(name))?
+        None if whole::is_idle(migration, step) => {
+            persist(migration, name, async || whole::copy(migration, step).await).await?
         }
-        None => persist(migration, name, async || whole::copy(migration, step).await).await?,
+        // Another attempt would lack what this one has taken out of a work queue. The next run
+        // copies both streams.
+        None => whole::copy(migration, step).await.map_err(|error| error.about(name))?,
     };
     migration.report.line(format!("{name}: verified {}", report::size(&step.origin.info.state)));
     Ok((step, copied))
@@ -284,7 +280,7 @@ async fn await_links(migration: &Migration, step: &Move) -> Result<()> {
     if step.target.upstreams().any(is_left_behind) || origin.links().any(is_broken) {
         return Ok(());
     }
-    let (wanted, deadline) = (sources::positions(origin), Instant::now() + PATIENCE);
+    let (wanted, deadline) = (&step.positions.seqs, Instant::now() + PATIENCE);
     loop {
         let copy = migration.destination.stream(name).await?;
         let found = sources::positions(&copy);

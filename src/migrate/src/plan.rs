@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::api::Topology;
 use crate::error::{Error, Result};
 use crate::info::{Config, ConsumerInfo, StreamInfo};
-use crate::{Migration, live, replay, report, staging, verify};
+use crate::sources::Positions;
+use crate::{Migration, consumers, live, replay, report, staging, verify};
 
 /// A stream of the origin with its consumers.
 #[derive(Clone)]
@@ -32,6 +33,8 @@ pub(crate) struct Move {
     pub(crate) level: usize,
     /// Whether another stream of the origin may be a mirror of this one, or have it as a source.
     pub(crate) is_upstream: bool,
+    /// Of its sources. Only the cutover and the dry run read these.
+    pub(crate) positions: Positions,
 }
 
 impl Move {
@@ -150,7 +153,8 @@ impl Migration {
                 _ => Method::Live,
             };
             let (level, is_upstream) = (levels[info.name()], upstreams.contains(info.name()));
-            moves.push(Move { origin, target, method, level, is_upstream });
+            let positions = Positions::default();
+            moves.push(Move { origin, target, method, level, is_upstream, positions });
         }
         if !conflicts.is_empty() {
             return Err(Error::failed(format!(
@@ -185,6 +189,13 @@ impl Migration {
             let (replicas, consumers) =
                 (step.target.number("num_replicas"), step.origin.consumers.len());
             self.report.line(format!("{name}: {size}, R{replicas}, {consumers} consumers: {how}"));
+        }
+        // What only the cutover would lose may be gone by then, and does not stop a live copy.
+        if self.options.cutover || self.options.dry_run {
+            for step in &mut moves {
+                step.positions = Positions::find(self, &step.origin.info).await?;
+                consumers::foresee_losses(self, step);
+            }
         }
         Ok(moves)
     }

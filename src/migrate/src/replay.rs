@@ -1,26 +1,31 @@
 //! Gives a consumer of a live copy its origin's state, by receiving and acknowledging messages.
 
-use futures_util::StreamExt;
+use futures_util::{StreamExt, TryStreamExt, stream};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::api::{PATIENCE, POLL_INTERVAL, System};
+use crate::api::{PATIENCE, PIPELINE, POLL_INTERVAL, System};
 use crate::consumers::Consumer;
 use crate::error::{Error, Kind, Result};
 use crate::info::Config;
+use crate::pending::nak;
+use crate::scan::AckSubject;
 
 /// Deliveries that are received before any of them is acknowledged.
 const BATCH: u64 = 5000;
+/// The `ack_wait` during a replay, in nanoseconds.
+const ACK_WAIT: u64 = 3_600_000_000_000;
 
 /// Whether `CONSUMER.RESET` can move the consumer. Any other must be restored with the stream.
 pub(crate) fn can_reset(config: &Config) -> bool {
     matches!(config.text("deliver_policy"), "all" | "by_start_sequence" | "by_start_time")
 }
 
-/// Whether the number of deliveries can be both computed and limited.
+/// Whether deliveries follow the stream's order, and their number can be both computed and limited.
 pub(crate) fn is_supported(config: &Config) -> bool {
     let is_unlimited = config.has("deliver_subject") && config.text("ack_policy") == "none";
-    can_reset(config) || (counts_messages(config) && !is_unlimited)
+    config.metadata("ringmesh.order_by").is_none()
+        && (can_reset(config) || (counts_messages(config) && !is_unlimited))
 }
 
 /// Whether `num_pending` counts messages. nats-server counts subjects for `last_per_subject`.
@@ -35,7 +40,7 @@ pub(crate) fn config(target: &Config) -> Config {
     config.remove(&["max_batch", "max_expires", "max_bytes", "sample_freq", "deliver_group"]);
     config.set("headers_only", true);
     if config.has("ack_wait") {
-        config.set("ack_wait", 3_600_000_000_000_u64);
+        config.set("ack_wait", ACK_WAIT);
     }
     if !config.has("durable_name") {
         config.set("inactive_threshold", 7 * 86_400_000_000_000_u64);
@@ -68,10 +73,10 @@ pub(crate) async fn establish(system: &System, stream: &str, consumer: &Consumer
     }
     let later = count_after(system, stream, target, state.delivered.stream_seq).await?;
     let mut left = system.consumer(stream, name).await?.num_pending.saturating_sub(later);
-    let mut held = 0;
+    let mut held = Vec::new();
     while left > 0 {
         let count = left.min(BATCH);
-        let deliveries = receive(system, stream, target, count, held).await?;
+        let deliveries = receive(system, stream, target, count, held.len() as u64).await?;
         left -= count;
         if deliveries.iter().any(|(seq, _)| *seq > state.delivered.stream_seq) {
             return Err(Error::diverged(format!("the consumer {name} has gone too far")));
@@ -79,21 +84,40 @@ pub(crate) async fn establish(system: &System, stream: &str, consumer: &Consumer
         if target.text("ack_policy") == "none" {
             continue;
         }
-        let done = deliveries.into_iter().filter(|(seq, _)| !state.pending.contains_key(seq));
-        let mut done: Vec<String> = done.map(|(_, reply)| reply).collect();
-        held += count - done.len() as u64;
-        let Some(last) = done.pop() else { continue };
-        for reply in done {
+        let (open, mut done): (Vec<_>, Vec<_>) =
+            deliveries.into_iter().partition(|(seq, _)| state.pending.contains_key(seq));
+        held.extend(open);
+        let Some((_, last)) = done.pop() else { continue };
+        for (_, reply) in done {
             system.client.publish(reply, "+ACK".into()).await.map_err(Error::unavailable)?;
         }
         system.request(&last, b"+ACK".into(), PATIENCE).await?;
     }
+    // nats-server moves a deadline by as much as `ack_wait` changes, and a delivery that has become
+    // due cannot be postponed any more. The first delays leave room for that.
+    postpone(system, consumer, &held, ACK_WAIT).await?;
     system.put_consumer(stream, target).await?;
+    postpone(system, consumer, &held, 0).await?;
     if target.has("pause_until") {
         let body = json!({"pause_until": target.get("pause_until")});
         system.apply(&format!("CONSUMER.PAUSE.{stream}.{name}"), &body).await?;
     }
     Ok(())
+}
+
+/// Makes each of the `held` deliveries that is postponed at the origin due `margin` nanoseconds
+/// after it is due there.
+async fn postpone(
+    system: &System,
+    consumer: &Consumer,
+    held: &[(u64, String)],
+    margin: u64,
+) -> Result<()> {
+    let naks = stream::iter(held).map(|(seq, reply)| async move {
+        let Some(delay) = consumer.postponed_for(*seq) else { return Ok(()) };
+        system.request(reply, nak(delay.saturating_add(margin)), PATIENCE / 6).await.map(drop)
+    });
+    naks.buffer_unordered(PIPELINE).try_collect().await
 }
 
 /// Counts the messages after `seq` that the filters of a consumer accept.
@@ -154,10 +178,8 @@ async fn receive(
             system.client.publish(reply, Vec::new().into()).await.map_err(Error::unavailable)?;
             continue;
         }
-        // The longer form of the subject has a domain and an account first.
-        let index = if reply.split('.').count() > 9 { 7 } else { 5 };
-        let seq = reply.split('.').nth(index).and_then(|token| token.parse().ok());
-        deliveries.push((seq.ok_or_else(stalled)?, reply.to_string()));
+        let ack = AckSubject::parse(&reply).ok_or_else(stalled)?;
+        deliveries.push((ack.stream_seq, reply.to_string()));
     }
     drop(messages);
     if is_push {

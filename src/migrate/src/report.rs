@@ -24,11 +24,12 @@ pub(crate) struct Report {
     said: RefCell<BTreeSet<String>>,
     has_losses: Cell<bool>,
     has_consent: bool,
+    has_obstacles: Cell<bool>,
 }
 
 impl Report {
     pub(crate) fn new(has_consent: bool) -> Self {
-        let template = "{wide_bar} {binary_bytes}/{binary_total_bytes} copied and read back, {eta}";
+        let template = "{wide_bar} {binary_bytes}/{binary_total_bytes} read, {eta}";
         let style = ProgressStyle::with_template(template).expect("the template is valid");
         Self {
             bar: ProgressBar::new(0).with_style(style).with_finish(ProgressFinish::AndClear),
@@ -37,6 +38,7 @@ impl Report {
             said: RefCell::default(),
             has_losses: Cell::new(false),
             has_consent,
+            has_obstacles: Cell::new(false),
         }
     }
 
@@ -55,6 +57,20 @@ impl Report {
         self.once(format!("not carried over: {stream}: {text}"));
     }
 
+    /// Names something that would fail the move, with or without consent.
+    pub(crate) fn obstacle(&self, stream: &str, text: impl Display) {
+        self.has_obstacles.set(true);
+        self.once(format!("cannot move: {stream}: {text}"));
+    }
+
+    /// Fails if an obstacle has been named.
+    pub(crate) fn check_obstacles(&self) -> Result<()> {
+        if self.has_obstacles.get() {
+            return Err(Error::failed("some streams cannot move, as listed"));
+        }
+        Ok(())
+    }
+
     fn once(&self, text: String) {
         if self.said.borrow_mut().insert(text.clone()) {
             self.line(text);
@@ -70,12 +86,12 @@ impl Report {
         Ok(())
     }
 
-    /// Announces bytes that will be copied and then read back.
+    /// Announces bytes that will be read.
     pub(crate) fn expect(&self, bytes: u64) {
-        self.bar.inc_length(2 * bytes);
+        self.bar.inc_length(bytes);
     }
 
-    /// Counts a message of `size` bytes that was copied or read back.
+    /// Counts a message of `size` bytes that was read.
     pub(crate) fn advance(&self, size: usize) {
         /// What a file store counts for each message besides its content.
         const OVERHEAD: u64 = 30;

@@ -2,13 +2,19 @@
 //!
 //! A server takes a source's position from the last message that it has stored from it. If that
 //! message is gone, as a finished job is, a *bookmark* is restored in its place and then deleted.
+//!
+//! nats-server before 2.15 does not report positions. A source that has caught up there has copied
+//! at least the last matching message of its upstream, which is all that its copy must skip.
 
 use std::collections::BTreeMap;
 
 use roaring::RoaringTreemap;
 use sha2::{Digest, Sha256};
 
-use crate::info::{Config, StreamInfo};
+use crate::Migration;
+use crate::api::System;
+use crate::error::Result;
+use crate::info::{Config, StreamInfo, nanos};
 use crate::message::{Message, SOURCE};
 
 /// The hash that servers use in the names of sources.
@@ -19,7 +25,7 @@ pub(crate) fn hash(text: &str) -> String {
 }
 
 /// How `Nats-Stream-Source` identifies a source: its name, and its filters and destinations.
-type Key = (String, String);
+pub(crate) type Key = (String, String);
 
 fn key(source: &Config) -> Key {
     let name = match source.get("external")["api"].as_str() {
@@ -45,6 +51,107 @@ pub(crate) fn positions(stream: &StreamInfo) -> BTreeMap<Key, u64> {
     let own: Vec<Key> = own.map(|source| key(&source)).collect();
     let all = stream.sources.iter().map(|link| (key(link), link.number("seq")));
     all.filter(|(key, _)| own.contains(key)).collect()
+}
+
+/// The positions at which the sources of a copy must resume.
+#[derive(Default)]
+pub(crate) struct Positions {
+    pub(crate) seqs: BTreeMap<Key, u64>,
+    /// Otherwise these are lower bounds, and the stream's messages may show a later position.
+    is_exact: bool,
+}
+
+impl Positions {
+    /// Reads or infers the positions of a stream of the origin, and names those that are lost.
+    pub(crate) async fn find(migration: &Migration, stream: &StreamInfo) -> Result<Self> {
+        let mut seqs = positions(stream);
+        if !migration.origin.is_legacy() {
+            return Ok(Self { seqs, is_exact: true });
+        }
+        let stored =
+            (stream.state.last_seq + 1).saturating_sub(stream.config.number("first_seq").max(1));
+        for source in stream.config.sources().filter(|source| !source.has("consumer")) {
+            let source_key = key(&source);
+            let link = stream.sources.iter().find(|link| key(link) == source_key);
+            match infer(migration, stream, &source, link).await? {
+                Some(seq) => drop(seqs.insert(source_key, seq)),
+                // The last message from this source is still there, and has the position.
+                None if stream.state.messages >= stored => {}
+                None => {
+                    let text = format!(
+                        "how far it has copied {}, if it has removed the last message from there: \
+                         it then copies some again. Let it catch up, or upgrade the origin to 2.15",
+                        source.name()
+                    );
+                    migration.report.loss(stream.name(), text);
+                }
+            }
+        }
+        Ok(Self { seqs, is_exact: false })
+    }
+
+    /// The positions that a server would not find, if `recorded` gives the one in the last message
+    /// from each source.
+    pub(crate) fn unrecorded(&self, recorded: impl Fn(&Key) -> u64) -> Vec<(Key, u64)> {
+        let lacking = self.seqs.iter().filter(|(key, seq)| {
+            if self.is_exact { recorded(key) != **seq } else { recorded(key) < **seq }
+        });
+        lacking.map(|(key, seq)| (key.clone(), *seq)).collect()
+    }
+}
+
+/// The sequence of the last message that a source has to copy, if it has evidently done so.
+async fn infer(
+    migration: &Migration,
+    stream: &StreamInfo,
+    source: &Config,
+    link: Option<&Config>,
+) -> Result<Option<u64>> {
+    // The messages of another account or domain cannot be read.
+    let Some(link) = link.filter(|link| !link.has("external")) else { return Ok(None) };
+    let Some(last) = last_to_copy(&migration.origin, source).await? else { return Ok(Some(0)) };
+    let (config, state) = (&stream.config, &stream.state);
+    let exceeds = |limit, used| (1..used).contains(&config.number(limit));
+    // A full stream reports no lag if it has refused only the last message.
+    let is_full = config.text("discard") == "new"
+        && (exceeds("max_msgs", state.messages + 1)
+            || exceeds("max_bytes", state.bytes + last.size() as u64 + 1024)
+            || config.has("discard_new_per_subject"));
+    // `active` is the time since the last delivery or heartbeat, or -1.
+    let Some(silence) = link.get("active").as_u64().filter(|_| !is_full && !link.has("error"))
+    else {
+        return Ok(None);
+    };
+    // The lag says nothing about messages that were stored while the link was down.
+    let heard_at = nanos(&stream.ts).unwrap_or(0).saturating_sub(silence);
+    let has_caught_up = !link.has("lag") && heard_at >= last.time;
+    // The applications are still running during a dry run.
+    Ok((has_caught_up || migration.options.dry_run).then_some(last.seq))
+}
+
+/// The last message in the upstream of a source that passes its filters and its start position.
+///
+/// This is a binary search, because `last_by_subj` in 2.10 finds nothing once the last message of a
+/// stream has been deleted.
+async fn last_to_copy(origin: &System, source: &Config) -> Result<Option<Message>> {
+    let Some(upstream) = origin.find_stream(source.name()).await? else { return Ok(None) };
+    let (mut last, mut low) = (None, upstream.state.start().max(source.number("opt_start_seq")));
+    for filter in source.filters() {
+        // No match is at `end` or later.
+        let mut end = upstream.state.last_seq + 1;
+        while low < end {
+            let middle = low.midpoint(end);
+            match origin.next_match(source.name(), filter, middle).await? {
+                Some(message) => {
+                    low = message.seq + 1;
+                    last = Some(message);
+                }
+                None => end = middle,
+            }
+        }
+    }
+    let start_time = nanos(source.text("opt_start_time")).unwrap_or(0);
+    Ok(last.filter(|message| message.time >= start_time))
 }
 
 /// The source of a message, and the sequence that the message has there.
@@ -78,10 +185,9 @@ impl Trail {
 
     /// The bookmarks in ascending order, without timestamps. Each takes a deleted sequence after
     /// the last message of its source, or a new one if there is none.
-    pub(crate) fn bookmarks(self, stream: &StreamInfo) -> Vec<Message> {
+    pub(crate) fn bookmarks(self, stream: &StreamInfo, positions: &Positions) -> Vec<Message> {
         let last = |key: &Key| self.last.get(key).copied().unwrap_or_default();
-        let mut needed: Vec<_> = positions(stream).into_iter().collect();
-        needed.retain(|(key, position)| last(key).seq_in_source != *position);
+        let mut needed = positions.unrecorded(|key| last(key).seq_in_source);
         needed.sort_by_key(|(key, _)| std::cmp::Reverse(last(key).seq));
         let mut end = stream.state.last_seq;
         let mut holes = (1..=end).rev().filter(|seq| !self.used.contains(*seq)).peekable();

@@ -28,8 +28,11 @@ pub(crate) fn feed_name(stream: &str) -> String {
 pub(crate) fn config(target: &Config, created: &str) -> Config {
     let mut config = target.clone();
     config.remove(&["sealed", "deny_delete", "deny_purge", "republish"]);
+    // The limit may have been lowered after a larger message was stored.
+    config.remove(&["max_msg_size"]);
     // A stream without subjects would take its name as one. Schedules need their targets.
-    if config.has("subjects") && !config.has("allow_msg_schedules") {
+    let takes_publishes = config.has("subjects") || config.upstreams().next().is_none();
+    if takes_publishes && !config.has("allow_msg_schedules") {
         config.remove(&["subject_transform"]);
         config.set("subjects", json!([format!("{}.copy", feed_name(target.name()))]));
     }

@@ -2,6 +2,8 @@
 //!
 //! A server abandons either after five seconds without a chunk or an acknowledgement.
 
+use std::time::Duration;
+
 use async_nats::Subscriber;
 use futures_util::StreamExt;
 use ringmesh_base::backup::{MAGIC, Record};
@@ -9,7 +11,7 @@ use ringmesh_transport::Level;
 use ringmesh_transport::s2::{Decoder, Encoder, Progress};
 use serde::Deserialize;
 use serde_json::{Value, json};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use crate::api::{PATIENCE, System};
 use crate::archive::{self, Entry};
@@ -22,15 +24,51 @@ use crate::message::Message;
 const CHUNK: usize = 128 << 10;
 /// Unacknowledged chunks of a restore.
 const WINDOW: usize = 8;
+/// How long messages may wait for a chunk to fill.
+const FLUSH_INTERVAL: Duration = Duration::from_secs(1);
 const NAME_IN_USE: u16 = 10130;
 const RESTORE_FAILED: u16 = 10062;
 
 /// A snapshot that is being received. Dropping it ends the transfer.
 pub(crate) struct Snapshot<'a> {
-    system: &'a System,
     /// The state when the snapshot began. Messages that are removed later may be missing.
     pub(crate) state: StreamState,
     pub(crate) consumers: Vec<Consumer>,
+    download: Download<'a>,
+}
+
+impl<'a> Snapshot<'a> {
+    /// Starts a snapshot, and reads it up to the first message.
+    pub(crate) async fn open(system: &'a System, name: &str, with_consumers: bool) -> Result<Self> {
+        let mut download = Download::open(system, name, with_consumers).await?;
+        if download.take(MAGIC.len()).await? != MAGIC {
+            let role = system.role;
+            return Err(Error::failed(format!("{role}: upgrade all servers to 2.15 first")));
+        }
+        let Entry::State(state) = download.entry().await? else { return Err(out_of_order()) };
+        let mut consumers = Vec::new();
+        for _ in 0..state.consumer_count {
+            let Entry::Consumer(consumer) = download.entry().await? else {
+                return Err(out_of_order());
+            };
+            consumers.push(*consumer);
+        }
+        Ok(Self { state, consumers, download })
+    }
+
+    /// The next message, or `None` at the end.
+    pub(crate) async fn next(&mut self) -> Result<Option<Message>> {
+        match self.download.entry().await? {
+            Entry::Message(message) => Ok(Some(message)),
+            Entry::End => Ok(None),
+            Entry::State(_) | Entry::Consumer(_) => Err(out_of_order()),
+        }
+    }
+}
+
+/// The uncompressed bytes of a snapshot in any format.
+pub(crate) struct Download<'a> {
+    system: &'a System,
     chunks: Subscriber,
     decoder: Decoder,
     /// The decoder has more output without further input.
@@ -40,53 +78,26 @@ pub(crate) struct Snapshot<'a> {
     used: usize,
 }
 
-impl<'a> Snapshot<'a> {
-    /// Starts a snapshot, and reads it up to the first message.
+impl<'a> Download<'a> {
     pub(crate) async fn open(system: &'a System, name: &str, with_consumers: bool) -> Result<Self> {
         let (inbox, chunks) = system.inbox().await?;
-        let request = json!({
-            "deliver_subject": inbox,
-            "no_consumers": !with_consumers,
-            "window_size": 2 << 20,
-        });
+        let mut request = json!({"deliver_subject": inbox, "no_consumers": !with_consumers});
+        if !system.is_legacy() {
+            request["window_size"] = json!(2 << 20);
+        }
         let call = format!("STREAM.SNAPSHOT.{name}");
         system.call_once::<Value>(&call, &request, PATIENCE / 6).await?;
-        let mut snapshot = Self {
-            system,
-            state: StreamState::default(),
-            consumers: Vec::new(),
-            chunks,
-            decoder: Decoder::new(usize::MAX),
-            is_paused: false,
-            uncompressed: Vec::new(),
-            used: 0,
-        };
-        while snapshot.uncompressed.len() < MAGIC.len() {
-            snapshot.fill().await?;
-        }
-        if !snapshot.uncompressed.starts_with(MAGIC) {
-            let role = system.role;
-            return Err(Error::failed(format!("{role}: upgrade all servers to 2.15 first")));
-        }
-        snapshot.used = MAGIC.len();
-        let Entry::State(state) = snapshot.entry().await? else { return Err(out_of_order()) };
-        for _ in 0..state.consumer_count {
-            let Entry::Consumer(consumer) = snapshot.entry().await? else {
-                return Err(out_of_order());
-            };
-            snapshot.consumers.push(*consumer);
-        }
-        snapshot.state = state;
-        Ok(snapshot)
+        let decoder = Decoder::new(usize::MAX);
+        Ok(Self { system, chunks, decoder, is_paused: false, uncompressed: Vec::new(), used: 0 })
     }
 
-    /// The next message, or `None` at the end.
-    pub(crate) async fn next(&mut self) -> Result<Option<Message>> {
-        match self.entry().await? {
-            Entry::Message(message) => Ok(Some(message)),
-            Entry::End => Ok(None),
-            Entry::State(_) | Entry::Consumer(_) => Err(out_of_order()),
+    /// Consumes the next `len` bytes.
+    pub(crate) async fn take(&mut self, len: usize) -> Result<&[u8]> {
+        while self.uncompressed.len() - self.used < len {
+            self.fill().await?;
         }
+        self.used += len;
+        Ok(&self.uncompressed[self.used - len..self.used])
     }
 
     async fn entry(&mut self) -> Result<Entry> {
@@ -95,14 +106,14 @@ impl<'a> Snapshot<'a> {
                 self.used += len;
                 return Ok(entry);
             }
-            self.uncompressed.drain(..self.used);
-            self.used = 0;
             self.fill().await?;
         }
     }
 
     /// Decompresses more of the archive.
     async fn fill(&mut self) -> Result<()> {
+        self.uncompressed.drain(..self.used);
+        self.used = 0;
         let role = self.system.role;
         let broken = |why: &str| Error::unavailable(format!("{role}: a snapshot broke off: {why}"));
         if self.is_paused {
@@ -140,6 +151,7 @@ pub(crate) struct Restore<'a> {
     unacknowledged: usize,
     encoder: Encoder,
     uncompressed: Vec<u8>,
+    flushed_at: Instant,
 }
 
 impl<'a> Restore<'a> {
@@ -163,6 +175,7 @@ impl<'a> Restore<'a> {
             responses,
             unacknowledged: 0,
             encoder: Encoder::new(),
+            flushed_at: Instant::now(),
             uncompressed: Vec::new(),
         }))
     }
@@ -180,7 +193,10 @@ impl<'a> Restore<'a> {
 
     pub(crate) async fn push(&mut self, message: &Message) -> Result<()> {
         archive::write_message(&mut self.uncompressed, message);
-        if self.uncompressed.len() >= 2 * CHUNK { self.flush().await } else { Ok(()) }
+        if self.uncompressed.len() >= 2 * CHUNK || self.flushed_at.elapsed() >= FLUSH_INTERVAL {
+            self.flush().await?;
+        }
+        Ok(())
     }
 
     /// Ends the archive, and waits until the server has stored it.
@@ -196,6 +212,7 @@ impl<'a> Restore<'a> {
         let mut compressed = Vec::new();
         self.encoder.seal(Level::Fast, [&*self.uncompressed], &mut compressed);
         self.uncompressed.clear();
+        self.flushed_at = Instant::now();
         for chunk in compressed.chunks(CHUNK.min(self.system.client.max_payload())) {
             self.await_responses(WINDOW - 1).await?;
             self.send(chunk).await?;

@@ -11,7 +11,8 @@ use crate::consumers::Consumer;
 use crate::error::{Error, Kind, Result};
 use crate::info::{Config, ConsumerInfo, StreamInfo, StreamState};
 use crate::message::Message;
-use crate::plan::{Move, Stream};
+use crate::plan::{Method, Move, Stream};
+use crate::scan::Reader;
 use crate::transfer::Snapshot;
 use crate::{Migration, pending, staging};
 
@@ -136,8 +137,8 @@ pub(crate) async fn sequences(system: &System, name: &str) -> Result<RoaringTree
     // The list was too long to ask for, or disagrees with the count: read every message instead.
     if seqs.len() != state.messages {
         seqs.clear();
-        let mut snapshot = Snapshot::open(system, name, false).await?;
-        while let Some(message) = snapshot.next().await? {
+        let (mut reader, _) = Reader::open(system, name).await?;
+        while let Some(message) = reader.next().await? {
             seqs.insert(message.seq);
         }
     }
@@ -274,6 +275,7 @@ async fn compare_consumers(migration: &Migration, step: &Move, read: &[Consumer]
         return Ok(());
     }
     let saved = Snapshot::open(destination, stream, true).await?.consumers;
+    let saved: Vec<_> = saved.into_iter().map(Consumer::into_exact).collect();
     // This is read last, so that a delivery which has expired meanwhile is not missed.
     let present = sequences(destination, stream).await?;
     for (wanted, copy) in with_pending {
@@ -285,7 +287,9 @@ async fn compare_consumers(migration: &Migration, step: &Move, read: &[Consumer]
         let is_same = match saved.filter(|saved| !saved.state.pending.is_empty()) {
             Some(saved) => existing(saved) == expected,
             None if copy.num_ack_pending > 0 && destination.is_nats_server() => {
-                pending::find(destination, stream, &copy, &present).await? & &present == expected
+                let delay = |seq| wanted.postponed_for(seq);
+                let found = pending::find(destination, stream, &copy, &present, delay).await?;
+                found & &present == expected
             }
             None => copy.num_ack_pending == expected.len(),
         };
@@ -315,17 +319,20 @@ fn position_in(step: &Move, upstream: &Move) -> Option<u64> {
     links.map(position).min()
 }
 
-/// Whether a copy of `step` may take messages out of the copy of `upstream`. These are lost when it
-/// is replaced, unless `upstream` is copied again too.
-pub(crate) fn may_drain(step: &Move, upstream: &Move) -> bool {
-    let info = &upstream.origin.info;
-    position_in(step, upstream).is_some_and(|seq| seq < info.state.last_seq || may_grow(info))
+/// Fails if a stream that has moved already lacks a message that another has yet to take from it.
+pub(crate) async fn upstreams(migration: &Migration, moves: &[Move]) -> Result<()> {
+    for step in moves.iter().filter(|step| step.method != Method::Done) {
+        for opened in moves.iter().filter(|other| other.method == Method::Done) {
+            upstream(migration, step, opened).await?;
+        }
+    }
+    Ok(())
 }
 
 /// Fails if `opened`, the copy of a work queue or interest stream that an earlier run has opened,
 /// lacks a message that `step` has yet to take from it. An earlier copy of `step` may have taken
 /// that message, and was then deleted.
-pub(crate) async fn upstream(migration: &Migration, step: &Move, opened: &Move) -> Result<()> {
+async fn upstream(migration: &Migration, step: &Move, opened: &Move) -> Result<()> {
     let name = opened.name();
     let Some(position) = position_in(step, opened) else { return Ok(()) };
     let mut missing =

@@ -5,12 +5,12 @@ use serde_json::{Value, json};
 use crate::api::{PATIENCE, System};
 use crate::consumers::{self, Consumer};
 use crate::error::Result;
-use crate::info::{Config, StreamState};
+use crate::info::Config;
 use crate::message::Message;
 use crate::plan::Move;
 use crate::scale_up::ScaleUp;
+use crate::scan::Reader;
 use crate::sources::Trail;
-use crate::transfer::Snapshot;
 use crate::verify::{self, Copied, Manifest};
 use crate::{Migration, staging};
 
@@ -19,14 +19,7 @@ pub(crate) async fn copy(migration: &Migration, step: &Move) -> Result<Copied> {
     let (info, name) = (&step.origin.info, step.name());
     let mut consumers = consumers::read(migration, step).await?;
     let bookmarks = inspect(migration, step, &mut consumers).await?;
-    let mut config = staging::config(&step.target, &info.created);
-    let count = bookmarks.len() as u64;
-    // The limits must not remove a message to make room for a bookmark, which gets 64 KiB.
-    for (limit, room) in [("max_msgs", count), ("max_bytes", count << 16)] {
-        if config.number(limit) > 0 {
-            config.set(limit, config.number(limit) + room);
-        }
-    }
+    let mut config = config(migration, step, bookmarks.len());
     // The replicas of a nats-server cluster learn of restored consumers one by one. Until all have,
     // an interest stream could drop messages that seem to have no interest.
     let defers_interest = config.text("retention") == "interest"
@@ -50,6 +43,32 @@ pub(crate) async fn copy(migration: &Migration, step: &Move) -> Result<Copied> {
     Ok(copied)
 }
 
+/// Whether the copy reads no other stream until it is opened.
+///
+/// A server lets no stream become a mirror later. nats-server also keeps the position in a bookmark
+/// only for a source that is configured during the restore.
+pub(crate) fn is_idle(migration: &Migration, step: &Move) -> bool {
+    let needs_sources = step.target.has("sources") && migration.destination.is_nats_server();
+    !step.target.has("mirror") && !needs_sources
+}
+
+/// The configuration of an unfinished copy with this many bookmarks.
+pub(crate) fn config(migration: &Migration, step: &Move, bookmarks: usize) -> Config {
+    let mut target = step.target.clone();
+    if is_idle(migration, step) {
+        target.remove(&["sources"]);
+    }
+    let mut config = staging::config(&target, &step.origin.info.created);
+    let count = bookmarks as u64;
+    // The limits must not remove a message to make room for a bookmark, which gets 64 KiB.
+    for (limit, room) in [("max_msgs", count), ("max_bytes", count << 16)] {
+        if config.number(limit) > 0 {
+            config.set(limit, config.number(limit) + room);
+        }
+    }
+    config
+}
+
 /// Reads the stream, if that is needed to find its bookmarks or the messages that a consumer has
 /// given up on. A work queue or an interest stream would drop those unless they are recorded.
 async fn inspect(migration: &Migration, step: &Move, all: &mut [Consumer]) -> Result<Vec<Message>> {
@@ -64,8 +83,8 @@ async fn inspect(migration: &Migration, step: &Move, all: &mut [Consumer]) -> Re
         return Ok(Vec::new());
     }
     let mut trail = Trail::default();
-    let mut snapshot = Snapshot::open(&migration.origin, step.name(), false).await?;
-    while let Some(message) = snapshot.next().await? {
+    let (mut reader, _) = Reader::open(&migration.origin, step.name()).await?;
+    while let Some(message) = reader.next().await? {
         trail.add(&message);
         for Consumer { config, state } in keepers.iter_mut().map(|keeper| &mut **keeper) {
             if message.seq <= state.delivered.stream_seq
@@ -76,7 +95,7 @@ async fn inspect(migration: &Migration, step: &Move, all: &mut [Consumer]) -> Re
             }
         }
     }
-    Ok(trail.bookmarks(info))
+    Ok(trail.bookmarks(info, &step.positions))
 }
 
 /// Restores a snapshot of the origin under `config`, and reads it back. Returns the last sequence.
@@ -88,13 +107,13 @@ pub(crate) async fn transfer(
     bookmarks: &[Message],
 ) -> Result<u64> {
     let (destination, name) = (&migration.destination, step.name());
-    migration.report.expect(step.origin.info.state.bytes);
+    // The origin is read, and then the copy.
+    migration.report.expect(2 * step.origin.info.state.bytes);
     let scale_up = ScaleUp::new(destination, step, config);
     let initial = scale_up.as_ref().map_or_else(|| config.clone(), ScaleUp::initial_config);
     // Starting a restore can take longer than a snapshot waits.
     let mut restore = staging::replace(destination, &initial).await?;
-    let mut snapshot = Snapshot::open(&migration.origin, name, false).await?;
-    let mut state: StreamState = snapshot.state.clone();
+    let (mut reader, mut state) = Reader::open(&migration.origin, name).await?;
     if let (Some(first), Some(last)) = (bookmarks.first(), bookmarks.last()) {
         state.first_seq = state.start().min(first.seq);
         state.last_seq = state.last_seq.max(last.seq);
@@ -107,17 +126,13 @@ pub(crate) async fn transfer(
     let mut manifest = Manifest::default();
     let mut waiting = bookmarks.iter().peekable();
     let mut time = crate::now();
-    let drops_passed_over = destination.is_nats_server() && !migration.origin.is_nats_server();
-    while let Some(message) = snapshot.next().await? {
+    while let Some(message) = reader.next().await? {
         let message = message.without_source_identity();
         time = message.time;
         while let Some(bookmark) = waiting.next_if(|bookmark| bookmark.seq < message.seq) {
             restore.push(&Message { time, ..bookmark.clone() }).await?;
         }
-        if drops_passed_over && consumers::is_passed_over(step, &message) {
-            let text =
-                "its jobs from before the start of a mirror or source: nats-server drops them";
-            migration.report.loss(name, text);
+        if report_dropped(migration, step, &message) {
             manifest.add_removable(&message);
         } else {
             manifest.add(&message, config);
@@ -153,6 +168,18 @@ pub(crate) async fn transfer(
         migration.report.note(name, text);
     }
     Ok(state.last_seq)
+}
+
+/// Whether the destination will drop a message that the origin keeps. That is named as a loss.
+pub(crate) fn report_dropped(migration: &Migration, step: &Move, message: &Message) -> bool {
+    let is_dropped = consumers::is_passed_over(step, message)
+        && migration.destination.is_nats_server()
+        && !migration.origin.is_nats_server();
+    if is_dropped {
+        let text = "its jobs from before the start of a mirror or source: nats-server drops them";
+        migration.report.loss(step.name(), text);
+    }
+    is_dropped
 }
 
 /// Makes the leader of a copy step down, and waits for the next one.

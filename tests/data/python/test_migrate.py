@@ -2,7 +2,8 @@
 
 The checker knows only what the applications were told: each acknowledged message and each finished
 job. `MIGRATE_MB` is the amount of data, `MIGRATE_SERVERS` the size of each side, and
-`MIGRATE_KILLS` how often each run of the tool is killed first.
+`MIGRATE_KILLS` how often each run of the tool is killed first. `OLDER` is a nats-server before
+2.15, which can only be the origin.
 """
 
 import asyncio
@@ -26,9 +27,11 @@ from launcher import reserve_port
 from workload import HOUR, KV, await_count, call, create
 
 PEER = [os.environ["PEER"]]
+OLDER = [os.environ["OLDER"]] if "OLDER" in os.environ else None
 MEGABYTES = int(os.environ.get("MIGRATE_MB", "1"))
 SERVERS = int(os.environ.get("MIGRATE_SERVERS", "1"))
 KILLS = int(os.environ.get("MIGRATE_KILLS", "0"))
+SECOND = HOUR // 3600
 GUIDE = (Path(__file__).parents[3] / "docs/migration.md").read_text()
 DRY_RUN, COPY, CUTOVER = re.findall(r"^ringmesh (migrate [^#\n]*)", GUIDE, re.MULTILINE)[:3]
 
@@ -107,7 +110,12 @@ async def dump(client, stream):
     return found
 
 
-class Migrate(unittest.IsolatedAsyncioTestCase):
+def consent(origin):
+    """nats-server reports no pending deliveries in a cluster, or of a memory stream before 2.15."""
+    return " --accept-loss" if origin.command == OLDER or (origin.command == PEER and SERVERS > 1) else ""
+
+
+class Fixture(unittest.IsolatedAsyncioTestCase):
     async def asyncSetUp(self):
         asyncio.get_running_loop().set_debug(False)
         self.home = Path(self.enterContext(tempfile.TemporaryDirectory()))
@@ -118,7 +126,7 @@ class Migrate(unittest.IsolatedAsyncioTestCase):
         self.finished = {name: [] for name in WORKERS}
         self.held = {name: set() for name in WORKERS}
 
-    async def serve(self, command, name, account=None):
+    async def serve(self, command, name, account=None, limits="on", settings=""):
         holders = [self.enterContext(reserve_port()) for _ in range(SERVERS)]
         urls = [f"nats://127.0.0.1:{holder.getsockname()[1]}" for holder in holders]
         # By default the accounts differ in name, and so do the consumers that sources create.
@@ -126,7 +134,7 @@ class Migrate(unittest.IsolatedAsyncioTestCase):
         config = self.home / f"{name}.conf"
         no_delete = "{user: no_delete, pass: secret, permissions: {publish: {deny: '$JS.API.STREAM.MSG.DELETE.>'}}}"
         users = f"[{{user: {name}, pass: secret}}, {no_delete}]"
-        config.write_text(f"accounts {{ {account} {{ jetstream: on, users: {users} }} }}")
+        config.write_text(f"accounts {{ {account} {{ jetstream: {limits}, users: {users} }} }}\n{settings}")
         for number, url in enumerate(urls):
             flags = ["-js", "-sd", str(self.home / f"{name}{number}"), "-n", f"{name}{number}"]
             flags += ["-c", str(config)]
@@ -201,7 +209,8 @@ class Migrate(unittest.IsolatedAsyncioTestCase):
         await asyncio.gather(*[self.work(client, name, skip) for name in WORKERS])
         await self.put_object(client, f"small{self.rng.randrange(3)}", 100)
 
-    async def fill(self, client):
+    async def fill(self, server):
+        client = server.client
         for name, config in STREAMS.items():
             await eventually(lambda n=name, c=config: asyncio.wait_for(create(client, n, num_replicas=SERVERS, **c), 5))
         await eventually(lambda: client.jetstream().create_object_store("files", replicas=SERVERS))
@@ -213,7 +222,8 @@ class Migrate(unittest.IsolatedAsyncioTestCase):
         async def has_sources():
             self.assertEqual((await ask(client, "STREAM.INFO.EVENTS"))["state"]["consumer_count"], 3)
 
-        await eventually(has_sources)
+        if server.command != OLDER:
+            await eventually(has_sources)
         for megabyte in range(MEGABYTES):
             subjects = [f"KV_config.big{megabyte}-{key}" for key in range(16)] + ["LOG.big"] * 40
             await asyncio.gather(*[self.publish(client, subject, 16384) for subject in subjects])
@@ -250,6 +260,7 @@ class Migrate(unittest.IsolatedAsyncioTestCase):
 
     async def move(self, old, new):
         is_running = True
+        cutover = CUTOVER + consent(old)
 
         async def load():
             while is_running:
@@ -257,13 +268,13 @@ class Migrate(unittest.IsolatedAsyncioTestCase):
                 await asyncio.sleep(0.05)
 
         loading = asyncio.create_task(load())
-        await self.tool(DRY_RUN, old, new)
+        await self.tool(DRY_RUN + consent(old), old, new)
         self.assertFalse((await ask(new.client, "STREAM.NAMES"))["streams"])
         for _ in range(KILLS):
             await self.tool(COPY, old, new, kill_after=asyncio.sleep(self.rng.uniform(0.2, 3 + MEGABYTES / 100)))
         await self.tool(COPY, old, new)
         if KILLS:
-            await self.tool(CUTOVER, old, new, expect=3)
+            await self.tool(cutover, old, new, expect=3)
             await self.tool(COPY, old, new)
         is_running = False
         await loading
@@ -272,18 +283,21 @@ class Migrate(unittest.IsolatedAsyncioTestCase):
 
         stopped = time.monotonic()
         for _ in range(KILLS):
-            await self.tool(CUTOVER, old, new, kill_after=asyncio.sleep(self.rng.uniform(1, 8)))
+            await self.tool(cutover, old, new, kill_after=asyncio.sleep(self.rng.uniform(1, 8)))
         started = time.monotonic()
-        output = await self.tool(CUTOVER, old, new)
+        output = await self.tool(cutover, old, new)
         took, pause = time.monotonic() - started, time.monotonic() - stopped
         print(f"The cutover took {took:.1f} s, and {pause:.1f} s with the killed ones.", file=sys.stderr)
         self.assertNotIn("copying it again", output)
-        self.assertIn("has moved already", await self.tool(CUTOVER, old, new))
+        self.assertIn("has moved already", await self.tool(cutover, old, new))
 
         self.maxDiff = None
         found, wanted = await self.describe(new.client), await self.describe(old.client)
         # Consumers that the servers create have other names on each side, so only their number is compared.
         listed = [await ask(side.client, "CONSUMER.LIST.EVENTS") for side in (new, old)]
+        if old.command == OLDER:
+            # Its sources have no lasting consumers.
+            found["EVENTS"], wanted["EVENTS"] = found["EVENTS"][:-1], wanted["EVENTS"][:-1]
         self.assertEqual(found, wanted, listed)
         self.assertEqual(sorted((await ask(new.client, "STREAM.NAMES"))["streams"]), sorted([*STREAMS, OBJECTS]))
         await self.check_objects(new.client)
@@ -295,7 +309,7 @@ class Migrate(unittest.IsolatedAsyncioTestCase):
             self.assertTrue(json.loads(retry.data).get("duplicate"), retry.data)
         await self.round(new.client)
         # The streams at the destination now have data of their own.
-        self.assertIn("never replaced", await self.tool(CUTOVER, old, new, expect=1))
+        self.assertIn("never replaced", await self.tool(cutover, old, new, expect=1))
 
     async def check(self, client):
         def published(accepts):
@@ -304,7 +318,7 @@ class Migrate(unittest.IsolatedAsyncioTestCase):
         for name, (stream, subject, _) in WORKERS.items():
             info = await ask(client, f"CONSUMER.INFO.{stream}.{name}")
             self.assertEqual(info["num_ack_pending"], len(self.held[name]), name)
-            config = {**info["config"], "ack_wait": HOUR // 3600}
+            config = {**info["config"], "ack_wait": SECOND}
             await ask(client, f"CONSUMER.CREATE.{stream}.{name}", {"stream_name": stream, "config": config})
 
             async def drain(name=name, subject=subject):
@@ -324,10 +338,181 @@ class Migrate(unittest.IsolatedAsyncioTestCase):
             await eventually(is_current)
             self.assertEqual(sorted(message[3] for message in await dump(client, name)), wanted, name)
 
+    async def move_postponed_jobs(self, old, new):
+        """LIVE is copied live and WHOLE at the cutover. Each has two jobs that wait for an hour."""
+        streams = {"LIVE": {}, "WHOLE": {"retention": "workqueue"}}
+        consumers = {"nak": {"ack_wait": SECOND}, "backoff": {"backoff": [SECOND // 2, HOUR], "max_deliver": 9}}
+
+        async def postpone(stream, name):
+            config = {"durable_name": name, "ack_policy": "explicit", "filter_subject": f"{stream}.{name}"}
+            body = {"stream_name": stream, "config": {**config, **consumers[name]}}
+            await ask(old.client, f"CONSUMER.CREATE.{stream}.{name}", body)
+            await self.publish(old.client, f"{stream}.{name}")
+
+            async def take():
+                jobs = await fetch(old.client, stream, name, 1)
+                self.assertTrue(jobs)
+                return jobs[0]
+
+            job = await eventually(take)
+            if name == "nak":
+                await old.client.request(job.reply, b'-NAK {"delay":%d}' % HOUR, timeout=LIMIT)
+            else:
+                await eventually(take)
+
+        async def check_still_postponed(side):
+            # An absence can only be seen by waiting, here for longer than `ack_wait`.
+            await asyncio.sleep(1.5)
+            for stream, name in itertools.product(streams, consumers):
+                self.assertEqual((await ask(side.client, f"CONSUMER.INFO.{stream}.{name}"))["num_ack_pending"], 1)
+                self.assertEqual(await fetch(side.client, stream, name, 1), [], (stream, name))
+
+        for name, config in streams.items():
+            await eventually(lambda n=name, c=config: asyncio.wait_for(create(old.client, n, num_replicas=SERVERS, **c), 5))
+        await asyncio.gather(*[postpone(*pair) for pair in itertools.product(streams, consumers)])
+        is_reported = old.command != PEER or SERVERS == 1
+        await self.tool(COPY, old, new)
+        for line in [DRY_RUN, CUTOVER]:
+            output = await self.tool(line, old, new, expect=4)
+            self.assertIn("LIVE: the delivery counts of backoff", output)
+            self.assertEqual("at the origin too" in output, not is_reported)
+        if is_reported:
+            self.assertNotIn("copying it again", await self.tool(f"{CUTOVER} --accept-loss", old, new))
+            await asyncio.gather(check_still_postponed(old), check_still_postponed(new))
+        else:
+            await check_still_postponed(old)
+
+    async def catch_up_in_batches(self, old, new):
+        count = 3000
+        await eventually(lambda: asyncio.wait_for(create(old.client, "LOG", num_replicas=SERVERS), 5))
+        await self.publish(old.client, "LOG.a")
+        await self.tool(COPY, old, new)
+        for number in range(count):
+            await old.client.publish("LOG.a", b"x", headers={"Id": str(number), "A": "b"})
+        await await_count(old.client, "LOG", count + 1)
+        await call(old.client, "STREAM.MSG.DELETE.LOG", {"seq": count // 2})
+        requests = [await side.client.subscribe("$JS.API.STREAM.MSG.GET.LOG") for side in (old, new)]
+        await asyncio.gather(old.client.flush(), new.client.flush())
+        self.assertNotIn("copying it again", await self.tool(CUTOVER, old, new))
+        for subscription in requests:
+            self.assertLess(subscription.pending_msgs, count / 4)
+        self.assertTrue(await dump(new.client, "LOG") == await dump(old.client, "LOG"))
+
+
+@unittest.skipUnless(OLDER, "needs an older nats-server")
+class FromOlder(Fixture):
+    async def asyncSetUp(self):
+        await super().asyncSetUp()
+        self.old = await self.serve(OLDER, "old")
+        self.new = await self.serve(COMMAND, "new")
+
+    async def test_under_load(self):
+        await self.fill(self.old)
+        await self.move(self.old, self.new)
+        await self.check(self.new.client)
+
+    async def test_postponed_jobs(self):
+        await self.move_postponed_jobs(self.old, self.new)
+
+    async def test_catching_up(self):
+        await self.catch_up_in_batches(self.old, self.new)
+
+    async def test_the_dry_run_names_what_the_origin_does_not_report(self):
+        old, new = self.old, self.new
+        await eventually(lambda: asyncio.wait_for(create(old.client, "MEMORY", storage="memory"), 5))
+        await create(old.client, "FAR", sources=[{"name": "FEED", "external": {"api": "$JS.far.API"}}])
+        config = {"durable_name": "worker", "ack_policy": "explicit", "ack_wait": HOUR}
+        await ask(old.client, "CONSUMER.CREATE.MEMORY.worker", {"stream_name": "MEMORY", "config": config})
+        for name in ["MEMORY", "FAR"]:
+            await self.publish(old.client, f"{name}.a")
+        await fetch(old.client, "MEMORY", "worker", 1)
+        await call(old.client, "STREAM.PURGE.FAR")
+        output = await self.tool(DRY_RUN, old, new, expect=4)
+        self.assertRegex(output, "MEMORY: when the 1 pending messages of worker are due.*finish them")
+        self.assertRegex(output, "FAR: how far it has copied FEED.*upgrade the origin")
+        self.assertIn("2.15 or later", await self.tool(DRY_RUN, new, old, expect=1))
+
+
+class Migrate(Fixture):
+    async def test_postponed_jobs(self):
+        await self.move_postponed_jobs(await self.serve(PEER, "old"), await self.serve(COMMAND, "new"))
+
+    async def test_postponed_jobs_on_the_way_back(self):
+        await self.move_postponed_jobs(await self.serve(COMMAND, "new"), await self.serve(PEER, "old"))
+
+    async def test_catching_up(self):
+        await self.catch_up_in_batches(await self.serve(PEER, "old"), await self.serve(COMMAND, "new"))
+
+    async def test_messages_that_wait_for_their_key(self):
+        old = await self.serve(COMMAND, "old")
+        new = await self.serve(COMMAND, "new")
+        names = ["limits", "workqueue", "interest"]
+        for name in names:
+            await eventually(lambda n=name: asyncio.wait_for(create(old.client, n, num_replicas=SERVERS, retention=n), 5))
+            config = {"durable_name": "worker", "ack_policy": "explicit", "ack_wait": HOUR, "max_deliver": 1}
+            config["metadata"] = {"ringmesh.order_by": "subject"}
+            await ask(old.client, f"CONSUMER.CREATE.{name}.worker", {"stream_name": name, "config": config})
+            for key in "aabca":
+                await self.publish(old.client, f"{name}.{key}")
+            for job in (await fetch(old.client, name, "worker", 3))[1:]:
+                await old.client.request(job.reply, b"+ACK", timeout=LIMIT)
+        for line in [DRY_RUN, COPY, CUTOVER]:
+            await self.tool(line, old, new)
+        for name in names:
+            self.assertEqual(await fetch(new.client, name, "worker", 5), [], name)
+            reply, seqs = f"$JS.ACK.{name}.worker.1.1.1.1.0", []
+            for _ in range(3):
+                await new.client.request(reply, b"+ACK", timeout=LIMIT)
+                for job in await fetch(new.client, name, "worker", 5):
+                    reply = job.reply
+                    seqs.append(job.metadata.sequence.stream)
+            self.assertEqual(seqs, [2, 5], name)
+
+    @unittest.skipUnless(SERVERS == 1, "it starts many servers")
+    async def test_the_dry_run_fails_where_the_cutover_would(self):
+        old = await self.serve(PEER, "old")
+        await create(old.client, "JOBS", retention="workqueue", duplicate_window=HOUR)
+        await create(old.client, "LOG")
+        for name in "ab":
+            config = {"durable_name": name, "ack_policy": "explicit", "filter_subject": f"JOBS.{name}"}
+            await ask(old.client, f"CONSUMER.CREATE.JOBS.{name}", {"stream_name": "JOBS", "config": config})
+        for subject in ["JOBS.a", "LOG.a"] * 2:
+            await self.publish(old.client, subject, 400_000)
+        cases = [
+            ({"limits": "{max_store: 1MB}"}, "raise its max_storage"),
+            ({"limits": "{max_streams: 1}"}, "maximum number of streams"),
+            ({"limits": "{max_consumers: 1}"}, "JOBS: its consumer"),
+            ({"limits": "{max_ack_pending: 10}"}, "JOBS: its consumer"),
+            ({"limits": "{max_bytes_required: true}"}, "requires max_bytes"),
+            ({"settings": "jetstream {max_file_store: 1MB}"}, "insufficient storage"),
+            ({"settings": "jetstream {limits {duplicate_window: '60s'}}"}, "JOBS: its settings"),
+            ({"settings": "max_payload: 100000"}, "raise the destination's max_payload"),
+        ]
+
+        async def attempt(name, command, options, text):
+            new = await self.serve(command, name, **options)
+            self.assertRegex(await self.tool(DRY_RUN, old, new, expect=1), f"cannot move: .*{text}")
+            self.assertFalse((await ask(new.client, "STREAM.NAMES"))["streams"])
+
+        for side, command in enumerate([COMMAND, PEER]):
+            await asyncio.gather(*[attempt(f"new{side}{n}", command, *case) for n, case in enumerate(cases)])
+
+        # These limits are just enough, and a lowered `max_msg_size` is no obstacle.
+        new = await self.serve(COMMAND, "new", limits="{max_store: 2MB, max_streams: 3, max_consumers: 2}")
+        await create(new.client, "OTHER", subjects=["LOG.a"])
+        self.assertIn("LOG.* overlaps a subject of OTHER", await self.tool(DRY_RUN, old, new, expect=1))
+        await call(new.client, "STREAM.DELETE.OTHER")
+        for name in ["JOBS", "LOG"]:
+            config = (await ask(old.client, f"STREAM.INFO.{name}"))["config"]
+            await call(old.client, f"STREAM.UPDATE.{name}", {**config, "max_msg_size": 100})
+        for line in [DRY_RUN, COPY, DRY_RUN, CUTOVER]:
+            await self.tool(line, old, new)
+        self.assertEqual(*[await self.describe(side.client, ["JOBS", "LOG"], {}) for side in (old, new)])
+
     async def test_there_and_back(self):
         old = await self.serve(PEER, "old")
         new = await self.serve(COMMAND, "new")
-        await self.fill(old.client)
+        await self.fill(old)
         await self.move(old, new)
         for name in [OBJECTS, *reversed(STREAMS)]:
             await call(old.client, f"STREAM.DELETE.{name}")
@@ -344,11 +529,12 @@ class Migrate(unittest.IsolatedAsyncioTestCase):
             for _ in range(5):
                 await self.publish(old.client, f"{name}.a")
             messages = await fetch(old.client, name, "worker", 5)
-            await self.tool(f"{CUTOVER} --stream {name}", old, new)
+            line = f"{CUTOVER} --stream {name}{consent(old)}"
+            await self.tool(line, old, new)
             # Both sides keep the same positions and counts.
             await old.client.request(messages[2].reply, b"+ACK", timeout=LIMIT)
             await new.client.request(f"$JS.ACK.{name}.worker.1.4.4.1.0", b"+ACK", timeout=LIMIT)
-            output = await self.tool(f"{CUTOVER} --stream {name}", old, new, expect=1)
+            output = await self.tool(line, old, new, expect=1)
             self.assertIn("pending messages of worker", output)
 
         peer = await self.serve(PEER, "old")
@@ -512,7 +698,7 @@ class Migrate(unittest.IsolatedAsyncioTestCase):
         self.addCleanup(proxy.close)
         return f"{server.login.rpartition(':')[0]}:{proxy.sockets[0].getsockname()[1]}"
 
-    async def test_jobs_that_a_failed_copy_has_taken_from_their_queue(self):
+    async def test_a_failed_copy_takes_no_jobs_from_their_queue(self):
         old = await self.serve(PEER, "old", "same")
         new = await self.serve(COMMAND, "new", "same")
         config = {"num_replicas": SERVERS, "retention": "workqueue"}
@@ -529,14 +715,12 @@ class Migrate(unittest.IsolatedAsyncioTestCase):
         await await_count(old.client, "FULL", 4)
 
         async def refuse(request):
-            await await_count(new.client, "JOBS", 0)
             await request.respond(b'{"error": {"code": 429, "err_code": 10167, "description": "busy"}}')
 
         await new.client.subscribe("refused", cb=refuse)
         await new.client.flush()
         login = await self.divert_once(new, "$JS.API.STREAM.SNAPSHOT.FULL", "refused")
-        self.assertIn("busy", await self.tool(CUTOVER.replace("nats://new:4222", login), old, new, expect=1))
-        await self.tool(CUTOVER, old, new)
+        self.assertRegex(await self.tool(CUTOVER.replace("nats://new:4222", login), old, new), "trying again.*busy")
         full = (await ask(new.client, "STREAM.INFO.FULL"))["config"]
         await ask(new.client, "STREAM.UPDATE.FULL", {**full, "max_msgs": -1})
         await await_count(new.client, "FULL", 5)
@@ -566,8 +750,8 @@ class Migrate(unittest.IsolatedAsyncioTestCase):
             await self.publish(old.client, "JOBS.a")
         await create(old.client, "LATE", sources=[{"name": "JOBS", "opt_start_seq": 3}], **config)
         await await_count(old.client, "JOBS", 2)
-        output = await self.tool(CUTOVER, old, new, expect=4)
-        self.assertIn("from before the start", output)
+        for line in [DRY_RUN, CUTOVER]:
+            self.assertIn("from before the start", await self.tool(line, old, new, expect=4))
         await self.tool(f"{CUTOVER} --accept-loss", old, new)
 
     @unittest.skipUnless(SERVERS > 1, "only in a cluster does a full mirror of nats-server catch up")
@@ -605,7 +789,8 @@ class Migrate(unittest.IsolatedAsyncioTestCase):
             await move_and_make_room()
             # Six jobs go with this copy, and the next would start without them.
             await call(new.client, f"STREAM.DELETE.{full}")
-            self.assertIn("no longer has message 5", await self.tool(line, old, new, expect=1))
+            for run in [f"{line} --dry-run", line]:
+                self.assertIn("no longer has message 5", await self.tool(run, old, new, expect=1))
             await call(new.client, f"STREAM.DELETE.{name}")
             await move_and_make_room()
 
@@ -675,12 +860,14 @@ class Migrate(unittest.IsolatedAsyncioTestCase):
 
         before = await self.describe(client, streams, consumers)
         self.maxDiff = None
-        await self.tool(CUTOVER, old, new)
+        await self.tool(DRY_RUN + consent(old), old, new)
+        await self.tool(CUTOVER + consent(old), old, new)
         self.assertEqual(await self.describe(client, streams, consumers), before)
         self.assertEqual(await self.describe(new.client, streams, consumers), before)
         for name in reversed(streams):
             if name != "SEALED":
                 await call(client, f"STREAM.DELETE.{name}")
+        await self.tool(DRY_RUN, new, old)
         await self.tool(COPY, new, old)
         await self.tool(CUTOVER, new, old)
         self.assertEqual(await self.describe(client, streams, consumers), before)

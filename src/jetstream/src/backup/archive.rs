@@ -6,11 +6,13 @@
 use std::collections::BTreeMap;
 
 use ringmesh_base::backup::{CONSUMERS, MAGIC, Record, RecordHead, STATE};
+use ringmesh_base::subject::Subject;
 use ringmesh_ring::WallTime;
 use serde::{Deserialize, Serialize};
 
 use crate::consumer::SequencePair;
 use crate::consumer::config::ConsumerConfig;
+use crate::consumer::keys::KEY_BYTES;
 use crate::consumer::state::Progress;
 
 /// A decoded archive entry.
@@ -93,9 +95,21 @@ pub(crate) struct ConsumerState {
     pub(crate) pending: BTreeMap<u64, PendingState>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) redelivered: BTreeMap<u64, u32>,
+    /// With `ringmesh.order_by`: the sequence from which a key is undelivered, and the key.
+    #[serde(rename = "ringmesh_backlogs", skip_serializing_if = "Vec::is_empty")]
+    pub(crate) backlogs: Vec<(u64, Vec<u8>)>,
+    /// The real state of a consumer with backlogs. nats-server would ignore those and skip their
+    /// messages, so the other fields describe the consumer as of its ack floor.
+    #[serde(rename = "ringmesh_exact", skip_serializing_if = "Option::is_none")]
+    pub(crate) exact: Option<Box<Self>>,
 }
 
 impl ConsumerState {
+    /// The state to restore in Ringmesh.
+    pub(crate) fn into_exact(mut self) -> Self {
+        self.exact.take().map_or(self, |exact| *exact)
+    }
+
     /// Whether all sequences are in the range that a consumer can reach.
     pub(crate) fn is_valid(&self) -> bool {
         let cursors = [self.delivered, self.ack_floor];
@@ -103,12 +117,19 @@ impl ConsumerState {
         cursors.iter().all(|cursor| cursor.stream_seq.max(cursor.consumer_seq) < SEQUENCE_MAX)
             && seqs.all(|seq| (1..SEQUENCE_MAX).contains(seq))
             && self.pending.values().all(|pending| pending.sequence < SEQUENCE_MAX)
+            && self
+                .backlogs
+                .iter()
+                .all(|(from, key)| (1..SEQUENCE_MAX).contains(from) && Subject::parse(key).is_ok())
     }
 
     /// Estimates the bytes that a consumer needs to track these deliveries.
     pub(crate) fn memory_size(&self) -> usize {
         const PER_DELIVERY: usize = 96;
+        let keys: usize = self.backlogs.iter().map(|(_, key)| KEY_BYTES + key.len()).sum();
         (self.pending.len() + self.redelivered.len()) * PER_DELIVERY
+            + keys
+            + self.exact.as_ref().map_or(0, |exact| exact.memory_size())
     }
 }
 
@@ -129,11 +150,29 @@ impl From<Progress> for ConsumerState {
         // nats-server does not count the first delivery.
         let redelivered =
             progress.deliveries.into_iter().map(|(seq, count)| (seq, count.saturating_sub(1)));
-        Self {
+        let exact = Self {
             delivered: progress.delivered,
             ack_floor: progress.ack_floor,
             pending: pending.collect(),
             redelivered: redelivered.collect(),
+            backlogs: progress.backlogs.iter().map(|(from, key)| (*from, key.to_vec())).collect(),
+            exact: None,
+        };
+        if exact.backlogs.is_empty() {
+            return exact;
+        }
+        let finished = ..=exact.ack_floor.stream_seq;
+        Self {
+            delivered: exact.ack_floor,
+            ack_floor: exact.ack_floor,
+            pending: exact.pending.range(finished).map(|(seq, open)| (*seq, *open)).collect(),
+            redelivered: exact
+                .redelivered
+                .range(finished)
+                .map(|(seq, count)| (*seq, *count))
+                .collect(),
+            backlogs: Vec::new(),
+            exact: Some(Box::new(exact)),
         }
     }
 }
@@ -153,6 +192,7 @@ impl From<ConsumerState> for Progress {
             pending: pending.collect(),
             deliveries: deliveries.map(|(seq, count)| (*seq, count.saturating_add(1))).collect(),
             exhausted,
+            backlogs: state.backlogs.iter().map(|(from, key)| (*from, key[..].into())).collect(),
             ..Self::default()
         }
     }
@@ -234,7 +274,7 @@ fn entry(record: Record<'_>) -> Result<Entry, String> {
     let found: ConsumerBody =
         serde_json::from_slice(payload).map_err(|error| bad(&format!("consumer {name}"), error))?;
     let ConsumerBody { config, state } = found;
-    let name = name.to_owned();
+    let (name, state) = (name.to_owned(), state.into_exact());
     Ok(Entry::Consumer(Box::new(StoredConsumer { name, created: 0, config, state })))
 }
 

@@ -3,7 +3,7 @@
 //! The configuration comes first, then the message blocks, then three files per consumer. Their
 //! checksums are not verified, because the S2 framing has its own.
 
-use ringmesh_base::varint;
+use ringmesh_base::backup::legacy::{BLOCK, ConsumerFile, TarHeader, pax_path};
 use serde::Deserialize;
 
 use super::archive::{
@@ -12,7 +12,6 @@ use super::archive::{
 use crate::consumer::SequencePair;
 use crate::consumer::config::ConsumerConfig;
 use crate::json::Stamp;
-use crate::time::SECOND;
 
 /// An incremental parser.
 #[derive(Default)]
@@ -53,7 +52,6 @@ struct Created {
     created: Stamp,
 }
 
-const BLOCK: usize = 512;
 /// The size limit of files that are buffered whole.
 const FILE_MAX: u64 = 2 << 20;
 /// The size of an empty message record.
@@ -80,11 +78,10 @@ impl LegacyArchive {
             return Ok((Some(Entry::End), 0));
         }
         let Some(header) = bytes.first_chunk::<BLOCK>() else { return Ok((None, 0)) };
-        if header.iter().all(|byte| *byte == 0) {
-            self.is_finished = true;
-            return Ok((None, BLOCK));
+        match TarHeader::parse(header)? {
+            Some(header) => self.begin_file(header)?,
+            None => self.is_finished = true,
         }
-        self.begin_file(header)?;
         Ok((None, BLOCK))
     }
 
@@ -95,24 +92,15 @@ impl LegacyArchive {
         usize::try_from(passed).unwrap_or(0)
     }
 
-    fn begin_file(&mut self, header: &[u8; BLOCK]) -> Result<(), String> {
-        let text = |bytes: &[u8]| {
-            let end = bytes.iter().position(|byte| *byte == 0).unwrap_or(bytes.len());
-            String::from_utf8_lossy(&bytes[..end]).into_owned()
-        };
-        if &header[257..262] != b"ustar" {
-            return Err("archive/tar: invalid tar header".into());
-        }
-        let size = text(&header[124..136]);
-        self.left = u64::from_str_radix(size.trim(), 8).map_err(|_| "a file has no size")?;
-        self.padding = self.left.next_multiple_of(BLOCK as u64) - self.left;
-        let kind = header[156];
-        let name = self.long_name.take().unwrap_or_else(|| text(&header[..100]));
+    fn begin_file(&mut self, header: TarHeader) -> Result<(), String> {
+        self.left = header.size;
+        self.padding = header.padding();
+        let name = self.long_name.take().unwrap_or(header.name);
         // Nothing is extracted to a path, but no server writes such an archive.
         if name.split('/').any(|step| step == "..") {
             return Err("unexpected content".into());
         }
-        self.file = match kind {
+        self.file = match header.kind {
             b'x' => File::Attributes,
             b'0' | 0 => File::of(&name),
             _ => File::Other,
@@ -137,7 +125,7 @@ impl LegacyArchive {
         let bad = |error: serde_json::Error| error.to_string();
         let entry = match &self.file {
             File::Attributes => {
-                self.long_name = path_of(body);
+                self.long_name = pax_path(body);
                 None
             }
             File::Stream => {
@@ -269,46 +257,21 @@ impl File {
     }
 }
 
-/// Extracts `path` from PAX records of the form `<length> <key>=<value>`.
-fn path_of(attributes: &[u8]) -> Option<String> {
-    let text = String::from_utf8_lossy(attributes);
-    let mut lines = text.lines().filter_map(|line| line.split_once(' ')?.1.split_once('='));
-    lines.find(|(name, _)| *name == "path").map(|(_, path)| path.to_owned())
-}
-
 /// Decodes a consumer's `o.dat`.
 pub(crate) fn read_progress(bytes: &[u8]) -> Result<ConsumerState, String> {
-    let short = || "a consumer's progress cannot be read".to_owned();
-    let mut rest = bytes.strip_prefix(&[0x16, 0x02]).ok_or_else(short)?;
-    let mut number = || varint::parse(&mut rest).map_err(|_| short());
-    let pair = |consumer_seq, stream_seq| SequencePair {
+    let file = ConsumerFile::parse(bytes).ok_or("a consumer's progress cannot be read")?;
+    let pair = |(consumer_seq, stream_seq)| SequencePair {
         consumer_seq,
         stream_seq,
         ..SequencePair::default()
     };
-    let mut state = ConsumerState {
-        ack_floor: pair(number()?, number()?),
-        delivered: pair(number()?, number()?),
+    let pending = |(seq, sequence, timestamp)| (seq, PendingState { sequence, timestamp });
+    let redelivered = |(seq, count): (u64, u64)| (seq, u32::try_from(count).unwrap_or(u32::MAX));
+    Ok(ConsumerState {
+        ack_floor: pair(file.ack_floor),
+        delivered: pair(file.delivered),
+        pending: file.pending.into_iter().map(pending).collect(),
+        redelivered: file.redelivered.into_iter().map(redelivered).collect(),
         ..ConsumerState::default()
-    };
-    let count = number()?;
-    if count > 0 {
-        // Zigzag encoding. A NAK delay can put a timestamp after the base.
-        let signed = |number: u64| (number >> 1).cast_signed() ^ -(number & 1).cast_signed();
-        let base = signed(number()?);
-        for _ in 0..count {
-            // The offset of a sequence below the ack floor has wrapped around.
-            let seq = state.ack_floor.stream_seq.wrapping_add(number()?);
-            let sequence = state.ack_floor.consumer_seq.wrapping_add(number()?);
-            let seconds = u64::try_from(base.saturating_sub(signed(number()?))).unwrap_or(0);
-            let timestamp = seconds.saturating_mul(SECOND);
-            state.pending.insert(seq, PendingState { sequence, timestamp });
-        }
-    }
-    for _ in 0..number()? {
-        let seq = state.ack_floor.stream_seq.wrapping_add(number()?);
-        let deliveries = u32::try_from(number()?).unwrap_or(u32::MAX);
-        state.redelivered.insert(seq, deliveries);
-    }
-    Ok(state)
+    })
 }

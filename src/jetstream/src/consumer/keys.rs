@@ -30,7 +30,7 @@ use crate::stream::messages::Messages;
 use crate::stream::scan::SEARCH_EFFORT_MAX;
 
 /// The memory of a key besides its text, in bytes.
-const KEY_BYTES: usize = 256;
+pub(crate) const KEY_BYTES: usize = 256;
 /// The messages that the cursor skips in one step.
 const SKIPPED_PER_STEP: usize = 256;
 

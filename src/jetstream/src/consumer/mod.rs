@@ -22,7 +22,7 @@ pub(super) mod deliver;
 mod disconnect;
 pub(super) mod handover;
 pub(super) mod held;
-mod keys;
+pub(crate) mod keys;
 pub(super) mod lifecycle;
 pub(super) mod options;
 pub(super) mod pacing;

@@ -6,6 +6,7 @@ use ringmesh_ring::sim::Rng;
 use serde_json::{Value, json};
 
 use super::{SECOND, Server, run_seeds, seeds};
+use crate::backup::archive::ConsumerState;
 
 const HOUR: u64 = 3600 * SECOND;
 
@@ -250,22 +251,35 @@ fn subjects_with_wildcard_tokens_are_keys_of_their_own() {
 }
 
 #[test]
-fn a_backup_loses_nothing_and_keeps_the_order() {
-    // Without a backlog the backup is exact, and the keys of pending messages are recovered.
-    for (subjects, after_restore) in
-        [(&["s.a", "s.b"][..], &[][..]), (&["s.a", "s.b", "s.a"], &[1, 2])]
-    {
+fn a_backup_repeats_nothing_and_keeps_the_order() {
+    for subjects in [&["s.a", "s.b"][..], &["s.a", "s.b", "s.a"], &["s.a", "s.a", "s.b", "s.a"]] {
         let mut server = Server::new(&json!({}));
         server.publish(subjects);
         server.consumer("C", &ordered_by("subject"));
-        assert_eq!(server.pull_seqs(), [1, 2]);
-        server.ack("C", 2, "+ACK");
+        let finished = server.pull_seqs()[1];
+        server.ack("C", finished, "+ACK");
         server.restore_own_backup();
         server.publish(["s.a"]);
-        assert_eq!(server.pull_seqs(), after_restore);
-        server.ack("C", 1, "+ACK");
-        assert_eq!(server.pull_seqs(), [3]);
+        let mut held = 1;
+        for seq in (2..=subjects.len() as u64 + 1).filter(|seq| *seq != finished) {
+            assert!(server.pull_seqs().is_empty(), "{subjects:?}");
+            server.ack("C", held, "+ACK");
+            assert_eq!(server.pull_seqs(), [seq], "{subjects:?}");
+            held = seq;
+        }
     }
+}
+
+#[test]
+fn a_backup_with_a_backlog_ends_at_the_ack_floor_for_nats_server() {
+    let mut server = Server::new(&json!({}));
+    server.publish(["s.a", "s.a", "s.b"]);
+    server.consumer("C", &ordered_by("subject"));
+    assert_eq!(server.pull_seqs(), [1, 3]);
+    let jetstream = &server.process.jetstream;
+    let progress = jetstream.streams[0].consumers[0].state.backup_progress(jetstream.core.clocks());
+    let state = ConsumerState::from(progress);
+    assert_eq!((state.delivered.stream_seq, state.pending.len()), (0, 0));
 }
 
 impl Server {
@@ -274,7 +288,8 @@ impl Server {
         let jetstream = &mut self.process.jetstream;
         let (stream, core) = (&mut jetstream.streams[0], &mut jetstream.core);
         let consumer = &mut stream.consumers[0];
-        consumer.state.restore_backup(consumer.state.backup_progress(core.clocks()), core.clocks());
+        let state = ConsumerState::from(consumer.state.backup_progress(core.clocks()));
+        consumer.state.restore_backup(state.into_exact().into(), core.clocks());
         consumer.log_state(core);
         consumer.wake(core, 0);
         stream.runner().reconcile(core, 0);

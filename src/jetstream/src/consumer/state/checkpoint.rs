@@ -74,20 +74,14 @@ impl AckState {
     /// A checkpoint for a backup, whose format has no NAK delays. As in nats-server, such a message
     /// gets the timestamp from which its ack wait ends at the same time.
     ///
-    /// The format has no failures or backlogs either. A failed message is due at once, and a
-    /// consumer with backlogs is recorded as of its ack floor, so that nothing is lost.
+    /// The format has no failures either, so a failed message is due at once. The keys of pending
+    /// messages are read from the stream after a restore.
     pub(crate) fn backup_progress(&self, clocks: Clocks) -> Progress {
-        let Progress { next, listed, delivered, ack_floor, pending, deliveries, exhausted, .. } =
-            self.progress(clocks);
         let mut progress = Progress {
-            next,
-            listed,
-            delivered,
-            ack_floor,
-            pending,
-            deliveries,
-            exhausted,
-            ..Progress::default()
+            delays: Vec::new(),
+            held_keys: Vec::new(),
+            failures: Vec::new(),
+            ..self.progress(clocks)
         };
         for ((seq, _, since), pending) in progress.pending.iter_mut().zip(self.pending.values()) {
             if pending.is_delayed {
@@ -95,14 +89,6 @@ impl AckState {
                 let due = clocks.wall_at(pending.since + delay);
                 *since = due.saturating_sub(self.ack_wait(*seq)).min(BACKUP_DATE_MAX);
             }
-        }
-        if self.first_skipped().is_some() {
-            let floor = ack_floor.stream_seq;
-            progress.next = floor + 1;
-            progress.delivered = ack_floor;
-            progress.pending.retain(|(seq, ..)| *seq <= floor);
-            progress.deliveries.retain(|(seq, _)| *seq <= floor);
-            progress.exhausted.retain(|seq| *seq <= floor);
         }
         progress
     }

@@ -1,0 +1,390 @@
+//! Finds what the destination would refuse, before the applications have stopped.
+//!
+//! Many limits of a server are not visible to a client, and each version has its own rules for a
+//! configuration. The dry run therefore asks the destination itself: it restores an empty
+//! *stand-in* for each stream, with its settings, its consumers and a reservation of its size. All
+//! stand-ins exist at once, as the copies would, and are then deleted. They have names and subjects
+//! of their own, so no application reaches them.
+//!
+//! What a stand-in cannot show is computed: the account's usage, overlapping subjects, and the
+//! limits of single messages, for which every message of the origin is read.
+
+use std::collections::BTreeMap;
+
+use futures_util::{StreamExt, TryStreamExt, stream};
+use indicatif::HumanBytes;
+use ringmesh_base::subject::{self, Subject};
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use crate::api::{PIPELINE, System};
+use crate::error::{Kind, Result};
+use crate::info::{Config, StreamInfo, StreamState};
+use crate::message::Message;
+use crate::phases::{PARALLEL, persist};
+use crate::plan::{Method, Move};
+use crate::scale_up::ScaleUp;
+use crate::scan::Reader;
+use crate::sources::{self, Trail};
+use crate::staging::{self, FEED_PREFIX, MARK};
+use crate::{Migration, legacy, verify, whole};
+
+/// The start of the names of stand-ins. It begins with [`FEED_PREFIX`].
+const STAND_IN_PREFIX: &str = "_MIGRATE_DRY_RUN_";
+const TOO_MANY_STREAMS: u16 = 10027;
+
+/// Fixed limits of Ringmesh; see docs/jetstream.md.
+const HEADERS_MAX: usize = 65_535;
+const STORED_MESSAGE_MAX: usize = 32 << 20;
+const MESSAGE_IDS_MAX: u64 = 8_000_000;
+/// A restored consumer may take 16 MiB, and each pending delivery up to 80 bytes of that.
+const PENDING_MAX: u64 = 200_000;
+
+/// Names each obstacle to `moves`, and fails if there is one.
+pub(crate) async fn check(migration: &Migration, moves: &[Move]) -> Result<()> {
+    let Migration { destination, report, .. } = migration;
+    remove_leftovers(destination).await?;
+    verify::upstreams(migration, moves).await?;
+    let steps: Vec<&Move> = moves.iter().filter(|step| step.method != Method::Done).collect();
+    // Permissions may hide the streams that do not move.
+    let existing = match destination.streams(|_| true).await {
+        Ok(all) => all,
+        Err(_) => destination.streams(|name| migration.options.selects(name)).await?,
+    };
+    let account: Account = destination.call("INFO", &Value::Null).await?;
+    check_account(migration, &steps, &existing, &account);
+    for step in &steps {
+        check_neighbours(migration, step, moves, &existing);
+        report.expect(step.origin.info.state.bytes);
+    }
+    let reads = stream::iter(&steps)
+        .map(|step| persist(migration, step.name(), async || read(migration, step).await));
+    let contents: Vec<Contents> = reads.buffered(PARALLEL / 2).try_collect().await?;
+    report.finish();
+    check_message_ids(migration, &steps, &contents);
+
+    // A stand-in beside an existing copy is one stream more than the move needs, so it comes last.
+    for has_copy in [false, true] {
+        let steps = steps
+            .iter()
+            .zip(&contents)
+            .filter(|(step, _)| existing.iter().any(|copy| copy.name() == step.name()) == has_copy);
+        let trials = stream::iter(steps).for_each_concurrent(PARALLEL, |(step, contents)| {
+            let config = stand_in(migration, step, contents, &account, has_copy);
+            try_stand_in(migration, step, config, has_copy)
+        });
+        trials.await;
+    }
+    // A nats-server cluster does not list the name that a failed restore has taken.
+    let names =
+        steps.iter().flat_map(|step| [stand_in_name(step.name()), feed_stand_in_name(step)]);
+    let removals =
+        stream::iter(names).map(|name| async move { staging::remove(destination, &name).await });
+    let removed = removals.buffer_unordered(PARALLEL).try_collect::<()>().await;
+    report.check_obstacles().and(removed)
+}
+
+/// Removes the stand-ins of a dry run that was killed.
+pub(crate) async fn remove_leftovers(destination: &System) -> Result<()> {
+    for stream in destination.streams(|name| name.starts_with(STAND_IN_PREFIX)).await? {
+        staging::remove(destination, stream.name()).await?;
+    }
+    Ok(())
+}
+
+/// The response to `$JS.API.INFO`, or one of its tiers.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Account {
+    /// The bytes in use, on all replicas.
+    memory: u64,
+    storage: u64,
+    limits: Config,
+    tiers: BTreeMap<String, Self>,
+}
+
+impl Account {
+    /// The limits for a stream with this many replicas, if the account allows such streams.
+    fn tier(&self, replicas: u64) -> Option<&Self> {
+        if self.tiers.is_empty() { Some(self) } else { self.tiers.get(&format!("R{replicas}")) }
+    }
+}
+
+/// Checks the limits of the account that a stand-in does not meet in the way that a copy does.
+fn check_account(
+    migration: &Migration,
+    steps: &[&Move],
+    existing: &[StreamInfo],
+    account: &Account,
+) {
+    let report = &migration.report;
+    let is_tiered = !account.tiers.is_empty();
+    // The streams that share a limit, by kind of storage and tier.
+    let mut pools: BTreeMap<(bool, u64), Vec<&Move>> = BTreeMap::new();
+    for step in steps {
+        let replicas = replicas(&step.target);
+        let starts_alone = ScaleUp::new(&migration.destination, step, &step.target).is_some();
+        if starts_alone && account.tier(1).is_none() {
+            report.obstacle(step.name(), "its copy begins with one replica: allow the tier R1");
+        }
+        let Some(tier) = account.tier(replicas) else { continue };
+        if tier.limits.has("max_bytes_required") && step.target.number("max_bytes") == 0 {
+            report.obstacle(step.name(), "the destination's account requires max_bytes: set one");
+        }
+        let pool = (step.target.has_file_storage(), if is_tiered { replicas } else { 1 });
+        pools.entry(pool).or_default().push(step);
+    }
+    for ((is_file, weight), steps) in pools {
+        let Some(tier) = account.tier(weight) else { continue };
+        let (setting, used) =
+            if is_file { ("max_storage", tier.storage) } else { ("max_memory", tier.memory) };
+        let Some(limit) = tier.limits.get(setting).as_u64() else { continue };
+        let mut total = used;
+        for step in &steps {
+            let copy = existing.iter().find(|copy| copy.name() == step.name());
+            total += step.origin.info.state.bytes * replicas(&step.target);
+            total = total
+                .saturating_sub(copy.map_or(0, |copy| copy.state.bytes * replicas(&copy.config)));
+        }
+        // The limit of a tier counts one replica.
+        let total = total.div_ceil(weight);
+        if total > limit {
+            let names: Vec<&str> = steps.iter().map(|step| step.name()).collect();
+            let (total, limit) = (HumanBytes(total), HumanBytes(limit));
+            let text = format!(
+                "the destination's account would need {total}: raise its {setting} of {limit}"
+            );
+            report.obstacle(&names.join(", "), text);
+        }
+    }
+}
+
+fn replicas(stream: &Config) -> u64 {
+    stream.number("num_replicas").max(1)
+}
+
+/// Checks the rules about other streams, which apply when the copy is opened.
+fn check_neighbours(migration: &Migration, step: &Move, moves: &[Move], existing: &[StreamInfo]) {
+    let (report, name) = (&migration.report, step.name());
+    for other in existing.iter().filter(|other| other.name() != name && !staging::is_marked(other))
+    {
+        let is_taken = |own: &&str| {
+            other.config.subjects().any(|taken| subject::overlap(own.as_bytes(), taken.as_bytes()))
+        };
+        if let Some(own) = step.target.subjects().find(is_taken) {
+            let other = other.name();
+            let text =
+                format!("{own} overlaps a subject of {other} at the destination: change either");
+            report.obstacle(name, text);
+        }
+    }
+    let own = step.target.number("max_msg_size");
+    for link in step.target.upstreams().filter(|link| !link.has("external")) {
+        let upstream = moves.iter().find(|upstream| upstream.name() == link.name());
+        if (1..upstream.map_or(0, |upstream| upstream.target.number("max_msg_size"))).contains(&own)
+        {
+            report.obstacle(name, format!("raise its max_msg_size to that of {}", link.name()));
+        }
+    }
+}
+
+/// What reading a stream has shown.
+struct Contents {
+    bookmarks: usize,
+    /// The message ids in the duplicate window.
+    recent_ids: u64,
+}
+
+/// Reads all messages of a stream, and names the first that the destination would refuse.
+async fn read(migration: &Migration, step: &Move) -> Result<Contents> {
+    let Migration { origin, destination, report, .. } = migration;
+    let (max_payload, is_nats_server) =
+        (destination.client.max_payload(), destination.is_nats_server());
+    let window_start = crate::now().saturating_sub(step.target.number("duplicate_window"));
+    let (mut trail, mut recent_ids, mut refused) = (Trail::default(), 0, 0_u64);
+    let mut first_refused = None;
+    let (mut reader, _) = Reader::open(origin, step.name()).await?;
+    while let Some(message) = reader.next().await? {
+        let message = message.without_source_identity();
+        report.advance(message.size());
+        trail.add(&message);
+        whole::report_dropped(migration, step, &message);
+        recent_ids +=
+            u64::from(message.time > window_start && message.header("Nats-Msg-Id").is_some());
+        if let Some(why) = refusal(&message, &step.target, max_payload, is_nats_server) {
+            refused += 1;
+            first_refused.get_or_insert((message.seq, why));
+        }
+    }
+    if let Some((seq, why)) = first_refused {
+        let text =
+            format!("the destination refuses {refused} of its messages. Message {seq} {why}");
+        report.obstacle(step.name(), text);
+    }
+    // The messages of such an origin came without a snapshot, which permissions may deny.
+    if origin.is_legacy() {
+        legacy::consumers(origin, &step.origin).await?;
+    }
+    let is_whole = step.method == Method::Whole;
+    for consumer in &step.origin.consumers {
+        if is_whole && !is_nats_server && consumer.num_ack_pending > PENDING_MAX {
+            let name = &consumer.name;
+            let text = format!("{name} has over {PENDING_MAX} pending messages: finish some first");
+            report.obstacle(step.name(), text);
+        }
+    }
+    let bookmarks = trail.bookmarks(&step.origin.info, &step.positions).len();
+    Ok(Contents { bookmarks: if is_whole { bookmarks } else { 0 }, recent_ids })
+}
+
+/// Why a server would not restore a message, and the remedy.
+fn refusal(
+    message: &Message,
+    stream: &Config,
+    max_payload: usize,
+    is_nats_server: bool,
+) -> Option<String> {
+    // Ringmesh allows for the headers that servers add.
+    let size = message.payload.len() + if is_nats_server { message.headers.len() } else { 0 };
+    if size > max_payload {
+        return Some(format!(
+            "has {size} bytes: raise the destination's max_payload of {max_payload}"
+        ));
+    }
+    if stream.has_file_storage() && message.size() > STORED_MESSAGE_MAX {
+        return Some("is too large for a file stream: delete it".to_owned());
+    }
+    if is_nats_server {
+        return None;
+    }
+    if message.headers.len() > HEADERS_MAX {
+        return Some("has more than 64 KiB of headers: delete it".to_owned());
+    }
+    let error = Subject::parse(message.subject.as_bytes()).err()?;
+    Some(format!("has a subject that {error}: delete it"))
+}
+
+fn check_message_ids(migration: &Migration, steps: &[&Move], contents: &[Contents]) {
+    let total: u64 = contents.iter().map(|contents| contents.recent_ids).sum();
+    let largest = steps.iter().zip(contents).max_by_key(|(_, contents)| contents.recent_ids);
+    if total > MESSAGE_IDS_MAX
+        && !migration.destination.is_nats_server()
+        && let Some((step, _)) = largest
+    {
+        let text = format!(
+            "the account has {total} recent message ids, and each shard keeps {MESSAGE_IDS_MAX}: \
+             shorten the duplicate_window"
+        );
+        migration.report.obstacle(step.name(), text);
+    }
+}
+
+fn stand_in_name(stream: &str) -> String {
+    debug_assert!(STAND_IN_PREFIX.starts_with(FEED_PREFIX));
+    format!("{STAND_IN_PREFIX}{}", sources::hash(stream))
+}
+
+fn feed_stand_in_name(step: &Move) -> String {
+    stand_in_name(&staging::feed_name(step.name()))
+}
+
+/// The configuration of a stream's stand-in.
+fn stand_in(
+    migration: &Migration,
+    step: &Move,
+    contents: &Contents,
+    account: &Account,
+    has_copy: bool,
+) -> Config {
+    let name = stand_in_name(step.name());
+    let mut config = whole::config(migration, step, contents.bookmarks);
+    config.set("name", &*name);
+    config.remove(&["subject_transform"]);
+    // Links to the real streams would copy messages, and take them out of work queues.
+    let absent = |mut link: Config| {
+        link.set("name", format!("{}_ABSENT", stand_in_name(link.name())));
+        json!(link)
+    };
+    if config.has("mirror") {
+        config.set("mirror", absent(Config::of(step.target.get("mirror"))));
+    } else {
+        config.set("subjects", json!([name]));
+        config.set("sources", step.target.sources().map(absent).collect::<Vec<_>>());
+    }
+    // A server refuses a `max_bytes` that it has no room for, and shows its free space in no other
+    // way. An existing copy with a limit has made its reservation already.
+    let is_limited = config.number("max_bytes") > 0;
+    let bytes = step.origin.info.state.bytes;
+    if is_limited && has_copy {
+        config.set("max_bytes", 1);
+    } else if !is_limited && bytes > 0 {
+        let kind = if config.has_file_storage() { "storage" } else { "memory" };
+        let setting = format!("{kind}_max_stream_bytes");
+        // That limit does not apply to a stream without `max_bytes`.
+        let most = account.tier(replicas(&config)).map(|tier| tier.limits.number(&setting));
+        config.set("max_bytes", bytes.min(most.filter(|most| *most > 0).unwrap_or(u64::MAX)));
+    }
+    config
+}
+
+/// Creates the stand-ins of a stream and of its feed, and names what the destination refuses.
+async fn try_stand_in(migration: &Migration, step: &Move, config: Config, has_copy: bool) {
+    let (report, name) = (&migration.report, step.name());
+    let remedy = "Change that, or the limits of the destination's account or servers";
+    match restore_empty(migration, name, &config).await {
+        Ok(()) => {}
+        Err(error) if has_copy && error.kind == Kind::Api(TOO_MANY_STREAMS) => return,
+        Err(error) => {
+            let size = HumanBytes(step.origin.info.state.bytes);
+            let text = format!("its settings or its {size} are refused. {remedy} ({error})");
+            return report.obstacle(name, text);
+        }
+    }
+    let consumers = step.origin.consumers.iter();
+    let consumers = consumers.filter(|info| !info.is_transient() && !info.is_sourcing());
+    let config = &config;
+    let creations = stream::iter(consumers).for_each_concurrent(PIPELINE / 4, |info| async move {
+        let mut wanted = migration.adapt(&info.config);
+        wanted.set("name", &*info.name);
+        match migration.destination.put_consumer(config.name(), &wanted).await {
+            Ok(created) => {
+                for key in wanted.missing_in(&created.config) {
+                    report.loss(name, format!("the setting {key} of {}", info.name));
+                }
+            }
+            Err(error) => {
+                let text = format!("its consumer {} is refused. {remedy} ({error})", info.name);
+                report.obstacle(name, text);
+            }
+        }
+    });
+    creations.await;
+    if step.method == Method::Live && !has_copy && !step.target.has("mirror") {
+        let mut feed = Config::of(&json!({
+            "name": feed_stand_in_name(step),
+            "storage": step.target.get("storage"),
+            "num_replicas": 1,
+            "max_bytes": 1024,
+        }));
+        feed.set_metadata(MARK, name);
+        if let Err(error) = restore_empty(migration, name, &feed).await {
+            let text = format!(
+                "a live copy needs a second stream with one replica. Allow that, or use only \
+                 --cutover ({error})"
+            );
+            report.obstacle(name, text);
+        }
+    }
+}
+
+/// Restores and updates a stand-in, with the same requests and permissions as a copy.
+async fn restore_empty(migration: &Migration, name: &str, config: &Config) -> Result<()> {
+    let destination = &migration.destination;
+    persist(migration, name, async || {
+        let mut restore = staging::replace(destination, config).await?;
+        restore.begin(&StreamState::default(), &[]).await?;
+        restore.finish().await?;
+        destination.update_stream(config).await
+    })
+    .await
+}

@@ -1,0 +1,106 @@
+//! Reads the consumers of nats-server before 2.15.
+//!
+//! A consumer's info has its positions, which is all there is to know unless deliveries are pending
+//! or have been repeated. Those are only in a snapshot, a tar archive of the files on the stream's
+//! leader, where they come after all messages.
+
+use std::collections::BTreeMap;
+
+use ringmesh_base::backup::legacy::{BLOCK, ConsumerFile, TarHeader, pax_path};
+
+use crate::api::System;
+use crate::consumers::{Consumer, Pending, Progress};
+use crate::error::{Error, Kind, Result};
+use crate::info::{ConsumerInfo, StreamInfo};
+use crate::plan::Stream;
+use crate::transfer::Download;
+
+/// The error of a snapshot, for example while another one is in progress.
+const SNAPSHOT_FAILED: u16 = 10064;
+/// The most bytes of a file that is held in memory.
+const FILE_MAX: u64 = 256 << 20;
+
+/// The consumers of a stream, as a snapshot of a 2.15 cluster has them: one whose pending
+/// deliveries are unknown is at its floor of acknowledgements.
+pub(crate) async fn consumers(origin: &System, stream: &Stream) -> Result<Vec<Consumer>> {
+    let mut files = BTreeMap::new();
+    if needs_snapshot(stream) {
+        files = read_files(origin, stream.info.name()).await?;
+    }
+    let consumers = stream.consumers.iter().map(|info| {
+        let mut config = info.config.clone();
+        config.set("name", &*info.name);
+        Consumer { config, state: progress(info, files.remove(&info.name)) }
+    });
+    Ok(consumers.collect())
+}
+
+/// Whether reading the consumers means receiving the whole stream.
+pub(crate) fn needs_snapshot(stream: &Stream) -> bool {
+    stream.consumers.iter().any(|info| {
+        let has_details =
+            info.has_open_jobs() || (info.num_redelivered > 0 && !info.is_transient());
+        has_details && is_in_snapshot(&stream.info, info)
+    })
+}
+
+/// Whether the stream's leader has the consumer's state in a file.
+pub(crate) fn is_in_snapshot(stream: &StreamInfo, consumer: &ConsumerInfo) -> bool {
+    let is_on_leader = match (&stream.cluster, &consumer.cluster) {
+        (Some(stream), Some(consumer)) => consumer.includes(&stream.leader),
+        (None, _) | (_, None) => true,
+    };
+    is_on_leader && stream.config.has_file_storage() && !consumer.config.has("mem_storage")
+}
+
+fn progress(info: &ConsumerInfo, file: Option<ConsumerFile>) -> Progress {
+    let ack_floor = info.ack_floor.clone();
+    let mut state =
+        Progress { delivered: info.delivered.clone(), ack_floor, ..Progress::default() };
+    // The file may be that of a follower which is behind.
+    if let Some(file) = file.filter(|file| file.delivered.0 == info.delivered.consumer_seq) {
+        state.redelivered = file.redelivered.into_iter().collect();
+        let pending = |(seq, sequence, timestamp)| (seq, Pending { sequence, timestamp });
+        state.pending = file.pending.into_iter().map(pending).collect();
+        // The file can still list deliveries of messages that the stream has removed.
+        if state.pending.len() as u64 > info.num_ack_pending {
+            state.pending.retain(|seq, _| *seq > info.ack_floor.stream_seq);
+        }
+    }
+    if state.pending.len() as u64 != info.num_ack_pending {
+        state.pending.clear();
+        if info.num_ack_pending > 0 {
+            state.delivered = info.ack_floor.clone();
+            state.redelivered.clear();
+        }
+    }
+    state
+}
+
+/// The state files in a snapshot, by consumer.
+async fn read_files(origin: &System, stream: &str) -> Result<BTreeMap<String, ConsumerFile>> {
+    let invalid = |why: &str| Error::failed(format!("origin: cannot read a snapshot: {why}"));
+    let mut download = match Download::open(origin, stream, true).await {
+        Err(error) if error.kind == Kind::Api(SNAPSHOT_FAILED) => Err(Error::unavailable(error)),
+        result => result,
+    }?;
+    let (mut files, mut long_name) = (BTreeMap::new(), None);
+    loop {
+        let block = download.take(BLOCK).await?.first_chunk().expect("a block was taken");
+        let Some(header) = TarHeader::parse(block).map_err(invalid)? else { return Ok(files) };
+        let len = usize::try_from(header.size).ok().filter(|_| header.size <= FILE_MAX);
+        let len = len.ok_or_else(|| invalid("a file is too long"))?;
+        let content = &download.take(len.next_multiple_of(BLOCK)).await?[..len];
+        let name = long_name.take().unwrap_or(header.name);
+        let consumer = name.strip_prefix("obs/").and_then(|rest| rest.strip_suffix("/o.dat"));
+        if header.kind == b'x' {
+            long_name = pax_path(content);
+        } else if name == "errors.txt" {
+            let text = String::from_utf8_lossy(content);
+            return Err(Error::unavailable(format!("origin: a snapshot broke off: {text}")));
+        } else if let Some(consumer) = consumer {
+            let file = ConsumerFile::parse(content).ok_or_else(|| invalid(&name))?;
+            files.insert(consumer.to_owned(), file);
+        }
+    }
+}
