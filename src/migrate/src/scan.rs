@@ -163,8 +163,7 @@ impl Deliveries {
         });
         let body = json!({"stream_name": stream, "config": config});
         let call = format!("CONSUMER.CREATE.{stream}");
-        // A restore may be waiting for the messages, and ends after five idle seconds.
-        system.call_once::<Value>(&call, &body, PATIENCE / 30).await?;
+        system.call_once::<Value>(&call, &body, PATIENCE / 12).await?;
         Ok(Self { messages, count: 0, is_drained: false })
     }
 

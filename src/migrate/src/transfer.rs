@@ -2,6 +2,7 @@
 //!
 //! A server abandons either after five seconds without a chunk or an acknowledgement.
 
+use std::pin::pin;
 use std::time::Duration;
 
 use async_nats::Subscriber;
@@ -11,7 +12,7 @@ use ringmesh_transport::Level;
 use ringmesh_transport::s2::{Decoder, Encoder, Progress};
 use serde::Deserialize;
 use serde_json::{Value, json};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::api::{PATIENCE, System};
 use crate::archive::{self, Entry};
@@ -24,8 +25,10 @@ use crate::message::Message;
 const CHUNK: usize = 128 << 10;
 /// Unacknowledged chunks of a restore.
 const WINDOW: usize = 8;
-/// How long messages may wait for a chunk to fill.
-const FLUSH_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a restore may go without a chunk.
+const IDLE_MAX: Duration = Duration::from_secs(1);
+/// An S2 frame that decoders skip.
+const PADDING: [u8; 5] = [0xfe, 1, 0, 0, 0];
 const NAME_IN_USE: u16 = 10130;
 const RESTORE_FAILED: u16 = 10062;
 
@@ -151,7 +154,7 @@ pub(crate) struct Restore<'a> {
     unacknowledged: usize,
     encoder: Encoder,
     uncompressed: Vec<u8>,
-    flushed_at: Instant,
+    sent_at: Instant,
 }
 
 impl<'a> Restore<'a> {
@@ -175,7 +178,7 @@ impl<'a> Restore<'a> {
             responses,
             unacknowledged: 0,
             encoder: Encoder::new(),
-            flushed_at: Instant::now(),
+            sent_at: Instant::now(),
             uncompressed: Vec::new(),
         }))
     }
@@ -193,10 +196,23 @@ impl<'a> Restore<'a> {
 
     pub(crate) async fn push(&mut self, message: &Message) -> Result<()> {
         archive::write_message(&mut self.uncompressed, message);
-        if self.uncompressed.len() >= 2 * CHUNK || self.flushed_at.elapsed() >= FLUSH_INTERVAL {
-            self.flush().await?;
+        if self.uncompressed.len() >= 2 * CHUNK { self.flush().await } else { Ok(()) }
+    }
+
+    /// Awaits `work`, and sends padding meanwhile, so that a slow origin does not end the restore.
+    /// It must have [begun](Self::begin).
+    pub(crate) async fn keep_alive<T>(
+        &mut self,
+        work: impl Future<Output = Result<T>>,
+    ) -> Result<T> {
+        let mut work = pin!(work);
+        loop {
+            if let Ok(result) = timeout_at(self.sent_at + IDLE_MAX, &mut work).await {
+                return result;
+            }
+            self.await_responses(WINDOW - 1).await?;
+            self.send(&PADDING).await?;
         }
-        Ok(())
     }
 
     /// Ends the archive, and waits until the server has stored it.
@@ -212,7 +228,6 @@ impl<'a> Restore<'a> {
         let mut compressed = Vec::new();
         self.encoder.seal(Level::Fast, [&*self.uncompressed], &mut compressed);
         self.uncompressed.clear();
-        self.flushed_at = Instant::now();
         for chunk in compressed.chunks(CHUNK.min(self.system.client.max_payload())) {
             self.await_responses(WINDOW - 1).await?;
             self.send(chunk).await?;
@@ -222,6 +237,7 @@ impl<'a> Restore<'a> {
 
     async fn send(&mut self, chunk: &[u8]) -> Result<()> {
         self.unacknowledged += 1;
+        self.sent_at = Instant::now();
         let (subject, reply) = (self.subject.clone(), self.inbox.clone());
         let sent = self.system.client.publish_with_reply(subject, reply, chunk.to_vec().into());
         sent.await.map_err(Error::unavailable)

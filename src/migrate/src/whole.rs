@@ -126,7 +126,7 @@ pub(crate) async fn transfer(
     let mut manifest = Manifest::default();
     let mut waiting = bookmarks.iter().peekable();
     let mut time = crate::now();
-    while let Some(message) = reader.next().await? {
+    while let Some(message) = restore.keep_alive(reader.next()).await? {
         let message = message.without_source_identity();
         time = message.time;
         while let Some(bookmark) = waiting.next_if(|bookmark| bookmark.seq < message.seq) {

@@ -338,6 +338,25 @@ class Fixture(unittest.IsolatedAsyncioTestCase):
             await eventually(is_current)
             self.assertEqual(sorted(message[3] for message in await dump(client, name)), wanted, name)
 
+    async def divert(self, server, subject, to, times=1):
+        """Returns the login of a proxy for `server` that changes the subject of some messages."""
+        pending = [subject.encode()] * times
+
+        async def forward(reader, writer, subjects):
+            with contextlib.suppress(ConnectionError), contextlib.closing(writer):
+                while data := await reader.read(1 << 20):
+                    if subjects and subjects[0] in data:
+                        data = data.replace(subjects.pop(), to.encode(), 1)
+                    writer.write(data)
+
+        async def accept(reader, writer):
+            responses, requests = await asyncio.open_connection("127.0.0.1", server.port)
+            await asyncio.gather(forward(reader, requests, pending), forward(responses, writer, []))
+
+        proxy = await asyncio.start_server(accept, "127.0.0.1", 0)
+        self.addCleanup(proxy.close)
+        return f"{server.login.rpartition(':')[0]}:{proxy.sockets[0].getsockname()[1]}"
+
     async def move_postponed_jobs(self, old, new):
         """LIVE is copied live and WHOLE at the cutover. Each has two jobs that wait for an hour."""
         streams = {"LIVE": {}, "WHOLE": {"retention": "workqueue"}}
@@ -416,6 +435,17 @@ class FromOlder(Fixture):
 
     async def test_catching_up(self):
         await self.catch_up_in_batches(self.old, self.new)
+
+    @unittest.skipUnless(SERVERS > 1, "it waits for longer than a restore does")
+    async def test_an_origin_that_stalls_does_not_end_a_restore(self):
+        old, new = self.old, self.new
+        await eventually(lambda: asyncio.wait_for(create(old.client, "LOG"), 5))
+        await self.publish(old.client, "LOG.a")
+        # Each request that goes unanswered doubles the wait for the next, from one second.
+        await old.client.subscribe("ignored")
+        await old.client.flush()
+        login = await self.divert(old, "$JS.API.STREAM.MSG.GET.LOG", "ignored", times=3)
+        self.assertNotIn("trying again", await self.tool(CUTOVER.replace("nats://old:4222", login), old, new))
 
     async def test_the_dry_run_names_what_the_origin_does_not_report(self):
         old, new = self.old, self.new
@@ -679,25 +709,6 @@ class Migrate(Fixture):
         await self.tool(CUTOVER, old, new)
         self.assertEqual((await ask(new.client, "STREAM.INFO.JOBS"))["state"]["messages"], 6)
 
-    async def divert_once(self, server, subject, to):
-        """Returns the login of a proxy for `server` that changes one message's subject."""
-        pending = [subject.encode()]
-
-        async def forward(reader, writer, subjects):
-            with contextlib.suppress(ConnectionError), contextlib.closing(writer):
-                while data := await reader.read(1 << 20):
-                    if subjects and subjects[0] in data:
-                        data = data.replace(subjects.pop(), to.encode(), 1)
-                    writer.write(data)
-
-        async def accept(reader, writer):
-            responses, requests = await asyncio.open_connection("127.0.0.1", server.port)
-            await asyncio.gather(forward(reader, requests, pending), forward(responses, writer, []))
-
-        proxy = await asyncio.start_server(accept, "127.0.0.1", 0)
-        self.addCleanup(proxy.close)
-        return f"{server.login.rpartition(':')[0]}:{proxy.sockets[0].getsockname()[1]}"
-
     async def test_a_failed_copy_takes_no_jobs_from_their_queue(self):
         old = await self.serve(PEER, "old", "same")
         new = await self.serve(COMMAND, "new", "same")
@@ -719,7 +730,7 @@ class Migrate(Fixture):
 
         await new.client.subscribe("refused", cb=refuse)
         await new.client.flush()
-        login = await self.divert_once(new, "$JS.API.STREAM.SNAPSHOT.FULL", "refused")
+        login = await self.divert(new, "$JS.API.STREAM.SNAPSHOT.FULL", "refused")
         self.assertRegex(await self.tool(CUTOVER.replace("nats://new:4222", login), old, new), "trying again.*busy")
         full = (await ask(new.client, "STREAM.INFO.FULL"))["config"]
         await ask(new.client, "STREAM.UPDATE.FULL", {**full, "max_msgs": -1})

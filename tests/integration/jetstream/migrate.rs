@@ -36,7 +36,7 @@ fn a_cluster_moves_in_and_back_although_the_tool_is_killed() {
 }
 
 #[test]
-#[ignore = "slow: starts eight clusters"]
+#[ignore = "slow: starts ten clusters"]
 fn a_cluster_moves_in_from_the_oldest_nats_server() {
     let Some(oldest) = oldest_nats_server() else { return };
     run(Some(&oldest), "1", "3", "0");
