@@ -54,6 +54,9 @@ KEEPERS = {
     "ALL": ["IN", "EVENTS"],
     "COPY": ["MEMORY"],
 }
+if OLDER and SERVERS > 1:
+    # In a 2.12 cluster, a source makes an interest stream drop messages that workers still hold.
+    STREAMS["ALL"], KEEPERS["ALL"] = {"sources": [{"name": "IN"}]}, ["IN"]
 # The stream, the published subject and the settings of each worker's consumer.
 WORKERS = {
     "jobs": ("JOBS", "IN.a", {}),
