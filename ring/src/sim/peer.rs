@@ -72,12 +72,6 @@ impl Peer {
         })
     }
 
-    /// Whether the connect is still in progress.
-    #[must_use]
-    pub fn is_dialing(&self) -> bool {
-        self.with_end(|end| end.dialing)
-    }
-
     /// The peer's own address.
     #[must_use]
     pub fn address(&self) -> SocketAddr {

@@ -377,7 +377,7 @@ impl Pipeline<'_> {
                     RemoteTarget::ShardRoutes(of) if *of == shard => &mut routes,
                     RemoteTarget::Shard(_)
                     | RemoteTarget::ShardRoutes(_)
-                    | RemoteTarget::Route(_) => continue,
+                    | RemoteTarget::Link(_) => continue,
                 };
                 list.extend_from_slice(name);
                 list.push(b' ');

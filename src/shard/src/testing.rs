@@ -9,7 +9,7 @@ use ringmesh_base::secrets::Secrets;
 use ringmesh_conn::{Disconnect, EngineOptions, Session};
 use ringmesh_ring::{Clocks, OwnedSocket, Time, WallTime};
 use ringmesh_routing::mailbox;
-use ringmesh_routing::outbound::Link;
+use ringmesh_routing::outbound::{Link, LinkKind};
 
 use crate::ShardEvent;
 use crate::owners::{Connections, Context, Flow, Logins, Peers, Routing, Services};
@@ -63,6 +63,16 @@ impl Rig {
         let mut session = Session::new(slot.index() as u64, peer, self.cx.now);
         session.open(Identity::default());
         self.conns.sessions.insert(slot, session);
+        slot
+    }
+
+    /// Adds a leaf node with this many bytes queued for it, and a full socket.
+    pub(crate) fn add_leaf_with_backlog(&mut self, bytes: usize) -> ConnSlot {
+        let slot = self.add_client();
+        let (link, pool) = self.conns.links.writer(slot).unwrap();
+        link.kind = LinkKind::Leaf(Box::default());
+        link.refused = true;
+        link.queue.copy(pool, &vec![b'x'; bytes]);
         slot
     }
 

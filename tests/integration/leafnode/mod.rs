@@ -128,6 +128,32 @@ fn a_full_leaf_node_connection_slows_its_publishers_and_loses_nothing() {
     }
 }
 
+/// The requester decides how much is sent, so it could otherwise stop a service for all accounts.
+#[test]
+fn a_service_does_not_wait_for_the_leaf_node_of_an_account_that_imports_it() {
+    const COUNT: usize = 100;
+    let accounts = "max_pending: 2MB\nwrite_deadline: 1h\naccounts {\n\
+        A { users: [{ user: a, password: a }], exports: [{ service: x }] }\n\
+        B { users: [{ user: b, password: b }]\n\
+            imports: [{ service { account: A, subject: x } }] } }";
+    let hub = Hub::start(Kind::Ringmesh { shards: 1 }, "", accounts);
+    let mut service = client_of(&hub.broker, r#""user":"a","pass":"a""#);
+    service.subscribe("x");
+    service.subscribe("status");
+    service.flush();
+    let mut leaf = hub.raw(r#","user":"b","pass":"b""#);
+    leaf.send("LS+ inbox\r\n");
+    for _ in 0..COUNT {
+        leaf.send("LMSG x inbox 0\r\n\r\n");
+        let request = service.message();
+        service.publish("status", "");
+        service.publish(request.reply.as_deref().unwrap(), vec![b'x'; 250_000]);
+        service.message();
+    }
+    assert_eq!(hub.broker.monitor("/varz")["stalled_clients"], 0);
+    (0..COUNT).for_each(|_| _ = leaf.await_text("xxxxxxxx\r\n"));
+}
+
 /// A hub and the directory of its configuration.
 struct Hub {
     broker: Broker,

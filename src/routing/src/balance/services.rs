@@ -23,8 +23,8 @@ use super::suspension::Suspension;
 /// The longest filter and queue name, together, that get statistics. `/metrics` repeats them for
 /// every bucket.
 const LABEL_BYTES_MAX: usize = 256;
-/// How often the groups with statistics are checked for members, in nanoseconds.
-const CHECK_INTERVAL_NANOS: u64 = 60_000_000_000;
+/// How often the groups with statistics are checked for members.
+const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The group of a member.
 pub(crate) struct ServiceKey<'a> {
@@ -259,6 +259,7 @@ impl Services {
 }
 
 /// The first multiple of the check interval after `now`.
-const fn check_after(now: Time) -> Time {
-    Time::from_nanos((now.nanos() / CHECK_INTERVAL_NANOS + 1) * CHECK_INTERVAL_NANOS)
+fn check_after(now: Time) -> Time {
+    let interval = CHECK_INTERVAL.as_secs();
+    Time::ZERO + Duration::from_secs(((now - Time::ZERO).as_secs() / interval + 1) * interval)
 }

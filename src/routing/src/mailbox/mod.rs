@@ -224,7 +224,7 @@ impl<'a> GroupLists<'a> {
         match target {
             RemoteTarget::Shard(shard) => Some((shard, Self { clients: group, routes: &[] })),
             RemoteTarget::ShardRoutes(shard) => Some((shard, Self { clients: &[], routes: group })),
-            RemoteTarget::Route(_) => None,
+            RemoteTarget::Link(_) => None,
         }
     }
 }

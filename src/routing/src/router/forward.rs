@@ -87,7 +87,7 @@ impl Scope {
             Owner::Gateway(slot) => (slot, may_cross(links, slot, message)),
             Owner::Leaf(slot) => (slot, may_go_to_leaf(links, slot, message, self.excluded, queue)),
         };
-        is_allowed.then_some(RemoteTarget::Route(slot))
+        is_allowed.then_some(RemoteTarget::Link(slot))
     }
 }
 
@@ -110,8 +110,8 @@ impl Publication<'_> {
         let with_plain = routes.len();
         for (target, _) in groups.iter() {
             match *target {
-                RemoteTarget::Route(slot) if routes.contains(&slot) => {}
-                RemoteTarget::Route(slot) => routes.push(slot),
+                RemoteTarget::Link(slot) if routes.contains(&slot) => {}
+                RemoteTarget::Link(slot) => routes.push(slot),
                 RemoteTarget::Shard(shard) | RemoteTarget::ShardRoutes(shard) => {
                     delivery.shards.insert(shard);
                 }
@@ -130,7 +130,7 @@ impl Publication<'_> {
             } else {
                 message
             };
-            let own = groups.iter().filter(|(target, _)| *target == RemoteTarget::Route(slot));
+            let own = groups.iter().filter(|(target, _)| *target == RemoteTarget::Link(slot));
             let plain = Plain::of(message, index < with_plain);
             let audience = Audience { groups: own.map(|(_, name)| &**name), plain };
             self.router.send(self.links, slot, message, audience, delivery);

@@ -79,6 +79,13 @@ impl RecipientLoad {
         self.to_servers.clear();
     }
 
+    /// Forgets what was added to the leaf nodes of an account, so that they count only as slow
+    /// clients would.
+    pub fn forget_leafs(&mut self, account: AccountId, links: &LinkTable) {
+        let is_leaf = |slot| links.at(slot).is_some_and(|link| link.kind.leaf().is_some());
+        self.to_servers.retain(|added| added.account != account || !is_leaf(added.slot));
+    }
+
     /// Whether any recipient was reached.
     #[must_use]
     pub const fn has_recipients(&self) -> bool {

@@ -298,7 +298,7 @@ pub enum RemoteTarget {
     /// A server behind a route of another shard.
     ShardRoutes(ShardId),
     /// A route, gateway or leaf node of this shard.
-    Route(ConnSlot),
+    Link(ConnSlot),
 }
 
 /// Internal subscriptions with this id or above receive bodies with their CRLF.

@@ -170,7 +170,7 @@ impl Publication<'_> {
             return;
         }
         match self.scope.target(self.links, owner, message, None) {
-            Some(RemoteTarget::Route(slot)) if !self.outcome.links.contains(&slot) => {
+            Some(RemoteTarget::Link(slot)) if !self.outcome.links.contains(&slot) => {
                 self.outcome.links.push(slot);
             }
             Some(RemoteTarget::Shard(shard) | RemoteTarget::ShardRoutes(shard))

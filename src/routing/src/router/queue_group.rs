@@ -418,7 +418,7 @@ impl Publication<'_> {
             | Owner::RouteLeafs(slot, _)
             | Owner::Leaf(slot)
             | Owner::Gateway(slot) => {
-                return Some(Selected::Remote(RemoteTarget::Route(slot)));
+                return Some(Selected::Remote(RemoteTarget::Link(slot)));
             }
         };
         is_delivered.then_some(Selected::Here)

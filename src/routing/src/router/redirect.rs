@@ -70,7 +70,7 @@ impl Router {
         let others = |member| assess(member).is_some_and(|(found, _)| found == least);
         let eligible = Eligible { clients: false, except: None, others };
         let (_, target) = assess(groups.choose(queue, &eligible, random)?.member)?;
-        if let RemoteTarget::Route(slot) = target {
+        if let RemoteTarget::Link(slot) = target {
             let audience = Audience { groups: std::iter::once(group), plain: Plain::Served };
             self.send(links, slot, message, audience, &mut Delivery::default());
         }
@@ -94,7 +94,7 @@ impl Router {
             let owner = self.subscriptions.get(member.id.index())?.owner;
             match scope.target(links, owner, message, Some(group))? {
                 RemoteTarget::Shard(shard) => Some(shard),
-                RemoteTarget::ShardRoutes(_) | RemoteTarget::Route(_) => None,
+                RemoteTarget::ShardRoutes(_) | RemoteTarget::Link(_) => None,
             }
         };
         queue.into_iter().flat_map(|queue| groups.others(queue)).filter_map(shard).collect()

@@ -163,8 +163,53 @@ impl Holds {
 #[cfg(test)]
 mod tests {
     use ringmesh_base::ids::ConnSlot;
+    use ringmesh_conn::EngineOptions;
 
     use super::*;
+    use crate::testing::Rig;
+
+    const MAX_PENDING: usize = 1 << 20;
+
+    /// A shard with a leaf node that has this many bytes queued, and a full socket.
+    fn leaf_with_backlog(bytes: usize) -> (Rig, ConnSlot) {
+        let mut options = EngineOptions::default();
+        options.outbound.max_pending = MAX_PENDING;
+        let mut rig = Rig::new(options);
+        let slot = rig.add_leaf_with_backlog(bytes);
+        (rig, slot)
+    }
+
+    #[test]
+    fn a_publisher_is_not_starved_by_others_that_keep_a_link_full() {
+        for (backlog, expected) in
+            [(MAX_PENDING, Pressure::AtLimit), (MAX_PENDING + 1, Pressure::Full)]
+        {
+            let (rig, slot) = leaf_with_backlog(backlog);
+            let stall = Stall {
+                source: Source::Client,
+                queue: rig.conns.links.token(slot),
+                account: AccountId::GLOBAL,
+                pacing: Pacing::default(),
+                is_held: false,
+                has_been_held: true,
+                expires_at: Time::ZERO,
+            };
+            let queues = Queues::new(&rig.cx, &rig.conns);
+            assert_eq!(stall.pressure(HoldCause::Slowest, &queues), expected);
+        }
+    }
+
+    #[test]
+    fn the_hold_of_a_peer_does_not_stop_jetstream() {
+        let account = AccountId::GLOBAL;
+        let (mut rig, slot) = leaf_with_backlog(0);
+        rig.conns.links.at_mut(slot).unwrap().lag.held_accounts.push(account);
+        let queues = Queues::new(&rig.cx, &rig.conns);
+        let (token, cause) = (rig.conns.links.token(slot), HoldCause::Link(slot, account));
+        let pressures = [Source::Client, Source::Internal]
+            .map(|source| queues.pressure(token, account, source, cause));
+        assert_eq!(pressures, [Pressure::AtLimit, Pressure::Low]);
+    }
 
     #[test]
     fn an_account_waits_until_its_links_have_drained_on_every_shard() {

@@ -53,7 +53,7 @@ impl Rig {
         let route = ConnSlot::of(self.shard.links.insert(link));
         let key = InterestKey::new(AccountId::GLOBAL, SUBJECT, Some(GROUP)).unwrap();
         self.shard.router.set_interest(Owner::Route(route), key, members);
-        Recipient::Remote(RemoteTarget::Route(route))
+        Recipient::Remote(RemoteTarget::Link(route))
     }
 
     /// Sends a request, 2 ms after the previous one.

@@ -280,7 +280,7 @@ fn check_redirected(supports_queues_only: bool, expected: &str) {
     };
     assert_eq!(shard.deliver(origin), 0);
     let target = shard.router.redirect(&mut shard.links, &message(origin), valid::name(GROUP));
-    assert_eq!(target, Some(RemoteTarget::Route(ConnSlot::of(route))));
+    assert_eq!(target, Some(RemoteTarget::Link(ConnSlot::of(route))));
     let (link, pool) = shard.links.writer(ConnSlot::of(route)).unwrap();
     let batch = link.queue.take(pool).unwrap();
     assert_eq!(batch.slices().collect::<Vec<_>>().concat(), expected.as_bytes());
@@ -315,7 +315,7 @@ fn redirect_prefers_servers_that_do_not_repeat_it_and_then_this_cluster() {
         for _ in 0..20 {
             let message = message(Origin::Internal);
             let target = shard.router.redirect(&mut shard.links, &message, valid::name(GROUP));
-            assert_eq!(target, Some(RemoteTarget::Route(slot)));
+            assert_eq!(target, Some(RemoteTarget::Link(slot)));
         }
     }
 }

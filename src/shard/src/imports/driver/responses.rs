@@ -161,13 +161,10 @@ impl Pipeline<'_> {
             traced: None,
         });
         if account != response.account {
-            // The responder serves other accounts too. If it waited for this requester's leaf node, one
-            // tenant could stop the service for all. The memory limit bounds that link instead.
-            let links = &self.conns.links;
-            self.routing.router.load.to_servers.retain(|added| {
-                added.account != account
-                    || links.at(added.slot).is_none_or(|link| link.kind.leaf().is_none())
-            });
+            // The requester decides how much is sent, and the responder serves other accounts too.
+            // If it waited for this requester's leaf node, one tenant could stop the service for
+            // all. The memory limit bounds that link instead.
+            self.routing.router.load.forget_leafs(account, &self.conns.links);
         }
         if is_tracked(&response.subject)
             && let Some(finished) = self

@@ -6,7 +6,6 @@ use ringmesh_conn::EngineOptions;
 use ringmesh_conn::peer::SYNC_BATCH_SIZE;
 use ringmesh_conn::route::{Registration, RouteCommand, RouteEvent, RouteLane};
 use ringmesh_ring::Token;
-use ringmesh_routing::outbound::LinkKind;
 use ringmesh_routing::router::Addition;
 use ringmesh_transport::Mode;
 
@@ -136,16 +135,6 @@ fn a_route_is_stale_once_its_pings_go_unanswered() {
     assert_eq!(end.reason, CloseReason::StaleConnection);
 }
 
-/// A leaf node with this many bytes queued for it and a full socket.
-fn leaf_with_backlog(rig: &mut Rig, bytes: usize) -> ConnSlot {
-    let slot = rig.add_client();
-    let (link, pool) = rig.conns.links.writer(slot).unwrap();
-    link.kind = LinkKind::Leaf(Box::default());
-    link.refused = true;
-    link.queue.copy(pool, &vec![b'x'; bytes]);
-    slot
-}
-
 #[test]
 fn a_route_is_asked_to_hold_an_account_while_its_messages_find_a_link_at_its_limit() {
     const LIMIT: usize = 1 << 20;
@@ -155,7 +144,7 @@ fn a_route_is_asked_to_hold_an_account_while_its_messages_find_a_link_at_its_lim
         let (mut rig, token) = accepted();
         Arc::get_mut(&mut rig.cx.options).unwrap().routes.outbound.max_pending = LIMIT;
         let route = register(&mut rig, token);
-        let slot = leaf_with_backlog(&mut rig, backlog);
+        let slot = rig.add_leaf_with_backlog(backlog);
         rig.output(route);
         let load = &mut rig.routing.router.load;
         let account = AccountId::GLOBAL;
