@@ -1,7 +1,7 @@
 //! `ringmesh migrate`: copies an account's streams and consumers between two running systems.
 //!
 //! The tool is a client of both. It writes only with what Ringmesh and nats-server 2.15 have in
-//! common, and reads from nats-server 2.10 too. Two facts about that API decide the design:
+//! common, and reads from nats-server 2.10 too. Two facts about that API shape it:
 //!
 //! - Only a restore sets sequences, timestamps and consumer state, and it always creates a new
 //!   stream. A *whole copy* is therefore exact, but must wait until the applications have stopped.
