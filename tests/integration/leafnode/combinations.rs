@@ -175,14 +175,16 @@ fn a_restricted_leaf_node_responds_across_a_gateway(kind: Kind) {
 }
 
 fn subjects_denied_to_a_leaf_node_stay_there_after_an_overlapping_subscription(kind: Kind) {
-    // The deny list, a subscription at the hub and one at the leaf node, and whether `s.x` crosses.
-    for (denied, above, below, crosses) in [
-        ("s.x", "z.*", "z.*", true),
-        (">", "z", "s.*", true),
-        ("s.x workers", "s.*", "z", true),
-        ("s.x", "s.*", "z", false),
-        ("s.x", "z", "s.*", false),
-        ("s.x", "s.x workers", "z", false),
+    // The deny list, more options of the hub, a subscription there and one at the leaf node, and
+    // whether `s.x` crosses.
+    for (denied, more, above, below, crosses) in [
+        ("s.x", "", "z.*", "z.*", true),
+        (">", "", "z", "s.*", true),
+        ("s.x workers", "", "s.*", "z", true),
+        ("s.x", "", "s.*", "z", false),
+        ("s.x", "", "z", "s.*", false),
+        ("s.x", "", "s.x workers", "z", false),
+        ("s.x", "jetstream { store_dir: {dir} }", "z", "z", false),
     ] {
         let by_hub = (format!("{{ subscribe: {{ deny: {denied:?} }} }}"), String::new());
         let by_remote = ("{}".to_owned(), format!("deny_imports: {denied:?}"));
@@ -190,7 +192,7 @@ fn subjects_denied_to_a_leaf_node_stay_there_after_an_overlapping_subscription(k
         for (rules, option) in
             [Some(by_hub), takes_imports.then_some(by_remote)].into_iter().flatten()
         {
-            let hub = restricting(kind, &rules, "");
+            let hub = restricting(kind, &rules, more);
             let leaf = Broker::with_config(kind, &remote(&hub, "l:p@", &option));
             let (mut here, mut there) = (hub.login("a", "p"), leaf.client());
             there.subscribe(below);

@@ -121,7 +121,14 @@ pub(super) fn hub_permissions(info: &HubInfo, hub: &Hub) -> Option<Arc<Permissio
 pub(super) fn denied_imports(info: &HubInfo, hub: &Hub, leaf: &Leaf) -> Option<DeniedImports> {
     let entries = [&*info.import.deny, &*hub.connect.deny_pub].concat();
     let implicit = (!leaf.shares_jetstream_api).then(|| jetstream_subjects(hub.account));
-    DeniedImports::new(entries, implicit.into_iter().flatten())
+    let mut denied = DeniedImports::new(entries, implicit.into_iter().flatten())?;
+    // A nats-server with JetStream subscribes to the API in every account but the system account,
+    // so its leaf nodes hold these subjects back from the start. A Ringmesh hub does not announce
+    // that subscription, and must not get the subjects for that reason.
+    if leaf.connect.jetstream && !info.acc_is_sys {
+        denied.on_subscription(b"$JS.API.>", false);
+    }
+    Some(denied)
 }
 
 /// The subjects that a subscription in at least one queue group may receive.
