@@ -67,7 +67,10 @@ pub(crate) fn takeover(
     } else {
         // Without a catalog, only the routes show which servers exist. A cluster that has never had
         // a stream needs no takeover then, because its servers leave it and found another.
-        own.phase == Some(Phase::Used) && bootstrap::has_met_all_peers(peers, now)
+        // A gateway does not reveal the servers behind it, so each server vouches for its routes.
+        own.phase == Some(Phase::Used)
+            && bootstrap::has_met_all_peers(peers, now)
+            && peers.electable().all(|peer| !peer.misses_peers)
     };
     let is_due = is_lost
         && !own.is_observer

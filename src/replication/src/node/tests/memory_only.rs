@@ -110,6 +110,33 @@ fn catalog_restarts_empty_if_the_last_survivor_goes_before_it_is_copied() {
 }
 
 #[test]
+fn catalog_does_not_restart_empty_while_another_cluster_misses_the_survivor() {
+    for_each_seed(4, |seed| {
+        let mut cluster = Cluster::new(seed, 4, Some(&[0, 1, 2, 3]));
+        for (index, server) in cluster.servers.iter_mut().enumerate() {
+            server.profile.store_bytes_max = 0;
+            server.profile.cluster = if index < 2 { "west" } else { "east" }.into();
+        }
+        cluster.start_all();
+        cluster.converge();
+        let group = cluster.create("M", &volatile(1));
+        cluster.converge();
+        cluster.model.allow_loss(group);
+        (1..4).for_each(|server| cluster.wipe(server));
+        cluster.run_for(seconds(5));
+        (1..3).for_each(|server| cluster.start(server));
+        cluster.run_for(seconds(2));
+        cluster.partition(&[0]);
+        cluster.start(3);
+        cluster.run_for(seconds(10));
+        assert_eq!(cluster.metadata_leader(), None);
+        cluster.network.heal();
+        cluster.converge();
+        assert!(cluster.node(3).catalog().find("A", "M").is_some());
+    });
+}
+
+#[test]
 fn one_member_with_file_storage_keeps_the_safeguard() {
     for with_files in [0, 2] {
         let mut cluster = Cluster::memory_only(0, 3, &[with_files]);
