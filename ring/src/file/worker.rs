@@ -60,22 +60,25 @@ impl Worker {
         self.results.bell.ring();
     }
 
-    /// Starts the operations that were held back. `is_idle` means that the ring has nothing to do
-    /// but wait.
+    /// Starts the operations that were held back. `will_sleep` means that the ring has nothing to
+    /// do but wait, and does not poll meanwhile.
     ///
     /// The ring cannot make a quick write itself: any write to a file can block for as long as the
     /// disk hangs, and ext4 has no non-blocking form. But a thread on another CPU costs two wakeups
     /// of a sleeping CPU, which take several times as long as the write. So an idle ring lends its
     /// own CPU: it wakes a thread there and yields. The scheduler returns to the ring when that
     /// thread sleeps, whether because it is done or because it waits for the disk.
-    pub(crate) fn begin_turn(&mut self, is_idle: bool) {
+    ///
+    /// A ring that polls has no CPU to lend. If the thread paused before it was done, it would get
+    /// the CPU back only after a time slice, and under `SCHED_FIFO` never.
+    pub(crate) fn begin_turn(&mut self, will_sleep: bool) {
         if self.held.is_empty() {
             return;
         }
         let mut has_lent = false;
         let mut held = std::mem::take(&mut self.held);
         for (token, op) in held.drain(..) {
-            let cpu = if is_idle && is_quick_write(&op) { cpus::current() } else { None };
+            let cpu = if will_sleep && is_quick_write(&op) { cpus::current() } else { None };
             has_lent |= self.submit(token, op, cpu) && cpu.is_some();
         }
         self.held = held;

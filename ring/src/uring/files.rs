@@ -68,8 +68,8 @@ impl Files {
     }
 
     /// See [`Worker::begin_turn`].
-    pub(super) fn begin_turn(&mut self, is_idle: bool) {
-        self.worker.begin_turn(is_idle);
+    pub(super) fn begin_turn(&mut self, will_sleep: bool) {
+        self.worker.begin_turn(will_sleep);
     }
 
     /// Appends the worker's completions.
