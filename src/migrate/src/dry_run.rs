@@ -223,7 +223,7 @@ async fn read(migration: &Migration, step: &Move) -> Result<Contents> {
     }
     // The messages of such an origin came without a snapshot, which permissions may deny.
     if origin.is_legacy() {
-        legacy::consumers(origin, &step.origin).await?;
+        legacy::check_permission(origin, &step.origin).await?;
     }
     let is_whole = step.method == Method::Whole;
     for consumer in &step.origin.consumers {

@@ -3,12 +3,16 @@
 //! A consumer's info has its positions, which is all there is to know unless deliveries are pending
 //! or have been repeated. Those are only in a snapshot, a tar archive of the files on the stream's
 //! leader, where they come after all messages.
+//!
+//! Only the cutover may take such a snapshot. While one is being sent, nats-server 2.10 and 2.11
+//! refuse to delete messages, and a work queue keeps the jobs that are acknowledged meanwhile.
 
 use std::collections::BTreeMap;
 
 use ringmesh_base::backup::legacy::{BLOCK, ConsumerFile, TarHeader, pax_path};
+use serde_json::{Value, json};
 
-use crate::api::System;
+use crate::api::{PATIENCE, System};
 use crate::consumers::{Consumer, Pending, Progress};
 use crate::error::{Error, Kind, Result};
 use crate::info::{ConsumerInfo, StreamInfo};
@@ -17,6 +21,8 @@ use crate::transfer::Download;
 
 /// The error of a snapshot, for example while another one is in progress.
 const SNAPSHOT_FAILED: u16 = 10064;
+/// The error of a request for a snapshot that names no valid subject to send it to.
+const INVALID_DELIVER_SUBJECT: u16 = 10015;
 /// The most bytes of a file that is held in memory.
 const FILE_MAX: u64 = 256 << 20;
 
@@ -33,6 +39,20 @@ pub(crate) async fn consumers(origin: &System, stream: &Stream) -> Result<Vec<Co
         Consumer { config, state: progress(info, files.remove(&info.name)) }
     });
     Ok(consumers.collect())
+}
+
+/// Fails if [`consumers()`] needs a snapshot that permissions deny. This starts none: it sends an
+/// invalid request, which the server can only refuse if it has received it.
+pub(crate) async fn check_permission(origin: &System, stream: &Stream) -> Result<()> {
+    if !needs_snapshot(stream) {
+        return Ok(());
+    }
+    let call = format!("STREAM.SNAPSHOT.{}", stream.info.name());
+    let request = json!({"deliver_subject": ""});
+    match origin.call_once::<Value>(&call, &request, PATIENCE / 6).await {
+        Err(error) if error.kind == Kind::Api(INVALID_DELIVER_SUBJECT) => Ok(()),
+        result => result.map(drop),
+    }
 }
 
 /// Whether reading the consumers means receiving the whole stream.

@@ -450,6 +450,21 @@ class FromOlder(Fixture):
         login = await self.divert(old, "$JS.API.STREAM.MSG.GET.LOG", "ignored", times=3)
         self.assertNotIn("trying again", await self.tool(CUTOVER.replace("nats://old:4222", login), old, new))
 
+    async def test_only_the_cutover_takes_a_snapshot(self):
+        """During one, nats-server 2.10 keeps the jobs that workers acknowledge."""
+        old, new = self.old, self.new
+        await eventually(lambda: asyncio.wait_for(create(old.client, "LOG"), 5))
+        config = {"durable_name": "worker", "ack_policy": "explicit", "ack_wait": HOUR}
+        await ask(old.client, "CONSUMER.CREATE.LOG.worker", {"stream_name": "LOG", "config": config})
+        await self.publish(old.client, "LOG.a")
+        await fetch(old.client, "LOG", "worker", 1)
+        snapshots = await old.client.subscribe("$JS.EVENT.ADVISORY.STREAM.SNAPSHOT_CREATE.>")
+        await old.client.flush()
+        for line in [DRY_RUN, COPY]:
+            await self.tool(line, old, new)
+        await old.client.flush()
+        self.assertEqual(snapshots.pending_msgs, 0)
+
     async def test_the_dry_run_names_what_the_origin_does_not_report(self):
         old, new = self.old, self.new
         await eventually(lambda: asyncio.wait_for(create(old.client, "MEMORY", storage="memory"), 5))
