@@ -3,6 +3,9 @@
 //! Their number is fixed, and they start together, so a later shortage of threads cannot fail an
 //! operation. They do nothing but disk work: a hung disk may occupy them all.
 //!
+//! Each operation belongs to a [`Strand`], which orders it among those of its ring, and each strand
+//! to a [`Class`], which limits the threads that it may occupy.
+//!
 //! **No operation may wait for one that has not started**, because every thread that could start it
 //! may be waiting too. The exception is a job that is out of descriptors and waits for a close:
 //! jobs leave threads free for [`Class::Log`], whose operations wait only for the disk.
@@ -17,8 +20,9 @@ use super::{FileOp, Queue};
 use crate::cpus::Placement;
 use crate::pacing;
 
-/// The threads for one or two rings, and for more.
+/// The size of the pool for one or two rings.
 const THREADS_FEW: usize = 8;
+/// The size of the pool for more rings.
 const THREADS_MANY: usize = 16;
 /// One thread for jobs, and one for [`Class::Log`].
 const THREADS_MIN: usize = 2;
@@ -32,6 +36,7 @@ pub struct ThreadPool(Arc<Owner>);
 #[derive(Default)]
 struct Owner {
     state: Arc<Mutex<State>>,
+    /// The number that the next ring gets.
     rings: AtomicU64,
 }
 
@@ -40,9 +45,13 @@ struct Owner {
 enum Class {
     /// Log writes, flushes, and whatever else is a single short operation.
     Log,
+    /// Reads, and the jobs of [`Queue::Short`].
     Read,
+    /// The creation of preallocated files, and the jobs of [`Queue::Allocation`].
     Allocation,
+    /// The jobs of [`Queue::Write`]. A single [`FileOp::Write`] is in [`Self::Log`] instead.
     Write,
+    /// The jobs of [`Queue::Long`].
     Bulk,
 }
 
@@ -74,6 +83,7 @@ struct State {
     strands: BTreeMap<Strand, VecDeque<Task>>,
     /// By class, the strands that wait for a thread.
     ready: [VecDeque<Strand>; Class::ALL.len()],
+    /// By class, the threads that are running a task.
     running: [usize; Class::ALL.len()],
     threads: usize,
     /// Sleeping threads, with the CPUs that they are bound to. The last one is woken first, so that
@@ -289,7 +299,8 @@ fn serve(shared: &Mutex<State>) {
             cpu = None;
         }
         pacing::begin_background_work();
-        // A program that embeds the server may unwind, and the ring would then wait for ever.
+        // A program that embeds the server may be built to unwind on panic. Only this thread would
+        // end then, and the ring would wait forever for the task's completion.
         if panic::catch_unwind(AssertUnwindSafe(task.work)).is_err() {
             std::process::abort();
         }

@@ -10,8 +10,8 @@ use crate::{Completion, Doorbell, Outcome, Token, cpus};
 /// The largest write that takes less time than waking another CPU.
 const QUICK_WRITE_BYTES_MAX: usize = 32 << 10;
 
-/// Runs file operations on a pool's threads, and wakes the ring after each. Operations that have
-/// not started when it is dropped never do.
+/// Passes a ring's file operations to a pool, and wakes the ring after each. It has no thread of
+/// its own. Operations that have not started when it is dropped never do.
 pub(crate) struct Worker {
     /// The pool, and this ring's number in it.
     pool: Option<(ThreadPool, u64)>,
@@ -44,7 +44,8 @@ impl Worker {
         self.pool = Some((pool.clone(), pool.add_ring()));
     }
 
-    /// Starts an operation. Its completion comes from [`take`](Self::take).
+    /// Starts an operation, or holds a [quick write](is_quick_write) back for
+    /// [`begin_turn`](Self::begin_turn). Its completion comes from [`take`](Self::take).
     pub(crate) fn push(&mut self, token: Token, op: FileOp) {
         if is_quick_write(&op) {
             self.held.push((token, op));

@@ -119,7 +119,8 @@ fn check_account(
 ) {
     let report = &migration.report;
     let is_tiered = !account.tiers.is_empty();
-    // The streams that share a limit, by kind of storage and tier.
+    // The streams that share a limit, by whether they are in files and by the replicas of their
+    // tier. An account without tiers has one limit for all, which counts every replica.
     let mut pools: BTreeMap<(bool, u64), Vec<&Move>> = BTreeMap::new();
     for step in steps {
         let replicas = replicas(&step.target);

@@ -13,6 +13,9 @@
 //! subjects or sources, so it holds nothing but copied data and may be replaced. The last step
 //! *opens* each copy: one update removes the mark and applies the origin's configuration.
 //!
+//! There are two exceptions. A stream with schedules has its subjects from the start. A mirror, and
+//! on nats-server a whole copy with sources, reads its upstreams at once; see `whole::is_idle`.
+//!
 //! | module | responsibility |
 //! |---|---|
 //! | `cli`, `connect` | the options, and the contexts and credentials of the `nats` CLI |

@@ -259,8 +259,8 @@ async fn complete<'a>(migration: &Migration, step: &'a Move) -> Result<(&'a Move
         None if whole::is_idle(migration, step) => {
             persist(migration, name, async || whole::copy(migration, step).await).await?
         }
-        // Another attempt would lack what this one has taken out of a work queue. The next run
-        // copies both streams.
+        // This copy reads its upstreams at once, and may take jobs out of the copy of a work queue.
+        // Replacing it would lose those, so a failure ends the run. The next one copies both again.
         None => whole::copy(migration, step).await.map_err(|error| error.about(name))?,
     };
     migration.report.line(format!("{name}: verified {}", report::size(&step.origin.info.state)));

@@ -33,7 +33,7 @@ pub(crate) struct Move {
     pub(crate) level: usize,
     /// Whether another stream of the origin may be a mirror of this one, or have it as a source.
     pub(crate) is_upstream: bool,
-    /// Of its sources. Only the cutover and the dry run read these.
+    /// Where its sources must resume. Empty except in the cutover and the dry run.
     pub(crate) positions: Positions,
 }
 
@@ -201,7 +201,7 @@ impl Migration {
     }
 }
 
-/// Whether a mirror can stand in for the stream, and take its configuration later.
+/// Whether the stream's copy can begin as a mirror, and take its own configuration later.
 fn can_be_live(stream: &Stream) -> bool {
     let config = &stream.info.config;
     let excluded = ["allow_msg_counter", "allow_msg_schedules", "first_seq"];

@@ -57,7 +57,8 @@ pub(crate) fn positions(stream: &StreamInfo) -> BTreeMap<Key, u64> {
 #[derive(Default)]
 pub(crate) struct Positions {
     pub(crate) seqs: BTreeMap<Key, u64>,
-    /// Otherwise these are lower bounds, and the stream's messages may show a later position.
+    /// Whether the origin has reported these. Inferred ones are lower bounds, and the stream's
+    /// messages may show a later position.
     is_exact: bool,
 }
 
@@ -90,8 +91,8 @@ impl Positions {
         Ok(Self { seqs, is_exact: false })
     }
 
-    /// The positions that a server would not find, if `recorded` gives the one in the last message
-    /// from each source.
+    /// The positions that the stream's messages do not show, and that therefore need a bookmark.
+    /// `recorded` gives the position in the last message from a source, or 0 if there is none.
     pub(crate) fn unrecorded(&self, recorded: impl Fn(&Key) -> u64) -> Vec<(Key, u64)> {
         let lacking = self.seqs.iter().filter(|(key, seq)| {
             if self.is_exact { recorded(key) != **seq } else { recorded(key) < **seq }

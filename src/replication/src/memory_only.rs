@@ -30,6 +30,9 @@ pub(crate) struct Takeover {
 }
 
 /// Whether no server can store a message in a file, and no stream can have one from earlier.
+///
+/// Clients can create a file stream even without file storage. It has always been empty, unless
+/// some member once had such storage.
 pub(crate) fn applies(peers: &Peers, catalog: &Catalog) -> bool {
     let running = peers.online().chain([peers.own()]).map(|heartbeat| &heartbeat.profile);
     let mut profiles = running.chain(catalog.servers().map(|server| &server.profile));
@@ -93,7 +96,8 @@ fn servers(peers: &Peers) -> impl Iterator<Item = &Heartbeat> {
     peers.electable().chain([peers.own()]).filter(move |server| cluster(server) == own)
 }
 
-/// How many of the `voters` are running.
+/// How many of the `voters` are online with the store in which they have voted. A server that has
+/// restarted empty is no longer that replica.
 fn intact(peers: &Peers, voters: &[ReplicaId]) -> usize {
     let replicas = servers(peers).filter_map(|server| Some(server.membership?.metadata.replica));
     replicas.filter(|replica| voters.contains(replica)).count()

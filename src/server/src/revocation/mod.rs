@@ -42,7 +42,8 @@ pub(super) struct Revocations {
     client: Client,
 }
 
-/// The requests in progress, by the fingerprint of their certificate.
+/// The requests in progress, by the fingerprint of their certificate and by policy, which decides
+/// how long a request may take and whether its response is current.
 type Requests = BTreeMap<(String, OcspPolicy), Rc<OnceCell<Fetched>>>;
 
 type Fetched = Result<Assertion, Failure>;

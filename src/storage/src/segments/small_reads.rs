@@ -29,8 +29,9 @@ pub(super) struct SmallReads {
     spare: RefCell<Vec<Pages>>,
     /// The buffer of all inline reads, which thus stays in the CPU's cache.
     inline: RefCell<Vec<u8>>,
-    /// The disk is slow. The kernel starts a read on the submitting thread, where it can sleep
-    /// while the disk's queue is full. That holds for an inline read too, if it misses.
+    /// Set while the disk is slow, so that jobs do all reads of files. The kernel starts a read on
+    /// the submitting thread, and would put the shard to sleep while the disk's queue is full. That
+    /// holds for an inline read too, if it misses the page cache.
     pub(super) is_suspended: Cell<bool>,
 }
 

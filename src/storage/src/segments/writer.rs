@@ -126,7 +126,8 @@ impl Writer {
         let len_before = out.len();
         let result = encode(&mut Appender { sealer, partition, summary, out });
         self.shared.buffered_bytes.update(|bytes| bytes + summary.len - start);
-        // Growing the buffer would copy it, so it is queued before a similar batch overflows it.
+        // Growing the buffer would copy it, so it is queued as soon as it has no room for another
+        // batch that is an eighth larger than this one.
         let len = self.buffer.bytes.len();
         if len + (len - len_before) * 9 / 8 > self.buffer_bytes_max() {
             self.flush();
@@ -157,7 +158,7 @@ impl Writer {
         let Buffer { file, offset, mut bytes, reserved, .. } = std::mem::take(&mut self.buffer);
         self.buffer.is_busy = is_busy;
         self.shared.reserved_bytes.update(|total| total - reserved);
-        // The queue's budget counts lengths.
+        // The queue's budget counts lengths, so unused capacity would escape it.
         if bytes.len() < bytes.capacity() / 2 {
             bytes.shrink_to_fit();
         }

@@ -3,8 +3,9 @@
 //! A key-value put checks its subject, adds a sequence, checks the limit and removes a sequence.
 //! Only the first of these steps searches. The others go straight to the entries that it found.
 //!
-//! A position holds places, never results, so changes to the subject leave it valid, and a change
-//! to another subject moves it. It must be [reset](Position::reset) when the layers are replaced.
+//! A position records where the subject's entries are, not what they contain, so it stays valid
+//! when they change. Whoever changes another subject [seeks](Position::seek) to that one first,
+//! which forgets the old places. It must be [reset](Position::reset) when the layers are replaced.
 
 use std::ops::Range;
 use std::rc::Rc;
@@ -21,8 +22,8 @@ pub(super) struct Position {
     subject: Vec<u8>,
     /// The subject's slot in the layers that have been searched so far, newest first.
     slots: Vec<Option<usize>>,
-    /// The block that covers the subject, and the place of its posting list. The block stays the
-    /// cache's to evict, or every partition would hold one beyond the budget.
+    /// The block that covers the subject, and the place of its posting list. The reference is weak,
+    /// or every partition would keep one block in memory beyond the cache's budget.
     stored: Option<(Weak<Block>, Option<Range<usize>>)>,
 }
 

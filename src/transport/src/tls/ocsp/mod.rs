@@ -87,7 +87,8 @@ pub enum Role {
     Server,
 }
 
-/// A certificate that names a responder, and the CA that has issued it.
+/// One link of a certificate chain: a certificate that names a responder, and the CA that has
+/// issued it.
 #[derive(Debug)]
 pub struct Link {
     /// The certificate.
