@@ -55,7 +55,10 @@ impl Reader<'_> {
         }
         let Some(client) = self.conns.sessions.get(slot) else { return Ok(0) };
         let kind = client.kind;
-        let is_limited = client.rate_limiter.is_some();
+        // A client can inherit a debt at its login, which ends with a PING. If that had to wait,
+        // the client would time out and never get to pay.
+        let is_limited = client.rate_limiter.is_some()
+            && (client.publisher.in_msgs > 0 || !bytes.starts_with(b"PING\r\n"));
         if !client.is_open() && !self.login().screen_input(slot, bytes)? {
             return Ok(0);
         }
