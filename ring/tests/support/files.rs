@@ -235,7 +235,7 @@ pub(crate) fn synchronous_disk_sees_the_same_files<W: World>(mut harness: Harnes
     // How much the page cache yields depends on the file system.
     let mut bytes = [9; 3];
     let count = disk.read_cached(file.id(), 0, &mut bytes);
-    assert_eq!(bytes[..count], b"\0a"[..count]);
+    assert_eq!(bytes[..count], b"\0a\0"[..count]);
     assert_eq!(disk.run(FileOp::Close { file }).error(), None);
 }
 
