@@ -44,37 +44,6 @@ pub(crate) fn shared() -> Option<libc::cpu_set_t> {
     SHARED.get()
 }
 
-/// The CPU on which the calling thread is running.
-pub(crate) fn current() -> Option<usize> {
-    // SAFETY: the call has no arguments.
-    usize::try_from(unsafe { libc::sched_getcpu() }).ok().filter(|cpu| *cpu < CPUS_MAX)
-}
-
-/// A thread, and the CPUs on which it normally runs.
-pub(crate) struct Placement {
-    thread: libc::pid_t,
-    /// `None` if the machine has more CPUs than a mask can name.
-    usual: Option<libc::cpu_set_t>,
-}
-
-impl Placement {
-    /// The placement of the calling thread.
-    pub(crate) fn current() -> Self {
-        // SAFETY: the call has no arguments.
-        let thread = unsafe { libc::syscall(libc::SYS_gettid) };
-        Self { thread: thread.try_into().expect("a thread id"), usual: affinity().ok() }
-    }
-
-    /// Binds the thread, which must be alive, to a CPU from [`current`], or with `None` to its
-    /// usual ones. If the system refuses, the thread stays where it is, which only costs time.
-    pub(crate) fn bind(&self, cpu: Option<usize>) {
-        let Some(usual) = self.usual else { return };
-        let set = cpu.map_or(usual, only);
-        // SAFETY: the set has the given size and outlives the call.
-        unsafe { libc::sched_setaffinity(self.thread, size_of_val(&set), &raw const set) };
-    }
-}
-
 /// The set of one CPU; empty if a mask cannot name it.
 fn only(cpu: usize) -> libc::cpu_set_t {
     let mut set = empty();

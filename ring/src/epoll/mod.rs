@@ -466,7 +466,6 @@ impl Ring for Epoll {
     fn turn(&mut self, wait: Duration, done: &mut Vec<Completion>) -> io::Result<()> {
         let deadline = self.now + wait;
         let before = done.len();
-        self.files.begin_turn(!wait.is_zero() && self.policy.poll_until(self.now).is_none());
         self.files.take(done);
         let has_event = std::mem::take(&mut self.has_early_event) || done.len() > before;
         let may_wait = !wait.is_zero() && !has_event && self.sockets.queued() == 0;

@@ -21,7 +21,7 @@ pub use blocking::LocalDisk;
 pub(crate) use blocking::read_cached;
 pub use pages::{PAGE, Pages};
 pub use threads::ThreadPool;
-pub(crate) use worker::{Worker, is_quick_write};
+pub(crate) use worker::Worker;
 
 use crate::Errno;
 use crate::generation::Generation;

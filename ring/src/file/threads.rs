@@ -17,7 +17,6 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::{fmt, io, thread};
 
 use super::{FileOp, Queue};
-use crate::cpus::Placement;
 use crate::pacing;
 
 /// The size of the pool for one or two rings.
@@ -71,11 +70,7 @@ enum Kind {
     Jobs(Queue),
 }
 
-pub(super) struct Task {
-    pub(super) work: Box<dyn FnOnce() + Send>,
-    /// The CPU to run on, if an idle thread can be woken there.
-    pub(super) cpu: Option<usize>,
-}
+pub(super) type Task = Box<dyn FnOnce() + Send>;
 
 #[derive(Default)]
 struct State {
@@ -86,22 +81,17 @@ struct State {
     /// By class, the threads that are running a task.
     running: [usize; Class::ALL.len()],
     threads: usize,
-    /// Sleeping threads, with the CPUs that they are bound to. The last one is woken first, so that
-    /// a light load keeps using the same caches and allocator heaps.
-    idle: Vec<(Arc<Sleeper>, Option<usize>)>,
+    /// Sleeping threads. The last one is woken first, so that a light load keeps using the same
+    /// caches and allocator heaps.
+    idle: Vec<Arc<Sleeper>>,
     is_closed: bool,
 }
 
 /// The means to wake one thread.
+#[derive(Default)]
 struct Sleeper {
-    placement: Placement,
-    wakeup: Mutex<Option<Wakeup>>,
+    is_woken: Mutex<bool>,
     changed: Condvar,
-}
-
-struct Wakeup {
-    /// The CPU that the thread is bound to now.
-    cpu: Option<usize>,
 }
 
 impl ThreadPool {
@@ -130,21 +120,19 @@ impl ThreadPool {
         self.0.rings.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Queues a task. Returns whether a thread was woken for it.
-    pub(super) fn submit(&self, strand: Strand, task: Task) -> bool {
-        let wanted = task.cpu;
+    /// Queues a task.
+    pub(super) fn submit(&self, strand: Strand, task: Task) {
         let mut state = lock(&self.0.state);
         if let Some(waiting) = state.strands.get_mut(&strand) {
-            waiting.push_back(task);
-            return false;
+            return waiting.push_back(task);
         }
         state.strands.insert(strand, VecDeque::from([task]));
         state.ready[strand.class() as usize].push_back(strand);
-        let sleeper = if state.admits(strand.class()) { state.take_idle(wanted) } else { None };
+        let sleeper = if state.admits(strand.class()) { state.idle.pop() } else { None };
         drop(state);
-        let Some((sleeper, cpu)) = sleeper else { return false };
-        sleeper.wake(cpu, wanted);
-        true
+        if let Some(sleeper) = sleeper {
+            sleeper.wake();
+        }
     }
 }
 
@@ -158,8 +146,8 @@ impl Drop for Owner {
     fn drop(&mut self) {
         let mut state = lock(&self.state);
         state.is_closed = true;
-        for (sleeper, cpu) in state.idle.drain(..) {
-            sleeper.wake(cpu, cpu);
+        for sleeper in state.idle.drain(..) {
+            sleeper.wake();
         }
     }
 }
@@ -242,66 +230,45 @@ impl State {
             self.ready[class].push_back(strand);
         }
     }
-
-    /// A sleeping thread, preferably one that is already bound as `wanted`.
-    fn take_idle(&mut self, wanted: Option<usize>) -> Option<(Arc<Sleeper>, Option<usize>)> {
-        match self.idle.iter().rposition(|(_, cpu)| *cpu == wanted) {
-            Some(position) => Some(self.idle.remove(position)),
-            None => self.idle.pop(),
-        }
-    }
 }
 
 impl Sleeper {
-    /// Wakes the thread, which is bound to `cpu`, on the CPU `wanted` or else on any.
-    fn wake(&self, cpu: Option<usize>, wanted: Option<usize>) {
-        if cpu != wanted {
-            self.placement.bind(wanted);
-        }
-        *lock(&self.wakeup) = Some(Wakeup { cpu: wanted });
+    fn wake(&self) {
+        *lock(&self.is_woken) = true;
         self.changed.notify_one();
     }
 
-    fn sleep(&self) -> Wakeup {
-        let mut wakeup = lock(&self.wakeup);
-        loop {
-            if let Some(wakeup) = wakeup.take() {
-                return wakeup;
-            }
-            wakeup = self.changed.wait(wakeup).unwrap_or_else(PoisonError::into_inner);
+    fn sleep(&self) {
+        let mut is_woken = lock(&self.is_woken);
+        while !std::mem::take(&mut *is_woken) {
+            is_woken = self.changed.wait(is_woken).unwrap_or_else(PoisonError::into_inner);
         }
     }
 }
 
 /// The body of a thread.
 fn serve(shared: &Mutex<State>) {
-    let placement = Placement::current();
-    let own = Arc::new(Sleeper { placement, wakeup: Mutex::new(None), changed: Condvar::new() });
-    let mut cpu = None;
+    let own = Arc::new(Sleeper::default());
     let mut state = lock(shared);
     while !state.is_closed {
         let Some((strand, task)) = state.start_next() else {
-            state.idle.push((Arc::clone(&own), cpu));
+            state.idle.push(Arc::clone(&own));
             drop(state);
-            cpu = own.sleep().cpu;
+            own.sleep();
             state = lock(shared);
             continue;
         };
         // The end of one task can make two runnable: the next of its strand, and one of a class
         // that was at its limit.
-        let helper = state.next_class().and_then(|_| state.take_idle(None));
+        let helper = state.next_class().and_then(|_| state.idle.pop());
         drop(state);
-        if let Some((helper, cpu)) = helper {
-            helper.wake(cpu, None);
-        }
-        if cpu.is_some() && cpu != task.cpu {
-            own.placement.bind(None);
-            cpu = None;
+        if let Some(helper) = helper {
+            helper.wake();
         }
         pacing::begin_background_work();
         // A program that embeds the server may be built to unwind on panic. Only this thread would
         // end then, and the ring would wait forever for the task's completion.
-        if panic::catch_unwind(AssertUnwindSafe(task.work)).is_err() {
+        if panic::catch_unwind(AssertUnwindSafe(task)).is_err() {
             std::process::abort();
         }
         pacing::offer_cpu();
@@ -326,7 +293,7 @@ mod tests {
     const TIMEOUT: Duration = Duration::from_secs(60);
 
     fn submit(pool: &ThreadPool, ring: u64, kind: Kind, work: impl FnOnce() + Send + 'static) {
-        pool.submit(Strand { ring, kind }, Task { work: Box::new(work), cpu: None });
+        pool.submit(Strand { ring, kind }, Box::new(work));
     }
 
     #[test]

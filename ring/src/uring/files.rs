@@ -5,7 +5,7 @@ use io_uring::{opcode, squeue, types};
 use slab::Slab;
 
 use super::fixed::POOL_INDEX;
-use crate::file::{Durable, File, Pages, ThreadPool, Worker, is_quick_write};
+use crate::file::{Durable, File, Pages, ThreadPool, Worker};
 use crate::{Completion, Doorbell, Errno, FileOp, FileOutcome, Outcome, Token};
 
 /// Maximum submission entries per operation.
@@ -68,8 +68,8 @@ impl Files {
     }
 
     /// See [`Worker::begin_turn`].
-    pub(super) fn begin_turn(&mut self, will_sleep: bool) {
-        self.worker.begin_turn(will_sleep);
+    pub(super) fn begin_turn(&mut self) {
+        self.worker.begin_turn();
     }
 
     /// Appends the worker's completions.
@@ -94,7 +94,7 @@ impl Files {
                 done.push(Completion { token, outcome });
                 [None, None]
             }
-            op if !is_fixed && is_quick_write(&op) => {
+            op if !is_fixed && is_small_buffered_write(&op) => {
                 self.worker.push(token, op);
                 [None, None]
             }
@@ -201,6 +201,13 @@ fn flush(fd: types::Fd) -> squeue::Entry {
     opcode::Fsync::new(fd).flags(types::FsyncFlags::DATASYNC).build()
 }
 
+/// Whether `op` is a small write to the page cache. It takes microseconds, but the ring cannot make
+/// it itself: any write can block for as long as the disk hangs, and ext4 has no non-blocking form.
+fn is_small_buffered_write(op: &FileOp) -> bool {
+    const BYTES_MAX: usize = 32 << 10;
+    matches!(op, FileOp::Write { bytes, durable: Durable::No, .. } if bytes.len() <= BYTES_MAX)
+}
+
 /// The kernel takes at most 2 GiB at once; buffers here are far smaller.
 fn length(bytes: &Pages) -> u32 {
     u32::try_from(bytes.len()).unwrap_or(u32::MAX)
@@ -227,7 +234,7 @@ mod tests {
         let [entry, _] = files.prepare(Token::new(0, 0), op, false, &mut done);
         let (_, slot, stage) = entry.unwrap();
         files.complete(slot, stage, -libc::ECANCELED, &mut done);
-        files.begin_turn(true);
+        files.begin_turn();
         while done.is_empty() {
             std::thread::yield_now();
             files.take_from_worker(&mut done);

@@ -532,7 +532,7 @@ impl Ring for Uring {
         done.append(&mut self.early);
         self.listeners.accept(done);
         let wait = if self.listeners.has_backlog() { Duration::ZERO } else { wait };
-        self.files.begin_turn(!wait.is_zero() && self.policy.poll_until(self.now).is_none());
+        self.files.begin_turn();
         self.files.take_from_worker(done);
         let may_wait = done.len() == before && !wait.is_zero();
         if may_wait && self.may_submit_asleep() {
