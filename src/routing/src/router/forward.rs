@@ -155,7 +155,7 @@ impl Publication<'_> {
 }
 
 impl Router {
-    #[inline]
+    #[inline(always)]
     pub(super) fn scope(&self, message: &Message<'_>) -> Scope {
         let excluded = self.origins.excluded(message.origin.provenance());
         Scope { skips_routes: self.skips_routes(message.subject), excluded }

@@ -39,7 +39,7 @@ impl Outcome {
         self.served.iter().any(|name| **name == *group)
     }
 
-    #[inline]
+    #[inline(always)]
     pub(super) fn clear(&mut self) {
         self.delivery = Delivery::default();
         self.groups.clear();

@@ -94,7 +94,7 @@ impl Router {
     }
 
     /// Takes back the buffers of an outcome, so that the next message needs no allocation.
-    #[inline]
+    #[inline(always)]
     pub fn recycle(&mut self, mut outcome: Box<Outcome>) {
         outcome.clear();
         self.spare = Some(outcome);

@@ -35,7 +35,7 @@ pub(crate) enum Denial<'a> {
 
 impl Authorizer<'_> {
     /// Authorizes the subject of a message. `named` is the subject before account mappings.
-    #[inline]
+    #[inline(never)]
     pub(crate) fn authorize_subject<'a>(
         &mut self,
         sender: Sender,

@@ -255,7 +255,7 @@ impl Pipeline<'_> {
     /// Delivers a message to matching clients, servers, shards and internal subscribers. With
     /// `wants_responders`, the publisher gets status 503 later if only other shards had interest
     /// and none has a responder.
-    #[inline]
+    #[inline(never)]
     pub(crate) fn deliver(
         &mut self,
         publisher: Token,
@@ -270,6 +270,7 @@ impl Pipeline<'_> {
 
     /// Like [`deliver`](Self::deliver), for a caller that redirects what no queue member has taken.
     /// It then recycles the outcome.
+    #[inline(always)]
     pub(crate) fn fan_out(
         &mut self,
         publisher: Token,
@@ -327,6 +328,7 @@ impl Pipeline<'_> {
     }
 
     /// Handles a client's message without subscribers: retries it or sends status 503, if enabled.
+    #[inline(never)]
     pub(crate) fn on_no_subscriber(
         &mut self,
         slot: ConnSlot,
@@ -403,7 +405,7 @@ impl Connections {
 
 impl Recorder<'_> {
     /// Counts inbound messages and their header and payload bytes.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn count_in(&mut self, slot: ConnSlot, messages: u64, bytes: u64) {
         self.telemetry.counters.in_msgs += messages;
         self.telemetry.counters.in_bytes += bytes;

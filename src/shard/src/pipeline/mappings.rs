@@ -11,6 +11,7 @@ use crate::owners::Context;
 
 impl Pipeline<'_> {
     /// Maps the subject of a client's message; `None` if no mapping applies.
+    #[inline(never)]
     pub(super) fn map_subject(&mut self, sender: Sender, subject: &[u8]) -> Option<SubjectBuf> {
         let Sender { slot, account, .. } = sender;
         let mapping = mapping::find(&self.cx.options.accounts.get(account).mappings, subject)?;

@@ -45,7 +45,6 @@ pub(super) const NO_PUBLISHER: Token = Token::new(u32::MAX, 2);
 
 impl Pipeline<'_> {
     /// Publishes a message from a connection.
-    #[inline]
     pub(super) fn ingest(
         &mut self,
         slot: ConnSlot,
@@ -63,7 +62,10 @@ impl Pipeline<'_> {
     }
 
     /// Publishes one of several consecutive messages from a client.
-    #[inline]
+    ///
+    /// This function and the steps that every message takes are inlined into the client's loop,
+    /// where the sender's policy is a constant. The stages that only some messages need are not.
+    #[inline(always)]
     pub(super) fn ingest_with(&mut self, stages: &Stages, message: &Message<'_>) -> Ingested {
         debug_assert_eq!(message.principal, stages.sender.policy.principal);
         if message.header_len.is_some() && stages.has_directives(message.headers()) {
@@ -137,7 +139,7 @@ impl Pipeline<'_> {
         }
     }
 
-    #[inline]
+    #[inline(always)]
     fn map_and_authorize(
         &mut self,
         stages: &Stages,
@@ -173,7 +175,9 @@ impl Pipeline<'_> {
             verdict =
                 self.authorizer().authorize_subject(sender, original_subject, message.subject);
         }
-        verdict = verdict.and_then(|()| self.authorizer().authorize_reply(stages, message));
+        if message.reply.is_some() {
+            verdict = verdict.and_then(|()| self.authorizer().authorize_reply(stages, message));
+        }
         if has_directives {
             verdict =
                 verdict.and_then(|()| self.authorizer().authorize_stream_headers(sender, message));
@@ -213,7 +217,7 @@ impl Pipeline<'_> {
     }
 
     /// Delivers an authorized message to imported services and in its own account.
-    #[inline]
+    #[inline(always)]
     fn import_and_deliver(&mut self, stages: &Stages, message: &Message<'_>) {
         let sender = stages.sender;
         let slot = sender.slot;
@@ -260,6 +264,7 @@ impl Pipeline<'_> {
     }
 
     /// Delivers a message from a route or gateway.
+    #[inline(never)]
     fn forward(&mut self, stages: &Stages, message: &Message<'_>) {
         let outcome = self.fan_out(stages.token, false, message);
         let mut shards = outcome.delivery.shards;
@@ -270,7 +275,7 @@ impl Pipeline<'_> {
         self.finish_ingest(stages.sender, shards);
     }
 
-    #[inline]
+    #[inline(always)]
     fn finish_ingest(&mut self, sender: Sender, shards: ShardSet) {
         self.telemetry.counters.routed_msgs += 1;
         if let Some(publisher) = self.conns.sessions.publisher_mut(sender.slot) {

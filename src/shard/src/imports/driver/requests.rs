@@ -33,6 +33,7 @@ struct Request<'a> {
 
 impl Pipeline<'_> {
     /// Forwards a message to the JetStream API or to the services that its account imports.
+    #[inline(never)]
     pub(crate) fn import(
         &mut self,
         slot: ConnSlot,

@@ -17,11 +17,16 @@ use crate::scheduling::queues::{Queues, Source};
 
 impl FlowControl<'_> {
     /// Pauses a connection if it must wait for the recipients of its last message.
+    #[inline(always)]
     pub(crate) fn pause_if_slow(&mut self, slot: ConnSlot) {
         let shards = self.flow.backpressure.reached_shards();
-        if self.routing.router.load.is_light() && shards.is_empty() {
-            return;
+        if !self.routing.router.load.is_light() || !shards.is_empty() {
+            self.check_recipients(slot);
         }
+    }
+
+    #[inline(never)]
+    fn check_recipients(&mut self, slot: ConnSlot) {
         let congested = self.routing.router.load.congested.take();
         if let Some(account) = congested {
             self.throttle(self.publisher_id(slot), account);
