@@ -589,9 +589,12 @@ fn leaf_node_identifies_itself_to_the_hub(kind: Kind) {
     let (_, tail) = rest.split_once('"').unwrap();
     assert_eq!(before, "CONNECT {\"version\":\"2.15.1\",\"user\":\"a\",\"pass\":\"p\",");
     let expected = ",\"name\":\"SP\",\"cluster\":\"SP\",\"headers\":true,\"deny_pub\":[\"in.\\u003e\"],\
-                    \"compress_mode\":\"off\",\"remote_account\":\"$G\",\"protocol\":3,\
-                    \"ringmesh_queues_only\":true,\"ringmesh_session\":\"new\"}\r\n";
-    assert_eq!(tail, expected);
+                    \"compress_mode\":\"off\",\"remote_account\":\"$G\",\"protocol\":3";
+    let extensions = match kind {
+        Kind::NatsServer => "",
+        Kind::Ringmesh { .. } => ",\"ringmesh_queues_only\":true,\"ringmesh_session\":\"new\"",
+    };
+    assert_eq!(tail, format!("{expected}{extensions}}}\r\n"));
     raw.send(JOINED);
     raw.await_text("LS+ $LDS.");
     let mut client = hub.leaf.client();
