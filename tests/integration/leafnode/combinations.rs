@@ -175,6 +175,15 @@ fn a_restricted_leaf_node_responds_across_a_gateway(kind: Kind) {
 }
 
 fn subjects_denied_to_a_leaf_node_stay_there_after_an_overlapping_subscription(kind: Kind) {
+    check_denied_subjects(kind, kind);
+}
+
+#[test]
+fn subjects_denied_to_a_nats_server_leaf_node_stay_there_under_a_ringmesh_hub() {
+    check_denied_subjects(Kind::Ringmesh { shards: 1 }, Kind::NatsServer);
+}
+
+fn check_denied_subjects(hub_kind: Kind, leaf_kind: Kind) {
     // The deny list, more options of the hub, a subscription there and one at the leaf node, and
     // whether `s.x` crosses.
     for (denied, more, above, below, crosses) in [
@@ -192,8 +201,8 @@ fn subjects_denied_to_a_leaf_node_stay_there_after_an_overlapping_subscription(k
         for (rules, option) in
             [Some(by_hub), takes_imports.then_some(by_remote)].into_iter().flatten()
         {
-            let hub = restricting(kind, &rules, more);
-            let leaf = Broker::with_config(kind, &remote(&hub, "l:p@", &option));
+            let hub = restricting(hub_kind, &rules, more);
+            let leaf = Broker::with_config(leaf_kind, &remote(&hub, "l:p@", &option));
             let (mut here, mut there) = (hub.login("a", "p"), leaf.client());
             there.subscribe(below);
             there.flush();

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use ringmesh_auth::permissions::{Lists, Permissions, Rules};
 use ringmesh_base::ids::AccountId;
-use ringmesh_base::subject::{self, Name};
+use ringmesh_base::subject::{self, Filter, Name};
 use ringmesh_proto::hub_handshake::HubInfo;
 use ringmesh_proto::route_info::SubjectRules;
 use ringmesh_routing::outbound::{DeniedImports, LeafLink};
@@ -16,6 +16,7 @@ use super::options::Hub;
 use super::session::Leaf;
 use super::view::View;
 use crate::peer::LOOP_PREFIX;
+use crate::{ConnectionKind, EngineOptions, Session};
 
 /// The interest that lets leaf nodes respond to requests from other clusters.
 pub(super) const GATEWAY_REPLIES: &str = "_GR_.>";
@@ -121,14 +122,26 @@ pub(super) fn hub_permissions(info: &HubInfo, hub: &Hub) -> Option<Arc<Permissio
 pub(super) fn denied_imports(info: &HubInfo, hub: &Hub, leaf: &Leaf) -> Option<DeniedImports> {
     let entries = [&*info.import.deny, &*hub.connect.deny_pub].concat();
     let implicit = (!leaf.shares_jetstream_api).then(|| jetstream_subjects(hub.account));
-    let mut denied = DeniedImports::new(entries, implicit.into_iter().flatten())?;
-    // A nats-server with JetStream subscribes to the API in every account but the system account,
-    // so its leaf nodes hold these subjects back from the start. A Ringmesh hub does not announce
-    // that subscription, and must not get the subjects for that reason.
-    if leaf.connect.jetstream && !info.acc_is_sys {
-        denied.on_subscription(b"$JS.API.>", false);
-    }
-    Some(denied)
+    DeniedImports::new(entries, implicit.into_iter().flatten())
+}
+
+/// The subscription that makes a newly accepted leaf node keep its [`DeniedImports`] to itself.
+///
+/// A nats-server with JetStream subscribes to the API in every account but the system account, so
+/// its leaf nodes hold these subjects back from the start. Replacing that hub must not let them
+/// cross. The subscription gets no messages, so a leaf node without a deny list is spared it.
+pub fn deny_list_trigger(session: &Session, options: &EngineOptions) -> Option<&'static Filter> {
+    let leaf = session.state.leaf()?;
+    let granted = session.permissions.as_ref().map(|permissions| permissions.rules());
+    let has_deny_list = !leaf.connect.deny_pub.is_empty()
+        || granted.is_some_and(|rules| !rules.subscribe.deny.is_empty());
+    let is_needed = has_deny_list
+        && session.kind == ConnectionKind::InboundLeaf
+        && options.jetstream.is_some()
+        && session.account != AccountId::SYSTEM
+        // Otherwise the API crosses the connection, and its real interest is announced.
+        && !leaf.shares_jetstream_api;
+    is_needed.then(|| Filter::parse(b"$JS.API.>").expect("the filter is valid"))
 }
 
 /// The subjects that a subscription in at least one queue group may receive.

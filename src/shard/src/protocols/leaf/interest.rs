@@ -24,8 +24,11 @@ impl LeafDriver<'_> {
         let Some(session) = self.conns.sessions.get_mut(slot) else { return };
         let account = session.account;
         let subject = leaf::loop_subject(session, &self.cx.shared.leafs, &mut self.cx.secrets);
-        let key = InterestKey { account, subject: &subject, queue: None };
-        write_interest(&mut self.conns.links, slot, key, 1);
+        let trigger = leaf::deny_list_trigger(session, &self.cx.options);
+        for subject in trigger.into_iter().chain([&*subject]) {
+            let key = InterestKey { account, subject, queue: None };
+            write_interest(&mut self.conns.links, slot, key, 1);
+        }
         self.peers.leafs.advertiser.add(account, self.conns.links.token(slot));
         self.telemetry.accounts.of(account).leafs += 1;
     }
