@@ -18,6 +18,7 @@ use std::cell::Cell;
 use std::rc::Rc;
 
 use ringmesh_base::ids::AccountId;
+use ringmesh_base::limits::MESSAGE_IDS_MAX;
 
 /// Something of which each account may hold a bounded amount.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -82,7 +83,7 @@ impl Resource {
             Self::Snapshots => 16,
             Self::AtomicBatches => 1000,
             Self::FastBatches => 50_000,
-            Self::MessageIds => 8_000_000,
+            Self::MessageIds => MESSAGE_IDS_MAX,
             Self::BacklogBytes | Self::ForwardedBytes => 16 << 20,
             Self::ReadBytes | Self::SourceProgressBytes => 16 << 20,
             Self::HeldGetBytes => 32 << 20,

@@ -13,6 +13,7 @@ use std::collections::BTreeMap;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use indicatif::HumanBytes;
+use ringmesh_base::limits::{FILE_MESSAGE_MAX, MESSAGE_IDS_MAX, STORED_HEADERS_MAX};
 use ringmesh_base::subject::{self, Subject};
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -33,11 +34,7 @@ use crate::{Migration, legacy, verify, whole};
 const STAND_IN_PREFIX: &str = "_MIGRATE_DRY_RUN_";
 const TOO_MANY_STREAMS: u16 = 10027;
 
-/// Fixed limits of Ringmesh; see docs/jetstream.md.
-const HEADERS_MAX: usize = 65_535;
-const STORED_MESSAGE_MAX: usize = 32 << 20;
-const MESSAGE_IDS_MAX: u64 = 8_000_000;
-/// A restored consumer may take 16 MiB, and each pending delivery up to 80 bytes of that.
+/// Ringmesh restores a consumer of up to 16 MiB, and a pending delivery takes up to 80 bytes.
 const PENDING_MAX: u64 = 200_000;
 
 /// Names each obstacle to `moves`, and fails if there is one.
@@ -252,13 +249,13 @@ fn refusal(
             "has {size} bytes: raise the destination's max_payload of {max_payload}"
         ));
     }
-    if stream.has_file_storage() && message.size() > STORED_MESSAGE_MAX {
+    if stream.has_file_storage() && message.size() as u64 > FILE_MESSAGE_MAX {
         return Some("is too large for a file stream: delete it".to_owned());
     }
     if is_nats_server {
         return None;
     }
-    if message.headers.len() > HEADERS_MAX {
+    if message.headers.len() > STORED_HEADERS_MAX as usize {
         return Some("has more than 64 KiB of headers: delete it".to_owned());
     }
     let error = Subject::parse(message.subject.as_bytes()).err()?;
@@ -268,7 +265,7 @@ fn refusal(
 fn check_message_ids(migration: &Migration, steps: &[&Move], contents: &[Contents]) {
     let total: u64 = contents.iter().map(|contents| contents.recent_ids).sum();
     let largest = steps.iter().zip(contents).max_by_key(|(_, contents)| contents.recent_ids);
-    if total > MESSAGE_IDS_MAX
+    if total > MESSAGE_IDS_MAX as u64
         && !migration.destination.is_nats_server()
         && let Some((step, _)) = largest
     {

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use ringmesh_auth::permissions::Principal;
 use ringmesh_base::ids::{AccountId, SubscriptionId};
+use ringmesh_base::limits::STORED_HEADERS_MAX;
 use ringmesh_base::subject::Subject;
 use ringmesh_ring::{Time, WallTime};
 use ringmesh_routing::router::Delivered;
@@ -41,7 +42,7 @@ use crate::stream::Stream;
 use crate::stream::headers::{PublishHeaders, Ttl, ttl};
 use crate::stream::log::MessageLog;
 use crate::stream::messages::{Expires, Incoming, message_size};
-use crate::stream::publish::{Appender, HEADERS_MAX};
+use crate::stream::publish::Appender;
 use crate::streams::Streams;
 use crate::time::span;
 
@@ -167,7 +168,7 @@ pub(crate) fn begin(
         subscription: bus.subscribe(account, &inbox, None, Subscription::Restore(slot)),
         state,
         // Servers add headers to the messages that they store.
-        unpacker: Unpacker::new(max_payload + HEADERS_MAX as usize),
+        unpacker: Unpacker::new(max_payload + STORED_HEADERS_MAX as usize),
         next_message: None,
         replies: Vec::new(),
         is_sent: false,

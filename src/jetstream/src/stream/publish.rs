@@ -63,9 +63,6 @@ pub(crate) struct Accepted {
     count: Option<Count>,
 }
 
-/// The maximum size of a stored header block.
-pub(crate) const HEADERS_MAX: u32 = 65_535;
-
 /// The error for a message whose subject cannot be stored.
 pub(crate) fn invalid_subject(error: SubjectError) -> ApiError {
     Cause::InvalidSubject(error).into()

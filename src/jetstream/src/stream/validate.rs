@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use ringmesh_base::limits::{FILE_MESSAGE_MAX, STORED_HEADERS_MAX};
 use ringmesh_ring::WallTime;
 use ringmesh_storage::blocking;
 
@@ -9,7 +10,7 @@ use super::config::{Discard, Storage, StreamConfig};
 use super::counters::Count;
 use super::headers::{PublishHeaders, Ttl, number, ttl, with_header};
 use super::messages::{Expires, Messages, message_size};
-use super::publish::{HEADERS_MAX, Origin};
+use super::publish::Origin;
 use crate::error::{
     ApiError, BATCH_DISABLED, Cause, HEADERS_TOO_LARGE, LAST_SUBJECT_WITHOUT_SEQUENCE,
     MESSAGE_TOO_LARGE, OTHER_STREAM, SEALED, SOURCE_HEADER, SUBJECT_MESSAGES_MAX, TTL_DISABLED,
@@ -82,7 +83,7 @@ impl Validator<'_> {
         } else {
             return Ok(None);
         };
-        if rewritten.header_len > HEADERS_MAX {
+        if rewritten.header_len > STORED_HEADERS_MAX {
             Err(HEADERS_TOO_LARGE)
         } else {
             Ok(Some(rewritten))
@@ -118,9 +119,8 @@ impl Validator<'_> {
         header_len: u32,
         len: usize,
     ) -> Result<(), ApiError> {
-        const FILE_RECORD_BYTES_MAX: u64 = 32 << 20;
         let size = message_size(self.config.storage, subject.len(), header_len as usize, len);
-        if size > FILE_RECORD_BYTES_MAX && self.config.storage == Storage::File {
+        if size > FILE_MESSAGE_MAX && self.config.storage == Storage::File {
             return Err(Cause::RecordTooLarge.into());
         }
         Ok(())
@@ -138,7 +138,7 @@ impl Validator<'_> {
         if usize::try_from(self.config.max_msg_size).is_ok_and(|max| size > max) {
             return Err(MESSAGE_TOO_LARGE);
         }
-        if header_len > HEADERS_MAX { Err(HEADERS_TOO_LARGE) } else { Ok(()) }
+        if header_len > STORED_HEADERS_MAX { Err(HEADERS_TOO_LARGE) } else { Ok(()) }
     }
 
     pub(crate) fn check_headers(
