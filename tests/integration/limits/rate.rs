@@ -83,21 +83,6 @@ fn a_burst_arrives_complete_and_in_order_although_its_sender_has_closed() {
 }
 
 #[test]
-fn a_debt_passes_to_the_next_connection_but_does_not_hold_up_its_login() {
-    let broker = Broker::new(&config("", "rate_limit { bytes: 1 }"));
-    let mut subscriber = subscribed(broker.login("free", "p"));
-    let mut first = broker.login("slow", "p");
-    first.publish("data", [b'x'; SIZE]);
-    drop(first);
-    eventually("it has closed", || broker.monitor("/connz")["num_connections"] == 1);
-
-    let mut second = broker.login("slow", "p");
-    second.flush();
-    second.publish("data", "held");
-    assert_held(&broker, &mut subscriber);
-}
-
-#[test]
 fn a_reload_limits_and_releases_an_open_connection() {
     let limit = "rate_limit { bytes: 1 }";
     let generous = "rate_limit { bytes: 1GB }";
@@ -129,13 +114,13 @@ fn a_reload_limits_and_releases_an_open_connection() {
 }
 
 #[test]
-fn a_new_connection_takes_over_the_debt_of_a_closed_one() {
+fn a_new_connection_takes_over_the_debt_of_a_closed_one_after_its_login() {
     let broker = Broker::sharded(&config("", "rate_limit { bytes: 1 }"));
     let mut subscriber = subscribed(broker.login("free", "p"));
     broker.login("slow", "p").publish("data", [b'x'; SIZE]);
     eventually("it has closed", || broker.monitor("/connz")["num_connections"] == 1);
-    let mut second = broker.connect(Listener::Client);
-    second.send(format!("CONNECT {{{}}}\r\n", credentials("slow", "p")));
+    let mut second = broker.login("slow", "p");
+    second.flush();
     send_three(&mut second);
     assert_held(&broker, &mut subscriber);
 }

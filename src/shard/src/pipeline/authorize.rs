@@ -111,9 +111,9 @@ impl Authorizer<'_> {
     pub(super) fn authorize_reply<'a>(
         &mut self,
         stages: &Stages,
-        message: &Message<'a>,
+        message: &Message<'_>,
+        reply: &'a Subject,
     ) -> Result<(), Denial<'a>> {
-        let Some(reply) = message.reply else { return Ok(()) };
         let sender = stages.sender;
         let is_server = sender.policy.trust != Trust::Client;
         if !is_server && subject::is_reserved_reply(reply) {

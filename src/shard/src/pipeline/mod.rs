@@ -175,8 +175,9 @@ impl Pipeline<'_> {
             verdict =
                 self.authorizer().authorize_subject(sender, original_subject, message.subject);
         }
-        if message.reply.is_some() {
-            verdict = verdict.and_then(|()| self.authorizer().authorize_reply(stages, message));
+        if let Some(reply) = message.reply {
+            verdict =
+                verdict.and_then(|()| self.authorizer().authorize_reply(stages, message, reply));
         }
         if has_directives {
             verdict =

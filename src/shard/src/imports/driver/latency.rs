@@ -65,7 +65,7 @@ impl Pipeline<'_> {
     }
 
     /// Reports on a connection's response to a tracked request, ahead of that response.
-    #[inline(never)]
+    #[cold]
     pub(crate) fn report_tracked_response(&mut self, slot: ConnSlot, response: &Message<'_>) {
         let answered =
             self.routing.imports.latency.take_delivery(response.account, response.subject);
