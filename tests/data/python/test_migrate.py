@@ -22,7 +22,7 @@ from pathlib import Path
 
 import nats
 
-from broker import COMMAND, LIMIT, Broker
+from broker import COMMAND, LIMIT, Broker, within
 from launcher import reserve_port
 from workload import HOUR, KV, await_count, call, create
 
@@ -97,6 +97,15 @@ async def fetch(client, stream, consumer, batch):
         messages.append(message)
     await subscription.unsubscribe()
     return messages
+
+
+async def await_pending(client, stream, consumer, count):
+    """In nats-server, a consumer's leader can learn of a message later than its stream's leader."""
+    async def poll():
+        while (await ask(client, f"CONSUMER.INFO.{stream}.{consumer}"))["num_pending"] != count:
+            await asyncio.sleep(0.02)
+
+    await within(poll())
 
 
 async def dump(client, stream):
@@ -871,7 +880,7 @@ class Migrate(Fixture):
 
         for name in ["FEED", "AGED", "FULL", "MAPPED"] * 5:
             await self.publish(client, f"{name}.a")
-        await await_count(client, "DONE", 10)
+        await await_pending(client, "DONE", "done", 10)
         for message in await fetch(client, "DONE", "done", 10):
             await client.request(message.reply, b"+ACK", timeout=LIMIT)
         for name in ["all", "last"]:
@@ -901,7 +910,7 @@ class Migrate(Fixture):
         await self.tool(CUTOVER, new, old)
         self.assertEqual(await self.describe(client, streams, consumers), before)
         await self.publish(client, "FEED.a")
-        await await_count(client, "DONE", 1)
+        await await_pending(client, "DONE", "done", 1)
         self.assertEqual((await fetch(client, "DONE", "done", 1))[0].reply.split(".")[-4], "11")
 
         await create(client, "LINKED", sources=[{"name": "FEED", "external": {"api": "$JS.far.API"}}])
