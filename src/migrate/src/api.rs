@@ -134,6 +134,31 @@ impl System {
         }
     }
 
+    /// Fails if the user may not publish to one of `subjects` or subscribe to one of `filters`.
+    /// Nothing else may use the connection meanwhile, because any new violation counts.
+    ///
+    /// The payload is a progress acknowledgement, which is not a valid request of the API.
+    pub(crate) async fn check_permissions(
+        &self,
+        subjects: Vec<String>,
+        filters: Vec<String>,
+    ) -> Result<()> {
+        let mut denied = self.denied.clone();
+        denied.mark_unchanged();
+        for filter in filters {
+            drop(self.client.subscribe(filter).await.map_err(Error::unavailable)?);
+        }
+        for subject in subjects {
+            self.client.publish(subject, "+WPI".into()).await.map_err(Error::unavailable)?;
+        }
+        // Violations precede this response, but the client library reports them from another task.
+        self.apply("INFO", &Value::Null).await?;
+        match timeout(POLL_INTERVAL, denied.changed()).await {
+            Ok(Ok(())) => Err(self.silence("a test of permissions")),
+            Ok(Err(_)) | Err(_) => Ok(()),
+        }
+    }
+
     /// Parses a response of the API.
     pub(crate) fn parse<T: DeserializeOwned>(&self, call: &str, response: &[u8]) -> Result<T> {
         let role = self.role;

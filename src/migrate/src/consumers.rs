@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use crate::api::System;
 use crate::error::{Error, Result};
-use crate::info::{Config, ConsumerInfo, Cursor};
+use crate::info::{Config, ConsumerInfo, Cursor, StreamInfo};
 use crate::message::Message;
 use crate::plan::{Method, Move};
 use crate::transfer::Snapshot;
@@ -111,12 +111,7 @@ impl Consumer {
 pub(crate) fn foresee_losses(migration: &Migration, step: &Move) {
     let (origin, stream) = (&migration.origin, &step.origin.info);
     for info in step.origin.consumers.iter().filter(|info| !info.is_transient()) {
-        let is_reported = if origin.is_legacy() {
-            legacy::is_in_snapshot(stream, info)
-        } else {
-            let is_clustered = stream.cluster.as_ref().is_some_and(|group| !group.name.is_empty());
-            !(origin.is_nats_server() && is_clustered)
-        };
+        let is_reported = reports_pending(origin, stream, info);
         if !is_reported && info.has_open_jobs() {
             report_probe(migration, step, info);
         }
@@ -129,6 +124,15 @@ pub(crate) fn foresee_losses(migration: &Migration, step: &Move) {
         let text = "while deliveries are pending, the cutover reads all of it to find them";
         migration.report.note(step.name(), text);
     }
+}
+
+/// Whether a snapshot of `stream` lists the pending deliveries of a consumer.
+pub(crate) fn reports_pending(origin: &System, stream: &StreamInfo, info: &ConsumerInfo) -> bool {
+    if origin.is_legacy() {
+        return legacy::is_in_snapshot(stream, info);
+    }
+    let is_clustered = stream.cluster.as_ref().is_some_and(|group| !group.name.is_empty());
+    !(origin.is_nats_server() && is_clustered)
 }
 
 fn report_probe(migration: &Migration, step: &Move, info: &ConsumerInfo) {

@@ -18,9 +18,9 @@ use ringmesh_base::subject::{self, Subject};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::api::{PIPELINE, System};
+use crate::api::{PIPELINE, System, Topology};
 use crate::error::{Kind, Result};
-use crate::info::{Config, StreamInfo, StreamState};
+use crate::info::{Config, ConsumerInfo, StreamInfo, StreamState};
 use crate::message::Message;
 use crate::phases::{PARALLEL, persist};
 use crate::plan::{Method, Move};
@@ -28,7 +28,7 @@ use crate::scale_up::ScaleUp;
 use crate::scan::Reader;
 use crate::sources::{self, Trail};
 use crate::staging::{self, FEED_PREFIX, MARK};
-use crate::{Migration, legacy, verify, whole};
+use crate::{Migration, consumers, legacy, pending, verify, whole};
 
 /// The start of the names of stand-ins. It begins with [`FEED_PREFIX`].
 const STAND_IN_PREFIX: &str = "_MIGRATE_DRY_RUN_";
@@ -43,6 +43,8 @@ pub(crate) async fn check(migration: &Migration, moves: &[Move]) -> Result<()> {
     remove_leftovers(destination).await?;
     verify::upstreams(migration, moves).await?;
     let steps: Vec<&Move> = moves.iter().filter(|step| step.method != Method::Done).collect();
+    check_origin_permissions(&migration.origin, &steps).await?;
+    check_destination_permissions(destination, &steps).await?;
     // Permissions may hide the streams that do not move.
     let existing = match destination.streams(|_| true).await {
         Ok(all) => all,
@@ -87,6 +89,59 @@ pub(crate) async fn remove_leftovers(destination: &System) -> Result<()> {
         staging::remove(destination, stream.name()).await?;
     }
     Ok(())
+}
+
+/// Tries the subjects by which the cutover finds pending deliveries at the origin.
+async fn check_origin_permissions(origin: &System, steps: &[&Move]) -> Result<()> {
+    let (mut subjects, mut filters) = (Vec::new(), Vec::new());
+    for step in steps {
+        let (name, stream) = (step.name(), &step.origin);
+        if origin.is_legacy() && legacy::needs_snapshot(stream) {
+            subjects.push(idle_chunk_ack(name));
+        }
+        for info in &stream.consumers {
+            if info.has_open_jobs() && !consumers::reports_pending(origin, &stream.info, info) {
+                subjects.push(idle_ack(name, &info.name));
+                filters.push(pending::advisory_subject(name, &info.name));
+            }
+        }
+    }
+    origin.check_permissions(subjects, filters).await
+}
+
+/// Tries the subjects that a copy needs and an empty stand-in does not: to read it back, to delete
+/// what the origin deletes, and to give its consumers their state. No stand-in exists yet, so these
+/// requests reach no stream.
+async fn check_destination_permissions(destination: &System, steps: &[&Move]) -> Result<()> {
+    let name = stand_in_name("");
+    let call = |call: &str| destination.subject(&format!("{call}.{name}"));
+    let mut subjects = vec![call("STREAM.SNAPSHOT"), idle_chunk_ack(&name)];
+    let mut filters = Vec::new();
+    let live = || steps.iter().filter(|step| step.method == Method::Live);
+    if live().next().is_some() {
+        subjects.extend(["STREAM.MSG.GET", "STREAM.MSG.DELETE", "STREAM.PURGE"].map(call));
+    }
+    if live().flat_map(|step| &step.origin.consumers).any(|info| !info.is_transient()) {
+        subjects.extend(["CONSUMER.DELETE", "CONSUMER.RESET"].map(|verb| call(verb) + ".c"));
+        subjects.push(idle_ack(&name, "c"));
+    }
+    let mut all = steps.iter().flat_map(|step| &step.origin.consumers);
+    let is_standalone = matches!(destination.topology(), Some(Topology::Standalone));
+    if destination.is_nats_server() && !is_standalone && all.any(ConsumerInfo::has_open_jobs) {
+        subjects.push(idle_ack(&name, "c"));
+        filters.push(pending::advisory_subject(&name, "c"));
+    }
+    destination.check_permissions(subjects, filters).await
+}
+
+/// An acknowledgement subject for sequence 0, which no delivery has.
+fn idle_ack(stream: &str, consumer: &str) -> String {
+    format!("$JS.ACK.{stream}.{consumer}.1.0.0.1.0")
+}
+
+/// The subject that acknowledges a chunk of a snapshot which does not exist.
+fn idle_chunk_ack(stream: &str) -> String {
+    format!("$JS.SNAPSHOT.ACK.{stream}.none.0.0")
 }
 
 /// The response to `$JS.API.INFO`, or one of its tiers.

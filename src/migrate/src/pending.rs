@@ -33,7 +33,7 @@ pub(crate) async fn find(
     delay: impl Fn(u64) -> Option<u64>,
 ) -> Result<RoaringTreemap> {
     let (name, number) = (&info.name, info.delivered.consumer_seq);
-    let events = format!("$JS.EVENT.ADVISORY.CONSUMER.MSG_NAKED.{stream}.{name}");
+    let events = advisory_subject(stream, name);
     let mut advisories =
         system.client.subscribe(events.clone()).await.map_err(Error::unavailable)?;
     let subject = |seq: &u64| format!("$JS.ACK.{stream}.{name}.1.{seq}.{number}.1.0");
@@ -70,6 +70,11 @@ pub(crate) async fn find(
         return Err(system.silence(&events));
     }
     Ok(found)
+}
+
+/// The subject of the advisories that [`find`] needs.
+pub(crate) fn advisory_subject(stream: &str, consumer: &str) -> String {
+    format!("$JS.EVENT.ADVISORY.CONSUMER.MSG_NAKED.{stream}.{consumer}")
 }
 
 /// A negative acknowledgement with a delay in nanoseconds.

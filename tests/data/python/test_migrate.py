@@ -35,6 +35,8 @@ SECOND = HOUR // 3600
 GUIDE = (Path(__file__).parents[3] / "docs/migration.md").read_text()
 DRY_RUN, COPY, CUTOVER = re.findall(r"^ringmesh (migrate [^#\n]*)", GUIDE, re.MULTILINE)[:3]
 
+# Users of every server, and the start of the subjects that each may not publish to.
+DENIED = {"no_delete": "$JS.API.STREAM.MSG.DELETE", "no_ack": "$JS.ACK", "no_chunk_ack": "$JS.SNAPSHOT.ACK"}
 STREAMS = {
     "LOG": {"duplicate_window": HOUR},
     "KV_config": {**KV, "max_msgs_per_subject": 2, "deny_delete": True},
@@ -144,8 +146,8 @@ class Fixture(unittest.IsolatedAsyncioTestCase):
         # By default the accounts differ in name, and so do the consumers that sources create.
         account = account or name
         config = self.home / f"{name}.conf"
-        no_delete = "{user: no_delete, pass: secret, permissions: {publish: {deny: '$JS.API.STREAM.MSG.DELETE.>'}}}"
-        users = f"[{{user: {name}, pass: secret}}, {no_delete}]"
+        limited = "{user: %s, pass: secret, permissions: {publish: {deny: '%s.>'}}}"
+        users = f"[{{user: {name}, pass: secret}}, {', '.join(limited % entry for entry in DENIED.items())}]"
         config.write_text(f"accounts {{ {account} {{ jetstream: {limits}, users: {users} }} }}\n{settings}")
         for number, url in enumerate(urls):
             flags = ["-js", "-sd", str(self.home / f"{name}{number}"), "-n", f"{name}{number}"]
@@ -565,6 +567,18 @@ class Migrate(Fixture):
         for line in [DRY_RUN, COPY, DRY_RUN, CUTOVER]:
             await self.tool(line, old, new)
         self.assertEqual(*[await self.describe(side.client, ["JOBS", "LOG"], {}) for side in (old, new)])
+
+    async def test_the_dry_run_tries_the_permissions_of_the_cutover(self):
+        old = await self.serve(PEER, "old")
+        await eventually(lambda: asyncio.wait_for(create(old.client, "LOG"), 5))
+        config = {"durable_name": "worker", "ack_policy": "explicit", "ack_wait": HOUR}
+        await ask(old.client, "CONSUMER.CREATE.LOG.worker", {"stream_name": "LOG", "config": config})
+        await self.publish(old.client, "LOG.a")
+        await fetch(old.client, "LOG", "worker", 1)
+        new = await self.serve(COMMAND, "new")
+        for user, subject in DENIED.items():
+            line = DRY_RUN.replace("nats://new:4222", new.url.replace("//", f"//{user}:secret@"))
+            self.assertIn(f'Publish to "{subject}.', await self.tool(line, old, new, expect=1))
 
     async def test_there_and_back(self):
         old = await self.serve(PEER, "old")
