@@ -167,8 +167,9 @@ impl Deliveries {
         Ok(Self { messages, count: 0, is_drained: false })
     }
 
-    /// The next message, unless the consumer is idle or a delivery has been lost.
+    /// The next message, unless the consumer is idle or stuck, or a delivery has been lost.
     async fn next(&mut self, system: &System, stream: &str) -> Result<Option<Message>> {
+        let mut answered = String::new();
         while !self.is_drained
             && let Ok(Some(delivery)) = timeout(PATIENCE / 30, self.messages.next()).await
         {
@@ -180,6 +181,12 @@ impl Deliveries {
                 let Some(subject) = reply.or_else(|| stalled.map(|value| value.as_str())) else {
                     break;
                 };
+                // The response has not arrived, for example because permissions deny it. Heartbeats
+                // would ask for it forever.
+                if subject == answered {
+                    break;
+                }
+                subject.clone_into(&mut answered);
                 let sent = system.client.publish(subject.to_owned(), Vec::new().into()).await;
                 sent.map_err(Error::unavailable)?;
                 continue;
