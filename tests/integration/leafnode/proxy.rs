@@ -94,7 +94,8 @@ impl State {
         }
         let mut far = BufReader::new(TcpStream::connect(&self.hub).await?);
         far.get_ref().set_nodelay(true)?;
-        let mut response = "HTTP/1.1 200 Connection established\r\n\r\n".to_owned();
+        // The headers have outdated forms, which nats-server accepts.
+        let mut response = "HTTP/1.1 200 OK\r\nVia: a\r\n b\r\nServer : c\r\n\r\n".to_owned();
         if self.is_greeted {
             far.read_line(&mut response).await?;
         }

@@ -161,6 +161,9 @@ async fn handshake<S: Stream>(
     // Some proxies recognize a header only in its customary spelling.
     let mut builder = Builder::new();
     builder.title_case_headers(true).max_buf_size(HEAD_BYTES_MAX);
+    // Go accepts these outdated forms of a header, and so does nats-server.
+    builder.allow_obsolete_multiline_headers_in_responses(true);
+    builder.allow_spaces_after_header_name_in_responses(true);
     builder.handshake(TokioIo::new(stream)).await.map_err(failure)
 }
 
