@@ -119,6 +119,8 @@ pub struct JetStreamOptions {
     pub consumer_limits: ConsumerLimits,
     /// Limits on streams and batches.
     pub stream_limits: StreamLimits,
+    /// Whether `sync_interval` is a duration, so that a PubAck can precede its fsync.
+    pub defers_syncs: bool,
     /// `strict: false`: requests may have unknown fields.
     pub ignores_unknown_fields: bool,
     /// The format of the acknowledgement and flow control subjects that consumers issue.

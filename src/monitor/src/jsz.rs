@@ -305,7 +305,7 @@ struct Config {
     max_storage: u64,
     #[serde(skip_serializing_if = "String::is_empty")]
     store_dir: String,
-    /// Writes to file storage are always durable before they are acknowledged.
+    /// Whether `sync_interval` is `always`.
     #[serde(skip_serializing_if = "is_false")]
     sync_always: bool,
     #[serde(skip_serializing_if = "String::is_empty")]
@@ -318,15 +318,14 @@ struct Config {
 
 impl Config {
     fn new(report: &JetStreamReport) -> Self {
-        let is_on = report.level > 0;
         Self {
             max_memory: report.max_memory,
             max_storage: report.max_storage,
             store_dir: report.store_dir.clone(),
-            sync_always: is_on,
+            sync_always: report.syncs_always,
             domain: report.domain.clone(),
             unique_tag: report.unique_tag.clone(),
-            strict: is_on,
+            strict: report.is_strict,
         }
     }
 }

@@ -24,6 +24,7 @@ fn a_sync_interval_saves_fsyncs_and_a_killed_server_loses_nothing() {
         for seq in 1..=MESSAGES {
             assert_eq!(client.request("s", "hello").json()["seq"], seq);
         }
+        assert_eq!(broker.monitor("/jsz")["config"]["sync_always"] == true, always_syncs);
         let count = fsyncs(&broker);
         assert_eq!(count >= MESSAGES, always_syncs, "{count} fsyncs with {interval}");
         assert_eq!(client.request("s", "hello").json()["seq"], MESSAGES + 1);

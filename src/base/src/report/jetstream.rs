@@ -121,6 +121,10 @@ pub struct JetStreamReport {
     pub unique_tag: String,
     /// The storage directory.
     pub store_dir: String,
+    /// Whether `sync_interval` is `always`.
+    pub syncs_always: bool,
+    /// `strict`: whether unknown fields in requests are rejected.
+    pub is_strict: bool,
     /// The domain; empty for none.
     pub domain: String,
     /// Details by account name.

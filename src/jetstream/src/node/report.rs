@@ -111,6 +111,8 @@ pub(super) fn settings(ctx: &Context) -> JetStreamReport {
         default_max_consumers: options.stream_limits.default_max_consumers as u64,
         unique_tag: options.unique_tag.clone(),
         store_dir: options.store_dir.display().to_string(),
+        syncs_always: !options.defers_syncs,
+        is_strict: !options.ignores_unknown_fields,
         domain: options.domain.clone(),
         meta_cluster: view::meta_cluster(ctx),
         leads: ctx.is_clustered() && ctx.node.is_metadata_leader(),

@@ -350,6 +350,7 @@ fn replay(partition: &Partition) {
 
 pub(super) fn server_options() -> JetStreamOptions {
     JetStreamOptions {
+        defers_syncs: false,
         ignores_unknown_fields: false,
         ack_format: AckFormat::V1,
         inbox_limits: InboxLimits::default(),
