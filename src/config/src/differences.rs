@@ -37,12 +37,6 @@ const DIFFERENCES: &[Difference] = &[
                option unless a power failure may take their latest messages",
     },
     Difference {
-        path: "jetstream.strict",
-        applies: |_, node| matches!(node.value, Value::Bool(false)),
-        text: "unknown fields are ignored only when a stream or consumer is created or updated: \
-               remove them from other requests",
-    },
-    Difference {
         path: "jetstream.max_buffered_msgs|max_buffered_size",
         applies: always,
         text: "the limit applies per account, not per stream: size it for all streams",
