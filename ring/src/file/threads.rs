@@ -7,8 +7,9 @@
 //! to a [`Class`], which limits the threads that it may occupy.
 //!
 //! **No operation may wait for one that has not started**, because every thread that could start it
-//! may be waiting too. The exception is a job that is out of descriptors and waits for a close:
-//! jobs leave threads free for [`Class::Log`], whose operations wait only for the disk.
+//! may be waiting too. There is one exception: a job that is out of descriptors may wait for a
+//! close. Closes are in [`Class::Log`], for which jobs always leave a thread free, and whose
+//! operations wait only for the disk.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::panic::{self, AssertUnwindSafe};
@@ -202,9 +203,11 @@ impl State {
         })
     }
 
-    /// The class whose turn it is: the most urgent one, except that a class of jobs that has a
-    /// thread lets those without one go first. Otherwise steady reads or writes could starve the
-    /// checkpoint that they depend on.
+    /// The class that gets the next free thread.
+    ///
+    /// That is the most urgent one with a ready strand. But a class other than [`Class::Log`] that
+    /// already occupies a thread yields to those that have none. Otherwise steady reads or writes
+    /// could starve the checkpoint that they depend on.
     fn next_class(&self) -> Option<Class> {
         let can_start =
             |class: &Class| !self.ready[*class as usize].is_empty() && self.admits(*class);

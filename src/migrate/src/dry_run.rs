@@ -74,7 +74,8 @@ pub(crate) async fn check(migration: &Migration, moves: &[Move]) -> Result<()> {
         });
         trials.await;
     }
-    // A nats-server cluster does not list the name that a failed restore has taken.
+    // Remove by name: after a failed restore, a nats-server cluster keeps the name taken, but does
+    // not list it.
     let names =
         steps.iter().flat_map(|step| [stand_in_name(step.name()), feed_stand_in_name(step)]);
     let removals =
@@ -162,7 +163,8 @@ impl Account {
     }
 }
 
-/// Checks the limits of the account that a stand-in does not meet in the way that a copy does.
+/// Checks the account's limits that a copy can violate although its stand-in is accepted: the bytes
+/// in use, a required `max_bytes`, and the tier of a copy that begins with one replica.
 fn check_account(
     migration: &Migration,
     steps: &[&Move],
@@ -243,8 +245,9 @@ fn check_neighbours(migration: &Migration, step: &Move, moves: &[Move], existing
 
 /// What reading a stream has shown.
 struct Contents {
+    /// The number of [bookmarks](crate::sources) that the copy needs for its sources.
     bookmarks: usize,
-    /// The message ids in the duplicate window.
+    /// The number of message ids in the duplicate window.
     recent_ids: u64,
 }
 
@@ -274,7 +277,8 @@ async fn read(migration: &Migration, step: &Move) -> Result<Contents> {
             format!("the destination refuses {refused} of its messages. Message {seq} {why}");
         report.obstacle(step.name(), text);
     }
-    // The messages of such an origin came without a snapshot, which permissions may deny.
+    // Before 2.15, the messages were read without a snapshot. The cutover may still need one for
+    // the consumers, and permissions may deny it.
     if origin.is_legacy() {
         legacy::check_permission(origin, &step.origin).await?;
     }

@@ -26,8 +26,10 @@ const INVALID_DELIVER_SUBJECT: u16 = 10015;
 /// The most bytes of a file that is held in memory.
 const FILE_MAX: u64 = 256 << 20;
 
-/// The consumers of a stream, as a snapshot of a 2.15 cluster has them: one whose pending
-/// deliveries are unknown is at its floor of acknowledgements.
+/// The consumers of a stream, in the form in which a snapshot of nats-server 2.15 has them.
+///
+/// A consumer whose pending deliveries cannot be read goes back to its acknowledgement floor. It
+/// then repeats the messages above the floor instead of losing one.
 pub(crate) async fn consumers(origin: &System, stream: &Stream) -> Result<Vec<Consumer>> {
     let mut files = BTreeMap::new();
     if needs_snapshot(stream) {

@@ -34,8 +34,9 @@ pub(crate) struct AckSubject<'a> {
 
 impl<'a> AckSubject<'a> {
     /// Parses a subject ending in `<stream>.<consumer>.<deliveries>.<sseq>.<cseq>.<time>.<left>`.
-    /// The format is that of the subscription: one to a stream that has the name of a domain also
-    /// matches that domain's subjects in the second format, and must not apply them.
+    ///
+    /// `format` must be that of the subscription that received it. If a stream has the name of a
+    /// domain, its V1 subscription also matches that domain's V2 subjects, and must not apply them.
     pub(crate) fn parse(subject: &'a [u8], format: AckFormat) -> Option<Self> {
         let mut tokens = format.fields(subject);
         let stream = std::str::from_utf8(tokens.next()?).ok()?;
@@ -52,7 +53,8 @@ impl<'a> AckSubject<'a> {
     }
 }
 
-/// What follows `$JS.ACK.` or `$JS.FC.` in the subjects of a stream, up to its name.
+/// The tokens that identify a stream after `$JS.ACK.` or `$JS.FC.`: `<stream>` in V1, and
+/// `<domain>.<account hash>.<stream>` in V2.
 pub(super) fn stream_tokens(core: &Core, log: &MessageLog, format: AckFormat) -> String {
     let name = &log.config.name;
     match format {
@@ -163,7 +165,10 @@ pub(crate) fn send_no_responders(
 }
 
 impl Consumer {
-    /// Applies an acknowledgement, unless it must not be confirmed.
+    /// Applies an acknowledgement of any kind.
+    ///
+    /// Returns `None` and changes nothing for an ACK, NXT or TERM of a message that the consumer
+    /// has no record of delivering. The caller must not confirm it.
     pub(crate) fn on_ack<'a>(
         &mut self,
         core: &mut Core,

@@ -1,7 +1,8 @@
 //! A consumer on its stream's leader.
 //!
 //! [`Consumer`] composes the parts below, and connects them to the stream and the bus. No part sees
-//! the whole consumer.
+//! the whole consumer. An operation that involves several parts, such as a delivery or an
+//! acknowledgement, is a method of `Consumer` in the module of that operation.
 //!
 //! | part | owns |
 //! |---|---|
@@ -103,6 +104,7 @@ pub(crate) struct Consumer {
     pub(crate) subscriptions: Vec<SubscriptionId>,
     /// `None` if its state is not persisted.
     pub(crate) persistence: Option<Persistence>,
+    /// Whether [`wake`](Self::wake) has queued it for delivery at the end of the turn.
     pub(crate) is_ready: bool,
     pub(crate) parked: Parked,
     /// The time of its last activity.
@@ -110,9 +112,10 @@ pub(crate) struct Consumer {
     /// The advisory for the end of its pause has not been sent yet.
     pub(crate) was_paused: bool,
     pub(crate) pace: Pace,
-    /// Covers its definition.
+    /// Charges the memory of its configuration to the account.
     pub(crate) permit: Permit,
-    /// The last search of the consumer table that found it.
+    /// The number of the last search of the consumer table that found it. A search thus returns it
+    /// only once, even if several of its filters match.
     last_search: u64,
 }
 
@@ -236,8 +239,9 @@ impl Consumer {
         self.state.cursor.on_purged();
     }
 
-    /// Drops the state of the first message at or after `from` that has any, if the message is no
-    /// longer in the stream. Returns where to continue.
+    /// One step of reconciling the consumer with its stream. Takes the first message at or after
+    /// `from` for which the consumer has state, and drops that state if the stream no longer has
+    /// the message. Returns the `from` of the next step, or `None` at the end.
     pub(crate) fn drop_if_missing(
         &mut self,
         core: &Core,

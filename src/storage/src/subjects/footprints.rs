@@ -1,6 +1,7 @@
 //! The footprints of the messages that one layer adds, by sequence.
 //!
-//! They only spare a removal the read of its message, so any of them may be missing.
+//! With a [`Footprint`], a message can be removed without being read. That is only an optimization,
+//! so any of them may be missing.
 
 use crate::types::Footprint;
 

@@ -1,4 +1,4 @@
-//! Where the subject that was used last is in the layers of an index.
+//! Remembers where the most recently used subject is in each layer of an index.
 //!
 //! A key-value put checks its subject, adds a sequence, checks the limit and removes a sequence.
 //! Only the first of these steps searches. The others go straight to the entries that it found.
@@ -27,7 +27,7 @@ pub(super) struct Position {
     stored: Option<(Weak<Block>, Option<Range<usize>>)>,
 }
 
-/// What the database has of a subject.
+/// A subject's row in the database: the block that covers it, and its posting list if it has one.
 pub(super) struct Stored {
     block: Arc<Block>,
     list: Option<Range<usize>>,
