@@ -10,6 +10,7 @@ use ringmesh_auth::permissions::namespace::split_domain;
 use ringmesh_auth::{AuthConfig, AuthMethod, Authenticator};
 use ringmesh_base::ids::AccountId;
 use ringmesh_base::jetstream::JetStreamOptions;
+use ringmesh_base::memory::MemoryShare;
 use ringmesh_proto::info::{InfoTemplate, ServerInfo};
 use ringmesh_routing::outbound::OutboundLimits;
 use ringmesh_transport::tls::{HandshakeFirst, TlsAcceptor};
@@ -189,6 +190,12 @@ impl EngineOptions {
     pub fn has_standalone_jetstream(&self) -> bool {
         let is_standalone = |options: &Arc<JetStreamOptions>| !options.is_replicated;
         self.jetstream.as_ref().is_some_and(is_standalone)
+    }
+
+    /// The part of the memory budget of each of `shards` shards. Only JetStream sets a budget.
+    #[must_use]
+    pub fn memory_share(&self, shards: usize) -> MemoryShare {
+        MemoryShare::of(self.jetstream.as_ref().and_then(|options| options.memory_budget), shards)
     }
 
     /// The JetStream domain of an account's MQTT streams; empty for none.

@@ -8,7 +8,6 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use ringmesh_base::ids::ShardId;
-use ringmesh_base::memory::MemoryShare;
 use ringmesh_base::secrets::Secrets;
 use ringmesh_config::Options;
 use ringmesh_conn::EngineOptions;
@@ -305,8 +304,7 @@ fn open_ring(
     if !start.io.is_epoll {
         let pool_bytes = RegisteredPool::size_for(getrlimit(Resource::Memlock).current, shards);
         // A registered pool is resident, so it shrinks with the caches.
-        let budget = start.options.jetstream.as_ref().and_then(|options| options.memory_budget);
-        let memory = MemoryShare::of(budget, shards.into());
+        let memory = start.options.memory_share(shards.into());
         let affordable = memory.scale_len(RegisteredPool::size_for(None, 1));
         let pool_bytes = pool_bytes.min(affordable.max(RegisteredPool::BYTES_MIN));
         match Uring::with_pool(UringOptions { busy_poll: start.busy_poll }, pool_bytes) {
@@ -464,10 +462,17 @@ pub(super) fn shard_count(shards: ringmesh_config::Shards) -> u16 {
     match shards {
         ringmesh_config::Shards::Count(count) => u16::from(count),
         ringmesh_config::Shards::Auto => {
-            let usable = thread::available_parallelism().map_or(1, usize::from);
-            u16::try_from((usable / 4).clamp(1, 8)).unwrap_or(1)
+            let cpus = thread::available_parallelism().map_or(1, usize::from);
+            auto_shard_count(cpus, ringmesh_config::usable_memory_bytes())
         }
     }
+}
+
+/// A small container without a CPU limit sees all CPUs of its host. So many shards would each get
+/// too little of its memory to be of use.
+fn auto_shard_count(cpus: usize, memory_bytes: u64) -> u16 {
+    let count = (cpus as u64 / 4).min(memory_bytes / (128 << 20));
+    u16::try_from(count.clamp(1, 8)).expect("it is at most 8")
 }
 
 fn busy_poll(option: ringmesh_config::BusyPoll) -> BusyPoll {
@@ -475,5 +480,19 @@ fn busy_poll(option: ringmesh_config::BusyPoll) -> BusyPoll {
         ringmesh_config::BusyPoll::Off => BusyPoll::Off,
         ringmesh_config::BusyPoll::Always => BusyPoll::Always,
         ringmesh_config::BusyPoll::For(window) => BusyPoll::For(window),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn automatic_shards_are_bounded_by_cpus_and_memory() {
+        for (cpus, mebibytes, shards) in
+            [(7, 4096, 1), (16, 4096, 4), (64, 4096, 8), (64, 256, 2), (64, 64, 1)]
+        {
+            assert_eq!(auto_shard_count(cpus, mebibytes << 20), shards, "{cpus}, {mebibytes}");
+        }
     }
 }

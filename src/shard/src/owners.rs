@@ -110,8 +110,10 @@ pub(crate) struct Connections {
 
 impl Connections {
     pub(crate) fn new(cx: &Context) -> Self {
+        let mut links = LinkTable::default();
+        links.pool.memory = cx.options.memory_share(cx.mail.shards());
         Self {
-            links: LinkTable::default(),
+            links,
             sessions: SessionTable::default(),
             ops: Vec::new(),
             timers: Timers::new(cx.now),

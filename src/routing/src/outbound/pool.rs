@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use ringmesh_base::memory::MemoryShare;
 use ringmesh_ring::{Batch, Block, Segment};
 use ringmesh_transport::Scratch;
 
@@ -37,6 +38,11 @@ pub struct Pool {
     thawed: Vec<Arc<Block>>,
     /// The total capacity of the shared blocks in use.
     shared_bytes_in_use: usize,
+    /// The total capacity of the blocks in `shared`.
+    shared_bytes_free: usize,
+    /// Bounds `shared_bytes_free`. A burst of large messages visits every shard, and each would
+    /// otherwise keep up to 64 MiB of blocks for good, whatever the memory limit.
+    pub memory: MemoryShare,
     /// The source of blocks for large payloads.
     pub registered: RegisteredBlocks,
     /// Scratch buffers for compression and encryption.
@@ -89,11 +95,17 @@ impl Pool {
             block.capacity() >= len && block.capacity() <= (len * 2).max(min)
         };
         let block = match self.shared.iter().rposition(fits) {
-            Some(at) => self.shared.swap_remove(at),
+            Some(at) => self.take_shared(at),
             // Round up, so that the block can be reused for similar sizes.
             None => Arc::new(Block::Heap(Vec::with_capacity(len.next_power_of_two().max(min)))),
         };
         self.shared_bytes_in_use += block.capacity();
+        block
+    }
+
+    fn take_shared(&mut self, at: usize) -> Arc<Block> {
+        let block = self.shared.swap_remove(at);
+        self.shared_bytes_free -= block.capacity();
         block
     }
 
@@ -177,13 +189,43 @@ impl Pool {
         let Some(unique) = Arc::get_mut(&mut block) else { return };
         self.shared_bytes_in_use = self.shared_bytes_in_use.saturating_sub(unique.capacity());
         let Block::Heap(bytes) = unique else { return self.registered.recycle(block) };
-        if bytes.capacity() <= KEPT_BYTES_MAX {
-            bytes.clear();
-            if self.shared.len() == SHARED_FREE_MAX {
-                // Evict an old block.
-                self.shared.swap_remove(0);
+        let free_max = self.memory.scale_len(SHARED_FREE_MAX * KEPT_BYTES_MAX);
+        let capacity = bytes.capacity();
+        if capacity > KEPT_BYTES_MAX.min(free_max) {
+            return;
+        }
+        bytes.clear();
+        while self.shared.len() == SHARED_FREE_MAX || self.shared_bytes_free + capacity > free_max {
+            // Evict an old block.
+            self.take_shared(0);
+        }
+        self.shared_bytes_free += capacity;
+        self.shared.push(block);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_blocks_that_stay_after_a_burst_fit_into_the_memory_share() {
+        let small = MemoryShare::of(Some(64 << 20), 8);
+        for (memory, len, kept) in [
+            (MemoryShare::default(), KEPT_BYTES_MAX, SHARED_FREE_MAX),
+            (small, KEPT_BYTES_MAX, 0),
+            (small, 1_000_000, 1),
+            (small, 100_000, 8),
+        ] {
+            let mut pool = Pool { memory, ..Pool::default() };
+            // The second burst reuses the blocks of the first.
+            for _ in 0..2 {
+                let burst: Vec<_> = (0..100).map(|_| pool.payload(len)).collect();
+                for block in burst {
+                    pool.recycle_shared(block);
+                }
+                assert_eq!(pool.shared.len(), kept, "{memory:?}, {len} bytes");
             }
-            self.shared.push(block);
         }
     }
 }

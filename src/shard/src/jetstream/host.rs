@@ -18,7 +18,6 @@ use ringmesh_base::hist::Hist;
 use ringmesh_base::ids::{AccountId, SubscriptionId};
 use ringmesh_base::jetstream::ExtensionStatus;
 use ringmesh_base::jetstream::Peers;
-use ringmesh_base::memory::MemoryShare;
 use ringmesh_base::report::{
     JetStreamReport, JetStreamRequest, MetricsPage, MetricsRequest, Stage, Step,
 };
@@ -218,7 +217,7 @@ impl JetStreamDriver<'_> {
         self.routing.router.take_new_interest(|_, _| {});
         if let Some(options) = &self.cx.options.jetstream {
             self.services.jetstream_host.inbox = Inbox::new(options.inbox_limits);
-            let memory = MemoryShare::of(options.memory_budget, self.cx.mail.shards());
+            let memory = self.cx.options.memory_share(self.cx.mail.shards());
             self.services.jetstream_host.inbox.set_memory(memory);
         }
         self.update_jetstream_accounts();
