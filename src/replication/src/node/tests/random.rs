@@ -145,7 +145,10 @@ fn disturb(cluster: &mut Cluster) {
 /// anything, whatever else happens before it has been replaced.
 fn replace_one(cluster: &mut Cluster) {
     let server = cluster.rng.usize(..cluster.servers.len());
-    for group in groups(cluster) {
+    // The catalog also has the streams whose deletion was requested but did not take effect.
+    let existing: Vec<_> =
+        cluster.node(server).catalog().assignments().map(|assignment| assignment.group).collect();
+    for group in existing {
         if cluster.holders(group) == [server] {
             cluster.model.allow_loss(group);
         }
