@@ -107,15 +107,18 @@ fn a_request_is_served_or_refused_while_the_last_responder_of_its_node_leaves() 
             // Connections are assigned to shards round-robin.
             let (mut requester, mut responder) = (cluster.client(node), cluster.client(node));
             requester.subscribe("answers");
+            // The previous node's interest may not have been withdrawn here yet. On a shared
+            // subject it would attract the first request, which then gets no response at all.
+            let subject = format!("fleeting.{node}");
             for round in 0..ROUNDS {
                 let sid = if round % 2 == 0 {
-                    responder.subscribe("fleeting")
+                    responder.subscribe(&subject)
                 } else {
-                    responder.queue_subscribe("fleeting", "group")
+                    responder.queue_subscribe(&subject, "group")
                 };
                 responder.flush();
                 responder.unsubscribe(sid);
-                requester.publish_with_reply("fleeting", "answers", "?");
+                requester.publish_with_reply(&subject, "answers", "?");
                 requester.flush();
                 responder.flush();
                 let refused = requester.take_all();
