@@ -22,11 +22,6 @@ pub fn encode(out: &mut Vec<u8>, mut value: u64) {
 /// If the integer does not end within `input` or [`LEN_MAX`] bytes. Nothing is consumed then.
 #[inline]
 pub fn parse(input: &mut &[u8]) -> Result<u64, VarintError> {
-    // Most integers are short lengths, and this much is inlined wherever they are read.
-    if let [byte @ ..0x80, rest @ ..] = *input {
-        *input = rest;
-        return Ok(u64::from(*byte));
-    }
     parse_within(input, LEN_MAX)
 }
 

@@ -56,21 +56,8 @@ impl Borrow<[u8]> for Key {
 impl Ord for Key {
     #[inline]
     fn cmp(&self, other: &Self) -> Ordering {
-        match (self, other) {
-            // Unused bytes are zero, so two overlapping integers and the length give the order of
-            // the bytes, without a call to `memcmp` for each key of a tree's node.
-            (Self::Inline(len, bytes), Self::Inline(other_len, other_bytes)) => {
-                (as_integers(bytes), len).cmp(&(as_integers(other_bytes), other_len))
-            }
-            _ => (**self).cmp(other),
-        }
+        (**self).cmp(other)
     }
-}
-
-#[inline]
-fn as_integers(bytes: &[u8; INLINE_MAX]) -> (u128, u128) {
-    let read = |half: Option<&[u8; 16]>| u128::from_be_bytes(*half.expect("it has 16 bytes"));
-    (read(bytes.first_chunk()), read(bytes.last_chunk()))
 }
 
 impl PartialOrd for Key {
@@ -86,21 +73,3 @@ impl PartialEq for Key {
 }
 
 impl Eq for Key {}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn keys_are_ordered_like_their_bytes() {
-        let ends: [&[u8]; 7] = [&[], &[0], &[0, 0], &[0, 2], &[2], &[2, 0], &[0xff]];
-        let subjects: Vec<_> = (0..=INLINE_MAX)
-            .flat_map(|len| ends.map(|end| [&vec![1; len], end].concat()))
-            .collect();
-        for a in &subjects {
-            for b in &subjects {
-                assert_eq!(Key::from(&a[..]).cmp(&Key::from(&b[..])), a.cmp(b), "{a:?} {b:?}");
-            }
-        }
-    }
-}
