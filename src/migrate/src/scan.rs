@@ -18,7 +18,7 @@ use async_nats::{HeaderMap, Subscriber};
 use futures_util::StreamExt;
 use futures_util::future::try_join_all;
 use serde_json::{Value, json};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout_at};
 
 use crate::api::{PATIENCE, PIPELINE, System};
 use crate::error::{Error, Result};
@@ -169,9 +169,11 @@ impl Deliveries {
 
     /// The next message, unless the consumer is idle or stuck, or a delivery has been lost.
     async fn next(&mut self, system: &System, stream: &str) -> Result<Option<Message>> {
-        let mut answered = String::new();
+        // Heartbeats do not extend the wait. If permissions deny the response to flow control, they
+        // would ask for it forever.
+        let deadline = Instant::now() + PATIENCE / 30;
         while !self.is_drained
-            && let Ok(Some(delivery)) = timeout(PATIENCE / 30, self.messages.next()).await
+            && let Ok(Some(delivery)) = timeout_at(deadline, self.messages.next()).await
         {
             let reply = delivery.reply.as_deref();
             let Some(ack) = reply.and_then(AckSubject::parse) else {
@@ -181,12 +183,7 @@ impl Deliveries {
                 let Some(subject) = reply.or_else(|| stalled.map(|value| value.as_str())) else {
                     break;
                 };
-                // The response has not arrived, for example because permissions deny it. Heartbeats
-                // would ask for it forever.
-                if subject == answered {
-                    break;
-                }
-                subject.clone_into(&mut answered);
+
                 let sent = system.client.publish(subject.to_owned(), Vec::new().into()).await;
                 sent.map_err(Error::unavailable)?;
                 continue;

@@ -146,8 +146,9 @@ class Fixture(unittest.IsolatedAsyncioTestCase):
         # By default the accounts differ in name, and so do the consumers that sources create.
         account = account or name
         config = self.home / f"{name}.conf"
+        denied = {**DENIED, "no_flow_control": "$JS.FC"}
         limited = "{user: %s, pass: secret, permissions: {publish: {deny: '%s.>'}}}"
-        users = f"[{{user: {name}, pass: secret}}, {', '.join(limited % entry for entry in DENIED.items())}]"
+        users = f"[{{user: {name}, pass: secret}}, {', '.join(limited % entry for entry in denied.items())}]"
         config.write_text(f"accounts {{ {account} {{ jetstream: {limits}, users: {users} }} }}\n{settings}")
         for number, url in enumerate(urls):
             flags = ["-js", "-sd", str(self.home / f"{name}{number}"), "-n", f"{name}{number}"]
@@ -501,6 +502,18 @@ class Migrate(Fixture):
 
     async def test_catching_up(self):
         await self.catch_up_in_batches(await self.serve(PEER, "old"), await self.serve(COMMAND, "new"))
+
+    async def test_catching_up_without_permission_for_flow_control(self):
+        old, new = await self.serve(PEER, "old"), await self.serve(COMMAND, "new")
+        await eventually(lambda: asyncio.wait_for(create(old.client, "LOG", num_replicas=SERVERS), 5))
+        await self.publish(old.client, "LOG.a")
+        await self.tool(COPY, old, new)
+        # More than a consumer delivers before it needs a response.
+        for _ in range(60):
+            await asyncio.gather(*[self.publish(old.client, "LOG.a", 8192) for _ in range(10)])
+        line = CUTOVER.replace("nats://old:4222", old.url.replace("//", "//no_flow_control:secret@"))
+        await self.tool(line, old, new)
+        self.assertTrue(await dump(new.client, "LOG") == await dump(old.client, "LOG"))
 
     async def test_messages_that_wait_for_their_key(self):
         old = await self.serve(COMMAND, "old")
