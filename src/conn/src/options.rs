@@ -74,7 +74,7 @@ pub struct EngineOptions {
     pub drop_for_slow: bool,
     /// How the member of a queue group is selected for a request.
     pub queue_balance: ringmesh_routing::balance::Policy,
-    /// How many closed connections are kept for monitoring.
+    /// How many closed connections are kept for monitoring. Each shard keeps an equal part.
     pub max_closed: usize,
     /// Protocol tracing, if enabled.
     pub trace: Option<TraceOptions>,

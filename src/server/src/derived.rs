@@ -32,7 +32,7 @@ use super::io::IoChoice;
 use super::leaf_bindings::Bindings;
 use super::leafnodes;
 use super::mqtt;
-use super::shards::shard_count;
+
 use super::tls::Certificates;
 use super::websocket;
 
@@ -304,9 +304,8 @@ pub(super) fn engine(
             ringmesh_config::QueueBalance::Random => balance::Policy::Random,
             ringmesh_config::QueueBalance::LeastRequests => balance::Policy::LeastRequests,
         },
-        // The limit is divided among the shards.
-        max_closed: count(options.max_closed_clients)
-            .div_ceil(usize::from(shard_count(options.shards))),
+        max_closed: count(options.max_closed_clients),
+
         trace: options.trace.then(|| TraceOptions {
             payload_bytes_max: options.max_traced_msg_len.map_or(0, count),
             headers_only: options.trace_headers,

@@ -131,7 +131,8 @@ impl Closer<'_> {
                 .closed_subscriptions(client),
             ..Reporter::new(self.cx, self.conns, self.routing).connection(client, link)
         };
-        self.telemetry.record_closed(closed, self.cx.options.max_closed);
+        let max_closed = self.cx.options.max_closed.div_ceil(self.cx.mail.shards());
+        self.telemetry.record_closed(closed, max_closed);
     }
 
     /// Advances the state machine of a closing connection.
