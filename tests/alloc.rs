@@ -396,7 +396,7 @@ fn pending_requests_do_not_keep_the_names_of_their_queue_groups() {
     assert!(long - short < 1000, "{short} and {long} bytes per request");
 }
 
-/// A removed account keeps its id and its sublist, but nothing that its traffic has allocated.
+/// An idle account keeps its id and its sublist, but nothing that its traffic has allocated.
 #[test]
 fn accounts_that_lose_their_last_subscription_keep_no_buffers() {
     const ACCOUNTS: usize = 100;

@@ -336,9 +336,9 @@ impl Accounts {
         account.jwt = None;
         account.jetstream = false;
         account.is_jetstream_refused = false;
-        account.mappings.clear();
-        account.streams.clear();
-        account.services.clear();
+        account.mappings = Vec::new();
+        account.streams = Vec::new();
+        account.services = Vec::new();
     }
 
     /// Marks an account as [disabled](Status::Disabled), until it is added again.

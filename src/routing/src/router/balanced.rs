@@ -115,8 +115,7 @@ impl Router {
     #[inline]
     pub fn sweep_requests(&mut self) {
         let sublists = &self.sublists;
-        self.balancer.sweep(self.now, |account, filter, queue| {
-            sublists.get(account.index()).is_some_and(|sublist| sublist.has_group(filter, queue))
-        });
+        self.balancer
+            .sweep(self.now, |account, filter, queue| sublists[account].has_group(filter, queue));
     }
 }

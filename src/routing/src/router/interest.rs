@@ -171,7 +171,7 @@ impl Router {
         let id = SubscriptionId::at(entry.key());
         let InterestKey { account, subject, .. } = subscription.key();
         let member = Member { id, weight: subscription.weight };
-        self.sublists[account.index()].insert(subject, subscription.membership(), member);
+        self.sublists[account].insert(subject, subscription.membership(), member);
         entry.insert(subscription);
         if let Some(added) = &mut self.new_interest {
             added.subscriptions.push(id);
@@ -205,7 +205,7 @@ impl Router {
     pub fn unsubscribe(&mut self, id: SubscriptionId) -> Option<Subscription> {
         let subscription = self.subscriptions.try_remove(id.index())?;
         let InterestKey { account, subject, .. } = subscription.key();
-        self.sublists[account.index()].remove(subject, subscription.membership(), id);
+        self.sublists[account].remove(subject, subscription.membership(), id);
         if subscription.queue.is_some() {
             self.balancer.remove(MemberKey::Subscription(id));
         }
@@ -256,7 +256,7 @@ impl Router {
             });
             Proxy { id: SubscriptionId::at(index), entries: 0 }
         });
-        let sublist = &mut self.sublists[account.index()];
+        let sublist = &mut self.sublists[account];
         let SharedUpdate { before, after, removed } =
             sublist.update_shared((subject, queue), proxy.id, || key.share(), update);
         proxy.entries = proxy.entries + u32::from(after > 0) - u32::from(before > 0);
@@ -327,7 +327,7 @@ impl Router {
         let subscription = &mut self.subscriptions[id.index()];
         subscription.weight = weight;
         if let Some(queue) = &subscription.queue {
-            let sublist = &mut self.sublists[subscription.account.index()];
+            let sublist = &mut self.sublists[subscription.account];
             sublist.set_weight(&subscription.subject, queue, id, weight);
         }
     }
@@ -418,7 +418,7 @@ mod tests {
 
     /// The members that match `subject`: the number of each owner, its queue group and its weight.
     fn matching(router: &mut Router, subject: &str) -> Vec<(usize, Option<Vec<u8>>, u32)> {
-        let (matches, groups) = router.sublists[0].search(subject.as_bytes());
+        let (matches, groups) = router.sublists[AccountId::GLOBAL].search(subject.as_bytes());
         let plain = matches.plain.iter().map(|member| (*member, None));
         let queued = matches.queues.iter().flat_map(|queue| {
             groups.others(queue).map(move |member| (member, Some(queue.name.to_vec())))
@@ -469,7 +469,7 @@ mod tests {
                 });
                 prop_assert_eq!(ours, theirs);
             }
-            prop_assert!(shared.subscriptions.is_empty() && shared.sublists[0].is_empty());
+            prop_assert!(shared.subscriptions.is_empty() && shared.sublists[AccountId::GLOBAL].is_empty());
         }
     }
 
@@ -483,7 +483,7 @@ mod tests {
                 router.set_interest(Owner::Shard(ShardId(1)), key, 1);
             }
             let subject = pattern.replace(['N', '*', '>'], "7");
-            let matches = router.sublists[0].matches(subject.as_bytes());
+            let matches = router.sublists[AccountId::GLOBAL].matches(subject.as_bytes());
             assert_eq!(matches.plain.len(), 1, "{pattern}");
             assert!(matches.work < 16 * ringmesh_base::work::NODE, "{pattern}: {}", matches.work);
         }

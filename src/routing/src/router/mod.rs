@@ -28,6 +28,7 @@ mod redirect;
 pub mod repeat;
 mod replies;
 mod shadows;
+mod sublists;
 #[cfg(test)]
 mod tests;
 mod traced;
@@ -45,6 +46,7 @@ use ringmesh_proto::headers;
 use ringmesh_ring::Block;
 use slab::Slab;
 
+use self::sublists::Sublists;
 use crate::balance::Balancer;
 use crate::outbound::PendingWatermarks;
 use crate::sublist::{Chosen, Owner, Sublist, SublistStats, Subscription};
@@ -374,7 +376,7 @@ pub struct ClientDetails {
 /// The subscriptions of a shard, and the delivery of messages to them.
 pub struct Router {
     /// One sublist per account.
-    sublists: Vec<Sublist>,
+    sublists: Sublists,
     /// The accounts, for their names.
     accounts: Arc<Accounts>,
     /// All subscriptions; the sublists' members are slots of this.
@@ -427,7 +429,6 @@ pub struct Router {
     refused: Vec<Chosen>,
     /// A buffer for repeated messages that are copied to several recipients.
     scratch: Vec<u8>,
-    seed: u64,
     is_cached: bool,
 }
 
@@ -437,7 +438,7 @@ impl Router {
     #[must_use]
     pub fn new(marks: PendingWatermarks, accounts: Arc<Accounts>, seed: u64) -> Self {
         let mut router = Self {
-            sublists: Vec::new(),
+            sublists: Sublists::new(seed),
             accounts: Arc::default(),
             subscriptions: Slab::new(),
             remote_index: SlotIndex::default(),
@@ -464,7 +465,6 @@ impl Router {
             balancer: Balancer::new(seed),
             refused: Vec::new(),
             scratch: Vec::new(),
-            seed,
             is_cached: true,
         };
         router.set_accounts(accounts);
@@ -479,10 +479,8 @@ impl Router {
 
     /// Updates the accounts. Existing ids are stable.
     pub fn set_accounts(&mut self, accounts: Arc<Accounts>) {
-        let seed = self.seed;
-        self.sublists.resize_with(accounts.len(), || Sublist::new(seed));
+        self.sublists.configure(&accounts, self.is_cached);
         self.accounts = accounts;
-        self.set_cached(self.is_cached);
     }
 
     /// Sets the export deny list. It is checked per message, because wildcard interest can overlap
@@ -491,7 +489,7 @@ impl Router {
         if self.export_deny != filters {
             self.export_deny = filters.to_vec();
             // Cached recipients reflect the old filters.
-            self.sublists.iter_mut().for_each(Sublist::invalidate);
+            self.sublists.invalidate();
         }
     }
 
@@ -508,30 +506,32 @@ impl Router {
     }
 
     /// Enables or disables the match cache.
-    ///
-    /// An account that is not active never has one. Its sublist stays for the life of the process,
-    /// and a single late message from another server would otherwise allocate 80 KiB for good.
     pub fn set_cached(&mut self, is_cached: bool) {
         self.is_cached = is_cached;
-        for ((id, _), sublist) in self.accounts.iter().zip(&mut self.sublists) {
-            sublist.set_cached(is_cached && self.accounts.is_active(id));
-        }
+        self.sublists.configure(&self.accounts, is_cached);
+    }
+
+    /// Reclaims the memory of subjects and accounts that are no longer in use, about once a minute.
+    /// Call it in every turn.
+    #[inline]
+    pub fn sweep_sublists(&mut self) {
+        self.sublists.sweep(&self.accounts, self.now);
     }
 
     /// The generation of an account's sublist, which changes with its interest.
     #[must_use]
     pub fn generation(&self, account: AccountId) -> u64 {
-        self.sublists[account.index()].generation()
+        self.sublists[account].generation()
     }
 
     /// Invalidates an account's cached matches.
     pub fn invalidate(&mut self, account: AccountId) {
-        self.sublists[account.index()].invalidate();
+        self.sublists[account].invalidate();
     }
 
     /// Whether any local or remote subscription matches a subject.
     pub fn has_interest(&mut self, account: AccountId, subject: &[u8]) -> bool {
-        let matches = self.sublists[account.index()].matches(subject);
+        let matches = self.sublists[account].matches(subject);
         !matches.plain.is_empty() || !matches.queues.is_empty()
     }
 
@@ -542,7 +542,7 @@ impl Router {
         subject: &[u8],
         queue: Option<&[u8]>,
     ) -> bool {
-        let matches = self.sublists[account.index()].matches(subject);
+        let matches = self.sublists[account].matches(subject);
         match queue {
             None => !matches.is_empty(),
             Some(name) => matches.queues.iter().any(|queue| *queue.name == *name),
@@ -557,7 +557,7 @@ impl Router {
         subject: &[u8],
         queue: Option<&[u8]>,
     ) -> bool {
-        let sublist = &self.sublists[account.index()];
+        let sublist = &self.sublists[account];
         queue.map_or_else(|| sublist.has_filter(subject), |name| sublist.has_group(subject, name))
     }
 
@@ -569,8 +569,6 @@ impl Router {
     /// Sublist statistics, summed over accounts.
     #[must_use]
     pub fn sublist_stats(&self) -> SublistStats {
-        let mut all = SublistStats::default();
-        self.sublists.iter().for_each(|sublist| all.merge(&sublist.stats()));
-        all
+        self.sublists.stats()
     }
 }

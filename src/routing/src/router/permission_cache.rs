@@ -25,7 +25,7 @@ impl Router {
         let guard = links.at_mut(slot).and_then(|link| link.guard.as_mut());
         let Some(guard) = guard else { return Publishing::Allowed };
         let user = guard.permissions().id();
-        let known = self.sublists[account.index()].publishers(subject);
+        let known = self.sublists[account].publishers(subject);
         if known.as_ref().is_some_and(|known| known.contains(user)) {
             return Publishing::Allowed;
         }
@@ -41,7 +41,7 @@ impl Router {
     /// Caches which subscribers may receive the subject that was just delivered.
     pub(super) fn cache_permitted(&mut self, links: &LinkTable, message: &Message<'_>) {
         let Self { sublists, subscriptions, .. } = self;
-        sublists[message.account.index()].cache_permissions(|member, queue| {
+        sublists[message.account].cache_permissions(|member, queue| {
             let owner = subscriptions.get(member.id.index()).map(|subscription| subscription.owner);
             let Some(Owner::Client(slot)) = owner else { return true };
             let guard = links.at(slot).and_then(|link| link.guard.as_ref());

@@ -17,7 +17,7 @@ use crate::sublist::{Matches, Member, Owner};
 
 /// One call of [`Router::publish`], after the subject has been matched.
 pub(super) struct Publication<'a> {
-    /// The router, without its sublists: the matches borrow from them.
+    /// The router, without the account's sublist: the matches borrow from it.
     pub(super) router: &'a mut Router,
     pub(super) links: &'a mut LinkTable,
     pub(super) scope: Scope,
@@ -49,8 +49,8 @@ impl Router {
         }
         self.note_response(message);
 
-        let mut sublists = std::mem::take(&mut self.sublists);
-        let sublist = &mut sublists[message.account.index()];
+        let mut sublist = self.sublists.take(message.account);
+
         let (mut matches, mut groups) = sublist.search(message.subject);
         let mut request = BalancedRequest::of(&self.balancer, matches, message, self.now);
         if let (Some(request), Some(reply)) = (&mut request, message.reply)
@@ -85,7 +85,7 @@ impl Router {
         publication.publish_to_servers(message);
 
         let is_checked = publication.is_checked;
-        self.sublists = sublists;
+        self.sublists.put_back(message.account, sublist);
         if is_checked {
             self.cache_permitted(links, message);
         }
@@ -112,7 +112,7 @@ impl Router {
 
     /// The sid of a client's plain subscription that matches a subject.
     pub fn own_sid(&mut self, account: AccountId, subject: &[u8], slot: ConnSlot) -> Option<&[u8]> {
-        let matches = self.sublists[account.index()].matches(subject);
+        let matches = self.sublists[account].matches(subject);
         matches
             .plain
             .iter()

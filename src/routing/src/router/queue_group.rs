@@ -89,7 +89,7 @@ impl Router {
         subject: &[u8],
         except: u32,
     ) -> bool {
-        let (matches, groups) = self.sublists[account.index()].search(subject);
+        let (matches, groups) = self.sublists[account].search(subject);
         let queues = matches.queues.iter().filter(|queue| *queue.name == *RESERVED_QUEUE);
         let members = queues.flat_map(|queue| groups.others(queue));
         members.filter_map(|member| self.subscriptions.get(member.id.index())).any(|subscription| {

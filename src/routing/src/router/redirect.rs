@@ -45,7 +45,7 @@ impl Router {
     ) -> Option<RemoteTarget> {
         let random = self.random.u64(..);
         let scope = self.scope(message);
-        let (matches, groups) = self.sublists[message.account.index()].search(message.subject);
+        let (matches, groups) = self.sublists[message.account].search(message.subject);
         let queue = matches.queues.iter().find(|queue| *queue.name == *group)?;
         // Members that are denied the message keep their interest, so it would loop forever.
         if message.origin.was_redirected_remotely() && groups.has_clients(queue) {
@@ -85,7 +85,7 @@ impl Router {
         group: &Name,
     ) -> ShardSet {
         let scope = self.scope(message);
-        let (matches, groups) = self.sublists[message.account.index()].search(message.subject);
+        let (matches, groups) = self.sublists[message.account].search(message.subject);
         let queue = matches.queues.iter().find(|queue| *queue.name == *group);
         let queue = queue.filter(|queue| {
             !(message.origin.was_redirected_remotely() && groups.has_clients(queue))

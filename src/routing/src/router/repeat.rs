@@ -121,7 +121,7 @@ impl Router {
         let origin = template.origin;
         let skips_routes = !origin.may_leave() || self.skips_routes(template.subject);
         let crosses = |slot| crosses_gateway(links, slot, template.account, template.subject);
-        let matches = self.sublists[template.account.index()].matches(template.subject);
+        let matches = self.sublists[template.account].matches(template.subject);
         // A message from another server may be for a fence group that it does not name.
         if matches
             .queues

@@ -2,7 +2,13 @@
 //!
 //! The cache is four-way set-associative. A subject is admitted only on its second lookup, tracked
 //! by ghost entries, so one-off subjects such as inboxes evict nothing. Slots keep their buffers
-//! across evictions, so a warm cache does not allocate. Stale slots are reused first.
+//! across evictions, so a warm cache does not allocate.
+//!
+//! Many subjects repeat only briefly, such as the inbox of a connection or the API subjects of a
+//! consumer. If each took a new slot, a lightly loaded server would grow for hours. The cache
+//! therefore adds a slot only if none is *idle*, that is, unused since the previous
+//! [period](Cache::begin_period) began. Its size follows the subjects that are in use.
+
 //!
 //! A change of interest invalidates only the results that it can affect. A literal filter has one
 //! subject. The subjects of a wildcard filter are found by *class*, a hash of the first token: each
@@ -29,6 +35,10 @@ pub(super) struct Cache {
     hand: usize,
     /// Counts evictions, to spread them over the ways.
     evictions: usize,
+    /// The number of the current period.
+    period: u32,
+    /// The slots before this one are not idle.
+    idle_from: usize,
 }
 
 /// The result of a cache lookup.
@@ -58,6 +68,10 @@ struct Slot {
     /// The generation of the result; 0 is older than all.
     generation: u64,
     class: Class,
+    /// The way that points to this slot, counted over all sets.
+    way: u16,
+    /// The period in which the slot was last used.
+    used_in: u32,
     subject: Vec<u8>,
     matches: Matches,
     publishers: Publishers,
@@ -150,16 +164,24 @@ impl Cache {
         self.generations.iter_mut().for_each(|generation| *generation += 1);
     }
 
-    pub(super) fn matches(&self, slot: usize) -> &Matches {
-        &self.slots[slot].matches
+    /// Makes the slots idle that were not used in the period that ends now.
+    pub(super) fn begin_period(&mut self) {
+        self.period += 1;
+        self.idle_from = 0;
     }
 
-    pub(super) fn matches_mut(&mut self, slot: usize) -> &mut Matches {
-        &mut self.slots[slot].matches
+    pub(super) fn matches(&mut self, slot: usize) -> &mut Matches {
+        &mut self.use_slot(slot).matches
     }
 
     pub(super) fn publishers(&mut self, slot: usize) -> &mut Publishers {
-        &mut self.slots[slot].publishers
+        &mut self.use_slot(slot).publishers
+    }
+
+    fn use_slot(&mut self, index: usize) -> &mut Slot {
+        let slot = &mut self.slots[index];
+        slot.used_in = self.period;
+        slot
     }
 
     /// Stores a result, if `probe` admits the subject and it is within the size limits.
@@ -187,6 +209,8 @@ impl Cache {
             slot.publishers = Publishers::default();
         }
         slot.generation = self.generations[usize::from(slot.class.0)];
+        slot.used_in = self.period;
+
         slot.matches.copy_from(found);
         self.heap_bytes = self.heap_bytes - before + slot.heap_bytes();
         self.shrink(index);
@@ -208,6 +232,12 @@ impl Cache {
         let counted: usize = self.slots.iter().map(Slot::heap_bytes).sum();
         assert_eq!(counted, self.heap_bytes);
         assert!(counted <= BYTES_MAX);
+        let ways = self.sets.iter().flat_map(|set| set.tags.iter().zip(set.slots)).enumerate();
+        let ways: Vec<_> = ways.filter(|(_, (tag, _))| **tag != 0).collect();
+        assert_eq!(ways.len(), self.slots.len());
+        for (way, (_, slot)) in ways {
+            assert_eq!(usize::from(self.slots[usize::from(slot)].way), way);
+        }
     }
 
     /// The fan-out of each valid result.
@@ -218,29 +248,43 @@ impl Cache {
             .map(|slot| slot.matches.fanout())
     }
 
-    /// Allocates a way in the subject's set, preferring stale and then empty ones.
-    ///
-    /// Many subjects are used only briefly, such as the inbox of a connection. If they took the
-    /// empty ways first, the cache would grow for hours under light load, with nothing valid in it.
+    /// Allocates a way in the subject's set, preferring stale and then empty ones. Returns its slot.
     fn allocate(&mut self, hash: u64) -> usize {
-        let set = &mut self.sets[set_index(hash)];
+        let set_index = set_index(hash);
+        let set = &self.sets[set_index];
         let stale = (0..WAYS).find(|&way| {
             set.tags[way] != 0
                 && !self.slots[usize::from(set.slots[way])].is_valid(&self.generations)
         });
-        if stale.is_none()
-            && let Some(way) = set.tags.iter().position(|&tag| tag == 0)
-        {
-            let index = self.slots.len();
-            self.slots.push(Slot::default());
-            set.tags[way] = tag(hash);
-            set.slots[way] = u16::try_from(index).expect("slot indexes fit in u16");
-            return index;
-        }
-        let way = stale.unwrap_or(self.evictions % WAYS);
-        self.evictions = self.evictions.wrapping_add(1);
+        let empty = set.tags.iter().position(|&tag| tag == 0);
+        let way = stale.or(empty).unwrap_or(self.evictions % WAYS);
+        let index = if set.tags[way] == 0 {
+            self.vacant_slot()
+        } else {
+            self.evictions = self.evictions.wrapping_add(1);
+            usize::from(set.slots[way])
+        };
+        self.slots[index].way = u16::try_from(set_index * WAYS + way).expect("ways fit in u16");
+        let set = &mut self.sets[set_index];
         set.tags[way] = tag(hash);
-        usize::from(set.slots[way])
+        set.slots[way] = u16::try_from(index).expect("slot indexes fit in u16");
+        index
+    }
+
+    /// Takes an idle slot from its way, or else adds a slot.
+    fn vacant_slot(&mut self) -> usize {
+        let is_idle = |index: &usize| self.slots[*index].used_in + 1 < self.period;
+        let idle = (self.idle_from..self.slots.len()).find(is_idle);
+        let index = idle.unwrap_or(self.slots.len());
+        self.idle_from = index + 1;
+        match self.slots.get(index) {
+            Some(slot) => {
+                let way = usize::from(slot.way);
+                self.sets[way / WAYS].tags[way % WAYS] = 0;
+            }
+            None => self.slots.push(Slot::default()),
+        }
+        index
     }
 
     /// Frees slots other than `except`, round-robin, until the cache is within [`BYTES_MAX`].
@@ -250,8 +294,9 @@ impl Cache {
             tries -= 1;
             self.hand = (self.hand + 1) % self.slots.len();
             if self.hand != except {
-                let slot = std::mem::take(&mut self.slots[self.hand]);
+                let slot = &mut self.slots[self.hand];
                 self.heap_bytes -= slot.heap_bytes();
+                *slot = Slot { way: slot.way, used_in: slot.used_in, ..Slot::default() };
             }
         }
     }

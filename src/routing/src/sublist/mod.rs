@@ -149,6 +149,11 @@ impl Sublist {
     /// An empty table. `seed` keeps peers from choosing names whose hashes collide.
     #[must_use]
     pub fn new(seed: u64) -> Self {
+        Self::with_generation(seed, 1)
+    }
+
+    /// An empty table whose [generation](Self::generation) starts at `generation`.
+    pub(crate) fn with_generation(seed: u64, generation: u64) -> Self {
         Self {
             hashing: Hashing::new(seed),
             trie: Trie::new(),
@@ -158,7 +163,8 @@ impl Sublist {
             latest: None,
             walk: Walk::default(),
             found: Matches::default(),
-            generation: 1,
+            generation,
+
             stats: SublistStats::default(),
             is_cached: true,
         }
@@ -340,7 +346,7 @@ impl Sublist {
         is_permitted: impl FnMut(Member, Option<&[u8]>) -> bool,
     ) {
         if let Some(slot) = self.latest {
-            self.cache.matches_mut(slot).cache_permissions(&self.groups, is_permitted);
+            self.cache.matches(slot).cache_permissions(&self.groups, is_permitted);
         }
     }
 
@@ -350,6 +356,12 @@ impl Sublist {
         if !is_cached {
             self.free_cache();
         }
+    }
+
+    /// Lets new subjects take the cache's memory from those that were not used since the previous
+    /// call.
+    pub(crate) fn age_cache(&mut self) {
+        self.cache.begin_period();
     }
 
     fn free_cache(&mut self) {
@@ -429,7 +441,7 @@ impl Sublist {
         self.stats.num_subscriptions == 0
     }
 
-    /// Frees all buffers once the sublist is empty, because that of a removed account is kept.
+    /// Frees all buffers once the sublist is empty. A server may have thousands of idle accounts.
     fn release(&mut self) {
         if self.is_empty() {
             self.trie = Trie::new();

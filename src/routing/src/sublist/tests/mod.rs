@@ -358,6 +358,31 @@ fn short_lived_subjects_take_one_slot_per_set() {
 }
 
 #[test]
+fn the_cache_grows_only_with_the_subjects_in_use() {
+    let mut list = Sublist::new(1);
+    list.insert(valid::filter(b">"), None, local(0));
+    let hits = |subject: String, lookups: usize, list: &mut Sublist| {
+        let before = list.stats.cache_hits;
+        (0..lookups).for_each(|_| assert_eq!(list.matches(subject.as_bytes()).plain.len(), 1));
+        list.stats.cache_hits - before
+    };
+    for id in 0..20 {
+        hits(format!("lasting.{id}"), 2, &mut list);
+    }
+    for period in 0..500 {
+        for id in 0..20 {
+            assert_eq!(hits(format!("brief.{period}.{id}"), 3, &mut list), 1);
+        }
+        for id in 0..20 {
+            assert_eq!(hits(format!("lasting.{id}"), 1, &mut list), 1, "period {period}");
+        }
+        list.age_cache();
+    }
+    assert!(list.cache.len() <= 60, "{}", list.cache.len());
+    list.cache.check();
+}
+
+#[test]
 fn reused_cache_slot_has_no_stale_members() {
     let mut list = Sublist::new(1);
     let mut rng = fastrand::Rng::with_seed(7);

@@ -1,0 +1,175 @@
+//! The sublists of all accounts on one shard.
+//!
+//! Account ids are never reused, so a server whose tenants come and go has many ids that no longer
+//! stand for anything. Only an account that is active or has subscriptions keeps a sublist. Any
+//! other appears to have an empty one.
+
+use std::ops::{Index, IndexMut};
+use std::time::Duration;
+
+use ringmesh_auth::account::Accounts;
+use ringmesh_base::ids::AccountId;
+use ringmesh_ring::Time;
+
+use crate::sublist::{Sublist, SublistStats};
+
+/// How often the caches are aged and unused sublists are freed.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Sublists, indexed by account id.
+pub(super) struct Sublists {
+    by_account: Vec<Option<Box<Sublist>>>,
+    /// Stands in for a missing sublist. Its generation is beyond those of all freed sublists, and a
+    /// new sublist starts from it, so an account's generation never returns to an earlier value.
+    empty: Sublist,
+    /// The counters of the freed sublists, without which the totals would fall.
+    freed: SublistStats,
+    seed: u64,
+    swept_at: Time,
+}
+
+impl Sublists {
+    pub(super) fn new(seed: u64) -> Self {
+        Self {
+            by_account: Vec::new(),
+            empty: Sublist::new(seed),
+            freed: SublistStats::default(),
+            seed,
+            swept_at: Time::ZERO,
+        }
+    }
+
+    /// Applies a new set of accounts, or a new cache setting.
+    ///
+    /// An account that is not active never has a cache. Other servers can name any number of them,
+    /// and a single message would allocate 80 KiB for each.
+    pub(super) fn configure(&mut self, accounts: &Accounts, is_cached: bool) {
+        self.by_account.resize_with(accounts.len(), || None);
+        for (id, _) in accounts.iter() {
+            if accounts.is_active(id) {
+                self[id].set_cached(is_cached);
+            } else if let Some(sublist) = &mut self.by_account[id.index()] {
+                sublist.set_cached(false);
+            }
+        }
+    }
+
+    /// Ages the caches and frees the unused sublists, if that is due.
+    #[inline]
+    pub(super) fn sweep(&mut self, accounts: &Accounts, now: Time) {
+        if now >= self.swept_at + SWEEP_INTERVAL {
+            self.swept_at = now;
+            self.sweep_now(accounts);
+        }
+    }
+
+    #[cold]
+    fn sweep_now(&mut self, accounts: &Accounts) {
+        let mut generation = self.empty.generation();
+        for ((id, _), entry) in accounts.iter().zip(&mut self.by_account) {
+            let Some(sublist) = entry else { continue };
+            sublist.age_cache();
+            if sublist.is_empty() && !accounts.is_active(id) {
+                generation = generation.max(sublist.generation() + 1);
+                self.freed.merge(&sublist.stats());
+                *entry = None;
+            }
+        }
+        self.empty = Sublist::with_generation(self.seed, generation);
+    }
+
+    /// Takes an account's sublist out, so that its matches can be read while the router changes.
+    /// Nothing may use that account's entry until [`put_back`](Self::put_back).
+    #[inline]
+    pub(super) fn take(&mut self, account: AccountId) -> Box<Sublist> {
+        let sublist = self.by_account[account.index()].take();
+        sublist.unwrap_or_else(|| uncached(self.seed, &self.empty))
+    }
+
+    #[inline]
+    pub(super) fn put_back(&mut self, account: AccountId, sublist: Box<Sublist>) {
+        let previous = self.by_account[account.index()].replace(sublist);
+        assert!(previous.is_none(), "the sublist was used while it was taken out");
+    }
+
+    /// The sublist of each account, in the order of ids.
+    pub(super) fn iter(&self) -> impl Iterator<Item = &Sublist> {
+        self.by_account.iter().map(|sublist| sublist.as_deref().unwrap_or(&self.empty))
+    }
+
+    /// Invalidates all cached results.
+    pub(super) fn invalidate(&mut self) {
+        self.by_account.iter_mut().flatten().for_each(|sublist| sublist.invalidate());
+    }
+
+    /// The statistics of all accounts together, including former ones.
+    pub(super) fn stats(&self) -> SublistStats {
+        let mut all = self.freed;
+        self.by_account.iter().flatten().for_each(|sublist| all.merge(&sublist.stats()));
+        all
+    }
+}
+
+impl Index<AccountId> for Sublists {
+    type Output = Sublist;
+
+    #[inline]
+    fn index(&self, account: AccountId) -> &Sublist {
+        self.by_account[account.index()].as_deref().unwrap_or(&self.empty)
+    }
+}
+
+impl IndexMut<AccountId> for Sublists {
+    #[inline]
+    fn index_mut(&mut self, account: AccountId) -> &mut Sublist {
+        self.by_account[account.index()].get_or_insert_with(|| uncached(self.seed, &self.empty))
+    }
+}
+
+/// A sublist that takes the place of `empty`.
+#[cold]
+fn uncached(seed: u64, empty: &Sublist) -> Box<Sublist> {
+    let mut sublist = Sublist::with_generation(seed, empty.generation());
+    sublist.set_cached(false);
+    Box::new(sublist)
+}
+
+#[cfg(test)]
+mod tests {
+    use ringmesh_base::ids::SubscriptionId;
+    use ringmesh_base::subject::valid;
+
+    use super::*;
+    use crate::sublist::Member;
+
+    #[test]
+    fn a_removed_account_loses_its_sublist_once_that_is_empty() {
+        let mut accounts = Accounts::default();
+        let tenant = accounts.add("T", false);
+        let mut sublists = Sublists::new(1);
+        sublists.configure(&accounts, true);
+        let member = Member { id: SubscriptionId::at(0), weight: 1 };
+        let mut now = Time::ZERO;
+        let mut generations = Vec::new();
+        // In the second round, only another server uses the account.
+        for round in 1..=2 {
+            sublists[tenant].insert(valid::filter(b"a"), None, member);
+            accounts.remove(tenant);
+            sublists.configure(&accounts, true);
+            for is_subscribed in [true, false] {
+                generations.push(sublists[tenant].generation());
+                now = now + SWEEP_INTERVAL;
+                sublists.sweep(&accounts, now);
+                assert_eq!(sublists.by_account[tenant.index()].is_some(), is_subscribed);
+                assert_eq!(sublists[tenant].has_filter(b"a"), is_subscribed);
+                if is_subscribed {
+                    assert!(sublists[tenant].remove(b"a", None, member.id));
+                }
+            }
+            generations.push(sublists[tenant].generation());
+            assert_eq!(sublists.stats().num_removes, round);
+        }
+        assert!(generations.is_sorted_by(|a, b| a < b), "{generations:?}");
+        assert!(sublists.by_account[AccountId::GLOBAL.index()].is_some());
+    }
+}
