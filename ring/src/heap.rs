@@ -17,7 +17,7 @@ const PAGE: usize = 4096;
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Heap<S>(pub S);
 
-static TRIM: OnceLock<fn()> = OnceLock::new();
+static COLLECT: OnceLock<fn(bool)> = OnceLock::new();
 
 impl<S> Heap<S> {
     /// Makes [`trim_heap`] act on mimalloc. A program that calls this must link mimalloc.
@@ -26,16 +26,26 @@ impl<S> Heap<S> {
             fn mi_collect(force: bool);
         }
         // SAFETY: this is its signature in `mimalloc.h`. Any thread may call it at any time.
-        TRIM.get_or_init(|| || unsafe { mi_collect(true) });
+        COLLECT.get_or_init(|| |force| unsafe { mi_collect(force) });
     }
 }
 
-/// Returns the free pages of the calling thread and of the shared arenas to the kernel, if
+/// The free pages that [`trim_heap`] returns.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FreePages {
+    /// All of them, including those that a busy thread is about to use again.
+    All,
+    /// Those that have been free for a second. A thread's pages count as free from the first call
+    /// that finds them empty.
+    Unused,
+}
+
+/// Returns free pages of the calling thread and of the shared arenas to the kernel, if
 /// [`Heap::enable_trim`] was called. mimalloc does so only in later allocations and frees, of which
 /// an idle thread has too few.
-pub fn trim_heap() {
-    if let Some(trim) = TRIM.get() {
-        trim();
+pub fn trim_heap(pages: FreePages) {
+    if let Some(collect) = COLLECT.get() {
+        collect(pages == FreePages::All);
     }
 }
 

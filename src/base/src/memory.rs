@@ -5,7 +5,7 @@
 //! startup, so that shards need not coordinate and no stream can take another shard's memory.
 
 /// The sum of the full sizes of one shard, as listed in docs/storage.md.
-const SHARD_BYTES_FULL: u64 = 465 << 20;
+const SHARD_BYTES_FULL: u64 = 405 << 20;
 /// Smaller caches would not hold a few batches of messages.
 const SHARD_BYTES_MIN: u64 = SHARD_BYTES_FULL / 256;
 

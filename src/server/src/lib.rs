@@ -112,7 +112,7 @@ pub use streams::run_store_command;
 pub fn run(loaded: Loaded, program: &str, commit: Option<&str>) -> Result<u8, String> {
     // Parsing has freed a syntax tree as large as the options themselves. Return its pages now:
     // once they are reused, they stay resident however sparsely they are filled.
-    ringmesh_ring::trim_heap();
+    ringmesh_ring::trim_heap(ringmesh_ring::FreePages::All);
     dedicated::leave_shard_cpus(&loaded.options)?;
     let logging = Logging::install(log_options(&loaded.options))?;
     let ended = serve(loaded, Host::Process { program, commit, logging: &logging });

@@ -8,7 +8,9 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use ringmesh_base::ids::ShardId;
-use ringmesh_ring::{Completion, Errno, Op, Outcome, OwnedSocket, Ring, Time, Token};
+use ringmesh_ring::{
+    Completion, Errno, FreePages, Op, Outcome, OwnedSocket, Ring, Time, Token, trim_heap,
+};
 use ringmesh_routing::mailbox::ListenerKind;
 
 use crate::Engine;
@@ -19,6 +21,10 @@ const LISTENERS: u32 = u32::MAX;
 const KINDS_MAX: u32 = 16;
 /// The backoff after an accept error such as `EMFILE`.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
+
+/// How often a shard returns unused memory. Only the thread that allocated a page can free it, so a
+/// shard that falls idle after a burst would otherwise keep that memory.
+const TRIM_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The initial capacity of the completion buffer.
 const COMPLETIONS_CAPACITY: usize = 256;
@@ -83,9 +89,15 @@ impl<R: Ring> Shard<R> {
     /// # Errors
     /// Only when the ring is broken.
     pub fn run(&mut self) -> io::Result<()> {
+        let mut trim_at = Time::ZERO;
         while !self.engine.has_ended() || !self.acceptors.is_empty() {
-            self.turn(Duration::MAX)?;
+            self.turn(TRIM_INTERVAL)?;
+            if self.ring.now() >= trim_at {
+                trim_at = self.ring.now() + TRIM_INTERVAL;
+                trim_heap(FreePages::Unused);
+            }
         }
+
         // The last turn has only queued its closes. A program that embeds the server would keep
         // those sockets open, and with them the port.
         self.ring.turn(Duration::ZERO, &mut self.done)

@@ -20,6 +20,10 @@ pub(super) const LARGE_BYTES: usize = 64 << 10;
 /// Shared blocks larger than this are not kept.
 const KEPT_BYTES_MAX: usize = 2 << 20;
 
+/// The full size of the free shared blocks. They are kept for good, so they cover a steady flow of
+/// large messages but not a burst. The allocator serves that, and can return its memory afterwards.
+const SHARED_FREE_BYTES: usize = 4 << 20;
+
 const SMALL_FREE_MAX: usize = 512;
 const MEDIUM_FREE_MAX: usize = 256;
 const LARGE_FREE_MAX: usize = 64;
@@ -40,8 +44,7 @@ pub struct Pool {
     shared_bytes_in_use: usize,
     /// The total capacity of the blocks in `shared`.
     shared_bytes_free: usize,
-    /// Bounds `shared_bytes_free`. A burst of large messages visits every shard, and each would
-    /// otherwise keep up to 64 MiB of blocks for good, whatever the memory limit.
+    /// Scales the bound of `shared_bytes_free`.
     pub memory: MemoryShare,
     /// The source of blocks for large payloads.
     pub registered: RegisteredBlocks,
@@ -189,7 +192,7 @@ impl Pool {
         let Some(unique) = Arc::get_mut(&mut block) else { return };
         self.shared_bytes_in_use = self.shared_bytes_in_use.saturating_sub(unique.capacity());
         let Block::Heap(bytes) = unique else { return self.registered.recycle(block) };
-        let free_max = self.memory.scale_len(SHARED_FREE_MAX * KEPT_BYTES_MAX);
+        let free_max = self.memory.scale_len(SHARED_FREE_BYTES);
         let capacity = bytes.capacity();
         if capacity > KEPT_BYTES_MAX.min(free_max) {
             return;
@@ -212,10 +215,11 @@ mod tests {
     fn the_blocks_that_stay_after_a_burst_fit_into_the_memory_share() {
         let small = MemoryShare::of(Some(64 << 20), 8);
         for (memory, len, kept) in [
-            (MemoryShare::default(), KEPT_BYTES_MAX, SHARED_FREE_MAX),
-            (small, KEPT_BYTES_MAX, 0),
-            (small, 1_000_000, 1),
-            (small, 100_000, 8),
+            (MemoryShare::default(), KEPT_BYTES_MAX, 2),
+            (MemoryShare::default(), 500_000, 8),
+            (MemoryShare::default(), 10_000, SHARED_FREE_MAX),
+            (small, 1_000_000, 0),
+            (small, 10_000, 5),
         ] {
             let mut pool = Pool { memory, ..Pool::default() };
             // The second burst reuses the blocks of the first.

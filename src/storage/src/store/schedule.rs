@@ -304,8 +304,9 @@ impl Durable {
         self.free_burst_memory();
     }
 
-    /// Clears the entry cache and trims the heap after a burst. Even a few cached entries would
-    /// keep much of it resident, and a follower that missed the burst needs a snapshot anyway.
+    /// Clears the entry cache after a burst. Even a few cached entries would keep much of the heap
+    /// resident, and a follower that missed the burst needs a snapshot anyway.
+
     fn free_burst_memory(&mut self) {
         let schedule = &mut self.schedule;
         if schedule.is_quiet
@@ -314,7 +315,6 @@ impl Durable {
         {
             self.wal.clear_cache();
             self.wal.free_memory();
-            ringmesh_ring::trim_heap();
         }
     }
 
