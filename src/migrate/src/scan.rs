@@ -183,7 +183,6 @@ impl Deliveries {
                 let Some(subject) = reply.or_else(|| stalled.map(|value| value.as_str())) else {
                     break;
                 };
-
                 let sent = system.client.publish(subject.to_owned(), Vec::new().into()).await;
                 sent.map_err(Error::unavailable)?;
                 continue;

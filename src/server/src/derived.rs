@@ -32,7 +32,6 @@ use super::io::IoChoice;
 use super::leaf_bindings::Bindings;
 use super::leafnodes;
 use super::mqtt;
-
 use super::tls::Certificates;
 use super::websocket;
 
@@ -305,7 +304,6 @@ pub(super) fn engine(
             ringmesh_config::QueueBalance::LeastRequests => balance::Policy::LeastRequests,
         },
         max_closed: count(options.max_closed_clients),
-
         trace: options.trace.then(|| TraceOptions {
             payload_bytes_max: options.max_traced_msg_len.map_or(0, count),
             headers_only: options.trace_headers,

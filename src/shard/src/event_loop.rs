@@ -97,7 +97,6 @@ impl<R: Ring> Shard<R> {
                 trim_heap(FreePages::Unused);
             }
         }
-
         // The last turn has only queued its closes. A program that embeds the server would keep
         // those sockets open, and with them the port.
         self.ring.turn(Duration::ZERO, &mut self.done)

@@ -261,7 +261,6 @@ impl Engine {
         self.conns.timers.recycle(due);
         self.routing.router.sweep_requests();
         self.routing.router.sweep_sublists();
-
         if (!should_yield || self.services.jetstream_host.is_overdue(self.cx.now))
             && let Some(status) = self.jetstream().run_jetstream()
         {

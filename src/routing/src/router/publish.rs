@@ -50,7 +50,6 @@ impl Router {
         self.note_response(message);
 
         let mut sublist = self.sublists.take(message.account);
-
         let (mut matches, mut groups) = sublist.search(message.subject);
         let mut request = BalancedRequest::of(&self.balancer, matches, message, self.now);
         if let (Some(request), Some(reply)) = (&mut request, message.reply)

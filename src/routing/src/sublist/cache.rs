@@ -8,7 +8,6 @@
 //! consumer. If each took a new slot, a lightly loaded server would grow for hours. The cache
 //! therefore adds a slot only if none is *idle*, that is, unused since the previous
 //! [period](Cache::begin_period) began. Its size follows the subjects that are in use.
-
 //!
 //! A change of interest invalidates only the results that it can affect. A literal filter has one
 //! subject. The subjects of a wildcard filter are found by *class*, a hash of the first token: each
@@ -210,7 +209,6 @@ impl Cache {
         }
         slot.generation = self.generations[usize::from(slot.class.0)];
         slot.used_in = self.period;
-
         slot.matches.copy_from(found);
         self.heap_bytes = self.heap_bytes - before + slot.heap_bytes();
         self.shrink(index);

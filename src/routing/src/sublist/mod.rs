@@ -164,7 +164,6 @@ impl Sublist {
             walk: Walk::default(),
             found: Matches::default(),
             generation,
-
             stats: SublistStats::default(),
             is_cached: true,
         }

@@ -306,7 +306,6 @@ impl Durable {
 
     /// Clears the entry cache after a burst. Even a few cached entries would keep much of the heap
     /// resident, and a follower that missed the burst needs a snapshot anyway.
-
     fn free_burst_memory(&mut self) {
         let schedule = &mut self.schedule;
         if schedule.is_quiet
