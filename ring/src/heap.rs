@@ -3,6 +3,8 @@
 //! A table of a million subscriptions is a single block of hundreds of megabytes, and copying it
 //! would stall every client for tens of milliseconds. Large blocks are therefore separate mappings,
 //! resized with `mremap`. Small blocks go to another allocator.
+//!
+//! If that is mimalloc, [`trim_heap`] makes it return free memory to the kernel.
 
 use std::alloc::{GlobalAlloc, Layout};
 use std::ptr;
@@ -30,7 +32,8 @@ impl<S> Heap<S> {
     }
 }
 
-/// The free pages that [`trim_heap`] returns.
+/// The free pages that [`trim_heap`] returns. These are mimalloc's pages, which hold blocks of one
+/// size and span many pages of the kernel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FreePages {
     /// All of them, including those that a busy thread is about to use again.

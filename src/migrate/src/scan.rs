@@ -169,8 +169,8 @@ impl Deliveries {
 
     /// The next message, unless the consumer is idle or stuck, or a delivery has been lost.
     async fn next(&mut self, system: &System, stream: &str) -> Result<Option<Message>> {
-        // Heartbeats do not extend the wait. If permissions deny the response to flow control, they
-        // would ask for it forever.
+        // Only a message extends the wait. If permissions deny our response to flow control, the
+        // consumer sends heartbeats that ask for it forever.
         let deadline = Instant::now() + PATIENCE / 30;
         while !self.is_drained
             && let Ok(Some(delivery)) = timeout_at(deadline, self.messages.next()).await

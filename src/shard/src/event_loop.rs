@@ -22,8 +22,8 @@ const KINDS_MAX: u32 = 16;
 /// The backoff after an accept error such as `EMFILE`.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
-/// How often a shard returns unused memory. Only the thread that allocated a page can free it, so a
-/// shard that falls idle after a burst would otherwise keep that memory.
+/// How often a shard trims the heap, and so the longest that it sleeps. No other thread can do that
+/// for it, so a shard that falls idle after a burst would otherwise keep that memory.
 const TRIM_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The initial capacity of the completion buffer.

@@ -20,8 +20,9 @@ pub(super) const LARGE_BYTES: usize = 64 << 10;
 /// Shared blocks larger than this are not kept.
 const KEPT_BYTES_MAX: usize = 2 << 20;
 
-/// The full size of the free shared blocks. They are kept for good, so they cover a steady flow of
-/// large messages but not a burst. The allocator serves that, and can return its memory afterwards.
+/// The total capacity of the free shared blocks, before [`MemoryShare`] scales it. The pool never
+/// shrinks, so this is only enough for a steady flow of large messages. The blocks of a burst go
+/// back to the allocator, which can return them to the kernel.
 const SHARED_FREE_BYTES: usize = 4 << 20;
 
 const SMALL_FREE_MAX: usize = 512;

@@ -469,7 +469,8 @@ mod tests {
                 });
                 prop_assert_eq!(ours, theirs);
             }
-            prop_assert!(shared.subscriptions.is_empty() && shared.sublists[AccountId::GLOBAL].is_empty());
+            prop_assert!(shared.subscriptions.is_empty());
+            prop_assert!(shared.sublists[AccountId::GLOBAL].is_empty());
         }
     }
 

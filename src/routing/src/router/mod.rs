@@ -375,7 +375,7 @@ pub struct ClientDetails {
 
 /// The subscriptions of a shard, and the delivery of messages to them.
 pub struct Router {
-    /// One sublist per account.
+    /// The sublists, by account.
     sublists: Sublists,
     /// The accounts, for their names.
     accounts: Arc<Accounts>,
@@ -511,8 +511,8 @@ impl Router {
         self.sublists.configure(&self.accounts, is_cached);
     }
 
-    /// Reclaims the memory of subjects and accounts that are no longer in use, about once a minute.
-    /// Call it in every turn.
+    /// Once a minute, ages the match caches and frees the empty sublists of accounts that are not
+    /// active. Call it in every turn.
     #[inline]
     pub fn sweep_sublists(&mut self) {
         self.sublists.sweep(&self.accounts, self.now);

@@ -1,8 +1,9 @@
 //! The sublists of all accounts on one shard.
 //!
-//! Account ids are never reused, so a server whose tenants come and go has many ids that no longer
-//! stand for anything. Only an account that is active or has subscriptions keeps a sublist. Any
-//! other appears to have an empty one.
+//! An id is never given to another account, so a server whose accounts come and go has many ids
+//! that are no longer in use. Only an account that is active or has subscriptions keeps a sublist.
+//! Any other appears to have an empty one. Mutable access creates that, and the next
+//! [sweep](Sublists::sweep) frees it again if it is still empty.
 
 use std::ops::{Index, IndexMut};
 use std::time::Duration;

@@ -7,7 +7,8 @@
 //! Many subjects repeat only briefly, such as the inbox of a connection or the API subjects of a
 //! consumer. If each took a new slot, a lightly loaded server would grow for hours. The cache
 //! therefore adds a slot only if none is *idle*, that is, unused since the previous
-//! [period](Cache::begin_period) began. Its size follows the subjects that are in use.
+//! [period](Cache::begin_period) began. Idle slots are reused but not freed, so the cache keeps the
+//! size that its busiest two periods needed.
 //!
 //! A change of interest invalidates only the results that it can affect. A literal filter has one
 //! subject. The subjects of a wildcard filter are found by *class*, a hash of the first token: each
@@ -246,7 +247,7 @@ impl Cache {
             .map(|slot| slot.matches.fanout())
     }
 
-    /// Allocates a way in the subject's set, preferring stale and then empty ones. Returns its slot.
+    /// Takes a way in the subject's set, preferring stale and then empty ones. Returns its slot.
     fn allocate(&mut self, hash: u64) -> usize {
         let set_index = set_index(hash);
         let set = &self.sets[set_index];
@@ -269,7 +270,7 @@ impl Cache {
         index
     }
 
-    /// Takes an idle slot from its way, or else adds a slot.
+    /// A slot that no way points to: an idle one, whose way becomes empty, or else a new one.
     fn vacant_slot(&mut self) -> usize {
         let is_idle = |index: &usize| self.slots[*index].used_in + 1 < self.period;
         let idle = (self.idle_from..self.slots.len()).find(is_idle);
@@ -285,7 +286,8 @@ impl Cache {
         index
     }
 
-    /// Frees slots other than `except`, round-robin, until the cache is within [`BYTES_MAX`].
+    /// Frees the buffers of slots other than `except`, round-robin, until the cache is within
+    /// [`BYTES_MAX`].
     fn shrink(&mut self, except: usize) {
         let mut tries = self.slots.len();
         while self.heap_bytes > BYTES_MAX && tries > 0 {

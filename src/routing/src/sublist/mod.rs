@@ -357,8 +357,7 @@ impl Sublist {
         }
     }
 
-    /// Lets new subjects take the cache's memory from those that were not used since the previous
-    /// call.
+    /// Lets new subjects take the cache slots of those that were not used since the previous call.
     pub(crate) fn age_cache(&mut self) {
         self.cache.begin_period();
     }
