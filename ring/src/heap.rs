@@ -9,6 +9,10 @@
 use std::alloc::{GlobalAlloc, Layout};
 use std::ptr;
 use std::sync::OnceLock;
+use std::time::Duration;
+
+/// How long a thread may put off [`trim_heap`] after it has allocated.
+pub const TRIM_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Blocks of at least this many bytes are mappings.
 const LARGE: usize = 4 << 20;

@@ -53,7 +53,7 @@ pub use block::{Batch, Block, Lease, Segment};
 pub use busy_poll::BusyPoll;
 pub use doorbell::Doorbell;
 pub use file::{File, FileOp, FileOutcome, OwnedFile};
-pub use heap::{FreePages, Heap, trim_heap};
+pub use heap::{FreePages, Heap, TRIM_INTERVAL, trim_heap};
 pub use memory_lock::lock_memory;
 pub use quota::cpu_quota;
 pub use random::random_bytes;

@@ -18,7 +18,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::{fmt, io, thread};
 
 use super::{FileOp, Queue};
-use crate::pacing;
+use crate::{FreePages, TRIM_INTERVAL, pacing, trim_heap};
 
 /// The size of the pool for one or two rings.
 const THREADS_FEW: usize = 8;
@@ -241,8 +241,19 @@ impl Sleeper {
         self.changed.notify_one();
     }
 
+    /// Waits to be woken, and trims the thread's heap if that takes long. Each thread has pages of
+    /// its own, whose blocks the shards free. Only the thread itself can release them, so it would
+    /// keep the most pages that it ever needed, and the server would grow for hours.
     fn sleep(&self) {
-        let mut is_woken = lock(&self.is_woken);
+        let (mut is_woken, _) = self
+            .changed
+            .wait_timeout_while(lock(&self.is_woken), TRIM_INTERVAL, |is_woken| !*is_woken)
+            .unwrap_or_else(PoisonError::into_inner);
+        if !*is_woken {
+            drop(is_woken);
+            trim_heap(FreePages::Unused);
+            is_woken = lock(&self.is_woken);
+        }
         while !std::mem::take(&mut *is_woken) {
             is_woken = self.changed.wait(is_woken).unwrap_or_else(PoisonError::into_inner);
         }

@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use ringmesh_base::ids::ShardId;
 use ringmesh_ring::{
-    Completion, Errno, FreePages, Op, Outcome, OwnedSocket, Ring, Time, Token, trim_heap,
+    Completion, Errno, FreePages, Op, Outcome, OwnedSocket, Ring, TRIM_INTERVAL, Time, Token,
+    trim_heap,
 };
 use ringmesh_routing::mailbox::ListenerKind;
 
@@ -21,10 +22,6 @@ const LISTENERS: u32 = u32::MAX;
 const KINDS_MAX: u32 = 16;
 /// The backoff after an accept error such as `EMFILE`.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
-
-/// How often a shard trims the heap, and so the longest that it sleeps. No other thread can do that
-/// for it, so a shard that falls idle after a burst would otherwise keep that memory.
-const TRIM_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The initial capacity of the completion buffer.
 const COMPLETIONS_CAPACITY: usize = 256;
@@ -89,6 +86,8 @@ impl<R: Ring> Shard<R> {
     /// # Errors
     /// Only when the ring is broken.
     pub fn run(&mut self) -> io::Result<()> {
+        // No other thread can trim this one's heap, so it wakes up for that. A shard that falls
+        // idle after a burst would otherwise keep that memory.
         let mut trim_at = Time::ZERO;
         while !self.engine.has_ended() || !self.acceptors.is_empty() {
             self.turn(TRIM_INTERVAL)?;
