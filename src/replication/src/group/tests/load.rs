@@ -89,7 +89,7 @@ fn servers_that_share_a_busy_machine_hold_no_elections() {
 fn followers_whose_own_input_was_held_up_return_to_their_leader() {
     for_each_seed(5, |seed| {
         let mut cluster = idle_cluster(seed);
-        cluster.run(seed * 30);
+        cluster.run(seed * 30 % 1000);
         let term = cluster.status(0, 0).unwrap().term;
         for server in [1, 2] {
             cluster.servers[server].deaf_until = cluster.now + Duration::from_millis(1300);

@@ -155,7 +155,8 @@ fn standalone_server_grows_into_a_cluster_in_any_order() {
         let group = cluster.create("S", &durable(1));
         if seed % 3 != 0 {
             (1..3).for_each(|server| cluster.start(server));
-            cluster.run_for(Duration::from_millis(if seed % 3 == 1 { 8000 } else { 3000 + seed }));
+            let millis = if seed % 3 == 1 { 8000 } else { 3000 + seed % 1000 };
+            cluster.run_for(Duration::from_millis(millis));
         }
         cluster.kill(0);
         cluster.servers[0].routes = Some(vec![0, 1, 2]);

@@ -78,7 +78,7 @@ fn crash_during_creation_or_deletion_leaves_all_or_nothing() {
         cluster.model.streams.clear();
         cluster.node_mut(0).delete(old).unwrap();
         cluster.node_mut(0).create(request("new", &durable(1))).unwrap();
-        cluster.run_for(Duration::from_micros(250 * seed));
+        cluster.run_for(Duration::from_micros(250 * (seed % 24)));
         cluster.restart(0);
         cluster.converge();
         cluster.run_for(seconds(1));
