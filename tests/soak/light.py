@@ -13,11 +13,10 @@ from .churn import REQUEST_SECONDS
 SECONDS_MIN = 300
 ROUNDS_MIN = 80
 # How much the median may grow from the third quarter of the rounds to the last. Medians ignore the
-# peaks of checkpoints and elections, but the heap's still varies with the allocator. `/metrics` has
+# peaks of checkpoints and elections. In a run of 90 minutes, the heap may thus grow by 0.04 MB a
+# minute, which leaves room for the allocator and for what removed accounts keep. `/metrics` has
 # up to six queue groups of past rounds, with 2.6 KB each, and fewer while rounds are late.
-GROWTH_MAX = {"heap, MB": 0.7, "descriptors": 3, "/metrics, KB": 16, "subscriptions": 30}
-# Each round removes an account, which keeps this much until the server restarts.
-GROWTH_PER_ROUND = {"heap, MB": 0.005}
+GROWTH_MAX = {"heap, MB": 1, "descriptors": 3, "/metrics, KB": 16, "subscriptions": 30}
 
 
 def measure(server):
@@ -63,8 +62,7 @@ def check_level(samples):
     quarters = [samples[count * index // 4:count * (index + 1) // 4] for index in range(4)]
     print(f"\n{'median by quarter of the run':30}{'first':>9}{'second':>9}{'third':>9}{'last':>9}{'allowed':>9}")
     for name in samples[0]:
-        for resource, noise in GROWTH_MAX.items():
-            growth = noise + GROWTH_PER_ROUND.get(resource, 0) * count / 4
+        for resource, growth in GROWTH_MAX.items():
             medians = [statistics.median(sample[name][resource] for sample in quarter) for quarter in quarters]
             *_, third, last = medians
             print(f"{name + ' ' + resource:30}" + "".join(f"{value:9.1f}" for value in (*medians, third + growth)))
