@@ -1,4 +1,4 @@
-//! I/O buffers: segments and batches for sending, leases for received data.
+//! I/O buffers: segments and batches for sending, and buffers of received data.
 
 use std::fmt;
 use std::ops::Deref;
@@ -165,63 +165,63 @@ impl Batch {
 }
 
 /// Received data in a borrowed buffer, which returns to its pool on drop.
-pub struct Lease {
-    bytes: LeasedBytes,
+pub struct RecvBuffer {
+    bytes: RecvBytes,
 }
 
-enum LeasedBytes {
+enum RecvBytes {
     /// A buffer from a kernel ring's pool: its id and filled length.
-    Pooled { pool: Rc<dyn LeasePool>, id: u16, len: u32 },
+    Pooled { pool: Rc<dyn RecvPool>, id: u16, len: u32 },
     /// An owned buffer, used by the simulated ring.
-    Own(Vec<u8>, Option<Rc<dyn LeasePool>>),
+    Own(Vec<u8>, Option<Rc<dyn RecvPool>>),
 }
 
 /// A pool of receive buffers.
-pub(crate) trait LeasePool {
+pub(crate) trait RecvPool {
     /// The memory of buffer `id`, of which the kernel has filled `len` bytes.
     fn bytes(&self, id: u16, len: u32) -> &[u8];
     /// Returns buffer `id` to the pool.
     fn release(&self, id: u16);
 }
 
-impl Lease {
-    pub(crate) fn pooled(pool: Rc<dyn LeasePool>, id: u16, len: u32) -> Self {
-        Self { bytes: LeasedBytes::Pooled { pool, id, len } }
+impl RecvBuffer {
+    pub(crate) fn pooled(pool: Rc<dyn RecvPool>, id: u16, len: u32) -> Self {
+        Self { bytes: RecvBytes::Pooled { pool, id, len } }
     }
 
-    /// A lease of an owned buffer. `pool`, if given, is notified on drop.
+    /// Wraps an owned buffer. `pool`, if given, is notified on drop.
     #[cfg_attr(
         not(any(feature = "sim", test)),
         expect(dead_code, reason = "only simulations own their bytes")
     )]
-    pub(crate) fn own(bytes: Vec<u8>, pool: Option<Rc<dyn LeasePool>>) -> Self {
-        Self { bytes: LeasedBytes::Own(bytes, pool) }
+    pub(crate) fn own(bytes: Vec<u8>, pool: Option<Rc<dyn RecvPool>>) -> Self {
+        Self { bytes: RecvBytes::Own(bytes, pool) }
     }
 }
 
-impl Deref for Lease {
+impl Deref for RecvBuffer {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
         match &self.bytes {
-            LeasedBytes::Pooled { pool, id, len } => pool.bytes(*id, *len),
-            LeasedBytes::Own(bytes, _) => bytes,
+            RecvBytes::Pooled { pool, id, len } => pool.bytes(*id, *len),
+            RecvBytes::Own(bytes, _) => bytes,
         }
     }
 }
 
-impl Drop for Lease {
+impl Drop for RecvBuffer {
     fn drop(&mut self) {
         match &self.bytes {
-            LeasedBytes::Pooled { pool, id, .. } => pool.release(*id),
-            LeasedBytes::Own(_, Some(pool)) => pool.release(0),
-            LeasedBytes::Own(_, None) => {}
+            RecvBytes::Pooled { pool, id, .. } => pool.release(*id),
+            RecvBytes::Own(_, Some(pool)) => pool.release(0),
+            RecvBytes::Own(_, None) => {}
         }
     }
 }
 
-impl fmt::Debug for Lease {
+impl fmt::Debug for RecvBuffer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Lease({} bytes)", self.len())
+        write!(f, "RecvBuffer({} bytes)", self.len())
     }
 }

@@ -1,12 +1,12 @@
 //! Pools of fixed-size receive buffers.
 //!
-//! Invariant: a buffer is free, with the kernel, or leased; never two of these.
+//! Invariant: a buffer is free, with the kernel, or in a `RecvBuffer`; never two of these.
 
 use std::cell::RefCell;
 use std::io;
 use std::ptr::NonNull;
 
-use crate::block::LeasePool;
+use crate::block::RecvPool;
 use crate::{BULK_RECEIVE_BYTES_MAX, RECEIVE_BYTES_MAX};
 
 /// The dimensions of a pool.
@@ -30,7 +30,7 @@ pub(crate) const LARGE: PoolLayout = PoolLayout { bytes: BULK_RECEIVE_BYTES_MAX,
 const STAGGER: usize = 256;
 const PAGE: usize = 4096;
 
-/// The buffers and their free list. Leases keep the pool alive.
+/// The buffers and their free list. Each `RecvBuffer` keeps the pool alive.
 pub(crate) struct BufferPool {
     mapping: Mapping,
     layout: PoolLayout,
@@ -74,7 +74,7 @@ impl BufferPool {
     }
 }
 
-impl LeasePool for BufferPool {
+impl RecvPool for BufferPool {
     fn bytes(&self, id: u16, len: u32) -> &[u8] {
         // SAFETY: the kernel filled `len` bytes of buffer `id` before it completed the receive, and
         // does not touch the buffer until it is published again, which only `release` allows.

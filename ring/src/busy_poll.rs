@@ -54,7 +54,7 @@ impl PollPolicy {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Lease, Token};
+    use crate::{RecvBuffer, Token};
 
     fn at(micros: u64) -> Time {
         Time::from_nanos(micros * 1000)
@@ -65,7 +65,7 @@ mod tests {
     }
 
     fn received() -> [Completion; 1] {
-        completed(Outcome::Received { bytes: Lease::own(vec![b'x'; 100], None) })
+        completed(Outcome::Received { bytes: RecvBuffer::own(vec![b'x'; 100], None) })
     }
 
     #[test]

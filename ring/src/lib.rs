@@ -49,7 +49,7 @@ use std::time::Duration;
 
 use generation::Generation;
 
-pub use block::{Batch, Block, Lease, Segment};
+pub use block::{Batch, Block, RecvBuffer, Segment};
 pub use busy_poll::BusyPoll;
 pub use doorbell::Doorbell;
 pub use file::{File, FileOp, FileOutcome, OwnedFile};
@@ -388,7 +388,7 @@ pub enum Outcome {
     /// At least one byte was received.
     Received {
         /// The data. Drop it before the next turn, or the ring runs out of buffers.
-        bytes: Lease,
+        bytes: RecvBuffer,
     },
     /// The receive ended. All its data has been delivered.
     ReceiveEnded {
@@ -437,7 +437,7 @@ impl Outcome {
 pub enum EndReason {
     /// The peer sent its last byte, or this side shut down.
     Eof,
-    /// No receive buffer was free; arm it again when leases have been dropped.
+    /// No receive buffer was free; arm it again when some buffers have been dropped.
     NoBuffers,
     /// [`Op::CancelReceive`] ended it.
     Cancelled,

@@ -552,7 +552,7 @@ fn a_receive_without_buffers_ends_and_loses_no_byte<W: World>(mut harness: Harne
     });
     assert_eq!(reason, EndReason::NoBuffers);
     assert!(harness.held.len() <= W::BUFFERS, "{} buffers", harness.held.len());
-    let mut received = harness.held.iter().flat_map(|lease| lease.to_vec()).collect::<Vec<_>>();
+    let mut received = harness.held.iter().flat_map(|buffer| buffer.to_vec()).collect::<Vec<_>>();
     assert!(sent.starts_with(&received), "what is held has not changed");
     harness.held.clear();
     harness.holding = false;

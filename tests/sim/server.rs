@@ -302,7 +302,7 @@ impl Server {
             assert!(node.0.engine_mut().has_ended(), "a shard has not ended");
             let ring = node.0.ring_mut();
             assert_eq!(ring.sockets_open(), 0, "sockets are open");
-            assert_eq!(ring.leases_held(), 0, "receive buffers are held");
+            assert_eq!(ring.buffers_held(), 0, "receive buffers are held");
             assert_eq!(ring.in_flight(), 0, "operations are in flight");
         }
         assert_eq!(self.shared.clients.load(Ordering::Relaxed), 0, "clients are counted");
@@ -315,7 +315,11 @@ impl Server {
             assert_eq!(report.paused_publishers, 0, "publishers are held");
             check_accounts(&report);
         }
-        assert_eq!(self.sim.world().counts().leases_held_over, 0, "leases outlive their turn");
+        assert_eq!(
+            self.sim.world().counts().buffers_held_over,
+            0,
+            "receive buffers outlive their turn"
+        );
     }
 }
 

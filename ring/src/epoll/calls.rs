@@ -134,7 +134,7 @@ pub(super) fn receive(
 ) -> Result<u32, Errno> {
     let max = max.min(memory.buffer_bytes());
     let to = memory.address(id).cast();
-    // SAFETY: the buffer has this many bytes, and until it is leased only this call touches it.
+    // SAFETY: the buffer has this many bytes, and until it is handed out only this call touches it.
     let count = unsafe { libc::recv(socket.fd, to, max, libc::MSG_DONTWAIT) };
     check_len(count).map(|count| u32::try_from(count).unwrap_or(u32::MAX))
 }

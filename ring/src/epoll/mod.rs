@@ -16,7 +16,7 @@ use std::os::fd::AsRawFd;
 use std::rc::Rc;
 use std::time::Duration;
 
-use crate::block::LeasePool;
+use crate::block::RecvPool;
 use crate::buffer_pool::{self, BufferPool};
 use crate::busy_poll::PollPolicy;
 use crate::clock::{clock, clocks_at};
@@ -24,8 +24,8 @@ use crate::file::{FileOp, FileOutcome, ThreadPool, Worker, read_cached};
 use crate::send_buffer::SendBuffers;
 use crate::socket::{self, close};
 use crate::{
-    Batch, BusyPoll, Clocks, Completion, Counters, Doorbell, EndReason, Errno, Lease, Op, Outcome,
-    OwnedSocket, RECEIVE_BYTES_MAX, Ring, SendMode, Socket, TcpStats, Time, Token,
+    Batch, BusyPoll, Clocks, Completion, Counters, Doorbell, EndReason, Errno, Op, Outcome,
+    OwnedSocket, RECEIVE_BYTES_MAX, RecvBuffer, Ring, SendMode, Socket, TcpStats, Time, Token,
 };
 use calls::{ENDED, Poller, READABLE, SLICES_MAX, URGENT, WRITABLE};
 use sockets::{PendingRead, PendingWrite, ReadKind, Sockets};
@@ -342,13 +342,13 @@ impl Epoll {
         memory: Rc<BufferPool>,
         socket: Socket,
         max: usize,
-    ) -> Result<Lease, EndReason> {
+    ) -> Result<RecvBuffer, EndReason> {
         let id = memory.take().ok_or(EndReason::NoBuffers)?;
         self.counters.enters += 1;
         let received = calls::receive(socket, &memory, id, max);
-        // Create the lease even on failure, so that dropping it releases the buffer.
-        let pool = memory as Rc<dyn LeasePool>;
-        let bytes = Lease::pooled(pool, id, received.unwrap_or(0));
+        // Create the `RecvBuffer` even on failure, so that dropping it releases the buffer.
+        let pool = memory as Rc<dyn RecvPool>;
+        let bytes = RecvBuffer::pooled(pool, id, received.unwrap_or(0));
         received.map(|_| bytes).map_err(EndReason::Error)
     }
 

@@ -58,7 +58,7 @@ pub struct SimOptions {
     pub faults: Faults,
     /// The initial date of every host's wall clock.
     pub date: WallTime,
-    /// How many receive buffers a ring has, and so how many leases can be held.
+    /// How many receive buffers a ring has.
     pub buffers: usize,
     /// How many bytes a receive buffer holds.
     pub buffer_bytes: usize,

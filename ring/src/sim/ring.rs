@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use super::SimWorld;
 use super::registered::FixedBuffers;
-use super::server::{LeaseCount, RingState};
+use super::server::{BufferCount, RingState};
 use crate::{
     Clocks, Completion, Counters, Doorbell, Op, OwnedSocket, RegisteredPool, Ring, Socket, Time,
     Token,
@@ -35,9 +35,9 @@ impl SimRing {
         let bell = Doorbell::new(None);
         let mut inner = world.write();
         let id = RingId(inner.rings.len());
-        let buffers = || Rc::new(LeaseCount::new(inner.options.buffers));
-        let leases = buffers();
-        let bulk_leases = buffers();
+        let count = || Rc::new(BufferCount::new(inner.options.buffers));
+        let buffers = count();
+        let bulk_buffers = count();
         let seeds = super::Rng::new(inner.options.seed).fork(&format!("seeds of ring {}", id.0));
         let now = inner.now + inner.servers[server].clock_ahead;
         inner.rings.push(RingState {
@@ -53,8 +53,8 @@ impl SimRing {
             asleep_until: None,
             sleeps: 0,
             now,
-            leases,
-            bulk_leases,
+            buffers,
+            bulk_buffers,
             seeds,
             is_dropped: false,
         });
@@ -114,10 +114,10 @@ impl SimRing {
         self.world.read().rings[self.id.0].in_flight
     }
 
-    /// How many leases of received buffers are held.
+    /// How many receive buffers are held.
     #[must_use]
-    pub fn leases_held(&self) -> usize {
-        self.world.read().rings[self.id.0].leases_held()
+    pub fn buffers_held(&self) -> usize {
+        self.world.read().rings[self.id.0].buffers_held()
     }
 
     /// How many descriptors the server has open, of all its rings.

@@ -13,7 +13,7 @@ use std::time::Duration;
 use super::network::{EndId, Owner};
 use super::rng::Rng;
 use super::world::{ListenerOwner, World};
-use crate::block::LeasePool;
+use crate::block::RecvPool;
 use crate::generation::Generation;
 use crate::{
     Batch, Completion, Doorbell, Errno, FileOutcome, Op, OwnedSocket, SendMode, Socket, Time, Token,
@@ -117,32 +117,32 @@ pub(super) struct RingState {
     /// The number of sleeps.
     pub(super) sleeps: u64,
     pub(super) now: Time,
-    pub(super) leases: Rc<LeaseCount>,
-    /// Leases of one-shot receives.
-    pub(super) bulk_leases: Rc<LeaseCount>,
+    pub(super) buffers: Rc<BufferCount>,
+    /// The buffers of one-shot receives.
+    pub(super) bulk_buffers: Rc<BufferCount>,
     pub(super) seeds: Rng,
     pub(super) is_dropped: bool,
 }
 
 impl RingState {
     /// The bulk or the multishot buffer pool.
-    pub(super) fn leases_for(&self, is_bulk: bool) -> Rc<LeaseCount> {
-        Rc::clone(if is_bulk { &self.bulk_leases } else { &self.leases })
+    pub(super) fn buffers_for(&self, is_bulk: bool) -> Rc<BufferCount> {
+        Rc::clone(if is_bulk { &self.bulk_buffers } else { &self.buffers })
     }
 
-    /// The number of outstanding leases.
-    pub(super) fn leases_held(&self) -> usize {
-        self.leases.held() + self.bulk_leases.held()
+    /// The number of outstanding buffers.
+    pub(super) fn buffers_held(&self) -> usize {
+        self.buffers.held() + self.bulk_buffers.held()
     }
 }
 
-/// Counts outstanding leases against a limit.
-pub(super) struct LeaseCount {
+/// Counts outstanding buffers against a limit.
+pub(super) struct BufferCount {
     held: Cell<usize>,
     max: usize,
 }
 
-impl LeaseCount {
+impl BufferCount {
     pub(super) fn new(max: usize) -> Self {
         Self { held: Cell::new(0), max }
     }
@@ -160,7 +160,7 @@ impl LeaseCount {
     }
 }
 
-impl LeasePool for LeaseCount {
+impl RecvPool for BufferCount {
     fn bytes(&self, _id: u16, _len: u32) -> &[u8] {
         &[]
     }

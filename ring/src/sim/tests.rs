@@ -202,7 +202,7 @@ fn echo_run(seed: u64, faults: Faults) -> (u64, Counts) {
         |simulation: &mut Simulation<Echo>| simulation.node(id).unwrap().ring.sockets_open() == 1;
     simulation.run_until(closed, STEPS_MAX).unwrap();
     let echo = simulation.node(id).unwrap();
-    assert_eq!(echo.ring.leases_held(), 0);
+    assert_eq!(echo.ring.buffers_held(), 0);
     assert!(echo.ring.in_flight() <= 1, "the accept, or nothing");
     (world.trace_hash(), world.counts())
 }
@@ -264,7 +264,7 @@ fn chaos_leaks_no_resources() {
         // Half-open connections with no data in flight are undetectable and may remain.
         let open = echo.ring.sockets_open() as u64 - 1;
         assert!(open <= world.counts().broken, "{open} left");
-        assert_eq!(echo.ring.leases_held(), 0);
+        assert_eq!(echo.ring.buffers_held(), 0);
         broken += world.counts().broken;
         drop(context);
     }
@@ -559,16 +559,16 @@ fn stalled_reader_blocks_the_sender() {
 }
 
 #[test]
-fn a_lease_kept_over_a_turn_is_counted() {
+fn a_buffer_kept_over_a_turn_is_counted() {
     let (mut ring, socket, peer) = pair(SimOptions::default());
     ring.push(Token::new(1, 1), Op::Receive { socket });
     peer.send(b"hello");
     let kept = turn(&mut ring);
-    assert_eq!((ring.leases_held(), ring.world().counts().leases_held_over), (1, 0));
+    assert_eq!((ring.buffers_held(), ring.world().counts().buffers_held_over), (1, 0));
     turn(&mut ring);
-    assert_eq!(ring.world().counts().leases_held_over, 1);
+    assert_eq!(ring.world().counts().buffers_held_over, 1);
     drop(kept);
-    assert_eq!(ring.leases_held(), 0);
+    assert_eq!(ring.buffers_held(), 0);
 }
 
 #[test]

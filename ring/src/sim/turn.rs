@@ -10,11 +10,11 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use super::network::{EndId, Packet};
-use super::server::{Accept, LeaseCount, Notification, Receive, SendOp, Sending, Stream, number};
+use super::server::{Accept, BufferCount, Notification, Receive, SendOp, Sending, Stream, number};
 use super::world::{Dialer, Event, World};
 use crate::{
-    Batch, Completion, Direction, EndReason, Errno, Lease, Op, Outcome, OwnedSocket,
-    RECEIVE_BYTES_MAX, SendMode, Time, Token, WallTime,
+    Batch, Completion, Direction, EndReason, Errno, Op, Outcome, OwnedSocket, RECEIVE_BYTES_MAX,
+    RecvBuffer, SendMode, Time, Token, WallTime,
 };
 
 /// A turn's completions, grouped by the source within which they are ordered.
@@ -94,7 +94,7 @@ impl World {
         }
         self.run_due_events();
         self.counts.turns += 1;
-        self.counts.leases_held_over += self.rings[ring].leases_held() as u64;
+        self.counts.buffers_held_over += self.rings[ring].buffers_held() as u64;
         self.update_clock(ring);
         let mut completions = Completions::default();
         let deferred = mem::take(&mut self.rings[ring].deferred);
@@ -465,13 +465,13 @@ impl World {
         };
         let Receive { token, cancelled, once, fresh, .. } = *receive;
         receive.fresh = false;
-        let leases = self.rings[ring].leases_for(once.is_some());
-        let mut ended = self.end_by_fault(&leases, fresh);
+        let buffers = self.rings[ring].buffers_for(once.is_some());
+        let mut ended = self.end_by_fault(&buffers, fresh);
         for _ in 0..READS_PER_TURN_MAX {
             if ended.is_some() {
                 break;
             }
-            match self.receive_one(&leases, end, (cancelled, once)) {
+            match self.receive_one(&buffers, end, (cancelled, once)) {
                 ReadResult::Bytes(bytes) => {
                     completions.of_socket(number, token, Outcome::Received { bytes });
                     ended = once.is_some().then_some(EndReason::Rearm);
@@ -488,20 +488,20 @@ impl World {
     }
 
     /// Ends a receive for an injected fault or for lack of buffers.
-    fn end_by_fault(&mut self, leases: &LeaseCount, fresh: bool) -> Option<EndReason> {
+    fn end_by_fault(&mut self, buffers: &BufferCount, fresh: bool) -> Option<EndReason> {
         if self.network.happens(self.options.faults.rearm) {
             return Some(EndReason::Rearm);
         }
         // A kernel picks the buffer first, so a receive that starts with none fails without data
         // too.
-        let exhausted = fresh && leases.is_exhausted();
+        let exhausted = fresh && buffers.is_exhausted();
         let no_buffers = self.network.happens(self.options.faults.no_buffers);
         (no_buffers || exhausted).then_some(EndReason::NoBuffers)
     }
 
     fn receive_one(
         &mut self,
-        leases: &Rc<LeaseCount>,
+        buffers: &Rc<BufferCount>,
         end: EndId,
         (cancelled, once): (bool, Option<u32>),
     ) -> ReadResult {
@@ -517,7 +517,7 @@ impl World {
         if self.network.happens(faults.late_receive) {
             return ReadResult::Pending;
         }
-        if leases.is_exhausted() {
+        if buffers.is_exhausted() {
             return ReadResult::End(EndReason::NoBuffers);
         }
         let buffer_bytes = self.options.buffer_bytes;
@@ -527,12 +527,12 @@ impl World {
         });
         let cut = self.network.happens(faults.cut);
         let count = if cut { self.network.between(1, max) } else { max };
-        leases.take();
+        buffers.take();
         let bytes = self.read(end, count);
         if self.happens_to(end, self.options.faults.reset) {
             self.break_connection(end);
         }
-        ReadResult::Bytes(Lease::own(bytes, Some(Rc::clone(leases) as _)))
+        ReadResult::Bytes(RecvBuffer::own(bytes, Some(Rc::clone(buffers) as _)))
     }
 
     fn receive_nothing(&mut self, end: EndId) -> ReadResult {
@@ -632,7 +632,7 @@ impl World {
 
 /// The result of one receive attempt.
 enum ReadResult {
-    Bytes(Lease),
+    Bytes(RecvBuffer),
     Pending,
     End(EndReason),
 }

@@ -59,8 +59,8 @@ pub struct Counts {
     pub received_bytes: u64,
     /// Sent bytes of all rings.
     pub sent_bytes: u64,
-    /// Leases that were still held when their ring's next turn began.
-    pub leases_held_over: u64,
+    /// Receive buffers that were still held when their ring's next turn began.
+    pub buffers_held_over: u64,
     /// Connections that a fault broke or silenced.
     pub broken: u64,
 }

@@ -6,7 +6,7 @@
 //! Only a hot subset is published to the kernel at a time, which keeps received data in the CPU
 //! cache. Released buffers are republished in LIFO order.
 //!
-//! Invariant: every buffer is published, leased, or free; never two of these.
+//! Invariant: every buffer is published, in a `RecvBuffer`, or free; never two of these.
 
 use std::io;
 use std::rc::Rc;
@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use io_uring::types::BufRingEntry;
 
 use super::queue::Queues;
-use crate::block::LeasePool;
+use crate::block::RecvPool;
 use crate::buffer_pool::{self, BufferPool, Mapping};
 
 /// The buffers of one kind of receive.
@@ -83,8 +83,8 @@ impl Buffers {
         self.underused = 0;
     }
 
-    /// Leases the buffer that the kernel selected for a completion.
-    pub(super) fn take(&mut self, id: u16, filled: u32) -> crate::Lease {
+    /// Hands out the buffer that the kernel selected for a completion.
+    pub(super) fn take(&mut self, id: u16, filled: u32) -> crate::RecvBuffer {
         self.published -= 1;
         // Shrink slowly, because too few buffers make receives fail.
         self.underused = if self.published * 2 >= self.target { self.underused + 1 } else { 0 };
@@ -92,7 +92,7 @@ impl Buffers {
             self.target -= 1;
             self.underused = 0;
         }
-        crate::Lease::pooled(Rc::clone(&self.memory) as Rc<dyn LeasePool>, id, filled)
+        crate::RecvBuffer::pooled(Rc::clone(&self.memory) as Rc<dyn RecvPool>, id, filled)
     }
 
     fn publish(&mut self, id: u16) {

@@ -4,13 +4,13 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use ringmesh_ring::{
-    Batch, Completion, EndReason, Errno, FileOutcome, Lease, Op, Outcome, OwnedSocket, Ring,
+    Batch, Completion, EndReason, Errno, FileOutcome, Op, Outcome, OwnedSocket, RecvBuffer, Ring,
     Segment, SendMode, Socket, Token,
 };
 
 use super::{Peer, World};
 
-/// A logged outcome, with received data copied out of its lease.
+/// A logged outcome, with received data copied out of its buffer.
 #[derive(Debug)]
 pub(crate) enum Seen {
     Accepted(Socket),
@@ -29,8 +29,8 @@ pub(crate) struct Harness<W: World> {
     pub(crate) log: Vec<(Token, Seen)>,
     /// All sockets that the ring has given out and that are open.
     sockets: Vec<OwnedSocket>,
-    /// Leases that a test holds on purpose.
-    pub(crate) held: Vec<Lease>,
+    /// Receive buffers that a test holds on purpose.
+    pub(crate) held: Vec<RecvBuffer>,
     pub(crate) holding: bool,
     done: Vec<Completion>,
     tokens: u32,

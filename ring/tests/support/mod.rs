@@ -21,7 +21,7 @@ pub(crate) trait World: Sized {
     /// How many runs differ: one for a kernel, many seeds for a simulation.
     const RUNS: u64;
 
-    /// How many leases a ring gives out at most.
+    /// How many receive buffers a ring gives out at most.
     const BUFFERS: usize;
 
     /// A world for one test. Run zero is the most predictable.

@@ -14,12 +14,12 @@ use ringmesh_ring::Time;
 use ringmesh_routing::router::Delivered;
 use ringmesh_storage::Pending;
 
+use super::allowance::awaits_allowance;
 use super::api::SuspendedRequest;
 use super::api::streams::prefetch_request;
 use super::bus::{MessageBus, Subscription, is_direct_get};
 use super::consumer::dead_letter::ReplySubject;
 use super::core::{MESSAGE_VISITS, Timer};
-use super::lease::awaits_lease;
 use super::overload::{Charge, StreamBacklog, Tally};
 use super::stream::Stream;
 use super::stream::prefetch::prefetch_publish;
@@ -164,11 +164,11 @@ impl Streams {
         prefetch_publish(&mut self.core, &stream.log, &stream.intake, subject, block, size)
     }
 
-    /// Whether the next message of a stream waits for a checkpoint, or for a lease or a scan that
-    /// this requests.
+    /// Whether the next message of a stream waits for a checkpoint, or for an allowance or a scan
+    /// that this requests.
     fn must_wait(&mut self, slot: u32, message: &Delivered) -> bool {
         let stream = &mut self.streams[slot as usize];
-        if awaits_lease(&mut self.core, &stream.log, message) {
+        if awaits_allowance(&mut self.core, &stream.log, message) {
             return true;
         }
         let block = &message.body[..message.header_len as usize];

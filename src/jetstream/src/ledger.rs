@@ -4,7 +4,7 @@
 //! shards once per turn, before their acknowledgements leave. Concurrent publishers can therefore
 //! exceed a standalone server's limit by one turn's messages per shard. Servers report their usage
 //! twice a second, and may leave a stream out for 3 seconds after its leader has changed. In a
-//! cluster, a shard therefore also needs a [lease](super::lease) for what it adds.
+//! cluster, a shard therefore also needs an [allowance](super::allowance) for what it adds.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -16,9 +16,9 @@ use ringmesh_base::ids::AccountId;
 use ringmesh_base::jetstream::ConsumerLimits;
 use ringmesh_ring::Time;
 
+use super::allowance::{Pool, StorageAllowances, Terms};
 use super::consumer::config::{AckPolicy, ConsumerConfig, MAX_ACK_PENDING, too_many_acks};
 use super::error::{ACCOUNT_MAX, ApiError, NO_TIER, NOT_ENABLED};
-use super::lease::{Leases, Pool, Terms};
 use super::limits::Ceiling;
 use super::stream::config::{Storage, StreamConfig};
 
@@ -27,7 +27,7 @@ pub(crate) const REPLICAS_MAX: usize = 5;
 
 /// How long a former leader's report may still count a stream: it is compiled, sent and read every
 /// 500 ms.
-const HANDOVER_PERIOD: Duration = Duration::from_millis(1500);
+const INHERITANCE_PERIOD: Duration = Duration::from_millis(1500);
 
 /// The bytes of one replica of each stream, summed by replica count and storage type.
 pub(crate) type Table<T = u64> = [[T; 2]; REPLICAS_MAX + 1];
@@ -48,8 +48,8 @@ pub(crate) struct Ledger {
     /// Accounts with unpublished changes.
     dirty: Vec<AccountId>,
     /// Oldest first.
-    handovers: VecDeque<Handover>,
-    pub(crate) leases: Leases,
+    inheritances: VecDeque<Inheritance>,
+    pub(crate) allowances: StorageAllowances,
     /// The server's limits of each consumer.
     pub(crate) consumers: ConsumerLimits,
 }
@@ -77,7 +77,7 @@ struct SharedAccount {
 
 /// A stream that this shard has recently begun to lead.
 #[derive(Debug)]
-struct Handover {
+struct Inheritance {
     ends_at: Time,
     account: AccountId,
     replicas: usize,
@@ -262,18 +262,18 @@ impl Ledger {
         self.set_followed(followed);
         self.of(account).shared.inherited[replicas][storage as usize]
             .fetch_add(bytes, Ordering::Relaxed);
-        let ends_at = now + HANDOVER_PERIOD;
-        self.handovers.push_back(Handover { ends_at, account, replicas, storage, bytes });
+        let ends_at = now + INHERITANCE_PERIOD;
+        self.inheritances.push_back(Inheritance { ends_at, account, replicas, storage, bytes });
     }
 
     /// Counts in full the streams that no former leader reports any more.
-    pub(crate) fn end_handovers(&mut self, now: Time) {
-        while self.handovers.front().is_some_and(|handover| handover.ends_at <= now)
-            && let Some(handover) = self.handovers.pop_front()
+    pub(crate) fn end_inheritances(&mut self, now: Time) {
+        while self.inheritances.front().is_some_and(|inheritance| inheritance.ends_at <= now)
+            && let Some(inheritance) = self.inheritances.pop_front()
         {
-            let inherited = &self.of(handover.account).shared.inherited;
-            inherited[handover.replicas][handover.storage as usize]
-                .fetch_sub(handover.bytes, Ordering::Relaxed);
+            let inherited = &self.of(inheritance.account).shared.inherited;
+            inherited[inheritance.replicas][inheritance.storage as usize]
+                .fetch_sub(inheritance.bytes, Ordering::Relaxed);
         }
     }
 
@@ -308,28 +308,28 @@ impl Ledger {
         *self.counter(account, stream) += bytes;
     }
 
-    /// Adds a new message, which uses up some of the shard's lease.
+    /// Adds a new message, which uses up some of the shard's allowance.
     pub(crate) fn spend(&mut self, account: AccountId, stream: &StreamConfig, bytes: u64) {
         self.add(account, stream, bytes);
-        if let Some(terms) = self.lease_terms(account, stream) {
-            self.leases.spend(terms, bytes * terms.pool.weight(replicas(stream)));
+        if let Some(terms) = self.allowance_terms(account, stream) {
+            self.allowances.spend(terms, bytes * terms.pool.weight(replicas(stream)));
         }
     }
 
-    /// Removes a message, whose bytes return to the shard's lease.
+    /// Removes a message, whose bytes return to the shard's allowance.
     pub(crate) fn remove(&mut self, account: AccountId, stream: &StreamConfig, bytes: u64) {
         self.subtract(account, stream, bytes);
-        if let Some(terms) = self.lease_terms(account, stream) {
-            self.leases.refund(terms, bytes * terms.pool.weight(replicas(stream)));
+        if let Some(terms) = self.allowance_terms(account, stream) {
+            self.allowances.refund(terms, bytes * terms.pool.weight(replicas(stream)));
         }
     }
 
     /// Removes a whole stream's bytes. They may still be stored under another leader, so they do
-    /// not return to the lease.
+    /// not return to the allowance.
     pub(crate) fn release(&mut self, account: AccountId, stream: &StreamConfig, bytes: u64) {
         self.subtract(account, stream, bytes);
-        if let Some(terms) = self.lease_terms(account, stream) {
-            self.leases.forget_survey(terms.pool);
+        if let Some(terms) = self.allowance_terms(account, stream) {
+            self.allowances.forget_survey(terms.pool);
         }
     }
 
@@ -338,7 +338,7 @@ impl Ledger {
         *self.counter(account, stream) -= bytes;
     }
 
-    /// Sets the number of shards among which limits are leased.
+    /// Sets the number of shards among which limits are divided.
     pub(crate) fn set_cluster_shards(&self, shards: u64) {
         self.shared.cluster_shards.store(shards, Ordering::Relaxed);
     }
@@ -351,22 +351,32 @@ impl Ledger {
         Some((Pool { account, tier, is_durable: stream.storage == Storage::File }, max))
     }
 
-    /// The terms of the lease that a stream needs: none without a limit or a cluster.
-    pub(crate) fn lease_terms(&self, account: AccountId, stream: &StreamConfig) -> Option<Terms> {
+    /// The terms of the allowance that a stream needs: none without a limit or a cluster.
+    pub(crate) fn allowance_terms(
+        &self,
+        account: AccountId,
+        stream: &StreamConfig,
+    ) -> Option<Terms> {
         let (pool, max) = self.pool_of(account, stream)?;
         let shards = self.shared.cluster_shards.load(Ordering::Relaxed);
         (shards > 0).then_some(Terms { pool, max, shards })
     }
 
-    /// Requests a renewal unless the lease covers `more` bytes of a stream, or they will be
+    /// Requests a renewal unless the allowance covers `more` bytes of a stream, or they will be
     /// rejected anyway. Returns whether it did.
-    pub(crate) fn awaits_lease(&mut self, terms: Terms, stream: &StreamConfig, more: u64) -> bool {
+    pub(crate) fn awaits_allowance(
+        &mut self,
+        terms: Terms,
+        stream: &StreamConfig,
+        more: u64,
+    ) -> bool {
         let bytes = more * terms.pool.weight(replicas(stream));
-        if self.leases.covers(terms, bytes) || self.check(terms.pool.account, stream, more).is_err()
+        if self.allowances.covers(terms, bytes)
+            || self.check(terms.pool.account, stream, more).is_err()
         {
             return false;
         }
-        self.leases.request(terms, bytes);
+        self.allowances.request(terms, bytes);
         true
     }
 
@@ -464,7 +474,7 @@ impl Ledger {
         let is_denied = ceiling == Ceiling::Limit
             && self
                 .pool_of(account, stream)
-                .is_some_and(|(pool, _)| self.leases.denies(pool, more * pool.weight(copies)));
+                .is_some_and(|(pool, _)| self.allowances.denies(pool, more * pool.weight(copies)));
         if more > 0 && (wanted > max || is_denied) { Err(ACCOUNT_MAX) } else { Ok(()) }
     }
 }
@@ -522,7 +532,7 @@ mod tests {
         assert_eq!(ledger.reported(a), Table::<u64>::default());
         ledger.set_remote(a, &Table::default());
         assert_eq!(admitted(&ledger), [true, false]);
-        ledger.end_handovers(Time::ZERO + HANDOVER_PERIOD);
+        ledger.end_inheritances(Time::ZERO + INHERITANCE_PERIOD);
         assert_eq!((admitted(&ledger), ledger.reported(a)), ([true, false], table));
     }
 

@@ -33,7 +33,7 @@
 //! | `time` | the boundaries between the two kinds of time and the integers of formats |
 //! | `timers` | one timer per stream, consumer, link and job |
 //! | `backlog` | scheduling of streams that are busy with a long task |
-//! | `limits`, `ledger`, `lease` | the limits, each account's usage, and a shard's part of it |
+//! | `limits`, `ledger`, `allowance` | the limits, each account's usage, and a shard's part of it |
 //! | `quotas`, `overload`, `margin` | per-account bounds on memory, backlog and a full disk |
 //! | `bus` | [`MessageBus`] and the kinds of internal subscriptions |
 //!
@@ -56,6 +56,7 @@
 )]
 
 pub mod abandoned;
+mod allowance;
 mod api;
 mod backlog;
 mod backup;
@@ -68,7 +69,6 @@ mod core;
 mod error;
 mod jobs;
 mod json;
-mod lease;
 mod ledger;
 mod lenient;
 mod limits;

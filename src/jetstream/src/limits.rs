@@ -39,7 +39,7 @@ impl Ceiling {
     /// `weight` times.
     ///
     /// The reserve has room for two streams. It begins a quarter above the limit, because the
-    /// shards of a cluster can have exceeded that by their [leases](super::lease).
+    /// shards of a cluster can have exceeded that by their [allowances](super::allowance).
     pub(crate) const fn of(self, limit: u64, weight: u64) -> u64 {
         match self {
             Self::Limit => limit,

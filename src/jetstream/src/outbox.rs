@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 
 use ringmesh_auth::permissions::Principal;
 use ringmesh_base::ids::AccountId;
-use ringmesh_storage::Ticket;
+use ringmesh_storage::ChangeId;
 
 use super::bus::{Destination, MessageBus, PublishOutcome, publish};
 
@@ -22,8 +22,8 @@ const STAGING_BYTES_KEPT: usize = 1 << 20;
 /// What must have happened before a message is sent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Gate {
-    /// The partition has committed this ticket.
-    pub(crate) ticket: Ticket,
+    /// The partition has committed this change id.
+    pub(crate) change_id: ChangeId,
     /// A quorum has confirmed this read barrier.
     pub(crate) read_barrier: u64,
 }
@@ -31,7 +31,7 @@ pub(crate) struct Gate {
 impl Gate {
     /// Whether the gate is open once `reached` is.
     pub(crate) fn is_open(self, reached: Self) -> bool {
-        self.ticket <= reached.ticket && self.read_barrier <= reached.read_barrier
+        self.change_id <= reached.change_id && self.read_barrier <= reached.read_barrier
     }
 }
 
@@ -210,6 +210,6 @@ impl Outbox {
 
     /// Sends everything.
     pub(crate) fn send_all(&mut self, bus: &mut dyn MessageBus) {
-        self.send(Gate { ticket: Ticket(u64::MAX), read_barrier: u64::MAX }, bus);
+        self.send(Gate { change_id: ChangeId(u64::MAX), read_barrier: u64::MAX }, bus);
     }
 }

@@ -8,7 +8,7 @@
 //!
 //! | resource | where |
 //! |---|---|
-//! | storage limits in a cluster | `lease` |
+//! | storage limits in a cluster | `allowance` |
 //! | bytes that await a commit | `overload` |
 //! | the margin of a full disk | `margin` |
 //! | messages queued for JetStream | `jetstream::inbox` of the crate `shard` |

@@ -32,7 +32,7 @@
 //!   `gateways` spread the addresses of peers and of other clusters.
 //! - `startup` decides when a starting server greets clients.
 //! - `urls`, `links` and `jetstream` derive the views for clients ([`ClientUrls`]), monitoring
-//!   ([`Link`]) and the JetStream metadata group.
+//!   ([`ServerLink`]) and the JetStream metadata group.
 //!
 //! # Invariants
 //!
@@ -70,7 +70,7 @@ mod tests;
 
 pub use event::{Action, Event, Lane, Registration};
 pub use gateways::RemoteGateways;
-pub use links::{Link, LinkConn, LinkState, LinkStatus};
+pub use links::{LinkConn, LinkState, LinkStatus, ServerLink};
 pub use options::{MeshOptions, RouteAuth, RouteUrl};
 pub use state::Mesh;
 pub use tasks::Task;

@@ -15,7 +15,7 @@ use super::target::{Endpoint, Target, TargetId};
 
 /// A server of the cluster, connected or expected.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Link {
+pub struct ServerLink {
     /// The server id; empty if it has never responded.
     pub id: String,
     /// The server's name; empty if it has never been connected.
@@ -42,7 +42,7 @@ pub struct Link {
     pub rtt: Option<Duration>,
 }
 
-/// The state of a [`Link`], and when it began.
+/// The state of a [`ServerLink`], and when it began.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LinkStatus {
     /// The state.
@@ -85,7 +85,7 @@ pub struct LinkConn {
     pub export: Option<SubjectRules>,
 }
 
-impl Link {
+impl ServerLink {
     /// How many connections there should be.
     #[must_use]
     pub fn expected(&self) -> usize {
@@ -102,19 +102,19 @@ impl Link {
 impl Mesh {
     /// Every server that is connected, or should be.
     #[must_use]
-    pub fn links(&self) -> Vec<Link> {
+    pub fn links(&self) -> Vec<ServerLink> {
         let connected = self.remotes.keys().map(|id| self.link(id));
         connected.chain(self.absent_servers()).chain(self.unresolved_routes()).collect()
     }
 
     /// The servers that have an address but no route. Each is listed once: by its id or, if it has
     /// never responded, by its URL.
-    fn absent_servers(&self) -> Vec<Link> {
+    fn absent_servers(&self) -> Vec<ServerLink> {
         let mut seen = BTreeSet::new();
         let mut links = Vec::new();
         for (id, target) in self.targets.iter().filter(|(id, target)| self.is_absent(id, target)) {
             if seen.insert(target.remote.as_deref().ok_or_else(|| id.named())) {
-                links.push(Link {
+                links.push(ServerLink {
                     id: target.remote.clone().unwrap_or_default(),
                     name: target.name.clone(),
                     ringmesh: target.is_ringmesh,
@@ -148,7 +148,7 @@ impl Mesh {
     }
 
     /// The configured routes whose hostname has never had an address.
-    fn unresolved_routes(&self) -> Vec<Link> {
+    fn unresolved_routes(&self) -> Vec<ServerLink> {
         let mut seen = BTreeSet::new();
         let mut links = Vec::new();
         for (seed, name) in self.names.iter().filter(|(_, name)| name.addresses.is_empty()) {
@@ -161,8 +161,8 @@ impl Mesh {
     }
 
     /// The link of a configured route about whose server nothing is known.
-    fn link_without_routes(&self, endpoint: &Endpoint, status: LinkStatus) -> Link {
-        Link {
+    fn link_without_routes(&self, endpoint: &Endpoint, status: LinkStatus) -> ServerLink {
+        ServerLink {
             id: String::new(),
             name: String::new(),
             ringmesh: false,
@@ -209,10 +209,10 @@ impl Mesh {
     /// How many connections are missing between this server and all others.
     #[must_use]
     pub fn missing_links(&self) -> usize {
-        self.links().iter().map(Link::missing).sum()
+        self.links().iter().map(ServerLink::missing).sum()
     }
 
-    fn link(&self, id: &str) -> Link {
+    fn link(&self, id: &str) -> ServerLink {
         let remote = &self.remotes[id];
         let conns: Vec<_> = remote
             .conns()
@@ -234,7 +234,7 @@ impl Mesh {
             |pick: fn(&Conn) -> bool| remote.conns().filter_map(|id| self.conns.get(&id)).any(pick);
         let before = || Some(self.targets.get(&self.target_of(id)?)?.status);
         let unreached = LinkStatus { state: LinkState::Unreached, since: remote.joined };
-        Link {
+        ServerLink {
             id: id.to_owned(),
             name: remote.name.clone(),
             ringmesh: remote.is_ringmesh,

@@ -33,7 +33,7 @@ struct Release {
 impl Session {
     /// Leaves the messages that are being released to the shard. Call it before
     /// [`close`](Self::close).
-    pub fn hand_over_releases(&self, node: &mut Node, account: AccountId, conn: Token) {
+    pub fn leave_releases(&self, node: &mut Node, account: AccountId, conn: Token) {
         let releases = &mut node.releases.by_write;
         for (id, purpose) in self.requests.purposes() {
             let Purpose::StoreReleased { packet, staged_seq, writes } = purpose else { continue };

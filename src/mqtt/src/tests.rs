@@ -455,7 +455,7 @@ fn qos_2_message_is_unstaged_if_it_is_stored_after_its_publisher_has_left() {
         let publish = Publish { is_retained: true, ..released.packet() };
         let replies =
             rig.call(|session, env| session.on_published(env, "a", &publish, Some(&released)));
-        rig.session.hand_over_releases(&mut rig.node, rig.account, conn(0, 7).token);
+        rig.session.leave_releases(&mut rig.node, rig.account, conn(0, 7).token);
         for (reply, body) in [(replies.retain, &retained), (replies.store, &stored)] {
             assert_eq!(rig.node.next_deadline(), None);
             let response = rig.response(&reply.unwrap(), body);

@@ -28,7 +28,7 @@ use super::control::{Control, Next};
 /// The timeout for shards to respond to a query.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long shutdown waits for JetStream to transfer its leaderships.
-const HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
+const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for flushing the shutdown event.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -277,7 +277,8 @@ impl Control {
     /// longer read their mailboxes.
     pub(super) async fn publish_shutdown(self: &Rc<Self>) {
         // A stuck shard must not block shutdown.
-        let _ = timeout(HANDOVER_TIMEOUT, self.query_shards(ShardCommand::StopJetStream)).await;
+        let _ =
+            timeout(LEADER_TRANSFER_TIMEOUT, self.query_shards(ShardCommand::StopJetStream)).await;
         self.step_events(Some(Event::Shutdown));
         let _ = timeout(SHUTDOWN_TIMEOUT, self.barrier()).await;
     }

@@ -18,7 +18,7 @@
 //! - [`verify()`] checks a directory offline.
 //!
 //! The leader mutates its partition directly, and [`Partition::take_changes`] turns the mutations
-//! of one turn into a log entry. A [`Ticket`] tells when a mutation has committed and may be
+//! of one turn into a log entry. A [`ChangeId`] tells when a mutation has committed and may be
 //! revealed. Followers and recovery [apply](Partition::apply) committed entries, and a deposed
 //! leader [rolls back](Partition::rollback).
 //!
@@ -84,8 +84,8 @@ pub use gather::Gather;
 pub use io::TOKEN_INDEX;
 pub use options::Options;
 pub use partition::{
-    Annotation, Applied, InstallProgress, InvalidEntry, Partition, Pin, SendProgress, Settings,
-    SnapshotReceiver, SnapshotSender, Ticket,
+    Annotation, Applied, ChangeId, InstallProgress, InvalidEntry, Partition, Pin, SendProgress,
+    Settings, SnapshotReceiver, SnapshotSender,
 };
 pub use ringmesh_base::encryption::{Algorithm, Encryption};
 pub use store::{Health, Stats, Store};

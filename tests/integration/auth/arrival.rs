@@ -1,7 +1,7 @@
 //! Accounts that arrive and leave while two servers are connected, on one server after the other.
 //!
 //! Every option that names an account is combined with every way in which an account can arrive.
-//! The options that connect servers are a [`Link`]; the others are set in every case.
+//! The options that connect servers are a [`Via`]; the others are set in every case.
 
 use std::fmt;
 
@@ -36,13 +36,13 @@ fn an_account_is_fetched_from_a_url() {
 /// A leaf node has no access to the resolvers of its hub.
 #[test]
 fn an_account_is_looked_up_by_a_cache() {
-    check(Arrival::Cache, Kind::DEFAULT, &[Link::Pool, Link::Pinned, Link::Gateway]);
+    check(Arrival::Cache, Kind::DEFAULT, &[Via::Pool, Via::Pinned, Via::Gateway]);
 }
 
 #[test]
 fn an_account_arrives_at_nats_server_first() {
-    check(Arrival::Reload, Kind::NatsServer, &[Link::Pool, Link::Gateway, Link::Leaf]);
-    check(Arrival::Push, Kind::NatsServer, &[Link::Pool, Link::Pinned, Link::Gateway]);
+    check(Arrival::Reload, Kind::NatsServer, &[Via::Pool, Via::Gateway, Via::Leaf]);
+    check(Arrival::Push, Kind::NatsServer, &[Via::Pool, Via::Pinned, Via::Gateway]);
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,7 +60,7 @@ enum Arrival {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Link {
+enum Via {
     Pool,
     /// A route that is dedicated to the account.
     Pinned,
@@ -69,21 +69,21 @@ enum Link {
     Leaf,
 }
 
-const LINKS: [Link; 4] = [Link::Pool, Link::Pinned, Link::Gateway, Link::Leaf];
+const LINKS: [Via; 4] = [Via::Pool, Via::Pinned, Via::Gateway, Via::Leaf];
 
-impl fmt::Display for Link {
+impl fmt::Display for Via {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{self:?}")
     }
 }
 
 /// The first server is of that `kind`, and gets the account first.
-fn check(arrival: Arrival, kind: Kind, links: &[Link]) {
+fn check(arrival: Arrival, kind: Kind, links: &[Via]) {
     on_each(links, |link| {
         let site = Site::new(arrival, *link);
         let first = start(kind, &site.config(None, false));
         let second = start(Kind::SHARDED, &site.config(Some(&first), false));
-        if *link != Link::Leaf {
+        if *link != Via::Leaf {
             await_interest(&mut site.importer(&second), &mut site.importer(&first));
         }
         let mut importer = site.importer(&first);
@@ -103,7 +103,7 @@ fn check(arrival: Arrival, kind: Kind, links: &[Link]) {
         if kind != Kind::NatsServer {
             assert_eq!(importer.message().text(), "arrived");
         }
-        if *link == Link::Pinned {
+        if *link == Via::Pinned {
             eventually("the account has its route", || has_route(&second, &site.name()));
         }
         if arrival != Arrival::Reload {
@@ -138,7 +138,7 @@ fn has_route(broker: &Broker, account: &str) -> bool {
 /// The account that arrives, and one that imports from it and is there from the start.
 struct Site {
     arrival: Arrival,
-    link: Link,
+    link: Via,
     tree: Operator,
     importer: KeyPair,
     server: AccountServer,
@@ -146,7 +146,7 @@ struct Site {
 }
 
 impl Site {
-    fn new(arrival: Arrival, link: Link) -> Self {
+    fn new(arrival: Arrival, link: Via) -> Self {
         let tree = Operator::new();
         let server = AccountServer::start(&tree, None);
         let importer = key(KeyPairType::Account, 7);
@@ -244,21 +244,21 @@ impl Site {
         let account = self.name();
         let address = |listener| first.map(|first| first.address(listener));
         match self.link {
-            Link::Pool | Link::Pinned => {
+            Via::Pool | Via::Pinned => {
                 let url = address(Listener::Route).map(|address| format!("\"nats://{address}\""));
                 let routes = url.unwrap_or_default();
-                let pinned = if self.link == Link::Pinned { &account } else { "" };
+                let pinned = if self.link == Via::Pinned { &account } else { "" };
                 let options = format!("routes: [{routes}], accounts: [{pinned}]");
                 format!("cluster {{ name: C, listen: {{route}}, {options} }}")
             }
-            Link::Gateway => match address(Listener::Gateway) {
+            Via::Gateway => match address(Listener::Gateway) {
                 None => "gateway { name: A, listen: {gateway} }".to_owned(),
                 Some(address) => {
                     let remote = format!("{{ name: A, url: \"nats://{address}\" }}");
                     format!("gateway {{ name: B, listen: {{gateway}}, gateways: [{remote}] }}")
                 }
             },
-            Link::Leaf => {
+            Via::Leaf => {
                 let Some(address) = address(Listener::Leaf) else {
                     return "leafnodes { listen: {leaf} }".to_owned();
                 };

@@ -288,14 +288,18 @@ impl Cluster {
         for node in 0..self.shape.nodes {
             self.check_no_leaks(node);
         }
-        assert_eq!(self.sim.world().counts().leases_held_over, 0, "leases outlive their turn");
+        assert_eq!(
+            self.sim.world().counts().buffers_held_over,
+            0,
+            "receive buffers outlive their turn"
+        );
     }
 
     fn check_no_leaks(&mut self, node: usize) {
         let up = self.nodes[node].up.as_ref().expect("a server that is up");
         for ring in &up.rings {
             let Some(SimNode::Shard(shard)) = self.sim.node(*ring) else { panic!("no shard") };
-            assert_eq!(shard.ring_mut().leases_held(), 0, "receive buffers are held");
+            assert_eq!(shard.ring_mut().buffers_held(), 0, "receive buffers are held");
             assert_eq!(shard.ring_mut().in_flight(), 0, "operations are in flight");
         }
         assert_eq!(up.shared.clients.load(Relaxed), 0, "clients are counted");

@@ -136,7 +136,7 @@ fn check_no_leaks(server: &mut Server) {
         assert_eq!(report.paused_publishers, 0, "publishers are held");
     }
     for node in server.sim.nodes() {
-        assert_eq!(node.0.ring_mut().leases_held(), 0, "receive buffers are held");
+        assert_eq!(node.0.ring_mut().buffers_held(), 0, "receive buffers are held");
     }
 }
 

@@ -6,7 +6,7 @@ use data_encoding::BASE64;
 use ringmesh_base::api::JsOp;
 use ringmesh_base::subject;
 use ringmesh_routing::router::Delivered;
-use ringmesh_storage::{Meta, Pending, Scan, Ticket};
+use ringmesh_storage::{ChangeId, Meta, Pending, Scan};
 use serde::{Deserialize, Serialize};
 
 use super::handle::{ReadHandle, StreamHandle};
@@ -240,7 +240,11 @@ impl Stream {
             reply: to.subject.into(),
             stream: (self.slot, self.id),
             seqs,
-            ticket: if is_committed { self.commits.removed_at } else { self.messages.ticket() },
+            change_id: if is_committed {
+                self.commits.removed_at
+            } else {
+                self.messages.change_id()
+            },
             has_held: false,
             no_headers: params.no_hdr,
             batch,
@@ -272,7 +276,8 @@ impl Stream {
         } else {
             self.config.max_msgs_per_subject == 1 && !subject::has_wildcard(key)
         };
-        let removals = if is_only_candidate { Ticket::default() } else { self.commits.removed_at };
+        let removals =
+            if is_only_candidate { ChangeId::default() } else { self.commits.removed_at };
         let visible = self.visible(meta.seq, removals);
         if visible.is_none() && !self.may_hold_get() {
             return Err(NoResult::Wait(Wait::Commit));
@@ -352,7 +357,7 @@ impl Stream {
             }
             // It was removed during a wait, which the rest of the response reveals.
             Some(_) | None => {
-                get.ticket = get.ticket.max(self.commits.removed_at);
+                get.change_id = get.change_id.max(self.commits.removed_at);
                 return Ok(Next::Send);
             }
         };
@@ -363,7 +368,7 @@ impl Stream {
         let to = Destination::response(get.account, &get.reply);
         let is_slow = self.send_get_response(bus, to, &response, visible);
         if visible.is_none() {
-            get.ticket = self.messages.ticket();
+            get.change_id = self.messages.change_id();
             get.has_held = true;
         }
         get.batch.bytes_left = get.batch.bytes_left.saturating_sub(counted_size(&meta));
@@ -379,7 +384,7 @@ impl Stream {
         if get.has_held && !self.commits.outbox.is_empty() {
             return None;
         }
-        self.visible(0, get.ticket)
+        self.visible(0, get.change_id)
     }
 
     /// Continues a batched get until it completes or has to wait.

@@ -45,7 +45,7 @@ pub(crate) struct Snapshot {
     /// The stream's slot and id.
     stream: (u32, u32),
     /// Covers the state and the consumers that it has copied.
-    ticket: ringmesh_storage::Ticket,
+    change_id: ringmesh_storage::ChangeId,
     /// The response to the request, which precedes the chunks, is before this place in the outbox.
     response: Option<Position>,
     name: String,
@@ -235,7 +235,7 @@ impl Snapshot {
             slot,
             account: stream.account,
             stream: (stream.slot, stream.id),
-            ticket: messages.ticket(),
+            change_id: messages.change_id(),
             response: None,
             name,
             client,
@@ -273,7 +273,7 @@ impl Snapshot {
     ) -> Result<Step, &'static str> {
         let outbox = &stream.commits.outbox;
         let has_responded = outbox.has_passed(*self.response.get_or_insert_with(|| outbox.end()));
-        let visible = if has_responded { stream.visible(0, self.ticket) } else { None };
+        let visible = if has_responded { stream.visible(0, self.change_id) } else { None };
         let Some(visible) = visible else {
             stream.log.park(core, Wait::Commit, Reader::Job(Job::Snapshot(self.slot)));
             return Ok(Step::Blocked(None));

@@ -165,7 +165,7 @@ impl Consumer {
         // A rollback would bring the removed message back, behind the client's position.
         let reveals_removal = self.state.cursor.has_passed_removal
             && self.is_resumed_by_client()
-            && log.commits.removed_at > log.visible_ticket();
+            && log.commits.removed_at > log.visible_change_id();
         if (needs_record || reveals_removal) && log.awaits_commits(core) {
             Needs::Commit
         } else if log.commits.is_replicated && !is_confirmed {

@@ -25,7 +25,7 @@ use std::time::Duration;
 
 use ringmesh_base::ids::AccountId;
 use ringmesh_ring::Time;
-use ringmesh_storage::Ticket;
+use ringmesh_storage::ChangeId;
 
 use super::Consumer;
 use super::table::Consumers;
@@ -99,8 +99,8 @@ pub(crate) struct Window {
 /// The held messages of one stream's consumers.
 pub(crate) struct HeldDeliveries {
     queue: Outbox<Tag>,
-    /// The tickets that the held redeliveries wait for.
-    redeliveries: VecDeque<Ticket>,
+    /// The change ids that the held redeliveries wait for.
+    redeliveries: VecDeque<ChangeId>,
     /// The read barrier that repeats a slow confirmation, and when it was requested.
     recheck: Option<(u64, Time)>,
     /// When the last confirmed recheck was requested.
@@ -158,16 +158,16 @@ impl HeldDeliveries {
         self.queue.append_tagged(staged, |tag| {
             let gate = gate_for(tag.needs);
             if tag.kind == Kind::Redelivery {
-                self.redeliveries.push_back(gate.ticket);
+                self.redeliveries.push_back(gate.change_id);
             }
             gate
         });
         self.permit.resize(self.queue.memory_size());
     }
 
-    /// The ticket of the first held redelivery. Responses to later changes wait for it, or a
+    /// The change id of the first held redelivery. Responses to later changes wait for it, or a
     /// message could be delivered after its acknowledgement was confirmed.
-    pub(crate) fn first_redelivery(&self) -> Option<Ticket> {
+    pub(crate) fn first_redelivery(&self) -> Option<ChangeId> {
         self.redeliveries.front().copied()
     }
 

@@ -21,7 +21,7 @@ mod cursor;
 pub(super) mod dead_letter;
 pub(super) mod deliver;
 mod disconnect;
-pub(super) mod handover;
+pub(super) mod failover;
 pub(super) mod held;
 pub(crate) mod keys;
 pub(super) mod lifecycle;
@@ -46,7 +46,7 @@ use serde::{Deserialize, Serialize};
 
 use self::acks::Terminated;
 use self::config::ConsumerConfig;
-use self::handover::Inboxes;
+use self::failover::Inboxes;
 use self::held::Window;
 use self::options::Options;
 use self::pacing::Pace;

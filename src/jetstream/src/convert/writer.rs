@@ -123,12 +123,12 @@ impl Writer {
         self.resume(&source.account, &source.config)?;
         let definition = definition_of(&source.account, &source.config, source.created);
         self.assign(&Definition { consumers: source.consumers.clone(), ..definition })?;
-        self.run_until(|node| node.is_committed(node.catalog_ticket()))
+        self.run_until(|node| node.is_committed(node.catalog_change_id()))
     }
 
     /// Takes a last checkpoint.
     pub(super) fn close(mut self) -> Result<()> {
-        self.run_until(|node| node.is_committed(node.catalog_ticket()))?;
+        self.run_until(|node| node.is_committed(node.catalog_change_id()))?;
         self.node.store().shut_down();
         self.run_until(|node| node.store().is_idle())
     }
@@ -144,8 +144,8 @@ impl Writer {
         {
             return Ok(true);
         }
-        let ticket = self.node.delete(group).map_err(failed)?;
-        self.run_until(|node| node.is_committed(ticket) && node.hosted(group).is_none())?;
+        let change_id = self.node.delete(group).map_err(failed)?;
+        self.run_until(|node| node.is_committed(change_id) && node.hosted(group).is_none())?;
         Ok(false)
     }
 

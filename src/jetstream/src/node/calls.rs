@@ -12,8 +12,8 @@ use ringmesh_ring::Time;
 
 use super::envelope::{Caller, Head, Method, Outcome};
 use super::transport::Transport;
+use crate::allowance::Pool;
 use crate::bus::Waiter;
-use crate::lease::Pool;
 use crate::quotas::Permit;
 
 /// The longest pause between two attempts.
@@ -44,8 +44,8 @@ pub(super) enum Owner {
     Relay(Waiter),
     /// One part of an operation of the metadata leader.
     Gather(u64, usize),
-    /// The lease that a survey renews.
-    Lease(Pool),
+    /// The allowance that a survey renews.
+    Allowance(Pool),
     /// One shard's part of a survey, which may be the shard that has asked for it.
     Survey {
         id: u64,

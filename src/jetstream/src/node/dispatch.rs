@@ -73,7 +73,7 @@ impl Handlers {
                     Owner::Relay(waiter) => {
                         ctx.with_streams(bus, |streams, bus| streams.on_relayed(waiter, bus))
                     }
-                    Owner::Lease(pool) => surveys::renew(pool, &finished.payload, ctx),
+                    Owner::Allowance(pool) => surveys::renew(pool, &finished.payload, ctx),
                     Owner::Survey { id, is_caller } => {
                         self.surveys.on_reply(id, is_caller, &finished.payload, ctx)
                     }

@@ -11,7 +11,7 @@ use ringmesh_base::api::JsOp;
 use ringmesh_base::ids::AccountId;
 use ringmesh_replication::{Address, GroupId};
 use ringmesh_routing::router::Delivered;
-use ringmesh_storage::Ticket;
+use ringmesh_storage::ChangeId;
 
 use super::calls::Finished;
 use super::context::Context;
@@ -44,7 +44,7 @@ pub(super) enum Decision {
 }
 
 struct Decided {
-    ticket: Ticket,
+    change_id: ChangeId,
     barrier: u64,
     subject: Subject,
 }
@@ -121,7 +121,11 @@ impl Metadata {
     fn hold(&mut self, subject: Subject, ctx: &mut Context, bus: &mut dyn MessageBus) {
         // Without a barrier the leader is stepping down, and `on_stopped` follows.
         let barrier = ctx.node.catalog_read_barrier().unwrap_or(u64::MAX);
-        self.decided.push_back(Decided { ticket: ctx.node.catalog_ticket(), barrier, subject });
+        self.decided.push_back(Decided {
+            change_id: ctx.node.catalog_change_id(),
+            barrier,
+            subject,
+        });
         self.release(0, ctx, bus);
     }
 
@@ -129,7 +133,7 @@ impl Metadata {
     pub(super) fn release(&mut self, confirmed: u64, ctx: &mut Context, bus: &mut dyn MessageBus) {
         self.confirmed = self.confirmed.max(confirmed);
         while self.decided.front().is_some_and(|decided| {
-            decided.barrier <= self.confirmed && ctx.node.is_committed(decided.ticket)
+            decided.barrier <= self.confirmed && ctx.node.is_committed(decided.change_id)
         }) && let Some(decided) = self.decided.pop_front()
         {
             match decided.subject {

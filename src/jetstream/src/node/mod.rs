@@ -17,7 +17,7 @@
 //! | `extension` | whether a leaf node joins its hub's JetStream, and for which accounts | all |
 //! | `nats_servers` | whether nats-server members store the cluster's streams | first |
 //! | `missing_accounts` | loads accounts from an on-demand resolver | all |
-//! | `surveys` | what an account stores on all servers, for the leases of its limits | all |
+//! | `surveys` | what an account stores on all servers, for the allowances of its limits | all |
 //! | `usage`, `view`, `report`, `metrics`, `alerts` | accounting and monitoring | all |
 
 mod admin;
@@ -533,7 +533,7 @@ impl JetStream {
             ctx.streams.next_deadline(),
             ctx.alerts.next_deadline(),
             ctx.gets.next_deadline(),
-            ctx.streams.core.ledger.leases.next_deadline(ctx.now),
+            ctx.streams.core.ledger.allowances.next_deadline(ctx.now),
             ctx.calls.next_deadline(),
             ctx.responses.next_deadline(),
             ctx.transport.next_deadline(),

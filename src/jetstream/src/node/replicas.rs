@@ -9,7 +9,7 @@ use ringmesh_base::ids::AccountId;
 use ringmesh_replication::{Barrier, GroupId, StopReason};
 use ringmesh_ring::Time;
 use ringmesh_routing::router::Delivered;
-use ringmesh_storage::{Partition, Ticket};
+use ringmesh_storage::{ChangeId, Partition};
 use serde_json::{Value, json};
 
 use super::consumer_backup::ConsumerBackups;
@@ -44,8 +44,8 @@ pub(super) struct Replicas {
     led: BTreeMap<GroupId, Led>,
     /// The streams' own barrier numbers, by group and the number that the node has given them.
     barriers: BTreeMap<(GroupId, u64), u64>,
-    /// Restored streams, which the catalog reveals once these tickets have committed.
-    restored: BTreeMap<GroupId, Ticket>,
+    /// Restored streams, which the catalog reveals once these change ids have committed.
+    restored: BTreeMap<GroupId, ChangeId>,
     /// Callers that wait for the removal of a stream, and their deadlines.
     removals: Vec<(GroupId, Caller, Time)>,
     consumer_backups: ConsumerBackups,
@@ -195,8 +195,8 @@ impl Replicas {
     ) {
         match event {
             Event::Restored(group) => {
-                let ticket = ctx.node.partition(group).map(Partition::ticket);
-                self.restored.extend(ticket.map(|ticket| (group, ticket)));
+                let change_id = ctx.node.partition(group).map(Partition::change_id);
+                self.restored.extend(change_id.map(|change_id| (group, change_id)));
             }
             Event::ConsumersChanged(group) => self.consumer_backups.schedule(group, ctx),
             Event::RestoreFailed(group) => end_restore(group, false, ctx),
@@ -312,11 +312,11 @@ impl Replicas {
     /// gone.
     pub(super) fn poll(&mut self, ctx: &mut Context, bus: &mut dyn MessageBus) {
         self.consumer_backups.poll(ctx);
-        self.restored.retain(|group, ticket| {
+        self.restored.retain(|group, change_id| {
             let is_committed = ctx
                 .node
                 .partition(*group)
-                .is_some_and(|partition| partition.committed_ticket() >= *ticket);
+                .is_some_and(|partition| partition.committed_change_id() >= *change_id);
             if is_committed {
                 end_restore(*group, true, ctx);
                 announce_leader(*group, ctx, bus);

@@ -1,5 +1,5 @@
 //! Surveys of what an account stores in a cluster, with which shards renew their
-//! [leases](crate::lease).
+//! [allowances](crate::allowance).
 //!
 //! A shard asks the first shard of its server, which has the catalog and asks every shard with a
 //! replica of the account's streams. The metadata leader takes no part. Replies are merged by
@@ -18,8 +18,8 @@ use super::calls::{Owner, Target};
 use super::context::Context;
 use super::envelope::{Caller, Method, Outcome};
 use super::listing::Listed;
+use crate::allowance::{Pool, Survey};
 use crate::error::{ApiError, MEMORY_MAX, STORAGE_MAX};
-use crate::lease::{Pool, Survey};
 use crate::ledger::replicas;
 use crate::stream::config::StreamConfig;
 use crate::stream::messages::stored_bytes;
@@ -178,29 +178,29 @@ pub(super) fn holdings(name: &PoolName, groups: &[GroupId], ctx: &Context) -> By
         Some((group, false, stored_bytes(&ctx.node.partition(group)?.totals(), storage)))
     };
     let holdings = Holdings {
-        claim: name.find(ctx).map_or(0, |pool| core.ledger.leases.claim(pool)),
+        claim: name.find(ctx).map_or(0, |pool| core.ledger.allowances.claim(pool)),
         replicas: groups.iter().filter_map(replica).collect(),
     };
     serde_json::to_vec(&holdings).unwrap_or_default().into()
 }
 
-/// Asks for the surveys that this shard's leases need.
+/// Asks for the surveys that this shard's allowances need.
 pub(super) fn request(ctx: &mut Context) {
-    for pool in ctx.streams.core.ledger.leases.poll(ctx.now) {
+    for pool in ctx.streams.core.ledger.allowances.poll(ctx.now) {
         let first = Target::Shard(Address { node: ctx.address().node, shard: 0 });
         let method = Method::Survey(PoolName::new(pool, ctx));
-        ctx.query(first, method, Bytes::new(), Owner::Lease(pool), SURVEY_TIMEOUT);
+        ctx.query(first, method, Bytes::new(), Owner::Allowance(pool), SURVEY_TIMEOUT);
     }
 }
 
-/// Renews a lease. `reply` is empty if the survey has failed.
+/// Renews an allowance. `reply` is empty if the survey has failed.
 pub(super) fn renew(pool: Pool, reply: &[u8], ctx: &mut Context) {
     let survey = serde_json::from_slice(reply).ok();
     let Address { node, shard } = ctx.address();
     let random =
         SipHasher13::new_with_keys(node.0, shard.into()).hash(&ctx.now.nanos().to_le_bytes());
-    ctx.streams.core.ledger.leases.renew(pool, survey, ctx.now, random);
-    ctx.streams.on_lease_renewed(pool.account);
+    ctx.streams.core.ledger.allowances.renew(pool, survey, ctx.now, random);
+    ctx.streams.on_allowance_renewed(pool.account);
 }
 
 /// The pool towards which a stream's messages would count more after an update, if that has a

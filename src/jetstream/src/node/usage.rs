@@ -178,7 +178,7 @@ impl Reporter {
         let (followed, index_bytes) = followed_bytes(ctx);
         ctx.streams.core.ledger.set_followed(followed);
         ctx.streams.core.ledger.set_followed_index_bytes(index_bytes);
-        ctx.streams.core.ledger.end_handovers(ctx.now);
+        ctx.streams.core.ledger.end_inheritances(ctx.now);
         if ctx.address().shard == 0 {
             exchange(ctx);
         }

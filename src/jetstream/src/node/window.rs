@@ -142,7 +142,7 @@ mod tests {
 
     /// A sender that always has data, behind a FIFO bottleneck.
     #[derive(Default)]
-    struct Link {
+    struct Path {
         window: Window,
         millis: u64,
         /// When the bottleneck has sent what is queued, in microseconds.
@@ -151,7 +151,7 @@ mod tests {
         acks: VecDeque<(u64, u64)>,
     }
 
-    impl Link {
+    impl Path {
         /// Runs for 20 s. Returns the utilisation in percent, and the longest queueing delay in ms.
         fn run(&mut self, bytes_per_second: u64, rtt_millis: u64) -> (u64, u64) {
             let (before, mut delay_max) = (self.window.acknowledged, 0);
@@ -181,7 +181,7 @@ mod tests {
         for (bytes_per_second, rtt_millis) in
             [(125_000, 1), (500_000, 40), (2_000_000, 1), (10_000_000, 200), (1_000_000_000, 1)]
         {
-            let (utilisation, delay) = Link::default().run(bytes_per_second, rtt_millis);
+            let (utilisation, delay) = Path::default().run(bytes_per_second, rtt_millis);
             let case = format!("{bytes_per_second} B/s, {rtt_millis} ms");
             assert!(utilisation >= 80 && delay < 700, "{case}: {utilisation} %, {delay} ms");
         }
@@ -189,7 +189,7 @@ mod tests {
 
     #[test]
     fn it_adapts_to_a_link_that_changes() {
-        let mut link = Link::default();
+        let mut link = Path::default();
         for (bytes_per_second, rtt_millis) in
             [(100_000_000, 1), (500_000, 1), (10_000_000, 100), (100_000_000, 1), (2_000_000, 400)]
         {

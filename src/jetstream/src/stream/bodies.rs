@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use ringmesh_base::ids::AccountId;
 use ringmesh_routing::router::Delivered;
-use ringmesh_storage::{Meta, Partition, Pending, Ticket};
+use ringmesh_storage::{ChangeId, Meta, Partition, Pending};
 
 use super::get_flow::Flow;
 use super::log::MessageLog;
@@ -224,8 +224,8 @@ pub(crate) struct BatchedGet {
     /// The stream's slot and id.
     pub(crate) stream: (u32, u32),
     pub(crate) seqs: VecDeque<u64>,
-    /// The rest of its response is held until this ticket has committed.
-    pub(crate) ticket: Ticket,
+    /// The rest of its response is held until this change id has committed.
+    pub(crate) change_id: ChangeId,
     /// Some of its response may still be in the stream's outbox.
     pub(crate) has_held: bool,
     pub(crate) no_headers: bool,

@@ -6,8 +6,8 @@
 //! when a quorum has stored it. Until then the stream is ahead of what would survive a crash, and
 //! its output has to wait. Three numbers say for how long:
 //!
-//! - A [`Ticket`] counts the changes of the stream. Output that was produced at ticket 7 may reveal
-//!   the changes up to 7, so it waits until the committed ticket is at least 7.
+//! - A [`ChangeId`] counts the changes of the stream. Output that was produced at change 7 may
+//!   reveal the changes up to 7, so it waits until the committed change id is at least 7.
 //! - A *read barrier* is a round of heartbeats, in which a quorum confirms that this replica still
 //!   leads. A leader that is cut off has nothing uncommitted, and would otherwise answer reads from
 //!   a stream that its successor has changed since. A new entry that commits proves the same, so
@@ -15,14 +15,14 @@
 //! - A [`Gate`] is one of each, and is open when both have been reached.
 //!
 //! For example, a publish and then a `STREAM.INFO` arrive in one turn. The publish makes change 7,
-//! and its PubAck waits for ticket 7. The info has changed nothing, but counts the new message, so
-//! it waits for ticket 7 too. The commit runs an empty operation, whose
+//! and its PubAck waits for change 7. The info has changed nothing, but counts the new message, so
+//! it waits for change 7 too. The commit runs an empty operation, whose
 //! [end](MessageLog::end_operation) sends both.
 
 use std::collections::VecDeque;
 
 use ringmesh_ring::Time;
-use ringmesh_storage::{ErasureMark, Health, Ticket};
+use ringmesh_storage::{ChangeId, ErasureMark, Health};
 
 use super::config::PersistMode;
 use super::log::MessageLog;
@@ -54,8 +54,8 @@ pub(crate) struct Commits {
     pub(crate) is_draining: bool,
     /// Responses that also wait for erased messages to leave the disk. They delay no others.
     pub(crate) erasures: Outbox,
-    /// The erasure that each of them waits for, by the ticket of its gate.
-    erasure_marks: VecDeque<(Ticket, ErasureMark)>,
+    /// The erasure that each of them waits for, by the change id of its gate.
+    erasure_marks: VecDeque<(ChangeId, ErasureMark)>,
     /// The response that ends a restore. It waits until the catalog has revealed or deleted the
     /// stream.
     pub(crate) after_restore: Outbox,
@@ -63,7 +63,7 @@ pub(crate) struct Commits {
     read_requested: u64,
     read_confirmed: u64,
     /// Covers the last removal of a message.
-    pub(crate) removed_at: Ticket,
+    pub(crate) removed_at: ChangeId,
     /// The responses to direct gets that were held since the last commit, in bytes.
     pub(crate) held_get_bytes: usize,
     /// The messages that the current operation has stored, and their size in bytes.
@@ -73,8 +73,8 @@ pub(crate) struct Commits {
     pub(crate) has_erased: bool,
     /// Commits need the reserve of a replica's full disk, which is for removals.
     pub(crate) is_full: bool,
-    /// The last ticket and the time of each turn that has uncommitted changes.
-    timed: VecDeque<(Ticket, Time)>,
+    /// The last change id and the time of each turn that has uncommitted changes.
+    timed: VecDeque<(ChangeId, Time)>,
     pub(crate) held_bytes: Permit,
     pub(crate) uncommitted_bytes: Permit,
 }
@@ -92,7 +92,7 @@ impl Commits {
             after_restore: Outbox::default(),
             read_requested: 0,
             read_confirmed: 0,
-            removed_at: Ticket::default(),
+            removed_at: ChangeId::default(),
             held_get_bytes: 0,
             stored_messages: 0,
             stored_bytes: 0,
@@ -115,16 +115,16 @@ pub(crate) struct Visible(());
 
 impl MessageLog {
     /// Permits output at once that reveals only the messages up to `seq` and the changes up to
-    /// `ticket`, if those have committed.
-    pub(crate) fn visible(&self, seq: u64, ticket: Ticket) -> Option<Visible> {
-        (self.is_visible(seq) && ticket <= self.visible_ticket()).then_some(Visible(()))
+    /// `change_id`, if those have committed.
+    pub(crate) fn visible(&self, seq: u64, change_id: ChangeId) -> Option<Visible> {
+        (self.is_visible(seq) && change_id <= self.visible_change_id()).then_some(Visible(()))
     }
 
-    /// Changes up to this ticket may be revealed.
-    pub(crate) fn visible_ticket(&self) -> Ticket {
+    /// Changes up to this change id may be revealed.
+    pub(crate) fn visible_change_id(&self) -> ChangeId {
         match self.config.persist_mode {
-            PersistMode::Default => self.messages.committed_ticket(),
-            PersistMode::Async => Ticket(u64::MAX),
+            PersistMode::Default => self.messages.committed_change_id(),
+            PersistMode::Async => ChangeId(u64::MAX),
         }
     }
 
@@ -136,7 +136,7 @@ impl MessageLog {
     /// Whether one more response to a direct get may be held. If not, a commit is outstanding.
     pub(crate) fn may_hold_get(&self) -> bool {
         self.commits.held_get_bytes < HELD_GET_BYTES_MAX
-            || self.messages.ticket() <= self.visible_ticket()
+            || self.messages.change_id() <= self.visible_change_id()
     }
 
     /// Ends an [operation](crate::operation): holds its staged output, and sends what is safe.
@@ -156,7 +156,7 @@ impl MessageLog {
         let has_erased = std::mem::take(&mut self.commits.has_erased);
         // Every gate up to this one is open.
         let mut reached =
-            Gate { ticket: self.visible_ticket(), read_barrier: self.commits.read_confirmed };
+            Gate { change_id: self.visible_change_id(), read_barrier: self.commits.read_confirmed };
 
         // Deliveries go first, because one that stays held can delay responses.
         if !staged.deliveries.is_empty() {
@@ -166,8 +166,8 @@ impl MessageLog {
             self.release_deliveries(core, bus, consumers, reached);
             // If the response to an acknowledgement overtook a held redelivery, the client would
             // get a message again after the server has confirmed that it is done.
-            if let Some(ticket) = self.commits.deliveries.first_redelivery() {
-                reached.ticket = reached.ticket.min(ticket);
+            if let Some(change_id) = self.commits.deliveries.first_redelivery() {
+                reached.change_id = reached.change_id.min(change_id);
             }
         }
 
@@ -175,13 +175,14 @@ impl MessageLog {
         self.commits.outbox.send(reached, bus);
         if !staged.responses.is_empty() {
             // A response may reveal any change so far, even if its own operation has only read.
-            let gate = Gate { ticket: self.messages.ticket(), read_barrier: self.barrier(core) };
+            let gate =
+                Gate { change_id: self.messages.change_id(), read_barrier: self.barrier(core) };
             let commits = &mut self.commits;
             if has_erased {
                 // The response also promises that the body has left the disk. That takes much
                 // longer than a commit, so it waits in a queue where it delays no other response.
                 commits.erasures.append(&mut staged.responses, gate);
-                commits.erasure_marks.push_back((gate.ticket, self.messages.erasure_mark()));
+                commits.erasure_marks.push_back((gate.change_id, self.messages.erasure_mark()));
             } else if commits.outbox.is_empty() && gate.is_open(reached) {
                 // Nothing is ahead of it and nothing is outstanding, so it need not be queued.
                 staged.responses.send_all(bus);
@@ -211,7 +212,7 @@ impl MessageLog {
     fn hold_deliveries(&mut self, core: &mut Core, staged: &mut Outbox<Tag>) {
         // An entry that is proposed from now on confirms the leader by committing.
         let commit_confirms = self.messages.has_changes() || !self.commits.is_replicated;
-        let ticket = self.messages.ticket();
+        let change_id = self.messages.change_id();
         let read_barrier = core.read_barrier;
         core.needs_turn |= self.messages.has_changes();
         let mut needs_barrier = false;
@@ -219,8 +220,8 @@ impl MessageLog {
             let gate = match needs {
                 Needs::Order => Gate::default(),
                 Needs::Leadership => Gate { read_barrier, ..Gate::default() },
-                Needs::Commit if commit_confirms => Gate { ticket, ..Gate::default() },
-                Needs::Commit => Gate { ticket, read_barrier },
+                Needs::Commit if commit_confirms => Gate { change_id, ..Gate::default() },
+                Needs::Commit => Gate { change_id, read_barrier },
             };
             needs_barrier |= gate.read_barrier > 0;
             gate
@@ -238,7 +239,8 @@ impl MessageLog {
         consumers: &mut Consumers,
         reached: Gate,
     ) {
-        // A handover does not wait for a barrier that is requested after the last commit.
+        // A leadership transfer does not wait for a barrier that is requested after the last
+        // commit.
         let doubts_stale = self.commits.is_replicated && !self.commits.is_draining;
         let has_failed = self.has_failed(core) && !self.commits.is_replicated;
         let deliveries = &mut self.commits.deliveries;
@@ -270,8 +272,8 @@ impl MessageLog {
         while marks.front().is_some_and(|(_, mark)| self.messages.is_erased(*mark)) {
             marks.pop_front();
         }
-        if let Some((Ticket(pending), _)) = marks.front() {
-            reached.ticket = reached.ticket.min(Ticket(pending - 1));
+        if let Some((ChangeId(pending), _)) = marks.front() {
+            reached.change_id = reached.change_id.min(ChangeId(pending - 1));
         }
         self.commits.erasures.send(reached, bus);
     }
@@ -279,9 +281,10 @@ impl MessageLog {
     /// Records one commit latency for each turn that has changed the stream, and notes when a
     /// commit confirms the leader.
     fn time_commits(&mut self, core: &mut Core) {
-        let (latest, committed) = (self.messages.ticket(), self.messages.committed_ticket());
+        let (latest, committed) = (self.messages.change_id(), self.messages.committed_change_id());
         let timed = &mut self.commits.timed;
-        while let Some((_, since)) = timed.front().filter(|(ticket, _)| *ticket <= committed) {
+        while let Some((_, since)) = timed.front().filter(|(change_id, _)| *change_id <= committed)
+        {
             let latency = core.now - *since;
             core.commit_latency.record_nanos(nanos(latency));
             if latency <= CONFIRMATION_TIME_MAX {
@@ -291,7 +294,9 @@ impl MessageLog {
         }
         let is_full = timed.len() >= TIMED_MAX;
         match timed.back_mut() {
-            Some((ticket, since)) if *since == core.now || *ticket == latest => *ticket = latest,
+            Some((change_id, since)) if *since == core.now || *change_id == latest => {
+                *change_id = latest
+            }
             _ if latest > committed && !is_full => timed.push_back((latest, core.now)),
             _ => {}
         }
@@ -337,7 +342,7 @@ impl MessageLog {
         if self.has_failed(core) {
             // The account must not be blocked for ever. Responses that wait only for a read barrier
             // stay, so that a member of a cluster still serves reads.
-            if self.messages.ticket() > self.visible_ticket() {
+            if self.messages.change_id() > self.visible_change_id() {
                 self.commits.outbox.clear();
             }
             self.commits.erasures.clear();

@@ -23,8 +23,8 @@ use crate::group::{GroupId, NodeId};
 /// The local replica of the catalog, with its indexes.
 ///
 /// On the metadata leader it includes uncommitted mutations, so a response that depends on it must
-/// wait for [`Node::catalog_ticket`](crate::Node::catalog_ticket). Elsewhere it is committed state,
-/// which may lag.
+/// wait for [`Node::catalog_change_id`](crate::Node::catalog_change_id). Elsewhere it is committed
+/// state, which may lag.
 #[derive(Debug, Default)]
 pub struct Catalog {
     header: Rc<Header>,

@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::rc::Rc;
 
-use ringmesh_storage::{Partition, Ticket};
+use ringmesh_storage::{ChangeId, Partition};
 
 use super::{Assignment, Catalog, Header, Record, Server};
 use crate::group::GroupId;
@@ -20,7 +20,7 @@ pub(crate) struct Table {
     unread: BTreeSet<Box<[u8]>>,
     /// The commit index that the catalog has reached.
     index: u64,
-    uncommitted: VecDeque<(Ticket, Change)>,
+    uncommitted: VecDeque<(ChangeId, Change)>,
     committed: Vec<Change>,
     changed: Vec<GroupId>,
     has_unknown_records: bool,
@@ -105,12 +105,12 @@ impl Table {
         }
     }
 
-    pub(crate) fn ticket(&self) -> Ticket {
-        self.partition.as_ref().map(Partition::ticket).unwrap_or_default()
+    pub(crate) fn change_id(&self) -> ChangeId {
+        self.partition.as_ref().map(Partition::change_id).unwrap_or_default()
     }
 
-    pub(crate) fn committed_ticket(&self) -> Ticket {
-        self.partition.as_ref().map(Partition::committed_ticket).unwrap_or_default()
+    pub(crate) fn committed_change_id(&self) -> ChangeId {
+        self.partition.as_ref().map(Partition::committed_change_id).unwrap_or_default()
     }
 
     /// The changes that have committed since the last call, in order.
@@ -149,13 +149,13 @@ impl Table {
             None => partition.delete(&new.key()),
         }
         let old = self.apply(new.clone());
-        self.uncommitted.push_back((partition.ticket(), Change { old, new }));
+        self.uncommitted.push_back((partition.change_id(), Change { old, new }));
     }
 
     /// Moves the leader's mutations that have committed from `uncommitted` to `committed`.
     fn confirm(&mut self) {
-        let committed = self.committed_ticket();
-        let count = self.uncommitted.partition_point(|(ticket, _)| *ticket <= committed);
+        let committed = self.committed_change_id();
+        let count = self.uncommitted.partition_point(|(change_id, _)| *change_id <= committed);
         if count > 0
             && let Some(partition) = &self.partition
         {

@@ -22,7 +22,7 @@ pub(super) struct Links {
     frame_bytes: usize,
     timeouts: Timeouts,
     nodes: BTreeMap<NodeId, Node>,
-    links: BTreeMap<Address, Link>,
+    links: BTreeMap<Address, PeerLink>,
     /// Links with a frame to send.
     pending: BTreeSet<Address>,
     /// Servers whose groups must wake: one of their links went up or down, or lost a frame.
@@ -41,7 +41,7 @@ struct Node {
 }
 
 #[derive(Default)]
-struct Link {
+struct PeerLink {
     queues: [Queue; PRIORITIES],
     reassembly: Reassembly,
     /// The last header received, and when.
@@ -306,7 +306,7 @@ impl Links {
     }
 }
 
-impl Link {
+impl PeerLink {
     /// Whether either end monitors the other.
     fn is_active(&self) -> bool {
         let is_wanted = self.remote.is_some_and(|(header, _)| header.wants_heartbeats);

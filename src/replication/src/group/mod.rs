@@ -302,7 +302,7 @@ impl Groups {
     /// Whether no leadership transfer is in progress any more.
     pub fn is_shut_down(&self) -> bool {
         let is_done = |replica: &Replica| {
-            !replica.is_leader() || !(replica.is_active || replica.is_handing_over())
+            !replica.is_leader() || !(replica.is_active || replica.is_transferring_leadership())
         };
         self.replicas.values().all(|replica| is_done(replica))
     }

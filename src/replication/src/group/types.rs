@@ -171,7 +171,7 @@ pub enum Event {
     /// A leadership transfer is about to begin. The host should accept no new requests, so that the
     /// pending ones commit. `Stopped` follows.
     Draining(GroupId),
-    /// The committed ticket of a serving partition has advanced.
+    /// The committed change id of a serving partition has advanced.
     Committed(GroupId),
     /// A replica that is not serving has applied entries or a snapshot. Only for groups passed to
     /// [`Groups::watch`](super::Groups::watch).

@@ -1,6 +1,6 @@
 //! The operations that the host requests: barriers, step-downs and catalog mutations.
 
-use ringmesh_storage::Ticket;
+use ringmesh_storage::ChangeId;
 
 #[cfg(doc)]
 use super::Event;
@@ -59,8 +59,8 @@ impl Node {
     }
 
     /// Places and creates an assignment. Like all mutations it needs the metadata leader, shows in
-    /// its catalog at once, and takes effect when the ticket commits.
-    pub fn create(&mut self, request: Create) -> Result<(GroupId, Ticket), Error> {
+    /// its catalog at once, and takes effect when the change id commits.
+    pub fn create(&mut self, request: Create) -> Result<(GroupId, ChangeId), Error> {
         if self.is_metadata_leader() && !self.shard.is_writable() {
             return Err(Error::Storage);
         }
@@ -75,17 +75,17 @@ impl Node {
         definition: Vec<u8>,
         spec: Spec,
         leader: Option<NodeId>,
-    ) -> Result<Ticket, Error> {
+    ) -> Result<ChangeId, Error> {
         self.mutate(|controller| controller.update(group, definition, spec, leader))
     }
 
     /// Deletes an assignment and its data.
-    pub fn delete(&mut self, group: GroupId) -> Result<Ticket, Error> {
+    pub fn delete(&mut self, group: GroupId) -> Result<ChangeId, Error> {
         self.mutate(|controller| controller.delete(group))
     }
 
     /// Deletes all assignments of a namespace.
-    pub fn purge(&mut self, namespace: &str) -> Result<Ticket, Error> {
+    pub fn purge(&mut self, namespace: &str) -> Result<ChangeId, Error> {
         self.mutate(|controller| controller.purge(namespace))
     }
 
@@ -96,51 +96,51 @@ impl Node {
         group: GroupId,
         from: NodeId,
         tags: &[String],
-    ) -> Result<Ticket, Error> {
+    ) -> Result<ChangeId, Error> {
         self.mutate(|controller| controller.move_replica(group, from, tags))
     }
 
     /// Returns to the assignment's [`origin`](Assignment::origin), including its specification.
-    pub fn cancel_move(&mut self, group: GroupId) -> Result<Ticket, Error> {
+    pub fn cancel_move(&mut self, group: GroupId) -> Result<ChangeId, Error> {
         self.mutate(|controller| controller.cancel_move(group))
     }
 
     /// Replaces the replica on `node`, keeping it until its successor has caught up.
-    pub fn evacuate_peer(&mut self, group: GroupId, node: NodeId) -> Result<Ticket, Error> {
+    pub fn evacuate_peer(&mut self, group: GroupId, node: NodeId) -> Result<ChangeId, Error> {
         self.mutate(|controller| controller.evacuate_peer(group, node))
     }
 
     /// Like `evacuate_peer`, but gives the replica up if its server is offline. If the group
     /// thereby loses its majority it is forced, as by [`force`](Self::force).
-    pub fn remove_peer(&mut self, group: GroupId, node: NodeId) -> Result<Ticket, Error> {
+    pub fn remove_peer(&mut self, group: GroupId, node: NodeId) -> Result<ChangeId, Error> {
         self.mutate(|controller| controller.remove_peer(group, node))
     }
 
     /// Gives up the group's offline and lost replicas. If the others have no quorum, the group
     /// continues from the best of them, which may lose acknowledged writes.
-    pub fn force(&mut self, group: GroupId) -> Result<Ticket, Error> {
+    pub fn force(&mut self, group: GroupId) -> Result<ChangeId, Error> {
         self.mutate(|controller| controller.force(group))
     }
 
     /// Resolves a [conflict](Assignment::has_conflict) in favour of the history that is served. The
     /// other one stays abandoned.
-    pub fn keep_current(&mut self, group: GroupId) -> Result<Ticket, Error> {
+    pub fn keep_current(&mut self, group: GroupId) -> Result<ChangeId, Error> {
         self.mutate(|controller| controller.keep_current(group))
     }
 
     /// Moves all replicas off a server, which stays a member.
-    pub fn evacuate_server(&mut self, node: NodeId) -> Result<Ticket, Error> {
+    pub fn evacuate_server(&mut self, node: NodeId) -> Result<ChangeId, Error> {
         self.mutate(|controller| controller.evacuate_server(node))
     }
 
     /// Removes a server, which may be this one, and its replicas as by `remove_peer`.
-    pub fn remove_server(&mut self, node: NodeId) -> Result<Ticket, Error> {
+    pub fn remove_server(&mut self, node: NodeId) -> Result<ChangeId, Error> {
         self.mutate(|controller| controller.remove_server(node))
     }
 
     /// Raises the [format level](Self::format_level) to the highest that a member supports. All
     /// members must be online and support it. That cannot be undone.
-    pub fn finalize_upgrade(&mut self) -> Result<Ticket, Error> {
+    pub fn finalize_upgrade(&mut self) -> Result<ChangeId, Error> {
         self.mutate(|controller| controller.finalize_upgrade())
     }
 
@@ -153,14 +153,14 @@ impl Node {
     fn mutate(
         &mut self,
         run: impl FnOnce(&mut Controller<'_>) -> Result<(), Error>,
-    ) -> Result<Ticket, Error> {
-        self.command(run).map(|((), ticket)| ticket)
+    ) -> Result<ChangeId, Error> {
+        self.command(run).map(|((), change_id)| change_id)
     }
 
     fn command<T>(
         &mut self,
         run: impl FnOnce(&mut Controller<'_>) -> Result<T, Error>,
-    ) -> Result<(T, Ticket), Error> {
+    ) -> Result<(T, ChangeId), Error> {
         self.metadata.as_mut().ok_or(Error::NotLeader)?.command(&mut self.shard, run)
     }
 }

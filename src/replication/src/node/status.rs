@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use ringmesh_storage::{Partition, Ticket};
+use ringmesh_storage::{ChangeId, Partition};
 
 #[cfg(doc)]
 use super::Event;
@@ -160,12 +160,12 @@ impl Node {
     }
 
     /// Covers every catalog mutation so far.
-    pub fn catalog_ticket(&self) -> Ticket {
-        self.table().map(Table::ticket).unwrap_or_default()
+    pub fn catalog_change_id(&self) -> ChangeId {
+        self.table().map(Table::change_id).unwrap_or_default()
     }
 
-    /// Whether a ticket of the current leadership has committed.
-    pub fn is_committed(&self, ticket: Ticket) -> bool {
-        self.table().is_some_and(|table| ticket <= table.committed_ticket())
+    /// Whether a change id of the current leadership has committed.
+    pub fn is_committed(&self, change_id: ChangeId) -> bool {
+        self.table().is_some_and(|table| change_id <= table.committed_change_id())
     }
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use ringmesh_storage::{Gather, Ticket};
+use ringmesh_storage::{ChangeId, Gather};
 use serde::{Deserialize, Serialize};
 
 use crate::catalog::{Profile, Server, Spec};
@@ -106,8 +106,8 @@ pub enum Event {
     Stopped(GroupId, StopReason),
     /// A hosted group has a new version of its definition.
     DefinitionChanged(GroupId),
-    /// The committed ticket of a serving partition has advanced. An unreplicated volatile partition
-    /// commits every mutation at once, without this event.
+    /// The committed change id of a serving partition has advanced. An unreplicated volatile
+    /// partition commits every mutation at once, without this event.
     Committed(GroupId),
     /// [`Node::is_full`](super::Node::is_full) has changed for a serving group.
     SpaceChanged(GroupId),
@@ -125,13 +125,13 @@ pub enum Event {
     QuorumLost(GroupId),
     /// Shard 0: this server leads the metadata group and accepts catalog mutations.
     MetadataServing,
-    /// Shard 0: this server no longer leads the metadata group. Tickets and barriers are void: drop
-    /// withheld responses.
+    /// Shard 0: this server no longer leads the metadata group. Change ids and barriers are void:
+    /// drop withheld responses.
     MetadataStopped,
     /// Shard 0: the metadata group has a new leader, or none.
     MetadataLeaderChanged(Option<NodeId>),
-    /// Shard 0: catalog mutations up to this ticket have committed.
-    CatalogCommitted(Ticket),
+    /// Shard 0: catalog mutations up to this change id have committed.
+    CatalogCommitted(ChangeId),
     /// Shard 0: catalog read barriers up to this number are confirmed.
     CatalogReadConfirmed(u64),
     /// Shard 0: [`Catalog::get`](crate::Catalog::get) has a different result for this group,

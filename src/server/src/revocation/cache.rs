@@ -19,7 +19,7 @@ use ringmesh_base::report::OcspCacheReport;
 use ringmesh_config::OcspCacheOptions;
 use ringmesh_transport::Level;
 use ringmesh_transport::s2::{Decoder, Encoder, Progress};
-use ringmesh_transport::tls::ocsp::{Assertion, Link, OcspPolicy, Status};
+use ringmesh_transport::tls::ocsp::{Assertion, ChainLink, OcspPolicy, Status};
 use serde::{Deserialize, Serialize};
 use tokio::task::{AbortHandle, spawn_blocking, spawn_local};
 
@@ -123,7 +123,7 @@ impl Cache {
 
     /// Looks a certificate up. A response that is invalid or has expired is removed, unless it is a
     /// revocation and those are preserved.
-    pub(super) fn look_up(&self, link: &Link, policy: &OcspPolicy) -> Lookup {
+    pub(super) fn look_up(&self, link: &ChainLink, policy: &OcspPolicy) -> Lookup {
         let mut open = self.0.borrow_mut();
         let Some(open) = &mut *open else { return Lookup::Missing };
         let key = &link.certificate.fingerprint;
@@ -143,7 +143,7 @@ impl Cache {
     }
 
     /// Stores a response, of which `assertion` is the verified content.
-    pub(super) fn insert(&self, link: &Link, response: &[u8], assertion: Assertion) {
+    pub(super) fn insert(&self, link: &ChainLink, response: &[u8], assertion: Assertion) {
         let mut open = self.0.borrow_mut();
         let Some(open) = &mut *open else { return };
         let mut compressed = Vec::new();
@@ -225,7 +225,7 @@ impl Entry {
     }
 
     /// What the response says about the certificate; `None` if it is invalid.
-    fn verify(&mut self, link: &Link) -> Option<Assertion> {
+    fn verify(&mut self, link: &ChainLink) -> Option<Assertion> {
         if self.assertion.is_none() {
             let compressed = BASE64.decode(self.resp.as_bytes()).ok()?;
             let mut decoder = Decoder::new(super::RESPONSE_BYTES_MAX);

@@ -18,7 +18,7 @@ use ringmesh_config::Options;
 use ringmesh_shard::{PeerCheckRequest, ShardCommand};
 use ringmesh_transport::tls::TlsError;
 use ringmesh_transport::tls::ocsp::{
-    Assertion, Link, OcspPolicy, PeerCheck, ResponseError, Status,
+    Assertion, ChainLink, OcspPolicy, PeerCheck, ResponseError, Status,
 };
 use tokio::sync::{OnceCell, Semaphore};
 use tokio::task::spawn_local;
@@ -112,7 +112,7 @@ impl Revocations {
     }
 
     /// Finds the status of one certificate, and applies the policy to it.
-    async fn check_link(&self, link: &Link, policy: &OcspPolicy) -> Result<(), Failure> {
+    async fn check_link(&self, link: &ChainLink, policy: &OcspPolicy) -> Result<(), Failure> {
         let cached = self.cache.look_up(link, policy);
         let found = match cached {
             cache::Lookup::Current(assertion) => Ok(assertion),
@@ -146,7 +146,7 @@ impl Revocations {
     }
 
     /// Waits for the request about a certificate, and makes it unless another check is doing so.
-    async fn join_request(&self, link: &Link, policy: &OcspPolicy) -> Fetched {
+    async fn join_request(&self, link: &ChainLink, policy: &OcspPolicy) -> Fetched {
         let key = (link.certificate.fingerprint.clone(), *policy);
         let request = Rc::clone(self.requests.borrow_mut().entry(key.clone()).or_default());
         let fetch = || async {
@@ -158,7 +158,7 @@ impl Revocations {
     }
 
     /// Obtains a current assertion from a responder, and caches it.
-    async fn fetch(&self, link: &Link, policy: &OcspPolicy) -> Fetched {
+    async fn fetch(&self, link: &ChainLink, policy: &OcspPolicy) -> Fetched {
         let response = self.download(link, policy).await.map_err(Failure::Unreachable)?;
         let assertion = link.verify(&response).map_err(Failure::Invalid)?;
         if !assertion.is_current(crate::read_clocks().wall.since_epoch(), policy) {
@@ -169,7 +169,7 @@ impl Revocations {
     }
 
     /// The response of the first responder that returns one. The request is part of the URL.
-    async fn download(&self, link: &Link, policy: &OcspPolicy) -> Result<Vec<u8>, String> {
+    async fn download(&self, link: &ChainLink, policy: &OcspPolicy) -> Result<Vec<u8>, String> {
         let request = BASE64.encode(&link.request().ok_or("the serial number is too long")?);
         let request: String = form_urlencoded::byte_serialize(request.as_bytes()).collect();
         let _turn = timeout(policy.timeout, self.connections.acquire())

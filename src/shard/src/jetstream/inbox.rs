@@ -41,7 +41,7 @@ pub(crate) enum Ingress {
 }
 
 /// The position of a throttled publisher's last message.
-struct Ticket {
+struct Throttle {
     account: AccountId,
     position: u64,
     /// The stream that the publisher waits for, and the position in its backlog.
@@ -93,7 +93,7 @@ pub(crate) struct Inbox {
     len: usize,
     replication: VecDeque<Delivered>,
     rejected: Vec<Delivered>,
-    throttled: BTreeMap<PublisherId, Ticket>,
+    throttled: BTreeMap<PublisherId, Throttle>,
     /// By the subscription id of their streams, as of JetStream's last run.
     backlogs: BTreeMap<u32, StreamBacklog>,
 }
@@ -260,7 +260,7 @@ impl Inbox {
             let backlog = self.backlogs.get(&stream.subscription)?;
             Some((stream, backlog.served + (backlog.messages + queue.messages.len()) as u64))
         });
-        self.throttled.insert(publisher, Ticket { account, position, stream }).is_none()
+        self.throttled.insert(publisher, Throttle { account, position, stream }).is_none()
     }
 
     /// Removes and returns the throttled publishers that may continue.
@@ -270,12 +270,12 @@ impl Inbox {
             return released;
         }
         let low_water = self.high_water().halved();
-        self.throttled.retain(|publisher, ticket| {
-            let queue = &self.queues[ticket.account.index()];
+        self.throttled.retain(|publisher, throttle| {
+            let queue = &self.queues[throttle.account.index()];
             // Routes can keep a queue above the low-water mark, and must not starve local clients.
             let bytes_max = self.limits.bytes.saturating_add(HEADROOM / 4);
-            let is_served = queue.served >= ticket.position && queue.bytes < bytes_max;
-            let waits_for_stream = ticket.stream.is_some_and(|(stream, position)| {
+            let is_served = queue.served >= throttle.position && queue.bytes < bytes_max;
+            let waits_for_stream = throttle.stream.is_some_and(|(stream, position)| {
                 self.backlogs.get(&stream.subscription).is_some_and(|backlog| {
                     let is_served = backlog.served >= position && backlog.bytes < bytes_max;
                     let is_exempt = stream.has_reply && backlog.is_stuck;

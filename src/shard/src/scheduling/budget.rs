@@ -17,7 +17,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use ringmesh_base::work;
-use ringmesh_ring::{Lease, Time, Token};
+use ringmesh_ring::{RecvBuffer, Time, Token};
 
 use super::bulk_limit::BulkLimit;
 
@@ -34,7 +34,7 @@ pub(crate) struct Budget {
     /// The run queue, oldest first.
     waiting: VecDeque<Token>,
     /// Bulk input received in this turn.
-    chunks: Vec<(Token, Lease)>,
+    chunks: Vec<(Token, RecvBuffer)>,
     /// Messages that had been delivered when the turn began.
     delivered_before: u64,
     /// The previous turn deferred its bulk work.
@@ -127,7 +127,7 @@ impl Budget {
     }
 
     /// Postpones a bulk chunk until the small reads are processed.
-    pub(crate) fn postpone(&mut self, token: Token, bytes: Lease) {
+    pub(crate) fn postpone(&mut self, token: Token, bytes: RecvBuffer) {
         self.chunks.push((token, bytes));
     }
 
@@ -189,11 +189,11 @@ impl Budget {
     }
 
     /// Detaches this turn's bulk input. The drained buffer goes back to [`recycle`](Self::recycle).
-    pub(super) fn take_chunks(&mut self) -> Vec<(Token, Lease)> {
+    pub(super) fn take_chunks(&mut self) -> Vec<(Token, RecvBuffer)> {
         std::mem::take(&mut self.chunks)
     }
 
-    pub(super) fn recycle(&mut self, chunks: Vec<(Token, Lease)>) {
+    pub(super) fn recycle(&mut self, chunks: Vec<(Token, RecvBuffer)>) {
         self.chunks = chunks;
     }
 

@@ -150,7 +150,7 @@ impl PartitionData {
         let committed = self.history.committed;
         // Changes to the table alone are undone in place, so that its watchers never see it
         // regress.
-        let is_undone = self.messages_ticket <= committed.ticket;
+        let is_undone = self.messages_change_id <= committed.change_id;
         let durable = self.messages.durable();
         let captured = durable.captured.as_ref().map(|captured| captured.index);
         if is_undone && captured.is_none_or(|index| index <= committed.index) {

@@ -2,13 +2,13 @@
 
 use std::collections::VecDeque;
 
-use super::{Annotation, Settings, Ticket};
+use super::{Annotation, ChangeId, Settings};
 
 /// The scalar state of a partition at the end of an entry.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Mark {
     pub(super) index: u64,
-    pub(super) ticket: Ticket,
+    pub(super) change_id: ChangeId,
     pub(super) last_seq: u64,
     pub(super) last_time: u64,
     pub(super) settings: Settings,

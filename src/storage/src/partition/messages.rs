@@ -5,7 +5,7 @@ use std::ops::Bound;
 use super::durable::Durable;
 use super::signals::Signals;
 use super::volatile::Volatile;
-use super::{Settings, Ticket};
+use super::{ChangeId, Settings};
 use crate::types::{Footprint, Lost, Message, Meta, Pending, Scan, SubjectState, Totals, Visit};
 
 /// The read methods are documented on [`Partition`](super::Partition).
@@ -235,7 +235,7 @@ impl Messages {
         &mut self,
         seq: u64,
         is_erasure: bool,
-        undo: Option<Ticket>,
+        undo: Option<ChangeId>,
     ) -> Option<Meta> {
         match self {
             Self::Volatile(volatile) => volatile.remove(seq, undo),
@@ -243,7 +243,7 @@ impl Messages {
         }
     }
 
-    pub(super) fn clear(&mut self, undo: Option<Ticket>, signals: &Signals) {
+    pub(super) fn clear(&mut self, undo: Option<ChangeId>, signals: &Signals) {
         match self {
             Self::Volatile(volatile) => volatile.clear(undo, signals),
             Self::Durable(durable) => {
@@ -289,10 +289,10 @@ impl Messages {
         }
     }
 
-    /// Drops the undo records up to `ticket`.
-    pub(super) fn commit(&mut self, ticket: Ticket, signals: &Signals) {
+    /// Drops the undo records up to `change_id`.
+    pub(super) fn commit(&mut self, change_id: ChangeId, signals: &Signals) {
         if let Self::Volatile(volatile) = self {
-            volatile.commit(ticket, signals);
+            volatile.commit(change_id, signals);
         }
     }
 
@@ -300,7 +300,7 @@ impl Messages {
     pub(super) fn discard(&mut self, signals: &Signals) {
         if let Self::Volatile(volatile) = self {
             volatile.clear(None, signals);
-            volatile.commit(Ticket(u64::MAX), signals);
+            volatile.commit(ChangeId(u64::MAX), signals);
         }
     }
 }

@@ -1,7 +1,7 @@
 //! The partition: messages, a subject index and a table, as a replicated state machine.
 //!
 //! The leader mutates its partition directly. The partition records the effects, and once per turn
-//! they become one log entry. A [`Ticket`] tracks when a mutation has committed and may
+//! they become one log entry. A [`ChangeId`] tracks when a mutation has committed and may
 //! be revealed. Followers and recovery apply committed entries only. Checkpoints and snapshots hold
 //! committed state only. A deposed leader rolls back.
 
@@ -93,9 +93,9 @@ impl fmt::Debug for Partition {
     }
 }
 
-/// A position in a partition's history of mutations; see [`Partition::ticket`].
+/// A position in a partition's history of mutations; see [`Partition::change_id`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Ticket(pub u64);
+pub struct ChangeId(pub u64);
 
 /// How a durable partition stores its messages.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

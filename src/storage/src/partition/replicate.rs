@@ -7,7 +7,7 @@ use super::direct::DIRECT;
 use super::effect::{Effect, Previous, VERSION};
 use super::messages::Messages;
 use super::state::PartitionData;
-use super::{Annotation, Applied, InvalidEntry, Partition, Ticket};
+use super::{Annotation, Applied, ChangeId, InvalidEntry, Partition};
 use crate::types::Pending;
 
 /// What an effect or a removed message costs, in addition to its bytes.
@@ -22,14 +22,14 @@ pub(super) struct Cursor {
 }
 
 impl Partition {
-    /// A ticket that covers every mutation so far.
-    pub fn ticket(&self) -> Ticket {
-        self.state().ticket
+    /// A change id that covers every mutation so far.
+    pub fn change_id(&self) -> ChangeId {
+        self.state().change_id
     }
 
-    /// Mutations up to this ticket are committed. Discard all tickets before a rollback.
-    pub fn committed_ticket(&self) -> Ticket {
-        self.state().committed().ticket
+    /// Mutations up to this change id are committed. Discard all change ids before a rollback.
+    pub fn committed_change_id(&self) -> ChangeId {
+        self.state().committed().change_id
     }
 
     /// Messages up to this sequence are committed.
@@ -308,8 +308,8 @@ impl PartitionData {
             // The undo record keeps a partly applied entry out of views of the table.
             Effect::Put(key, _) | Effect::Extend(key, _) | Effect::Delete(key) => {
                 self.table.report(key);
-                self.ticket.0 += 1;
-                self.perform(effect, Some(self.ticket));
+                self.change_id.0 += 1;
+                self.perform(effect, Some(self.change_id));
             }
             Effect::Append(_) | Effect::Clear | Effect::Skip(_) | Effect::Configure(_) => {
                 self.perform(effect, None);

@@ -12,7 +12,7 @@ use super::effect::{Effect, Previous};
 use super::state::PartitionData;
 use super::table::{Key, View};
 use super::transfer::{Header, Record, Request};
-use super::{Annotation, InvalidEntry, Partition, Ticket};
+use super::{Annotation, ChangeId, InvalidEntry, Partition};
 use crate::types::{Lost, Message, Pending};
 
 /// Keys, messages and gaps visited per poll.
@@ -39,7 +39,7 @@ pub struct SnapshotSender {
     previous: Previous,
     body: Vec<u8>,
     /// Encoded records, and the removal that must commit before they leave.
-    blocks: VecDeque<(Ticket, Bytes)>,
+    blocks: VecDeque<(ChangeId, Bytes)>,
     chunk_number: u64,
 }
 
@@ -149,8 +149,8 @@ impl SnapshotSender {
         if self.generation != Some(state.generation) {
             return SendProgress::Aborted;
         }
-        let committed = state.committed().ticket;
-        let is_waiting = self.blocks.front().is_none_or(|(ticket, _)| *ticket > committed);
+        let committed = state.committed().change_id;
+        let is_waiting = self.blocks.front().is_none_or(|(change_id, _)| *change_id > committed);
         if is_waiting && !self.has_ended && self.blocks.len() < WAITING_MAX {
             let is_pending = self.fill(&state, max_bytes).is_err();
             if self.header.is_snapshot && self.losses != state.losses() {
@@ -160,10 +160,11 @@ impl SnapshotSender {
             // An empty chunk keeps the transfer going while nothing differs.
             if !(is_pending && self.encoded.is_empty()) {
                 let block = std::mem::take(&mut self.encoded).into();
-                self.blocks.push_back((state.removal_ticket, block));
+                self.blocks.push_back((state.removal_change_id, block));
             }
         }
-        let Some((_, block)) = self.blocks.front_mut().filter(|(ticket, _)| *ticket <= committed)
+        let Some((_, block)) =
+            self.blocks.front_mut().filter(|(change_id, _)| *change_id <= committed)
         else {
             return SendProgress::Pending;
         };
@@ -270,7 +271,7 @@ impl SnapshotSender {
 impl PartitionData {
     /// The index up to which the messages may reflect removals.
     fn removals_index(&self) -> u64 {
-        let index = if self.removal_ticket <= self.committed().ticket {
+        let index = if self.removal_change_id <= self.committed().change_id {
             self.history.committed.index
         } else {
             self.history.applied + u64::from(!self.changes.is_empty())

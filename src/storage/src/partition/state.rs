@@ -7,7 +7,7 @@ use super::messages::Messages;
 use super::replicate::Cursor;
 use super::signals::Signals;
 use super::table::Table;
-use super::{Settings, Ticket};
+use super::{ChangeId, Settings};
 use crate::types::{Footprint, Meta, PartitionId};
 
 #[derive(Debug)]
@@ -27,11 +27,11 @@ pub(super) struct PartitionData {
     pub(super) expanded: Option<Expanded>,
     pub(super) is_replicated: bool,
     /// The last mutation.
-    pub(super) ticket: Ticket,
+    pub(super) change_id: ChangeId,
     /// The leader's last mutation of messages.
-    pub(super) messages_ticket: Ticket,
+    pub(super) messages_change_id: ChangeId,
     /// The leader's last removal.
-    pub(super) removal_ticket: Ticket,
+    pub(super) removal_change_id: ChangeId,
     /// Changes when the state is replaced, which cancels transfers in both directions.
     pub(super) generation: u64,
     /// The index of a snapshot that is partly installed.
@@ -56,9 +56,9 @@ impl PartitionData {
             cursor: None,
             expanded: None,
             is_replicated: false,
-            ticket: Ticket(0),
-            messages_ticket: Ticket(0),
-            removal_ticket: Ticket(0),
+            change_id: ChangeId(0),
+            messages_change_id: ChangeId(0),
+            removal_change_id: ChangeId(0),
             generation: 0,
             partial_snapshot: None,
             consistent_from: 0,
@@ -73,9 +73,9 @@ impl PartitionData {
         self.is_replicated || self.messages.is_durable()
     }
 
-    /// The ticket of the next mutation, if it may have to be undone.
-    pub(super) fn undo_ticket(&self) -> Option<Ticket> {
-        self.is_recording().then_some(Ticket(self.ticket.0 + 1))
+    /// The change id of the next mutation, if it may have to be undone.
+    pub(super) fn undo_change_id(&self) -> Option<ChangeId> {
+        self.is_recording().then_some(ChangeId(self.change_id.0 + 1))
     }
 
     /// The current scalar state, as that of `index`.
@@ -83,7 +83,7 @@ impl PartitionData {
         let totals = self.messages.totals();
         Mark {
             index,
-            ticket: self.ticket,
+            change_id: self.change_id,
             last_seq: totals.last_seq,
             last_time: totals.last_time,
             settings: self.settings,
@@ -103,13 +103,13 @@ impl PartitionData {
     /// Performs and records a mutation of the leader, other than a removal.
     #[inline]
     pub(super) fn mutate(&mut self, effect: Effect<'_>) {
-        self.perform(effect, self.undo_ticket());
+        self.perform(effect, self.undo_change_id());
         self.record(effect);
     }
 
     /// Performs and records a removal by the leader.
     pub(super) fn remove(&mut self, seq: u64, is_erasure: bool) -> Option<Meta> {
-        let meta = self.messages.remove(seq, is_erasure, self.undo_ticket())?;
+        let meta = self.messages.remove(seq, is_erasure, self.undo_change_id())?;
         self.erasures += u64::from(is_erasure);
         self.record(if is_erasure { Effect::Erase(seq) } else { Effect::Remove(seq, seq) });
         Some(meta)
@@ -135,17 +135,17 @@ impl PartitionData {
     #[inline]
     fn record(&mut self, effect: Effect<'_>) {
         assert!(self.cursor.is_none() && self.partial_snapshot.is_none(), "only a leader mutates");
-        self.ticket.0 += 1;
+        self.change_id.0 += 1;
         if !self.is_recording() {
             return;
         }
         match effect {
             Effect::Remove(..) | Effect::RemoveKnown(..) | Effect::Erase(_) | Effect::Clear => {
-                self.messages_ticket = self.ticket;
-                self.removal_ticket = self.ticket;
+                self.messages_change_id = self.change_id;
+                self.removal_change_id = self.change_id;
             }
             Effect::Append(_) | Effect::Skip(_) | Effect::Configure(_) => {
-                self.messages_ticket = self.ticket;
+                self.messages_change_id = self.change_id;
             }
             Effect::Put(..) | Effect::Extend(..) | Effect::Delete(_) => {}
         }
@@ -157,7 +157,7 @@ impl PartitionData {
 
     /// Performs a valid effect that needs no read.
     #[inline]
-    pub(super) fn perform(&mut self, effect: Effect<'_>, undo: Option<Ticket>) {
+    pub(super) fn perform(&mut self, effect: Effect<'_>, undo: Option<ChangeId>) {
         match effect {
             Effect::Append(message) => self.messages.append(&message),
             Effect::Remove(..) | Effect::RemoveKnown(..) | Effect::Erase(_) => {
@@ -182,9 +182,9 @@ impl PartitionData {
 
     /// Drops the undo records of what has committed.
     pub(super) fn trim_undo(&mut self) {
-        let ticket = self.history.committed.ticket;
-        self.table.commit(ticket);
-        self.messages.commit(ticket, &self.signals);
+        let change_id = self.history.committed.change_id;
+        self.table.commit(change_id);
+        self.messages.commit(change_id, &self.signals);
     }
 
     /// Declares the current state to be the committed state at `index`.

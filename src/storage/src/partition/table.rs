@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
 use std::rc::{Rc, Weak};
 
-use super::Ticket;
+use super::ChangeId;
 use super::delta::Delta;
 use super::signals::Garbage;
 
@@ -15,7 +15,7 @@ pub(super) type Values = BTreeMap<Key, Vec<u8>>;
 #[derive(Debug, Default)]
 pub(super) struct Table {
     values: Values,
-    undo: VecDeque<(Ticket, Key, Before)>,
+    undo: VecDeque<(ChangeId, Key, Before)>,
     views: Vec<Weak<RefCell<Differences>>>,
     watched: Vec<Box<[u8]>>,
     changed: BTreeSet<Box<[u8]>>,
@@ -58,8 +58,8 @@ impl Table {
         entries.take_while(move |(key, _)| key.starts_with(prefix))
     }
 
-    /// Sets or deletes a value. With a ticket, the change can be rolled back until it commits.
-    pub(super) fn set(&mut self, key: &[u8], value: Option<&[u8]>, undo: Option<Ticket>) {
+    /// Sets or deletes a value. With a change id, the change can be rolled back until it commits.
+    pub(super) fn set(&mut self, key: &[u8], value: Option<&[u8]>, undo: Option<ChangeId>) {
         let key = self.preserve(key, false);
         if let Some(delta) = &mut self.delta {
             delta.on_set(&key, self.values.contains_key(&key), value.is_some());
@@ -68,12 +68,12 @@ impl Table {
             Some(value) => self.values.insert(Rc::clone(&key), value.to_vec()),
             None => self.values.remove(&key),
         };
-        if let Some(ticket) = undo {
-            self.undo.push_back((ticket, key, old.map_or(Before::Absent, Before::Value)));
+        if let Some(change_id) = undo {
+            self.undo.push_back((change_id, key, old.map_or(Before::Absent, Before::Value)));
         }
     }
 
-    pub(super) fn extend(&mut self, key: &[u8], bytes: &[u8], undo: Option<Ticket>) {
+    pub(super) fn extend(&mut self, key: &[u8], bytes: &[u8], undo: Option<ChangeId>) {
         if !self.views.is_empty() {
             self.preserve(key, true);
         }
@@ -92,8 +92,8 @@ impl Table {
         if let Some(delta) = &mut self.delta {
             delta.on_extend(&key, len);
         }
-        if let Some(ticket) = undo {
-            self.undo.push_back((ticket, key, len.map_or(Before::Absent, Before::Prefix)));
+        if let Some(change_id) = undo {
+            self.undo.push_back((change_id, key, len.map_or(Before::Absent, Before::Prefix)));
         }
     }
 
@@ -117,8 +117,8 @@ impl Table {
         key
     }
 
-    pub(super) fn commit(&mut self, ticket: Ticket) {
-        self.undo.drain(..self.undo.partition_point(|(other, ..)| *other <= ticket));
+    pub(super) fn commit(&mut self, change_id: ChangeId) {
+        self.undo.drain(..self.undo.partition_point(|(other, ..)| *other <= change_id));
     }
 
     /// Undoes all uncommitted changes. Views already hold the earlier state of these keys.

@@ -55,11 +55,14 @@ fn a_sole_member_records_nothing_and_can_gain_a_replica_at_any_time() {
     let follower = replicated();
     for index in [1, 2] {
         append(&leader, b"alone");
-        assert_eq!((leader.has_changes(), leader.committed_ticket()), (false, leader.ticket()));
+        assert_eq!(
+            (leader.has_changes(), leader.committed_change_id()),
+            (false, leader.change_id())
+        );
         leader.set_replicated(true);
         transfer(&leader, &follower);
         append(&leader, b"together");
-        assert!(leader.committed_ticket() < leader.ticket());
+        assert!(leader.committed_change_id() < leader.change_id());
         let entry = leader.take_changes(index).unwrap();
         assert_eq!(follower.apply(index, &entry, &mut 1000), Ok(Applied::Done));
         leader.set_replicated(false);

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 
-use super::Ticket;
+use super::ChangeId;
 use super::chunks::{Chunks, Slot, split};
 use super::signals::{Garbage, Signals};
 use crate::subjects::VolatileIndex;
@@ -13,7 +13,7 @@ use crate::types::{Message, Meta, Scan, Totals};
 pub(super) struct Volatile {
     pub(super) live: Contents,
     /// Uncommitted removals. Appends need no record: a rollback truncates them.
-    undo: VecDeque<(Ticket, Undo)>,
+    undo: VecDeque<(ChangeId, Undo)>,
 }
 
 #[derive(Debug)]
@@ -43,27 +43,29 @@ impl Volatile {
         self.live.totals.last_time = time;
     }
 
-    /// Removes a message. With an `undo` ticket, the removal can be rolled back until it commits.
-    pub(super) fn remove(&mut self, seq: u64, undo: Option<Ticket>) -> Option<Meta> {
+    /// Removes a message. With an `undo` change id, the removal can be rolled back until it
+    /// commits.
+    pub(super) fn remove(&mut self, seq: u64, undo: Option<ChangeId>) -> Option<Meta> {
         let (meta, slot) = self.live.remove(seq)?;
-        if let Some(ticket) = undo {
-            self.undo.push_back((ticket, Undo::Removed { seq, expires: meta.expires, slot }));
+        if let Some(change_id) = undo {
+            self.undo.push_back((change_id, Undo::Removed { seq, expires: meta.expires, slot }));
         }
         Some(meta)
     }
 
-    pub(super) fn clear(&mut self, undo: Option<Ticket>, signals: &Signals) {
+    pub(super) fn clear(&mut self, undo: Option<ChangeId>, signals: &Signals) {
         let Totals { last_seq, last_time, .. } = self.live.totals;
         let totals = Totals { last_seq, last_time, ..Totals::default() };
         let old = std::mem::replace(&mut self.live, Contents { totals, ..Contents::default() });
         match undo {
-            Some(ticket) => self.undo.push_back((ticket, Undo::Cleared(Box::new(old)))),
+            Some(change_id) => self.undo.push_back((change_id, Undo::Cleared(Box::new(old)))),
             None => signals.discard(old),
         }
     }
 
-    pub(super) fn commit(&mut self, ticket: Ticket, signals: &Signals) {
-        for (_, undo) in self.undo.drain(..self.undo.partition_point(|(other, _)| *other <= ticket))
+    pub(super) fn commit(&mut self, change_id: ChangeId, signals: &Signals) {
+        for (_, undo) in
+            self.undo.drain(..self.undo.partition_point(|(other, _)| *other <= change_id))
         {
             if let Undo::Cleared(old) = undo {
                 signals.discard(*old);

@@ -37,13 +37,13 @@ pub(super) struct Caches {
     /// Sequential readers, by the last sequence of the batch that they are reading.
     pub(super) runs: LruCache<(PartitionId, u64), Run, FixedState>,
     /// The loads in flight, with the turn in which they began.
-    leases: VecDeque<(u64, Weak<()>)>,
+    pins: VecDeque<(u64, Weak<()>)>,
     /// For each recent turn, the turn in which the oldest load in flight began.
     floors: [u64; GRACE_TURNS],
 }
 
 /// Protects the entries that are in use from eviction, until it is dropped.
-pub(super) struct Lease(#[expect(dead_code, reason = "only its lifetime matters")] Rc<()>);
+pub(super) struct CachePin(#[expect(dead_code, reason = "only its lifetime matters")] Rc<()>);
 
 pub(super) struct Cache<T> {
     slots: LinkedHashMap<Key, Slot<T>, FixedState>,
@@ -70,15 +70,15 @@ impl Caches {
             bodies: Cache::new(budget, Vec::capacity),
             recent: None,
             runs: LruCache::with_hasher(RUNS_MAX, FixedState::default()),
-            leases: VecDeque::new(),
+            pins: VecDeque::new(),
             floors: [0; GRACE_TURNS],
         }
     }
 
-    pub(super) fn lease(&mut self) -> Lease {
-        let lease = Rc::new(());
-        self.leases.push_back((self.records.turn, Rc::downgrade(&lease)));
-        Lease(lease)
+    pub(super) fn pin(&mut self) -> CachePin {
+        let pin = Rc::new(());
+        self.pins.push_back((self.records.turn, Rc::downgrade(&pin)));
+        CachePin(pin)
     }
 
     pub(super) fn insert_batch(&mut self, key: u64, Loaded { offset, records, bodies }: Loaded) {
@@ -126,12 +126,12 @@ impl Caches {
 
     pub(super) fn end_turn(&mut self) {
         self.recent = None;
-        while self.leases.front().is_some_and(|(_, lease)| lease.strong_count() == 0) {
-            self.leases.pop_front();
+        while self.pins.front().is_some_and(|(_, pin)| pin.strong_count() == 0) {
+            self.pins.pop_front();
         }
         self.floors.rotate_left(1);
         self.floors[GRACE_TURNS - 1] =
-            self.leases.front().map_or(self.records.turn, |&(turn, _)| turn);
+            self.pins.front().map_or(self.records.turn, |&(turn, _)| turn);
         let floor = self.floors[0];
         self.directories.end_turn(floor);
         self.bitmaps.end_turn(floor);

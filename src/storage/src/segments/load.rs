@@ -5,7 +5,7 @@ use std::sync::Arc;
 use roaring::RoaringTreemap;
 
 use super::batch::Records;
-use super::cache::{CachedBatch, Lease};
+use super::cache::{CachePin, CachedBatch};
 use super::directory::{Directory, Entry, position};
 use super::files::to_usize;
 use super::format::Extent;
@@ -66,7 +66,7 @@ struct Load {
     key: u64,
     request: Request,
     task: Task<Response>,
-    _lease: Lease,
+    _pin: CachePin,
 }
 
 impl SegmentList {
@@ -188,8 +188,8 @@ impl SegmentList {
         }
         let task = self.start_load(index, &request);
         self.shared.loading_bytes.update(|bytes| bytes + request.len());
-        let lease = self.shared.caches.borrow_mut().lease();
-        self.loads.in_flight.push(Load { number, key, request, task, _lease: lease });
+        let pin = self.shared.caches.borrow_mut().pin();
+        self.loads.in_flight.push(Load { number, key, request, task, _pin: pin });
         self.shared.schedule(self.id);
         Pending { load: Some(number) }
     }

@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use fastrand::Rng;
-use ringmesh_storage::{Applied, Entry, LogMark, Partition, PartitionId, Ticket};
+use ringmesh_storage::{Applied, ChangeId, Entry, LogMark, Partition, PartitionId};
 
 use crate::check::{Check, Tolerance};
 use crate::coverage::count_if;
@@ -50,8 +50,8 @@ pub(crate) struct Leader {
     first_index: usize,
     /// The speculative state.
     model: Model,
-    /// The tickets of its uncommitted entries.
-    tickets: VecDeque<(usize, Ticket)>,
+    /// The change ids of its uncommitted entries.
+    change_ids: VecDeque<(usize, ChangeId)>,
 }
 
 #[derive(Default)]
@@ -186,7 +186,9 @@ impl Group {
         assert!(partition.rollback() <= committed);
         count_if(partition.applied() < committed, "rollback to a checkpoint");
         count_if(partition.is_applying(), "rollback during a checkpoint");
-        assert!(partition.committed_ticket() == partition.ticket() || partition.is_applying());
+        assert!(
+            partition.committed_change_id() == partition.change_id() || partition.is_applying()
+        );
     }
 
     /// Elects the replica if it is eligible. Its log becomes the true one.
@@ -213,7 +215,7 @@ impl Group {
         let model = self.log[last].model.clone();
         self.push(Bytes::new(), model.clone());
         self.leader =
-            Some(Leader { server: at, first_index: last + 1, model, tickets: VecDeque::new() });
+            Some(Leader { server: at, first_index: last + 1, model, change_ids: VecDeque::new() });
     }
 
     fn push(&mut self, data: Bytes, model: Model) {
@@ -234,7 +236,7 @@ impl Group {
         let partition = self.partition(at);
         let Some(data) = partition.take_changes(self.log.len() as u64) else { return };
         let leader = self.leader.as_mut().expect("only a leader has changes");
-        leader.tickets.push_back((self.log.len(), partition.ticket()));
+        leader.change_ids.push_back((self.log.len(), partition.change_id()));
         let model = leader.model.clone();
         self.push(data, model);
         self.append(at);
@@ -330,17 +332,17 @@ impl Group {
             }
             server.check_power()?;
         }
-        self.check_tickets(at, &partition);
+        self.check_change_ids(at, &partition);
         Ok(())
     }
 
-    fn check_tickets(&mut self, at: usize, partition: &Partition) {
+    fn check_change_ids(&mut self, at: usize, partition: &Partition) {
         let Some(leader) = self.leader.as_mut().filter(|leader| leader.server == at) else {
             return;
         };
-        leader.tickets.retain(|(index, ticket)| {
+        leader.change_ids.retain(|(index, change_id)| {
             let is_committed = *index as u64 <= partition.committed();
-            assert_eq!(*ticket <= partition.committed_ticket(), is_committed);
+            assert_eq!(*change_id <= partition.committed_change_id(), is_committed);
             !is_committed
         });
     }

@@ -21,7 +21,7 @@ pub(in crate::group) struct Log {
     /// The partition, if it is durable.
     wal: Option<Partition>,
     /// The entry before `tail`.
-    base: Link,
+    base: EntryId,
     tail: VecDeque<Entry>,
     /// Entries up to this index count as `cache` and may be evicted; later ones as `backlog`.
     applied: u64,
@@ -37,13 +37,13 @@ pub(in crate::group) struct Log {
 
 /// What the log knows of an entry without reading it.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Link {
+pub(super) struct EntryId {
     pub(super) index: u64,
     pub(super) term: u64,
     pub(super) hash: u64,
 }
 
-impl Link {
+impl EntryId {
     const fn of(entry: &Entry) -> Self {
         Self { index: entry.index, term: entry.term, hash: entry.hash }
     }
@@ -66,10 +66,10 @@ impl Log {
         let wal = partition.is_durable().then(|| partition.clone());
         let base = match &wal {
             Some(wal) if !(wal.first_index() - 1..=wal.last_index()).contains(&applied) => None,
-            Some(wal) => Link::in_wal(wal, wal.last_index()),
+            Some(wal) => EntryId::in_wal(wal, wal.last_index()),
             None => {
                 let term = if applied == 0 { 0 } else { partition.annotation().term };
-                Some(Link { index: applied, term, hash: volatile_hash })
+                Some(EntryId { index: applied, term, hash: volatile_hash })
             }
         }?;
         Some(Self { wal, base, applied, cache, backlog, ..Self::default() })
@@ -84,8 +84,8 @@ impl Log {
         self.applied
     }
 
-    pub(super) fn last(&self) -> Link {
-        self.tail.back().map_or(self.base, Link::of)
+    pub(super) fn last(&self) -> EntryId {
+        self.tail.back().map_or(self.base, EntryId::of)
     }
 
     fn first(&self) -> u64 {
@@ -96,16 +96,16 @@ impl Log {
         self.tail.get(usize::try_from(index.checked_sub(self.base.index + 1)?).ok()?)
     }
 
-    pub(super) fn link(&self, index: u64) -> Option<Link> {
+    pub(super) fn entry_id(&self, index: u64) -> Option<EntryId> {
         match index.cmp(&self.base.index) {
-            std::cmp::Ordering::Less => Link::in_wal(self.wal.as_ref()?, index),
+            std::cmp::Ordering::Less => EntryId::in_wal(self.wal.as_ref()?, index),
             std::cmp::Ordering::Equal => Some(self.base),
-            std::cmp::Ordering::Greater => self.cached(index).map(Link::of),
+            std::cmp::Ordering::Greater => self.cached(index).map(EntryId::of),
         }
     }
 
     fn term_at(&self, index: u64) -> Option<u64> {
-        self.link(index).map(|link| link.term)
+        self.entry_id(index).map(|id| id.term)
     }
 
     /// Reads entries that are not cached. The result is empty if the WAL no longer has them.
@@ -127,12 +127,12 @@ impl Log {
     pub(super) fn append(&mut self, entries: &[Entry], is_unreplicated: bool) {
         let Some(first) = entries.first() else { return };
         assert!(first.index > self.applied, "applied entries are never replaced");
-        let base = self.link(first.index - 1).expect("entries leave no gap in the log");
+        let base = self.entry_id(first.index - 1).expect("entries leave no gap in the log");
         let mut previous = base;
         for entry in entries {
             assert_eq!(entry.index, previous.index + 1, "entries are consecutive");
             assert!(entry.term >= previous.term, "entry {} has a lower term", entry.index);
-            previous = Link::of(entry);
+            previous = EntryId::of(entry);
         }
         while self.tail.back().is_some_and(|entry| entry.index >= first.index) {
             self.backlog.release(self.tail.pop_back().as_ref().map_or(0, size));
@@ -166,7 +166,7 @@ impl Log {
             && entry.index <= self.applied
             && (entry.index <= index || self.cache.amount() > bytes_max)
         {
-            self.base = Link::of(entry);
+            self.base = EntryId::of(entry);
             self.cache.release(size(entry));
             self.tail.pop_front();
         }

@@ -192,7 +192,7 @@ impl Consensus {
         let unstable = self.node.raft.raft_log.unstable();
         match index.checked_sub(unstable.offset) {
             Some(at) => unstable.entries.get(usize::try_from(at).ok()?).map(log::hash_of),
-            None => self.log().link(index).map(|link| link.hash),
+            None => self.log().entry_id(index).map(|id| id.hash),
         }
     }
 

@@ -26,9 +26,9 @@ pub(super) struct Leadership {
 
     /// The index and tick of the last large probe to each follower.
     probes: BTreeMap<u64, (u64, u32)>,
-    pub(super) handover: Option<Handover>,
+    pub(super) leader_transfer: Option<LeaderTransfer>,
     /// No automatic transfer begins before this tick.
-    handover_tick_min: u32,
+    leader_transfer_tick_min: u32,
     pub(super) has_reached_target: bool,
     /// The cache may exceed its limit for the entries that follow a snapshot.
     pub(super) is_cache_raised: bool,
@@ -40,7 +40,7 @@ pub(super) struct Leadership {
 
 /// A leadership transfer: drain, stop serving, then let the library transfer.
 #[derive(Clone, Copy)]
-pub(super) struct Handover {
+pub(super) struct LeaderTransfer {
     to: u64,
     pub(super) ticks: u32,
 }
@@ -82,11 +82,11 @@ impl Replica {
     pub(super) fn advance_leader(&mut self, shard: &mut Shard) {
         self.relax_if_alone();
         if self.is_alone() {
-            self.leadership.handover = None;
+            self.leadership.leader_transfer = None;
         } else {
             self.pace(shard);
             self.count_heard(shard);
-            self.advance_handover(shard);
+            self.advance_leader_transfer(shard);
         }
         self.advance_membership(shard);
         let is_full = self.is_full(shard);
@@ -221,8 +221,8 @@ impl Replica {
         let is_stalled = commit == state.commits[1] && commit < last_index;
         state.stalled_ticks = if is_stalled { state.stalled_ticks.saturating_add(1) } else { 0 };
         state.commits = [state.commits[1], commit];
-        if let Some(handover) = &mut state.handover {
-            handover.ticks += 1;
+        if let Some(transfer) = &mut state.leader_transfer {
+            transfer.ticks += 1;
         }
         if state.isolated_ticks >= shard.timeouts.isolated_ticks() {
             return self.resign(shard);
@@ -271,7 +271,7 @@ impl Replica {
                 || self.is_absent(member, shard)
         };
         self.applied == last
-            && self.leadership.handover.is_none()
+            && self.leadership.leader_transfer.is_none()
             && !(self.is_unfit(shard) && self.successor(None, shard).is_some())
             && !self.reads.is_pending()
             && self.outgoing.is_empty()
@@ -296,7 +296,7 @@ impl Replica {
         }
         let Some(to) = self.successor(to, shard) else { return false };
         self.wake();
-        self.leadership.handover.get_or_insert(Handover { to, ticks: 0 }).to = to;
+        self.leadership.leader_transfer.get_or_insert(LeaderTransfer { to, ticks: 0 }).to = to;
         true
     }
 
@@ -334,27 +334,27 @@ impl Replica {
         self.others().filter(is_eligible).min_by_key(preference).map(|member| member.replica.0)
     }
 
-    fn advance_handover(&mut self, shard: &mut Shard) {
+    fn advance_leader_transfer(&mut self, shard: &mut Shard) {
         let state = &self.leadership;
-        if state.handover.is_none()
-            && state.ticks >= state.handover_tick_min
+        if state.leader_transfer.is_none()
+            && state.ticks >= state.leader_transfer_tick_min
             && self.is_unfit(shard)
         {
             self.transfer_leadership(None, shard);
         }
-        let Some(Handover { to, ticks }) = self.leadership.handover else { return };
-        if ticks >= HANDOVER_TICKS {
+        let Some(LeaderTransfer { to, ticks }) = self.leadership.leader_transfer else { return };
+        if ticks >= LEADER_TRANSFER_TICKS {
             self.consensus.abort_transfer();
-            self.leadership.handover = None;
-            self.leadership.handover_tick_min =
-                self.leadership.ticks.saturating_add(HANDOVER_TICKS);
+            self.leadership.leader_transfer = None;
+            self.leadership.leader_transfer_tick_min =
+                self.leadership.ticks.saturating_add(LEADER_TRANSFER_TICKS);
         } else if self.service.is_stopped() {
             self.consensus.transfer_leadership(to);
         }
     }
 
-    pub(in crate::group) const fn is_handing_over(&self) -> bool {
-        self.leadership.handover.is_some()
+    pub(in crate::group) const fn is_transferring_leadership(&self) -> bool {
+        self.leadership.leader_transfer.is_some()
     }
 }
 
@@ -363,7 +363,7 @@ const WINDOW_MESSAGES: usize = 256;
 /// A group hibernates after 1 s without proposals or reads.
 const IDLE_TICKS: u32 = 20;
 /// A leadership transfer is aborted after 2 s, and an automatic one is retried 2 s later.
-const HANDOVER_TICKS: u32 = 40;
+const LEADER_TRANSFER_TICKS: u32 = 40;
 /// An unanswered snapshot offer is repeated every 2 s.
 const OFFER_TICKS: u32 = 40;
 /// A probe of this size is repeated at most once in [`PROBE_TICKS`].

@@ -15,14 +15,15 @@ impl Replica {
         if self.leadership.has_reached_target
             || self.consensus.has_pending_membership()
             || !self.consensus.has_applied_current_term()
-            || self.is_handing_over()
+            || self.is_transferring_leadership()
             || self.partition.is_damaged()
             || self.awaits_repair()
         {
             return;
         }
         if self.membership.is_joint() {
-            // A leader that is being removed waits until `advance_handover` has found a successor.
+            // A leader that is being removed waits until `advance_leader_transfer` has found a
+            // successor.
             if self.membership.remains_voter(self.id()) {
                 self.propose_membership(&self.membership.leave_joint(), shard);
             }

@@ -73,8 +73,8 @@ impl Replica {
         if self.is_serving() {
             self.advance_reads(shard);
         }
-        let handover = self.leadership.handover;
-        match (self.service, handover) {
+        let transfer = self.leadership.leader_transfer;
+        match (self.service, transfer) {
             (Service::Idle, None) if self.can_serve(shard) => {
                 self.service = Service::Serving;
                 if self.partition.is_damaged() {
@@ -98,7 +98,7 @@ impl Replica {
             }
             (Service::Draining, _) => {
                 let is_drained = !self.partition.has_uncommitted() && !self.reads.is_pending();
-                let is_late = handover.is_none_or(|handover| handover.ticks >= DRAIN_TICKS);
+                let is_late = transfer.is_none_or(|transfer| transfer.ticks >= DRAIN_TICKS);
                 let is_stuck = self.is_outpaced(shard) || self.health(shard) >= DiskHealth::Stalled;
                 if is_drained || is_late || is_stuck {
                     self.propose(shard);

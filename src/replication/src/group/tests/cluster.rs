@@ -221,7 +221,7 @@ impl Cluster {
             let partition = &process.partitions[&id(group)];
             let version = self.groups[group].model.write(partition, bytes, self.messages_max);
             let service = process.services.get_mut(&id(group)).unwrap();
-            service.writes.push_back((partition.ticket(), version));
+            service.writes.push_back((partition.change_id(), version));
             process.groups.on_dirty(partition.id());
         }
     }
@@ -361,8 +361,8 @@ impl Cluster {
     fn acknowledge(&mut self, server: usize, group: GroupId) {
         let process = self.servers[server].process.as_mut().unwrap();
         let Some(service) = process.services.get_mut(&group) else { return };
-        let committed = process.partitions[&group].committed_ticket();
-        let count = service.writes.partition_point(|(ticket, ..)| *ticket <= committed);
+        let committed = process.partitions[&group].committed_change_id();
+        let count = service.writes.partition_point(|(change_id, ..)| *change_id <= committed);
         for (_, version) in service.writes.drain(..count) {
             self.groups[index(group)].model.acknowledge(version);
         }

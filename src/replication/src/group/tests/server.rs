@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use ringmesh_ring::Time;
-use ringmesh_storage::{Directory, Health, Options, Partition, Store, Ticket};
+use ringmesh_storage::{ChangeId, Directory, Health, Options, Partition, Store};
 
 use crate::group::{Address, Config, DiskHealth, GroupId, Groups, Limits, NodeId};
 use crate::sim::Drive;
@@ -42,7 +42,7 @@ pub(super) struct Process {
 pub(super) struct Service {
     pub(super) is_draining: bool,
     /// Unacknowledged writes, with their versions.
-    pub(super) writes: VecDeque<(Ticket, usize)>,
+    pub(super) writes: VecDeque<(ChangeId, usize)>,
     /// Unconfirmed reads: their number, and whether they saw every acknowledged write.
     pub(super) reads: VecDeque<(u64, bool)>,
 }

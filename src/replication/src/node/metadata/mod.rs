@@ -3,7 +3,7 @@
 mod presence;
 
 use ringmesh_ring::Time;
-use ringmesh_storage::Ticket;
+use ringmesh_storage::ChangeId;
 
 use super::feed::{Feed, Readiness};
 use super::reports::{Reports, Topic};
@@ -45,7 +45,7 @@ struct Leadership {
     /// Whether the host has been notified.
     is_announced: bool,
     is_draining: bool,
-    committed: Ticket,
+    committed: ChangeId,
 }
 
 impl Metadata {
@@ -120,7 +120,7 @@ impl Metadata {
                     target_learners: Vec::new(),
                     is_announced: false,
                     is_draining: false,
-                    committed: self.table.committed_ticket(),
+                    committed: self.table.committed_change_id(),
                 });
             }
             group::Event::Stopped(_) => self.stop_leading(shard),
@@ -191,7 +191,7 @@ impl Metadata {
         &mut self,
         shard: &mut Shard,
         run: impl FnOnce(&mut Controller<'_>) -> Result<T, Error>,
-    ) -> Result<(T, Ticket), Error> {
+    ) -> Result<(T, ChangeId), Error> {
         let leadership = self
             .leadership
             .as_mut()
@@ -208,7 +208,7 @@ impl Metadata {
         let result = run(&mut leadership.with(&mut self.table, &self.peers, shard.now));
         self.is_dirty = true;
         self.announce_changes(shard);
-        Ok((result?, self.table.ticket()))
+        Ok((result?, self.table.change_id()))
     }
 
     pub(super) fn is_leader(&self) -> bool {
@@ -241,10 +241,11 @@ impl Metadata {
 
     fn announce_commit(&mut self, shard: &mut Shard) {
         let Some(leadership) = &mut self.leadership else { return };
-        let ticket = self.table.committed_ticket();
-        if std::mem::replace(&mut leadership.committed, ticket) != ticket && leadership.is_announced
+        let change_id = self.table.committed_change_id();
+        if std::mem::replace(&mut leadership.committed, change_id) != change_id
+            && leadership.is_announced
         {
-            shard.events.push(Event::CatalogCommitted(ticket));
+            shard.events.push(Event::CatalogCommitted(change_id));
         }
     }
 

@@ -193,7 +193,10 @@ fn clusters_with_data_never_merge() {
     cluster.start(stranger);
     cluster.run_for(seconds(1));
     let create = |node: &mut crate::Node| node.create(super::cluster::request("T", &durable(1)));
-    assert_eq!(cluster.submit(stranger, |node| create(node).map(|(_, ticket)| ticket)), Ok(true));
+    assert_eq!(
+        cluster.submit(stranger, |node| create(node).map(|(_, change_id)| change_id)),
+        Ok(true)
+    );
     cluster.servers[stranger].routes = Some(vec![0]);
     cluster.restart(stranger);
     cluster.run_for(seconds(5));

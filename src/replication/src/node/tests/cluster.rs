@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ringmesh_ring::Time;
-use ringmesh_storage::Ticket;
+use ringmesh_storage::ChangeId;
 
 use super::model::Model;
 use super::seconds;
@@ -197,14 +197,14 @@ impl Cluster {
     pub(super) fn submit(
         &mut self,
         server: usize,
-        mutate: impl FnOnce(&mut Node) -> Result<Ticket, Error>,
+        mutate: impl FnOnce(&mut Node) -> Result<ChangeId, Error>,
     ) -> Result<bool, Error> {
-        let ticket = mutate(self.node_mut(server))?;
-        if self.node(server).is_committed(ticket) {
+        let change_id = mutate(self.node_mut(server))?;
+        if self.node(server).is_committed(change_id) {
             return Ok(true);
         }
         self.mutations += 1;
-        self.servers[server].shards[0].mutations.push((ticket, self.mutations));
+        self.servers[server].shards[0].mutations.push((change_id, self.mutations));
         let end = self.now + seconds(3);
         while !self.servers[server].outcomes.contains_key(&self.mutations) && self.step(end) {}
         Ok(self.servers[server].outcomes.remove(&self.mutations) == Some(true))
@@ -214,7 +214,7 @@ impl Cluster {
     #[track_caller]
     pub(super) fn mutate(
         &mut self,
-        mutate: impl Fn(&mut Node) -> Result<Ticket, Error>,
+        mutate: impl Fn(&mut Node) -> Result<ChangeId, Error>,
     ) -> Result<(), Error> {
         self.wait(|cluster| {
             let leader = cluster.metadata_leader().ok_or("no metadata leader")?;
@@ -228,7 +228,7 @@ impl Cluster {
 
     #[track_caller]
     pub(super) fn try_create(&mut self, name: &str, spec: &Spec) -> Result<GroupId, Error> {
-        self.mutate(|node| node.create(request(name, spec)).map(|(_, ticket)| ticket))?;
+        self.mutate(|node| node.create(request(name, spec)).map(|(_, change_id)| change_id))?;
         let catalog = self.node(self.metadata_leader().unwrap()).catalog();
         let group = catalog.find("A", name).unwrap().group;
         self.model.on_created(group, name.into());

@@ -95,7 +95,9 @@ fn wiped_hub_is_neither_adopted_nor_blocked_by_its_observers() {
         hubs.clone().for_each(|server| cluster.wipe(server));
         cluster.start_all();
         let request = super::cluster::request("T", &durable(1));
-        cluster.mutate(|node| node.create(request.clone()).map(|(_, ticket)| ticket)).unwrap();
+        cluster
+            .mutate(|node| node.create(request.clone()).map(|(_, change_id)| change_id))
+            .unwrap();
         cluster.run_for(seconds(5));
         assert!(hubs.clone().all(|server| cluster.node(server).health().is_ok()));
         assert_ne!(cluster.node(0).cluster_id(), old);

@@ -91,9 +91,9 @@ fn create(cluster: &mut Cluster, leader: usize, replicas: usize) {
     let spec = if cluster.rng.u8(..3) == 0 { volatile(replicas) } else { durable(replicas) };
     let mut created = None;
     let outcome = cluster.submit(leader, |node| {
-        let (group, ticket) = node.create(request(&name, &spec))?;
+        let (group, change_id) = node.create(request(&name, &spec))?;
         created = Some(group);
-        Ok(ticket)
+        Ok(change_id)
     });
     if let (Ok(true), Some(group)) = (outcome, created) {
         cluster.model.on_created(group, name);

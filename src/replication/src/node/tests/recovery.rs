@@ -208,8 +208,9 @@ fn isolated_leader_acknowledges_no_creation() {
     let mut cluster = Cluster::started(0, 3);
     let leader = cluster.metadata_leader().unwrap();
     cluster.partition(&[leader]);
-    let create =
-        |node: &mut crate::Node| node.create(request("S", &durable(3))).map(|(_, ticket)| ticket);
+    let create = |node: &mut crate::Node| {
+        node.create(request("S", &durable(3))).map(|(_, change_id)| change_id)
+    };
     assert_eq!(cluster.submit(leader, create), Ok(false));
     assert!(cluster.node(leader).catalog().find("A", "S").is_none());
     cluster.create("S", &volatile(1));
@@ -405,7 +406,7 @@ fn damaged_standalone_server_serves_what_is_left() {
 }
 
 #[test]
-fn removed_server_that_is_wiped_during_its_handover_blocks_no_stream() {
+fn removed_server_that_is_wiped_during_its_leader_transfer_blocks_no_stream() {
     let mut cluster = Cluster::started(0, 3);
     let group = cluster.create("S", &durable(1));
     let source = cluster.holders(group)[0];

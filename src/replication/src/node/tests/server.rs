@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use ringmesh_ring::Time;
-use ringmesh_storage::{Directory, Message, Store, Ticket};
+use ringmesh_storage::{ChangeId, Directory, Message, Store};
 
 use super::model::Model;
 use crate::sim::Drive;
@@ -31,10 +31,10 @@ pub(super) struct Host {
     pub(super) node: Node,
     pub(super) inbox: Vec<Bytes>,
     pub(super) is_touched: bool,
-    /// The unacknowledged writes of each serving group: ticket, sequence and value.
-    pub(super) serving: BTreeMap<GroupId, VecDeque<(Ticket, u64, u64)>>,
+    /// The unacknowledged writes of each serving group: change id, sequence and value.
+    pub(super) serving: BTreeMap<GroupId, VecDeque<(ChangeId, u64, u64)>>,
     draining: BTreeSet<GroupId>,
-    pub(super) mutations: Vec<(Ticket, u64)>,
+    pub(super) mutations: Vec<(ChangeId, u64)>,
     /// An index that is kept from `AssignmentChanged` alone.
     pub(super) versions: BTreeMap<GroupId, u64>,
 }
@@ -163,7 +163,7 @@ impl Host {
             flags: 0,
             body,
         });
-        writes.push_back((partition.ticket(), seq, model.next_value));
+        writes.push_back((partition.change_id(), seq, model.next_value));
         self.is_touched = true;
         // An unreplicated volatile partition commits at once.
         self.acknowledge(group, model);
@@ -202,7 +202,7 @@ impl Host {
             }
             Event::Committed(group) => self.acknowledge(group, model),
             Event::CatalogCommitted(committed) => {
-                let done = self.mutations.extract_if(.., |(ticket, _)| *ticket <= committed);
+                let done = self.mutations.extract_if(.., |(change_id, _)| *change_id <= committed);
                 outcomes.extend(done.map(|(_, id)| (id, true)));
             }
             Event::MetadataStopped => {
@@ -222,7 +222,8 @@ impl Host {
             return;
         };
         let writes = self.serving.get_mut(&group).unwrap();
-        let count = writes.partition_point(|(ticket, ..)| *ticket <= partition.committed_ticket());
+        let count =
+            writes.partition_point(|(change_id, ..)| *change_id <= partition.committed_change_id());
         for (_, seq, value) in writes.drain(..count) {
             model.on_acknowledged(group, status.identity.epoch, seq, value);
         }

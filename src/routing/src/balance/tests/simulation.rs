@@ -230,11 +230,11 @@ fn route(
     let Hop { balancer, targets } = &mut hops[from];
     let member = |index, weight| Member { id: SubscriptionId::at(index), weight };
     let eligible = || targets.iter().enumerate().map(|(index, (_, weight))| member(index, *weight));
-    let tickets = eligible().flat_map(|member| (0..member.weight).map(move |_| member.id));
-    let tickets: Vec<_> = tickets.collect();
+    let lots = eligible().flat_map(|member| (0..member.weight).map(move |_| member.id));
+    let lots: Vec<_> = lots.collect();
     // A hop also knows of the members that the hops before it have chosen against.
-    let elsewhere = member(targets.len(), u32::try_from(size - tickets.len()).unwrap());
-    let mut winner = draws.choice(tickets).unwrap();
+    let elsewhere = member(targets.len(), u32::try_from(size - lots.len()).unwrap());
+    let mut winner = draws.choice(lots).unwrap();
     if let Some(request) = balancer.request(AccountId::GLOBAL, &number.to_le_bytes(), now) {
         let describe = || key(b"service");
         let keyed = |member: Member| (numbered(member.id.index()), member.weight);

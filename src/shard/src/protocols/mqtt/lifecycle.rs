@@ -86,7 +86,8 @@ impl MqttDriver<'_> {
         self.close_duplicate(slot);
     }
 
-    /// Publishes the wills and cleans up the sessions of the clients that disconnected in this turn.
+    /// Publishes the wills and cleans up the sessions of the clients that disconnected in this
+    /// turn.
     pub(crate) fn finish_disconnects(&mut self) {
         for Disconnected { account, will, naks, jobs } in
             std::mem::take(&mut self.services.mqtt.disconnected)
@@ -122,7 +123,7 @@ pub(crate) fn detach_session(closer: &mut Closer<'_>, slot: ConnSlot) {
     let Some(session) = client.state.take_mqtt() else { return };
     let link = closer.conns.links.at_mut(slot).and_then(MqttAdapter::detach);
     let conn = ConnId { shard: closer.cx.mail.shard, token: closer.conns.links.token(slot) };
-    session.hand_over_releases(&mut closer.services.mqtt.node, account, conn.token);
+    session.leave_releases(&mut closer.services.mqtt.node, account, conn.token);
     let closed = session.close(&mut registry(&closer.cx.shared), account, conn, link);
     if let Some(mut closed) = closed {
         closed.will =

@@ -15,7 +15,7 @@ use x509_ocsp::{
 };
 use x509_parser::parse_x509_certificate;
 
-use super::{Link, OcspPolicy};
+use super::{ChainLink, OcspPolicy};
 
 /// `id-pkix-ocsp-basic`, the only type of response.
 const BASIC_RESPONSE: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.3.6.1.5.5.7.48.1.1");
@@ -86,7 +86,7 @@ pub enum ResponseError {
     OtherCertificate,
 }
 
-impl Link {
+impl ChainLink {
     /// The request for the status of the certificate, in DER. It has no nonce, so that responses
     /// can be cached. `None` if the serial number is longer than X.509 allows.
     #[must_use]

@@ -2,8 +2,8 @@
 //!
 //! With an [`OcspPolicy`], a completed handshake yields a [`PeerCheck`], and the connection passes
 //! no data in either direction until [`Tls::clear_peer`](super::Tls::clear_peer). In between, the
-//! caller sends the [request](Link::request) for each [`Link`] to one of its responders, and
-//! [verifies](Link::verify) the response.
+//! caller sends the [request](ChainLink::request) for each [`ChainLink`] to one of its responders,
+//! and [verifies](ChainLink::verify) the response.
 
 mod message;
 
@@ -75,7 +75,7 @@ pub struct PeerCheck {
     pub peer: CertificateSummary,
     /// For each valid certification path, its certificates that name a responder, starting at the
     /// peer's end. The peer is cleared if all those of one path are, and so not without a path.
-    pub paths: Vec<Vec<Link>>,
+    pub paths: Vec<Vec<ChainLink>>,
 }
 
 /// A role in a TLS handshake.
@@ -90,7 +90,7 @@ pub enum Role {
 /// One link of a certificate chain: a certificate that names a responder, and the CA that has
 /// issued it.
 #[derive(Debug)]
-pub struct Link {
+pub struct ChainLink {
     /// The certificate.
     pub certificate: CertificateSummary,
     /// The `http` and `https` URLs of its responders; never empty.
@@ -103,7 +103,7 @@ pub struct Link {
     issuer_key: Vec<u8>,
 }
 
-impl Link {
+impl ChainLink {
     /// `None` if the certificate names no responder.
     fn new(der: &[u8], issuer_key: Vec<u8>) -> Result<Option<Self>, CertificateError> {
         let (_, parsed) = parse_x509_certificate(der).map_err(|_| CertificateError::BadEncoding)?;
@@ -177,7 +177,7 @@ impl Checker {
     }
 
     /// Validates the chain again, because rustls does not report the path that it has found.
-    fn paths(&self, own: &CertificateDer<'_>, rest: &[CertificateDer<'_>]) -> Vec<Vec<Link>> {
+    fn paths(&self, own: &CertificateDer<'_>, rest: &[CertificateDer<'_>]) -> Vec<Vec<ChainLink>> {
         let now = UnixTime::now();
         let usage = match self.role {
             Role::Client => KeyUsage::client_auth(),
@@ -200,14 +200,14 @@ impl Checker {
 }
 
 /// The links of a path. `own` is its first certificate, of which `path` may only have a stand-in.
-fn links(own: &[u8], path: &VerifiedPath<'_>) -> Result<Vec<Link>, CertificateError> {
+fn links(own: &[u8], path: &VerifiedPath<'_>) -> Result<Vec<ChainLink>, CertificateError> {
     let mut links = Vec::new();
     let mut certificate = own.to_vec();
     for issuer in path.intermediate_certificates() {
-        links.extend(Link::new(&certificate, issuer.subject_public_key_info().to_vec())?);
+        links.extend(ChainLink::new(&certificate, issuer.subject_public_key_info().to_vec())?);
         certificate = issuer.der().to_vec();
     }
     let root_key = sequence(&[&path.anchor().subject_public_key_info]);
-    links.extend(Link::new(&certificate, root_key)?);
+    links.extend(ChainLink::new(&certificate, root_key)?);
     Ok(links)
 }

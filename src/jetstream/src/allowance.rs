@@ -1,10 +1,12 @@
-//! Leases: what one shard of a cluster may add to an account's storage without asking the others.
+//! Storage allowances: what one shard of a cluster may add to an account's storage without asking
+//! the others.
 //!
-//! A lease is at most the shard's *share*, and all shares together are a sixth of the limit. The
-//! shard renews it with a [`Survey`] of what the account stores on all shards, and gets no more
-//! than was free then. The last survey to start has seen everything but the leases that were
-//! outstanding, so the account exceeds its limit by the shares at most. A publish that its lease
-//! does not cover waits for a renewal, and is rejected only if the limit has no room for it.
+//! An allowance is at most the shard's *share*, and all shares together are a sixth of the limit.
+//! The shard renews it with a [`Survey`] of what the account stores on all shards, and gets no more
+//! than was free then. The last survey to start has seen everything but the allowances that were
+//! outstanding, so the account exceeds its limit by the shares at most. A publish that its
+//! allowance does not cover waits for a renewal, and is rejected only if the limit has no room for
+//! it.
 //!
 //! A message that is large for a share needs a *claim*, which the shard announces before its survey
 //! and which other surveys count as stored. Of two concurrent surveys at least one sees the other's
@@ -57,16 +59,16 @@ pub(crate) struct Survey {
     pub(crate) claimed: u64,
 }
 
-/// The leases of one shard.
+/// The allowances of one shard.
 #[derive(Debug, Default)]
-pub(crate) struct Leases {
-    leases: BTreeMap<Pool, Lease>,
-    /// The leases that need a renewal or have an expiry.
+pub(crate) struct StorageAllowances {
+    allowances: BTreeMap<Pool, StorageAllowance>,
+    /// The allowances that need a renewal or have an expiry.
     active: BTreeSet<Pool>,
 }
 
 #[derive(Debug, Default)]
-struct Lease {
+struct StorageAllowance {
     max: u64,
     share: u64,
     /// What the shard may still add. Only a granted claim raises it above `share`.
@@ -101,7 +103,7 @@ impl Pool {
     }
 }
 
-impl Lease {
+impl StorageAllowance {
     /// The claim of the survey in progress.
     const fn pending_claim(&self) -> u64 {
         match self.phase {
@@ -115,19 +117,24 @@ impl Lease {
     }
 }
 
-impl Leases {
+impl StorageAllowances {
     /// A shard starts with its full share.
-    fn of(&mut self, terms: Terms) -> &mut Lease {
+    fn of(&mut self, terms: Terms) -> &mut StorageAllowance {
         let share = terms.max / LIMIT_PER_SHARES / terms.shards;
-        let new = || Lease { max: terms.max, share, left: share, ..Lease::default() };
-        let lease = self.leases.entry(terms.pool).or_insert_with(new);
-        if lease.max != terms.max || lease.share != share {
-            lease.max = terms.max;
-            lease.share = share;
-            lease.left = lease.left.min(share);
-            lease.free = None;
+        let new = || StorageAllowance {
+            max: terms.max,
+            share,
+            left: share,
+            ..StorageAllowance::default()
+        };
+        let allowance = self.allowances.entry(terms.pool).or_insert_with(new);
+        if allowance.max != terms.max || allowance.share != share {
+            allowance.max = terms.max;
+            allowance.share = share;
+            allowance.left = allowance.left.min(share);
+            allowance.free = None;
         }
-        lease
+        allowance
     }
 
     /// Whether the shard may add `bytes` without a renewal.
@@ -137,48 +144,54 @@ impl Leases {
 
     /// Whether a recent survey has found no room for `bytes`.
     pub(crate) fn denies(&self, pool: Pool, bytes: u64) -> bool {
-        self.leases.get(&pool).and_then(|lease| lease.free).is_some_and(|free| bytes > free)
+        self.allowances
+            .get(&pool)
+            .and_then(|allowance| allowance.free)
+            .is_some_and(|free| bytes > free)
     }
 
     /// Asks for a renewal that covers `bytes`.
     pub(crate) fn request(&mut self, terms: Terms, bytes: u64) {
-        let lease = self.of(terms);
-        lease.wanted = lease.wanted.max(bytes);
+        let allowance = self.of(terms);
+        allowance.wanted = allowance.wanted.max(bytes);
         self.active.insert(terms.pool);
     }
 
-    /// Records a stored message. One that could not wait may overdraw the lease.
+    /// Records a stored message. One that could not wait may overdraw the allowance.
     pub(crate) fn spend(&mut self, terms: Terms, bytes: u64) {
-        let lease = self.of(terms);
-        let is_overdrawn = bytes > lease.left;
-        lease.left = lease.left.saturating_sub(bytes);
-        lease.growth = lease.growth.saturating_add(bytes);
-        lease.free = lease.free.map(|free| free.saturating_sub(bytes));
+        let allowance = self.of(terms);
+        let is_overdrawn = bytes > allowance.left;
+        allowance.left = allowance.left.saturating_sub(bytes);
+        allowance.growth = allowance.growth.saturating_add(bytes);
+        allowance.free = allowance.free.map(|free| free.saturating_sub(bytes));
         // An early renewal spares a steady publisher the wait.
-        if is_overdrawn || lease.growth > lease.share / 2 {
+        if is_overdrawn || allowance.growth > allowance.share / 2 {
             self.request(terms, 1);
         }
     }
 
     /// Records a removed message, so that a stream of constant size needs no renewals.
     pub(crate) fn refund(&mut self, terms: Terms, bytes: u64) {
-        let lease = self.of(terms);
-        lease.left = lease.left.saturating_add(bytes).min(lease.share).max(lease.left);
-        lease.growth = lease.growth.saturating_sub(bytes);
-        lease.free = lease.free.map(|free| free.saturating_add(bytes));
+        let allowance = self.of(terms);
+        allowance.left =
+            allowance.left.saturating_add(bytes).min(allowance.share).max(allowance.left);
+        allowance.growth = allowance.growth.saturating_sub(bytes);
+        allowance.free = allowance.free.map(|free| free.saturating_add(bytes));
     }
 
-    /// Makes the next message that exceeds the lease wait for a new survey, instead of failing.
+    /// Makes the next message that exceeds the allowance wait for a new survey, instead of failing.
     pub(crate) fn forget_survey(&mut self, pool: Pool) {
-        if let Some(lease) = self.leases.get_mut(&pool) {
-            lease.free = None;
+        if let Some(allowance) = self.allowances.get_mut(&pool) {
+            allowance.free = None;
         }
     }
 
     /// What the shard may add beyond its share, or is asking for.
     pub(crate) fn claim(&self, pool: Pool) -> u64 {
-        let claim = |lease: &Lease| lease.pending_claim() + lease.left.saturating_sub(lease.share);
-        self.leases.get(&pool).map_or(0, claim)
+        let claim = |allowance: &StorageAllowance| {
+            allowance.pending_claim() + allowance.left.saturating_sub(allowance.share)
+        };
+        self.allowances.get(&pool).map_or(0, claim)
     }
 
     /// Expires surveys, and returns the pools that need a new one. Each of those must be
@@ -186,20 +199,20 @@ impl Leases {
     pub(crate) fn poll(&mut self, now: Time) -> Vec<Pool> {
         let mut due = Vec::new();
         self.active.retain(|pool| {
-            let Some(lease) = self.leases.get_mut(pool) else { return false };
-            if lease.expires_at.take_if(|expires_at| *expires_at <= now).is_some() {
-                lease.free = None;
-                lease.left = lease.left.min(lease.share);
-                if lease.phase == Phase::Pausing {
-                    lease.phase = Phase::Idle;
+            let Some(allowance) = self.allowances.get_mut(pool) else { return false };
+            if allowance.expires_at.take_if(|expires_at| *expires_at <= now).is_some() {
+                allowance.free = None;
+                allowance.left = allowance.left.min(allowance.share);
+                if allowance.phase == Phase::Pausing {
+                    allowance.phase = Phase::Idle;
                 }
             }
-            if lease.needs_survey() {
-                lease.phase = Phase::Surveying { wanted: lease.wanted, since: now };
-                lease.growth = 0;
+            if allowance.needs_survey() {
+                allowance.phase = Phase::Surveying { wanted: allowance.wanted, since: now };
+                allowance.growth = 0;
                 due.push(*pool);
             }
-            lease.expires_at.is_some()
+            allowance.expires_at.is_some()
         });
         due
     }
@@ -207,46 +220,50 @@ impl Leases {
     /// Applies a survey. A failed one grants nothing, because a tenant can slow down the shards
     /// that hold its data. Either way, the account's waiting streams must then ask again.
     pub(crate) fn renew(&mut self, pool: Pool, survey: Option<Survey>, now: Time, random: u64) {
-        let Some(lease) = self.leases.get_mut(&pool) else { return };
-        let Phase::Surveying { wanted, since } = lease.phase else { return };
+        let Some(allowance) = self.allowances.get_mut(&pool) else { return };
+        let Phase::Surveying { wanted, since } = allowance.phase else { return };
         self.active.insert(pool);
         let Some(survey) = survey else {
-            lease.wanted = 0;
-            lease.phase = Phase::Pausing;
-            lease.expires_at = Some(now + SURVEY_LIFETIME);
+            allowance.wanted = 0;
+            allowance.phase = Phase::Pausing;
+            allowance.expires_at = Some(now + SURVEY_LIFETIME);
             return;
         };
-        let free = lease.max.saturating_sub(survey.stored);
+        let free = allowance.max.saturating_sub(survey.stored);
         let unclaimed = free.saturating_sub(survey.claimed);
         let is_contended = wanted <= free && wanted > unclaimed;
-        let claim = if wanted <= unclaimed { lease.pending_claim() } else { 0 };
-        lease.left = (lease.share + claim).min(unclaimed).saturating_sub(lease.growth);
-        lease.free = Some(free);
-        lease.wanted = 0;
+        let claim = if wanted <= unclaimed { allowance.pending_claim() } else { 0 };
+        allowance.left = (allowance.share + claim).min(unclaimed).saturating_sub(allowance.growth);
+        allowance.free = Some(free);
+        allowance.wanted = 0;
         if is_contended {
             // The pauses must be longer than a survey, or the claims would keep overlapping.
             let pause = Duration::from_nanos(random % nanos(SURVEY_LIFETIME + 4 * (now - since)));
-            lease.phase = Phase::Pausing;
-            lease.expires_at = Some(now + pause);
+            allowance.phase = Phase::Pausing;
+            allowance.expires_at = Some(now + pause);
         } else {
-            lease.phase = Phase::Idle;
-            lease.expires_at = Some(now + SURVEY_LIFETIME);
+            allowance.phase = Phase::Idle;
+            allowance.expires_at = Some(now + SURVEY_LIFETIME);
         }
     }
 
     /// When to [`poll`](Self::poll) next.
     pub(crate) fn next_deadline(&self, now: Time) -> Option<Time> {
-        let leases = self.active.iter().filter_map(|pool| self.leases.get(pool));
-        leases.filter_map(|lease| lease.needs_survey().then_some(now).or(lease.expires_at)).min()
+        let allowances = self.active.iter().filter_map(|pool| self.allowances.get(pool));
+        allowances
+            .filter_map(|allowance| {
+                allowance.needs_survey().then_some(now).or(allowance.expires_at)
+            })
+            .min()
     }
 }
 
-/// Whether a message must wait until the shard's lease is renewed, which this requests.
-pub(crate) fn awaits_lease(core: &mut Core, log: &MessageLog, message: &Delivered) -> bool {
+/// Whether a message must wait until the shard's allowance is renewed, which this requests.
+pub(crate) fn awaits_allowance(core: &mut Core, log: &MessageLog, message: &Delivered) -> bool {
     if !matches!(Subscription::of(message), Subscription::Stream(_) | Subscription::Upstream(_)) {
         return false;
     }
-    let Some(terms) = core.ledger.lease_terms(log.account, &log.config) else { return false };
+    let Some(terms) = core.ledger.allowance_terms(log.account, &log.config) else { return false };
     let block = &message.body[..message.header_len as usize];
     let len = message.body.len().saturating_sub(2);
     let mut bytes = message_size(log.config.storage, message.subject.len(), block.len(), len);
@@ -255,19 +272,19 @@ pub(crate) fn awaits_lease(core: &mut Core, log: &MessageLog, message: &Delivere
         // Its batch is among the staged ones.
         bytes += staged as u64;
     }
-    core.ledger.awaits_lease(terms, &log.config, bytes)
+    core.ledger.awaits_allowance(terms, &log.config, bytes)
 }
 
 impl Streams {
-    /// Resumes the streams that wait for a lease of this account.
-    pub(crate) fn on_lease_renewed(&mut self, account: AccountId) {
+    /// Resumes the streams that wait for an allowance of this account.
+    pub(crate) fn on_allowance_renewed(&mut self, account: AccountId) {
         for slot in &self.core.busy {
             let stream = &mut self.streams[*slot as usize];
             if stream.account == account {
                 stream.tasks.is_waiting = false;
             }
         }
-        // The first stream may use up the lease, so they take turns at being first.
+        // The first stream may use up the allowance, so they take turns at being first.
         if !self.core.busy.is_empty() {
             self.core.busy.rotate_left(1);
         }
@@ -285,7 +302,7 @@ mod tests {
 
     #[derive(Default)]
     struct Shard {
-        leases: Leases,
+        allowances: StorageAllowances,
         stored: u64,
         /// The survey in progress, and how many shards have replied to it.
         survey: Option<(Survey, usize)>,
@@ -306,12 +323,12 @@ mod tests {
             match survey {
                 Some((survey, SHARDS)) => {
                     shards[own].survey = None;
-                    shards[own].leases.renew(POOL, Some(survey), now, random.u64(..));
+                    shards[own].allowances.renew(POOL, Some(survey), now, random.u64(..));
                 }
                 Some((mut survey, other)) => {
                     survey.stored += shards[other].stored;
                     if other != own {
-                        survey.claimed += shards[other].leases.claim(POOL);
+                        survey.claimed += shards[other].allowances.claim(POOL);
                     }
                     shards[own].survey = Some((survey, other + 1));
                 }
@@ -319,17 +336,17 @@ mod tests {
             }
             let shard = &mut shards[own];
             let bytes = *shard.next.get_or_insert_with(|| random.u64(1..=message_bytes_max));
-            if shard.leases.denies(POOL, bytes) {
+            if shard.allowances.denies(POOL, bytes) {
                 assert!(total + bytes > MAX, "rejected at {total}");
                 shard.next = None;
-            } else if shard.leases.covers(TERMS, bytes) {
-                shard.leases.spend(TERMS, bytes);
+            } else if shard.allowances.covers(TERMS, bytes) {
+                shard.allowances.spend(TERMS, bytes);
                 shard.stored += bytes;
                 shard.next = None;
             } else {
-                shard.leases.request(TERMS, bytes);
+                shard.allowances.request(TERMS, bytes);
             }
-            if !shard.leases.poll(now).is_empty() {
+            if !shard.allowances.poll(now).is_empty() {
                 shard.survey = Some((Survey::default(), 0));
             }
         }
@@ -338,28 +355,28 @@ mod tests {
 
     #[test]
     fn failed_surveys_grant_nothing_and_are_repeated() {
-        let mut leases = Leases::default();
+        let mut allowances = StorageAllowances::default();
         let (mut added, mut surveys) = (0, 0);
         for now in (0..1000).map(|millis| Time::ZERO + Duration::from_millis(millis)) {
-            if leases.covers(TERMS, 1000) {
-                leases.spend(TERMS, 1000);
+            if allowances.covers(TERMS, 1000) {
+                allowances.spend(TERMS, 1000);
                 added += 1000;
             } else {
-                leases.request(TERMS, 1000);
+                allowances.request(TERMS, 1000);
             }
-            for pool in leases.poll(now) {
-                leases.renew(pool, None, now, 0);
+            for pool in allowances.poll(now) {
+                allowances.renew(pool, None, now, 0);
                 surveys += 1;
             }
-            assert!(!leases.denies(POOL, 1000), "the message waits");
+            assert!(!allowances.denies(POOL, 1000), "the message waits");
         }
         assert!(added <= MAX / LIMIT_PER_SHARES / TERMS.shards, "{added} bytes");
         assert_eq!(surveys, 1000 / SURVEY_LIFETIME.as_millis());
 
         let later = Time::ZERO + Duration::from_secs(2);
-        assert_eq!(leases.poll(later), [POOL]);
-        leases.renew(POOL, Some(Survey::default()), later, 0);
-        assert!(leases.covers(TERMS, 1000));
+        assert_eq!(allowances.poll(later), [POOL]);
+        allowances.renew(POOL, Some(Survey::default()), later, 0);
+        assert!(allowances.covers(TERMS, 1000));
     }
 
     #[test]
