@@ -1,6 +1,6 @@
 //! nats-py and the `nats` CLI, without TLS.
 //!
-//! Runs the Python tests of `tests/data/python/`, except those that `cluster::clients` runs.
+//! Runs the Python tests of `tests/python/`, except those that `cluster::clients` runs.
 //! `scripts/tools` installs the clients; without Go, the CLI test reports SKIPPED.
 
 use std::path::Path;

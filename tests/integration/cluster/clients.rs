@@ -9,7 +9,7 @@ use ringmesh_test_support::layout::{kinds, on_each};
 use ringmesh_test_support::{Plan, on_each_layout};
 use ringmesh_test_support::{TIMEOUT, nats_cli, nats_server, run_nats_py};
 
-/// Runs one class of `tests/data/python/test_cluster.py` with each kind as the client-facing
+/// Runs one class of `tests/python/test_cluster.py` with each kind as the client-facing
 /// server.
 #[track_caller]
 fn nats_py(class: &str) {

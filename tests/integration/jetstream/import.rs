@@ -1,4 +1,4 @@
-//! The import of nats-server's stores: runs `tests/data/python/test_import.py`.
+//! The import of nats-server's stores: runs `tests/python/test_import.py`.
 
 use ringmesh_test_support::{Kind, nats_cli, nats_server, run_nats_py};
 

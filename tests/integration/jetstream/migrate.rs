@@ -1,4 +1,4 @@
-//! `ringmesh migrate`: runs `tests/data/python/test_migrate.py`.
+//! `ringmesh migrate`: runs `tests/python/test_migrate.py`.
 
 use std::path::Path;
 

@@ -13,7 +13,7 @@ type Series = (String, BTreeMap<String, String>);
 /// Parses a page with the parser of the Prometheus project.
 fn parse(page: &[u8]) -> Result<Vec<Series>, String> {
     let mut command = Command::new(python());
-    command.arg(root().join("tests/data/python/parse_metrics.py"));
+    command.arg(root().join("tests/python/parse_metrics.py"));
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().unwrap();
     child.stdin.take().unwrap().write_all(page).unwrap();

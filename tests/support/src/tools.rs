@@ -74,7 +74,7 @@ pub fn python() -> PathBuf {
     PATH.get_or_init(|| tool(&["python"]).expect("scripts/tools makes a Python")).clone()
 }
 
-/// Runs modules or classes of `tests/data/python` with the environment variables in `more`. Panics
+/// Runs modules or classes of `tests/python` with the environment variables in `more`. Panics
 /// if a test fails or none is found.
 #[track_caller]
 pub fn run_nats_py(kind: Kind, names: &[&str], more: &[(&str, &OsStr)]) {
@@ -85,7 +85,7 @@ pub fn run_nats_py(kind: Kind, names: &[&str], more: &[(&str, &OsStr)]) {
     let output = Command::new(python())
         .args(["-W", "ignore::ResourceWarning", "-m", "unittest", "-v"])
         .args(names)
-        .current_dir(root().join("tests/data/python"))
+        .current_dir(root().join("tests/python"))
         .env("BROKER", serde_json::to_string(&broker).unwrap())
         .envs(more.iter().copied())
         .env("PYTHONDONTWRITEBYTECODE", "1")

@@ -24,7 +24,7 @@ from workload import call, create, dump_streams, publish
 
 PEER = [os.environ["PEER"]]
 # Written by `stale_cluster.py` and `old_store.py`.
-STORES = Path(__file__).parents[1] / "stores"
+STORES = Path(__file__).parents[1] / "data/stores"
 CONFIG = """
 server_name: one
 http: "127.0.0.1:-1"

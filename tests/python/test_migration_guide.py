@@ -19,7 +19,7 @@ from launcher import reserve_port
 from test_import import PEER, Stores
 from workload import KV, call, create, dump_streams, publish
 
-GUIDE = (Path(__file__).parents[3] / "docs/migration.md").read_text()
+GUIDE = (Path(__file__).parents[2] / "docs/migration.md").read_text()
 # test_migrate.py runs the last block.
 CHECK, START, IMPORT, MERGE, SCALE, BACKUP, _ = (
     textwrap.dedent(block) for block in re.findall(r"```sh\n(.*?) *```", GUIDE, re.DOTALL)

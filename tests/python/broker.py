@@ -13,7 +13,7 @@ import unittest
 import nats
 
 # The modules that import this one also find `launcher`.
-sys.path.append(str(pathlib.Path(__file__).resolve().parents[2]))
+sys.path.append(str(pathlib.Path(__file__).resolve().parents[1]))
 
 LIMIT = 60
 COMMAND = json.loads(os.environ["BROKER"])
