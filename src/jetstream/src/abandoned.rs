@@ -1,4 +1,8 @@
-//! The abandoned replicas of a stopped server, for `ringmesh store`.
+//! Lists, restores and discards the abandoned replicas of a stopped server, for `ringmesh store`.
+//!
+//! An *abandoned* replica is a copy of a stream that the server keeps on disk but does not serve.
+//! The `replication` crate does the work. This module tells it how to read a stream's definition
+//! from a partition.
 
 pub use ringmesh_replication::Standing;
 pub use ringmesh_replication::offline::{Error, Item, discard};

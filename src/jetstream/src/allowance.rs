@@ -1,16 +1,22 @@
 //! Storage allowances: what one shard of a cluster may add to an account's storage without asking
-//! the others.
+//! the other shards.
 //!
-//! An allowance is at most the shard's *share*, and all shares together are a sixth of the limit.
-//! The shard renews it with a [`Survey`] of what the account stores on all shards, and gets no more
-//! than was free then. The last survey to start has seen everything but the allowances that were
-//! outstanding, so the account exceeds its limit by the shares at most. A publish that its
-//! allowance does not cover waits for a renewal, and is rejected only if the limit has no room for
-//! it.
+//! An account's storage limit applies to the whole cluster, but asking every shard before each
+//! publish would be too slow. So each shard has an *allowance* that it may spend by itself. The
+//! allowance is at most the shard's *share*, and all shares together are a sixth of the limit. The
+//! shard renews its allowance with a [`Survey`] of what the account stores on all shards, and gets
+//! no more than was free then. A survey can miss only what other shards spend from their
+//! allowances, so the account exceeds its limit by at most the sum of the shares. A publish that
+//! the allowance does not cover waits for a renewal, and is rejected only if the limit has no room
+//! for it.
 //!
-//! A message that is large for a share needs a *claim*, which the shard announces before its survey
-//! and which other surveys count as stored. Of two concurrent surveys at least one sees the other's
-//! claim. If they do not both fit, the shards try again after random pauses.
+//! For example, with a limit of 600 MB and 10 shards, each share is 10 MB. A shard starts a survey
+//! once it has added 5 MB. If the survey finds 597 MB stored, the new allowance is at most 3 MB.
+//!
+//! A message that is larger than half a share needs a *claim*: the shard announces the amount
+//! before its survey, and the surveys of other shards count it as stored. Of two concurrent
+//! surveys, at least one sees the other's claim. If the claims do not both fit, the shards try
+//! again after random pauses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -30,7 +36,8 @@ use super::time::nanos;
 
 /// The limit divided by the sum of all shares.
 const LIMIT_PER_SHARES: u64 = 6;
-/// How long a survey rejects messages and a granted claim lasts.
+/// How long the result of a survey is trusted to reject messages, and how long a granted claim
+/// lasts.
 const SURVEY_LIFETIME: Duration = Duration::from_millis(50);
 
 /// The streams that count towards one storage limit.
@@ -42,7 +49,7 @@ pub(crate) struct Pool {
     pub(crate) is_durable: bool,
 }
 
-/// The limit of a pool.
+/// What determines a shard's share of a pool: the limit, and the number of shards.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Terms {
     pub(crate) pool: Pool,
@@ -79,7 +86,7 @@ struct StorageAllowance {
     wanted: u64,
     /// What the limit has room for according to a recent survey.
     free: Option<u64>,
-    /// When that survey, its claim and a pause end.
+    /// When `free`, a granted claim and a pause expire.
     expires_at: Option<Time>,
     phase: Phase,
 }
@@ -97,7 +104,8 @@ enum Phase {
 }
 
 impl Pool {
-    /// How often the bytes of a stream with this replica count are counted.
+    /// How many times a stream with this replica count counts towards the pool. Without tiers,
+    /// every replica counts. With tiers, the stream counts once, and only in its own tier.
     pub(crate) const fn weight(self, replicas: usize) -> u64 {
         if self.tier == 0 { replicas as u64 } else { (self.tier == replicas) as u64 }
     }
@@ -118,7 +126,7 @@ impl StorageAllowance {
 }
 
 impl StorageAllowances {
-    /// A shard starts with its full share.
+    /// The allowance for a pool, adjusted to the current `terms`. A new allowance is a full share.
     fn of(&mut self, terms: Terms) -> &mut StorageAllowance {
         let share = terms.max / LIMIT_PER_SHARES / terms.shards;
         let new = || StorageAllowance {
@@ -157,14 +165,15 @@ impl StorageAllowances {
         self.active.insert(terms.pool);
     }
 
-    /// Records a stored message. One that could not wait may overdraw the allowance.
+    /// Records a stored message. A message that could not wait for a renewal may overdraw the
+    /// allowance.
     pub(crate) fn spend(&mut self, terms: Terms, bytes: u64) {
         let allowance = self.of(terms);
         let is_overdrawn = bytes > allowance.left;
         allowance.left = allowance.left.saturating_sub(bytes);
         allowance.growth = allowance.growth.saturating_add(bytes);
         allowance.free = allowance.free.map(|free| free.saturating_sub(bytes));
-        // An early renewal spares a steady publisher the wait.
+        // Renew when half of the share is spent, so that a steady publisher never has to wait.
         if is_overdrawn || allowance.growth > allowance.share / 2 {
             self.request(terms, 1);
         }
@@ -194,8 +203,9 @@ impl StorageAllowances {
         self.allowances.get(&pool).map_or(0, claim)
     }
 
-    /// Expires surveys, and returns the pools that need a new one. Each of those must be
-    /// [renewed](Self::renew). Call it after the streams that were waiting have run.
+    /// Expires the results of old surveys, and returns the pools that need a new survey. Each of
+    /// these pools must then be [renewed](Self::renew). Call this after the streams that were
+    /// waiting have run.
     pub(crate) fn poll(&mut self, now: Time) -> Vec<Pool> {
         let mut due = Vec::new();
         self.active.retain(|pool| {
@@ -217,8 +227,11 @@ impl StorageAllowances {
         due
     }
 
-    /// Applies a survey. A failed one grants nothing, because a tenant can slow down the shards
-    /// that hold its data. Either way, the account's waiting streams must then ask again.
+    /// Applies the result of a survey; `None` means that it has failed.
+    ///
+    /// A failed survey grants nothing. Otherwise a tenant could exceed its limit by slowing down
+    /// the shards that hold its data. In both cases, the account's waiting streams must then ask
+    /// again.
     pub(crate) fn renew(&mut self, pool: Pool, survey: Option<Survey>, now: Time, random: u64) {
         let Some(allowance) = self.allowances.get_mut(&pool) else { return };
         let Phase::Surveying { wanted, since } = allowance.phase else { return };
@@ -269,7 +282,8 @@ pub(crate) fn awaits_allowance(core: &mut Core, log: &MessageLog, message: &Deli
     let mut bytes = message_size(log.config.storage, message.subject.len(), block.len(), len);
     let staged = core.quotas.used(log.account, Resource::StagedBytes);
     if staged > 0 && memchr::memmem::find(block, b"Nats-Batch-Commit").is_some() {
-        // Its batch is among the staged ones.
+        // This message commits a batch, which then needs room too. The account's staged bytes are
+        // an upper bound on the size of that batch.
         bytes += staged as u64;
     }
     core.ledger.awaits_allowance(terms, &log.config, bytes)
@@ -284,7 +298,8 @@ impl Streams {
                 stream.tasks.is_waiting = false;
             }
         }
-        // The first stream may use up the allowance, so they take turns at being first.
+        // The first stream to run may use up the allowance, so the streams take turns at being
+        // first.
         if !self.core.busy.is_empty() {
             self.core.busy.rotate_left(1);
         }

@@ -1,9 +1,20 @@
-//! Scheduling of busy streams: their [tasks](super::stream::tasks), the request that waits for the
-//! result, and whatever else arrives for them meanwhile. A stream is also busy while its next
-//! message waits for a [prefetch](super::stream::prefetch), or for earlier changes to commit.
+//! Queues the messages and timers of streams that cannot handle them yet.
 //!
-//! Messages and timers are deferred in one FIFO queue per stream, so an acknowledgement still
-//! precedes the ack timeout that followed it. [`overload`](super::overload) bounds the queues.
+//! A shard must not block, but a stream sometimes has to wait. The stream is *busy* while it runs a
+//! long [task](super::stream::tasks) such as a purge, while its next message waits for a disk read
+//! (a [prefetch](super::stream::prefetch)), or while too many of its changes are uncommitted.
+//! Whatever arrives for a busy stream goes into the stream's *backlog*, and other streams carry on.
+//! At the end of each turn, the busy streams share a budget of work.
+//!
+//! For example, a purge of a million messages takes many turns. The purge request is suspended, and
+//! a publish and a `STREAM.INFO` that arrive meanwhile are queued. When the task has finished, the
+//! stream answers the purge, stores the message and answers the info, in that order.
+//!
+//! Messages and timers share one FIFO queue per stream. Otherwise an ack wait could expire although
+//! the acknowledgement had arrived in time. [`overload`](super::overload) bounds the queues.
+//!
+//! If a stream is deleted, the requests in its backlog still need responses. They become *orphans*
+//! of their account, and are handled before any newer message of that account.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -26,13 +37,14 @@ use super::stream::prefetch::prefetch_publish;
 use super::stream::table::Definition;
 use super::streams::Streams;
 
-/// What waits for busy streams.
+/// The backlogs of all busy streams of a shard.
 #[derive(Default)]
 pub(crate) struct Backlogs {
     /// By stream slot.
     streams: BTreeMap<u32, Backlog>,
-    /// The requests that were queued behind the deletion of a stream, in round-robin order. Their
-    /// account is blocked meanwhile, so that nothing overtakes them.
+    /// The requests that were queued behind the deletion of a stream, by account, in round-robin
+    /// order. An account with orphans is blocked, so that none of its later requests overtakes
+    /// them.
     orphans: VecDeque<(AccountId, Backlog)>,
 }
 
@@ -41,11 +53,11 @@ struct Backlog {
     /// The request that started the tasks.
     request: Option<SuspendedRequest>,
     queue: VecDeque<Deferred>,
-    /// The account's responses fill a route.
+    /// The backlog is paused, because the account's earlier responses have filled a route.
     waits_for_route: bool,
     /// How often the first message has waited for its prefetch.
     prefetches: u32,
-    /// Counts the messages of `queue`, from the first one on.
+    /// Counts the messages in `queue`. `None` until the first message is queued.
     tally: Option<Tally>,
 }
 
@@ -57,11 +69,13 @@ enum Deferred {
 
 /// An API request up to this size does not wait for a checkpoint.
 const SMALL_REQUEST_BYTES: usize = 1024;
-/// A longer backlog gets more of a turn, to drain faster than a route can add to it.
+/// A backlog with more entries than this is charged less per entry, so that it drains faster than a
+/// route can add to it.
 const LONG_BACKLOG: usize = 32_768;
-/// Prefetches after which a message proceeds, in case a small cache keeps evicting what it needs.
+/// After waiting for this many prefetches, a message proceeds anyway. A small cache could otherwise
+/// evict what the message needs for ever.
 const PREFETCHES_MAX: u32 = 256;
-/// Messages of a backlog whose lookups are started together.
+/// How many queued messages of a backlog start their disk reads together.
 const PREFETCHED_MAX: usize = 256;
 const ROUTE_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
@@ -72,8 +86,8 @@ impl Backlogs {
         debug_assert!(before.is_none(), "a busy stream handles no second request");
     }
 
-    /// When to check again whether a full route has drained, which is not signalled, or whether a
-    /// backlog is stuck.
+    /// When to look at the backlogs again. Nothing signals that a full route has drained or that a
+    /// backlog has become stuck, so both need a deadline.
     pub(crate) fn next_deadline(&self, now: Time) -> Option<Time> {
         let mut all = self.streams.values().chain(self.orphans.iter().map(|(_, backlog)| backlog));
         let waits = all.any(|backlog| backlog.waits_for_route);
@@ -98,15 +112,15 @@ impl Backlogs {
 }
 
 impl Streams {
-    /// The backlogs that hold messages.
+    /// A report on each backlog that has queued a message, for the shard's back-pressure.
     pub(crate) fn backlogs(&self) -> impl Iterator<Item = StreamBacklog> {
         self.backlogs.streams.iter().filter_map(|(slot, backlog)| {
             Some(backlog.tally.as_ref()?.report(&self.streams[*slot as usize]))
         })
     }
 
-    /// Defers a message if the stream in `slot` is busy, has too much uncommitted or has to load
-    /// data. Returns it otherwise.
+    /// Queues a message if the stream in `slot` is busy, has too many uncommitted changes, or must
+    /// first read from the disk. Otherwise returns the message, for the caller to handle now.
     pub(super) fn defer_message(
         &mut self,
         slot: Option<u32>,
@@ -114,7 +128,8 @@ impl Streams {
         bus: &mut dyn MessageBus,
     ) -> Option<Delivered> {
         let Some(slot) = slot else { return Some(message) };
-        // Prefetching for a busy stream, too, lets the lookups of its backlog overlap.
+        // Prefetch even if the stream is busy, so that the disk reads of its queued messages
+        // overlap.
         let is_loaded = self.prefetch(slot, &message).is_ok();
         let is_blocked = self.streams[slot as usize].is_write_blocked(&self.core);
         if is_loaded && !is_blocked && !self.is_busy(slot) && !self.must_wait(slot, &message) {
@@ -133,8 +148,8 @@ impl Streams {
         None
     }
 
-    /// Handles a request that has waited. Many may resume at once, so those that exceed the turn's
-    /// budget go to their stream's backlog.
+    /// Handles a request again after it was parked. Many requests may resume at once, so once the
+    /// turn's budget is spent, the remaining requests go to their stream's backlog.
     pub(super) fn retry(&mut self, message: Delivered, bus: &mut dyn MessageBus) {
         if self.core.is_budget_spent()
             && let Some(slot) = self.stream_for(&message)
@@ -144,7 +159,8 @@ impl Streams {
         self.handle(message, bus);
     }
 
-    /// Loads what handling a message will read. Get requests wait as readers instead.
+    /// Starts loading the data that handling `message` will read, and returns `Pending` if it is
+    /// not cached yet. Get requests are not prefetched: they park themselves as readers.
     fn prefetch(&mut self, slot: u32, message: &Delivered) -> Result<(), Pending> {
         let stream = &self.streams[slot as usize];
         if !stream.messages.is_durable() {
@@ -164,8 +180,8 @@ impl Streams {
         prefetch_publish(&mut self.core, &stream.log, &stream.intake, subject, block, size)
     }
 
-    /// Whether the next message of a stream waits for a checkpoint, or for an allowance or a scan
-    /// that this requests.
+    /// Whether a message must wait before its stream handles it: for a checkpoint, for the renewal
+    /// of a storage allowance, or for a subject scan. It requests the renewal or starts the scan.
     fn must_wait(&mut self, slot: u32, message: &Delivered) -> bool {
         let stream = &mut self.streams[slot as usize];
         if awaits_allowance(&mut self.core, &stream.log, message) {
@@ -182,7 +198,8 @@ impl Streams {
             || (is_publish && stream.runner().resolve_condition(&mut self.core, block))
     }
 
-    /// Defers a timer if its stream is busy. Returns it otherwise.
+    /// Queues a timer if its stream is busy. Otherwise returns the timer, for the caller to handle
+    /// now.
     pub(super) fn defer_timer(&mut self, timer: Timer) -> Option<Timer> {
         let Some(slot) = timer.stream().filter(|slot| self.is_busy(*slot)) else {
             return Some(timer);
@@ -191,7 +208,8 @@ impl Streams {
         None
     }
 
-    /// Defers an update if its stream is busy. Returns it otherwise.
+    /// Queues a newer definition if its stream is busy. Otherwise returns it, for the caller to
+    /// apply.
     pub(super) fn defer_update(&mut self, slot: u32, definition: Definition) -> Option<Definition> {
         if !self.is_busy(slot) || definition.version <= self.streams[slot as usize].version {
             return Some(definition);
@@ -281,7 +299,7 @@ impl Streams {
                 tally.observe(is_waiting, self.core.now);
             }
         }
-        // Orphans block their account, so the tasks of others must not starve them.
+        // Orphans block their account, so they get a fresh budget that no task can have used up.
         self.core.visited.set(0);
         for _ in 0..self.backlogs.orphans.len() {
             if self.core.is_budget_spent() {
@@ -315,7 +333,8 @@ impl Streams {
                 has_run_tasks = true;
                 self.operate(Some(slot), bus, |streams, bus| streams.resume_request(&request, bus));
             } else if has_run_tasks && !backlog.queue.is_empty() {
-                // Consumers deliver before the next task, or a series of tasks would starve them.
+                // Yield, so that consumers can deliver. The next entry may start another task, and
+                // a series of tasks would starve them.
                 return core.busy.push_back(slot);
             } else if let Some(deferred) = backlog.queue.pop_front() {
                 core.charge(if backlog.queue.len() > LONG_BACKLOG {
@@ -334,7 +353,8 @@ impl Streams {
 
     fn run_deferred(&mut self, slot: u32, deferred: Deferred, bus: &mut dyn MessageBus) {
         match deferred {
-            // A direct get can have moved between a mirror and its origin meanwhile.
+            // The message now belongs to another stream. A direct get, for example, can move
+            // between a mirror and its origin while it is queued.
             Deferred::Message { message, .. } if self.stream_for(&message) != Some(slot) => {
                 self.handle(message, bus);
             }
@@ -344,7 +364,8 @@ impl Streams {
                 if Subscription::of(&message) != Subscription::Api
                     && self.streams[slot as usize].messages.is_rebuilding_index()
                 {
-                    // A publish that proceeded would block the shard for the rest of the rebuild.
+                    // Keep waiting until the index is rebuilt. A publish that gave up on its
+                    // prefetch would block the shard for the rest of the rebuild.
                     backlog.prefetches = backlog.prefetches.min(1);
                 }
                 let is_first_miss = backlog.prefetches == 0;
@@ -381,8 +402,11 @@ impl Streams {
         self.backlogs.streams.entry(slot).or_default().queue = queue;
     }
 
-    /// Detaches the backlog of a stopped stream, before another one can take its slot. The requests
-    /// to a deleted stream get their responses. Other clients retry with the next leader.
+    /// Disposes of the backlog of a stopped stream, before another stream can take its slot.
+    ///
+    /// If the stream was deleted, its queued requests become orphans and still get responses.
+    /// Direct gets go back to the node, which may find another replica. Other messages are
+    /// discarded, and their clients retry with the next leader.
     pub(super) fn detach_backlog(&mut self, slot: u32, is_deleted: bool, bus: &mut dyn MessageBus) {
         self.core.busy.retain(|busy| *busy != slot);
         let Some(mut backlog) = self.backlogs.streams.remove(&slot) else { return };
@@ -390,7 +414,8 @@ impl Streams {
             let permit = Tally::new(&mut self.core.quotas, message.account).charge(&message);
             backlog.queue.push_front(Deferred::Message { message, _permit: permit });
         }
-        // They precede the account's other orphans, which have not been dispatched yet.
+        // Insert at the front, in reverse: these requests arrived before any orphans that the
+        // account already has.
         for deferred in backlog.queue.into_iter().rev() {
             match deferred {
                 Deferred::Message { ref message, .. }

@@ -1,4 +1,9 @@
 //! JetStream's interface to the shard, and its internal subscriptions.
+//!
+//! JetStream does no I/O on connections. It subscribes and publishes through `MessageBus`, which
+//! the shard implements. Each message that JetStream receives carries the numeric id of the
+//! subscription that matched, and `Subscription` turns that id into its meaning: an API request, an
+//! acknowledgement, a publish to the stream in slot 3, and so on.
 
 use ringmesh_auth::permissions::Principal;
 use ringmesh_base::ids::{AccountId, SubscriptionId};
@@ -52,7 +57,8 @@ pub(crate) enum Subscription {
     MirrorGet(u32),
     /// Deliveries to the mirror or source link with this number.
     Upstream(u32),
-    /// Nothing. It advertises the subjects of a stream that has a [`fence`].
+    /// Receives nothing. It only advertises interest in the subjects of a stream that has a
+    /// [`fence`].
     InterestOnly,
 }
 
@@ -63,7 +69,7 @@ impl Subscription {
     const RESTORES: u32 = FIRST_ID + 0x1800_0000;
     const MIRROR_GETS: u32 = FIRST_ID + 0x2000_0000;
     const UPSTREAMS: u32 = FIRST_ID + 0x4000_0000;
-    /// The other variants, in the order of their ids.
+    /// The variants that carry no slot or number, in the order of their ids.
     const SINGLE: [Self; 13] = [
         Self::Api,
         Self::DomainApi,
@@ -147,7 +153,8 @@ pub const fn is_stream_id(id: u32) -> bool {
     matches!(Subscription::from_id(id), Some(Subscription::Stream(_) | Subscription::InterestOnly))
 }
 
-/// Whether a message is a direct get. One with a domain prefix arrives as an API request.
+/// Whether a message is a direct get. A direct get with a domain prefix arrives on the API
+/// subscription.
 pub(crate) fn is_direct_get(message: &Delivered) -> bool {
     let subscription = Subscription::of(message);
     matches!(subscription, Subscription::DirectGet | Subscription::MirrorGet(_))
@@ -171,7 +178,7 @@ pub enum PublishOutcome {
 pub struct Waiter {
     pub(crate) group: GroupId,
     pub(crate) slot: u32,
-    /// Detects reuse of the slot.
+    /// The consumer's unique id, since another consumer may take the slot meanwhile.
     pub(crate) id: u32,
 }
 
@@ -197,8 +204,8 @@ pub trait MessageBus {
         subject: &[u8],
         queue: Option<&[u8]>,
     ) -> bool;
-    /// Whether a server of this cluster takes the direct gets on `subject`, other than through this
-    /// shard's subscription `except`.
+    /// Whether a server of this cluster answers direct gets on `subject`. This shard's own
+    /// subscription `except` does not count.
     fn has_get_responder(&mut self, _account: AccountId, _subject: &[u8], _except: u32) -> bool {
         false
     }
@@ -206,7 +213,8 @@ pub trait MessageBus {
     fn take_new_interest(&mut self, _visit: &mut dyn FnMut(AccountId, &[u8])) {}
     /// A counter that changes whenever the account's subscriptions do.
     fn generation(&self, account: AccountId) -> u64;
-    /// Whether an account's backlog fills a route, so that further messages would only use memory.
+    /// Whether the account's outgoing messages have filled a route, so that publishing more would
+    /// only use memory.
     fn is_backlogged(&self, _account: AccountId) -> bool {
         false
     }
@@ -231,8 +239,9 @@ pub trait MessageBus {
     fn record_trace_event(&mut self, trace: u32, step: Option<Step>);
 }
 
-/// Subscribes to a filter that JetStream composed. Requests are validated, so only a record that an
-/// earlier version stored can make it invalid; that is logged and yields `None`.
+/// Subscribes to a filter that JetStream has composed. Returns `None` and logs a warning if the
+/// filter is invalid. Requests are validated, so only state that an earlier version stored can
+/// cause that.
 pub(crate) fn subscribe(
     bus: &mut dyn MessageBus,
     account: AccountId,
@@ -265,7 +274,8 @@ impl<'a> Destination<'a> {
     }
 }
 
-/// Publishes a message whose body ends with CR LF. With an invalid subject it reaches nobody.
+/// Publishes a message whose body ends with CR LF. A message with an invalid subject is dropped,
+/// and the outcome is `NoInterest`.
 pub(crate) fn publish(
     bus: &mut dyn MessageBus,
     to: Destination<'_>,

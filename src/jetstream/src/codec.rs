@@ -2,8 +2,8 @@
 //!
 //! Values are encoded with `postcard`, which writes neither names nor types. The order of the
 //! fields and variants of every type that passes through here is therefore part of the store's
-//! format. A value that grows by appending, such as the changes of a consumer, is a series of
-//! encodings without a count.
+//! format. Some values grow by appending, such as the list of a consumer's changes. Such a value is
+//! a *series*: encoded items one after the other, with no count in front.
 
 use serde::{Deserialize, Serialize};
 

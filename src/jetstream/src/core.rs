@@ -1,4 +1,14 @@
-//! State shared by all streams and consumers.
+//! The state that all streams and consumers of a shard share: clocks, timers, run queues and
+//! quotas.
+//!
+//! Most methods of streams and consumers take this `Core` as an argument. They find each other by
+//! *slot*, an index into the shard's table of streams or into a stream's table of consumers. Slots
+//! are reused, so a reference that may outlive its target also carries the target's unique id.
+//!
+//! `Core` also meters work, so that JetStream cannot hold up the shard's other clients. The unit is
+//! the *subject visit*, the cost of looking at one subject in an index. Code calls `Core::charge`
+//! for what it does, and long loops stop for this turn once `Core::is_budget_spent`. Sending a
+//! message costs 4 visits, for example, and the default budget is 20,000.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -29,7 +39,8 @@ use super::quotas::Quotas;
 use super::stream::bodies::Waiting;
 use super::timers::Timers;
 
-/// The owner of a timer. The id detects reuse of a slot.
+/// Who a timer belongs to. `stream` and `consumer` are slots, and `id` tells the timer's owner from
+/// a later occupant of the same slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Timer {
     Stream {
@@ -47,12 +58,12 @@ pub(crate) enum Timer {
         number: u32,
     },
     Job(Job),
-    /// The end of a pause, by the key in [`Core::paused_gets`].
+    /// The end of a batched get's pause, by the get's key in [`Core::paused_gets`].
     Get(usize),
 }
 
 impl Timer {
-    /// The slot of the stream that it belongs to.
+    /// The slot of the stream that the timer belongs to, if any.
     pub(crate) const fn stream(self) -> Option<u32> {
         match self {
             Self::Stream { stream, .. }
@@ -70,7 +81,7 @@ pub(crate) struct Core {
     pub(crate) now: Time,
     /// The date of `now`.
     wall: WallTime,
-    /// For choices that tenants may predict.
+    /// Not secret: use it only for choices that tenants may safely predict.
     pub(crate) random: fastrand::Rng,
     pub(crate) secrets: Secrets,
     pub(crate) timers: Timers,
@@ -99,11 +110,12 @@ pub(crate) struct Core {
     pub(crate) margin: Margin,
     /// The largest message that fits on that disk, in bytes.
     pub(crate) message_bytes_max: u64,
-    /// Output waits for changes that only the end of a turn proposes.
+    /// Some output waits for changes that are proposed only at the end of a turn, so the event loop
+    /// must not sleep yet.
     pub(crate) needs_turn: bool,
     /// The number of the next read barrier.
     pub(crate) read_barrier: u64,
-    /// Readers that can resume, and that did not fit into their turn.
+    /// Parked readers that can resume, and are waiting for their share of a turn.
     pub(crate) ready_readers: VecDeque<Waiting>,
     /// Batched gets between two bursts.
     pub(crate) paused_gets: Slab<Waiting>,
@@ -122,7 +134,8 @@ pub(crate) struct Core {
 
 /// The work budget of a turn until the host sets one, in subject visits.
 const VISITS_PER_TURN: u64 = 20_000;
-/// Subject visits after which a request that searches once per message starts no further search.
+/// A request that runs one search per message starts no further search after this many subject
+/// visits.
 pub(crate) const VISITS_PER_REQUEST: u64 = 1_000_000;
 /// The cost of sending or removing a message, in subject visits.
 pub(crate) const MESSAGE_VISITS: usize = 4;
@@ -132,7 +145,7 @@ pub(crate) const MESSAGE_VISITS: usize = 4;
 pub(crate) enum Event {
     /// Responses wait for a quorum to confirm the leader (ReadIndex).
     ReadBarrier { group: GroupId, number: u64 },
-    /// The durable consumers of a memory stream may differ from those in the catalog.
+    /// The stream's durable consumers may differ from their backup in the catalog.
     ConsumersChanged(GroupId),
     /// The stream was restored from a backup.
     Restored(GroupId),
@@ -222,7 +235,7 @@ impl Core {
         self.secrets.name(len)
     }
 
-    /// Makes a timer fire no later than `at`. A deadline that has saturated never comes.
+    /// Makes a timer fire no later than `at`. `Time::MAX` means never, and arms nothing.
     pub(crate) fn arm(&mut self, timer: Timer, at: Time) {
         if at != Time::MAX {
             self.timers.arm(timer, at);
@@ -254,7 +267,9 @@ impl Core {
         what: &impl serde::Serialize,
     ) {
         let subject = format!("$JS.EVENT.{subject}");
-        // The requests and streams of an unconfirmed account's namesake can reach this server.
+        // While the account is unconfirmed, requests and streams of a different account with the
+        // same name can reach this server. Their advisories must not go to this account's
+        // subscribers.
         if !bus.has_interest(account, subject.as_bytes(), None)
             || self.accounts.is_unconfirmed(account)
         {

@@ -18,7 +18,8 @@ pub(crate) struct ApiError {
     cause: Option<Box<Cause>>,
 }
 
-/// The errors of which this server needs more than the code. Each displays as its description.
+/// The errors that code in this server must tell apart, or whose details it needs. The `Display`
+/// text of each is its description in the API.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Cause {
     #[error("invalid JSON: {0}")]

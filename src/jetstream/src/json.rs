@@ -37,7 +37,8 @@ pub(crate) fn read_optional<T: DeserializeOwned + Default>(
 }
 
 /// Decodes a required body and skips its unknown fields, whatever `strict` says. This is for the
-/// requests that always allow them, and for a look at a request before or after its handler.
+/// requests that always allow unknown fields, and for code other than the handler that needs only a
+/// few fields of a request.
 pub(crate) fn read_lenient<T: DeserializeOwned>(body: &[u8]) -> Result<T, ApiError> {
     from_value_lenient(parse_required(body)?)
 }
@@ -84,7 +85,8 @@ pub(crate) fn check_len(field: &str, len: usize, max: usize) -> Result<(), ApiEr
 /// The recursion is bounded by the nesting limit of `serde_json`.
 fn check_bounds(field: &str, value: &Value) -> Result<(), ApiError> {
     match value {
-        // A restore request echoes the stream's state, whose lists are not read.
+        // A restore request echoes the stream's state. Its lists may be long, but nothing reads
+        // them.
         Value::Object(_) if field == "state" => Ok(()),
         Value::Object(map) if field == "metadata" => check_len(field, map.len(), LIST_MAX),
         Value::Object(map) => {
@@ -162,8 +164,8 @@ pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
-/// Removes `null` fields and lowercases field names, except for the user's keys in `metadata`.
-/// A `null` source is one without a name.
+/// Removes `null` fields and lowercases field names, except for the user's keys in `metadata`. A
+/// `null` entry in `sources` becomes a source without a name.
 fn normalize(value: &mut Value) {
     match value {
         Value::Object(map) => {
@@ -201,7 +203,7 @@ fn describe_like_go(error: &serde_json::Error) -> String {
     format!("json: {text}")
 }
 
-/// A date in the API. The Unix epoch stands for none, and serializes as Go's zero time.
+/// A date in the API. The Unix epoch means "no date", and serializes as Go's zero time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Stamp(pub(super) WallTime);
 

@@ -1,10 +1,12 @@
 //! The storage ledger: each account's configured limits, and its usage.
 //!
-//! A shard counts the bytes of the streams that it leads, and publishes its changes to the other
-//! shards once per turn, before their acknowledgements leave. Concurrent publishers can therefore
-//! exceed a standalone server's limit by one turn's messages per shard. Servers report their usage
-//! twice a second, and may leave a stream out for 3 seconds after its leader has changed. In a
-//! cluster, a shard therefore also needs an [allowance](super::allowance) for what it adds.
+//! A shard counts the bytes of the streams that it leads. Once per turn, before the turn's PubAcks
+//! leave, it adds its changes to sums that all shards of the server share. Concurrent publishers
+//! can therefore exceed a standalone server's limit by one turn's messages per shard.
+//!
+//! The servers of a cluster report their usage to each other twice a second, and the reports may
+//! leave a stream out for 3 seconds after its leader has changed. That is too coarse to enforce a
+//! limit, so in a cluster a shard also needs an [allowance](super::allowance) for what it adds.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -25,8 +27,8 @@ use super::stream::config::{Storage, StreamConfig};
 /// The maximum `num_replicas`.
 pub(crate) const REPLICAS_MAX: usize = 5;
 
-/// How long a former leader's report may still count a stream: it is compiled, sent and read every
-/// 500 ms.
+/// For how long a former leader's report may still count a stream. Compiling, sending and reading
+/// the report each happen every 500 ms.
 const INHERITANCE_PERIOD: Duration = Duration::from_millis(1500);
 
 /// The bytes of one replica of each stream, summed by replica count and storage type.
@@ -67,11 +69,12 @@ pub(crate) struct SharedUsage {
 
 #[derive(Debug, Default)]
 struct SharedAccount {
-    /// The streams that this server leads.
+    /// The bytes of the streams that this server leads.
     local: Table<AtomicU64>,
-    /// Those that other servers lead.
+    /// The bytes of the streams that other servers lead, from their reports.
     remote: Table<AtomicU64>,
-    /// The part of `local` that `remote` may include too, because its leader has just changed.
+    /// The part of `local` that `remote` may still include, because those streams have just changed
+    /// their leader.
     inherited: Table<AtomicU64>,
 }
 
@@ -85,7 +88,8 @@ struct Inheritance {
     bytes: u64,
 }
 
-/// One shard's contribution to a shared sum.
+/// One shard's contribution to a shared sum: its current value, and how much of it the sum
+/// includes.
 #[derive(Clone, Copy, Debug, Default)]
 struct Share {
     bytes: u64,
@@ -193,8 +197,8 @@ impl Ledger {
         }
     }
 
-    /// The tier that a consumer counts towards: that of its own `num_replicas` if the account has
-    /// it, or else its stream's.
+    /// The tier that a consumer counts towards: the tier for its own `num_replicas` if the account
+    /// has such a tier, and otherwise its stream's tier.
     pub(crate) fn tier_of(
         &self,
         account: AccountId,
@@ -233,8 +237,8 @@ impl Ledger {
         usage.map(|usage| usage.used.map(|tier| tier.map(|share| share.bytes))).unwrap_or_default()
     }
 
-    /// An account's bytes in the streams that this server leads, except those that their former
-    /// leaders may still report.
+    /// An account's bytes in the streams that this server leads, for the report to other servers.
+    /// Streams that their former leaders may still report are left out.
     pub(crate) fn reported(&self, account: AccountId) -> Table {
         let Some(AccountUsage { shared, .. }) = self.accounts.get(account.index()) else {
             return Table::default();
@@ -247,8 +251,11 @@ impl Ledger {
         })
     }
 
-    /// Records that `bytes`, which were just [added](Self::add), have been a follower's here and a
-    /// leader's elsewhere. Counting them twice would reject publishes after each leader change.
+    /// Records that this shard has just taken over a stream of `bytes`, which were already
+    /// [added](Self::add).
+    ///
+    /// Those bytes are also still counted as a follower's on this shard, and in the former leader's
+    /// report. Counting them twice would reject publishes after each leader change.
     pub(crate) fn inherit(
         &mut self,
         account: AccountId,
@@ -362,8 +369,9 @@ impl Ledger {
         (shards > 0).then_some(Terms { pool, max, shards })
     }
 
-    /// Requests a renewal unless the allowance covers `more` bytes of a stream, or they will be
-    /// rejected anyway. Returns whether it did.
+    /// Whether `more` bytes of a stream must wait for a renewal of the allowance, which this then
+    /// requests. They need not wait if the allowance covers them, or if they will be rejected
+    /// anyway.
     pub(crate) fn awaits_allowance(
         &mut self,
         terms: Terms,
@@ -429,7 +437,7 @@ impl Ledger {
             }
         }
         if config.max_ack_pending < 0 && has_acks {
-            // nats-server accepts "unlimited", which here means as many as the limits allow.
+            // nats-server accepts "unlimited". Here it means as many as the limits allow.
             let of_stream = Some(stream.consumer_limits.max_ack_pending).filter(|max| *max > 0);
             config.max_ack_pending = of_stream.map_or(max, |of_stream| of_stream.min(max));
         }

@@ -1,20 +1,34 @@
 //! JetStream: streams, consumers and the `$JS.API` request handlers.
 //!
-//! This crate gives NATS semantics to the partitions of `storage` and the Raft groups of
-//! `replication`. A stream is one partition, and only its leader runs the stream's code; followers
-//! apply log entries. The `shard` crate is the host, which drives JetStream once per turn.
-//! JetStream's options and its `Peers` are in [`ringmesh_base::jetstream`], so that connections,
-//! the mesh and the configuration do not depend on this crate.
+//! This crate builds NATS streams on two crates that know nothing of NATS. `storage` provides the
+//! *partition*: a log of messages, with a key-value *table* beside it. `replication` gives each
+//! partition a Raft *group*, and keeps the *catalog* of all streams and their placement. A stream
+//! is one partition, and its consumers live in that partition's table. Only the leader runs the
+//! stream's code; followers apply log entries. A standalone server is a cluster of one.
+//!
+//! A server has several *shards*, each a thread with its own event loop. The `shard` crate is the
+//! *host*: it drives JetStream once per *turn* of that loop. JetStream's options and its `Peers`
+//! are in [`ringmesh_base::jetstream`], so that connections, the mesh and the configuration do not
+//! depend on this crate.
 //!
 //! # Main types
 //!
-//! - Every shard has a [`JetStream`]: a replication node, the streams that the shard leads, and
-//!   the routing of API requests. Its documentation lists the steps of a turn.
-//! - [`SharedState`] is the little that the shards of a server share.
+//! - Every shard has a [`JetStream`]: a replication node, the streams that the shard leads, and the
+//!   routing of API requests. Its documentation lists the steps of a turn.
+//! - [`SharedState`] holds the few things that all shards of a server share.
 //! - The host implements [`MessageBus`]. JetStream is sans-io, and reaches the rest of the server
 //!   through that trait, with ordinary subscriptions and messages.
 //! - `convert`, with the `migrate` feature, turns the store of a stopped nats-server into a
 //!   Ringmesh store. It blocks, and runs before the shards start.
+//!
+//! # The path of a publish
+//!
+//! 1. The host passes the message to `JetStream::handle`, and `Streams::handle` finds its stream.
+//! 2. `Appender::accept` checks the headers, duplicates and limits.
+//! 3. `Contents::put` appends the message to the partition, and wakes the consumers that match.
+//! 4. `MessageLog::end_operation` holds the PubAck, because the message has not committed yet.
+//! 5. `JetStream::end_turn` proposes all of the stream's changes in this turn as one log entry.
+//! 6. When a quorum has stored that entry, `Streams::on_commit` sends the PubAck.
 //!
 //! # Modules
 //!
@@ -44,10 +58,11 @@
 //! - A deposed leader delivers nothing, and a redelivery is sent only once it is recorded.
 //! - In a cluster, a stream's leader accepts only publishes that were routed after its election;
 //!   see [`ringmesh_routing::router::fence`], and `docs/replication.md` for the exceptions.
-//! - The response to a stream's creation, update or deletion follows its commit, and a barrier
-//!   behind the stream's interest through all shards and responsive routes.
+//! - The response to a stream's creation, update or deletion is sent only after the change has
+//!   committed, and after all shards and all responsive routes have learned the stream's subjects.
+//!   A client can therefore publish as soon as it has the response.
 //! - Work that grows with a stream is a task with a budget per turn. No request observes a partial
-//!   removal, and recovery completes one that has begun.
+//!   removal, and recovery completes a removal that has begun.
 
 #![forbid(unsafe_code)]
 #![cfg_attr(

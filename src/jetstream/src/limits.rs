@@ -17,20 +17,23 @@ use super::stream::config::Storage;
 use super::stream::log::MessageLog;
 use super::stream::messages::index_bytes;
 
-/// Consumers of a stream, including those of mirrors and sources, unless a limit is higher.
+/// The hard limit on a stream's consumers, counting the consumers of mirrors and sources. A higher
+/// configured limit replaces it.
 const CONSUMERS_CEILING: usize = 100_000;
-/// Consumers that mirrors and sources may add to a stream beyond the account's `max_consumers`.
-/// nats-server does not count these, but a client of another server can imitate their requests.
+/// How many consumers mirrors and sources may add to a stream beyond the account's `max_consumers`.
+/// nats-server does not count such consumers at all. We need a bound, because a client of another
+/// server can imitate their requests.
 const SOURCING_ALLOWANCE: usize = 64;
-/// A stream gets nothing from the [reserve](Ceiling::Reserve) beyond this size.
+/// A stream that would grow beyond this size may not use the [reserve](Ceiling::Reserve).
 const RESERVED_STREAM_BYTES_MAX: u64 = 4 << 20;
 
 /// How far a write may fill a storage limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Ceiling {
     Limit,
-    /// For [`Privilege::StorageReserve`]. A tenant decides which streams capture those writes, so
-    /// bounding each stream is not enough.
+    /// Somewhat above the limit, for writes that have [`Privilege::StorageReserve`]. A tenant
+    /// decides which streams capture those writes, so the reserve is bounded in total as well as
+    /// per stream.
     Reserve,
 }
 
@@ -39,7 +42,8 @@ impl Ceiling {
     /// `weight` times.
     ///
     /// The reserve has room for two streams. It begins a quarter above the limit, because the
-    /// shards of a cluster can have exceeded that by their [allowances](super::allowance).
+    /// shards of a cluster can already have exceeded the limit by their
+    /// [allowances](super::allowance).
     pub(crate) const fn of(self, limit: u64, weight: u64) -> u64 {
         match self {
             Self::Limit => limit,
@@ -100,7 +104,8 @@ impl MessageLog {
         if core.ledger.used(self.config.storage) + bytes > ceiling.of(capacity, 1) {
             return Err(INSUFFICIENT);
         }
-        // The kernel would otherwise kill the server before small messages reach that capacity.
+        // Small messages need more memory for the index than for themselves. Without this check,
+        // the kernel would kill the server before the messages reached `max_memory`.
         if self.config.storage == Storage::Memory
             && core.options.max_footprint.is_some_and(|max| core.ledger.footprint() + bytes > max)
         {
@@ -125,7 +130,7 @@ impl MessageLog {
         }
     }
 
-    /// Takes the account's slot for one more batch of a kind.
+    /// Charges one more open batch of this kind to the account. `None` if the account has too many.
     pub(crate) fn admit_batch(&self, core: &mut Core, kind: Resource) -> Option<Permit> {
         if core.quotas.used(self.account, kind) >= core.options.stream_limits.batches_per_account {
             return None;
@@ -183,7 +188,8 @@ impl Consumers {
                 return Err(CONSUMERS_MAX);
             }
         }
-        // The length of a start list is known only after a scan, so the last one may overshoot.
+        // The length of a start list is known only after a scan, so check just that some quota is
+        // left. The last consumer may overshoot.
         if config.deliver_policy == DeliverPolicy::LastPerSubject
             && !core.quotas.allows(log.account, Resource::StartListBytes, 1)
         {
@@ -193,8 +199,12 @@ impl Consumers {
         if fits { Ok(()) } else { Err(ACCOUNT_MAX) }
     }
 
-    /// The account's `max_consumers` for a new consumer, raised by the consumers that count towards
-    /// other tiers. An update can overfill a tier, which raises nothing.
+    /// The most consumers that the stream may have under the account's `max_consumers`, when a
+    /// consumer with `config` is added.
+    ///
+    /// With tiers, that is the limit of the new consumer's tier plus the existing consumers of the
+    /// other tiers. An update can overfill a tier, so each other tier contributes at most its own
+    /// limit.
     fn account_consumers_max(
         &self,
         core: &Core,

@@ -1,7 +1,12 @@
-//! Rations the margin of a full disk, without which no removal could commit.
+//! Limits what JetStream writes while the disk is full.
 //!
-//! Messages are rejected then, but consumers and definitions still change, so that the disk can be
-//! drained.
+//! Removing a message also takes a write, so a completely full disk could never be emptied. The
+//! store therefore reports the disk as full while some space is left: the *margin*. From then on
+//! new messages are rejected, but clients can still acknowledge, purge and create consumers,
+//! because that is how they drain the disk.
+//!
+//! Two limits keep those writes from using up the margin. Stream and consumer definitions may grow
+//! by 64 KiB in all, and an account pauses whenever it has 128 KiB of uncommitted changes.
 
 use std::cell::Cell;
 
@@ -11,14 +16,14 @@ use super::error::{ApiError, STORAGE_MAX};
 
 /// How much the definitions of a shard may grow while its disk is full, in bytes.
 const GROWTH_BYTES_MAX: usize = 64 << 10;
-/// The uncommitted changes at which an account pauses on a full disk, in bytes.
+/// On a full disk, an account pauses once it has this many bytes of uncommitted changes.
 const UNCOMMITTED_BYTES_MAX: usize = 128 << 10;
 
 /// What has been taken from the margin of a shard's disk.
 #[derive(Debug, Default)]
 pub(crate) struct Margin {
     is_full: bool,
-    /// All accounts wait for a checkpoint.
+    /// No account may make a change until the store has written a checkpoint.
     pub(crate) must_pause: bool,
     growth_bytes: Cell<usize>,
 }
@@ -29,7 +34,7 @@ impl Margin {
         self.growth_bytes.set(0);
     }
 
-    /// Whether an account with so many uncommitted bytes must make no further change yet.
+    /// Whether an account that has `uncommitted_bytes` must wait before it makes another change.
     pub(crate) const fn blocks(&self, uncommitted_bytes: usize) -> bool {
         self.must_pause || (self.is_full && uncommitted_bytes >= UNCOMMITTED_BYTES_MAX)
     }

@@ -1,15 +1,22 @@
-//! The commit rule as a type: operations on streams, and their output.
+//! Operations on streams, and the rule that their output waits for the commit.
+//!
+//! A leader changes its stream before the change has committed. If a handler could publish
+//! directly, it could send a PubAck for a message that a crash then loses. This module uses types
+//! to make that impossible. An *operation* is one call into a stream's code, for example to handle
+//! a publish, a request or a timer.
 //!
 //! The code of streams and consumers never sees the shard's [`MessageBus`]. It gets a [`GatedBus`],
 //! which exists only during [`Streams::apply`] or [`Streams::operate`]. When the operation ends,
-//! its output is queued behind the stream's changes so far, and is sent once
+//! what it has sent is still only *staged*. That output is queued behind the stream's changes so
+//! far, and is sent once
 //!
 //! - those changes have committed, and
 //! - a quorum has confirmed the leader, by that commit or else by a read barrier.
 //!
-//! No handler has to say that it has only read, and none can forget to end its operation.
+//! A handler therefore need not declare whether it reads or writes, and cannot forget to wait.
 //!
-//! Output that does not wait has a method of its own, whose arguments limit what it can reveal:
+//! Some output need not wait. Each such kind has its own method, whose arguments limit what it can
+//! reveal:
 //!
 //! | method | sends |
 //! |---|---|
@@ -40,7 +47,7 @@ use super::stream::commit::Visible;
 use super::stream::log::MessageLog;
 use super::streams::Streams;
 
-/// The output of an operation that waits for its stream.
+/// The output that an operation has produced so far, which has not been sent.
 #[derive(Default)]
 pub(crate) struct Staged {
     pub(crate) responses: Outbox,
@@ -74,8 +81,9 @@ impl Streams {
         });
     }
 
-    /// Like [`apply`](Self::apply), for a handler that also needs the shard's other state. It must
-    /// reveal no stream but that in `slot`. Without one, its output is sent when it returns.
+    /// Like [`apply`](Self::apply), for a handler that also needs the shard's other state. The
+    /// output waits only for the stream in `slot`, so it must not reveal changes of any other
+    /// stream. If there is no such stream, the output is sent as soon as `act` returns.
     pub(crate) fn operate<T>(
         &mut self,
         slot: Option<u32>,
@@ -118,7 +126,8 @@ impl GatedBus<'_> {
         message.publish(self.bus)
     }
 
-    /// Sends or stages a consumer's message. The outcome of a staged one is reported later.
+    /// Sends a consumer's message, or stages it if `tag` says that it is held. A staged message
+    /// counts as `Queued`, and its consumer learns the real outcome when it is released.
     pub(crate) fn deliver(&mut self, message: Outgoing<'_>, tag: Tag) -> PublishOutcome {
         if !tag.is_held() {
             return message.publish(self.bus);
@@ -162,13 +171,14 @@ impl GatedBus<'_> {
         outbox.append(&mut self.staged.responses, Gate::default());
     }
 
-    /// Sends all of an outbox, because a commit of the catalog has superseded what it waits for.
+    /// Sends everything in `outbox`, because a commit of the catalog has superseded the changes
+    /// that the outbox was waiting for.
     pub(crate) fn on_catalog_commit(&mut self, outbox: &mut Outbox) {
         outbox.send_all(self.bus);
     }
 
-    /// Sends the responses so far if the stream's disk has failed. They are errors then, which must
-    /// not wait for changes that never commit.
+    /// If the stream's disk has failed, sends the staged responses at once. They are errors in that
+    /// case, and the changes that they would wait for will never commit.
     pub(crate) fn flush_if_failed(&mut self, core: &Core, log: &MessageLog) {
         if log.has_failed(core) {
             self.staged.responses.send_all(self.bus);

@@ -3,6 +3,9 @@
 //! A leader changes its stream before the change is durable. Responses, advisories and republished
 //! messages are therefore staged during an operation, and then queued behind a [`Gate`].
 //!
+//! For example, a publish makes change 7 of its stream, and its PubAck is queued with a gate that
+//! names change 7. When that change has committed, the gate is *open* and the PubAck leaves.
+//!
 //! Invariant: a stream's output is sent in order, and only after everything that the stream had
 //! changed by the end of its operation has committed.
 
@@ -16,20 +19,21 @@ use super::bus::{Destination, MessageBus, PublishOutcome, publish};
 
 /// Capacity that an empty outbox keeps, in bytes.
 const BYTES_KEPT: usize = 4096;
-/// The same for an outbox that stages messages, of which a shard has only a few.
+/// Capacity that an empty staging outbox keeps, in bytes. It can be large, since a shard has only a
+/// few staging outboxes.
 const STAGING_BYTES_KEPT: usize = 1 << 20;
 
 /// What must have happened before a message is sent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Gate {
-    /// The partition has committed this change id.
+    /// The partition must have committed this change.
     pub(crate) change_id: ChangeId,
-    /// A quorum has confirmed this read barrier.
+    /// A quorum must have confirmed this read barrier.
     pub(crate) read_barrier: u64,
 }
 
 impl Gate {
-    /// Whether the gate is open once `reached` is.
+    /// Whether the gate is open when commits and read barriers have got as far as `reached`.
     pub(crate) fn is_open(self, reached: Self) -> bool {
         self.change_id <= reached.change_id && self.read_barrier <= reached.read_barrier
     }
@@ -61,7 +65,8 @@ impl Outgoing<'_> {
 #[derive(Debug)]
 pub(crate) struct Outbox<T = ()> {
     messages: VecDeque<Held<T>>,
-    /// Subjects, reply subjects and bodies, of which those before `start` were sent.
+    /// The subject, reply subject and body of each message. The bytes before `start` belong to
+    /// messages that have been sent.
     bytes: Vec<u8>,
     start: usize,
     /// The number of messages that have left the queue.

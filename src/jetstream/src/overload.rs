@@ -1,8 +1,17 @@
-//! JetStream's side of back-pressure: which streams must wait for their commits, what waits for
-//! them, and the responses to messages that had to be rejected.
+//! JetStream's side of back-pressure: measures what waits for a stream, and answers the messages
+//! that have to be rejected.
 //!
-//! A stream that cannot commit keeps its messages in its own [backlog](super::backlog), so that its
-//! account's queue moves on. The shard throttles or rejects that stream's publishers.
+//! The shard queues messages for JetStream per account. If a stream that cannot commit left its
+//! messages there, it would hold up the account's other streams. It therefore moves them to its own
+//! [backlog](super::backlog), and the account's queue moves on. This module reports the size of
+//! each backlog as a `StreamBacklog`, and the shard throttles or rejects only that stream's
+//! publishers.
+//!
+//! The shard cannot tell which stream a request or an acknowledgement is for. Once 16 MiB of those
+//! are in an account's backlogs, the account's whole queue waits. A stream without a quorum would
+//! then block its account for ever, so a backlog that makes no progress for 3 seconds is *stuck*:
+//! its requests no longer hold up the account, and further requests are rejected once it has 16
+//! MiB.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -20,9 +29,10 @@ use super::quotas::{Permit, Quotas, Resource};
 use super::stream::Stream;
 use super::streams::Streams;
 
-/// The uncommitted changes, and the held responses, that a stream may have beyond its share.
+/// A stream may always have this many bytes of uncommitted changes, and as many of held responses,
+/// unless its account is at the limit. See `Permit::has_its_share`.
 pub(crate) const SHARE_BYTES_MIN: usize = 256 << 10;
-/// The least that a deferred request is charged, which bounds their number.
+/// A queued request is charged at least this many bytes, which bounds the number of such requests.
 const REQUEST_BYTES_MIN: usize = 1024;
 /// A backlog is stuck when it has waited this long for the disk or a quorum without progress.
 const STUCK_AFTER: Duration = Duration::from_secs(3);
@@ -36,10 +46,11 @@ pub struct StreamBacklog {
     pub account: AccountId,
     /// The number of messages.
     pub messages: usize,
-    /// Their size, plus half of that of the account's other backlogs. A limit on this gives every
-    /// stream a share, and all of them together twice the limit.
+    /// The size of those messages, plus half the size of the account's other backlogs. If the shard
+    /// limits this to 64 MiB, for example, one stream alone can queue 64 MiB, and all streams of
+    /// the account together about 128 MiB.
     pub bytes: usize,
-    /// The messages that have left the backlog.
+    /// How many messages have left the backlog so far.
     pub served: u64,
     /// Whether the stream has made no progress for seconds.
     pub is_stuck: bool,
@@ -51,8 +62,9 @@ pub(crate) struct Tally(Rc<RefCell<Counts>>);
 struct Counts {
     messages: usize,
     served: u64,
-    /// The size of the messages other than publishes. The shard cannot tell which stream those are
-    /// for, so they hold up their account's queue, but only until the backlog is stuck.
+    /// The size of the messages that are not publishes. The shard cannot tell which stream such
+    /// messages are for, so they hold up their account's queue, but only until the backlog is
+    /// stuck.
     request_bytes: usize,
     /// Since when the backlog has waited without progress.
     waiting_since: Option<Time>,
@@ -81,7 +93,8 @@ impl Tally {
         })))
     }
 
-    /// Whether a message must be rejected, because no back-pressure would reach its sender.
+    /// Whether a message must be rejected. A stuck backlog does not hold up its account, so nothing
+    /// else would stop its requests from piling up.
     pub(crate) fn refuses(&self, message: &Delivered) -> bool {
         let counts = self.0.borrow();
         counts.is_stuck
@@ -155,15 +168,17 @@ impl Core {
 }
 
 impl Streams {
-    /// Whether all messages of an account should stay queued.
+    /// Whether the shard should leave all of an account's messages in the account's queue for now.
     pub(crate) fn is_blocked(&self, account: AccountId) -> bool {
         let Core { quotas, options, .. } = &self.core;
-        // This is the last resort: the shard keeps a single backlog far below it.
+        // This limit is a last resort: the shard throttles publishers long before a single backlog
+        // reaches it.
         let queued_max =
             Resource::QueuedBytes.limit().max(options.inbox_limits.bytes.saturating_mul(4));
         quotas.used(account, Resource::QueuedBytes) >= queued_max
             || !quotas.allows(account, Resource::BacklogBytes, 1)
-            // A replica holds its gets for a round trip, or at most until it gives up its role.
+            // This wait is short: a replica holds direct gets for a round trip, or at most until it
+            // stops serving them.
             || !quotas.allows(account, Resource::HeldGetBytes, Resource::HeldGetBytes.limit() / 2)
             || self.core.is_rationed(account)
             || self.backlogs.has_orphans(account)
@@ -177,7 +192,8 @@ impl Streams {
         self.operate(None, bus, |streams, bus| streams.refuse(message, bus));
     }
 
-    /// Like [`reject`](Self::reject), within an operation, which completes the message's trace.
+    /// Like [`reject`](Self::reject), for a caller that is already in an operation and completes
+    /// the message's trace itself.
     pub(crate) fn refuse(&mut self, message: &Delivered, bus: &mut GatedBus<'_>) {
         let subscription = Subscription::of(message);
         if let Subscription::Restore(job) = subscription {
@@ -203,8 +219,8 @@ impl Streams {
                     stream.intake.send_pub_ack(&mut self.core, bus, &stream.log, reply, refusal);
                 }
             }
-            // Any response would confirm an acknowledgement or a delivery. Redelivery and gap
-            // detection recover these.
+            // Send nothing, because the sender would take any response for a confirmation.
+            // Redelivery and gap detection make up for the lost message.
             Subscription::Ack(_)
             | Subscription::FlowControl(_)
             | Subscription::DeadLetterAck

@@ -45,13 +45,13 @@ pub(crate) enum Resource {
     KeyBytes,
     /// The records of messages whose dead letters are not stored yet.
     FailureBytes,
-    /// Progress entries of sources, including those that mirrors find in message headers.
+    /// The progress entries of sources, including the entries that mirrors find in message headers.
     SourceProgressBytes,
     /// Waiting pull requests.
     PullBytes,
     /// Messages that wait for a busy stream.
     QueuedBytes,
-    /// Those of them that are not publishes, unless their stream is stuck.
+    /// The part of `QueuedBytes` that is not publishes, not counting streams that are stuck.
     BacklogBytes,
     /// Read requests that wait for the disk.
     ReadBytes,
@@ -61,7 +61,7 @@ pub(crate) enum Resource {
     EarlyDeliveryBytes,
     /// API requests that await the response of another shard or server.
     ForwardedBytes,
-    /// The expected responses to those of them that have been sent.
+    /// The expected size of the responses to forwarded requests that have been sent.
     ResponseBytes,
     /// The expected replies that the metadata leader gathers from other shards.
     GatherBytes,
@@ -160,14 +160,19 @@ impl Permit {
         self.amount
     }
 
-    /// What all permits of the account hold of the resource.
+    /// The sum of all the account's permits for this resource.
     pub(crate) fn account_total(&self) -> usize {
         self.usage[self.resource as usize].get()
     }
 
-    /// Whether the holder has its share of the resource. The holders of an account share a quarter
-    /// of the limit, and each may take as much of that as it leaves free, so those that never
-    /// release anything cannot starve the others. The rest allows each holder `floor`.
+    /// Whether the permit's holder should stop taking more of the resource.
+    ///
+    /// The holders of an account share a quarter of the limit, and each may take only as much as
+    /// remains free of that quarter. Holders that never release anything thus cannot starve the
+    /// others. The other three quarters let every holder reach `floor`.
+    ///
+    /// For example, with a limit of 128 MiB, a lone holder has its share at 16 MiB. If it keeps
+    /// that, a second holder can still take 8 MiB.
     pub(crate) fn has_its_share(&self, floor: usize) -> bool {
         let total = self.account_total();
         let limit = self.resource.limit();
@@ -212,7 +217,8 @@ impl Drop for Permit {
 /// Estimates the memory of an empty stream or consumer with this configuration, in bytes.
 pub(crate) fn metadata_size(config: &impl serde::Serialize) -> usize {
     const FIXED: usize = 512;
-    // Each string is an allocation and a slot in a list or map, however short it is.
+    // Every string costs an allocation and an entry in a list or map, however short it is. Counting
+    // the quotes in the JSON approximates the number of strings.
     const PER_QUOTE: usize = 16;
     let json = serde_json::to_vec(config).unwrap_or_default();
     FIXED + json.len() + PER_QUOTE * memchr::memchr_iter(b'"', &json).count()

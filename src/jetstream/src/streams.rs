@@ -1,9 +1,16 @@
 //! The streams that a shard serves, and the dispatch of their messages and timers.
 //!
-//! A stream exists here only while the shard leads its group, or serves its direct gets as a
-//! follower. It is loaded from its partition by
-//! [`Streams::start`], and dropped by [`Streams::stop`]. Whatever produces output is an
-//! [operation](super::operation).
+//! Each stream has a Raft *group*, which replicates its storage *partition*. The stream exists here
+//! only while this shard leads the group, or serves direct gets from a follower's replica (as a
+//! *reader*). [`Streams::start`] loads the stream from its partition into a *slot* of the table,
+//! and [`Streams::stop`] drops it.
+//!
+//! A publish passes through this module twice. `Streams::handle` finds the stream, and either
+//! queues the message in the stream's backlog or lets the stream store it. The PubAck is held. When
+//! the group has committed the message, `Streams::on_commit` releases the PubAck.
+//!
+//! Every call into a stream that can produce output runs as an [operation](super::operation), which
+//! holds that output until it is safe to send.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -45,7 +52,7 @@ pub(crate) enum StartError {
     NoReplica,
     #[error("a later version has written its configuration")]
     LaterVersion,
-    /// A reader would reveal them.
+    /// A reader must not start yet, because its direct gets would reveal those changes.
     #[error("the replica has uncommitted changes")]
     Uncommitted,
     #[error(transparent)]
@@ -58,7 +65,7 @@ pub(crate) struct Account {
     is_enabled: bool,
     /// Stream slots by name.
     streams: BTreeMap<Box<str>, u32>,
-    /// API requests that this shard has responded to, and the errors among them.
+    /// How many API requests this shard has answered, and how many of the answers were errors.
     pub(crate) requests: u64,
     pub(crate) errors: u64,
 }
@@ -75,7 +82,7 @@ pub(crate) struct Streams {
     pub(crate) accounts: Vec<Account>,
     pub(super) jobs: Jobs,
     pub(super) backlogs: Backlogs,
-    /// Direct gets that a stream has given up, for the node to admit again.
+    /// Direct gets that were queued for a stream when it stopped. The node routes them again.
     pub(crate) unserved_gets: Vec<Delivered>,
     due: Vec<Timer>,
     pub(super) buffers: Buffers,
@@ -212,7 +219,8 @@ impl Streams {
         }
         let stored = Definition::load(&partition)?;
         let (is_new, current) = (stored.is_none(), stored.unwrap_or_else(|| definition.clone()));
-        // The name is free, although the deletion of its former stream may not have arrived yet.
+        // The catalog has given the name to this stream, so an earlier stream of that name has been
+        // deleted, even if this shard has not heard of the deletion yet.
         if let Some(former) = self.accounts[account.index()].streams.get(&*current.config.name) {
             self.stop(self.streams[*former as usize].group, Stop::Deleted, bus);
         }
@@ -254,7 +262,7 @@ impl Streams {
             stream.consumers.unpersist_ordered_if_failed(&self.core, &stream.log);
             stream.add_interim_consumers(&mut self.core, definition);
         }
-        // The former leader may not have saved its last change.
+        // The former leader may not have saved its last change of the consumers to the catalog.
         stream.request_consumer_backup(&mut self.core);
         match (stream.is_complete, is_new) {
             (true, _) if is_restoring => self.core.events.push(Event::Restored(stream.group)),
@@ -314,7 +322,8 @@ impl Streams {
         }
         stream.log.readers.wake_all(core);
         if reason != Stop::Deleted {
-            // A retry would report that the stream does not exist.
+            // Drop the stream's parked requests. A retry here would wrongly answer that the stream
+            // does not exist.
             core.ready_readers
                 .retain(|waiting| !matches!(waiting.reader, Reader::Request(_, of) if of == slot));
         }
@@ -335,7 +344,8 @@ impl Streams {
         self.detach_backlog(slot, reason == Stop::Deleted, bus);
     }
 
-    /// Handles progress of a group's commit index.
+    /// Handles a commit in a group: wakes the readers that waited for it. The end of the operation
+    /// then sends the PubAcks and other output that the commit has made safe.
     pub(crate) fn on_commit(&mut self, group: GroupId, bus: &mut dyn MessageBus) {
         self.apply_to_group(group, bus, |stream, core, _| {
             stream.log.commits.held_get_bytes = 0;
@@ -371,7 +381,8 @@ impl Streams {
         std::mem::take(&mut self.core.events)
     }
 
-    /// What responses report of a stream's replicas.
+    /// The information about a stream's replicas that its responses include, for the node to
+    /// update.
     pub(crate) fn view_mut(&mut self, group: GroupId) -> Option<&mut View> {
         Some(&mut self.streams[*self.groups.get(&group)? as usize].view)
     }
@@ -386,7 +397,7 @@ impl Streams {
         Some(&self.streams[self.find(account, name)? as usize]).filter(|stream| !stream.is_reader)
     }
 
-    /// All streams, including readers and those that are being restored.
+    /// All streams, including readers and streams that are being restored.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Stream> {
         self.streams.iter().map(|(_, stream)| stream)
     }
@@ -401,14 +412,16 @@ impl Streams {
         slots.map(|slot| &self.streams[*slot as usize])
     }
 
-    /// The API requests of an account that this shard has responded to, and the errors among them.
+    /// How many of an account's API requests this shard has answered, and how many answers were
+    /// errors.
     pub(crate) fn request_counts(&self, account: AccountId) -> (u64, u64) {
         self.accounts
             .get(account.index())
             .map_or((0, 0), |account| (account.requests, account.errors))
     }
 
-    /// The slot of an account's stream. An account without JetStream has none.
+    /// The slot of an account's stream. `None` also if the account has no JetStream, or if the
+    /// stream is being restored.
     pub(super) fn find(&self, account: AccountId, name: &str) -> Option<u32> {
         self.find_any(account, name).filter(|slot| self.streams[*slot as usize].is_complete)
     }
@@ -480,8 +493,8 @@ impl Streams {
             && !self.has_runnable_backlog()
     }
 
-    /// Handles a message from a stream's subscription, or an API request for one of the streams.
-    /// Its body ends with CR LF.
+    /// Handles a message from a stream's subscription, or an API request for one of the streams. If
+    /// the stream is busy, the message waits in its backlog. The body ends with CR LF.
     pub(crate) fn handle(&mut self, message: Delivered, bus: &mut dyn MessageBus) {
         let slot = self.stream_for(&message);
         if let Some(message) = self.defer_message(slot, message, bus) {
@@ -570,7 +583,8 @@ impl Streams {
     }
 
     fn run_consumers(&mut self, bus: &mut dyn MessageBus) {
-        // Consumers that become ready meanwhile, or exceed the budget, run in the next turn.
+        // Take the list, so that a consumer that is woken again does not run twice. Consumers that
+        // do not fit into the budget go back to the front of the list.
         let mut ready = std::mem::take(&mut self.core.ready).into_iter();
         while !self.core.is_budget_spent()
             && let Some((stream, consumer)) = ready.next()

@@ -1,9 +1,11 @@
-//! The boundaries between JetStream's times and the integers of its formats.
+//! Conversions between JetStream's two kinds of time and the integers in stored and wire formats.
 //!
-//! A deadline is a [`Time`], and counts from [`Core::now`](crate::core::Core::now). Whatever is
-//! stored or reported is a [`WallTime`], and counts from [`Core::date`](crate::core::Core::date).
-//! Integers of nanoseconds remain only where a format prescribes them: in configurations, in the
-//! storage engine's records and in nats-server's files.
+//! A deadline is a [`Time`] on the monotonic clock, computed from
+//! [`Core::now`](crate::core::Core::now). Anything that is stored or reported is a date: a
+//! [`WallTime`], computed from [`Core::date`](crate::core::Core::date). Keeping them apart means
+//! that a step of the wall clock cannot stretch a timeout. Plain nanoseconds appear only where a
+//! format prescribes them: in configurations, in the storage engine's records and in nats-server's
+//! files.
 
 use std::time::Duration;
 
@@ -28,8 +30,10 @@ pub(crate) fn nanos(span: Duration) -> u64 {
     u64::try_from(span.as_nanos()).unwrap_or(u64::MAX)
 }
 
-/// The monotonic time of a past event that was recorded with `date`. If the clock that recorded it
-/// was ahead of this one, the result is now, so a wait that began then never exceeds its length.
+/// The monotonic time of a past event that was recorded with `date`.
+///
+/// The server that recorded the event may have a clock that is ahead, so the result is capped at
+/// now. A wait of 30 seconds that began with the event thus ends in 30 seconds at the latest.
 pub(crate) fn past_time_at(clocks: Clocks, date: WallTime) -> Time {
     clocks.time_at(date).min(clocks.now)
 }

@@ -1,11 +1,13 @@
 //! The monotonic deadlines of streams, consumers, links and jobs.
 //!
 //! Invariant: an owner has at most one timer, from the time it is armed until it has been handled
-//! or cancelled. A timer only ever moves to an earlier deadline, so the common case of a later one
-//! costs a lookup. When it fires, its owner checks what is due, and arms it again.
+//! or cancelled. A timer only ever moves to an earlier deadline. Arming it for a later deadline,
+//! which is the common case, costs one lookup and changes nothing. When the timer fires, its owner
+//! checks what is due, and arms it again.
 //!
-//! The [`Wheel`](ringmesh_base::timer::Wheel) cannot cancel. Deadlines here can be years away, so
-//! it would keep an entry for every consumer that a client has created and deleted meanwhile.
+//! The [`Wheel`](ringmesh_base::timer::Wheel) is no use here, because it cannot cancel. Deadlines
+//! can be years away, so the wheel would keep an entry for every consumer that a client has created
+//! and deleted meanwhile.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -48,7 +50,8 @@ impl Timers {
         self.by_deadline.insert((at, timer));
     }
 
-    /// Removes a timer. Its handler calls this first, and so does whoever removes its owner.
+    /// Removes a timer. Call this before handling a timer that has fired, or it cannot be armed
+    /// again, and also when its owner is removed.
     pub(crate) fn cancel(&mut self, timer: Timer) {
         if let Some(Phase::Armed(at)) = self.states.remove(&timer) {
             self.by_deadline.remove(&(at, timer));

@@ -37,7 +37,8 @@ pub(crate) struct System {
     prefix: String,
     /// The API level, which is 0 for nats-server 2.10.
     level: u64,
-    /// The last permissions violation. It explains a request that gets no response.
+    /// The last permissions violation that the server has reported. A denied request gets no
+    /// response, so this explains the silence.
     denied: watch::Receiver<Option<String>>,
 }
 
@@ -82,8 +83,8 @@ impl System {
         Self { role, client, prefix, level: 0, denied }
     }
 
-    /// Whether this is nats-server before 2.15. Its snapshots are copies of its files, and it does
-    /// not report the positions of sources.
+    /// Whether this is nats-server before 2.15. Such a server's snapshots are copies of its files,
+    /// and it does not report the positions of sources.
     pub(crate) const fn is_legacy(&self) -> bool {
         self.level < LEVEL_CURRENT
     }
@@ -137,7 +138,7 @@ impl System {
     /// Fails if the user may not publish to one of `subjects` or subscribe to one of `filters`.
     /// Nothing else may use the connection meanwhile, because any new violation counts.
     ///
-    /// The payload is a progress acknowledgement, which is not a valid request of the API.
+    /// It publishes `+WPI` to each subject. That is not a valid API request, so it changes nothing.
     pub(crate) async fn check_permissions(
         &self,
         subjects: Vec<String>,
@@ -151,7 +152,8 @@ impl System {
         for subject in subjects {
             self.client.publish(subject, "+WPI".into()).await.map_err(Error::unavailable)?;
         }
-        // Violations precede this response, but the client library reports them from another task.
+        // The server reports any violation before it answers this request. The client library
+        // passes violations on from another task, so wait a little longer.
         self.apply("INFO", &Value::Null).await?;
         match timeout(POLL_INTERVAL, denied.changed()).await {
             Ok(Ok(())) => Err(self.silence("a test of permissions")),
@@ -218,7 +220,8 @@ impl System {
         self.level = account["api"]["level"].as_u64().unwrap_or(0);
         let version = server.version;
         let numbers: Vec<u64> = version.split('.').map_while(|part| part.parse().ok()).collect();
-        // With a prefix, the version is that of a server on the way.
+        // With a domain or API prefix, the version belongs to the server that we are connected to,
+        // which need not be the server with the streams.
         if self.level == 0 && self.topology().is_some() && numbers < vec![2, 10] {
             let text = format!("the {role} has version {version}: upgrade it to 2.10 first");
             return Err(Error::failed(text));
@@ -239,8 +242,8 @@ impl System {
         }
     }
 
-    /// The streams whose names pass `filter`, by name. `STREAM.LIST` would omit those that have no
-    /// leader at the moment.
+    /// The streams whose names pass `filter`, sorted by name. This does not use `STREAM.LIST`,
+    /// which omits streams that have no leader at the moment.
     pub(crate) async fn streams(&self, filter: impl Fn(&str) -> bool) -> Result<Vec<StreamInfo>> {
         let names = self.names("STREAM.NAMES").await?;
         let infos = stream::iter(&names).filter(|name| std::future::ready(filter(name)));

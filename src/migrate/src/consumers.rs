@@ -1,4 +1,14 @@
-//! Reads the state of the origin's consumers.
+//! Reads the state of the origin's consumers, and cleans up after the consumers of mirrors and
+//! sources.
+//!
+//! A consumer's info has its positions, but does not say which messages are pending. Those come
+//! from a snapshot of the stream. Where the snapshot omits them, as in a nats-server cluster, the
+//! cutover *probes* the consumer instead, which needs the operator's consent.
+//!
+//! A mirror or source of an interest stream or a work queue has a durable consumer there, which is
+//! restored like any other. At the destination, the mirror or source either *claims* that consumer
+//! by using it, or creates a consumer with another name. The restored consumer must then be
+//! deleted, or it would retain messages for ever.
 
 use std::collections::BTreeMap;
 
@@ -14,8 +24,9 @@ use crate::plan::{Method, Move};
 use crate::transfer::Snapshot;
 use crate::{Migration, legacy, pending, verify};
 
-/// The deliver subject with which the consumer of a mirror or source is restored. Those choose a
-/// new one whenever they connect, so a consumer that still has this one has not been used.
+/// The deliver subject with which the consumer of a mirror or source is restored. A mirror or
+/// source sets a new subject whenever it connects, so a consumer that still has this subject has
+/// not been claimed.
 const UNCLAIMED: &str = "$JS.S.unclaimed";
 
 /// A consumer as a backup has it.
@@ -37,7 +48,8 @@ pub(crate) struct Progress {
     /// The keys whose messages a consumer with `ringmesh.order_by` has passed over.
     #[serde(rename = "ringmesh_backlogs", skip_serializing_if = "Vec::is_empty")]
     pub(crate) backlogs: Vec<Value>,
-    /// The state with those. The other fields are then for nats-server, and end at the ack floor.
+    /// The real state of a consumer that has `backlogs`. The other fields then describe it as of
+    /// its ack floor, which is all that nats-server can restore.
     #[serde(rename = "ringmesh_exact", skip_serializing)]
     pub(crate) exact: Option<Box<Self>>,
 }
@@ -81,8 +93,9 @@ impl Consumer {
         let ceiling = state.pending.keys().next().map_or(u64::MAX, |first| first - 1);
         state.ack_floor.stream_seq = state.ack_floor.stream_seq.max(floor).min(ceiling);
         state.delivered.stream_seq = state.delivered.stream_seq.max(state.ack_floor.stream_seq);
-        // nats-server moves the floor to the delivery with the lowest number when that is
-        // acknowledged. It would pass an earlier message that had the number of a redelivery.
+        // Renumber the pending deliveries in stream order. When the delivery with the lowest
+        // consumer sequence is acknowledged, nats-server moves the ack floor to it. The floor could
+        // otherwise pass an earlier message that has a higher number because it was redelivered.
         let mut numbers: Vec<u64> = state.pending.values().map(|entry| entry.sequence).collect();
         numbers.sort_unstable();
         for (pending, number) in state.pending.values_mut().zip(numbers) {
@@ -93,12 +106,13 @@ impl Consumer {
     /// Whether the consumer is done with a message that its filters accept.
     pub(crate) fn has_finished(&self, seq: u64) -> bool {
         let Progress { delivered, pending, redelivered, .. } = &self.state;
-        // Which of the later messages wait for their key is not known here.
+        // With key backlogs, any message above the ack floor may still be waiting for its key.
         let end = if self.state.backlogs.is_empty() { delivered } else { &self.state.ack_floor };
         seq <= end.stream_seq && !pending.contains_key(&seq) && !redelivered.contains_key(&seq)
     }
 
-    /// Whether `max_deliver` may have ended some deliveries, whose messages the stream keeps.
+    /// Whether the consumer may have given up on some messages at `max_deliver`, without the state
+    /// saying which.
     pub(crate) fn may_have_given_up(&self, info: &ConsumerInfo) -> bool {
         let limit = self.config.number("max_deliver");
         self.state.redelivered.is_empty()
@@ -107,7 +121,7 @@ impl Consumer {
     }
 }
 
-/// Names what a cutover would lose of the state that the consumers have now.
+/// Reports the consumer state that a cutover would lose if it ran now.
 pub(crate) fn foresee_losses(migration: &Migration, step: &Move) {
     let (origin, stream) = (&migration.origin, &step.origin.info);
     for info in step.origin.consumers.iter().filter(|info| !info.is_transient()) {
@@ -179,17 +193,19 @@ pub(crate) async fn read(migration: &Migration, step: &Move) -> Result<Vec<Consu
         if info.is_sourcing() {
             consumer.config.set("deliver_subject", UNCLAIMED);
         }
-        // A mirror or source skips what its consumer reports as delivered, and nats-server answers
-        // its first request with the restored state. A full stream has not stored all of that.
+        // Move the consumer of a mirror or source back to its ack floor. That stream skips whatever
+        // its consumer reports as delivered, and nats-server reports the restored state. But if the
+        // stream was full, it has not stored everything that was delivered.
         if info.config.is_flow_controlled() {
             let ack_floor = consumer.state.ack_floor;
             let delivered = ack_floor.clone();
             consumer.state = Progress { delivered, ack_floor, ..Progress::default() };
         }
-        // A backup without the pending deliveries has only the floor of acknowledgements.
+        // The consumer has pending deliveries, but the snapshot does not list them.
         if consumer.state.pending.is_empty() && info.has_open_jobs() {
             if origin.is_nats_server() {
-                // The plan has usually asked already, but a leader may have changed since.
+                // The plan has usually asked for consent already. Ask again, because a leader
+                // change may have made the probe necessary only since then.
                 report_probe(migration, step, info);
                 migration.report.check_consent()?;
                 consumer.state = probe(origin, name, &info.name).await?;
@@ -208,8 +224,9 @@ pub(crate) async fn read(migration: &Migration, step: &Move) -> Result<Vec<Consu
     Ok(consumers.into_iter().flatten().collect())
 }
 
-/// Compares the consumers of a stream's copy with the origin's. Returns the names of the restored
-/// ones that no mirror or source has claimed, and the consumers that these have created instead.
+/// Compares the sourcing consumers of a stream's copy with the origin's. Returns the names of the
+/// restored consumers that no mirror or source has claimed, and the consumers that mirrors and
+/// sources have created instead.
 pub(crate) fn find_unclaimed<'a>(
     origin: &[ConsumerInfo],
     copy: &'a [ConsumerInfo],
@@ -239,10 +256,13 @@ pub(crate) fn is_passed_over(step: &Move, job: &Message) -> bool {
             .all(|info| info.config.is_flow_controlled() && job.seq < info.first_unacknowledged())
 }
 
-/// Removes the jobs that would stay in a work queue forever now that a replaced consumer is
-/// deleted, although its mirror or source has copied them. A full stream does not acknowledge what
-/// it has copied, and its new consumer starts after that. nats-server also keeps what the new
-/// consumer has acknowledged while both existed. A job that another consumer accepts is left to it.
+/// Removes the jobs of a work queue that a mirror or source has already copied, but that no
+/// consumer will ever acknowledge.
+///
+/// Such jobs are left when the restored consumer of that mirror or source is replaced. A stream
+/// that is full does not acknowledge what it has copied, and its new consumer starts behind those
+/// jobs. nats-server also keeps the jobs that the new consumer acknowledged while both consumers
+/// existed. A job that another consumer's filter accepts is left for that consumer.
 pub(crate) async fn remove_copied_jobs(migration: &Migration, step: &Move) -> Result<()> {
     if step.target.text("retention") != "workqueue" {
         return Ok(());
@@ -271,7 +291,8 @@ async fn remove_jobs_copied_by(
     });
     let ends = successors.map(|new| new.first_unacknowledged());
     let Some(end) = ends.min().filter(|end| *end > first) else { return Ok(()) };
-    // Jobs from before a start time were never copied, and no sequence separates them here.
+    // A consumer that starts by time never copied the jobs before that time. If it has acknowledged
+    // nothing, we cannot tell where those jobs end, so delete none.
     let is_first_unknown = old.config.has("opt_start_time") && old.ack_floor.stream_seq == 0;
     if is_first_unknown || step.target.has("deny_delete") {
         let text = format!("may keep jobs before sequence {end} that another stream has copied");
@@ -290,8 +311,8 @@ async fn remove_jobs_copied_by(
     Ok(())
 }
 
-/// The state of a consumer whose backup has only its floor of acknowledgements. This restarts the
-/// ack wait of its pending deliveries at the origin, and so needs the operator's consent.
+/// Finds the pending deliveries of a consumer whose snapshot has only its ack floor. This restarts
+/// their ack wait at the origin, and so needs the operator's consent.
 async fn probe(origin: &System, stream: &str, name: &str) -> Result<Progress> {
     let present = verify::sequences(origin, stream).await?;
     let info = origin.consumer(stream, name).await?;

@@ -37,7 +37,7 @@ const TOO_MANY_STREAMS: u16 = 10027;
 /// Ringmesh restores a consumer of up to 16 MiB, and a pending delivery takes up to 80 bytes.
 const PENDING_MAX: u64 = 200_000;
 
-/// Names each obstacle to `moves`, and fails if there is one.
+/// Reports each obstacle to `moves`, and fails if there is any.
 pub(crate) async fn check(migration: &Migration, moves: &[Move]) -> Result<()> {
     let Migration { destination, report, .. } = migration;
     remove_leftovers(destination).await?;
@@ -62,7 +62,8 @@ pub(crate) async fn check(migration: &Migration, moves: &[Move]) -> Result<()> {
     report.finish();
     check_message_ids(migration, &steps, &contents);
 
-    // A stand-in beside an existing copy is one stream more than the move needs, so it comes last.
+    // Try the streams that already have a copy last. Their stand-ins exist beside the copies, and
+    // take room that the real move would not need.
     for has_copy in [false, true] {
         let steps = steps
             .iter()
@@ -92,7 +93,7 @@ pub(crate) async fn remove_leftovers(destination: &System) -> Result<()> {
     Ok(())
 }
 
-/// Tries the subjects by which the cutover finds pending deliveries at the origin.
+/// Checks that the origin permits the subjects with which the cutover finds pending deliveries.
 async fn check_origin_permissions(origin: &System, steps: &[&Move]) -> Result<()> {
     let (mut subjects, mut filters) = (Vec::new(), Vec::new());
     for step in steps {
@@ -110,9 +111,9 @@ async fn check_origin_permissions(origin: &System, steps: &[&Move]) -> Result<()
     origin.check_permissions(subjects, filters).await
 }
 
-/// Tries the subjects that a copy needs and an empty stand-in does not: to read it back, to delete
-/// what the origin deletes, and to give its consumers their state. No stand-in exists yet, so these
-/// requests reach no stream.
+/// Checks that the destination permits the subjects that a real copy needs and an empty stand-in
+/// does not: to read the copy back, to delete what the origin deletes, and to give its consumers
+/// their state. No stand-in exists yet, so these requests reach no stream.
 async fn check_destination_permissions(destination: &System, steps: &[&Move]) -> Result<()> {
     let name = stand_in_name("");
     let call = |call: &str| destination.subject(&format!("{call}.{name}"));
@@ -173,8 +174,9 @@ fn check_account(
 ) {
     let report = &migration.report;
     let is_tiered = !account.tiers.is_empty();
-    // The streams that share a limit, by whether they are in files and by the replicas of their
-    // tier. An account without tiers has one limit for all, which counts every replica.
+    // Group the streams that share a limit. The key is whether they use file storage, and the
+    // replica count of their tier. An account without tiers has one limit per storage type, which
+    // counts every replica.
     let mut pools: BTreeMap<(bool, u64), Vec<&Move>> = BTreeMap::new();
     for step in steps {
         let replicas = replicas(&step.target);
@@ -218,7 +220,8 @@ fn replicas(stream: &Config) -> u64 {
     stream.number("num_replicas").max(1)
 }
 
-/// Checks the rules about other streams, which apply when the copy is opened.
+/// Checks the rules that involve other streams. A stand-in cannot show these, because they apply
+/// only when the copy gets its real configuration.
 fn check_neighbours(migration: &Migration, step: &Move, moves: &[Move], existing: &[StreamInfo]) {
     let (report, name) = (&migration.report, step.name());
     for other in existing.iter().filter(|other| other.name() != name && !staging::is_marked(other))
@@ -277,8 +280,8 @@ async fn read(migration: &Migration, step: &Move) -> Result<Contents> {
             format!("the destination refuses {refused} of its messages. Message {seq} {why}");
         report.obstacle(step.name(), text);
     }
-    // Before 2.15, the messages were read without a snapshot. The cutover may still need one for
-    // the consumers, and permissions may deny it.
+    // From a server before 2.15, the messages were read without a snapshot. The cutover may still
+    // need a snapshot for the consumers, so check that permissions allow it.
     if origin.is_legacy() {
         legacy::check_permission(origin, &step.origin).await?;
     }
@@ -301,7 +304,8 @@ fn refusal(
     max_payload: usize,
     is_nats_server: bool,
 ) -> Option<String> {
-    // Ringmesh allows for the headers that servers add.
+    // nats-server counts the headers towards `max_payload`. Ringmesh allows extra room for them,
+    // because servers add headers.
     let size = message.payload.len() + if is_nats_server { message.headers.len() } else { 0 };
     if size > max_payload {
         return Some(format!(
@@ -357,7 +361,8 @@ fn stand_in(
     let mut config = whole::config(migration, step, contents.bookmarks);
     config.set("name", &*name);
     config.remove(&["subject_transform"]);
-    // Links to the real streams would copy messages, and take them out of work queues.
+    // Point the mirror and the sources at streams that do not exist. Links to the real streams
+    // would copy messages, and take them out of work queues.
     let absent = |mut link: Config| {
         link.set("name", format!("{}_ABSENT", stand_in_name(link.name())));
         json!(link)
@@ -368,8 +373,9 @@ fn stand_in(
         config.set("subjects", json!([name]));
         config.set("sources", step.target.sources().map(absent).collect::<Vec<_>>());
     }
-    // A server refuses a `max_bytes` that it has no room for, and shows its free space in no other
-    // way. An existing copy with a limit has made its reservation already.
+    // Reserve the stream's size with `max_bytes`. A server refuses a reservation that it has no
+    // room for, and reveals its free space in no other way. An existing copy with a limit has made
+    // its reservation already.
     let is_limited = config.number("max_bytes") > 0;
     let bytes = step.origin.info.state.bytes;
     if is_limited && has_copy {
@@ -377,14 +383,16 @@ fn stand_in(
     } else if !is_limited && bytes > 0 {
         let kind = if config.has_file_storage() { "storage" } else { "memory" };
         let setting = format!("{kind}_max_stream_bytes");
-        // That limit does not apply to a stream without `max_bytes`.
+        // Stay within the account's limit per stream. It would refuse this `max_bytes`, although it
+        // does not apply to the real stream, which has none.
         let most = account.tier(replicas(&config)).map(|tier| tier.limits.number(&setting));
         config.set("max_bytes", bytes.min(most.filter(|most| *most > 0).unwrap_or(u64::MAX)));
     }
     config
 }
 
-/// Creates the stand-ins of a stream and of its feed, and names what the destination refuses.
+/// Creates the stand-in of a stream, and for a live copy the stand-in of its temporary feed stream.
+/// Reports what the destination refuses.
 async fn try_stand_in(migration: &Migration, step: &Move, config: Config, has_copy: bool) {
     let (report, name) = (&migration.report, step.name());
     let remedy = "Change that, or the limits of the destination's account or servers";

@@ -109,7 +109,7 @@ impl Config {
         matches!(self.text("ack_policy"), "explicit" | "all")
     }
 
-    /// The filters of a consumer, a mirror or a source. Without any, that is `>`.
+    /// The filters of a consumer, a mirror or a source. If it has none, the result is `>`.
     pub(crate) fn filters(&self) -> Vec<&str> {
         let several = self.get("filter_subjects").as_array().into_iter().flatten();
         let transforms = self.get("subject_transforms").as_array().into_iter().flatten();
@@ -270,15 +270,16 @@ pub(crate) struct ConsumerInfo {
 }
 
 impl ConsumerInfo {
-    /// Whether the consumer has a leader, and all its replicas run. Until then any server of a
-    /// nats-server cluster may respond for it, even with a state of zeros.
+    /// Whether the consumer has a leader, and all its replicas are current. Until then, any server
+    /// of a nats-server cluster may answer an info request for it, even with a state of zeros.
     pub(crate) fn is_replicated(&self) -> bool {
         self.cluster.as_ref().is_some_and(|cluster| {
             !cluster.leader.is_empty() && cluster.replicas.iter().all(|replica| replica.current)
         })
     }
 
-    /// The sequence before which it has acknowledged every message, or never looks.
+    /// The first sequence that the consumer may still need. It has acknowledged every earlier
+    /// message, or starts behind it.
     pub(crate) fn first_unacknowledged(&self) -> u64 {
         self.config.number("opt_start_seq").max(self.ack_floor.stream_seq + 1)
     }

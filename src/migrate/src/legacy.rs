@@ -1,11 +1,12 @@
 //! Reads the consumers of nats-server before 2.15.
 //!
 //! A consumer's info has its positions, which is all there is to know unless deliveries are pending
-//! or have been repeated. Those are only in a snapshot, a tar archive of the files on the stream's
-//! leader, where they come after all messages.
+//! or have been repeated. Those details are only in a snapshot. That is a tar archive of the files
+//! on the stream's leader, and the consumers come after all messages, so the whole stream has to be
+//! read.
 //!
-//! Only the cutover may take such a snapshot. While one is being sent, nats-server 2.10 and 2.11
-//! refuse to delete messages, and a work queue keeps the jobs that are acknowledged meanwhile.
+//! Only the cutover may take such a snapshot. While a snapshot is being sent, nats-server 2.10 and
+//! 2.11 refuse to delete messages, and a work queue keeps the jobs that are acknowledged meanwhile.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +20,7 @@ use crate::info::{ConsumerInfo, StreamInfo};
 use crate::plan::Stream;
 use crate::transfer::Download;
 
-/// The error of a snapshot, for example while another one is in progress.
+/// The error code of a failed snapshot request, for example while another snapshot is in progress.
 const SNAPSHOT_FAILED: u16 = 10064;
 /// The error of a request for a snapshot that names no valid subject to send it to.
 const INVALID_DELIVER_SUBJECT: u16 = 10015;
@@ -29,7 +30,7 @@ const FILE_MAX: u64 = 256 << 20;
 /// The consumers of a stream, in the form in which a snapshot of nats-server 2.15 has them.
 ///
 /// A consumer whose pending deliveries cannot be read goes back to its acknowledgement floor. It
-/// then repeats the messages above the floor instead of losing one.
+/// then repeats the messages above the floor instead of losing any.
 pub(crate) async fn consumers(origin: &System, stream: &Stream) -> Result<Vec<Consumer>> {
     let mut files = BTreeMap::new();
     if needs_snapshot(stream) {
@@ -43,8 +44,8 @@ pub(crate) async fn consumers(origin: &System, stream: &Stream) -> Result<Vec<Co
     Ok(consumers.collect())
 }
 
-/// Fails if [`consumers()`] needs a snapshot that permissions deny. This starts none: it sends an
-/// invalid request, which the server can only refuse if it has received it.
+/// Fails if [`consumers()`] needs a snapshot that permissions deny. It starts no snapshot: it sends
+/// an invalid request, and the server's refusal proves that the request was permitted.
 pub(crate) async fn check_permission(origin: &System, stream: &Stream) -> Result<()> {
     if !needs_snapshot(stream) {
         return Ok(());
@@ -79,7 +80,7 @@ fn progress(info: &ConsumerInfo, file: Option<ConsumerFile>) -> Progress {
     let ack_floor = info.ack_floor.clone();
     let mut state =
         Progress { delivered: info.delivered.clone(), ack_floor, ..Progress::default() };
-    // The file may be that of a follower which is behind.
+    // Use the file only if it agrees with the info. It may come from a follower that is behind.
     if let Some(file) = file.filter(|file| file.delivered.0 == info.delivered.consumer_seq) {
         state.redelivered = file.redelivered.into_iter().collect();
         let pending = |(seq, sequence, timestamp)| (seq, Pending { sequence, timestamp });

@@ -1,13 +1,15 @@
 //! `ringmesh migrate`: copies an account's streams and consumers between two running systems.
 //!
-//! The tool is a client of both. It writes only with what Ringmesh and nats-server 2.15 have in
-//! common, and reads from nats-server 2.10 too. Two facts about that API shape it:
+//! The tool is an ordinary client of both the *origin* and the *destination*. The operator runs it
+//! once or more while the applications work, then stops the applications and runs the *cutover*. It
+//! writes only with the requests that Ringmesh and nats-server 2.15 have in common, and reads from
+//! nats-server 2.10 too. Two facts about that API shape it:
 //!
 //! - Only a restore sets sequences, timestamps and consumer state, and it always creates a new
 //!   stream. A *whole copy* is therefore exact, but must wait until the applications have stopped.
 //! - Only a mirror appends messages with given sequences and timestamps. A *live copy* is restored
 //!   as a mirror while the applications run, and later messages reach it through a temporary
-//!   stream. A live copy that turns out to differ from its origin is replaced by a whole one.
+//!   stream. A live copy that turns out to differ from its origin is replaced by a whole copy.
 //!
 //! The tool keeps no files. An unfinished copy has a mark in its metadata and none of its origin's
 //! subjects or sources, so it holds nothing but copied data and may be replaced. The last step

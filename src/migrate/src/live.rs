@@ -1,10 +1,17 @@
 //! Copies a stream while it changes.
 //!
-//! The copy is restored as a mirror of a temporary stream, its *feed*. Each batch of later messages
-//! is restored as a new feed, with a consumer of a fixed name that delivers it to the mirror.
+//! Only a mirror can append messages with given sequences and timestamps, and the destination
+//! cannot reach the origin. So the copy is restored as a mirror of a temporary stream at the
+//! destination, its *feed*. For each batch of later messages, the tool restores the feed anew with
+//! just that batch, and the mirror copies it from there, through a consumer with a fixed name.
 //!
-//! A stream that is a mirror itself cannot take another mirror's configuration later. Its copy has
-//! no feed, and follows the copy of the mirrored stream.
+//! For example, the first run restores messages 1 to 1,000 as the copy. The next run finds that the
+//! origin has reached 1,200. It restores 1,001 to 1,200 as the feed, waits until the copy has them,
+//! reads them back, and records 1,200 as the copy's *watermark*: the sequence up to which it is
+//! verified.
+//!
+//! If the origin stream is itself a mirror, its copy cannot have a feed, because a mirror cannot be
+//! pointed at another stream later. Such a copy follows the copy of the mirrored stream instead.
 
 use std::time::Duration;
 
@@ -36,8 +43,8 @@ pub(crate) fn watermark(copy: &StreamInfo, origin: &StreamInfo) -> Option<u64> {
     copy.config.metadata(VERIFIED)?.parse().ok()
 }
 
-/// The configuration of the mirror. Messages are removed as the origin removes them, not by age or
-/// count, so that the copy has whatever the origin has.
+/// The configuration of the live copy. It has no limits on age or count: the tool removes messages
+/// when the origin does, so that the copy has whatever the origin has.
 fn config(step: &Move) -> Config {
     let mut config = staging::config(&step.target, &step.origin.info.created);
     config.remove(&["subjects", "sources", "subject_transform", "subject_delete_marker_ttl"]);
@@ -83,7 +90,7 @@ pub(crate) async fn start(migration: &Migration, step: &Move) -> Result<()> {
     set_watermark(migration, step, last_seq).await
 }
 
-/// Replaces the feed with one that has these messages, and waits until the mirror has them.
+/// Replaces the feed with a new feed that has these messages, and waits until the copy has them.
 async fn feed(migration: &Migration, step: &Move, messages: &[Message]) -> Result<()> {
     let (destination, name) = (&migration.destination, feed_name(step.name()));
     let mut config = Config::of(&json!({
@@ -159,8 +166,8 @@ async fn read(origin: &System, name: &str, first: u64, last: u64) -> Result<(Vec
     Ok((messages, last))
 }
 
-/// Fails if the copy has one of `messages` with other contents. One that is missing is noticed when
-/// the cutover compares all sequences.
+/// Fails if the copy has one of `messages` with different contents. A missing message is noticed
+/// later, when the cutover compares all sequences.
 async fn read_back(destination: &System, name: &str, messages: &[Message]) -> Result<()> {
     let (Some(first), Some(last)) = (messages.first(), messages.last()) else { return Ok(()) };
     let mut scan = Scan::new(destination, &destination.stream(name).await?, first.seq, last.seq);
@@ -183,7 +190,8 @@ pub(crate) async fn catch_up(
     let copy = destination.find_stream(name).await?.unwrap_or_default();
     let verified = watermark(&copy, &step.origin.info).filter(|seq| *seq <= state.last_seq);
     let mut verified = verified.ok_or_else(|| Error::diverged("the origin has started over"))?;
-    // A memory stream that has restarted empty keeps its creation time.
+    // Compare the origin's first message too. A memory stream that has restarted empty keeps its
+    // creation time, so the check above would miss it.
     if let Some(first) = origin.next_message(name, 1).await?.filter(|first| first.seq <= verified) {
         let found = destination.message(name, first.seq).await?;
         if found.is_some_and(|found| found.digest() != first.digest()) {
@@ -198,7 +206,8 @@ pub(crate) async fn catch_up(
     while verified < state.last_seq {
         let (mut messages, end) = read(origin, name, verified + 1, state.last_seq).await?;
         let real = messages.len();
-        // A mirror's last sequence advances only with a message. This one is deleted later.
+        // The origin has deleted the last messages of the range. A mirror's last sequence advances
+        // only with a message, so add a placeholder, which the cutover deletes.
         if messages.last().is_none_or(|last| last.seq < end) {
             let time = messages.last().map_or_else(crate::now, |last| last.time);
             messages.push(Message {
@@ -227,8 +236,9 @@ pub(crate) async fn reconcile(migration: &Migration, step: &Move) -> Result<()> 
     let config = &step.target;
     let ours = destination.stream(name).await?.state;
     let theirs = origin.stream(name).await?.state;
-    // The copy can have evicted a message that the origin keeps only if the origin has lost a newer
-    // one of the same subject. Where that is impossible, equal counts mean equal sequences.
+    // Skip the full comparison if the copy must have every message that the origin has, because
+    // equal counts then mean equal sequences. The copy can have evicted a message that the origin
+    // keeps only if the origin has lost a newer message of the same subject.
     let is_superset = !config.has("allow_msg_ttl")
         && !config.has("mirror")
         && (config.has("deny_delete") || config.number("max_msgs_per_subject") <= 1);
@@ -249,7 +259,7 @@ pub(crate) async fn reconcile(migration: &Migration, step: &Move) -> Result<()> 
     if extra.remove_range(..start) > 0 {
         destination.apply(&format!("STREAM.PURGE.{name}"), &json!({"seq": start})).await?;
     }
-    // A deletion costs about as much as copying ten messages.
+    // A deletion costs about as much as copying ten messages, so beyond this a new copy is faster.
     if extra.len() > 10_000 + theirs.messages / 10 {
         return Err(Error::diverged("the origin has deleted much of it"));
     }
@@ -266,7 +276,8 @@ pub(crate) async fn finish(migration: &Migration, step: &Move) -> Result<verify:
         check_positions(destination, step).await
     };
     let ((), mut consumers) = try_join(messages, consumers::read(migration, step)).await?;
-    // A consumer's leader counts the messages of its own replica.
+    // Wait for all replicas first, because a consumer's leader counts the messages of its own
+    // replica.
     let last_seq = staging::await_replicas(destination, name).await?.state.last_seq;
     for info in step.origin.consumers.iter().filter(|info| info.is_transient()) {
         consumers.retain(|consumer| consumer.config.name() != info.name);
@@ -294,9 +305,11 @@ pub(crate) async fn finish(migration: &Migration, step: &Move) -> Result<verify:
     Ok(copied)
 }
 
-/// Checks that the copy still has the last message of each source, since it has no bookmarks.
+/// Checks that the copy still has the last message from each of its sources. A server reads a
+/// source's position from that message, and a live copy cannot get a bookmark in its place.
 async fn check_positions(destination: &System, step: &Move) -> Result<()> {
-    /// A source that has been idle for longer is looked for in a snapshot.
+    /// How many of the newest messages are searched one by one. For a source that has been idle for
+    /// longer, the whole copy is read.
     const RECENT: usize = 256;
     let (name, origin, wanted) = (step.name(), &step.origin.info, &step.positions.seqs);
     let mut found = std::collections::BTreeMap::new();

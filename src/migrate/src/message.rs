@@ -49,7 +49,8 @@ impl Message {
         self
     }
 
-    /// Covers the sequence, timestamp, subject, headers and payload.
+    /// A hash for comparing a copy with its original. It covers the sequence, timestamp, subject,
+    /// headers and payload.
     ///
     /// It omits what a copy may lack: the identity of a source, and the conditions and batch
     /// numbers of the original publish, which a mirror drops. It also ignores the order of header

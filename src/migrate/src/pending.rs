@@ -1,9 +1,13 @@
 //! Finds the pending deliveries of a consumer whose backup omits them, as in a nats-server cluster.
 //!
-//! A negative acknowledgement with a delay sets the deadline of a pending delivery, and the server
-//! then publishes an advisory with its sequence. For any other sequence it does nothing. The result
-//! is exact, because it must have as many entries as the server counts. The former deadlines are
-//! lost, unless the caller knows them.
+//! The API reports how many deliveries are pending, but not which. So the tool sends a NAK with a
+//! delay for each sequence between the ack floor and the last delivery. For a pending message, the
+//! server sets the new deadline and publishes an advisory with its sequence. For any other sequence
+//! it does nothing.
+//!
+//! For example, the ack floor is 10, the last delivery is 14, and two messages are pending. NAKs
+//! for 11 to 14 produce advisories for 11 and 13. The result is exact, because it must have as many
+//! entries as the server counts. The former deadlines are lost, unless the caller knows them.
 
 use futures_util::{FutureExt, StreamExt};
 use roaring::RoaringTreemap;
@@ -22,9 +26,11 @@ struct Advisory {
     stream_seq: u64,
 }
 
-/// The pending sequences of a consumer that stands still. `present` has those of the messages.
+/// The pending sequences of a consumer that stands still. `present` has the sequences of the
+/// stream's messages.
 ///
-/// Each is due after the nanoseconds that `delay` gives for it, or else after `ack_wait`.
+/// Afterwards, each pending message is due after the nanoseconds that `delay` gives for it, or else
+/// after `ack_wait`.
 pub(crate) async fn find(
     system: &System,
     stream: &str,
@@ -41,7 +47,8 @@ pub(crate) async fn find(
     let body = |seq: &u64| nak(delay(*seq).unwrap_or(ack_wait));
 
     let range = info.ack_floor.stream_seq + 1..=info.delivered.stream_seq;
-    // The server may still count the delivery of a removed message, so those come last.
+    // Try the sequences of removed messages too, but last. The server may still count such a
+    // delivery as pending.
     let removed = range.clone().filter(|seq| !present.contains(*seq));
     let mut candidates = present.iter().filter(|seq| range.contains(seq)).chain(removed);
     let mut found = RoaringTreemap::new();

@@ -1,4 +1,17 @@
 //! The two runs: the copy while the applications run, and the cutover.
+//!
+//! The first run creates or updates the live copies, and can be repeated. The cutover runs after
+//! the applications have stopped:
+//!
+//! 1. It waits until the origin is quiet.
+//! 2. It completes and verifies every copy, upstreams before the streams that mirror or source
+//!    them.
+//! 3. It checks that the origin has not changed meanwhile.
+//! 4. It *opens* the copies, by giving them the origin's configuration.
+//! 5. It waits until mirrors and sources have resumed, and verifies the copies once more.
+//!
+//! A run can be killed at any point, and the next run continues from what it finds at the
+//! destination.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -17,8 +30,9 @@ use crate::{Migration, consumers, dry_run, live, quiet, report, sources, staging
 pub(crate) const PARALLEL: usize = 6;
 /// Attempts to copy a stream, and rounds of catching up.
 const ATTEMPTS: usize = 3;
-/// Five seconds after a restore, a nats-server 2.15 cluster creates each restored consumer again
-/// that it does not find, including one that has been deleted since. This allows for a late timer.
+/// How long after a restore it is safe to delete a restored consumer. After five seconds, a
+/// nats-server 2.15 cluster recreates each restored consumer that it does not find, even a deleted
+/// one. Two more seconds allow for a late timer.
 const RESTORE_CHECK: Duration = Duration::from_secs(7);
 
 pub(crate) async fn run(migration: &Migration) -> Result<()> {
@@ -110,7 +124,8 @@ async fn copy_live(migration: &Migration, step: &Move) -> Result<()> {
         let result = follow(migration, step).await;
         if result.as_ref().is_err_and(|error| error.kind == Kind::Diverged) {
             staging::remove(destination, name).await?;
-            // A mirror keeps what its upstream deletes, so another attempt may fail just the same.
+            // Do not try again. A mirror keeps messages that its upstream has deleted, and its copy
+            // cannot get those from the upstream's copy. The cutover copies it whole.
             if step.target.has("mirror") {
                 return Ok(());
             }
@@ -143,7 +158,9 @@ async fn follow(migration: &Migration, step: &Move) -> Result<()> {
 
 async fn cut_over(migration: &Migration, moves: &[Move]) -> Result<()> {
     let destination = &migration.destination;
-    // An old copy that is not idle would take messages from the new copy of a work queue.
+    // First remove the unfinished copies that an earlier run has left of mirrors and of streams
+    // with sources. They may be reading their upstreams, and would take messages from the new copy
+    // of a work queue.
     for step in moves.iter().filter(|step| step.method == Method::Whole && step.level > 0) {
         staging::remove(destination, step.name()).await?;
     }
@@ -161,7 +178,8 @@ async fn cut_over(migration: &Migration, moves: &[Move]) -> Result<()> {
     }
     .await;
     let copied_at = Instant::now();
-    // A change of the origin also explains a copy that has failed.
+    // Check the origin before reporting a failed copy, because a change there would explain the
+    // failure.
     let before: Vec<_> = moves.iter().map(|step| step.origin.clone()).collect();
     quiet::compare(migration, &before, &migration.survey().await?).await?;
     copied?;
@@ -184,13 +202,15 @@ async fn cut_over(migration: &Migration, moves: &[Move]) -> Result<()> {
     // Each step since the first check could have removed messages, so this one comes last.
     let checks = stream::iter(&ends).map(|(step, copied)| check_open(migration, step, copied));
     checks.buffer_unordered(PARALLEL).try_collect::<()>().await?;
-    // The consumers of a copy that an earlier run has opened are compared only by the last check.
+    // Check for consent once more. For a copy that an earlier run has opened, only the last check
+    // compares the consumers, so it may have found new losses.
     migration.report.check_consent()
 }
 
-/// Removes the consumers by which the origin's mirrors and sources held messages, if those of the
-/// destination use others. Their names depend on the account and the domain, which may differ, and
-/// an unused one would keep every message of an interest stream forever.
+/// Removes the restored consumers of mirrors and sources, if the mirrors and sources at the
+/// destination have created their own. The consumer names depend on the account and the domain,
+/// which may differ there, and an unused consumer would keep every message of an interest stream
+/// forever.
 ///
 /// Every restore has ended by `copied_at`.
 async fn remove_replaced_consumers(
@@ -259,8 +279,9 @@ async fn complete<'a>(migration: &Migration, step: &'a Move) -> Result<(&'a Move
         None if whole::is_idle(migration, step) => {
             persist(migration, name, async || whole::copy(migration, step).await).await?
         }
-        // This copy reads its upstreams at once, and may take jobs out of the copy of a work queue.
-        // Replacing it would lose those, so a failure ends the run. The next one copies both again.
+        // Make only one attempt. This copy reads its upstreams at once, and may take jobs out of
+        // the copy of a work queue, which a second attempt would lose. A failure ends the run, and
+        // the next run copies both streams again.
         None => whole::copy(migration, step).await.map_err(|error| error.about(name))?,
     };
     migration.report.line(format!("{name}: verified {}", report::size(&step.origin.info.state)));

@@ -1,4 +1,9 @@
-//! Decides which streams move, how and in what order, and names what is lost.
+//! Decides which streams move, how and in what order, and reports what would be lost.
+//!
+//! A stream is copied *live* while the applications run, or *whole* at the cutover. Small streams
+//! are left for the cutover, and so are streams whose copy cannot start out as a mirror, such as
+//! work queues. A stream's *upstreams* are the streams that it mirrors or sources. They get a lower
+//! *level* and move first.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,9 +34,9 @@ pub(crate) struct Move {
     /// The configuration that the copy gets in the end.
     pub(crate) target: Config,
     pub(crate) method: Method,
-    /// Higher than the levels of the streams that this one mirrors or sources.
+    /// The stream's place in the order of copying. It is higher than the levels of its upstreams.
     pub(crate) level: usize,
-    /// Whether another stream of the origin may be a mirror of this one, or have it as a source.
+    /// Whether another stream of the origin may mirror or source this stream.
     pub(crate) is_upstream: bool,
     /// Where its sources must resume. Empty except in the cutover and the dry run.
     pub(crate) positions: Positions,
@@ -107,8 +112,9 @@ impl Migration {
         target
     }
 
-    /// The names of the streams that others mirror or source, including others that move in a later
-    /// run. If permissions hide those, any of the `selected` streams may be among them.
+    /// The names of the streams that other streams mirror or source, even if those other streams
+    /// move in a later run. If permissions hide the other streams, every `selected` stream counts
+    /// as an upstream.
     async fn find_upstreams(&self, selected: &[Stream]) -> BTreeSet<String> {
         let selected = selected.iter().map(|stream| &stream.info);
         let Ok(others) = self.origin.streams(|name| !self.options.selects(name)).await else {
@@ -190,7 +196,8 @@ impl Migration {
                 (step.target.number("num_replicas"), step.origin.consumers.len());
             self.report.line(format!("{name}: {size}, R{replicas}, {consumers} consumers: {how}"));
         }
-        // What only the cutover would lose may be gone by then, and does not stop a live copy.
+        // Look for these losses only in the cutover and the dry run. They may be gone by the time
+        // of the cutover, and must not stop a live copy.
         if self.options.cutover || self.options.dry_run {
             for step in &mut moves {
                 step.positions = Positions::find(self, &step.origin.info).await?;
@@ -208,7 +215,8 @@ fn can_be_live(stream: &Stream) -> bool {
     let mut lasting = stream.consumers.iter().filter(|consumer| !consumer.is_transient());
     config.has_limits_retention()
         && !excluded.iter().any(|key| config.has(key))
-        // nats-server finds the position of a new source by the subjects of its filter.
+        // nats-server finds the position of a new source by searching for the subjects of its
+        // filter, which the transform has changed.
         && !(config.has("sources") && config.has("subject_transform"))
         && lasting.all(|consumer| replay::is_supported(&consumer.config))
 }

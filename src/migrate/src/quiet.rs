@@ -1,4 +1,8 @@
 //! Checks that the origin stands still.
+//!
+//! Whatever a client changes during the cutover would be missing at the destination. So the tool
+//! compares two surveys of all streams and consumers, a second apart before the cutover, and again
+//! after copying. Changes that servers make by themselves, such as expiry, do not count.
 
 use std::time::Duration;
 
@@ -62,7 +66,8 @@ fn is_same(old: &Stream, new: &Stream, all: &[Stream]) -> bool {
     // Expiry also ends pending deliveries, and moves the floor of acknowledgements.
     let has_expired = count_differs && new.info.config.expires_messages();
     // The consumer of a mirror or source never stands still while that stream is full, because each
-    // attempt to resume resets it. If that stream moves too, its position shows any progress.
+    // attempt to resume resets it. Ignore such consumers if their streams move too: the position of
+    // those streams shows any real progress.
     let links = all.iter().flat_map(|stream| stream.info.links());
     let links = links.filter(|link| link.name() == new.info.name() && !link.has("external"));
     let copiers = new.consumers.iter().filter(|consumer| consumer.config.is_flow_controlled());
@@ -71,7 +76,8 @@ fn is_same(old: &Stream, new: &Stream, all: &[Stream]) -> bool {
         let lasting = stream.consumers.iter().filter(|consumer| !consumer.is_transient());
         let states = lasting.map(|consumer| {
             let is_copier = consumer.config.is_flow_controlled();
-            // A source acknowledges what it has copied at its next heartbeat.
+            // Ignore the acknowledgements of a source. It acknowledges what it has copied only at
+            // its next heartbeat.
             let acks = (!has_expired && !is_copier)
                 .then_some((consumer.ack_floor.consumer_seq, consumer.num_ack_pending));
             let config = consumer.config.clone().without_server_metadata();
@@ -83,14 +89,15 @@ fn is_same(old: &Stream, new: &Stream, all: &[Stream]) -> bool {
     let config = |stream: &Stream| stream.info.config.clone().without_server_metadata();
     old.info.created == new.info.created
         && config(old) == config(new)
-        // nats-server removes some consumed messages late. Any other removal from such a stream is
-        // noticed when its copy is verified.
+        // A work queue or an interest stream may shrink, because nats-server removes some consumed
+        // messages late. Any other removal from it is noticed when its copy is verified.
         && (!count_differs || has_expired || !new.info.config.has_limits_retention())
         && sources::positions(&old.info) == sources::positions(&new.info)
         && consumers(old) == consumers(new)
 }
 
-/// Whether there are new messages, other than those that the destination generates too.
+/// Whether clients have published to the stream. Delete markers and scheduled messages do not
+/// count, because the destination generates them too.
 async fn has_publishes(migration: &Migration, old: &Stream, new: &Stream) -> Result<bool> {
     let (from, to) = (old.info.state.last_seq, new.info.state.last_seq);
     if to < from || !new.info.config.generates_messages() {

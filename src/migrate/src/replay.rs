@@ -1,4 +1,9 @@
-//! Gives a consumer of a live copy its origin's state, by receiving and acknowledging messages.
+//! Gives a consumer of a live copy the state that it has at the origin.
+//!
+//! Only a restore can set a consumer's state directly, and a live copy was restored long before the
+//! cutover. So the tool *replays* the consumer's history, by acting as its worker. For example, the
+//! origin has delivered up to 14, and 11 and 13 are pending. The tool moves the consumer to 11,
+//! receives 11 to 14, and acknowledges 12 and 14. Delivery counts cannot be reproduced in this way.
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use serde_json::{Value, json};
@@ -16,12 +21,14 @@ const BATCH: u64 = 5000;
 /// The `ack_wait` during a replay, in nanoseconds.
 const ACK_WAIT: u64 = 3_600_000_000_000;
 
-/// Whether `CONSUMER.RESET` can move the consumer. Any other must be restored with the stream.
+/// Whether `CONSUMER.RESET` can move the consumer. If not, the consumer must be restored with the
+/// stream.
 pub(crate) fn can_reset(config: &Config) -> bool {
     matches!(config.text("deliver_policy"), "all" | "by_start_sequence" | "by_start_time")
 }
 
-/// Whether deliveries follow the stream's order, and their number can be both computed and limited.
+/// Whether a replay can reproduce the consumer's state. Its deliveries must follow the stream's
+/// order, and the tool must be able to compute how many to receive, and to stop there.
 pub(crate) fn is_supported(config: &Config) -> bool {
     let is_unlimited = config.has("deliver_subject") && config.text("ack_policy") == "none";
     config.metadata("ringmesh.order_by").is_none()
@@ -93,8 +100,9 @@ pub(crate) async fn establish(system: &System, stream: &str, consumer: &Consumer
         }
         system.request(&last, b"+ACK".into(), PATIENCE).await?;
     }
-    // nats-server moves a deadline by as much as `ack_wait` changes, and a delivery that has become
-    // due cannot be postponed any more. The first delays leave room for that.
+    // Postpone twice. Applying the real configuration shortens `ack_wait`, and nats-server then
+    // makes every deadline earlier by the difference. A delivery that has become due cannot be
+    // postponed any more, so the first delays leave room for that.
     postpone(system, consumer, &held, ACK_WAIT).await?;
     system.put_consumer(stream, target).await?;
     postpone(system, consumer, &held, 0).await?;
@@ -105,8 +113,8 @@ pub(crate) async fn establish(system: &System, stream: &str, consumer: &Consumer
     Ok(())
 }
 
-/// Makes each of the `held` deliveries that is postponed at the origin due `margin` nanoseconds
-/// after it is due there.
+/// For each of the `held` deliveries that is postponed at the origin, sets the same deadline plus
+/// `margin` nanoseconds.
 async fn postpone(
     system: &System,
     consumer: &Consumer,
@@ -183,8 +191,9 @@ async fn receive(
     }
     drop(messages);
     if is_push {
-        // Acknowledgements would release more deliveries. A server accepts another deliver subject
-        // only when it knows that nobody listens to the old one.
+        // Point the consumer at a subject that nobody listens to, or the acknowledgements would
+        // release more deliveries. The server accepts that change only once it knows that the old
+        // subject has no subscriber, so retry.
         config.set("deliver_subject", system.client.new_inbox());
         while let Err(error) = system.put_consumer(stream, &config).await {
             if !matches!(error.kind, Kind::Api(_)) || Instant::now() >= deadline {

@@ -2,7 +2,7 @@
 //!
 //! nats-server 2.15 gives the replica that receives a restore another creation time than the
 //! others, unless it is the only one. After a leader change, a source would take the stream for a
-//! new one, and copy all its messages again.
+//! new stream, and copy all its messages again.
 
 use tokio::time::{Instant, sleep};
 
@@ -42,9 +42,11 @@ impl<'a> ScaleUp<'a> {
         restored.collect()
     }
 
-    /// Whether a consumer is created after the replicas instead of being restored. Each new replica
-    /// of a work queue takes ten seconds if the queue has a consumer, and that of a mirror or
-    /// source needs no state, because its stream skips what it has copied already.
+    /// Whether a consumer is created after the replicas instead of being restored.
+    ///
+    /// Each new replica of a work queue takes ten seconds if the queue has a consumer. The consumer
+    /// of a mirror or source can wait, because it needs no state: its stream skips what it has
+    /// copied already.
     fn is_deferred(&self, consumer: &Config) -> bool {
         self.config.text("retention") == "workqueue" && consumer.has("sourcing")
     }
@@ -57,13 +59,14 @@ impl<'a> ScaleUp<'a> {
         self.config.upstreams().next().is_some()
     }
 
-    /// Gives the restored stream and `all` its consumers their replicas, and waits for those.
+    /// Gives the restored stream and `all` its consumers their replicas, and waits until the
+    /// replicas are current.
     pub(crate) async fn finish(&self, destination: &System, all: &[Consumer]) -> Result<()> {
         let name = self.config.name();
         let consumers = || all.iter().map(|consumer| &consumer.config);
         let durables = || consumers().filter(|consumer| consumer.has("durable_name"));
-        // The cluster registers restored consumers after it has responded, and the update changes
-        // only those that it knows.
+        // Wait for the restored consumers first. The cluster registers them after it has responded,
+        // and the update scales only the consumers that it knows.
         let restored: Vec<_> = durables().filter(|durable| !self.is_deferred(durable)).collect();
         await_consumers(destination, name, &restored, |_| 1).await?;
         destination.update_stream(self.config).await?;

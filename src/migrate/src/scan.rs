@@ -1,13 +1,13 @@
 //! Reads a range of a stream's messages, without changing the stream.
 //!
-//! A snapshot always begins with the first message, and one of nats-server before 2.15 also has
-//! deleted messages. A scan has two other means:
+//! A snapshot cannot do this: it always begins with the first message, and before nats-server 2.15
+//! it also contains deleted messages. A scan uses two other means:
 //!
 //! - A request for one message works on every stream, but costs the server about ten times as much
 //!   as storing the message did.
 //! - A *direct* consumer, of the kind that mirrors use, delivers in bulk. Servers neither store nor
 //!   list it, and remove it soon after its subscription. It would consume the messages of a work
-//!   queue or an interest stream, so only streams with limits retention get one.
+//!   queue or an interest stream, so it is used only on streams with limits retention.
 //!
 //! Requests take over whenever deliveries stop or have a gap, so a consumer that is refused or
 //! lost only costs time.
@@ -26,7 +26,7 @@ use crate::info::{StreamInfo, StreamState};
 use crate::message::Message;
 use crate::transfer::Snapshot;
 
-/// Fewer sequences are not worth a consumer.
+/// A range with fewer sequences than this is not worth creating a consumer.
 const BULK_MIN: u64 = 256;
 
 /// All messages of a stream, by the cheapest means that its server has.
@@ -61,10 +61,10 @@ impl<'a> Reader<'a> {
 pub(crate) struct Scan<'a> {
     system: &'a System,
     name: String,
-    /// The first sequence after those in `ready`.
+    /// The next sequence to read, behind the messages in `ready`.
     next: u64,
     last: u64,
-    /// The sequences that one task walks through with requests.
+    /// How many sequences each of the concurrent request loops covers.
     span: u64,
     ready: VecDeque<Message>,
     deliveries: Option<Deliveries>,
@@ -97,7 +97,8 @@ impl<'a> Scan<'a> {
                     self.next = message.seq + 1;
                     return Ok(Some(message).filter(|message| message.seq <= self.last));
                 }
-                // Permissions may withhold the deliveries of another consumer too.
+                // If this consumer delivered nothing, permissions may be the reason, so do not
+                // create another.
                 self.may_use_consumer = deliveries.count > 0;
                 self.deliveries = None;
             }
@@ -233,8 +234,8 @@ impl AckSubject {
     }
 }
 
-/// The header block of a delivery, which the client library has parsed. `None` if more than the
-/// order of its names may have been lost.
+/// The header block of a delivery, rebuilt from what the client library has parsed. `None` if the
+/// parsing may have lost more than the order of the names.
 fn stored_headers(delivery: &async_nats::Message) -> Option<Vec<u8>> {
     let Some(headers) = &delivery.headers else { return Some(Vec::new()) };
     if delivery.status.is_some() {
@@ -247,8 +248,8 @@ fn stored_headers(delivery: &async_nats::Message) -> Option<Vec<u8>> {
 
 /// Encodes headers, sorted by name, in exactly `len` bytes.
 ///
-/// Only some clients write a space after the colon. A copy that gained those could exceed the
-/// `max_bytes` that its origin fits into.
+/// Only some clients write a space after the colon. A copy that gained those spaces could exceed
+/// the `max_bytes` that its origin fits into.
 fn encode_headers(headers: &HeaderMap, len: usize) -> Option<Vec<u8>> {
     const VERSION: &str = "NATS/1.0\r\n";
     let mut fields: Vec<(&str, &str)> = Vec::new();

@@ -1,10 +1,13 @@
-//! The positions of a stream's sources.
+//! The positions of a stream's sources: how far the stream has copied each of its upstreams.
 //!
-//! A server takes a source's position from the last message that it has stored from it. If that
-//! message is gone, as a finished job is, a *bookmark* is restored in its place and then deleted.
+//! A server reads a source's position from the `Nats-Stream-Source` header of the last message that
+//! it has stored from that source. If that message is gone, as a finished job is, the copy would
+//! take old messages from the upstream again. The tool then restores a *bookmark*, an empty message
+//! with just that header, and deletes it afterwards.
 //!
-//! nats-server before 2.15 does not report positions. A source that has caught up there has copied
-//! at least the last matching message of its upstream, which is all that its copy must skip.
+//! nats-server before 2.15 does not report positions, so the tool infers them. A source that has
+//! caught up has copied at least the last matching message of its upstream, and that is all that
+//! its copy must skip.
 
 use std::collections::BTreeMap;
 
@@ -44,8 +47,8 @@ fn key(source: &Config) -> Key {
     (name, format!("{} {}", join("src"), join("dest")))
 }
 
-/// The last sequence that each source has delivered. A source with a consumer of the user's is
-/// omitted, because that consumer holds its position.
+/// The last sequence that each source has delivered. A source that reads through a user-managed
+/// consumer is omitted, because that consumer holds its position.
 pub(crate) fn positions(stream: &StreamInfo) -> BTreeMap<Key, u64> {
     let own = stream.config.sources().filter(|source| !source.has("consumer"));
     let own: Vec<Key> = own.map(|source| key(&source)).collect();
@@ -57,13 +60,14 @@ pub(crate) fn positions(stream: &StreamInfo) -> BTreeMap<Key, u64> {
 #[derive(Default)]
 pub(crate) struct Positions {
     pub(crate) seqs: BTreeMap<Key, u64>,
-    /// Whether the origin has reported these. Inferred ones are lower bounds, and the stream's
-    /// messages may show a later position.
+    /// Whether the origin has reported the positions. Inferred positions are lower bounds, and the
+    /// stream's messages may show a later position.
     is_exact: bool,
 }
 
 impl Positions {
-    /// Reads or infers the positions of a stream of the origin, and names those that are lost.
+    /// Reads or infers the source positions of a stream at the origin. A position that cannot be
+    /// found is reported as a loss.
     pub(crate) async fn find(migration: &Migration, stream: &StreamInfo) -> Result<Self> {
         let mut seqs = positions(stream);
         if !migration.origin.is_legacy() {
@@ -76,7 +80,8 @@ impl Positions {
             let link = stream.sources.iter().find(|link| key(link) == source_key);
             match infer(migration, stream, &source, link).await? {
                 Some(seq) => drop(seqs.insert(source_key, seq)),
-                // The last message from this source is still there, and has the position.
+                // The stream has never removed a message, so the last message from this source is
+                // still there, and has the position.
                 None if stream.state.messages >= stored => {}
                 None => {
                     let text = format!(
@@ -101,7 +106,8 @@ impl Positions {
     }
 }
 
-/// The sequence of the last message that a source has to copy, if it has evidently done so.
+/// Infers a source's position: the sequence of the last message that it has to copy. `None` unless
+/// the source has evidently copied that message.
 async fn infer(
     migration: &Migration,
     stream: &StreamInfo,
@@ -184,8 +190,9 @@ impl Trail {
         }
     }
 
-    /// The bookmarks in ascending order, without timestamps. Each takes a deleted sequence after
-    /// the last message of its source, or a new one if there is none.
+    /// The bookmarks in ascending order, without timestamps. Each bookmark takes the sequence of a
+    /// deleted message, behind the last message of its source. If no such sequence is free, it is
+    /// appended to the stream.
     pub(crate) fn bookmarks(self, stream: &StreamInfo, positions: &Positions) -> Vec<Message> {
         let last = |key: &Key| self.last.get(key).copied().unwrap_or_default();
         let mut needed = positions.unrecorded(|key| last(key).seq_in_source);

@@ -1,4 +1,8 @@
 //! The configuration and the mark of an unfinished copy.
+//!
+//! The tool keeps no files, so it must recognize its own work at the destination. An unfinished
+//! copy has a *mark* in its metadata, and normally none of its origin's subjects, so no application
+//! can publish to it. Only a marked stream is ever deleted or replaced.
 
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
@@ -30,7 +34,8 @@ pub(crate) fn config(target: &Config, created: &str) -> Config {
     config.remove(&["sealed", "deny_delete", "deny_purge", "republish"]);
     // The limit may have been lowered after a larger message was stored.
     config.remove(&["max_msg_size"]);
-    // A stream without subjects would take its name as one. Schedules need their targets.
+    // Give the copy a private subject, because a stream without subjects would subscribe to its own
+    // name. A stream with schedules keeps its subjects, because the schedules need their targets.
     let takes_publishes = config.has("subjects") || config.upstreams().next().is_none();
     if takes_publishes && !config.has("allow_msg_schedules") {
         config.remove(&["subject_transform"]);

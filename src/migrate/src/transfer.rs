@@ -1,6 +1,7 @@
-//! Reads a stream through a snapshot, and creates one through a restore.
+//! Reads a stream through a snapshot, and creates a stream through a restore.
 //!
-//! A server abandons either after five seconds without a chunk or an acknowledgement.
+//! Both transfer a backup in acknowledged chunks. A server abandons either after five seconds
+//! without a chunk or an acknowledgement.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -190,7 +191,8 @@ impl<'a> Restore<'a> {
         consumers: &[Consumer],
     ) -> Result<()> {
         archive::write_head(&mut self.uncompressed, state, consumers);
-        // The mark is visible from here on, so a later run can remove what a kill leaves behind.
+        // Send this at once. From then on the stream and its mark are visible, so a later run can
+        // remove what a kill leaves behind.
         self.flush().await
     }
 

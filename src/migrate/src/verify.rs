@@ -1,4 +1,13 @@
 //! Compares a copy with its origin.
+//!
+//! There are three comparisons. `Manifest` records a digest of each message as it is read from the
+//! origin, and checks the copy against those digests. `compare_sequences` checks that both sides
+//! have the same set of sequences. `compare_consumers` checks each consumer's position and pending
+//! messages.
+//!
+//! Both systems keep running, so not every difference is an error. A message may be missing on
+//! either side if it may have expired, if its work queue or interest stream no longer needs it, or
+//! if a newer message may have displaced it.
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use jiff::SignedDuration;
@@ -16,7 +25,7 @@ use crate::scan::Reader;
 use crate::transfer::Snapshot;
 use crate::{Migration, pending, staging};
 
-/// What a complete copy has, and must still have once it is open.
+/// What a complete copy has, and must still have once it has been opened for applications.
 pub(crate) struct Copied {
     pub(crate) last_seq: u64,
     pub(crate) consumers: Vec<Consumer>,
@@ -114,7 +123,8 @@ pub(crate) fn may_grow(origin: &StreamInfo) -> bool {
         || origin.links().any(|link| link.has("lag") || link.has("error") || link.has("external"))
 }
 
-/// Whether what a schedule or a lagging source adds to a copy may remove older messages.
+/// Whether the copy may lose old messages, because a schedule or a lagging source adds new messages
+/// that displace them.
 fn may_displace(step: &Move) -> bool {
     may_grow(&step.origin.info)
         && (step.target.has_size_limit() || step.target.has("allow_rollup_hdrs"))
@@ -187,8 +197,8 @@ async fn compare_sequences(migration: &Migration, step: &Move, copied: &Copied) 
     let summary = |state: &StreamState| (state.start(), state.last_seq, state.messages);
     let keeps_all = step.target.has_limits_retention();
     let has_grown = ours.last_seq > copied.last_seq && may_displace(step);
-    // Listing very many sequences would prolong the pause, and they were compared when the copy was
-    // read back.
+    // Skip a stream with very many deleted sequences if the totals agree. Listing them would
+    // prolong the applications' downtime, and they were compared when the copy was read back.
     let is_too_long = ours.holes() > 100_000 && summary(&ours) == summary(&theirs);
     if keeps_all && (has_grown || is_too_long) {
         return Ok(());
@@ -304,8 +314,8 @@ async fn compare_consumers(migration: &Migration, step: &Move, read: &[Consumer]
     Ok(())
 }
 
-/// The sequence up to which the origin of `step` has copied `upstream`, if that is a work queue or
-/// an interest stream, which removes what has been copied.
+/// The sequence up to which the stream of `step` has copied `upstream` at the origin. `None` unless
+/// `upstream` is a work queue or an interest stream, which removes what has been copied.
 fn position_in(step: &Move, upstream: &Move) -> Option<u64> {
     if upstream.target.has_limits_retention() {
         return None;
@@ -319,7 +329,8 @@ fn position_in(step: &Move, upstream: &Move) -> Option<u64> {
     links.map(position).min()
 }
 
-/// Fails if a stream that has moved already lacks a message that another has yet to take from it.
+/// Fails if a stream that has already moved lacks a message that another stream has yet to copy
+/// from it.
 pub(crate) async fn upstreams(migration: &Migration, moves: &[Move]) -> Result<()> {
     for step in moves.iter().filter(|step| step.method != Method::Done) {
         for opened in moves.iter().filter(|other| other.method == Method::Done) {
@@ -356,7 +367,7 @@ async fn upstream(migration: &Migration, step: &Move, opened: &Move) -> Result<(
 }
 
 /// Whether a stream without the [mark](staging::MARK) looks like a finished copy that has not been
-/// used since. The cutover then checks its [`state`] like that of any other copy.
+/// used since. The cutover then checks its [`state`], as for any other copy.
 pub(crate) async fn is_finished(
     migration: &Migration,
     origin: &Stream,

@@ -1,4 +1,11 @@
 //! Copies a stream that stands still in one piece, with its consumers.
+//!
+//! The tool reads the origin's messages and consumers, sends them to the destination as a restore,
+//! and reads the copy back to verify it. The copy stays marked as unfinished until the cutover
+//! opens it.
+//!
+//! If the stream has sources, the restore may include *bookmarks*: placeholder messages that tell
+//! the server how far each source has been copied, and that are deleted afterwards.
 
 use serde_json::{Value, json};
 
@@ -20,8 +27,9 @@ pub(crate) async fn copy(migration: &Migration, step: &Move) -> Result<Copied> {
     let mut consumers = consumers::read(migration, step).await?;
     let bookmarks = inspect(migration, step, &mut consumers).await?;
     let mut config = config(migration, step, bookmarks.len());
-    // The replicas of a nats-server cluster learn of restored consumers one by one. Until all have,
-    // an interest stream could drop messages that seem to have no interest.
+    // Restore a replicated interest stream with limits retention at first. The replicas of a
+    // nats-server cluster learn of restored consumers one by one, and until all have, the stream
+    // could drop messages that seem to have no interest.
     let defers_interest = config.text("retention") == "interest"
         && config.number("num_replicas") > 1
         && migration.destination.is_nats_server();
@@ -45,8 +53,9 @@ pub(crate) async fn copy(migration: &Migration, step: &Move) -> Result<Copied> {
 
 /// Whether the copy reads no other stream until it is opened.
 ///
-/// A server lets no stream become a mirror later. nats-server also keeps the position in a bookmark
-/// only for a source that is configured during the restore.
+/// Two kinds of copy cannot wait. A mirror must be restored as a mirror, because no stream can
+/// become one later. And on nats-server, sources must be configured during the restore, or the
+/// server ignores their bookmarks.
 pub(crate) fn is_idle(migration: &Migration, step: &Move) -> bool {
     let needs_sources = step.target.has("sources") && migration.destination.is_nats_server();
     !step.target.has("mirror") && !needs_sources
@@ -69,8 +78,9 @@ pub(crate) fn config(migration: &Migration, step: &Move, bookmarks: usize) -> Co
     config
 }
 
-/// Reads the stream, if that is needed to find its bookmarks or the messages that a consumer has
-/// given up on. A work queue or an interest stream would drop those unless they are recorded.
+/// Reads the whole stream if necessary, for two purposes. It returns the bookmarks that the copy
+/// needs. And it records in `all` the messages that a consumer has given up on at `max_deliver`,
+/// which the copy of a work queue or an interest stream would otherwise drop.
 async fn inspect(migration: &Migration, step: &Move, all: &mut [Consumer]) -> Result<Vec<Message>> {
     let info = &step.origin.info;
     let may_keep = |consumer: &&mut Consumer| {
@@ -107,11 +117,12 @@ pub(crate) async fn transfer(
     bookmarks: &[Message],
 ) -> Result<u64> {
     let (destination, name) = (&migration.destination, step.name());
-    // The origin is read, and then the copy.
+    // Twice the size, because the origin is read, and then the copy.
     migration.report.expect(2 * step.origin.info.state.bytes);
     let scale_up = ScaleUp::new(destination, step, config);
     let initial = scale_up.as_ref().map_or_else(|| config.clone(), ScaleUp::initial_config);
-    // Starting a restore can take longer than a snapshot waits.
+    // Start the restore before the snapshot. Starting it can take longer than an open snapshot
+    // waits.
     let mut restore = staging::replace(destination, &initial).await?;
     let (mut reader, mut state) = Reader::open(&migration.origin, name).await?;
     if let (Some(first), Some(last)) = (bookmarks.first(), bookmarks.last()) {
@@ -156,8 +167,9 @@ pub(crate) async fn transfer(
     let lacks_ids = manifest.has_recent_ids && destination.is_nats_server();
     let followers_have_ids = config.number("num_replicas") > 1 && !config.has("mirror");
     manifest.check(migration, step, state.last_seq).await?;
-    // A new leader may not know all restored consumers yet. That is harmless if they do not decide
-    // which messages are kept, and a scale-up has waited for them.
+    // An election puts a follower that has the message ids in charge. But a new leader may not know
+    // all restored consumers yet, so do that only if consumers do not decide which messages are
+    // kept, or after a scale-up, which has waited for them.
     let is_elected = scale_up.is_some_and(|scale_up| scale_up.needs_election())
         || (lacks_ids && followers_have_ids && step.target.has_limits_retention());
     if is_elected {

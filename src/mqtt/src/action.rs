@@ -1,4 +1,7 @@
 //! What a session sees of its shard, and what it asks the shard to do.
+//!
+//! A session does no I/O. Each call gets an `Env`, and pushes `Action`s into it, such as "send this
+//! packet" or "send this request to JetStream". The shard carries them out in order after the call.
 
 use ringmesh_base::ids::{AccountId, ConnId, ShardSet};
 use ringmesh_base::mqtt::{Options, Timer};
@@ -29,7 +32,7 @@ pub struct Env<'a> {
     pub link: Option<&'a mut MqttLink>,
     /// The source of the names of consumers.
     pub secrets: &'a mut Secrets,
-    /// The other shards that the connection has affected since its last barrier.
+    /// The other shards to which the connection has sent something since its last barrier.
     pub touched_shards: &'a mut ShardSet,
     /// The output of the call.
     pub actions: &'a mut Vec<Action>,
@@ -88,7 +91,7 @@ pub enum Action {
         /// What to do then.
         timer: Timer,
     },
-    /// The handshake has succeeded: let the link take deliveries.
+    /// The handshake has succeeded: let the connection take deliveries.
     Open {
         /// Whether the link continues with the packet ids of the previous connection.
         session_present: bool,
@@ -107,8 +110,8 @@ pub enum Action {
     Publish(Released),
     /// Send a retained message to the client, if permissions allow it.
     Deliver(Retained),
-    /// Call [`Session::read_retained`](crate::Session::read_retained). Whether the client is slow
-    /// is known only after the preceding actions.
+    /// Call [`Session::read_retained`](crate::Session::read_retained). The session cannot call it
+    /// directly, because whether the client is slow is known only after the preceding actions.
     ReadRetained,
     /// Warn that the account's session stream does not have the configured number of replicas.
     ReplicaMismatch {

@@ -1,8 +1,13 @@
-//! Delivery to MQTT clients.
+//! Delivery to MQTT clients: turns a routed message into a PUBLISH or PUBREL packet.
 //!
 //! A session has three kinds of subscriptions: for QoS 0 messages directly from publishers, for QoS
 //! 1 and 2 messages from a stream, and for PUBREL packets from another stream. The server generates
-//! the sid, which encodes the kind.
+//! each subscription's sid and encodes the kind and the granted QoS in it, so that a delivery need
+//! not consult the session.
+//!
+//! The router calls this code while it routes a message, when nothing else may be published.
+//! Whatever a delivery needs to publish, such as an acknowledgement, is queued as a `FollowUp` for
+//! the shard.
 
 use std::any::Any;
 use std::cell::RefCell;
@@ -31,17 +36,18 @@ pub(crate) const STORED: &str = "$MQTT.msgs.";
 /// The subject prefix of retained messages.
 pub(crate) const RETAINED: &str = "$MQTT.rmsgs.";
 
-/// What the shard has to do after a delivery, because nothing can be published during one.
+/// What the shard has to do after a delivery, because nothing can be published during a delivery.
 #[derive(Debug)]
 pub enum FollowUp {
-    /// Acknowledge a delivery that was withheld, because the client will not.
+    /// Acknowledge a delivery that was withheld from the client, which therefore never will.
     Ack {
         /// The account of the consumer.
         account: AccountId,
         /// The ack subject of the delivery.
         subject: Box<[u8]>,
     },
-    /// Ask for a stale QoS 2 delivery again, in case it was the only one.
+    /// Ask the consumer to repeat a stale QoS 2 delivery, in case the client has never had that
+    /// message.
     Nak {
         /// The account of the consumer.
         account: AccountId,
@@ -56,8 +62,8 @@ pub enum FollowUp {
         /// The packet id.
         packet: u16,
     },
-    /// Call [`Session::save_ids`](crate::Session::save_ids) for this connection, which holds a
-    /// QoS 2 delivery until then.
+    /// Call [`Session::save_ids`](crate::Session::save_ids) for this connection. It holds back a
+    /// QoS 2 delivery until its packet ids are saved.
     SaveIds(Token),
 }
 
@@ -167,8 +173,10 @@ impl MqttAdapter {
         adapter.downcast::<Self>().ok().map(|encoder| encoder.link)
     }
 
-    /// Queues a PUBLISH packet, subject to permissions and pending limits. Returns false if the
-    /// client will never get the message, and true also if its consumer is to deliver it again.
+    /// Queues a PUBLISH packet, subject to permissions and pending limits.
+    ///
+    /// Returns false if the client will never get the message. Returns true if the packet is
+    /// queued, and also if it is dropped for now and the message's consumer will deliver it again.
     fn publish(
         &mut self,
         outlet: &mut Outlet<'_>,
@@ -192,7 +200,8 @@ impl MqttAdapter {
             Qos::AtMostOnce => Some((0, false)),
             Qos::AtLeastOnce | Qos::ExactlyOnce => self.link.number(ack.unwrap_or_default(), qos),
         };
-        // If the message gets no packet id, the consumer redelivers it unless it is acknowledged.
+        // Without a packet id, the message cannot be sent now. Its consumer will redeliver it,
+        // unless it has been acknowledged by then.
         let Some((id, is_duplicate)) = numbered else {
             if let Some(ack) = ack.filter(|ack| self.link.is_stale(ack, qos)) {
                 let account = outlet.message.account;
@@ -222,7 +231,8 @@ impl MqttAdapter {
             return false;
         };
         let ack = ack.as_bytes();
-        // The link keeps the subject, so a forged header must not be longer than one.
+        // Anyone in the account can forge this header, and the link keeps its value in memory.
+        // Accept only a valid subject, which bounds the length.
         let message_ack = headers::value(block, ACK_HEADER.as_bytes());
         let message_ack = message_ack.filter(|ack| Subject::parse(ack).is_ok()).unwrap_or_default();
         match self.link.on_release(packet, ack, message_ack) {
@@ -240,7 +250,8 @@ impl MqttAdapter {
 }
 
 impl Adapter for MqttAdapter {
-    /// A stored message has a recipient even if it is withheld.
+    /// Returns whether the message had a recipient. A message from a stream counts as received even
+    /// if it is withheld from the client.
     fn deliver(&mut self, outlet: &mut Outlet<'_>) -> bool {
         let Outlet { subscription, message, subject, reply, .. } = *outlet;
         let Some((source, wanted)) = Source::of(&subscription.sid) else { return false };
@@ -249,8 +260,9 @@ impl Adapter for MqttAdapter {
         match source {
             Source::Releases => self.release(outlet),
             Source::Publishers => {
-                // If the message is also stored, the session's consumer will deliver it with its
-                // QoS. One from a stream import is stored in the exporting account only.
+                // Skip a message that is also stored, because the session's consumer will deliver
+                // it with its QoS. That does not apply to a message from a stream import, which is
+                // stored only in the exporting account.
                 let is_duplicate = subscription.account == message.account
                     && wanted > Qos::AtMostOnce
                     && published_qos(message) > Qos::AtMostOnce;
@@ -261,7 +273,8 @@ impl Adapter for MqttAdapter {
             Source::Stream | Source::WideStream => {
                 let subject = subject.strip_prefix(STORED.as_bytes()).unwrap_or(subject);
                 let ack = reply.map(Subject::as_bytes);
-                // A consumer's filter is tenant-controlled state, so each delivery is authorized.
+                // Authorize every delivery. Anyone in the account could have changed the consumer's
+                // filter since the subscription was authorized.
                 let is_taken = is_match(subject)
                     && outlet.guard().is_none_or(|guard| guard.may_receive(subject))
                     && self.publish(outlet, subject, published_qos(message).min(wanted), ack);

@@ -55,11 +55,11 @@ impl Session {
         self.will = None;
     }
 
-    /// Ends the session of a closing connection. `link` has its packet ids. A connection without
-    /// them was never accepted and needs no cleanup.
+    /// Ends the session of a closing connection. `link` has its packet ids. A connection without a
+    /// link was never accepted and needs no cleanup.
     ///
-    /// The registry stays locked throughout, so that a successor on another shard finds either this
-    /// holder or its packet ids.
+    /// The registry stays locked throughout, so that the client's next connection, on any shard,
+    /// finds either this connection as the holder, or the packet ids that it has left.
     pub fn close(
         self,
         registry: &mut Registry,
@@ -76,7 +76,8 @@ impl Session {
         if !self.record.is_clean {
             registry.keep_ids(&key, link);
         } else if held_session {
-            // After a takeover, the successor discards the record and its consumers instead.
+            // Delete a clean session's consumers and record. After a takeover this is skipped,
+            // because the next connection discards them itself.
             let names = consumers_of(&self.record).map(|consumer| &consumer.durable_name);
             for name in names.chain(&self.record.retired) {
                 let job = Job::new(Request::delete_consumer(name));

@@ -3,6 +3,12 @@
 //! The steps are: authenticate, claim the session, create the account's streams, load the session,
 //! persist it, create its consumers, send CONNACK, and restore subscriptions. The connection is
 //! paused meanwhile.
+//!
+//! The *record* is the stored form of the session. A client id has one session, which one
+//! connection *holds* at a time. A new connection *takes it over*: it evicts an earlier connection
+//! on this server directly, and a connection on another server closes when it sees the new record
+//! being saved. Each save is conditional on the record that was loaded, so two connections cannot
+//! both succeed.
 
 use std::time::Duration;
 
@@ -41,7 +47,7 @@ fn streams(replicas: u8) -> [serde_json::Value; 5] {
         })
     };
     let mut retained = stream("$MQTT_rmsgs", "$MQTT.rmsgs.>", "limits", 1, "old");
-    // Tombstones expire.
+    // Deleting a retained message leaves a tombstone, which has a TTL.
     retained["allow_msg_ttl"] = true.into();
     [
         stream("$MQTT_sess", "$MQTT.sess.>", "limits", 1, "old"),
@@ -59,16 +65,19 @@ pub(crate) enum Handshake {
     Flapping,
     /// The shard of the session's previous holder, which has to close that connection.
     Evicting,
-    /// The streams, which this attempt creates with `replicas` replicas. `differs` is set once one
-    /// of them exists with another configuration.
+    /// The creation of the streams, in this attempt with `replicas` replicas. `differs` is set if
+    /// one of them already exists with another configuration.
     Creating { replicas: u8, differs: bool },
-    /// The stored record. `conflicts` counts how often it has changed before it could be saved.
+    /// The stored record. `conflicts` counts how often another write has changed the record before
+    /// this connection could save it.
     Loading { conflicts: u8 },
-    /// The removal of what earlier sessions have left, and the new record will not name.
+    /// The removal of consumers and staged messages that earlier sessions have left, and that the
+    /// new record will not name.
     Discarding { conflicts: u8, session_present: bool },
     /// The acknowledgement of the new record.
     Saving { conflicts: u8, session_present: bool },
-    /// The creation of the record's consumers, and the deletion of those that it has retired.
+    /// The creation of the record's consumers, and the deletion of the consumers that it has
+    /// retired.
     Reconciling { session_present: bool },
 }
 
@@ -84,7 +93,8 @@ pub struct Rejection {
 /// Checks that a packet may come at this point of a connection.
 ///
 /// # Errors
-/// Unless CONNECT is the first packet and only that, or if a packet has over 1,000 topic filters.
+/// If the first packet is not CONNECT, if a later packet is, or if a packet has over 1,000 topic
+/// filters.
 #[inline]
 pub fn check_packet(packet: &Packet<'_>, is_first: bool) -> Result<(), Rejection> {
     let why = match packet {
@@ -101,8 +111,8 @@ pub fn check_packet(packet: &Packet<'_>, is_first: bool) -> Result<(), Rejection
     Err(Rejection { connack: None, why })
 }
 
-/// The credentials of a CONNECT, as those of a NATS client. The password may also be a token or a
-/// JWT.
+/// The credentials of a CONNECT, in the form of a NATS client's CONNECT. The password may also be a
+/// token or a JWT.
 #[must_use]
 pub fn credentials(packet: &Connect<'_>) -> ringmesh_proto::connect::Connect {
     let password = packet.password.map(|bytes| Box::<str>::from(String::from_utf8_lossy(bytes)));
@@ -219,7 +229,8 @@ impl Session {
         if error.err_code == NAME_IN_USE {
             *differs = true;
         } else if may_lower && TOO_MANY_REPLICAS.contains(&error.err_code) {
-            // A tenant can forge this error, so the lower count applies to this attempt only.
+            // Try again with fewer replicas. Do not remember the lower count for other connections,
+            // because a tenant can forge this error.
             let lower = *replicas - 1;
             self.requests.cancel_all();
             self.create_streams(env, lower);
@@ -260,7 +271,8 @@ impl Session {
                 let origin = std::mem::take(&mut self.record.origin);
                 self.record = Record { origin, ..earlier };
             } else {
-                // Another server's connection needs these consumers until the new record is saved.
+                // Only mark the old consumers for deletion. A connection on another server may use
+                // them until the new record is saved.
                 let names = consumers_of(&earlier).map(|consumer| consumer.durable_name.clone());
                 self.record.retired = names.collect();
             }
@@ -294,7 +306,8 @@ impl Session {
                 if !env.node.ready.contains(&env.account) {
                     env.node.ready.push(env.account);
                 }
-                // `stream_replicas` does not change the streams that exist.
+                // Changing `stream_replicas` does not change existing streams, so look up their
+                // replica count in order to warn of a difference.
                 if differs && let Some(configured) = env.options.replicas {
                     let request = Request::api("STREAM.INFO.$MQTT_sess", "");
                     self.requests.send(env, Purpose::Inspect(configured), request);
@@ -308,7 +321,8 @@ impl Session {
             Handshake::Saving { session_present, .. } => {
                 self.phase = Phase::Connecting(Handshake::Reconciling { session_present });
                 env.node.on_session_started(&self.key(env.account));
-                // A consumer is missing if it has expired, or if the request for it was lost.
+                // Create every consumer of the record again. A consumer may have expired, or the
+                // earlier request to create it may have been lost.
                 let creations = consumers_of(&self.record).map(Request::create_consumer).collect();
                 self.reconcile(env, creations);
                 if self.has_qos2() {
@@ -341,10 +355,11 @@ impl Session {
         self.restore_subscriptions(env);
     }
 
-    /// Detects a takeover from the acknowledgement of a record of this session that another shard
-    /// or server has persisted.
+    /// Handles the PubAck of a record that another shard or server has saved for this session. If
+    /// that record is newer than ours, another connection has taken the session over.
     pub fn on_foreign_record(&mut self, env: &mut Env<'_>, reply: &Reply) {
-        // A client that has not saved its own record yet meets the conflict when it does.
+        // Ignore it until this connection has saved its own record. That save is conditional, and
+        // will detect the conflict.
         let has_saved = self.is_accepted()
             || matches!(self.phase, Phase::Connecting(Handshake::Reconciling { .. }));
         if has_saved && reply.error.is_none() && reply.seq > self.record_seq {
@@ -352,7 +367,7 @@ impl Session {
         }
     }
 
-    /// Closes the connection, because a later one has taken over the session.
+    /// Closes the connection, because a later connection has taken over the session.
     pub(crate) fn yield_to_successor(&mut self, env: &mut Env<'_>) {
         self.phase = Phase::Replaced;
         self.requests.cancel_all();

@@ -1,9 +1,14 @@
 //! Requests that no connection waits for: wills, the removal of clean sessions, and writes that get
 //! no acknowledgement.
 //!
-//! No client would repeat them, so the shard does, until JetStream responds. A repetition must not
-//! undo what has happened since. A retained message is therefore written again only if its topic has
-//! no later one, and a job ends when something else writes to its target.
+//! No client would repeat such a request if it were lost, so the shard keeps it as a *job* and
+//! repeats it until JetStream responds.
+//!
+//! A repetition must not undo what has happened since. For example, a will retains `offline` on a
+//! status topic and gets no response, and the device reconnects and retains `online`. Repeating the
+//! will would be wrong. Before a job repeats a retained message, it therefore reads the topic, and
+//! writes only if the stored message is older. A job also ends when something else on this shard
+//! writes to its *target*.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -22,9 +27,9 @@ use crate::{Reply, Request};
 
 /// How long a job is repeated.
 pub(crate) const LIFETIME: Duration = Duration::from_secs(600);
-/// The memory for the jobs of one account. Further jobs get a single attempt.
+/// The memory for the jobs of one account. A job beyond this is attempted once and not repeated.
 const ACCOUNT_BYTES_MAX: usize = 16 << 20;
-/// What a job counts besides its request. This also limits an account to 8,192 jobs.
+/// What a job is charged besides its request. This also limits an account to 8,192 jobs.
 const OVERHEAD_BYTES: usize = 2048;
 /// The header with the time of publication of a retained message that was stored late, in
 /// nanoseconds of the Unix epoch.
@@ -39,12 +44,14 @@ pub struct Job {
     published_at: WallTime,
 }
 
-/// Something that a later write must not find overwritten by a job.
+/// What a job writes to. A later write to the same target cancels the job, which would otherwise
+/// overwrite that write.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Target {
     /// The retained message of this subject.
     Retained(Box<str>),
-    /// The PUBREL consumer for this hash of a client id, whose name the next session reuses.
+    /// The PUBREL consumer of the client id with this hash. The client's next session creates a
+    /// consumer with the same name, which a job must not delete.
     Releases(Box<str>),
 }
 
@@ -130,7 +137,8 @@ struct Entry {
 enum Next {
     First,
     Repeat,
-    /// The subject's last retained message has this sequence, and is older than the job's.
+    /// Replace the subject's last retained message, which has this sequence and is older than the
+    /// job's message.
     Replace(u64),
 }
 
@@ -208,7 +216,7 @@ impl Jobs {
     /// Handles the response to any attempt of a job.
     pub(crate) fn on_reply(&mut self, now: Time, account: AccountId, tag: JobTag, reply: &Reply) {
         let (JobTag::Write(id) | JobTag::Read(id)) = tag;
-        // Another account can publish to the same subject.
+        // Check the account, because another account can publish to the same reply subject.
         let Some(entry) = self.entries.get(&id).filter(|entry| entry.account == account) else {
             return;
         };

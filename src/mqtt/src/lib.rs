@@ -6,6 +6,10 @@
 //! owns sockets, permissions and the publish pipeline, and `proto` has the codec. The router passes
 //! deliveries to a connection's [`MqttAdapter`], without going through its session.
 //!
+//! Two terms recur. The *record* is the stored form of a session: its filters and the JetStream
+//! consumers that serve them. The *link* (`MqttLink`) holds the packet ids of a connection's
+//! unacknowledged deliveries.
+//!
 //! Sessions, retained messages and QoS 1 and 2 messages are stored in streams with the names and
 //! formats of nats-server. The streams are reached by [`Request`] and [`Reply`], so they can live
 //! on any shard or server. The handshake is:
@@ -16,9 +20,10 @@
 //!                                                              CONNACK ◀ (reconciling) ◀──┘
 //! ```
 //!
-//! Any request or response can be lost, so each request has a deadline and may be repeated. Only
-//! the acknowledgements after PUBACK and PUBCOMP, and the NAKs of a closing connection, ask for no
-//! response: their deadline is the consumer's `ack_wait`.
+//! Any request or response can be lost, so each request has a deadline and may be repeated. The
+//! exceptions are the JetStream acknowledgements that follow a client's PUBACK or PUBCOMP, and the
+//! NAKs of a closing connection. They ask for no response: if one is lost, the consumer redelivers
+//! after its `ack_wait`.
 //!
 //! | module | responsibility |
 //! |---|---|
@@ -35,7 +40,7 @@
 //! | `request`, `response` | the formats of JetStream requests and responses |
 //! | `node`, `registry` | the state of a shard, and of the whole server |
 //!
-//! A QoS 0 message that is not retained does not touch its session. For the others, the session
+//! A QoS 0 message that is not retained does not touch its session. For other messages, the session
 //! returns reply subjects and acknowledgements directly, so no payload is copied into an action.
 //!
 //! Invariant: after SUBACK, UNSUBACK or PINGRESP, the client's earlier subscriptions are active on

@@ -80,8 +80,8 @@ impl Node {
         self.jobs.on_reply(now, account, tag, reply);
     }
 
-    /// Notes that a connection on any server has begun a session. The removal of the previous
-    /// session must not reach this one's consumer.
+    /// Notes that a connection on any server has begun a session. This cancels a job that is still
+    /// deleting the previous session's PUBREL consumer, whose name the new session reuses.
     pub fn on_session_started(&mut self, SessionKey { account, hash }: &SessionKey) {
         self.jobs.cancel(*account, || Target::Releases(hash.clone()));
     }

@@ -32,15 +32,17 @@ impl Session {
             OnPubrec::Store(ack) if self.record.releases.is_some() => {
                 self.store_pubrel(env, packet, ack, 0);
             }
-            // Without a consumer, the stream would drop the PUBREL.
+            // This session has no PUBREL consumer, so the stream would drop a stored PUBREL. Skip
+            // that step.
             OnPubrec::Store(ack) => self.on_pubrel_stored(env, packet, &ack),
             OnPubrec::Release => env.send(|out| acknowledge(out, AckKind::Released, packet)),
             OnPubrec::Wait => {}
         }
     }
 
-    /// Stores a PUBREL, unless its delivery has shown that an earlier attempt has succeeded. A
-    /// second copy does no harm, because clients answer any PUBREL.
+    /// Stores a PUBREL. Does nothing if the PUBREL has been delivered to us meanwhile, which shows
+    /// that an earlier attempt succeeded. Storing it twice does no harm, because clients answer any
+    /// PUBREL.
     pub(crate) fn store_pubrel(
         &mut self,
         env: &mut Env<'_>,
@@ -74,7 +76,9 @@ impl Session {
     /// Acknowledges a message whose PUBREL is stored.
     pub(crate) fn ack_message(&mut self, env: &mut Env<'_>, packet: u16, repeats: u8) {
         let Some(ack) = env.link.as_ref().and_then(|link| link.acking(packet)) else { return };
-        // A deleted consumer neither responds nor redelivers. The tenant can also forge a PUBREL.
+        // Acknowledge only to one of the session's current consumers. A deleted consumer would
+        // never respond, but will not redeliver either. And anyone in the account can forge a
+        // stored PUBREL with any ack subject.
         let name = consumer_of_ack(ack);
         let is_own = self.record.consumers.values().any(|own| own.durable_name.as_bytes() == name);
         let request = if is_own { Request::ack(env.account, ack.into()) } else { None };
@@ -86,8 +90,10 @@ impl Session {
         }
     }
 
-    /// Asks why an acknowledgement stays unconfirmed. A stream that has lost the message never
-    /// confirms it, whereas one that is only unavailable would redeliver it after an early PUBREL.
+    /// Checks whether the message still exists, after its acknowledgement has stayed unconfirmed.
+    ///
+    /// If the stream has lost the message, no confirmation will ever come, and PUBREL can be sent.
+    /// If the stream is only unavailable, PUBREL must wait, or a redelivery could follow it.
     pub(crate) fn find_unconfirmed(&mut self, env: &mut Env<'_>, packet: u16) {
         let Some(ack) = env.link.as_ref().and_then(|link| link.acking(packet)) else { return };
         let Some(seq) = sequence_of_ack(ack) else { return release(env, packet) };

@@ -2,15 +2,18 @@
 //!
 //! A client discards a QoS 2 message if it has had that packet id and no PUBREL for it. The next
 //! connection, on any server, must therefore redeliver a message under its old id, and give that id
-//! to no other message.
+//! to no other message. Suppose that message A has id 5 when the connection breaks. If the next
+//! connection gave id 5 to message B, the client would drop B. If it sent A with id 6, the client
+//! would process A twice.
 //!
 //! All ids of a session are one message in `$MQTT_sess`, beside its record. One write is in flight
-//! at a time, and covers all deliveries until then. Completing a delivery causes a write only if it
-//! was the last one, so some of the saved ids may be free again.
+//! at a time, and covers all deliveries until then. Completing a delivery causes a write only if no
+//! other QoS 2 delivery is in flight, so some of the saved ids may be free again.
 //!
-//! The next connection cannot tell those from the id of a message that was purged or has expired
-//! while the client held it. It therefore sends PUBREL for every saved id whose message will not be
-//! delivered again. A client answers a PUBREL that it does not need, and nothing else happens.
+//! The next connection cannot tell such a free id from the id of a message that was purged or has
+//! expired while the client held it. It therefore sends PUBREL for every saved id whose message
+//! will not be delivered again. A client answers a PUBREL that it does not need, and nothing else
+//! happens.
 //!
 //! ```text
 //! ids      = FORMAT | writer | last allocated id | consumer...
@@ -34,20 +37,22 @@ use crate::response::{ConsumerInfo, NO_MESSAGE, WRONG_LAST_SEQUENCE};
 use crate::session::REPEATS_MAX;
 use crate::{Action, Env, Reply, Request, Session, Timer};
 
-/// The first byte of the stored message. A message with another counts as malformed.
+/// The first byte of the stored message. A message with any other first byte counts as malformed.
 const FORMAT: u8 = 0xff;
-/// Where a session without saved ids continues. nats-server saves none, and counts from 1.
+/// A session without saved ids continues after this id. Its last connection may have been to a
+/// nats-server, which saves no ids and counts from 1, so start far away from those.
 const UNKNOWN_LAST_ID: u16 = 0xf000;
 /// How long a save may be unanswered before it is sent again. Deliveries wait for it, so a leader
 /// change must not cost a whole `js_api_timeout`. The delay doubles each time.
 const RESEND_AFTER: Duration = Duration::from_millis(250);
-/// The most saved ids that a connection reserves beyond those that its consumers account for.
+/// How many saved ids a connection may reserve beyond the messages that its consumers report as
+/// outstanding.
 const UNCERTAIN_IDS_MAX: usize = 4096;
 
 /// A connection's view of its session's saved ids.
 #[derive(Debug, Default)]
 pub(crate) struct IdStore {
-    /// The stream sequence of the ids; 0 if there are none.
+    /// The stream sequence of the message with the saved ids; 0 if there is none.
     seq: u64,
     save: Save,
     /// Whether [`Timer::Ids`] is running.
@@ -63,7 +68,7 @@ enum Save {
     Idle,
     /// The write with this reply subject is unanswered.
     Writing { reply: String, resend_at: Time, delay: Duration },
-    /// The write has conflicted with another, which is being read.
+    /// The write has conflicted with another write, whose message is being read.
     Reloading,
 }
 
@@ -77,8 +82,9 @@ struct SavedIds {
     deliveries: BTreeMap<Box<[u8]>, Vec<(u64, u16)>>,
 }
 
-/// Deliveries that each differ from the one before by the same steps, so that a backlog takes a few
-/// bytes. The first delivery of a consumer counts from zero.
+/// `count` deliveries, each of which differs from the previous delivery by the same steps.
+/// Sequences 101 to 200 with ids 1 to 100, for example, are two runs: one for the first delivery,
+/// which counts from zero, and one for the other 99.
 #[derive(Serialize, Deserialize)]
 struct Run {
     count: usize,
@@ -166,7 +172,8 @@ impl Session {
     }
 
     /// What the link of a persistent session starts with, and the ids that get a PUBREL at once.
-    /// Every saved id is reserved for the redelivery of its message, or released.
+    /// Each saved id is either reserved for the redelivery of its message, or released with a
+    /// PUBREL.
     pub(crate) fn resumption(
         &mut self,
         consumers: &BTreeMap<String, ConsumerInfo>,
@@ -184,7 +191,8 @@ impl Session {
                 ids.push((is_released, id, name, seq));
             }
         }
-        // A few forged bytes can name every id, so only the consumers' state justifies more memory.
+        // Limit the reservations by what the consumers report as outstanding. A forged message of a
+        // few bytes could otherwise name all 65,535 ids, and each reservation takes memory.
         let releases = self.record.releases.as_ref();
         let releases = releases.and_then(|releases| consumers.get(&releases.durable_name));
         let pending = consumers.values().map(|info| info.unacknowledged);
@@ -221,8 +229,8 @@ impl Session {
         }
     }
 
-    /// Sends an unanswered save again. The copies have one condition and one reply subject, so at
-    /// most one of them takes effect, and the first response counts.
+    /// Sends an unanswered save again. All copies have the same expected sequence and the same
+    /// reply subject, so at most one of them takes effect, and the first response counts.
     pub fn on_ids_timer(&mut self, env: &mut Env<'_>) {
         self.ids.has_timer = false;
         self.send_ids_if_due(env);
@@ -258,7 +266,8 @@ impl Session {
         reply: &Reply,
     ) {
         match &reply.error {
-            // The other write may be an earlier attempt, or a late one of an earlier connection.
+            // Another write came first. It may be our own earlier attempt, or a late write of an
+            // earlier connection, so read it to find out.
             Some(error) if error.err_code == WRONG_LAST_SEQUENCE && repeats < REPEATS_MAX => {
                 self.ids.save = Save::Reloading;
                 self.requests.repeat(env, Purpose::ReloadIds, self.get_ids(env), repeats);
@@ -273,13 +282,15 @@ impl Session {
         }
     }
 
-    /// Replaces the ids of a conflicting write, unless a later connection has made it.
+    /// Handles the conflicting write that was read. If a later connection made it, this connection
+    /// closes. Otherwise it saves its own ids over that write.
     pub(crate) fn on_ids_reloaded(&mut self, env: &mut Env<'_>, repeats: u8, reply: &Reply) {
         if let Some(error) = reply.error.as_ref().filter(|error| error.err_code != NO_MESSAGE) {
             return self.fail(env, &error.description);
         }
         let writer = self.ids.adopt(reply).map_or(0, |saved| saved.writer);
-        // A writer beyond the ids' own sequence is from before the stream restarted empty.
+        // A higher `writer` means a later connection. But a record is always stored before its ids,
+        // so a `writer` above the ids' own sequence dates from before the stream restarted empty.
         if self.record_seq < writer && writer < self.ids.seq {
             return self.yield_to_successor(env);
         }
@@ -303,7 +314,8 @@ impl Session {
 }
 
 impl IdStore {
-    /// Makes the next write replace the message of a response, and parses that message.
+    /// Parses the saved ids in a response, and remembers their sequence as the condition of the
+    /// next write.
     fn adopt(&mut self, reply: &Reply) -> Option<SavedIds> {
         self.seq = reply.message.as_ref().map_or(0, |message| message.seq);
         SavedIds::parse(&reply.message.as_ref()?.payload())

@@ -1,9 +1,9 @@
 //! A session's unanswered requests to JetStream.
 //!
 //! A leader change loses requests and responses without notice, so each request has its own
-//! deadline. After it, most requests close the connection: the client has had no acknowledgement,
-//! and repeats its packet. The others are those that no packet would repeat; see
-//! [`Purpose::is_repeated`].
+//! deadline. When the deadline passes, most requests close the connection. The client has had no
+//! acknowledgement, so it reconnects and repeats its packet. The session itself repeats only the
+//! requests that no packet of the client would cause again; see [`Purpose::is_repeated`].
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -23,9 +23,9 @@ pub(crate) enum Purpose {
     Store,
     /// Staging an inbound QoS 2 message, for its PUBREC.
     Stage(Staging),
-    /// Loading the message that has this one's place in the staging stream.
+    /// Loading the message that is already staged under the same packet id, to compare the two.
     CompareStaged(Staging),
-    /// Removing that message, because it is another one.
+    /// Removing that staged message, because it differs from the client's message.
     DiscardStaged,
     /// Loading the staged message with this packet id, after PUBREL.
     LoadStaged(u16),
@@ -45,9 +45,10 @@ pub(crate) enum Purpose {
     StorePubrel { packet: u16, ack: Box<[u8]> },
     /// Acknowledging the outbound QoS 2 message with this packet id.
     AckMessage(u16),
-    /// Looking for that message in the stream, because no acknowledgement has been confirmed.
+    /// Looking for the outbound QoS 2 message with this packet id in its stream, because its
+    /// acknowledgement has not been confirmed.
     FindUnconfirmed(u16),
-    /// Reading the replica count of an existing stream, to compare it with this one.
+    /// Reading the replica count of an existing stream, to compare it with this configured count.
     Inspect(u8),
 }
 
@@ -86,12 +87,12 @@ impl Purpose {
 #[derive(Debug)]
 pub(crate) struct Pending {
     pub(crate) purpose: Purpose,
-    /// The earlier attempts.
+    /// The number of earlier attempts.
     pub(crate) repeats: u8,
     sent_at: Time,
 }
 
-/// The requests in flight. Their ids increase, so the first one has the earliest deadline.
+/// The requests in flight. Their ids increase, so the first request has the earliest deadline.
 #[derive(Debug, Default)]
 pub(crate) struct Requests {
     pending: BTreeMap<u64, Pending>,

@@ -1,18 +1,21 @@
-//! The acknowledgements of PUBLISH.
+//! Messages that an MQTT client publishes, and their acknowledgements.
 //!
 //! An inbound message is handled according to its QoS:
-//! - 0: delivered to subscribers.
-//! - 1: also stored in `$MQTT_msgs`. PUBACK follows the stream's acknowledgement, and for a retained
-//!   message also that of `$MQTT_rmsgs`.
-//! - 2: staged in `$MQTT_qos2in`, then PUBREC. After PUBREL it is handled as QoS 1 and unstaged,
-//!   then PUBCOMP.
+//!
+//! - QoS 0: it is delivered to subscribers.
+//! - QoS 1: it is also stored in `$MQTT_msgs`. PUBACK waits for that stream's PubAck, and for a
+//!   retained message also for the PubAck of `$MQTT_rmsgs`.
+//! - QoS 2: it is *staged*, that is, stored in `$MQTT_qos2in` under the client id and packet id,
+//!   and then PUBREC is sent. The client's PUBREL *releases* it: it is loaded, handled like QoS 1,
+//!   and removed from staging. Then PUBCOMP is sent.
 //!
 //! If a write gets no response, the connection is closed and the client repeats its packet. The
 //! streams recognize a QoS 2 message that is staged or released twice.
 //!
-//! The first write may still arrive after its repetition has been released, and would then be taken
-//! for the client's next message with that packet id. A message therefore counts as staged twice
-//! only if the contents are equal.
+//! A write without a response may only be late, though. For example, message A with packet id 7 is
+//! stuck on a route. The client repeats A and completes it, and then the first copy is staged. When
+//! the client sends message B with id 7, the staging stream reports a duplicate. The session
+//! therefore compares the contents, and counts a message as staged twice only if they are equal.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::fmt::Display;
@@ -44,11 +47,12 @@ pub(crate) struct Inbound {
     acks: VecDeque<PendingAck>,
     /// The packet ids of the QoS 2 messages that this connection has staged and not released.
     staged: BTreeSet<u16>,
-    /// The packet ids of the PUBRELs whose messages are not published yet, in order, and the ids of
-    /// the requests that load them. The first one's request is always unanswered.
+    /// The PUBRELs whose messages are not published yet, in order: each packet id, with the id of
+    /// the request that loads its message. The request of the first entry is always unanswered.
     loading: VecDeque<(u16, Range<u64>)>,
-    /// The subjects whose retained messages are being purged, and the ids of those requests. Input
-    /// waits, because a publish takes a shorter path to its stream and could be purged.
+    /// The subjects whose retained messages are being purged, and the ids of the purge requests.
+    /// The connection's input waits meanwhile. A publish takes a shorter path to the stream than a
+    /// purge does, so a new retained message could otherwise arrive first and be purged.
     clearing: Vec<(Box<str>, Range<u64>)>,
 }
 
@@ -131,8 +135,8 @@ impl Released {
 }
 
 impl Session {
-    /// Registers the writes for a message that was published to `subject`. A QoS 2 message comes
-    /// with what was `released`.
+    /// Registers the writes for a message that was published to `subject`, and returns their reply
+    /// subjects. `released` is set for a QoS 2 message.
     pub fn on_published(
         &mut self,
         env: &mut Env<'_>,
@@ -143,7 +147,7 @@ impl Session {
         let clears = packet.is_retained && packet.payload.is_empty();
         let is_stored = packet.qos > Qos::AtMostOnce;
         let is_retained = clears || (packet.is_retained && is_stored);
-        // The two streams commit independently.
+        // The acknowledgement waits for both writes, because the two streams commit independently.
         let writes = self.requests.next_ids(u64::from(is_retained) + u64::from(is_stored));
         if is_retained {
             env.node.jobs.cancel(env.account, || Target::Retained(subject.into()));
@@ -172,14 +176,15 @@ impl Session {
     pub(crate) fn finish_clearing(&mut self, env: &mut Env<'_>) {
         let is_purged = |(_, purge): &mut (_, Range<u64>)| !self.requests.waits_for(purge);
         for (subject, _) in self.inbound.clearing.extract_if(.., is_purged) {
-            // In a cluster, another server may still repeat an earlier write to the subject. Only
-            // the tombstone tells its job that the subject has been cleared since.
+            // In a cluster, another server may still be repeating an earlier write to the subject.
+            // Only the tombstone tells that server's job that the subject has been cleared since,
+            // so the tombstone must last as long as a job can.
             let ttl = if env.node.replicas > 1 { LIFETIME } else { Duration::from_secs(1) };
             env.node.submit(env.now, env.account, Job::new(Request::tombstone(&subject, ttl)));
         }
     }
 
-    /// Acknowledges a PUBLISH that was not authorized, because MQTT 3.1.1 cannot reject one.
+    /// Acknowledges a PUBLISH that was not authorized, because MQTT 3.1.1 has no way to reject it.
     pub fn on_denied(&mut self, packet: &Publish<'_>) {
         let kind = match packet.qos {
             Qos::AtMostOnce => return,
@@ -196,7 +201,8 @@ impl Session {
         subject: &'a str,
         packet: &Publish<'a>,
     ) -> Option<Stage<'a>> {
-        // Acknowledgements are ordered, so that of a retransmission waits for the original.
+        // A retransmission needs no write. Acknowledgements are sent in order, so its PUBREC still
+        // waits for the PUBREC of the original.
         let is_new = self.inbound.staged.insert(packet.id);
         let writes = self.requests.next_ids(is_new.into());
         let first_write = writes.start;
@@ -237,8 +243,8 @@ impl Session {
         self.requests.send(env, purpose, self.get_staged(staging.packet));
     }
 
-    /// Lets the PUBREC go if the staged message is the client's. Otherwise removes that message and
-    /// closes the connection, so that the client repeats its own.
+    /// Lets the PUBREC go if the staged message equals the client's. Otherwise removes the staged
+    /// message and then closes the connection, so that the client sends its own message again.
     pub(crate) fn on_staged_compared(
         &mut self,
         env: &mut Env<'_>,
@@ -288,8 +294,9 @@ impl Session {
         if let Some(error) = reply.error.as_ref().filter(|error| error.err_code != NO_MESSAGE) {
             return self.fail(env, &error.description);
         }
-        // nats-server answers in any order. A message that has overtaken an earlier one is loaded
-        // again in its turn, because keeping it would take memory that the client controls.
+        // Messages must be published in the order of their PUBRELs, but nats-server answers loads
+        // in any order. Drop a message that has overtaken an earlier message, and load it again in
+        // its turn. Keeping it would take as much memory as the client likes.
         if self.inbound.loading.front().is_some_and(|(_, load)| self.requests.waits_for(load)) {
             return;
         }

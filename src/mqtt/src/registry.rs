@@ -1,7 +1,9 @@
-//! The MQTT sessions of all shards.
+//! Which connection holds each MQTT session of this server.
 //!
-//! A client may reconnect to any shard, so the shards share this table under a lock. It is used
-//! when connections open and close and when a session is persisted, never for a message.
+//! MQTT allows one connection per client id. A new connection *claims* the session, and *takes it
+//! over* if another connection holds it. A client may reconnect to any shard, so the shards share
+//! this table under a lock. It is used when connections open and close and when a session is
+//! persisted, never for a message.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -13,9 +15,9 @@ use crate::link::MqttLink;
 
 /// After a takeover, further takeovers of the session are rejected for this long.
 pub(crate) const TAKEOVER_COOLDOWN: Duration = Duration::from_secs(1);
-/// Offline sessions per account whose packets keep their ids.
+/// The most offline sessions per account whose unacknowledged packet ids are kept in memory.
 const OFFLINE_MAX: usize = 4096;
-/// Released sessions whose last holder is remembered.
+/// The most released sessions whose last holder is remembered.
 const RELEASED_MAX: usize = 4096;
 
 /// What identifies a session.
@@ -30,7 +32,8 @@ pub struct SessionKey {
 #[derive(Debug, Default)]
 pub struct Registry {
     holders: BTreeMap<SessionKey, ConnId>,
-    /// The last holders of released sessions, whose messages may still be in mailboxes.
+    /// The last holders of released sessions. Their last messages may still be in the mailboxes of
+    /// other shards, so the next holder waits for their shard too.
     released: BTreeMap<SessionKey, ConnId>,
     /// The latest releases, oldest first.
     releases: VecDeque<(SessionKey, ConnId)>,

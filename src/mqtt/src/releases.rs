@@ -1,8 +1,10 @@
 //! QoS 2 messages that were being stored when their publisher's connection closed.
 //!
-//! The publisher repeats PUBREL when it returns, which may be long after the duplicate window of
-//! `$MQTT_msgs`. A message that is still staged would then be published again, so the shard takes
-//! over the responses, and unstages each message once it is stored.
+//! A QoS 2 message is *staged* in one stream at its PUBLISH. At its PUBREL it is *released*: copied
+//! to `$MQTT_msgs`, and then *unstaged*. If the connection closes in between, the message stays
+//! staged. The publisher repeats PUBREL when it returns, which may be long after the duplicate
+//! window of `$MQTT_msgs`, and the message would be published again. So the shard takes over the
+//! closed connection's pending writes, and unstages each message once its copy is stored.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -13,7 +15,7 @@ use ringmesh_ring::{Time, Token};
 use crate::pending::Purpose;
 use crate::{Job, Node, Reply, Request, Session, Tag};
 
-/// The writes that a shard waits for. Only those whose responses were lost accumulate.
+/// The most writes that a shard waits for. Only writes whose responses were lost accumulate.
 const WRITES_MAX: usize = 8192;
 
 /// The unanswered writes of closed connections, by connection and request id.
@@ -58,7 +60,7 @@ impl Node {
         reply: &Reply,
     ) {
         let releases = &mut self.releases.by_write;
-        // Another account can publish to the same subject.
+        // Check the account, because another account can publish to the same reply subject.
         if releases.get(&(conn, id)).is_none_or(|release| release.account != account) {
             return;
         }

@@ -131,7 +131,7 @@ impl<'a> Request<'a> {
         is_own_ack(account, &subject).then_some(Self::Ack { subject, body: b"-NAK\r\n" })
     }
 
-    /// Creates a consumer. One that exists keeps its configuration and its position.
+    /// Creates a consumer. If it already exists, it keeps its configuration and its position.
     pub(crate) fn create_consumer(consumer: &Consumer) -> Self {
         let name = &consumer.durable_name;
         let stream = stream_of(name);
@@ -155,7 +155,8 @@ pub(crate) fn consumers_of(record: &Record) -> impl Iterator<Item = &Consumer> {
     record.consumers.values().chain(&record.releases)
 }
 
-/// Checks the reply subject of a delivery, which a leaf node can choose freely.
+/// Whether a delivery's reply subject is an ack subject of an MQTT stream. A leaf node can choose
+/// any reply subject, and the server must not publish to an arbitrary subject on its behalf.
 fn is_own_ack(account: AccountId, subject: &[u8]) -> bool {
     let mut tokens = subject.split(|byte| *byte == b'.');
     let position = if tokens.clone().count() > ACK_TOKENS { 4 } else { 2 };

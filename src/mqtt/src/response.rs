@@ -24,13 +24,13 @@ pub(crate) const NO_MESSAGE: u32 = 10037;
 pub(crate) const STREAM_NOT_FOUND: u32 = 10059;
 /// The JetStream error for a conditional write whose subject has changed.
 pub(crate) const WRONG_LAST_SEQUENCE: u32 = 10071;
-/// The error of a clustered nats-server for a conditional write while another one to its subject
+/// The error of a clustered nats-server for a conditional write while another write to its subject
 /// has not committed.
 const WRITE_IN_PROGRESS: u32 = 10164;
 /// The JetStream errors for a stream or a consumer whose servers are offline.
 const OFFLINE: [u32; 2] = [10118, 10119];
 
-/// Identifies a request among those of its session.
+/// Identifies a request within its session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Tag(pub(crate) u64);
 
@@ -125,7 +125,7 @@ pub struct Reply {
     pub(crate) seq: u64,
     pub(crate) message: Option<Stored>,
     pub(crate) config: Option<StreamConfig>,
-    /// The remaining fields are those of a consumer's info.
+    /// This field and the following fields belong to a consumer's info.
     name: String,
     delivered: Option<Sequences>,
     ack_floor: Sequences,
@@ -154,7 +154,8 @@ pub(crate) struct ConsumerInfo {
 }
 
 impl ConsumerInfo {
-    /// Whether a message is known to be acknowledged. One above the floor may be so too.
+    /// Whether a message is known to be acknowledged. A message above the ack floor may be
+    /// acknowledged too, but the info does not say.
     pub(crate) const fn has_acknowledged(&self, seq: u64) -> bool {
         self.position.consumer_seq > 0 && seq <= self.ack_floor
     }
@@ -248,7 +249,7 @@ impl Stored {
         BASE64.decode(self.data.as_bytes()).unwrap_or_default()
     }
 
-    /// When the message was stored, in nanoseconds of the Unix epoch.
+    /// When the message was stored.
     pub(crate) fn stored_at(&self) -> WallTime {
         WallTime::from_unix_nanos(unix_nanos(&self.time).unwrap_or_default())
     }

@@ -1,4 +1,8 @@
-//! Retained messages: their format, and their delivery to new subscriptions, one read at a time.
+//! Retained messages: their format, and their delivery to new subscriptions.
+//!
+//! The stream `$MQTT_rmsgs` keeps the last retained message of each topic. After a SUBSCRIBE, the
+//! session *scans* that stream for matching topics. It reads one message at a time, and pauses
+//! while the client is slow.
 
 use std::time::Duration;
 
@@ -28,7 +32,7 @@ const ORIGIN_HEADER: &str = "Nmqtt-ROrigin";
 pub struct Retained {
     /// The subject to which the message was published.
     pub subject: String,
-    /// The QoS of the message, capped by that of the subscription.
+    /// The QoS of the message, capped by the QoS of the subscription.
     pub qos: Qos,
     /// The payload, which is never empty.
     pub payload: Vec<u8>,
@@ -68,7 +72,8 @@ impl Retained {
     #[must_use]
     pub fn is_revoked(&self, auth: &Authenticator, account: AccountId) -> bool {
         let Some(user) = &self.user else { return false };
-        // Another server may have users that this one does not know.
+        // If this server does not know the user, deny only a message that it accepted itself.
+        // Another server may have users that this server does not know.
         let is_denied = |subject: &[u8]| {
             auth.user_may_publish(user, account, subject).map_or(self.is_local, |may| !may)
         };
@@ -107,8 +112,9 @@ impl<'a> Request<'a> {
         Self::Store { subject: retained_subject, headers, payload: packet.payload.into() }
     }
 
-    /// The empty message that follows the purge of a retained one, because a purge does not reach
-    /// the streams that source `$MQTT_rmsgs`. A stream that does not allow TTLs rejects it.
+    /// The empty message that is stored after a retained message has been purged. It carries the
+    /// deletion to streams that source `$MQTT_rmsgs`, which a purge does not reach. A stream that
+    /// does not allow TTLs rejects it.
     pub(crate) fn tombstone(subject: &str, ttl: Duration) -> Self {
         // The tombstone must not replace a message that another client has retained since the purge.
         let condition = (EXPECTED_SEQUENCE, "0".into());

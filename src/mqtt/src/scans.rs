@@ -13,7 +13,7 @@ pub(crate) struct RetainedScan {
     pub(crate) filter: Box<str>,
     /// The subject filter to scan.
     pub(crate) subject: Box<str>,
-    /// The granted QoS, which caps that of each message.
+    /// The granted QoS, which caps the QoS of each message.
     pub(crate) qos: Qos,
     /// The next stream sequence to read.
     pub(crate) next: u64,
@@ -22,17 +22,19 @@ pub(crate) struct RetainedScan {
 }
 
 impl RetainedScan {
-    /// Whether a message was stored before the subscription. Later ones are delivered live.
+    /// Whether the scan must deliver a message, because it was stored before the subscription.
+    /// Later messages reach the client through the subscription itself.
     pub(crate) fn covers(&self, stored_at: WallTime, wall: WallTime) -> bool {
         /// How far the clock of the stream's leader is assumed to be ahead, at most.
         const SKEW_MAX: Duration = Duration::from_secs(1);
-        // A timestamp in the future dates from before a step back of the clock.
+        // A timestamp in the future means that the clock has stepped back since, so that message is
+        // old too.
         self.until.is_some_and(|until| stored_at <= until || stored_at > wall + SKEW_MAX)
     }
 }
 
-/// Scans in subscription order. At most one waits per subject, so the session's subscriptions bound
-/// their number.
+/// Scans in subscription order. At most one scan waits per subject, so the session's subscriptions
+/// bound their number.
 #[derive(Debug, Default)]
 pub(crate) struct RetainedScans {
     /// The scan to which a read in flight belongs.
@@ -44,7 +46,7 @@ pub(crate) struct RetainedScans {
 }
 
 impl RetainedScans {
-    /// Queues a scan, or replaces the waiting one of its subject.
+    /// Queues a scan. If a scan of the same subject is waiting, the new scan takes its place.
     pub(crate) fn push(&mut self, scan: RetainedScan) {
         let next = self.waiting.last_key_value().map_or(0, |(number, _)| number + 1);
         let number = *self.numbers.entry(scan.subject.clone()).or_insert(next);

@@ -1,4 +1,11 @@
 //! A connection's state: its phase, its requests in flight and its timeouts.
+//!
+//! A session is in one `Phase` at a time. While it is `Open`, it handles packets. CONNECT,
+//! SUBSCRIBE and UNSUBSCRIBE move it through phases in which input is paused. Most of these phases
+//! send some JetStream requests, called *steps*, and end when all have been answered.
+//!
+//! SUBACK, UNSUBACK and PINGRESP also wait for a *barrier*: each shard that the connection has sent
+//! something to confirms that it has processed it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -67,7 +74,7 @@ pub(crate) enum Phase {
     Synchronizing { remaining: u32, packet: Vec<u8> },
     /// The connection is closing after a JetStream failure, and acknowledges nothing more.
     Failed,
-    /// The connection is closing because another one has taken over the session.
+    /// The connection is closing because another connection has taken over the session.
     Replaced,
 }
 
@@ -113,7 +120,8 @@ impl Session {
     /// are left for [`next_ack`](Self::next_ack).
     pub fn on_reply(&mut self, env: &mut Env<'_>, tag: Tag, reply: &Reply) {
         let Some(purpose) = self.requests.purpose(tag) else { return };
-        // The confirmation of an ack may be empty, and a status means that its consumer is gone.
+        // The confirmation of an ack may be empty, or a status that says that its consumer is gone.
+        // Both parse as an error without a code, and both count as success here.
         let is_ack = matches!(purpose, Purpose::AckMessage(_));
         let error = reply.error.as_ref().filter(|error| !is_ack || error.code != 0);
         if purpose.is_repeated() && error.is_some_and(Failure::is_transient) {
@@ -165,7 +173,8 @@ impl Session {
             Step::FindStaged => self.on_staged_found(env, reply),
             Step::LoadIds => self.on_ids_loaded(env, reply),
             Step::CreateConsumer | Step::DeleteConsumer => self.on_consumer_reply(env, step, reply),
-            // Ids that stay behind only cause a needless PUBREL, so a refusal blocks no CONNECT.
+            // Saved ids that stay behind only cause a needless PUBREL, so a permanent refusal to
+            // purge them does not fail the CONNECT.
             Step::PurgeIds => {
                 if let Some(error) = reply.error.as_ref().filter(|error| error.is_transient()) {
                     self.fail_step(env, error);

@@ -4,10 +4,12 @@
 //! durable push consumer on `$MQTT_msgs`, with a deliver subject private to the session.
 //!
 //! The shard feeds a packet's filters one by one and applies the actions in between, because the
-//! subscriptions of each filter count towards the limit that the next one is checked against.
+//! subscriptions of each filter count towards the limit that the next filter is checked against.
 //!
-//! The record is saved before its consumers are created or deleted. A consumer that no record names
-//! would retain messages for ever, whereas the next CONNECT completes what the record describes.
+//! The session's stored *record* is saved before its consumers are created or deleted, and lists
+//! the consumers to delete as *retired*. If the server fails in between, the next CONNECT
+//! *reconciles* the consumers with the record. In the other order, a failure could leave a consumer
+//! that no record names, which would retain messages for ever.
 
 use std::collections::BTreeSet;
 use std::collections::btree_map::Entry;
@@ -113,8 +115,8 @@ impl Session {
         self.reconcile_change(env, Box::new(change));
     }
 
-    /// Creates the consumers of a packet's filters. That includes those of a repeated SUBSCRIBE,
-    /// because its SUBACK promises that they exist.
+    /// Creates the consumers of a packet's filters. It does so even for a filter that the session
+    /// already had, because the SUBACK promises that its consumer exists.
     pub(crate) fn reconcile_change(&mut self, env: &mut Env<'_>, change: Box<Change>) {
         let keys: BTreeSet<_> =
             change.filters.iter().flat_map(|(filter, _)| keys(filter)).collect();
@@ -131,12 +133,14 @@ impl Session {
     }
 
     pub(crate) fn finish_change(&mut self, env: &mut Env<'_>, change: &Change) {
-        // The next connection could not ask a deleted consumer which of its packet ids are free.
+        // Save the packet ids after deleting a consumer. The next connection could not ask that
+        // consumer which of its saved ids are free.
         if !std::mem::take(&mut self.record.retired).is_empty() && self.has_qos2() {
             env.link.iter_mut().for_each(|link| link.mark_ids_unsaved());
             self.save_ids(env);
         }
-        // A retained message that was published until now may have missed the new consumers.
+        // Scan for retained messages only now. A retained message that was published up to this
+        // point may have missed the new consumers, and the scan covers it.
         for (filter, qos) in &change.filters {
             self.scan_retained(env, filter, *qos);
         }
@@ -161,7 +165,8 @@ impl Session {
             Purpose::Step(Step::DeleteConsumer),
             Request::delete_consumer(name),
         );
-        // Only a session with QoS 2 has that consumer, and only its end deletes it.
+        // The PUBREL consumer is deleted only when a session that used QoS 2 ends, so its saved
+        // packet ids can go too.
         if name.starts_with(RELEASES_CONSUMER) {
             self.discard_ids(env);
         }
@@ -170,7 +175,8 @@ impl Session {
     /// Handles the response to the creation or deletion of a consumer.
     pub(crate) fn on_consumer_reply(&mut self, env: &mut Env<'_>, step: Step, reply: &Reply) {
         let Some(error) = &reply.error else {
-            // Only before CONNACK is every delivery so far for an earlier connection.
+            // Remember the consumer's position only during the handshake. After CONNACK, its
+            // deliveries so far may include some for this connection.
             if !self.is_accepted() {
                 self.consumers.extend(reply.consumer());
             }
@@ -184,8 +190,8 @@ impl Session {
             _ if error.is_transient() || (is_creation && self.is_accepted()) => {
                 self.fail_step(env, error);
             }
-            // JetStream would refuse every CONNECT in the same way, as at a limit on consumers, and
-            // the client could not even unsubscribe.
+            // Only log a permanent refusal, such as a limit on consumers. Failing would refuse
+            // every CONNECT in the same way, and the client could not even unsubscribe.
             _ => {
                 let verb = if is_creation { "restore" } else { "delete" };
                 env.push(Action::Log(format!(
@@ -291,7 +297,7 @@ pub fn subjects(filter: &str) -> impl Iterator<Item = &str> {
     std::iter::once(filter).chain(filter.strip_suffix(".>"))
 }
 
-/// The keys of those subjects' consumers in the session record.
+/// The keys under which the session record lists the consumers of a filter's subjects.
 fn keys(filter: &str) -> impl Iterator<Item = String> {
     let parent = filter.strip_suffix(".>").map(|parent| format!("{parent} fwc"));
     std::iter::once(filter.to_owned()).chain(parent)

@@ -130,13 +130,16 @@ impl Consumer {
                 let has_heartbeat = request.idle_heartbeat > 0;
                 let mut checked = self.check_pull(core, &request);
                 if matches!(checked, Err(PullError::MaxWaiting | PullError::RequestsPending)) {
-                    // Nothing else notices abandoned requests while there is no message for them.
+                    // The queue may be full of requests whose clients have gone. Nothing else
+                    // notices them while there is no message to deliver, so drop them and check
+                    // again.
                     core.charge(self.pulls.waiting.len());
                     self.pulls.waiting.retain(|pull| pull.has_interest(bus, account, core.now));
                     checked = self.check_pull(core, &request);
                 }
                 match checked {
-                    // The client would mistake the status for a heartbeat.
+                    // Drop the request silently. A client that expects heartbeats would mistake the
+                    // status for a heartbeat.
                     Err(PullError::MaxWaiting) if has_heartbeat => return None,
                     checked => checked.map(|()| request),
                 }
@@ -171,7 +174,8 @@ impl Consumer {
         }
     }
 
-    /// Parses a pull request. One that cannot name a priority group joins the first.
+    /// Parses a pull request. A request that is only a number cannot name a priority group, so it
+    /// joins the consumer's first group.
     fn parse_pull(&self, body: &[u8]) -> Result<PullRequest, String> {
         let mut request = PullRequest::parse(body)?;
         if request.is_bare

@@ -70,7 +70,7 @@ struct PauseAdvisory<'a> {
     pause_remaining: u64,
 }
 
-/// Whether a request may create a consumer, update one, or both.
+/// Whether a request may create a consumer, update an existing consumer, or both.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 enum Action {
@@ -103,8 +103,9 @@ struct UnpinRequest {
 }
 
 impl Consumer {
-    /// The `cluster` block, given that of its stream. Only the leader has a consumer that is not
-    /// persisted. As in nats-server, an ordered consumer lists no replicas either.
+    /// The consumer's `cluster` block, given the block of its stream. A consumer that is not
+    /// persisted exists only on the leader, so it lists no replicas. As in nats-server, neither
+    /// does an ordered consumer.
     pub(super) fn cluster_info<'a>(&self, of_stream: &'a Value) -> Cow<'a, Value> {
         let lists_replicas = self.persistence.is_some() && !self.config.is_ordered();
         if lists_replicas || of_stream.get("replicas").is_none() {
@@ -168,7 +169,8 @@ impl Consumer {
     }
 }
 
-/// Reconciles the names and the filter in the request subject with those in the body.
+/// Checks that the request's subject and body agree on the names and the filter, and returns the
+/// configuration with its name filled in.
 fn name_consumer(
     request: &Request<'_>,
     body: CreateRequest,
@@ -257,7 +259,7 @@ pub(super) fn create(
     }
     let mut config = config.check(&stream.config, pedantic)?;
     Options::check_stream(&config, &stream.config)?;
-    // A consumer may keep the count that it had before its stream was scaled.
+    // A consumer may keep the replica count that it had before its stream was scaled.
     let kept = known.map_or(0, |slot| stream.consumers[slot].config.num_replicas);
     if stream.config.retention != Retention::Limits
         && ![0, kept, stream.config.num_replicas].contains(&config.num_replicas)
@@ -286,8 +288,9 @@ pub(super) fn create(
             if action == Action::Create {
                 return Err(CONSUMER_EXISTS);
             }
-            // Permissions protect a durable consumer by its name in the subject. Only mirrors
-            // and sources resume theirs without it.
+            // Permissions protect a durable consumer by its name in the request subject, so a
+            // request without that name must not update it. Only mirrors and sources resume their
+            // consumers that way.
             let is_durable = !consumer.config.durable_name.is_empty();
             if request.consumer().is_empty() && is_durable && !consumer.config.sourcing {
                 return Err(CONSUMER_NAME_IN_USE);
@@ -413,7 +416,8 @@ pub(super) fn redrive(
     handle.redrive(request, params, bus)
 }
 
-/// Adapts the configuration of a sourcing consumer to the stream. Others are left unchanged.
+/// Adapts the configuration that a mirror or source requests to this stream's retention. Other
+/// configurations are left unchanged.
 fn prepare_sourcing(
     stream: &Stream,
     core: &mut Core,

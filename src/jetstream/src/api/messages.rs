@@ -1,4 +1,13 @@
 //! The message API: `STREAM.MSG.GET`, `STREAM.MSG.DELETE` and direct get.
+//!
+//! A get has up to three stages. If it has wildcards, `Stream::plan` may start a subject scan that
+//! selects the sequences. Then the bodies are read, which can park the request until the disk has
+//! them. Finally the responses are sent. A batched direct get keeps its place across waits, in a
+//! `BatchedGet`; other gets simply start again.
+//!
+//! The response to a direct get leaves at once if it reveals only committed changes, and is
+//! otherwise held until the commit. Removals count too: "not found" for a key that was just deleted
+//! must wait, because a crash could bring the key back.
 
 use std::collections::VecDeque;
 
@@ -53,7 +62,7 @@ impl GetRequest {
             && self.up_to_time.is_none()
     }
 
-    /// Whether it selects a first message.
+    /// Whether the request says where to start: by sequence, subject or time.
     fn has_start(&self) -> bool {
         let by_subject = !self.last_by_subj.is_empty() || !self.next_by_subj.is_empty();
         self.seq > 0 || by_subject || self.start_time != Stamp::default()
@@ -108,10 +117,11 @@ const BATCH_MAX: usize = 32_768;
 /// The default and maximum bytes per batch.
 const BYTES_MAX: usize = 64 << 20;
 
-/// The largest buffer of a response that is kept for the next.
+/// A response buffer up to this size is kept for the next response.
 const RECYCLED_BYTES_MAX: usize = 64 << 10;
 
-/// The effort of a search for the next match before the subjects are scanned in steps instead.
+/// The effort to spend on a direct search for the next match. If that is not enough, a task scans
+/// the subjects in steps.
 const SEARCH_EFFORT_MAX: usize = 1024;
 
 /// Why a direct get has no messages yet.
@@ -174,7 +184,8 @@ impl Stream {
         if start != Stamp::default() { self.messages.first_at(start.0) } else { Ok(params.seq) }
     }
 
-    /// Whether this is a follower whose partition is between two entries, or lacks messages.
+    /// Whether this is a follower that must not serve reads now, because it has applied only part
+    /// of a log entry or lacks messages.
     fn is_unreadable(&self) -> bool {
         self.is_reader && !self.messages.is_readable()
     }
@@ -211,7 +222,8 @@ impl Stream {
         seq.map_or(Ok(None), |seq| messages.get(seq))
     }
 
-    /// Responds to a direct get, or starts to if it is a batched one.
+    /// Responds to a direct get. For a batched get, this sends as much as it can and parks the
+    /// rest.
     fn serve_get(
         &mut self,
         core: &mut Core,
@@ -225,7 +237,7 @@ impl Stream {
         } else if !params.is_valid() {
             return Err(NoResult::Status("408 Bad Request"));
         } else if !params.multi_last.is_empty() {
-            // There is no plan for too many filters.
+            // There is no selection if `plan` has refused to scan so many wildcards.
             let selected = selected.ok_or(NoResult::Status("408 Too Many Wildcards"))?;
             self.find_last_per_subject(params, selected)?
         } else if params.batch > 0 {
@@ -233,7 +245,8 @@ impl Stream {
         } else {
             return self.get_one(core, bus, to, params, selected);
         };
-        // The counts in its headers reveal new messages too.
+        // The pending counts in the response headers reveal all messages of the stream, so the
+        // response must wait if the newest message has not committed.
         let is_committed = self.is_visible(self.messages.last_seq());
         let get = BatchedGet {
             account: to.account,
@@ -269,7 +282,8 @@ impl Stream {
             core.send_status(bus, to, TOO_MANY_REQUESTS, "");
             return Ok(());
         }
-        // Unless there was only one candidate, the selection may reveal a removal.
+        // If several messages could have matched, the choice of this message may reveal that
+        // another was removed. The response must then wait for the last removal to commit.
         let key = params.last_by_subj.as_bytes();
         let is_only_candidate = if key.is_empty() {
             params.seq > 0 && params.next_by_subj.is_empty()
@@ -355,7 +369,8 @@ impl Stream {
                 get.batch.left += 1;
                 return Ok(Next::End);
             }
-            // It was removed during a wait, which the rest of the response reveals.
+            // The message was removed while the get was waiting. The rest of the response reveals
+            // that, so it must wait for the removal to commit.
             Some(_) | None => {
                 get.change_id = get.change_id.max(self.commits.removed_at);
                 return Ok(Next::Send);
@@ -378,8 +393,8 @@ impl Stream {
         Ok(next)
     }
 
-    /// Permits the next response at once, unless it would reveal an uncommitted change or overtake
-    /// a held one.
+    /// Permits sending the batch's next response at once, unless it would reveal an uncommitted
+    /// change or overtake a held response.
     fn visible_part(&self, get: &BatchedGet) -> Option<Visible> {
         if get.has_held && !self.commits.outbox.is_empty() {
             return None;
@@ -456,9 +471,11 @@ impl Stream {
         Encoded { header_len, body }
     }
 
-    /// Sends a response at once, or holds it until the stream's changes so far have committed.
-    /// Reading after the commit instead would starve the readers of a key that keeps changing.
-    /// Returns whether the recipient is falling behind.
+    /// Sends a response at once if it is `visible`, and otherwise holds it until the stream's
+    /// changes so far have committed. Returns whether the recipient is falling behind.
+    ///
+    /// Waiting for the commit first and reading afterwards would not work: for a key that keeps
+    /// changing, there would always be a newer uncommitted value.
     fn send_get_response(
         &mut self,
         bus: &mut GatedBus<'_>,
@@ -514,8 +531,8 @@ fn counted_size(stored: &Meta) -> usize {
     stored.subject.len() + stored.body_len as usize - 2
 }
 
-/// Whether a request body can have a wildcard, `multi_last` or `batch`, possibly escaped. This
-/// spares the gets of a single message a second parse.
+/// A cheap test of whether a request body may contain a wildcard, `multi_last` or `batch`, possibly
+/// escaped. It saves ordinary gets of a single message from being parsed twice.
 fn may_need_scan(body: &[u8]) -> bool {
     memchr::memchr3(b'*', b'>', b'\\', body).is_some()
         || body.contains(&b'[')
@@ -529,8 +546,8 @@ fn limits(params: &GetRequest) -> (usize, usize) {
 }
 
 impl Streams {
-    /// Starts the subject scan of a get request, if it needs one. Returns the stream's slot then,
-    /// or as the error if the request has to wait for the disk first.
+    /// Starts the subject scan of a get request. Returns `None` if the request needs no scan, and
+    /// otherwise the stream's slot. An error means that the request must first wait for the disk.
     pub(super) fn start_selection(
         &mut self,
         op: JsOp,

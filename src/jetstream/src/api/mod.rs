@@ -1,4 +1,12 @@
-//! Dispatch of `$JS.API.` requests, and response encoding.
+//! The `$JS.API.` requests that a stream's leader handles: dispatch to the handlers, and encoding
+//! of responses.
+//!
+//! A handler gets the parsed `Request` and a handle to the one stream or consumer that the subject
+//! names, and returns JSON or an error. This module adds the `type` field, sends the response and
+//! publishes the audit advisory.
+//!
+//! A handler may start a task that outlasts the turn, such as a large purge. The request is then
+//! *suspended*, and a `Completion` says which response to build when the task has finished.
 
 pub(super) mod consumer_requests;
 pub(super) mod consumers;
@@ -57,7 +65,7 @@ pub(crate) enum Completion {
     StreamInfo,
     /// The info of the consumer in this slot.
     ConsumerInfo(u32),
-    /// The same with the new start sequence.
+    /// The info of the consumer in this slot, with its new start sequence.
     ConsumerReset(u32, u64),
     Redriven,
     /// Handle a get request with the selected messages.
@@ -204,8 +212,8 @@ impl Page {
         list
     }
 
-    /// Collects the page's entries up to [`PAGE_BYTES`]. A page that ends early reports its length
-    /// as `limit`, because some clients advance by that.
+    /// Collects the page's entries until they reach [`PAGE_BYTES`]. A page that ends early reports
+    /// its length as `limit`, because some clients add `limit` to the offset to get the next page.
     pub(crate) fn fill<T>(
         &mut self,
         entries: impl Iterator<Item = T>,
@@ -308,7 +316,8 @@ impl Streams {
         let response = encode_response(response_type(op), &result);
         self.core.charge(response.len() / JSON_BYTES_PER_VISIT);
         request.respond(bus, result.is_ok(), &response);
-        // An audit advisory would disclose the message to subscribers that may not read the stream.
+        // Send no audit advisory for a fetched message, because its subscribers may not be allowed
+        // to read the stream. Resets are not audited either.
         if (op == JsOp::MessageGet && result.is_ok()) || op == JsOp::ConsumerReset {
             return;
         }
@@ -422,8 +431,8 @@ fn change_stream(
     }
 }
 
-/// The response to a tenant's kind of request in the system account, which has no streams. It ends
-/// with CR LF.
+/// The error response for a stream or consumer request in the system account, which has no streams.
+/// It ends with CR LF.
 #[must_use]
 pub fn system_account_rejection(op: JsOp) -> Vec<u8> {
     let kind = if op == JsOp::AccountInfo { response_type(op) } else { "system" };

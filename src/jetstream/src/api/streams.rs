@@ -205,7 +205,8 @@ impl Consumers {
     }
 }
 
-/// The lowest deleted sequences after the first message. A gap may span 2^63 of them.
+/// The lowest deleted sequences after the first message, up to `DELETED_MAX`. It does not walk the
+/// sequences one by one, because a gap may span 2^63 of them.
 fn deleted(messages: &Messages) -> Vec<u64> {
     let (mut deleted, mut seq, end) = (Vec::new(), messages.first_seq(), messages.last_seq() + 1);
     let count_from = |seq| blocking(|| messages.count_from(seq));
@@ -352,7 +353,8 @@ pub(super) fn complete_info(stream: &mut Stream, core: &Core, request: &Request<
     json_response(&info)
 }
 
-/// Ends a purge. Consumers whose messages it has all removed move to the end of the stream.
+/// Builds the response to a purge. A consumer whose filters the purge covers, and that has no
+/// message left, moves to the end of the stream.
 pub(super) fn complete_purge(
     stream: &mut Stream,
     core: &mut Core,

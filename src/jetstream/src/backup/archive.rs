@@ -98,8 +98,9 @@ pub(crate) struct ConsumerState {
     /// With `ringmesh.order_by`: the sequence from which a key is undelivered, and the key.
     #[serde(rename = "ringmesh_backlogs", skip_serializing_if = "Vec::is_empty")]
     pub(crate) backlogs: Vec<(u64, Vec<u8>)>,
-    /// The real state of a consumer with backlogs. nats-server would ignore those and skip their
-    /// messages, so the other fields describe the consumer as of its ack floor.
+    /// For a consumer with key backlogs, its real state. nats-server would ignore the backlogs and
+    /// never deliver their messages. For its sake, the outer fields describe the consumer as of its
+    /// ack floor, from where it delivers everything again.
     #[serde(rename = "ringmesh_exact", skip_serializing_if = "Option::is_none")]
     pub(crate) exact: Option<Box<Self>>,
 }
@@ -204,7 +205,8 @@ struct ConsumerBody {
     state: ConsumerState,
 }
 
-/// Bytes of an entry that is not a message: a consumer with about 250,000 pending deliveries.
+/// The largest entry that is not a message, in bytes. It fits a consumer with about 250,000 pending
+/// deliveries.
 const METADATA_MAX: usize = 16 << 20;
 /// Bytes of an entry's name, which for a message is its subject.
 pub(crate) const NAME_MAX: usize = 64 << 10;

@@ -3,8 +3,9 @@
 //! The stream is hidden until the restore completes. It is deleted if the restore fails or the
 //! server restarts.
 //!
-//! A backup is untrusted input: its messages and consumers pass the same limits as new ones. Each
-//! turn does a bounded amount of work, and unacknowledged chunks are limited in number and size.
+//! A backup is untrusted input: its messages and consumers pass the same limits as new messages and
+//! consumers. Each turn does a bounded amount of work, and unacknowledged chunks are limited in
+//! number and size.
 
 use std::time::Duration;
 
@@ -49,7 +50,7 @@ use crate::time::span;
 /// A restore in progress.
 pub(crate) struct Restore {
     _permit: Permit,
-    /// Covers the consumers' pending deliveries until they are checked against the messages.
+    /// Charges the memory of the restored consumers' pending deliveries, until the restore ends.
     memory: Permit,
     /// The subject that receives the chunks.
     inbox: String,
@@ -57,7 +58,7 @@ pub(crate) struct Restore {
     max_payload: usize,
     /// Bytes of the distinct source names in message headers, which outlive their messages.
     source_bytes: usize,
-    /// Consumers that were reconciled with the messages after the end of the archive.
+    /// How many consumers have been reconciled with the messages, after the end of the archive.
     reconciled: u32,
     account: AccountId,
     /// The stream's slot.
@@ -117,9 +118,9 @@ const WAITING_MAX: usize = 16 << 20;
 const CHUNKS_MAX: usize = 1024;
 /// Limit of [`Restore::source_bytes`].
 const SOURCE_BYTES_MAX: usize = 256 << 10;
-/// The [`metadata_size`] of a consumer: more than an API request can define.
+/// The largest [`metadata_size`] of a restored consumer. It is more than an API request can define.
 const CONSUMER_CONFIG_MAX: usize = 2 << 20;
-/// Characters of an error description, which may quote the archive.
+/// The longest error description, in characters. A description may quote the archive.
 const ERROR_MAX: usize = 1024;
 
 fn failed(text: impl std::fmt::Display) -> ApiError {
@@ -167,7 +168,8 @@ pub(crate) fn begin(
         client,
         subscription: bus.subscribe(account, &inbox, None, Subscription::Restore(slot)),
         state,
-        // Servers add headers to the messages that they store.
+        // Allow more than `max_payload`, because servers add headers to the messages that they
+        // store.
         unpacker: Unpacker::new(max_payload + STORED_HEADERS_MAX as usize),
         next_message: None,
         replies: Vec::new(),
@@ -201,7 +203,8 @@ impl Streams {
         })
     }
 
-    /// Aborts a restore, since it would otherwise continue with a gap.
+    /// Handles a chunk that was rejected under overload. The restore is aborted, since it would
+    /// otherwise continue with a gap.
     pub(crate) fn on_chunk_rejected(
         &mut self,
         slot: u32,
@@ -322,7 +325,8 @@ impl Streams {
         stream.log.is_complete = true;
         stream.reaper().expire(core);
         stream.arm(core);
-        // No client could use them during the upload.
+        // Restart the consumers' inactivity thresholds, because no client could use them during the
+        // upload.
         stream.consumers.iter_mut().for_each(|consumer| consumer.active_at = core.now);
         stream.save_definition();
         stream.open(core, bus);
@@ -548,12 +552,14 @@ impl Consumers {
             return Err(bad("its configuration is too large"));
         }
         let rejected = |error: ApiError| bad(&error.description);
-        // The checks of a configuration cover its name, and that `durable_name` agrees with it.
+        // Put the name into the configuration, so that the checks below validate it and compare it
+        // with `durable_name`.
         config.name.clone_from(&name);
         core.ledger.limit_consumer(log.account, &log.config, &mut config).map_err(rejected)?;
         let config = config.check(&log.config, false).map_err(rejected)?;
-        // Sourcing consumers are exempt from the stream's limit, as at their creation. A backup
-        // can be forged, so they are not exempt from the account's.
+        // The consumers of mirrors and sources are exempt from the stream's `max_consumers`, as
+        // they were at their creation. They are not exempt from the account's limit, because a
+        // backup can be forged.
         let limit =
             core.ledger.limits_of(log.account, &log.config).map_err(rejected)?.max_consumers;
         let is_full = usize::try_from(limit).is_ok_and(|max| max > 0 && self.len() >= max);

@@ -1,8 +1,10 @@
-//! Stream snapshots: backups sent to a client in acknowledged chunks.
+//! Stream snapshots: backups that are sent to a client in acknowledged chunks.
 //!
-//! A snapshot omits messages that are added after it starts, or removed before it reaches them.
+//! The stream keeps running meanwhile. The snapshot copies the consumers' state when it starts, and
+//! then reads the messages in steps. It omits messages that are added after the start, or that are
+//! removed before it reaches them.
 //!
-//! The client's window bounds the unacknowledged chunks.
+//! The client's window bounds the unacknowledged chunks: by default 8 MiB, or 64 chunks of 128 KiB.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -38,15 +40,17 @@ use crate::streams::Streams;
 /// A snapshot in progress.
 pub(crate) struct Snapshot {
     _permit: Permit,
-    /// Covers `consumers`.
+    /// Charges the memory of `consumers` to the account.
     memory: Permit,
     slot: u32,
     account: AccountId,
     /// The stream's slot and id.
     stream: (u32, u32),
-    /// Covers the state and the consumers that it has copied.
+    /// The stream's last change when its state and consumers were copied. Nothing is sent until
+    /// that change has committed.
     change_id: ringmesh_storage::ChangeId,
-    /// The response to the request, which precedes the chunks, is before this place in the outbox.
+    /// A place in the stream's outbox behind the response to the request. No chunk is sent until
+    /// the outbox has passed it.
     response: Option<Position>,
     name: String,
     client: Client,
@@ -60,11 +64,12 @@ pub(crate) struct Snapshot {
     credits: usize,
     sent: u64,
     consumers: Vec<(Rc<str>, ConsumerConfig, ConsumerState)>,
-    /// The next sequence, and the last one.
+    /// The next sequence to read, and the last sequence to include.
     next: u64,
     last: u64,
     is_encoded: bool,
-    /// With `jsck`: the ranges that the stream had lost when the snapshot began.
+    /// With `jsck`: how many ranges of messages the stream had lost to corruption when the snapshot
+    /// began. If the number grows, the snapshot fails.
     lost_before: Option<usize>,
     /// It is blocked on a disk read or a commit.
     is_blocked: bool,
@@ -137,8 +142,8 @@ pub(crate) fn begin(
     if !subject::is_valid_literal(params.deliver_subject.as_bytes()) {
         return Err(DELIVER_NOT_VALID);
     }
-    // The copy of the consumers may overdraw its quota, so that any one stream can be backed
-    // up.
+    // Check only that some quota is left. The copy of the consumers may overdraw it, so that even a
+    // very large stream can be backed up.
     let allows = |resource| core.quotas.allows(request.message.account, resource, 1);
     if !allows(Resource::Snapshots) || !allows(Resource::BackupBytes) {
         return Err(TOO_MANY_REQUESTS);
@@ -278,7 +283,8 @@ impl Snapshot {
             stream.log.park(core, Wait::Commit, Reader::Job(Job::Snapshot(self.slot)));
             return Ok(Step::Blocked(None));
         };
-        // A client's wildcard inbox subscription matches before it has subscribed for the chunks.
+        // Wait for a subscription to exactly this subject. The client's wildcard inbox would match
+        // earlier, before the client is ready for the chunks.
         if !bus.has_literal_interest(self.account, &self.deliver, None) {
             let is_late = self.sent > 0 || core.now >= self.started + INTEREST_TIMEOUT;
             let next = core.now + INTEREST_POLL_INTERVAL;
@@ -409,7 +415,7 @@ impl Snapshot {
     }
 }
 
-/// Copies the state of all consumers except direct ones.
+/// Copies the state of all consumers except direct consumers.
 fn stored_consumers(
     consumers: &Consumers,
     core: &Core,

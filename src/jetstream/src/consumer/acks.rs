@@ -1,4 +1,8 @@
 //! Consumer acknowledgements: ACK, NAK, in-progress, TERM and NXT.
+//!
+//! A client acknowledges a delivery by publishing to its reply subject, which names the consumer
+//! and the message (`AckSubject`). The payload says what the client wants (`AckKind`). The consumer
+//! records the change, and returns what the stream has left to do (`Applied`).
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -35,8 +39,9 @@ pub(crate) struct AckSubject<'a> {
 impl<'a> AckSubject<'a> {
     /// Parses a subject ending in `<stream>.<consumer>.<deliveries>.<sseq>.<cseq>.<time>.<left>`.
     ///
-    /// `format` must be that of the subscription that received it. If a stream has the name of a
-    /// domain, its V1 subscription also matches that domain's V2 subjects, and must not apply them.
+    /// `format` must be the format of the subscription that received the message. A stream can have
+    /// the same name as a domain. The stream's V1 subscription then also matches the domain's V2
+    /// subjects, and those must not parse as V1.
     pub(crate) fn parse(subject: &'a [u8], format: AckFormat) -> Option<Self> {
         let mut tokens = format.fields(subject);
         let stream = std::str::from_utf8(tokens.next()?).ok()?;
@@ -46,7 +51,7 @@ impl<'a> AckSubject<'a> {
         let consumer_seq = number(tokens.next()?)?;
         let is_complete = match format {
             AckFormat::V1 => tokens.count() == 2,
-            // This format is open to more tokens.
+            // V2 allows further tokens at the end.
             AckFormat::V2 => tokens.count() >= 2,
         };
         is_complete.then_some(Self { stream, consumer, deliveries, stream_seq, consumer_seq })
@@ -136,13 +141,17 @@ pub(crate) struct Applied<'a> {
     pub(crate) acked: Vec<u64>,
     /// The pull request of a `+NXT`.
     pub(crate) pull: Option<&'a [u8]>,
-    /// The consumer sequence up to which later deliveries of the message may be in transit; `None`
-    /// if the acknowledgement is for its last one.
+    /// If this acknowledgement is not for the message's latest delivery, a redelivery may still be
+    /// on its way to the client. This is then the highest consumer sequence that the redelivery can
+    /// have.
     pub(crate) redelivered_up_to: Option<u64>,
 }
 
-/// The body of the response to an acknowledgement, with its CR LF. As in nats-server it is empty,
-/// except that an MQTT session learns of redeliveries, which it must not pass on after its PUBREL.
+/// The body of the response to an acknowledgement, with its CR LF.
+///
+/// As in nats-server the body is empty, except for an MQTT session that may still receive a
+/// redelivery. The session must not pass a message on again after its PUBREL, so it is told up to
+/// which consumer sequence such redeliveries can come.
 pub(crate) fn confirmation(ack: &Delivered, redelivered_up_to: Option<u64>) -> Cow<'static, [u8]> {
     match redelivered_up_to {
         Some(seq) if ack.principal.is_mqtt(ack.account, ack.reply.as_deref()) => {
@@ -152,7 +161,8 @@ pub(crate) fn confirmation(ack: &Delivered, redelivered_up_to: Option<u64>) -> C
     }
 }
 
-/// Sends "no responders", so that a synchronous ack need not time out.
+/// Answers an acknowledgement with "no responders", so that a client that waits for the
+/// confirmation need not time out.
 pub(crate) fn send_no_responders(
     core: &mut Core,
     bus: &mut GatedBus<'_>,
@@ -179,8 +189,9 @@ impl Consumer {
     ) -> Option<Applied<'a>> {
         let seq = ack.stream_seq;
         let kind = AckKind::of(&message.body[message.header_len as usize..message.body.len() - 2]);
-        // A crash may have undone the record of its delivery. The message will be delivered again,
-        // so the client must not get a confirmation.
+        // The consumer may have no record of delivering this message, for example because a crash
+        // has undone the record. It will deliver the message again, so the client must not be told
+        // that its acknowledgement has counted.
         let is_unknown =
             seq > self.state.delivered.stream_seq || self.may_be_skipped(&log.messages, seq);
         if is_unknown && matches!(kind, AckKind::Ack | AckKind::Next(_) | AckKind::Term(_)) {
@@ -236,8 +247,8 @@ impl Consumer {
         acked
     }
 
-    /// Queues an advisory if a message that is about to be removed is unacknowledged. Returns
-    /// whether it is.
+    /// Called before the stream removes a message. If the message is pending, queues an advisory
+    /// about it and returns true.
     pub(crate) fn note_terminated(&mut self, stream_seq: u64) -> bool {
         let Some(pending) = self.state.pending(stream_seq) else { return false };
         let (deliveries, consumer_seq) =

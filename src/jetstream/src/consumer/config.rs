@@ -182,14 +182,15 @@ impl ConsumerConfig {
         metadata_size(self) + tokens * TRIE_NODE_BYTES
     }
 
-    /// Whether the consumer is persisted, if its stream is. In a cluster that includes
-    /// `mem_storage` consumers, which must survive a leader change.
+    /// Whether the consumer's state is persisted, given that its stream has a table. In a cluster
+    /// that includes `mem_storage` consumers, because they must survive a leader change.
     pub(crate) const fn is_persisted(&self, is_replicated: bool) -> bool {
         !self.direct && (!self.mem_storage || is_replicated)
     }
 
-    /// Whether this is how clients configure an ordered consumer, such as a key-value watcher. They
-    /// recreate it when they see a gap in its deliveries.
+    /// Whether this looks like an ordered consumer, such as a key-value watcher. Client libraries
+    /// configure ordered consumers in this way, and recreate them when they see a gap in the
+    /// deliveries.
     pub(crate) const fn is_ordered(&self) -> bool {
         self.mem_storage && self.durable_name.is_empty() && self.num_replicas == 1
     }
@@ -303,7 +304,8 @@ impl ConsumerConfig {
         Ok(())
     }
 
-    /// With this policy flow control responses act as acknowledgements, and nothing is redelivered.
+    /// Validates the `flow_control` ack policy, under which flow control responses act as
+    /// acknowledgements, and nothing is redelivered.
     fn check_flow_acks(&mut self, pedantic: bool) -> Result<(), ApiError> {
         if !pedantic {
             self.flow_control = true;

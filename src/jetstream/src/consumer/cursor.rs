@@ -1,4 +1,8 @@
 //! A consumer's position in its stream: which messages it has yet to deliver for the first time.
+//!
+//! Usually that is every matching message from the sequence `next` on. A `last_per_subject`
+//! consumer also has a *start list*. If the stream ends at 9 when the consumer is created, and the
+//! last messages of its two subjects are 4 and 9, then the list is 4 and 9, and `next` is 10.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -9,16 +13,19 @@ use crate::stream::bodies::Evicted;
 /// The memory of an entry of a start list, in bytes.
 const LISTED_BYTES: usize = 16;
 
-/// The undelivered messages are those of the start list, and the matching ones from `next` on. A
-/// consumer that orders by [key](super::keys) can have more below `next`.
+/// The undelivered messages are the messages in the start list, and the matching messages from
+/// `next` on. A consumer that orders by [key](super::keys) can have further undelivered messages
+/// below `next`.
 pub(crate) struct Cursor {
     /// The lowest stream sequence that has not been considered for delivery.
     pub(crate) next: u64,
-    /// Where `next` was before a new message moved it without demand. A new filter resumes here.
+    /// Where `next` was before `on_stored` moved it past messages that do not match. If the filters
+    /// change before the next delivery, the cursor returns here, since those messages may now
+    /// match.
     pub(super) skipped_from: Option<u64>,
     /// For `last_per_subject`: sequences below `next` that are delivered first.
     listed: BTreeSet<u64>,
-    /// Covers `listed`.
+    /// Charges the memory of `listed` to the account.
     permit: Permit,
     /// The number of undelivered messages.
     pub(crate) num_pending: u64,
@@ -44,7 +51,7 @@ impl Cursor {
         }
     }
 
-    /// A permit of the consumer's account.
+    /// A permit of the consumer's account, from which to derive permits for other resources.
     pub(super) const fn permit(&self) -> &Permit {
         &self.permit
     }
@@ -66,12 +73,13 @@ impl Cursor {
         !self.listed.is_empty() && self.edit_list(|listed| listed.remove(&seq))
     }
 
-    /// The lowest sequence that the start list or the search for the next message considers.
+    /// The first sequence in the start list, or `next` if the list is empty.
     pub(super) fn start(&self) -> u64 {
         self.listed.first().copied().unwrap_or(self.next)
     }
 
-    /// Moves past `seq`. During replay the start list still has deleted messages.
+    /// Moves past `seq`. This drops every listed sequence up to `seq`, because a start list that is
+    /// replayed from the log still contains messages that have been deleted.
     pub(super) fn advance_past(&mut self, seq: u64) {
         while self.listed.first().is_some_and(|listed| *listed <= seq) {
             self.edit_list(BTreeSet::pop_first);
@@ -84,7 +92,7 @@ impl Cursor {
     pub(super) fn on_stored(&mut self, seq: u64) {
         if seq >= self.next {
             if self.is_counted && self.num_pending == 0 {
-                // Nothing before it matches, which saves a search.
+                // No undelivered message precedes this message, so jump to it and save a search.
                 self.skipped_from.get_or_insert(self.next);
                 self.next = seq;
             }

@@ -1,13 +1,19 @@
 //! Dead letters: the option `ringmesh.dead_letter`.
 //!
-//! A message that reaches `max_deliver` or is terminated has *failed*. The leader records the
-//! [`Failure`], and once that has committed publishes a *copy* like any other publisher, under the
-//! [prefix](crate::stream::options) of its stream. The PubAck of the copy acknowledges the
-//! original. Until then the original is pending, without a deadline.
+//! With this option, a message that workers cannot process is moved to another stream instead of
+//! being dropped. A message that reaches `max_deliver` or is terminated has *failed*. The leader
+//! records the [`Failure`], and once that has committed publishes a *copy* like any other
+//! publisher, under the [prefix](crate::stream::options) of its stream. The PubAck of the copy
+//! acknowledges the original. Until then the original is pending, without a deadline.
 //!
-//! A copy that is too large for its target can never be stored, and its publisher chose its size.
-//! Its original is *set aside* instead: it stays in its stream as an exhausted message, which
-//! blocks no other and can be redriven.
+//! For example, the prefix is `dead`, and message 7 on `orders.new` is terminated. The leader
+//! publishes it to `dead.orders.new`, and retries after 1, 2, 4 and up to 30 seconds until a stream
+//! confirms the copy. Only then does message 7 count as acknowledged.
+//!
+//! A copy that is too large for its target can never be stored. If the consumer kept trying, any
+//! publisher could fill `max_ack_pending` with large messages. The original is therefore *set
+//! aside*: it stays in its stream as an exhausted message, which blocks no other message and can be
+//! redriven.
 //!
 //! # Invariants
 //!
@@ -15,8 +21,9 @@
 //!   of committed state only. The target stream therefore stores it once within its duplicate
 //!   window.
 //! - No client of Ringmesh can publish to the reply subject of a copy, or use it as its own
-//!   ([`Namespace::DeadLetterAck`]). Nor can a leaf node that is not trusted with it. That
-//!   authenticates both the PubAck and the copy.
+//!   ([`Namespace::DeadLetterAck`]). Nor can a leaf node that is not trusted with it. The consumer
+//!   can therefore trust a PubAck on that subject, and a stream can trust that a message with that
+//!   reply subject is a copy.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -48,19 +55,22 @@ use crate::time::unix_nanos;
 /// last copy may take the total above that size.
 const IN_FLIGHT_MAX: usize = 64;
 const IN_FLIGHT_BYTES_MAX: usize = 8 << 20;
-/// The time from the first attempt to the second. It doubles up to the maximum.
+/// The delay between the first attempt and the second. It doubles with each attempt, up to the
+/// maximum.
 const RETRY_MIN: Duration = Duration::from_secs(1);
 const RETRY_MAX: Duration = Duration::from_secs(30);
-/// The attempts after which an unanswered copy that exceeds `max_payload` counts as too large. Such
-/// a copy reaches any stream of the cluster, but a leaf node connection drops it without an error.
+/// A copy that exceeds `max_payload` counts as too large after this many attempts without a reply.
+/// Such a copy can reach any stream of the cluster, but a leaf node connection drops it without an
+/// error.
 const OVERSIZED_ATTEMPTS: u32 = 3;
 /// The shortest time between two warnings of one kind about one consumer.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
-/// A message that is the result of this many copies is not copied again, which ends cycles.
+/// A message that has already been copied this many times is not copied again. This ends cycles in
+/// which streams send their dead letters to each other.
 const HOPS_MAX: u64 = 8;
-/// The bytes that are kept of the text of a TERM, or of an error.
+/// How many bytes are kept of the text of a TERM or of an error.
 const TEXT_BYTES_MAX: usize = 256;
-/// The memory of a failure besides that text, in bytes.
+/// The memory of a failure, not counting its text, in bytes.
 const FAILURE_BYTES: usize = 128;
 const HOPS: &str = "Ringmesh-Dead-Hops";
 const REPLY_PREFIX: &str = "$JS.DEAD.";
@@ -100,7 +110,8 @@ pub(super) struct DeadLetters {
     queue: BTreeSet<(Time, u64)>,
     /// The size of each copy that awaits its PubAck, by sequence.
     in_flight: BTreeMap<u64, usize>,
-    /// The unguessable beginning of reply subjects, while the consumer is subscribed to them.
+    /// The unguessable prefix of the copies' reply subjects. `None` while the consumer is not
+    /// subscribed.
     inbox: Option<String>,
     metrics: DeadLetterMetrics,
     /// Why an attempt has failed.
@@ -176,7 +187,8 @@ impl DeadLetters {
         progress.failures = letters.map(|(seq, letter)| (*seq, letter.failure.clone())).collect();
     }
 
-    /// Makes every attempt due, because the prefix has changed or the replies were not received.
+    /// Makes every letter due at once. Used when the prefix or the option has changed, or when
+    /// replies may have been missed.
     pub(super) fn retry_all(&mut self) {
         self.in_flight.clear();
         self.queue = self.letters.keys().map(|seq| (Time::ZERO, *seq)).collect();
@@ -194,8 +206,8 @@ impl DeadLetters {
         has_room.then_some(*seq)
     }
 
-    /// When a copy times out or is retried next. An attempt that is already due has no deadline:
-    /// it waits for room, a commit or a read, which wakes the consumer.
+    /// When the next copy times out or is retried. An attempt that is already due needs no timer:
+    /// it waits for room, a commit or a disk read, and each of those wakes the consumer.
     pub(super) fn next_deadline(&self, now: Time) -> Option<Time> {
         let timeouts = self.in_flight.keys().map(|seq| self.letters[seq].due);
         timeouts.chain(self.queue.first().map(|(due, _)| *due)).filter(|due| *due > now).min()
@@ -210,7 +222,8 @@ impl DeadLetters {
         self.in_flight.insert(seq, size);
     }
 
-    /// Ends the attempt for `seq`, if one is in flight, and queues the next.
+    /// Records that the attempt in flight for `seq`, if any, has failed, and queues the next
+    /// attempt.
     fn fail(&mut self, seq: u64, problem: &str, now: Time) {
         if self.in_flight.remove(&seq).is_none() {
             return;
@@ -292,9 +305,9 @@ impl From<ApiError> for Refusal {
 
 /// Adapts the error for a publish with the reply subject `reply`, if that publish is a copy.
 ///
-/// Its consumer has to tell a copy that can never be stored from a stream that is unwell. Two
-/// errors about the size of a message share their codes with unrelated ones, so for this reader
-/// they get the code of [`MESSAGE_TOO_LARGE`].
+/// The consumer that sent the copy must tell a copy that can never be stored from a stream that has
+/// a temporary problem. Two errors about the size of a message share their codes with unrelated
+/// errors, so in the reply to a copy they get the code of [`MESSAGE_TOO_LARGE`].
 pub(crate) fn recode(mut error: ApiError, account: AccountId, reply: &[u8]) -> ApiError {
     if matches!(error.cause(), Some(Cause::RecordTooLarge | Cause::InvalidSubject(_)))
         && Namespace::of(account, reply) == Namespace::DeadLetterAck
@@ -320,7 +333,7 @@ pub(crate) fn strip_forged_hops(message: &mut Delivered) {
 
 /// The beginning of a text from a peer, without control characters.
 fn printable(text: &[u8]) -> String {
-    // Control characters take no room in the result, so more than the maximum is read.
+    // Read more than the maximum, because removing control characters shortens the text.
     let text = String::from_utf8_lossy(&text[..text.len().min(4 * TEXT_BYTES_MAX)]);
     let mut text = text.replace(char::is_control, "");
     while text.len() > TEXT_BYTES_MAX {
@@ -360,7 +373,9 @@ fn encode_copy(message: LoadedMessage<'_>, origin: &Origin<'_>) -> (u32, Vec<u8>
         line(lines, HOPS, &(hops + 1).to_string());
         line(lines, "Ringmesh-Dead-Reason", &reason);
         for original in headers::lines(message.headers()).filter(|line| !line.is_empty()) {
-            // No expectation, TTL or roll-up may act twice, and no publisher may forge the above.
+            // Rename the original's `Nats-` headers, so that the target does not apply an
+            // expectation, a TTL or a roll-up again. Rename its `Ringmesh-Dead-` headers too, or a
+            // publisher could forge the headers above.
             let has_prefix = |prefix: &[u8]| {
                 let start = original.trim_ascii_start().get(..prefix.len());
                 start.is_some_and(|start| start.eq_ignore_ascii_case(prefix))
@@ -380,7 +395,7 @@ fn encode_copy(message: LoadedMessage<'_>, origin: &Origin<'_>) -> (u32, Vec<u8>
 }
 
 impl Consumer {
-    /// `None` unless the consumer has the option.
+    /// The consumer's dead letter counters. `None` unless the consumer has the option.
     pub(crate) fn dead_letter_metrics(&self) -> Option<DeadLetterMetrics> {
         let metrics = self.state.dead_letters.as_ref().map(|dead| dead.metrics);
         self.options.dead_letter.then(|| metrics.unwrap_or_default())
@@ -390,7 +405,7 @@ impl Consumer {
     /// which case the TERM acknowledges it.
     pub(super) fn fail_on_term(&mut self, core: &mut Core, seq: u64, text: &[u8]) -> bool {
         if self.state.has_failed(seq) {
-            // The first record stays, because the id of the copy depends on it.
+            // Keep the first record, because the `Nats-Msg-Id` of the copy contains its date.
             return true;
         }
         let is_unacked = self.state.is_unacked(seq);
@@ -511,7 +526,8 @@ impl Consumer {
         seq: u64,
         acked: &mut Vec<u64>,
     ) -> Result<(), Wait> {
-        // While nothing commits, the retries of all consumers would pile up.
+        // Wait while the outbox is full. If nothing commits, the retries of all consumers would
+        // otherwise pile up in it.
         if log.commits.outbox.memory_size() >= IN_FLIGHT_BYTES_MAX {
             return Err(Wait::Commit);
         }

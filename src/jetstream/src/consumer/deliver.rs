@@ -1,7 +1,13 @@
 //! Message delivery for push and pull consumers, and consumer timers.
 //!
-//! A consumer delivers a bounded number of messages per turn, and backs off while its subscriber is
-//! slow. See [`held`](super::held) for when a delivery may be sent.
+//! `Consumer::deliver` runs a loop. Each round finds a recipient (a waiting pull request or the
+//! push subscriber), picks the next message, reads its body, sends it and records the delivery. The
+//! loop ends when recipients or messages run out, after 256 rounds, when the turn's budget is
+//! spent, or when the subscriber falls behind.
+//!
+//! If the next message is not in the cache or has not committed, the consumer *parks*: it registers
+//! with its stream, which wakes it after the disk read or the commit. A delivery may also be
+//! decided now and sent later. [`held`](super::held) explains when.
 
 use std::borrow::Cow;
 use std::rc::Rc;
@@ -46,7 +52,7 @@ struct Next {
     seq: u64,
     deliveries: u32,
     stored: Meta,
-    /// The message is no longer in the stream, and so not in `num_pending`.
+    /// A limit has already removed the message from the stream, so `num_pending` does not count it.
     is_evicted: bool,
     needs: Needs,
 }
@@ -79,8 +85,8 @@ pub(crate) struct PinAdvisory<'a> {
 }
 
 impl Consumer {
-    /// Delivers the available messages, within the turn's budget. Returns those that need no
-    /// acknowledgement, or `None` if the account has no JetStream.
+    /// Delivers the available messages, within the turn's budget. Returns the sequences that count
+    /// as acknowledged because the ack policy is `none`, or `None` if the account has no JetStream.
     pub(crate) fn deliver(
         &mut self,
         core: &mut Core,
@@ -95,11 +101,12 @@ impl Consumer {
         self.check_binding(core, bus, log.account, log.slot);
         self.drop_abandoned_pulls(core);
         let is_due = !self.is_paused(core.date()) && self.pace.delay_end(core.now).is_none();
-        // A failed disk records no acknowledgement. After a restart, a message would then follow
-        // its successor.
+        // A failed disk records no acknowledgement. If a consumer that orders by key carried on, a
+        // restart would deliver an acknowledged message again, after later messages of its key.
         let has_failed = log.has_failed(core);
         let may_reorder = self.state.keys.is_some() && has_failed;
-        // Nor does it record a redelivery. The messages stay pending until the restart.
+        // A failed disk cannot record a redelivery either, so the messages stay pending until the
+        // restart.
         if has_failed && self.persistence.is_some() {
             self.state.cancel_redeliveries();
         }
@@ -157,12 +164,13 @@ impl Consumer {
         false
     }
 
-    /// What the next delivery needs if its message has committed.
+    /// What the next delivery must wait for, assuming that its message has committed.
     fn next_needs(&self, core: &Core, log: &MessageLog) -> Needs {
         let is_confirmed =
             log.commits.confirmed_at == Some(core.now) && self.sends_before_recording();
         let needs_record = self.is_counted() && self.persistence.is_some();
-        // A rollback would bring the removed message back, behind the client's position.
+        // If a crash undid the removal, the message would be back, but the client would have passed
+        // its sequence and would never ask for it.
         let reveals_removal = self.state.cursor.has_passed_removal
             && self.is_resumed_by_client()
             && log.commits.removed_at > log.visible_change_id();
@@ -175,7 +183,8 @@ impl Consumer {
         }
     }
 
-    /// Selects the next message and reads its body into `core.body`.
+    /// Selects the next recipient and message, and reads the body into `core.body`. If there is
+    /// nothing to send, the error says whether the delivery loop should try again.
     fn find_next(
         &mut self,
         core: &mut Core,
@@ -196,7 +205,8 @@ impl Consumer {
                 Some(self.pulls.next(self.config.priority_policy, &self.state).ok_or(Flow::Stop)?)
             }
         };
-        // Timers fire up to a millisecond late, when the client has already abandoned the request.
+        // Check the expiry here too. Timers fire up to a millisecond late, and by then the client
+        // has abandoned the request.
         if let Some(pull_index) = pull_index
             && self.pulls.waiting[pull_index].is_expired(core.now)
         {
@@ -263,7 +273,7 @@ impl Consumer {
         }
     }
 
-    /// Selects an evicted message once it has committed.
+    /// Selects a message that a limit has evicted, once the message has committed.
     fn next_evicted(
         &mut self,
         core: &mut Core,
@@ -282,7 +292,8 @@ impl Consumer {
         Ok(Next { pull_index, seq, deliveries: 1, stored, is_evicted: true, needs })
     }
 
-    /// Parks the consumer once, although it may run again before it is woken.
+    /// Parks the consumer until `wait` is over. A parked consumer can still run for other reasons,
+    /// so this avoids registering it twice.
     pub(super) fn park(&mut self, core: &mut Core, log: &mut MessageLog, wait: Wait) -> Flow {
         if !self.parked.set(wait, true) {
             log.park(core, wait, Reader::Consumer(log.slot, self.slot, wait));
@@ -309,7 +320,9 @@ impl Consumer {
             self.end_pull(core, bus, account, pull_index, "423 Nats-Wrong-Pin-Id");
             return Flow::Continue;
         }
-        // A held delivery finds out too late that nobody receives it, so check once per turn.
+        // Sending normally reveals that a pull request's client has gone. Check beforehand where
+        // that is too late or does not work: for a held delivery (once per turn), before pinning a
+        // group to the client, and for a reply subject that is routed through a gateway.
         let is_held = needs != Needs::Order || !self.window.is_empty();
         if let Some(pull_index) = pull_index
             && let pull = &self.pulls.waiting[pull_index]
@@ -320,7 +333,7 @@ impl Consumer {
         {
             return self.on_no_interest(core, account, log.slot, Some(pull_index));
         }
-        // A redriven message is pending, although its delivery count starts again.
+        // A redriven message also has a delivery count of 1, but it is pending, and is not new.
         let is_new = deliveries == 1 && !self.state.is_pending(seq);
         let left = self.state.cursor.num_pending.saturating_sub(u64::from(is_new && !is_evicted));
         let (reply, size) = self.encode_reply(core, &stored, deliveries, left);
@@ -364,7 +377,8 @@ impl Consumer {
         };
         self.state.apply(change, core.clocks());
         self.state.cursor.num_pending = left;
-        // Later deliveries follow this one, so they need not wait for the removal themselves.
+        // Later deliveries stay behind this delivery, so they need not wait for the removal
+        // themselves.
         self.state.cursor.has_passed_removal = false;
         self.pace.on_delivered(&self.config, core.now, stored_at(&stored), size);
         if self.config.ack_policy == AckPolicy::None {
@@ -428,10 +442,12 @@ fn headers_size(stored: &Meta) -> usize {
 }
 
 impl Consumer {
-    /// Whether the next delivery must not be forgotten in a crash or failover.
+    /// Whether the record of the next delivery must survive a crash or failover, and so must commit
+    /// before the message is sent.
     fn is_counted(&self) -> bool {
-        // Some clients give an ordered pull consumer a `max_deliver`. They notice a repeated
-        // delivery at once, but a lost one only with the next message.
+        // Some clients give an ordered pull consumer a `max_deliver`. Ignore it: those clients
+        // notice a repeated delivery at once, but notice a lost delivery only when the next message
+        // arrives.
         let is_ordered_pull = self.push.is_none()
             && self.config.is_ordered()
             && self.config.ack_policy == AckPolicy::None;
@@ -440,19 +456,22 @@ impl Consumer {
             || self.state.keys.is_some()
     }
 
-    /// Whether the client continues after the last sequence that it has received, as mirrors,
-    /// sources and ordered consumers do. After a crash, any other consumer returns to an earlier
-    /// message.
+    /// Whether the client keeps the position itself, and continues after the last sequence that it
+    /// has received. Mirrors, sources and ordered consumers do. For any other consumer, a crash
+    /// also moves the position back, so the consumer cannot skip a message that the crash brings
+    /// back.
     fn is_resumed_by_client(&self) -> bool {
         self.persistence.is_none()
             || self.config.is_ordered()
             || self.config.ack_policy == AckPolicy::FlowControl
     }
 
-    /// Whether a new message must commit before its delivery is recorded. If both were in one log
-    /// entry, a successor would take the message for delivered although the leader has crashed
-    /// before sending it. Without acknowledgements it would be lost, and a push subscriber such as
-    /// an MQTT session would get it late and out of order.
+    /// Whether a new message must commit before the consumer decides on its delivery.
+    ///
+    /// Otherwise the message and the record of its delivery share a log entry. If the leader then
+    /// crashes between the commit and the send, the next leader takes the message for delivered.
+    /// Without acknowledgements the message would be lost, and a push subscriber such as an MQTT
+    /// session would get it late and out of order.
     fn sends_before_recording(&self) -> bool {
         self.persistence.is_some()
             && !self.is_counted()
@@ -475,7 +494,8 @@ impl Consumer {
         }
     }
 
-    /// Whether `max_ack_pending` and the pacing allow a first delivery now, and no key forbids it.
+    /// Whether an evicted message may be delivered now: `max_ack_pending` and the pacing allow it,
+    /// and the consumer has neither a start list nor ordering keys.
     fn may_deliver(&self, now: Time, meta: &Meta) -> bool {
         !self.state.is_full()
             && self.state.cursor.listed().is_empty()
@@ -649,7 +669,7 @@ impl Consumer {
             return None;
         }
         let idle_since = if self.has_demand() {
-            // Check periodically, because loss of interest is not signalled.
+            // Nothing signals that a client has lost interest, so check again after each threshold.
             now
         } else if self.push.is_none()
             && let Some(last) = self.state.last_deadline()
@@ -670,7 +690,8 @@ impl Consumer {
         stream: StreamRef<'_>,
         stream_slot: u32,
     ) -> bool {
-        // What exceeds the budget stays overdue, so the timer fires again in the next turn.
+        // Messages that do not fit into the budget stay overdue, so the timer fires again in the
+        // next turn.
         while let Some(seq) = self.state.expire_next(core.now) {
             if self.push.is_none() {
                 // The inactivity threshold starts only once the last ack wait has ended.

@@ -1,9 +1,13 @@
 //! Redelivery on disconnect: the option `ringmesh.redeliver_on_disconnect`.
 //!
-//! The leader does not know which connection holds a message, and loss of interest does not tell
-//! it: clients unsubscribe their inbox while the application still works on a batch. Deliveries
-//! therefore carry [`HOLDER_HEADER`]. The server of the connection that has asked for them
-//! remembers them, and acknowledges those that are left with `-GONE` when the connection closes.
+//! When a worker crashes, its messages normally wait out the whole `ack_wait`. With this option
+//! they are redelivered after a shorter grace period.
+//!
+//! The leader does not know which connection *holds* a message, that is, owes its acknowledgement.
+//! Loss of interest is no sign either: clients unsubscribe their inbox while the application still
+//! works on a batch. Deliveries therefore carry [`HOLDER_HEADER`], which tells the worker's server
+//! to remember them until they are acknowledged. When the connection closes, that server sends
+//! `-GONE` for each delivery that is left.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -18,15 +22,16 @@ use crate::core::Core;
 /// The [`HOLDER_HEADER`] of one delivery.
 pub(super) struct HolderHeader {
     pub(super) value: Cow<'static, str>,
-    /// The bytes that it adds to the delivery, which count towards `max_bytes`.
+    /// The bytes that the header adds to the delivery. They count towards a pull's `max_bytes`.
     pub(super) len: usize,
 }
 
 impl Consumer {
     /// The header that tells the recipient's server which connection holds a delivery.
     ///
-    /// `None` without the option, and if the delivery would then exceed `max_payload`: a leaf node
-    /// would close its connection at every attempt.
+    /// `None` if the consumer does not have the option, or if the header would take the delivery
+    /// above `max_payload`. A leaf node would then close its connection at every attempt to
+    /// deliver.
     pub(super) fn holder_header(&self, stored: &Meta, max_payload: u32) -> Option<HolderHeader> {
         self.options.redeliver_on_disconnect?;
         let value: Cow<'_, str> = match &*self.config.deliver_group {
@@ -47,11 +52,13 @@ impl Consumer {
     /// grace period.
     pub(super) fn on_holder_gone(&mut self, core: &mut Core, seq: u64, deliveries: u32) {
         let Some(grace) = self.options.redeliver_on_disconnect else { return };
-        // Otherwise a former holder would take the message from its successor.
+        // Ignore `-GONE` for an earlier delivery. The message has gone to another worker since, and
+        // that worker must get its full ack wait.
         let is_current = deliveries == self.state.delivery_count(seq);
         if is_current && self.state.ack_wait_end(seq).is_some_and(|end| core.now + grace < end) {
-            // Without any delay the message would be queued at once, and would reach `max_deliver`
-            // only when a worker next asks for one.
+            // Use a delay above zero, so that the consumer's timer handles the message. With no
+            // delay it would be queued at once, and `max_deliver` would be checked only when a
+            // worker next pulls.
             let delay = grace.max(Duration::from_nanos(1));
             self.record(core, Change::Delayed { seq, at: core.date(), delay });
         }

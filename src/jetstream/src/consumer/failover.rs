@@ -1,12 +1,15 @@
 //! How a new leader tells a consumer's clients what they have missed.
 //!
-//! A leader that has crashed sends nothing, so its successor speaks for it:
+//! A leader that has crashed cannot notify its clients, so the next leader does it:
 //!
-//! - Pull requests were lost with it. Their clients get `409 Leadership Change` and pull again,
-//!   instead of waiting for two missed heartbeats. For this the leader records the reply subjects
-//!   of requests with heartbeats. Clients that pull continuously reuse theirs, so that is rare.
-//! - A delivery may have been recorded but not sent. Without acknowledgements nothing repeats it,
-//!   so a push consumer sends a heartbeat at once, in which an ordered client sees the gap.
+//! - Waiting pull requests were lost in the crash. The new leader sends their clients
+//!   `409 Leadership Change`, so that they pull again at once instead of waiting for two missed
+//!   heartbeats. To make that possible, every leader records the reply subjects (*inboxes*) of pull
+//!   requests that ask for heartbeats. Clients that pull continuously reuse their inbox, so few
+//!   requests cause a write.
+//! - A delivery may have been recorded but not sent, and without acknowledgements nothing repeats
+//!   it. A push consumer therefore sends a heartbeat at once, from which an ordered client sees the
+//!   gap.
 
 use std::collections::BTreeSet;
 
@@ -21,18 +24,18 @@ use crate::core::{Core, MESSAGE_VISITS};
 use crate::operation::GatedBus;
 use crate::stream::table::Key;
 
-/// The reply subjects that a consumer records at most, and the length of each in bytes. Other
-/// clients rely on their heartbeats.
+/// The most reply subjects that a consumer records, and the longest in bytes. A client whose reply
+/// subject is not recorded notices a leader change by its missed heartbeats.
 const INBOXES_MAX: usize = 1024;
 const INBOX_BYTES_MAX: usize = 256;
-/// The reply subjects of ended requests that may stay recorded, besides one per waiting request.
+/// How many reply subjects of ended requests may stay recorded, plus one for each waiting request.
 const ENDED_MAX: usize = 8;
 
 /// The reply subjects in a consumer's [`Key::Inboxes`].
 #[derive(Debug, Default)]
 pub(super) struct Inboxes {
     subjects: BTreeSet<Box<[u8]>>,
-    /// A former leader has recorded the subjects.
+    /// A former leader recorded the subjects, and their clients have not been notified yet.
     is_inherited: bool,
 }
 
@@ -87,7 +90,9 @@ impl Consumer {
         }
         let key = Key::Inboxes(&self.name).encode();
         let mut value = Vec::new();
-        // The interval between two rewrites grows with their size, which keeps the cost constant.
+        // Append until the list has about twice as many subjects as there are waiting requests, and
+        // then rewrite it. Longer lists are rewritten less often, so the cost per request is
+        // constant.
         if subjects.len() < INBOXES_MAX.min(2 * self.pulls.waiting.len() + ENDED_MAX) {
             subjects.insert(reply.into());
             codec::append(&mut value, &reply);

@@ -1,24 +1,38 @@
-//! Deliveries that wait for their stream's commit or quorum.
+//! Deliveries that a consumer has decided on, but may not send yet.
 //!
-//! A consumer decides on a delivery and records it at once. Whether the delivery may be sent then
-//! depends on what it [`Needs`]:
+//! A consumer picks a message, updates its own state and records the delivery in the stream's log,
+//! all in one step. Until that record commits, a crash can undo it, and the leader may even have
+//! been deposed without knowing it. A delivery that could do harm in that interval is *held*: it
+//! waits in a queue of its stream. [`Needs`] says what it waits for:
 //!
-//! - The leader of a replicated stream may have been deposed without knowing it, and its successor
-//!   may have had the message acknowledged. A quorum must confirm the leader after the decision.
-//! - A redelivery, or a delivery under `max_deliver`, must not be forgotten in a crash or failover.
-//!   Its record must commit.
-//! - So must that of a delivery in key order, and with it the release of the key.
-//! - A mirror, source or ordered consumer never returns to a message that it has passed. If that
-//!   message was removed, the removal must commit.
+//! - On a replicated stream, a quorum must confirm the leader after the decision. Otherwise a
+//!   deposed leader could deliver a message that a worker has already acknowledged to the new
+//!   leader.
+//! - A redelivery, and any delivery under `max_deliver`, waits until its record has committed.
+//!   Otherwise a crash could reset the delivery count, and the message could exceed `max_deliver`.
+//! - With `order_by`, every delivery waits until its record has committed. Otherwise a crash could
+//!   forget that worker A has key K, and give K to worker B while A is still working.
+//! - A mirror, a source or an ordered consumer never returns to a sequence that it has passed. If
+//!   message 5 was removed, the delivery of message 6 waits until the removal has committed.
+//!   Otherwise a crash could bring 5 back, and the client would never receive it.
 //!
-//! A delivery that waits anyway is decided as soon as its message is stored. It then shares the
-//! message's log entry, whose commit also confirms the leader, and costs no further round trip.
-//! Other deliveries of an unreplicated stream are never held.
+//! A delivery that needs none of this, on a stream with one replica, is sent at once.
 //!
-//! A push consumer, or one without acknowledgements, rather repeats a first delivery than misses
-//! it. It decides in the turn in which the message commits, and that commit is its confirmation.
+//! Holding need not cost a round trip. For example, a pull request waits on a stream with three
+//! replicas, and message 7 arrives. The consumer decides on the delivery in the same turn, so
+//! message 7 and the record of its delivery go into one log entry. When that entry commits, the
+//! message is durable and a quorum has confirmed the leader, and the delivery leaves.
 //!
-//! Invariant: a consumer's deliveries, and the statuses that refer to them, are sent in order.
+//! Push consumers and consumers without acknowledgements normally do not share the entry in this
+//! way. If the leader crashed between the commit and the send, the next leader would take message 7
+//! for delivered, and for these consumers a repeated delivery is better than a missed delivery.
+//! They decide in the turn in which message 7 commits, and that commit counts as the confirmation.
+//!
+//! Each stream has one `HeldDeliveries`, which is the queue. Each consumer has a `Window`, through
+//! which it sends, and which counts the consumer's bytes in that queue.
+//!
+//! Invariant: a consumer's deliveries, and the status messages that refer to them, are sent in
+//! order. Once one of its messages is held, its later messages are held too.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
@@ -35,28 +49,31 @@ use crate::operation::GatedBus;
 use crate::outbox::{Gate, Outbox, Outgoing};
 use crate::quotas::{Permit, Resource};
 
-/// The deliveries that a stream holds, in bytes. The message that reaches the limit may exceed it.
+/// The most bytes of deliveries that a stream holds. The last message may take the total above
+/// this.
 const STREAM_BYTES_MAX: usize = 10 << 20;
-/// A consumer may hold this fraction of the free space, so that some is left for the others.
+/// A consumer may hold the stream's free space divided by this, so that other consumers get room
+/// too.
 const SHARE_DIVISOR: usize = 4;
-/// The backoff after delivering to a slow subscriber.
+/// How long a consumer pauses after delivering to a subscriber that is falling behind.
 pub(super) const SLOW_BACKOFF: Duration = Duration::from_millis(2);
-/// A confirmation that took longer than this is repeated. The process may have been paused while
-/// the responses of its followers waited in a socket, and a successor may have been elected since.
+/// A message that has been held for longer than this is *stale*, and a quorum must confirm the
+/// leader again. The process may have been paused while the responses of its followers waited in a
+/// socket, and the followers may have elected another leader since.
 pub(crate) const CONFIRMATION_TIME_MAX: Duration = Duration::from_millis(500);
 
-/// What a consumer's message waits for.
+/// What must happen before a consumer's message may be sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Needs {
-    /// Only the consumer's earlier messages.
+    /// The consumer's earlier messages must have been sent.
     Order,
-    /// A quorum's confirmation of the leader, which takes no disk write.
+    /// A quorum must also confirm the leader, which takes no disk write.
     Leadership,
-    /// That confirmation, and the commit of the stream's changes so far.
+    /// In addition, all changes that the stream has made so far must commit.
     Commit,
 }
 
-/// What a consumer's message is.
+/// The kinds of message that a consumer sends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
     Delivery,
@@ -68,40 +85,44 @@ pub(crate) enum Kind {
 #[derive(Clone, Copy, Debug, Default)]
 struct Sender {
     slot: u32,
-    /// Detects reuse of the slot.
+    /// The consumer's unique id, since another consumer may take the slot while the message is
+    /// held.
     id: u32,
     is_pull: bool,
 }
 
-/// The origin of a consumer's message, and what it waits for. Only a [`Window`] issues it.
+/// Which consumer has sent a message, and what the message waits for. Only a [`Window`] creates a
+/// tag, so no message can bypass the window's ordering.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Tag {
     sender: Sender,
     kind: Kind,
     needs: Needs,
     is_held: bool,
-    /// The time of the decision.
+    /// When the consumer decided to send the message.
     decided_at: Time,
 }
 
-/// The way out for one consumer's messages, and its share of [`HeldDeliveries`].
+/// Sends one consumer's messages in order, and counts how much of [`HeldDeliveries`] they occupy.
 #[derive(Debug, Default)]
 pub(crate) struct Window {
     sender: Sender,
-    /// The size of the held messages.
+    /// The size of this consumer's held messages.
     bytes: usize,
     /// The subscriber is falling behind, so only one delivery is held at a time.
     is_slow: bool,
-    /// The reply subjects of pull requests whose held deliveries have reached nobody.
+    /// The reply subjects of pull requests whose held deliveries found no subscriber when they
+    /// left.
     abandoned: BTreeSet<Box<[u8]>>,
 }
 
 /// The held messages of one stream's consumers.
 pub(crate) struct HeldDeliveries {
     queue: Outbox<Tag>,
-    /// The change ids that the held redeliveries wait for.
+    /// For each held redelivery, in order, the id of the change that must commit before it is sent.
     redeliveries: VecDeque<ChangeId>,
-    /// The read barrier that repeats a slow confirmation, and when it was requested.
+    /// The read barrier that confirms the leader again for stale messages, and when it was
+    /// requested.
     recheck: Option<(u64, Time)>,
     /// When the last confirmed recheck was requested.
     rechecked_at: Time,
@@ -123,8 +144,8 @@ impl HeldDeliveries {
         self.queue.is_empty()
     }
 
-    /// Whether a consumer may decide on one more delivery. If not, the stream holds messages, and
-    /// their release makes room.
+    /// Whether a consumer may decide on one more delivery. The answer is no only while the stream
+    /// holds messages, so a consumer that is refused can wait for their release.
     pub(crate) fn has_room(
         &self,
         core: &Core,
@@ -136,12 +157,14 @@ impl HeldDeliveries {
         if self.is_empty() && staged == 0 {
             return true;
         }
-        // While the stream is stuck, ack waits would use up deliveries that were never sent.
+        // If the queue is stuck, hold nothing more. The ack wait of a held delivery is already
+        // running, so messages would use up `max_deliver` without ever being sent.
         let is_stuck = self.queue.front().is_some_and(|(_, tag, _)| tag.is_stale(core.now));
         if is_stuck || (window.is_slow && !window.is_empty()) {
             return false;
         }
-        // Everything may be released at once, and to one connection.
+        // The whole queue may be released at once and to one connection, so keep it well below
+        // `max_pending`, at which that connection would be a slow consumer.
         let stream_max = STREAM_BYTES_MAX.min(bus.max_pending() / 4);
         let resource = Resource::HeldDeliveryBytes;
         let account_free = resource.limit().saturating_sub(core.quotas.used(account, resource));
@@ -149,7 +172,8 @@ impl HeldDeliveries {
         window.bytes < free.saturating_sub(staged) / SHARE_DIVISOR
     }
 
-    /// Takes the messages that an operation has staged.
+    /// Queues the messages that an operation has staged. `gate_for` translates what a message needs
+    /// into the commit and read barrier that it waits for.
     pub(crate) fn hold(
         &mut self,
         staged: &mut Outbox<Tag>,
@@ -165,25 +189,29 @@ impl HeldDeliveries {
         self.permit.resize(self.queue.memory_size());
     }
 
-    /// The change id of the first held redelivery. Responses to later changes wait for it, or a
-    /// message could be delivered after its acknowledgement was confirmed.
+    /// The change id of the first held redelivery. Responses to later changes must wait until that
+    /// redelivery has left, or a client could receive a message after the server has confirmed its
+    /// acknowledgement.
     pub(crate) fn first_redelivery(&self) -> Option<ChangeId> {
         self.redeliveries.front().copied()
     }
 
-    /// Whether the first message needs a [`recheck`](Self::recheck) that was not requested yet.
+    /// Whether the caller must request a [`recheck`](Self::recheck). Call it after `release`: if
+    /// the first message is still queued although its gate is open, then it is stale.
     pub(crate) fn needs_recheck(&self, reached: Gate) -> bool {
         self.recheck.is_none() && self.queue.front().is_some_and(|(gate, ..)| gate.is_open(reached))
     }
 
-    /// Notes the read barrier that repeats the confirmation of all stale messages. They then wait
-    /// for no third one, so that a slow link cannot hold them for ever.
+    /// Records the read barrier that confirms the leader again for all messages that are stale
+    /// `now`. They are sent after that barrier however long it takes. Otherwise a slow network
+    /// could hold them for ever.
     pub(crate) const fn recheck(&mut self, read_barrier: u64, now: Time) {
         self.recheck = Some((read_barrier, now));
     }
 
-    /// Sends the leading messages whose gates are open, and tells their consumers the outcome.
-    /// With `doubts_stale`, a stale message waits for a recheck. Returns whether any was sent.
+    /// Sends messages from the front of the queue while their gates are open, and tells each
+    /// consumer the outcome. With `doubts_stale`, it stops at a stale message that has had no
+    /// recheck. Returns whether it sent anything.
     pub(crate) fn release(
         &mut self,
         core: &mut Core,
@@ -215,7 +243,10 @@ impl HeldDeliveries {
         has_sent
     }
 
-    /// Drops all messages. The pull requests that they would have completed get `status`.
+    /// Drops all held messages, because they can no longer be released.
+    ///
+    /// A pull request whose last delivery is held has already left its consumer's queue, so nothing
+    /// else would answer it. Such requests get `status`.
     pub(crate) fn abandon(
         &mut self,
         core: &mut Core,
@@ -271,7 +302,8 @@ impl Window {
         self.bytes == 0
     }
 
-    /// Sends a message, or stages it if it has to wait. Its outcome is then reported later.
+    /// Sends a message, or stages it if it has to wait. For a staged message this returns `Queued`,
+    /// and `Consumer::on_released` gets the real outcome later.
     pub(super) fn send(
         &mut self,
         now: Time,
@@ -308,7 +340,7 @@ impl Window {
 }
 
 impl Consumer {
-    /// Applies the outcome of a held message.
+    /// Handles the outcome of a held message that has now been sent.
     fn on_released(
         &mut self,
         core: &mut Core,
@@ -337,7 +369,8 @@ impl Consumer {
         }
     }
 
-    /// Drops the pull requests whose held deliveries have reached nobody.
+    /// Drops the pull requests whose held deliveries found no subscriber, so that they do not take
+    /// further messages.
     pub(super) fn drop_abandoned_pulls(&mut self, core: &Core) {
         if !self.window.abandoned.is_empty() {
             let abandoned = std::mem::take(&mut self.window.abandoned);

@@ -1,17 +1,24 @@
 //! Ordering by key: the option `ringmesh.order_by`.
 //!
-//! A key is *busy* while one of its messages is unacknowledged. The cursor *skips* the messages of
-//! a busy key, so that they block no other. They are not queued: the key's *backlog* is only the
-//! sequence of the first one, and the stream's index yields the next when that has been delivered.
+//! Several workers share the consumer, but messages with the same *key* (the subject, or its first
+//! tokens) must be processed one at a time and in order. A key is *busy* while one of its messages
+//! is unacknowledged. The cursor *skips* the messages of a busy key, so that they do not block
+//! other keys. Skipped messages are not queued: the key's *backlog* stores only the sequence of the
+//! first skipped message. Once that message is delivered, a search of the stream's index finds the
+//! next.
+//!
+//! For example, messages 1, 2 and 3 have key A, and message 4 has key B. The consumer delivers 1,
+//! notes that A's backlog begins at 2, skips 3 and delivers 4. When 1 is acknowledged, it delivers
+//! 2, searches for A from 3 on, and notes that the backlog now begins at 3.
 //!
 //! Invariants:
 //!
-//! - A matching message below the cursor is undelivered exactly if its key has a backlog that
-//!   begins at or before it.
+//! - A matching message below the cursor is undelivered if, and only if, its key has a backlog that
+//!   begins at or before that message.
 //! - The cursor moves only while every key with a backlog is busy. `max_ack_pending` therefore
 //!   bounds the number of keys, however many messages they have.
-//! - Every delivery waits for the commit of the changes before it (see [`held`](super::held)). A
-//!   message is thus sent only once the release of its key can no longer be undone.
+//! - Every delivery waits until all earlier changes have committed (see [`held`](super::held)). In
+//!   the example, 2 is sent only when a crash can no longer undo the acknowledgement of 1.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -44,7 +51,7 @@ impl OrderBy {
         &subject[..end.unwrap_or(subject.len())]
     }
 
-    /// Sorted filters that match at least the subjects of a key.
+    /// Sorted filters that match all subjects of a key, and possibly others.
     fn filters_of(self, key: &[u8]) -> Vec<Box<[u8]>> {
         // A stored subject may have the token `>`, which is invalid within a filter.
         let tokens = key.split(|byte| *byte == b'.');
@@ -63,7 +70,8 @@ struct Backlog {
     /// No message of the key has been delivered from this sequence on. The ack floor depends on it,
     /// so only a [`Change`] moves it.
     from: u64,
-    /// Where the search for the first message continues; `None` if that message is `from`.
+    /// Where to continue searching for the first skipped message. `None` if it is known to be
+    /// `from`.
     search_from: Option<u64>,
 }
 
@@ -76,7 +84,8 @@ impl Backlog {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct KeyState {
-    /// The key's unacknowledged messages. Only state from nats-server can have more than one.
+    /// How many of the key's messages are unacknowledged. That is 0 or 1, unless the state was
+    /// imported from nats-server.
     unacked: usize,
     backlog: Option<Backlog>,
 }
@@ -88,13 +97,15 @@ pub(super) struct Keys {
     states: BTreeMap<Rc<[u8]>, KeyState>,
     /// The key of each unacknowledged message, by stream sequence.
     held: BTreeMap<u64, Rc<[u8]>>,
-    /// The consumer and stream sequence of each unacknowledged message. Their orders differ.
+    /// The consumer and stream sequence of each unacknowledged message. Skipping makes the two
+    /// orders differ, so `held` cannot tell which consumer sequence is the lowest.
     consumer_seqs: BTreeSet<(u64, u64)>,
-    /// The keys with a backlog, by its beginning.
+    /// The keys that have a backlog, ordered by the sequence at which it begins.
     backlogs: BTreeSet<KeyAt>,
     /// The backlogs whose key is free and whose first message is known.
     deliverable: BTreeSet<KeyAt>,
-    /// The keys whose first skipped message is not known, and where its search continues.
+    /// The keys whose first skipped message is not known yet, and where to continue searching for
+    /// it.
     searches: BTreeMap<Rc<[u8]>, u64>,
     permit: Permit,
 }
@@ -158,7 +169,8 @@ impl Keys {
         }
         let key = self.update(key, |state| {
             state.unacked += 1;
-            // A redriven message precedes the backlog, and leaves it as it is.
+            // The backlog now begins after this message. A redriven message is older than the
+            // backlog, and does not move it.
             if let Some(backlog) = state.backlog.as_mut().filter(|backlog| backlog.from <= seq) {
                 *backlog = Backlog::unsearched(seq + 1);
             }
@@ -240,8 +252,8 @@ impl Keys {
         let key = self.key_of(subject);
         match self.states.get(key) {
             Some(state) => state.unacked == 0,
-            // A consumer without busy keys may exceed the quota by one key, because no
-            // acknowledgement would wake it.
+            // The key is new and needs quota. A consumer without busy keys may exceed the quota by
+            // one key, because no acknowledgement would come to wake it.
             None => {
                 self.held.is_empty()
                     || self.permit.allows(self.permit.amount() + KEY_BYTES + key.len())
@@ -263,7 +275,7 @@ impl Keys {
         progress.backlogs = self.backlogs.iter().cloned().collect();
     }
 
-    /// Replaces the state with that of a checkpoint.
+    /// Replaces the state with the keys in a checkpoint.
     pub(super) fn restore(&mut self, progress: &Progress) {
         *self = Self::new(self.order_by, &self.permit);
         let pending = progress.pending.iter();
@@ -279,8 +291,8 @@ impl Keys {
 }
 
 impl Consumer {
-    /// Whether a message waits for its key, and so has not been delivered. If that takes a disk
-    /// read to find out, the answer is yes until the read completes.
+    /// Whether a message may have been skipped, and so not delivered yet. If finding out takes a
+    /// disk read, the answer is yes until the read completes.
     pub(super) fn may_be_skipped(&self, messages: &Messages, seq: u64) -> bool {
         let is_delivered = self.state.first_skipped().is_none_or(|first| seq < first)
             || self.state.is_unacked(seq);
@@ -343,8 +355,9 @@ impl Consumer {
         Ok(Pick::Skipped)
     }
 
-    /// Moves the cursor past the message at it, and past those that follow while their keys have a
-    /// backlog. That needs no record: a successor whose cursor is behind skips them again.
+    /// Moves the cursor past the current message, and past the following messages as long as their
+    /// keys have a backlog. Nothing is recorded: a new leader with an older cursor skips them
+    /// again.
     fn skip_backlogs(&mut self, messages: &Messages) {
         let scanned =
             messages.scan(self.state.cursor.next + 1, SKIPPED_PER_STEP, &mut |_, subject| {
@@ -359,8 +372,8 @@ impl Consumer {
         };
     }
 
-    /// Takes one step in the search for the first message of a backlog. Returns false if all are
-    /// known.
+    /// Takes one step in the search for the first message of a backlog. Returns false if no backlog
+    /// needs a search.
     fn search_backlog(&mut self, core: &mut Core, messages: &Messages) -> Result<bool, Pending> {
         let Some(keys) = &self.state.keys else { return Ok(false) };
         let Some((key, from)) = keys.searches.first_key_value() else { return Ok(false) };
@@ -397,16 +410,16 @@ impl Consumer {
     fn on_backlog_found(&mut self, core: &mut Core, key: &Rc<[u8]>, seq: u64) {
         let Some(keys) = &mut self.state.keys else { return };
         if keys.backlogs.contains(&(seq, Rc::clone(key))) {
-            // The persisted beginning is already exact.
+            // The recorded backlog already begins at this message, so there is nothing to persist.
             keys.set_backlog(key, Some(seq));
         } else {
             self.record(core, Change::Blocked { seq, key });
         }
     }
 
-    /// Finds the first message of each backlog, within the turn's budget. Doing so without a
-    /// waiting worker keeps the ack floor exact, and takes disk reads off the path of the next
-    /// delivery.
+    /// Finds the first message of each backlog, within the turn's budget. This runs even if no
+    /// worker is waiting, so that the ack floor stays exact and the next delivery need not wait for
+    /// the search.
     pub(crate) fn search_backlogs(&mut self, core: &mut Core, log: &mut MessageLog) {
         let pending = loop {
             match self.search_backlog(core, &log.messages) {

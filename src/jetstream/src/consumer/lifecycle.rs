@@ -148,7 +148,9 @@ impl Consumers {
         self.check_work_queue(log, &config, Some(slot))?;
         let changes_subject = config.deliver_subject != before.config.deliver_subject;
         if changes_subject && before.has_push_interest(&**bus, log.account) {
-            // The new leader of a mirror or source replaces one that no longer responds.
+            // The old deliver subject still has a subscriber, which normally forbids the change.
+            // But the new leader of a mirror or source may replace a former leader that no longer
+            // responds.
             let parent = log.stream_ref();
             let consumer = &mut self[slot];
             let is_sourcing = config.sourcing && config.flow_control;

@@ -1,5 +1,9 @@
 //! A consumer on its stream's leader.
 //!
+//! A consumer has no Raft group of its own. It lives in its stream, and writes its state to the
+//! stream's log. When a message arrives or a client pulls, the consumer is *woken*, and `deliver`
+//! then sends what it can. `acks` handles what comes back.
+//!
 //! [`Consumer`] composes the parts below, and connects them to the stream and the bus. No part sees
 //! the whole consumer. An operation that involves several parts, such as a delivery or an
 //! acknowledgement, is a method of `Consumer` in the module of that operation.
@@ -99,7 +103,8 @@ pub(crate) struct Consumer {
     window: Window,
     pub(crate) announcement: Announcement,
     pub(crate) push: Option<Box<Push>>,
-    /// `[<domain>.<account hash>.]<stream>.<consumer>.`, which follows `$JS.ACK.` and `$JS.FC.`.
+    /// The consumer's part of its reply subjects, after `$JS.ACK.` or `$JS.FC.`:
+    /// `[<domain>.<account hash>.]<stream>.<consumer>.`.
     address: Box<str>,
     pub(crate) subscriptions: Vec<SubscriptionId>,
     /// `None` if its state is not persisted.
@@ -114,20 +119,22 @@ pub(crate) struct Consumer {
     pub(crate) pace: Pace,
     /// Charges the memory of its configuration to the account.
     pub(crate) permit: Permit,
-    /// The number of the last search of the consumer table that found it. A search thus returns it
-    /// only once, even if several of its filters match.
+    /// The number of the last search of the consumer table that found this consumer. It lets a
+    /// search return the consumer only once, even if several of its filters match.
     last_search: u64,
 }
 
-/// The state of the response to a consumer's creation, which precedes its first delivery.
+/// Whether the response to the consumer's creation has been sent. The consumer delivers nothing
+/// before that, so that the client gets the response first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Announcement {
-    /// The response will be in the stream's outbox, or sent, when the consumer is first served.
+    /// The response is being produced. By the time the consumer first runs, the response will be in
+    /// the stream's outbox or already sent.
     Due,
     /// The response is in the stream's outbox, before this position.
     Held(Position),
-    /// The response returns through the shard that forwarded the request, on another path than the
-    /// deliveries. That shard has yet to confirm that it has published it.
+    /// The response returns through the shard that forwarded the request, while deliveries take a
+    /// direct path. That shard has not yet confirmed that it has published the response.
     Relayed,
     Sent,
 }
@@ -141,9 +148,9 @@ pub(crate) enum Pick {
     Exhausted { seq: u64 },
     /// A message that is due for redelivery, but was evicted before its first delivery.
     Removed { seq: u64 },
-    /// The cursor has passed messages that do not match or are gone. There are more to search.
+    /// The search has passed messages that do not match or are gone. Call `pick` again.
     Skipped,
-    /// The remaining messages wait for their keys.
+    /// With `order_by`: every remaining message waits for its key.
     Blocked,
     /// Nothing can be delivered now.
     Nothing,
@@ -239,9 +246,10 @@ impl Consumer {
         self.state.cursor.on_purged();
     }
 
-    /// One step of reconciling the consumer with its stream. Takes the first message at or after
-    /// `from` for which the consumer has state, and drops that state if the stream no longer has
-    /// the message. Returns the `from` of the next step, or `None` at the end.
+    /// One step of dropping the consumer's state for messages that the stream no longer has.
+    ///
+    /// Finds the first message at or after `from` that the consumer tracks, and forgets it if it is
+    /// gone. Returns the `from` of the next step, or `None` at the end.
     pub(crate) fn drop_if_missing(
         &mut self,
         core: &Core,
@@ -250,7 +258,8 @@ impl Consumer {
     ) -> Result<Option<u64>, ringmesh_storage::Pending> {
         let Some(seq) = self.state.first_tracked(from) else { return Ok(None) };
         messages.charge(4);
-        // The state in a backup, or from nats-server, has no keys.
+        // State from a backup or from nats-server does not say which keys are busy, so take the key
+        // from the message's subject.
         if let Some(keys) = self.state.keys.as_ref().filter(|keys| !keys.is_held_by(seq))
             && let Some(stored) = messages.get(seq)?
         {
@@ -311,7 +320,8 @@ impl Consumer {
             };
             return Ok(Pick::Message { seq, deliveries: 1, stored });
         }
-        // The cursor keeps the progress of the search, in case the delivery has to wait.
+        // Move the cursor as far as the search has come, so that the search is not repeated if the
+        // delivery has to wait.
         let (next, pick) =
             match messages.search(self.state.cursor.next, &self.filters, SEARCH_EFFORT_MAX) {
                 Scan::Found(stored) => {

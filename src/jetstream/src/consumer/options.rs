@@ -1,8 +1,8 @@
 //! Ringmesh's own consumer options: the `metadata` keys that begin with `ringmesh.`.
 //!
 //! Metadata is the one part of a configuration that every client passes through unchanged.
-//! nats-server stores such keys and ignores them, so consumer info confirms the active ones under
-//! [`CONFIRMATION`].
+//! nats-server stores such keys and ignores them, so consumer info confirms the active options
+//! under [`CONFIRMATION`].
 
 use std::time::Duration;
 
@@ -43,8 +43,9 @@ pub(crate) struct Options {
 }
 
 impl Options {
-    /// The options of a stored configuration. One that was imported from nats-server has not been
-    /// validated. If it is invalid, it has no options, as before its import.
+    /// The options of a stored configuration. A configuration that was imported from nats-server
+    /// has not been validated. If its options are invalid, they are all ignored, as nats-server
+    /// ignored them.
     pub(crate) fn of(config: &ConsumerConfig) -> Self {
         Self::parse(config).unwrap_or_default()
     }
@@ -54,8 +55,8 @@ impl Options {
         Self::parse(config).map(drop)
     }
 
-    /// Refuses a request for dead letters that would have nowhere to go. A consumer can outlive its
-    /// stream's prefix, so a backup need not pass this check.
+    /// Refuses the dead letter option if the stream has no prefix to publish them under. An update
+    /// can remove the prefix later, so a consumer from a backup need not pass this check.
     pub(crate) fn check_stream(
         config: &ConsumerConfig,
         stream: &StreamConfig,
@@ -110,7 +111,8 @@ impl Consumer {
         shown
     }
 
-    /// The configuration with the active options. As in nats-server, a list omits the version.
+    /// The configuration with the active options, for a list of consumers. As in nats-server, it
+    /// omits the server's version.
     pub(crate) fn listed_config(&self) -> ConsumerConfig {
         let mut shown = (*self.config).clone();
         match self.options.names() {

@@ -8,7 +8,7 @@ use ringmesh_ring::{Time, WallTime};
 use super::config::{ConsumerConfig, ReplayPolicy};
 use crate::time::SECOND;
 
-/// The burst allowance of an idle consumer.
+/// An idle consumer saves up this much time of its rate limit, and may spend it in a burst.
 const CREDIT: Duration = Duration::from_millis(10);
 
 /// The pace of one consumer.
@@ -16,7 +16,7 @@ const CREDIT: Duration = Duration::from_millis(10);
 pub(crate) struct Pace {
     /// When the rate limit allows the next delivery.
     until: Time,
-    /// The timestamp and the delivery time of the previous message.
+    /// When the previous message was stored, and when it was delivered.
     last: Option<(WallTime, Time)>,
     /// The consumer does not look for a message before then.
     delayed_until: Time,
@@ -33,8 +33,8 @@ impl Pace {
         Some(self.delayed_until).filter(|end| *end > now)
     }
 
-    /// When a message with the timestamp `stored_at` may be delivered, or `None` if it is due. The
-    /// consumer was `created` on that date.
+    /// When a message with the timestamp `stored_at` may be delivered, or `None` if it may go now.
+    /// `created` is the date of the consumer's creation.
     pub(super) fn due_at(
         &self,
         config: &ConsumerConfig,

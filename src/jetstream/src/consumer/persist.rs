@@ -1,7 +1,14 @@
-//! The encoding of a consumer in its stream's table.
+//! How a consumer is persisted in its stream's *table*, the replicated key-value map beside the
+//! messages.
 //!
-//! Its configuration is one value. Its delivery state is another: a checkpoint, to which changes
-//! are appended until they outweigh it. Each change therefore costs a constant number of bytes.
+//! The consumer's configuration is one value. Its delivery state is a second value: a checkpoint,
+//! followed by the changes since. Writing the whole state for each acknowledgement would be too
+//! slow, and appending for ever would make loading slow. So changes are appended until they
+//! outnumber the entries of the state (or 256, if that is more), and then a new checkpoint replaces
+//! the value. With 1,000 pending messages, that is one checkpoint per 1,000 changes.
+//!
+//! A memory stream loses its table with its last replica. The definitions of its durable consumers
+//! are therefore also *backed up* in the catalog; see `Consumers::encode`.
 
 use std::time::Duration;
 
@@ -28,14 +35,14 @@ use crate::time::nanos;
 const CHANGES_MIN: usize = 256;
 /// Bytes that cost as much to encode as one subject visit.
 const BYTES_PER_VISIT: usize = 32;
-/// Definitions that may not fit in a backup before no further ones are tried.
+/// The backup in the catalog gives up after this many definitions that do not fit.
 const OMITTED_MAX: usize = 8;
 
 /// Where a consumer is persisted.
 pub(crate) struct Persistence {
     pub(super) table: Partition,
     progress_key: Box<[u8]>,
-    /// The changes since the checkpoint; `None` before the first one.
+    /// The number of changes since the last checkpoint. `None` before the first checkpoint.
     changes: Option<usize>,
     scratch: Vec<u8>,
 }
@@ -74,7 +81,8 @@ impl ConsumerConfig {
 
     /// Whether the state of a consumer with this configuration goes into the stream's table.
     pub(crate) fn is_persisted_in(&self, core: &Core, log: &MessageLog) -> bool {
-        // Clients read buckets with ordered consumers, which must work on a full or failed disk.
+        // Clients read key-value buckets with ordered consumers. That must work on a full or failed
+        // disk, so such consumers then stay in memory.
         let is_writable =
             matches!(core.health, Health::Ok | Health::Congested) && !log.commits.is_full;
         log.is_persisted
@@ -150,8 +158,8 @@ impl Consumer {
 }
 
 impl Consumers {
-    /// The definitions of the durable consumers in name order, one line of JSON each. Those that do
-    /// not fit in `bytes_max` are omitted, with one warning.
+    /// The definitions of the durable consumers in name order, one line of JSON each. Definitions
+    /// that do not fit in `bytes_max` are omitted, with one warning.
     pub(crate) fn encode(&mut self, core: &Core, log: &MessageLog, bytes_max: usize) -> String {
         let (mut lines, mut omitted) = (String::new(), 0);
         core.charge(self.len());
@@ -180,8 +188,9 @@ impl Consumers {
         lines
     }
 
-    /// Inserts the consumer of one line from [`encode`](Self::encode), unless it exists. Returns
-    /// its slot. It has no position yet.
+    /// Recreates a consumer from one line of [`encode`](Self::encode), after the stream has lost
+    /// its state. Returns its slot, or `None` if it exists or the line is invalid. It has no
+    /// position yet.
     pub(crate) fn recreate(
         &mut self,
         core: &mut Core,
@@ -198,12 +207,14 @@ impl Consumers {
             return None;
         }
         if config.sourcing {
-            // Its start was a sequence of the lost messages.
+            // The old start position refers to messages that the stream has lost.
             config.deliver_policy = DeliverPolicy::All;
             config.opt_start_seq = 0;
             config.opt_start_time = None;
-            // Its subscriber would take the new messages for those that it has copied,
-            // and acknowledge them. It must ask again, and learn the new identity.
+            // Change the deliver subject. The mirror or source would mistake the new messages for
+            // the messages with the same sequences that it has already copied, and acknowledge
+            // them. This makes it request the consumer again, and learn that the stream has a new
+            // identity.
             config.deliver_subject = format!("$JS.S.{}", core.random_name(8));
         }
         let slot = self.insert(core, log, &name, config);
@@ -211,8 +222,9 @@ impl Consumers {
         Some(slot)
     }
 
-    /// Keeps ordered consumers in memory only, if the disk of the only replica has failed. One more
-    /// change would never commit, and no later read of the stream would get its response.
+    /// Stops persisting ordered consumers if the disk of the only replica has failed. Their next
+    /// change would never commit, and the responses to all later reads of the stream would wait for
+    /// it.
     pub(crate) fn unpersist_ordered_if_failed(&mut self, core: &Core, log: &MessageLog) {
         if log.has_failed(core) && !log.commits.is_replicated {
             for consumer in self.iter_mut() {
@@ -236,7 +248,8 @@ impl Consumers {
         let consumer = &mut self[slot];
         consumer.created = created;
         let changes = consumer.load_progress(core, &log.messages)?;
-        // A consumer that was persisted in a cluster stays so.
+        // The consumer is in the table, so keep persisting it, even if this server would not
+        // persist a new consumer with the same configuration.
         let persistence = Persistence::new(&log.messages, name);
         consumer.persistence = Some(Persistence { changes: Some(changes), ..persistence });
         consumer.take_over(core);
@@ -244,7 +257,8 @@ impl Consumers {
     }
 }
 
-/// The name in a definition. Those that were imported from nats-server need not be durable.
+/// The consumer's name in a backed-up definition. A consumer that was imported from nats-server may
+/// have no durable name.
 fn name_of(config: &ConsumerConfig) -> &str {
     if config.durable_name.is_empty() { &config.name } else { &config.durable_name }
 }

@@ -1,4 +1,10 @@
 //! Pull requests and priority groups.
+//!
+//! A client asks a pull consumer for a batch of messages. The request waits as a `Pull` in the
+//! consumer's queue, `Pulls`, until its batch is complete, it expires, or its client goes away.
+//! Waiting requests normally take turns, one message each. A priority policy changes which request
+//! is next. Under `pinned_client`, for example, a group is *pinned* to one client, and only
+//! requests with that client's pin id get messages.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -18,11 +24,12 @@ use crate::json;
 use crate::operation::GatedBus;
 use crate::quotas::Permit;
 
-/// Bytes of a priority group or pin id. Valid ones are much shorter.
+/// The longest priority group or pin id in a request, in bytes. Valid names are much shorter.
 const NAME_MAX: usize = 64;
 /// The shortest heartbeat interval, so that an idle pull cannot keep a shard busy.
 const HEARTBEAT_MIN: Duration = Duration::from_millis(10);
-/// How long a pull from another cluster may be ahead of its interest.
+/// A pull request from another cluster can arrive before the interest in its reply subject does.
+/// For this long, the request is assumed to have interest.
 const GATEWAY_GRACE: Duration = Duration::from_secs(2);
 
 /// The body of a pull request. Unknown fields are ignored.
@@ -80,9 +87,9 @@ pub(crate) struct Pull {
     pub(crate) bytes_left: Option<u64>,
     /// When it expires, if ever.
     pub(crate) expires: Option<Time>,
-    /// After its first message, it ends as soon as no more are available.
+    /// After its first message, the request ends as soon as no more messages are available.
     pub(crate) no_wait: bool,
-    /// It does not wait for a first message either.
+    /// The request does not wait for a first message either.
     pub(crate) at_once: bool,
     pub(crate) heartbeat: Option<Duration>,
     received_at: Time,
@@ -93,7 +100,7 @@ pub(crate) struct Pull {
     pub(crate) min_ack_pending: u64,
     pub(crate) id: Box<str>,
     pub(crate) priority: u8,
-    /// Covers it once it is queued.
+    /// Charges the request's memory to the account, once the request is queued.
     pub(crate) permit: Option<Permit>,
 }
 
@@ -163,7 +170,8 @@ impl Pull {
         }
     }
 
-    /// Whether its deliveries are routed by a gateway prefix, and so do not fail without interest.
+    /// Whether the reply subject has a gateway prefix. Deliveries to it are routed by that prefix,
+    /// so publishing them does not reveal that the client has gone.
     pub(crate) fn has_gateway_prefix(&self) -> bool {
         without_gateway_prefix(&self.reply).is_some()
     }
@@ -204,10 +212,11 @@ pub(crate) struct Pin {
     pub(crate) until: Time,
 }
 
-/// The account of a consumer's statuses, and the window that keeps them behind its deliveries.
+/// Where a consumer's status messages go: the account, and the window that keeps them behind the
+/// consumer's held deliveries.
 pub(super) type Outlet<'a> = (AccountId, &'a mut Window);
 
-/// The demand of a pull consumer.
+/// The waiting requests and the pins of a pull consumer.
 #[derive(Debug, Default)]
 pub(crate) struct Pulls {
     /// The requests, in the order in which they are served unless they have priorities.
@@ -278,7 +287,8 @@ impl Pulls {
             *left -= size;
         }
         if pull.left > 0 && pull.bytes_left != Some(0) {
-            // The requests take turns, unless their order breaks ties between priorities.
+            // Move the request to the back, so that requests take turns. With priorities, the order
+            // of arrival breaks ties and must stay.
             if policy != PriorityPolicy::Prioritized
                 && let Some(pull) = self.waiting.remove(index)
             {
@@ -323,8 +333,11 @@ impl Pulls {
         });
     }
 
-    /// Ends the requests that must not wait for a key. A client that fills a batch would otherwise
-    /// hold its messages, and so their keys, until the request expires. Returns whether any ended.
+    /// Ends the requests that must not wait for a busy key: `no_wait` requests, and requests that
+    /// already have some messages. Returns whether any request ended.
+    ///
+    /// A client may collect a whole batch before it acknowledges anything. It would keep the keys
+    /// of its messages busy, and so block the rest of its own batch until the request expires.
     pub(super) fn end_blocked(
         &mut self,
         core: &mut Core,
@@ -346,12 +359,12 @@ impl Pulls {
         self.waiting.len() < before
     }
 
-    /// Ends the requests that have expired, drops those without interest, and sends the heartbeats
-    /// that are due, with `headers`. Returns whether it has ended any with a status.
+    /// Ends the requests that have expired, drops requests whose client has gone, and sends the
+    /// heartbeats that are due, with `headers`. Returns whether it has ended any with a status.
     ///
     /// As in nats-server, any request's timer also ends `no_wait` requests that are blocked only by
-    /// `max_ack_pending`. Clients rely on this. They stay if the consumer `awaits_commit`, because
-    /// it then has a message for them.
+    /// `max_ack_pending`. Clients rely on this. Such requests stay if the consumer `awaits_commit`,
+    /// because it then has a message for them.
     pub(super) fn expire(
         &mut self,
         core: &mut Core,

@@ -1,4 +1,12 @@
 //! Push consumers: interest, idle heartbeats and flow control.
+//!
+//! A push consumer is *bound* while its deliver subject has a subscriber, and delivers only then.
+//! An unbound consumer waits in the shard's `Unbound` index, where a new subscription finds it.
+//!
+//! With flow control, the consumer stops when a *window* of bytes is unconfirmed. The window starts
+//! at 2 MiB. After 1 MiB the consumer sends a flow control request, which the client answers when
+//! it has read that far. Each answer confirms the bytes before the request and doubles the window,
+//! up to 32 MiB.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -19,7 +27,8 @@ use crate::time::span;
 pub(crate) struct Push {
     /// Whether the deliver subject has interest.
     pub(crate) is_bound: bool,
-    /// The account's interest generation when that was last confirmed.
+    /// The account's subscription counter (`MessageBus::generation`) at the last check for
+    /// interest. No new check is needed until the counter changes.
     generation: Option<u64>,
     /// When the last message or heartbeat was sent.
     pub(crate) last_sent: Time,
@@ -211,9 +220,9 @@ impl Consumer {
         self.window.send_status(core, bus, (to, Some(&reply)), status, Needs::Order);
     }
 
-    /// Probes the subscriber with a flow control request. Returns whether it has left one
-    /// unanswered for two seconds: the interest of a server that has vanished lasts until its
-    /// routes time out.
+    /// Probes the subscriber with a flow control request. Returns whether a request has been
+    /// unanswered for two seconds. Interest alone proves nothing, because the interest of a server
+    /// that has vanished lasts until its routes time out.
     pub(crate) fn is_subscriber_silent(
         &mut self,
         core: &mut Core,
@@ -245,14 +254,17 @@ impl Consumer {
         push.last_sent = core.now;
         push.owes_heartbeat = false;
         if !self.window.is_empty() {
-            // The held messages take its place. If they are stuck, the client should notice.
+            // Skip the heartbeat, since held messages are about to be sent. If they are stuck, the
+            // missing heartbeat tells the client so.
             return;
         }
-        // A leader that was paused may report a position that its successor has passed. Confirming
-        // every heartbeat would keep idle groups from hibernating.
+        // A heartbeat that is very late suggests that this process was paused, and another leader
+        // may have moved the consumer on. Only then is the leader confirmed first: confirming every
+        // heartbeat would keep idle groups from hibernating.
         let is_doubtful = core.options.is_replicated && core.now - due > CONFIRMATION_TIME_MAX;
         let needs = if is_doubtful { Needs::Leadership } else { Needs::Order };
-        // The request or its response may have been lost, and no other is sent until then.
+        // Repeat the subject of an outstanding flow control request. The request or its response
+        // may have been lost, and the consumer sends no further request until it is answered.
         let stalled = push.flow_request.as_ref().map_or_else(String::new, |(subject, _)| {
             format!("Nats-Consumer-Stalled: {}\r\n", String::from_utf8_lossy(subject))
         });

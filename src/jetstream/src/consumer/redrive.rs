@@ -1,7 +1,11 @@
-//! `CONSUMER.REDRIVE`: queues messages for one consumer again, with a new delivery count.
+//! `CONSUMER.REDRIVE`: makes one consumer deliver messages again, with a fresh delivery count.
 //!
-//! Nothing is republished. That would reach every other consumer, and would let the forged headers
-//! of a dead letter choose a subject.
+//! The request names stream sequences, or else takes all messages that have reached `max_deliver`.
+//! A message is taken only if the consumer has finished with it, and only while `max_ack_pending`
+//! has room.
+//!
+//! Nothing is republished. A republished message would reach every other consumer too, and its
+//! subject would have to come from the headers of a dead letter, which can be forged.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -30,11 +34,13 @@ pub(crate) struct RedriveRequest {
 #[derive(Clone, Copy, Debug, Default, Serialize)]
 pub(crate) struct Redriven {
     redriven: usize,
-    /// The messages that a later request could take, once there is room and their keys are free.
+    /// How many messages were left for a later request, because `max_ack_pending` was reached,
+    /// their keys were busy, or their dead letters were unconfirmed.
     remaining: usize,
 }
 
-/// A redrive in progress. It is a [task](crate::stream::tasks), because its messages may be cold.
+/// A redrive in progress. It is a [task](crate::stream::tasks), because looking its messages up may
+/// take disk reads.
 #[derive(Debug)]
 pub(crate) struct Redrive {
     /// The sequences of the request; `None` for the messages that have reached `max_deliver`.
@@ -53,7 +59,7 @@ impl Redrive {
         messages: &Messages,
     ) -> Result<ControlFlow<Redriven>, Pending> {
         let candidates = self.named.as_ref().unwrap_or_else(|| consumer.state.exhausted());
-        // Named messages are considered even without room, to count those that remain.
+        // Look at named messages even when `max_ack_pending` is reached, to count how many remain.
         let may_continue = self.named.is_some() || !consumer.state.is_full();
         let next = if may_continue { candidates.range(self.from..).next().copied() } else { None };
         let Some(seq) = next else {
@@ -76,7 +82,8 @@ impl Redrive {
     fn take(&mut self, core: &mut Core, consumer: &mut Consumer, stored: &Meta) {
         let seq = stored.seq;
         if consumer.state.has_failed(seq) {
-            // A reader can see a dead letter before the consumer has received its PubAck.
+            // The client may have read the dead letter before this consumer has received its
+            // PubAck. The message can be redriven once the PubAck has arrived.
             self.result.remaining += 1;
             return;
         }
@@ -126,7 +133,8 @@ impl Consumer {
         if !matches!(self.config.ack_policy, AckPolicy::Explicit | AckPolicy::All) {
             return Err(ApiError::new(400, 10003, "redrive requires ack policy explicit or all"));
         }
-        // After a NAK of its last delivery, a message is queued until a worker asks for one.
+        // A message whose last allowed delivery got a NAK stays queued until a worker pulls. Mark
+        // such messages as exhausted now, so that the redrive finds them.
         core.charge(self.state.redeliveries().len());
         let queued = self.state.redeliveries().iter().copied();
         let spent: Vec<u64> =

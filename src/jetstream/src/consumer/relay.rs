@@ -1,8 +1,9 @@
-//! Keeps a push consumer's first delivery behind the response to a forwarded creation.
+//! Keeps a new push consumer from delivering before its client has the response to the creation.
 //!
-//! That response returns through the shard that has forwarded the request, while deliveries go
-//! straight to their subscriber. A pull consumer need not wait, because its client pulls only after
-//! the response.
+//! If another shard has forwarded the request, the response returns through that shard, while
+//! deliveries go straight to the subscriber and could overtake it. The consumer therefore waits
+//! until that shard confirms that it has published (*relayed*) the response. A pull consumer need
+//! not wait, because its client pulls only after the response.
 
 use ringmesh_routing::router::Delivered;
 
@@ -31,7 +32,8 @@ impl Consumer {
 }
 
 impl Streams {
-    /// Resumes a consumer whose response has been published, or has been given up.
+    /// Resumes a consumer once the response to its creation has been published, or the wait for
+    /// that has been given up.
     pub(crate) fn on_relayed(&mut self, waiter: Waiter, bus: &mut dyn MessageBus) {
         let Some(stream) = self.stream(waiter.group).map(|stream| stream.slot) else { return };
         self.apply(stream, bus, |stream, core, _| {

@@ -1,8 +1,10 @@
-//! Positioning a consumer and counting its pending messages, in bounded steps.
+//! Finds a consumer's start position and counts its pending messages, in bounded steps.
+//!
+//! With filters, both need a scan of the stream's subjects, and a stream can have millions. A
+//! `Seek` therefore runs as a task over several turns. The stream must not change between the
+//! steps; see [`tasks`](crate::stream::tasks).
 //!
 //! A `last_per_subject` consumer begins with a *start list*: the last sequence of each subject.
-//!
-//! The stream must not change between the steps; see [`tasks`](crate::stream::tasks).
 
 use std::ops::ControlFlow;
 
@@ -21,7 +23,8 @@ pub(crate) struct Seek {
     scan: SubjectScan,
     /// The consumer is new, and is persisted once it has its position.
     is_new: bool,
-    /// The first matching message that a count has met, also before the cursor.
+    /// The lowest sequence on any matching subject that the count has seen. It may precede the
+    /// cursor.
     first: Option<u64>,
 }
 
@@ -31,9 +34,9 @@ enum Goal {
     Start,
     /// Drop the state of removed messages from this sequence on, and then count.
     Reconcile(u64),
-    /// The number of messages from the cursor on, so far.
+    /// Count the matching messages from the cursor on. This is the count so far.
     Count(u64),
-    /// The last message so far.
+    /// Find the last matching message. This is the highest sequence so far.
     Last(Option<u64>),
     LastPerSubject,
 }
@@ -142,7 +145,8 @@ impl Seek {
 }
 
 impl Consumer {
-    /// The cursor according to the deliver policy, and what is left to find out.
+    /// The first sequence according to the deliver policy, and the goal of the scan that must
+    /// follow.
     fn start_position(&self, messages: &Messages) -> Result<(u64, Goal), Pending> {
         let (first, end) = (messages.first_seq().max(1), messages.last_seq() + 1);
         Ok(match self.config.deliver_policy {

@@ -31,7 +31,8 @@ use crate::stream::messages::Messages;
 pub(crate) struct Consumers {
     slots: Slab<Consumer>,
     by_name: BTreeMap<Rc<str>, u32>,
-    /// Slots by filter; allocated with the first filter. A search mutates only its buffers.
+    /// Consumer slots by filter, allocated with the first filter. It is in a `RefCell` because a
+    /// search needs the sublist's scratch buffers.
     by_filter: Option<Box<RefCell<Sublist>>>,
     /// Consumers without filters.
     unfiltered: BTreeSet<u32>,
@@ -127,7 +128,8 @@ impl Consumers {
         for filter in consumer.filters.iter().filter_map(|filter| Filter::parse(filter).ok()) {
             let index = self.by_filter.get_or_insert_with(|| {
                 let mut index = Sublist::new(self.seed);
-                // A cache for every stream would be memory that no quota covers.
+                // No match cache: with one cache per stream, that memory would grow outside every
+                // quota.
                 index.set_cached(false);
                 Box::new(RefCell::new(index))
             });
@@ -219,7 +221,7 @@ impl Consumers {
         self.slots.is_empty()
     }
 
-    /// The names and slots of all consumers except direct ones, which are hidden.
+    /// The names and slots of all consumers except direct consumers, which are hidden.
     pub(crate) fn listed(&self, log: &MessageLog) -> impl Iterator<Item = (&str, u32)> {
         log.messages.charge(self.len());
         self.by_name()
@@ -298,8 +300,8 @@ impl Consumers {
         }
     }
 
-    /// Gives consumers the stream's `num_replicas` if theirs is higher, or if its retention admits
-    /// no other count.
+    /// Sets a consumer's `num_replicas` to the stream's if it is higher than the stream's, or if
+    /// the stream's retention policy requires the two to match.
     pub(crate) fn align_replicas(&mut self, core: &Core, log: &MessageLog) {
         let (replicas, retention) = (log.config.num_replicas, log.config.retention);
         let is_invalid = |config: &ConsumerConfig| {
@@ -315,8 +317,9 @@ impl Consumers {
         }
     }
 
-    /// Subscribes to the acknowledgements and flow control responses of all consumers. Both formats
-    /// are accepted, because an earlier leader may have issued the other one.
+    /// Subscribes to the acknowledgements and flow control responses of all consumers. Both subject
+    /// formats are accepted, because an earlier leader may have been configured with the other
+    /// format.
     pub(super) fn subscribe_to_acks(
         &mut self,
         core: &Core,

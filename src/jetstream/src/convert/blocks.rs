@@ -34,7 +34,7 @@ use crate::backup::archive::StoredMessage;
 use crate::backup::legacy_archive::Record;
 use crate::stream::headers::PublishHeaders;
 
-/// The blocks of a replica. One at a time is in memory.
+/// The blocks of a replica. Only one block is in memory at a time.
 pub(super) struct Blocks {
     directory: PathBuf,
     /// The stream's name, from which the keys of the checksums derive.
@@ -52,7 +52,8 @@ pub(super) struct Blocks {
 pub(super) enum Event {
     Message(StoredMessage),
     Removed(u64),
-    /// The preceding message replaces the earlier ones: of this subject, or else all.
+    /// The preceding message replaces the earlier messages of this subject, or with `None` all
+    /// earlier messages.
     RolledUp(Option<Vec<u8>>),
     /// The files are read up to this many bytes.
     Read(u64),
@@ -68,7 +69,8 @@ pub(super) struct Summary {
     pub(super) torn_bytes: usize,
     /// Messages that are in no block, although the index has them and is otherwise current.
     pub(super) missing: u64,
-    /// Whether several of those were in one block.
+    /// Whether several of the missing messages were in one block, which suggests that a file is
+    /// lost.
     pub(super) lacks_block: bool,
     /// When the index was written; `None` unless it is current.
     pub(super) indexed: Option<u64>,
@@ -78,14 +80,16 @@ pub(super) struct Summary {
 /// the checksum of its last record.
 const COMPRESSED: &[u8] = b"cmp\x01";
 const S2_IDENTIFIER: &[u8] = b"\xff\x06\x00\x00S2sTwO";
-/// More than a full block and a message of the largest `max_payload`.
+/// The largest block to read. It is more than a full block plus a message of the largest
+/// `max_payload`.
 const BLOCK_BYTES_MAX: usize = 256 << 20;
 /// Bounds the search for records in a damaged tail, which a payload can make quadratic.
 const SEARCH_BYTES_MAX: usize = 256 << 20;
 
 impl Blocks {
     pub(super) fn list(stream: &Path, name: &str, keyring: &Keyring) -> Result<Self> {
-        // A purge prepares its replacement for `msgs` there, and takes effect once it has a block.
+        // During a purge, nats-server prepares the replacement for `msgs` in this directory. Once
+        // the replacement has a block, the purge counts as done.
         let purged = Self::list_in(stream, "__new_msgs__", name, keyring)?;
         if purged.files.is_empty() {
             Self::list_in(stream, "msgs", name, keyring)
@@ -119,13 +123,14 @@ impl Blocks {
         })
     }
 
-    /// Whether the removals are recorded as before 2.10. Early versions of 2.10 leave the old files
-    /// behind, but their own index then supersedes those.
+    /// Whether the stream records removals in the format of nats-server before 2.10. Early versions
+    /// of 2.10 leave the old files behind, but a current `index.db` then supersedes them.
     pub(super) fn is_too_old(&self) -> Result<bool> {
         Ok(self.has_block_indexes && !self.is_current(&self.index()?)?)
     }
 
-    /// nats-server keeps a block even for an empty stream.
+    /// Whether there is no block at all. That is unusual: nats-server keeps a block even for an
+    /// empty stream.
     pub(super) const fn is_absent(&self) -> bool {
         self.files.is_empty()
     }
@@ -134,7 +139,8 @@ impl Blocks {
         self.files.iter().map(|(_, bytes)| bytes).sum()
     }
 
-    /// Orders the replicas of a stream. At the same sequence, fewer messages mean more removals.
+    /// How advanced this replica is, for comparison with the stream's other replicas. With the same
+    /// last sequence, the replica with fewer messages has applied more removals.
     pub(super) fn position(&self) -> Result<(u64, Option<std::cmp::Reverse<u64>>)> {
         let index = self.index()?;
         if self.is_current(&index)? {
@@ -163,7 +169,7 @@ impl Blocks {
         Ok(())
     }
 
-    /// Visits all records in order, those of removed messages included.
+    /// Visits all records in order, including the records of removed messages.
     pub(super) fn visit_all(&self, visit: &mut dyn FnMut(Record<'_>) -> Result<()>) -> Result<()> {
         self.files.iter().try_for_each(|(number, _)| self.visit(*number, visit).map(drop))
     }
@@ -240,8 +246,11 @@ impl Blocks {
         Ok(index.tail == (number, checksum))
     }
 
-    /// The deletions from before the first message that is newer than `time`. They apply in
-    /// advance, because the limits may then have been higher, and a replay would drop too much.
+    /// The sequences whose tombstones precede the first message that is newer than `time`.
+    ///
+    /// The reader leaves these messages out instead of replaying them. The stream's limits may have
+    /// been higher at that time, so replaying them under today's limits would displace too many
+    /// other messages.
     fn tombstones_before(&self, time: u64) -> Result<RoaringTreemap> {
         let mut removed = RoaringTreemap::new();
         let mut is_past = false;
@@ -264,7 +273,8 @@ impl Blocks {
     fn visit(&self, number: u64, visit: &mut dyn FnMut(Record<'_>) -> Result<()>) -> Result<usize> {
         let path = self.path(number);
         let mut file = std::fs::read(&path).map_err(Error::io(&path))?;
-        // A kill can leave a new block with an incomplete key file.
+        // Do not open the key of an empty block. A kill can leave a new block with an incomplete
+        // key file.
         if !file.is_empty()
             && let Some(key) = self.key(number)?
         {
@@ -277,7 +287,8 @@ impl Blocks {
             rest = &rest[record.len..];
             visit(record)?;
         }
-        // Only the last write can be incomplete, so no valid record follows it.
+        // Invalid bytes are a torn write only at the end of the last block, with no valid record
+        // behind them. Anything else is corruption.
         let is_last = self.files.last().is_some_and(|(last, _)| *last == number);
         if rest.is_empty() || (is_last && !self.was_complete(rest, &hasher)?) {
             return Ok(rest.len());
@@ -321,7 +332,8 @@ fn verified<'a>(bytes: &'a [u8], hasher: &HighwayHasher) -> Option<Record<'a>> {
     (hasher.finalize64().to_le_bytes() == record.checksum).then_some(record)
 }
 
-/// Version 2.10 writes no tombstones for what a rollup removes from the start of a stream.
+/// The roll-up that a message causes, if any. The replay must apply it, because version 2.10 writes
+/// no tombstones for what a roll-up removes from the start of a stream.
 fn rollup(message: &StoredMessage) -> Option<Event> {
     let value = PublishHeaders::of(&message.body[..message.header_len as usize]).rollup?;
     match value {
@@ -333,7 +345,8 @@ fn rollup(message: &StoredMessage) -> Option<Event> {
 
 fn decompress(file: Vec<u8>) -> std::result::Result<Vec<u8>, String> {
     let Some(mut rest) = file.strip_prefix(COMPRESSED) else { return Ok(file) };
-    // The length of a record can look like the prefix.
+    // An uncompressed block can begin with the same bytes by chance, as the length of its first
+    // record.
     if varint::parse(&mut rest).is_err() || !rest.starts_with(S2_IDENTIFIER) {
         return Ok(file);
     }

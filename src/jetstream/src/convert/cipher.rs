@@ -1,8 +1,8 @@
 //! nats-server's encryption at rest.
 //!
 //! Each stream, consumer and message block has a random key, in a key file beside its data. That
-//! key is sealed with one that derives from the configured key, the account and the name of the
-//! data. Small files are sealed as a whole, and blocks are combined with a key stream.
+//! key is sealed with a second key, which derives from the configured key, the account and the name
+//! of the data. Small files are sealed as a whole, and blocks are combined with a key stream.
 
 use std::path::Path;
 use std::rc::Rc;
@@ -30,11 +30,12 @@ pub(super) struct Keyring {
 /// The key of one stream, consumer or block.
 pub(super) struct DataKey {
     key: [u8; KEY_LEN],
-    /// The nonce of the key file, which is also that of a block's key stream.
+    /// The nonce of the key file. A block's key stream uses the same nonce.
     nonce: Nonce,
 }
 
-/// The length of a nonce is the only record of the cipher.
+/// A nonce, which also identifies the cipher: the files record the cipher only by the nonce's
+/// length.
 #[derive(Clone, Copy)]
 enum Nonce {
     Aes([u8; 16]),

@@ -1,8 +1,9 @@
 //! The metadata of a nats-server cluster: which streams and consumers exist.
 //!
 //! A server that was offline still has the files of what was deleted meanwhile, and nothing in them
-//! distinguishes a stream from a later one of the same name. Each server's metadata group describes
-//! that server's files, and the most up-to-date one describes the cluster.
+//! distinguishes a stream from a later stream of the same name. So the conversion reads each
+//! server's replica of the metadata group. A server's own metadata says which streams its files
+//! belong to, and the most up-to-date metadata says which streams still exist.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -39,7 +40,8 @@ pub(super) struct Asset<'a> {
 /// How up to date one server's replica of an asset is.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Standing {
-    /// False if the server has no assignment for its files, so that they may be a predecessor's.
+    /// False if the server's metadata does not list the asset, so its files may belong to an
+    /// earlier asset of the same name.
     pub(super) is_assigned: bool,
     /// The end of its log; zero if the asset is not replicated.
     pub(super) log: Position,
@@ -69,7 +71,7 @@ struct StreamAssignments {
 pub(super) struct Assignment {
     created: String,
     group: Group,
-    /// The configuration, as JSON. A parsed one would take several times the memory.
+    /// The configuration, as JSON. Parsed, it would take several times the memory.
     pub(super) config: String,
 }
 
@@ -130,7 +132,8 @@ impl Cluster {
         let mut system_account = None;
         for (index, Layout { directory, groups, .. }) in layouts.iter().enumerate() {
             for path in groups.iter().filter(|path| path.join(METADATA_GROUP).is_dir()) {
-                // The positions of unrelated groups are not comparable.
+                // All servers must use the same system account, because the log positions of
+                // different metadata groups cannot be compared.
                 let account = path.strip_prefix(directory).ok();
                 if *system_account.get_or_insert(account) != account {
                     return Err(Error::Refused(path.clone(), SEVERAL_GROUPS));
@@ -151,7 +154,7 @@ impl Cluster {
         Ok(Self { servers, latest, keyring: keyring.clone() })
     }
 
-    /// Whether the directories are those of standalone servers.
+    /// Whether there is no cluster metadata, because the directories belong to standalone servers.
     pub(super) fn is_absent(&self) -> bool {
         self.servers.is_empty()
     }
@@ -182,7 +185,8 @@ impl Cluster {
         server.map(|server| server.groups.join(METADATA_GROUP)).unwrap_or_default()
     }
 
-    /// `None` if the server's files in `directory` are those of a deleted asset.
+    /// How up to date a server's files in `directory` are. `None` if they belong to a deleted
+    /// stream or consumer.
     pub(super) fn standing(
         &self,
         server: usize,
@@ -195,7 +199,8 @@ impl Cluster {
         let (own, latest) = match (server.find(asset), self.servers[&self.latest].find(asset)) {
             (Some(own), Some(latest)) => (own, latest),
             (None, Some(_)) => return Ok(Some(Standing::default())),
-            // Nothing shows that the cluster ever had it, so it may be live.
+            // Neither this server's metadata nor the latest lists the stream. Nothing shows that it
+            // was deleted, so it may hold live data: let the operator decide.
             (None, None) if asset.consumer.is_none() => {
                 return Err(Error::Refused(directory.into(), UNASSIGNED));
             }
@@ -216,7 +221,8 @@ impl Cluster {
         };
         if latest.replicas() > 1 {
             match read_log() {
-                // A damaged log costs the replica only its precedence.
+                // A replica with a damaged Raft log can still be used. It only ranks below the
+                // others.
                 Ok(()) | Err(Error::Corrupt(..)) => {}
                 Err(error) => return Err(error),
             }
@@ -318,7 +324,9 @@ impl Assignment {
         self.group.store == "memory"
     }
 
-    /// Scaling can rename the group, and a repeated create request can change the time.
+    /// Whether two assignments describe the same stream or consumer. One matching field is enough,
+    /// because scaling can rename the group, and a repeated create request can change the creation
+    /// time.
     fn is_same_asset(&self, other: &Self) -> bool {
         self.created == other.created || self.group.name == other.group.name
     }

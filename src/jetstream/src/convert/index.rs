@@ -47,7 +47,7 @@ pub(super) fn hasher(name: &str) -> HighwayHasher {
 }
 
 impl Index {
-    /// Reads the index of the stream `name`. As in nats-server, an invalid one counts as absent.
+    /// Reads the index of the stream `name`. As in nats-server, an invalid index counts as absent.
     pub(super) fn read(path: &Path, name: &str, key: Option<&DataKey>) -> io::Result<Option<Self>> {
         use io::ErrorKind::{InvalidData, NotFound, UnexpectedEof};
         let index = File::open(path).and_then(|mut file| {
@@ -110,7 +110,7 @@ impl Index {
 
     fn parse_block(&mut self, input: &mut Input<'_>, version: u8) -> io::Result<()> {
         let [_number, _bytes, first, _first_time, last, _last_time, deleted] = input.varints()?;
-        // Version 2 has added the number of TTLs, and version 3 that of schedules.
+        // Version 2 added the number of TTLs, and version 3 the number of schedules.
         for _ in 1..version.min(3) {
             input.varint()?;
         }

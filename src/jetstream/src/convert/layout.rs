@@ -31,7 +31,7 @@ impl Layout {
         let mut layout = Self { directory: directory.into(), streams: vec![], groups: vec![] };
         let mut pending = list(directory)?;
         while let Some((relative, path)) = pending.pop() {
-            // Ringmesh servers that share this store_dir have a lock file.
+            // Skip the stores of Ringmesh servers that share this store_dir. They have a lock file.
             if !path.is_dir() || path.ends_with("lost+found") || path.join("lock").is_file() {
                 continue;
             }
@@ -79,7 +79,7 @@ impl Layout {
     }
 }
 
-/// A stream may also have the name `_js_`.
+/// Whether a directory named `_js_` holds Raft groups. It could also be a stream with that name.
 fn is_group_directory(path: &Path) -> Result<bool> {
     Ok(is_absent(&path.join(META)) && !list(path)?.is_empty())
 }

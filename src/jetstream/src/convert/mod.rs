@@ -1,12 +1,14 @@
-//! Converts the file store of a stopped nats-server, or those of a cluster, into a Ringmesh store.
+//! Converts the file store of a stopped nats-server, or the stores of a whole cluster, into a
+//! Ringmesh store.
 //!
 //! `layout` finds the files, `source` chooses among replicas with the metadata from `cluster`,
-//! `blocks` and `index` read the messages, `positions` how far sources have copied, and `cipher`
-//! decrypts. `writer` stores the result, and `target` makes it appear atomically. The originals are
-//! only read. All of it blocks, and runs before there is a shard.
+//! `blocks` and `index` read the messages, `positions` finds how far sources have copied, and
+//! `cipher` decrypts. `writer` stores the result, and `target` makes it appear atomically. The
+//! originals are only read. All of it blocks, and runs before there is a shard.
 //!
 //! Whatever nats-server would still serve but the new store lacks is a [`Progress::Loss`], and
-//! needs the operator's consent. What nats-server would lose in a restart, too, is only a warning.
+//! needs the operator's consent. If a restart of nats-server would lose it too, it is only a
+//! warning.
 
 mod blocks;
 mod cipher;
@@ -33,10 +35,10 @@ use self::source::{MemoryStream, Source, SourceStream};
 use self::target::Staging;
 use self::writer::Writer;
 
-/// What to convert. Directories are those named `jetstream`, below a `store_dir`.
+/// What to convert. The paths are the directories named `jetstream`, below a `store_dir`.
 #[derive(Clone, Copy, Debug)]
 pub struct Conversion<'a> {
-    /// The directory of a single server, or those of all servers of a cluster.
+    /// The directory of a single server, or the directories of all servers of a cluster.
     pub sources: &'a [PathBuf],
     /// The directory of the server that will serve the streams. They are stored beside it, in its
     /// [`home`].
@@ -45,7 +47,8 @@ pub struct Conversion<'a> {
     pub encryption: Option<&'a Encryption>,
     /// Whether the conversion may complete after a [`Progress::Loss`].
     pub accepts_loss: bool,
-    /// Finds a running nats-server that uses a source. nats-server locks nothing.
+    /// Finds a running nats-server that uses a source. nats-server takes no lock that could show
+    /// this.
     pub find_server: FindServer,
 }
 
@@ -121,7 +124,8 @@ impl Conversion<'_> {
         let result = self.write(&staging, report);
         match result {
             Ok(_) => staging.publish()?,
-            // On a full disk, the remains would also keep nats-server from working.
+            // Remove the partial store. On a full disk, it would also keep nats-server from
+            // working.
             Err(_) => staging.discard(),
         }
         result
@@ -187,7 +191,8 @@ impl Conversion<'_> {
             Writer::open(staging.store(), self.encryption.cloned(), self.accepts_loss)?;
         let written =
             for_each_stream(&source, report, |stream, report| writer.write(stream, report));
-        // A change explains any error in reading, so it takes precedence.
+        // Check for changed sources first. If nats-server was running, that explains any read
+        // error.
         if target::fingerprint(&self.layouts()?, self.target)? != fingerprint {
             return Err(Error::Refused(self.sources[0].clone(), CHANGED));
         }
@@ -258,8 +263,8 @@ pub fn at_startup(
     Ok(())
 }
 
-/// Warns at every start while the files of nats-server remain, because neither encryption nor
-/// deletions reach them.
+/// Warns at every start while the files of nats-server remain. Ringmesh does not encrypt them, and
+/// deleting a message does not remove it from them.
 fn warn_of_originals(directory: &Path, encryption: Option<&Encryption>) {
     let Some(layout) = Layout::read(directory).ok().filter(|layout| !layout.is_empty()) else {
         return;

@@ -1,9 +1,10 @@
 //! How far a stream has copied each of its sources.
 //!
-//! Each copy names its origin's sequence in a header, but a work queue or a limit may have removed
-//! the last copy. nats-server 2.15 therefore also writes `sources.db`, when it stops and every two
-//! minutes. What came later, and everything for earlier versions, is known only from the records in
-//! the blocks, which include those of removed messages until a block is compacted.
+//! Each copied message has a header with its sequence in the source, but a work queue or a limit
+//! may have removed the last copy. nats-server 2.15 therefore also writes `sources.db`, when it
+//! stops and every two minutes. What came later, and everything for earlier versions, is known only
+//! from the records in the blocks, and a removed message keeps its record only until its block is
+//! compacted.
 //!
 //! A mirror needs none of this, because its position is its last sequence.
 
@@ -38,8 +39,8 @@ struct Saved {
 const VERSION: u8 = 1;
 
 impl Positions {
-    /// Reads the positions of the stream in `directory`, given its configured first sequence
-    /// and its last one.
+    /// Reads the positions of the stream in `directory`, given its configured first sequence and
+    /// its last sequence.
     pub(super) fn read(
         directory: &Path,
         blocks: &Blocks,
@@ -54,7 +55,8 @@ impl Positions {
             Err(error) if is_absence(&error) => None,
             other => Saved::parse(&other.map_err(Error::io(&path))?),
         };
-        // A file that is ahead of the blocks would skip messages that a power failure has lost.
+        // Ignore a file that is ahead of the blocks. A power failure has lost those messages, and
+        // they must be copied again.
         let mut saved = saved.filter(|saved| saved.last_seq <= last_seq).unwrap_or_default();
         let keys: Vec<String> = sources.iter().map(Source::key).collect();
         saved.by_key.retain(|key, _| keys.contains(key));
@@ -81,7 +83,8 @@ impl Positions {
             }
             Ok(())
         })?;
-        // Whatever precedes the last record of every source has no bearing on a position.
+        // If every source has a record, a message that vanished before the oldest of those records
+        // cannot have advanced any position.
         if last_records.len() == keys.len()
             && let Some(oldest) = last_records.values().min()
         {

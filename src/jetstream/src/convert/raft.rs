@@ -23,7 +23,7 @@ pub(super) struct RaftGroup {
     snapshot: Option<(Position, PathBuf)>,
 }
 
-/// The term and index of a log entry. As in an election, a greater one is more up to date.
+/// The term and index of a log entry. As in an election, the greater position is more up to date.
 pub(super) type Position = (u64, u64);
 
 /// The id of a server.
@@ -40,7 +40,7 @@ const BATCH_COMMIT: u8 = 17;
 const MESSAGE_BYTES_MAX: usize = 128 << 20;
 
 impl RaftGroup {
-    /// Opens the group `name` among the `groups` of a server. One that is absent is empty.
+    /// Opens the group `name` among the `groups` of a server. A group without files is empty.
     pub(super) fn open(groups: &Path, name: &str, keyring: &Keyring) -> Result<Self> {
         let directory = groups.join(name);
         let parse = |(file, path): (String, PathBuf)| {
@@ -88,7 +88,7 @@ impl RaftGroup {
     pub(super) fn peers(&self) -> Result<Vec<Peer>> {
         let path = self.directory.join("peers.idx");
         let bytes = std::fs::read(&path).map_err(Error::io(&path))?;
-        // Two counts precede them.
+        // The ids follow two 32-bit counts.
         Ok(bytes.get(8..).unwrap_or_default().as_chunks().0.to_vec())
     }
 
@@ -100,13 +100,13 @@ impl RaftGroup {
             if hasher(&self.name).hash64(body).to_le_bytes() != *checksum {
                 return None;
             }
-            // The position and the peers precede it.
+            // The state follows the position and the list of peers.
             split_prefixed(body.get(16..)?).map(|(_, state)| state)
         });
         state.map(<[u8]>::to_vec).ok_or_else(|| Error::corrupt(path, "it fails its checksum"))
     }
 
-    /// Yields the commands after the snapshot. The last ones may be uncommitted.
+    /// Yields the commands after the snapshot. The last commands may be uncommitted.
     pub(super) fn replay(&self, apply: &mut dyn FnMut(&[u8]) -> Result<()>) -> Result<()> {
         let (_, mut applied) = self.snapshot_position();
         self.log.visit_all(&mut |record| {

@@ -1,4 +1,9 @@
 //! The streams and consumers to convert, and the choice among their replicas.
+//!
+//! A replicated stream has files on several servers, and some may be behind. The conversion takes
+//! the stream from the replica that has got furthest, and chooses a replica for each consumer
+//! separately. If the chosen replica may still lack acknowledged messages, for example because only
+//! one of three servers was given, it reports a loss. Every stream is converted with one replica.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -45,7 +50,7 @@ struct Replica {
 /// A file stream, as its most advanced replica has it.
 pub(super) struct SourceStream {
     pub(super) account: String,
-    /// Validated, and for one replica.
+    /// The validated configuration, with `num_replicas` set to 1.
     pub(super) config: StreamConfig,
     pub(super) created: u64,
     /// The replicas that it had in its cluster; 0 on a standalone server.
@@ -68,7 +73,7 @@ pub(super) struct SourceStream {
 /// A memory stream of a cluster. As after a restart of nats-server, only its definition is left.
 pub(super) struct MemoryStream {
     pub(super) account: String,
-    /// Validated, and for one replica.
+    /// The validated configuration, with `num_replicas` set to 1.
     pub(super) config: StreamConfig,
     pub(super) created: u64,
     pub(super) replicas: usize,
@@ -79,7 +84,7 @@ pub(super) struct MemoryStream {
 /// A consumer, as its most advanced replica has it.
 #[derive(Clone)]
 pub(super) struct SourceConsumer {
-    /// Validated, and with its name.
+    /// The validated configuration, with `name` filled in.
     pub(super) config: ConsumerConfig,
     pub(super) created: u64,
     /// `None` if nats-server has never persisted any.
@@ -130,7 +135,8 @@ impl Source {
         let mut errors = Vec::new();
         for (key @ (account, name), assignment) in cluster.streams() {
             if assignment.is_in_memory() {
-                // Any files of this name are those of a predecessor.
+                // A memory stream has no files, so any files under this name belong to an earlier
+                // stream.
                 found.remove(key);
                 let asset = Asset { account, stream: name, consumer: None };
                 match MemoryStream::open(asset, assignment, &cluster, report) {
@@ -210,7 +216,7 @@ fn label(asset: Asset<'_>, cluster: &Cluster) -> PathBuf {
 }
 
 impl Replica {
-    /// `None` if the files are those of a deleted stream or consumer.
+    /// `None` if the files belong to a deleted stream or consumer.
     fn new(
         cluster: &Cluster,
         server: usize,
@@ -226,7 +232,7 @@ impl Replica {
         Ok(standing.map(|standing| Self { server, directory, standing }))
     }
 
-    /// The replica with the highest rank. A single one is not ranked.
+    /// The replica with the highest rank. If there is only one replica, `rank` is not called.
     fn best<K: Ord>(replicas: &[Self], rank: impl Fn(&Self) -> Result<K>) -> Result<&Self> {
         if let [only] = replicas {
             return Ok(only);
@@ -287,7 +293,8 @@ impl SourceStream {
         });
         Ok(Self {
             account: asset.account.into(),
-            // The identity by which sources know the stream derives from the cluster's time.
+            // Prefer the creation time in the cluster's metadata. The identity by which sources
+            // know this stream derives from that time.
             created: assignment.and_then(Assignment::created).unwrap_or(created),
             replicas: assigned,
             blocks: Blocks::list(&directory, name, &keyring)?,
@@ -395,8 +402,11 @@ impl SourceStream {
         }
     }
 
-    /// While rollups are not allowed, a publish with the header is rejected, but a mirrored or
-    /// sourced message is stored without the effect.
+    /// Whether the roll-up header of a message that was stored at `time` had an effect.
+    ///
+    /// While roll-ups are not allowed, a publish with the header is rejected, so a stored message
+    /// proves that they were allowed. A mirrored or sourced message is stored anyway, without the
+    /// effect, so its header counts only if it is newer than the configuration.
     fn allowed_rollups_at(&self, time: u64) -> bool {
         let is_origin = self.config.mirror.is_none() && self.config.sources.is_empty();
         self.config.allow_rollup_hdrs && (is_origin || time > self.configured)
@@ -406,7 +416,8 @@ impl SourceStream {
         let Summary { torn_bytes, missing, lacks_block, indexed, .. } = summary;
         let config = &self.config;
         let path = self.directory.display();
-        // After a clean stop, a later entry is a message that was rejected, such as a duplicate.
+        // A later message in the Raft log is a loss only after a kill. After a clean stop, it is a
+        // message that was rejected, such as a duplicate.
         if indexed.is_none() && self.last_logged > summary.last_time {
             report(Progress::Loss(format!("{path}: {UNAPPLIED}")));
         }
@@ -419,8 +430,9 @@ impl SourceStream {
         } else if indexed.is_none() && self.blocks.bytes() > 0 {
             report(Progress::Warning(format!("{path}: {UNCLEAN}")));
         }
-        // Without an append, a block is deleted by expiry, a lowered limit, or the removal of its
-        // only message.
+        // A missing block is not always damage. nats-server can delete a block and leave the index
+        // looking current: by expiry, after a limit was lowered, or when the block's only message
+        // is removed.
         let limits = [config.max_msgs, config.max_bytes, config.max_msgs_per_subject];
         let is_lowered = Some(self.configured) >= *indexed && limits.iter().any(|limit| *limit > 0);
         let may_have_expired = config.allow_msg_ttl || config.max_age > 0 || is_lowered;
@@ -455,7 +467,7 @@ fn find_consumers(
 ) -> Result<Vec<(String, PathBuf)>> {
     let mut found = BTreeMap::<_, Vec<_>>::new();
     for Replica { server, directory, .. } in replicas {
-        // One without a configuration was being created or deleted.
+        // Skip a consumer without a configuration file. It was being created or deleted.
         let all = list(&directory.join("obs"))?.into_iter();
         for (name, path) in all.filter(|(_, path)| !is_absent(&path.join(META))) {
             let asset = Asset { consumer: Some(&name), ..stream };
@@ -478,7 +490,7 @@ fn find_consumers(
     found.into_iter().map(best).collect()
 }
 
-/// The consumers of a file stream that the cluster has, but that are not among the `stored` ones.
+/// The consumers of a file stream that the cluster's metadata lists, but that are not in `stored`.
 fn define_consumers(
     stream: Asset<'_>,
     config: &StreamConfig,
@@ -523,7 +535,7 @@ impl SourceConsumer {
         Ok(Self { config, created, state: read_consumer_state(directory, key.as_ref())? })
     }
 
-    /// A consumer from the cluster's metadata. `None` for an ordered one, such as a key-value
+    /// A consumer from the cluster's metadata. `None` for an ordered consumer, such as a key-value
     /// watcher, which its client replaces anyway.
     fn define(
         asset: Asset<'_>,

@@ -1,9 +1,9 @@
 //! Where a converted store lives.
 //!
 //! nats-server takes every entry of `<store_dir>/jetstream` for an account, and reports itself
-//! unhealthy if it does not know one. A converted store is therefore a sibling of that directory.
-//! It is built under another name and then renamed, so its existence means that the conversion is
-//! done.
+//! unhealthy if it does not know such an account. A converted store is therefore a sibling of that
+//! directory. It is built under another name and then renamed, so its existence means that the
+//! conversion is done.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -41,7 +41,8 @@ impl Staging {
         let path = parent_of(target);
         let parent = fs::create_dir_all(path).and_then(|()| File::open(path));
         let parent = parent.map_err(Error::io(path))?;
-        // Some network file systems cannot lock directories at all.
+        // Fail only if another process has the lock. Some network file systems cannot lock
+        // directories at all.
         if flock(&parent, FlockOperation::NonBlockingLockExclusive)
             == Err(rustix::io::Errno::WOULDBLOCK)
         {
@@ -86,15 +87,16 @@ impl Staging {
     }
 }
 
-/// Fails if the server already has a Ringmesh store, or if the new one would be outside its volume,
-/// where it could vanish with a container.
+/// Fails if the server already has a Ringmesh store, or if the new store would be outside the
+/// server's volume, where it could vanish with a container.
 pub(super) fn check_usable(target: &Path) -> Result<()> {
     let home = home(target);
     let store = target.join(STORE);
     if home != target {
         return Err(Error::Refused(home, DONE));
     }
-    // An account may have that name, too.
+    // A nats-server account may have the same name as our store directory. It then contains
+    // `streams`.
     if store.exists() && !store.join("streams").exists() {
         return Err(Error::Refused(store, IN_USE));
     }
@@ -130,7 +132,8 @@ pub(super) fn fingerprint(layouts: &[Layout], target: &Path) -> Result<String> {
     for layout in layouts {
         lines += &layout.fingerprint()?;
         let path = layout.directory.canonicalize().map_err(Error::io(&layout.directory))?;
-        // Without a path, the record stays valid if the whole `store_dir` is moved or copied.
+        // Record no path for the target's own directory, so that the record stays valid if the
+        // whole `store_dir` is moved or copied.
         if Some(&path) != target.as_ref() {
             lines += &format!(" {}", path.display());
         }
@@ -139,8 +142,8 @@ pub(super) fn fingerprint(layouts: &[Layout], target: &Path) -> Result<String> {
     Ok(lines)
 }
 
-/// A directory in which nats-server has written since the store beside `target` was converted.
-/// One that is gone does not count, and neither does any once the operator has removed [`SOURCES`].
+/// Finds a source directory in which nats-server has written since the conversion. A directory that
+/// is gone does not count. The operator can turn the check off by removing [`SOURCES`].
 pub(super) fn find_changed_source(target: &Path) -> Result<Option<PathBuf>> {
     let marker = home(target).join(SOURCES);
     let lines = match fs::read_to_string(&marker) {

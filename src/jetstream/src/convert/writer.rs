@@ -1,7 +1,7 @@
 //! Writes streams to a store, through a standalone replication node with blocking I/O.
 //!
 //! A stream is complete once the definition in its table says so. A resumed conversion keeps the
-//! complete streams, and writes the interrupted one again.
+//! complete streams, and writes the interrupted stream again.
 
 #![expect(clippy::disallowed_methods, reason = "a conversion runs without a ring, in real time")]
 
@@ -38,18 +38,19 @@ pub(super) struct Writer {
     accepts_loss: bool,
 }
 
-/// The server's and the accounts' limits apply to what is stored after the conversion.
+/// The conversion ignores storage limits. They apply only to what is stored afterwards.
 const UNLIMITED: u64 = 1 << 60;
-/// The size of a log entry.
+/// The conversion commits whenever it has about this many bytes for a log entry.
 const ENTRY_BYTES: usize = 4 << 20;
-/// What a message or a removal counts towards that, besides its body.
+/// What a message or a removal counts towards `ENTRY_BYTES`, besides its body.
 const EVENT_BYTES: usize = 256;
 const IDLE_INTERVAL: Duration = Duration::from_millis(1);
-/// How long the store may have nothing to write although it is waited for.
+/// The conversion fails if it waits for this long while the store does no I/O.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Writer {
-    /// Opens the store with one shard. The server spreads the streams over its own.
+    /// Opens the store with one shard. When the server starts, it spreads the streams over its own
+    /// shards.
     pub(super) fn open(
         path: PathBuf,
         encryption: Option<Encryption>,
@@ -109,7 +110,8 @@ impl Writer {
             }
         }
         self.expire(&mut core, &mut stream)?;
-        // A resumed conversion skips complete streams, and would not ask for consent again.
+        // Leave a stream with an unaccepted loss incomplete. A resumed conversion skips complete
+        // streams, and would not ask for consent again.
         stream.log.is_complete = self.accepts_loss || !has_loss;
         stream.save_definition();
         self.commit(&stream.messages)?;
@@ -194,7 +196,8 @@ impl Writer {
             match event {
                 Event::Message(message) => {
                     bytes += message.subject.len() + message.body.len();
-                    // What had expired by then did not count towards the limits.
+                    // First remove what had expired when this message arrived, because nats-server
+                    // no longer counted that towards the limits.
                     stream.reaper().remove_expired_by(core, message.date().min(core.date()));
                     if check_restored(core, &mut stream.appender(), &message, &mut source_bytes)
                         .is_err()
@@ -210,7 +213,8 @@ impl Writer {
                     invalid.remove(seq);
                     stream.contents().take(core, seq);
                 }
-                // The message with the header was skipped.
+                // The message with the roll-up header was invalid and skipped, so its roll-up does
+                // not apply.
                 Event::RolledUp(_) if invalid.max() > Some(stream.messages.last_seq()) => {}
                 Event::RolledUp(subject) => {
                     while let Some(seq) = replaced(&stream.messages, subject.as_deref()) {
@@ -335,9 +339,11 @@ fn definition_of(account: &str, config: &StreamConfig, created: u64) -> Definiti
     }
 }
 
-/// The surroundings of one stream. Its real account need not be known.
+/// A `Core` for converting one stream. The stream runs in the global account, so its real account
+/// need not be configured.
 fn new_core(secrets: Secrets, clocks: Clocks) -> Core {
-    // Only a cluster persists memory consumers, and an imported one has to reach the server.
+    // Pretend to be in a cluster. Only then are `mem_storage` consumers persisted, and an imported
+    // consumer must be persisted to reach the server.
     let options = JetStreamOptions {
         max_storage: UNLIMITED,
         is_replicated: true,
@@ -352,13 +358,14 @@ fn new_core(secrets: Secrets, clocks: Clocks) -> Core {
 
 fn add_consumer(core: &mut Core, stream: &mut Stream, source: SourceConsumer) {
     let SourceConsumer { config, created, state } = source;
-    // The last messages of the time of its creation are unknown. A memory consumer gets the present
-    // ones, as after a restart of nats-server.
+    // Nothing records which messages were the last when the consumer was created. A memory consumer
+    // starts at today's last messages, as it would after a restart of nats-server.
     let seeks_last = config.mem_storage
         && matches!(config.deliver_policy, DeliverPolicy::Last | DeliverPolicy::LastPerSubject);
     let mut state = state.unwrap_or_else(|| initial_state(&config, created, stream));
     if state.delivered.consumer_seq > 0 {
-        // The stream's end was lost, and its sequences will be assigned again.
+        // A consumer may be ahead of its stream if the stream's end was lost. Those sequences will
+        // be assigned again, so move the consumer back, or it would skip the new messages.
         for cursor in [&mut state.delivered, &mut state.ack_floor] {
             cursor.stream_seq = cursor.stream_seq.min(stream.messages.last_seq());
         }

@@ -1,4 +1,7 @@
 //! Mirror and source configuration, and the progress of each source.
+//!
+//! The *origin* is the stream that a mirror or source copies from. Its *identity* is a hash that
+//! changes when it is recreated, after which its sequences mean different messages.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -78,7 +81,8 @@ const TRANSFORMS_MAX: usize = 100;
 const API: &str = "$JS.API";
 
 impl Source {
-    /// Checks the longest subjects that requests to the origin compose of the prefixes and filter.
+    /// Checks that the subjects which the link will build from the prefixes and the filter are
+    /// valid, even with the longest names.
     fn check_composed(&self) -> Result<(), ApiError> {
         let External { api, deliver } = self.external.clone().unwrap_or_default();
         let (name, filter) = ("n".repeat(NAME_MAX), self.filters().pop().unwrap_or_default());
@@ -374,7 +378,7 @@ const DIGITS: &[u8; 62] = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnop
 /// The progress of each source, derived from the stream's own messages where possible.
 #[derive(Debug)]
 pub(crate) struct SourceTracker {
-    /// Covers all entries.
+    /// Charges the memory of all entries to the account.
     pub(crate) permit: Permit,
     by_key: BTreeMap<Box<str>, SourceProgress>,
 }
@@ -384,10 +388,12 @@ pub(crate) struct SourceTracker {
 pub(crate) struct SourceProgress {
     /// The last origin sequence processed.
     pub(crate) seq: u64,
-    /// Detects that the origin was recreated.
+    /// The origin's identity when `seq` was copied. A different identity means that it was
+    /// recreated.
     pub(crate) identity: Box<str>,
-    /// The latest timestamp of the origin's messages so far, if it is known. It detects reused
-    /// sequences under the same identity.
+    /// The latest timestamp among the copied messages, if it is known. A nats-server keeps its
+    /// identity when it restarts empty, and only a later timestamp then reveals that a sequence is
+    /// reused.
     pub(crate) latest: Option<WallTime>,
 }
 
@@ -415,8 +421,9 @@ impl SourceTracker {
         self.permit.amount() + size(progress) - self.get(key).map_or(0, size)
     }
 
-    /// Whether to track the progress in the header of a stored message. A mirror's origin chooses
-    /// these, and the mirror does not depend on them, so it ignores them beyond the quota.
+    /// Whether to track the progress in the `Nats-Stream-Source` header of a stored message. A
+    /// mirror copies such headers from its origin, so it cannot limit their number. It does not
+    /// need them either, and ignores them beyond the quota.
     pub(crate) fn admits(
         &self,
         config: &StreamConfig,

@@ -1,12 +1,16 @@
 //! Mirrors and sources: streams that copy messages from other streams.
 //!
-//! A gap in the consumer sequence reveals a lost delivery; the stream then recreates the consumer
-//! after its last message. A mirror preserves the origin's sequences and timestamps. A source
-//! records them in a header, from which it resumes after a restart.
+//! The stream that is copied from is the *origin*. The copying stream creates a push consumer
+//! there, and stores what it delivers. This module calls that connection a *link*, and `Upstream`
+//! holds its state. A gap in the consumer sequence reveals a lost delivery; the link then requests
+//! a new consumer that starts after the last copied message. A mirror preserves the origin's
+//! sequences and timestamps. A source records them in a header, from which it resumes after a
+//! restart.
 //!
-//! Sequences are valid only for one identity of the origin, which changes when the origin is
-//! recreated or restarts empty. A source then starts over. A mirror cannot store a sequence twice,
-//! so it stops rather than acknowledge or skip such a message.
+//! An origin that is recreated or restarts empty numbers its messages from 1 again, and reports a
+//! new *identity*. Suppose that 100 messages had been copied. Resuming at 101 would miss the first
+//! 100 new messages, so a source starts over. A mirror cannot store sequence 1 a second time, so it
+//! stops with an error rather than acknowledge or skip that message.
 //!
 //! An origin on nats-server keeps its identity when it restarts empty. A source therefore resumes
 //! at the timestamp of its latest message, and copies any later message, whatever its sequence.
@@ -58,7 +62,7 @@ const IDENTITY_MISMATCH: u16 = 10225;
 /// Why a mirror cannot follow an origin that has another identity.
 const SEQUENCES_REUSED: &str = "the origin was recreated or has restarted empty, and messages with \
     sequences that the mirror already has cannot be copied; recreate the mirror, or use a source";
-/// Bytes that are retained from an origin's response, which any subscriber can forge.
+/// The most bytes that are kept from an origin's response. Any subscriber can forge that response.
 const RETAINED_BYTES_MAX: usize = 1024;
 
 /// A stream's links to its mirror origin or to its sources. Each link has a timer.
@@ -133,8 +137,9 @@ impl Sources {
         self.serve_origin_gets(core, bus, log, false);
     }
 
-    /// Resolves sources in other accounts again. They subscribe in the exporter's account, and
-    /// would otherwise outlive the imports that allowed that.
+    /// Reconnects the links whose origin is in another account, after the imports have changed.
+    /// Such a link subscribes in the exporter's account, and must not outlive the import that
+    /// allowed it.
     pub(crate) fn reconnect_imported(
         &mut self,
         core: &mut Core,
@@ -263,7 +268,9 @@ impl Sources {
         let (_, reply) = subject::delivered_as(&message.subject, message.reply.as_deref());
         match upstream.read(&message, reply) {
             Event::Ignored => {}
-            // The message is newer than the mirror's last, so it is not the one that was copied.
+            // The mirror already has this sequence, but the message is newer than the mirror's
+            // last. If the origin's identity or the stored timestamp differs too, the origin has
+            // reused the sequence.
             Event::Repeated(delivery)
                 if upstream.is_mirror
                     && delivery.time > log.messages.last_time()
@@ -344,8 +351,9 @@ impl Sources {
                 if has_other_history(&log.source_tracker, upstream) {
                     let (account, name) = (&log.account_name, &log.config.name);
                     tracing::warn!("JetStream mirror '{account} > {name}': {SEQUENCES_REUSED}");
-                    // This consumer starts after the reused sequences. A durable one has not
-                    // skipped them, because it resumes from its acknowledgements.
+                    // This consumer starts behind the reused sequences, so request another that
+                    // reads from the beginning. A durable consumer has not skipped them, because it
+                    // resumes from its acknowledgements.
                     if !upstream.rereads && config.ack_policy != AckPolicy::FlowControl {
                         return self.request_consumer(core, bus, log, number);
                     }
@@ -362,8 +370,9 @@ impl Sources {
         }
         // A consumer that has delivered already does not reveal where it started.
         let SequencePair { consumer_seq, stream_seq, .. } = response.delivered;
-        // Timestamps need not ascend, so a start by time counts only if it has passed no new
-        // sequence. A durable consumer resumes from its acknowledgements.
+        // Timestamps need not ascend, so a start by time may have passed messages that were never
+        // copied. In that case start by sequence instead. A durable consumer is safe, because it
+        // resumes from its acknowledgements.
         let may_have_skipped = consumer_seq > 0 || stream_seq > upstream.seq;
         if upstream.starts_by_time && may_have_skipped && config.ack_policy == AckPolicy::None {
             upstream.starts_by_time = false;
@@ -430,7 +439,8 @@ impl Sources {
             upstream.consumer_seq, upstream.delivered_seq
         );
         let header_len = u32::try_from(block.len()).unwrap_or(0);
-        // The sender chose the reply subject, so it gets no access to the consumer API.
+        // The sender chose the reply subject. Respond with a source's privileges only to a real
+        // flow control subject, or the sender could reach the consumer API through this response.
         let is_flow_control = Namespace::of(upstream.account, to) == Namespace::FlowControl;
         let principal = if is_flow_control { Principal::Source } else { Principal::Response };
         let body = block + "\r\n";
@@ -494,7 +504,9 @@ impl Sources {
         let is_near = delivery.pending < DIRECT_GET_LAG_MAX;
         if let Some(upstream) = self.upstreams.get_mut(&number) {
             upstream.advance(delivery);
-            // A mirror stores no header with its progress, and needs only the origin's identity.
+            // A source's progress is recorded from the header of each stored copy, so record it
+            // here only if the copy was not stored. A mirror resumes from its last sequence, and
+            // needs a record only when the origin's identity changes.
             let stored = || log.source_tracker.get(&upstream.key).map(|stored| &stored.identity);
             let is_unrecorded =
                 if is_mirror { stored() != Some(&upstream.identity) } else { !accepted.is_stored };
@@ -532,7 +544,8 @@ fn close_upstream(
     }
 }
 
-/// The name is deterministic, so that a durable consumer is resumed after a restart.
+/// The name to request for a link's consumer. It is deterministic, so that a durable consumer is
+/// resumed after a restart.
 fn name_consumer(core: &Core, log: &MessageLog, is_mirror: bool, source: &Source) -> String {
     let mut id = format!("{} {}", log.config.name, log.account_name);
     if !core.options.domain.is_empty() {
@@ -542,8 +555,8 @@ fn name_consumer(core: &Core, log: &MessageLog, is_mirror: bool, source: &Source
     if is_mirror {
         return format!("JS_MIRROR_{id}");
     }
-    // The name depends on the other sources, so it is persisted. A later leader could otherwise
-    // derive a different one, and orphan a consumer that retains messages forever.
+    // The name depends on the stream's other sources, so it is persisted. Otherwise a later leader
+    // could derive a different name, and leave behind a consumer that retains messages for ever.
     let key = Key::SourceConsumer(&source.key()).encode();
     if let Some(name) = log.table().and_then(|table| table.value(&key)) {
         return String::from_utf8_lossy(&name).into_owned();
@@ -567,7 +580,7 @@ fn has_rival_for_origin_gets(bus: &mut GatedBus<'_>, log: &MessageLog) -> bool {
     bus.has_get_responder(log.account, subject.as_bytes(), Subscription::MirrorGet(log.slot))
 }
 
-/// Whether the last message was copied from an origin with another identity than the current one.
+/// Whether the origin's identity has changed since the last message was copied.
 fn has_other_history(tracker: &SourceTracker, upstream: &Upstream) -> bool {
     let stored = tracker.get(&upstream.key).map_or("", |stored| &stored.identity);
     !stored.is_empty() && !upstream.identity.is_empty() && *stored != *upstream.identity

@@ -20,7 +20,7 @@ impl OriginApi {
     /// Finds the account from which `own` imports both `subject` and the deliver subject.
     ///
     /// # Errors
-    /// The filter in `subject` is wider than the import.
+    /// If the filter in `subject` is wider than the import.
     pub(crate) fn external(
         accounts: &Accounts,
         own: AccountId,

@@ -1,7 +1,9 @@
 //! The link from a mirror or source to its origin stream.
 //!
-//! It uses an ordinary push consumer, so the origin may be on any server and in any account. The
-//! parent module drives the state machine.
+//! The *origin* is the stream that is copied from. The link uses an ordinary push consumer on it,
+//! so the origin may be on any server and in any account. This module holds the link's state,
+//! builds the request for the consumer, and classifies what arrives. The parent module drives the
+//! state machine: request, receive, and back off after a failure.
 
 use std::time::Duration;
 
@@ -52,9 +54,10 @@ pub(crate) struct Upstream {
     /// The origin sequence of that delivery, or the consumer's start. It is below `seq` while the
     /// consumer repeats messages that were copied before.
     pub(crate) delivered_seq: u64,
-    /// Detects that the origin was recreated, or has restarted empty.
+    /// The origin's identity, which changes when the origin is recreated or restarts empty.
     pub(crate) identity: Box<str>,
-    /// A mirror reads an origin with another identity from its start, to find reused sequences.
+    /// The mirror's origin has a new identity, so the next consumer reads from the start to find
+    /// out whether sequences were reused.
     pub(crate) rereads: bool,
     /// Messages pending at the origin.
     pub(crate) lag: u64,
@@ -242,7 +245,7 @@ impl Upstream {
         }
     }
 
-    /// Replaces the subscriptions with ones to the current inbox and deliver subject.
+    /// Subscribes to the current inbox and deliver subject, in place of the previous subscriptions.
     pub(crate) fn listen(&mut self, bus: &mut GatedBus<'_>) {
         self.stop(bus);
         for subject in [&self.inbox, &self.deliver] {
@@ -262,7 +265,8 @@ impl Upstream {
         }
     }
 
-    /// Buffers a delivery until the create response. Gap detection recovers any overflow.
+    /// Buffers a delivery that has overtaken the create response. If the buffer is full the
+    /// delivery is dropped, and the link later notices the gap.
     pub(crate) fn buffer_early(&mut self, core: &mut Core, owner: AccountId, message: Delivered) {
         let (messages, permit) = &mut self.early;
         let permit = permit
@@ -386,7 +390,9 @@ impl Upstream {
         if !self.source.any_filter(|own| subject::matches(own, subject)) {
             return Admission::Refused;
         }
-        // A stream with sources has no schedules, so a header that names one subject has no effect.
+        // A header such as a roll-up must not reach beyond the source's filters. Only wildcards
+        // need the check: a header that names a single subject could act only on a schedule, and a
+        // stream with sources has no schedules.
         let is_imported = |filter: &[u8]| {
             !subject::has_wildcard(filter)
                 || self.source.any_filter(|own| subject::covers(own, filter))
@@ -515,8 +521,9 @@ impl Upstream {
         let is_next = delivery.consumer_seq == self.consumer_seq + 1;
         let is_copied = delivery.stream_seq <= self.seq && !self.is_reused(delivery);
         match (is_next, is_copied) {
-            // First deliveries ascend, unless the origin has lost its state. Only a new request
-            // shows whether its sequences still mean the same messages.
+            // The sequences of first deliveries ascend, unless the origin has lost its state. Treat
+            // this as a gap: only a new request shows whether the sequences still mean the same
+            // messages.
             _ if delivery.stream_seq <= self.delivered_seq => Event::Gap,
             (true, true) => Event::Repeated(delivery),
             (true, false) => Event::Message(delivery),
@@ -525,15 +532,15 @@ impl Upstream {
         }
     }
 
-    /// Whether a source has had the sequence of a delivery, but for another message: this one is
-    /// later than all that it has copied.
+    /// Whether a source has already copied a different message with this sequence. That is the case
+    /// if the delivery is newer than everything that the source has copied.
     fn is_reused(&self, delivery: Delivery<'_>) -> bool {
         self.latest.is_some_and(|latest| delivery.time > latest)
             && delivery.stream_seq <= self.seq
             && delivery.stream_seq >= self.source.opt_start_seq
     }
 
-    /// Forgets the position in an origin that has another identity.
+    /// Forgets the position, because the origin has a new identity.
     pub(crate) const fn start_over(&mut self) {
         self.seq = 0;
         self.latest = None;

@@ -1,4 +1,7 @@
-//! Requests that change where streams are and who leads them.
+//! Administrative requests: moving streams, removing servers and peers, and leader step-downs.
+//!
+//! The metadata leader decides most of them, in `decide`. The step-down of a stream or consumer
+//! goes to the stream's own leader, in `step_down`.
 
 use ringmesh_base::api::{JsOp, Object};
 use ringmesh_base::ids::AccountId;
@@ -58,7 +61,8 @@ pub(super) fn decide(request: Request<'_>, ctx: &mut Context) -> Result<Decision
             let (group, _) = definitions::find(ctx.account_name(request.account), name, ctx)?;
             change_replicas(op, group, body, ctx)
         }
-        // The catalog has no consumers, so the request could only be applied to the stream.
+        // A consumer has no placement of its own, so the only way to obey would be to move its
+        // stream.
         Some(Object::Consumer) => {
             let text = "a consumer has the replicas of its stream: move the stream instead";
             Err(ApiError::new(400, 10003, text))
@@ -67,8 +71,9 @@ pub(super) fn decide(request: Request<'_>, ctx: &mut Context) -> Result<Decision
     }
 }
 
-/// Refuses a change of the whole cluster by the global account, if there can be other tenants or a
-/// system user. The API table keeps all other tenants from such requests.
+/// Refuses a request that changes the whole cluster, unless it comes from the system account or the
+/// server has no accounts configured. Only the global account needs this check: the API table keeps
+/// all other accounts from such requests.
 ///
 /// Both the client's server and the metadata leader check, because their accounts may differ.
 pub(super) fn check_owner(op: JsOp, account: AccountId, ctx: &Context) -> Result<(), ApiError> {
@@ -126,7 +131,8 @@ fn purge(account: &str, ctx: &mut Context) -> ApiResult {
 
 /// Lets the servers use the newest formats that they support, which rules out a downgrade.
 fn finalize_upgrade(body: &[u8], ctx: &mut Context) -> ApiResult {
-    // An option of a later version, such as a dry run, must not be ignored.
+    // Reject any body. It may be an option of a later version, such as a dry run, and must not be
+    // ignored.
     if !json::is_empty(body) {
         return Err(NOT_EMPTY);
     }
@@ -162,14 +168,16 @@ fn replace_peer(group: GroupId, body: &[u8], may_give_up: bool, ctx: &mut Contex
     if request.peer.is_empty() {
         return Err(BAD_REQUEST);
     }
-    // Giving up the peer that has a second history keeps the one that is served.
+    // If the named peer has a history that conflicts with the stream's, removing it resolves the
+    // conflict in favour of the history that is being served.
     let has_other_history = ctx.node.catalog().get(group).is_some_and(|assignment| {
         assignment.conflicts().any(|record| record.server == request.peer)
     });
     if may_give_up && has_other_history {
         return ctx.node.keep_current(group).map_err(api_error).and_then(|_| success());
     }
-    // A removed server can still be a peer.
+    // Search the stream's replicas, not the cluster's members: a removed server can still be a
+    // peer.
     let replicas =
         ctx.node.catalog().get(group).into_iter().flat_map(|assignment| &assignment.replicas);
     let is_named = |node: &NodeId| {
@@ -212,7 +220,8 @@ fn move_stream(group: GroupId, body: &[u8], ctx: &mut Context) -> Result<Decisio
     Ok(Decision::Gather(Query::Info(group)))
 }
 
-/// Cancels a reconfiguration, and makes the configuration show what applies again.
+/// Cancels a move or a scaling, and resets the placement and replica count in the stream's
+/// configuration to the values that now apply again.
 fn cancel_move(group: GroupId, ctx: &mut Context) -> Result<Decision, ApiError> {
     ctx.node.cancel_move(group).map_err(api_error)?;
     let spec = ctx.node.catalog().get(group).ok_or(STREAM_NOT_FOUND)?.spec.clone();
@@ -255,7 +264,8 @@ pub(super) fn step_down(
     if is_consumer && stream.consumers.slot_of(request.names[1]).is_none() {
         return Err(CONSUMER_NOT_FOUND);
     }
-    // Rights over consumers do not entitle another account to interrupt the stream.
+    // A consumer's step-down interrupts its whole stream. An account that has only imported the
+    // consumer API must not be able to do that.
     if is_consumer && !is_own_request(message, ctx) {
         let text = "a consumer has the leader of its stream, which only the stream's account moves";
         return Err(ApiError::new(400, 10003, text));
@@ -275,8 +285,8 @@ pub(super) fn step_down(
     success()
 }
 
-/// A consumer cannot be placed apart from the others of its stream. If that seemed to succeed, a
-/// balancer would move the stream once per consumer.
+/// Rejects a consumer step-down that names a preferred leader. All consumers of a stream share its
+/// leader, so if such requests succeeded, a balancing tool would move the stream once per consumer.
 fn reject_preferred_leader(body: &[u8], ctx: &Context) -> Result<(), ApiError> {
     if json::read_optional::<StepDownRequest>(body, ctx.options())?.placement.preferred.is_empty() {
         return Ok(());

@@ -1,7 +1,14 @@
-//! Calls to the metadata leader, to a stream's leader or to a shard.
+//! Remote calls to the metadata leader, to a stream's leader or to a shard.
 //!
-//! Only the caller retries, and only after a refusal or if the call has no effect. Every call ends
-//! with exactly one [`Finished`].
+//! The caller may not know who leads, and the leader may change at any time. A call therefore
+//! consists of *attempts*. An attempt goes to the most likely server. If that server does not lead,
+//! it refuses and names the leader if it can, and the next attempt goes there or follows a pause.
+//! While an attempt on another server is outstanding, the caller asks every 250 ms whether that
+//! server still has it.
+//!
+//! Only the caller retries. It does so after a refusal, when nothing has happened. If the outcome
+//! of an attempt is unknown, it retries only a call that is idempotent. Every call ends with
+//! exactly one [`Finished`].
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -20,9 +27,11 @@ use crate::quotas::Permit;
 const BACKOFF_MAX: Duration = Duration::from_millis(50);
 /// How often a call checks that the server it waits for is online, and still has the call.
 const LIVENESS_INTERVAL: Duration = Duration::from_millis(250);
-/// Redirections that are followed without a pause. Stale leaders may name each other.
+/// After this many attempts, a call pauses before it follows the next redirection. Two servers with
+/// stale information may keep naming each other.
 const REDIRECTS_MAX: u32 = 3;
-/// How long a call waits for the local catalog to list its stream, if it has other directions.
+/// How long a call waits for the local catalog to list its stream, before it uses the replica
+/// addresses that the metadata leader has supplied.
 const CATALOG_LAG_MAX: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,9 +53,9 @@ pub(super) enum Owner {
     Relay(Waiter),
     /// One part of an operation of the metadata leader.
     Gather(u64, usize),
-    /// The allowance that a survey renews.
+    /// The storage allowance that the survey renews.
     Allowance(Pool),
-    /// One shard's part of a survey, which may be the shard that has asked for it.
+    /// One shard's part of a survey. `is_caller` is set for the shard that asked for the survey.
     Survey {
         id: u64,
         is_caller: bool,
@@ -60,15 +69,15 @@ pub(super) struct Call {
     pub(super) owner: Owner,
     /// It may be repeated when its outcome is unknown.
     pub(super) is_idempotent: bool,
-    /// Until when it waits for a leader.
+    /// Until when the call keeps retrying while it finds no leader.
     pub(super) hold_until: Time,
     /// How long it waits for the reply to one attempt.
     pub(super) timeout: Duration,
-    /// The quota of a call whose owner holds none.
+    /// Charges the call's memory to its account, unless its owner does that.
     pub(super) _permit: Option<Permit>,
 }
 
-/// The end of a call. The outcome is `Retry` only if its stream has been deleted.
+/// The result of a call. The outcome is `Retry` only if the call's stream has been deleted.
 pub(super) struct Finished {
     pub(super) owner: Owner,
     pub(super) outcome: Outcome,
@@ -77,10 +86,11 @@ pub(super) struct Finished {
 
 struct Active {
     call: Call,
-    /// The name of the account whose turns its envelopes take.
+    /// The name of the account that the call works for. Accounts take turns at sending to a server.
     account: Box<str>,
     attempts: u32,
-    /// The catalog has had its stream, so a missing one is deleted rather than new.
+    /// The local catalog listed the stream at the last attempt. If the stream is missing now, it
+    /// has been deleted, as opposed to being too new.
     was_listed: bool,
     /// Where the replicas of its stream are, according to the metadata leader. May be empty.
     replicas: Vec<Address>,
@@ -94,7 +104,7 @@ struct Active {
 pub(super) struct Calls {
     active: BTreeMap<u64, Active>,
     timers: BTreeSet<(Time, u64)>,
-    /// The leaders of replicated streams that have last served a call.
+    /// For each stream, the leader that last served a call to it.
     leaders: BTreeMap<GroupId, Address>,
     pub(super) finished: VecDeque<Finished>,
     last_id: u64,
@@ -291,7 +301,8 @@ impl Calls {
         Some(self.active.get(&id)?.call.owner)
     }
 
-    /// Ends an attempt that a route has lost, as when it reconnects or lacks the interest so far.
+    /// Handles the news that an attempt or its reply was lost, for example because a route
+    /// reconnected or did not have the interest yet.
     pub(super) fn on_lost(&mut self, id: u64, attempt: u32, network: &mut Network<'_>) {
         if self.active.get(&id).is_some_and(|call| call.sent.is_some() && call.attempts == attempt)
         {
@@ -331,14 +342,15 @@ impl Calls {
 }
 
 impl Network<'_> {
-    /// Only the first shard knows which servers are online.
+    /// Whether a server is online. Only the first shard knows, so the other shards assume that it
+    /// is.
     fn is_online(&self, server: NodeId) -> bool {
         let own = self.transport.address;
         server == own.node || own.shard != 0 || self.node.is_online(server)
     }
 
-    /// Whether a shard's server is online and still has that shard. After a restart with fewer
-    /// shards, nothing would report a call to a former one as lost.
+    /// Whether a shard's server is online and still has that shard. If the server has restarted
+    /// with fewer shards, nothing there would report that a call to a former shard is lost.
     fn may_answer(&self, to: Address) -> bool {
         let is_gone = to.node != self.transport.address.node
             && self.node.catalog().server(to.node).is_some_and(|server| to.shard >= server.shards);

@@ -1,8 +1,8 @@
 //! Keeps the definitions of a clustered stream's durable consumers in the catalog.
 //!
-//! Consumers live in their stream's partition, which is gone when a memory stream's replicas all
-//! restart, or a file stream's disks are replaced. The next leader then recreates them from the
-//! catalog, without progress, as nats-server does.
+//! Consumers live in their stream's partition. That is lost when all replicas of a memory stream
+//! restart, or when all disks of a file stream are replaced. The next leader then recreates the
+//! consumers from the catalog, without their progress, as nats-server does.
 //!
 //! The stream's leader compares its consumers with the catalog whenever either changes, and repeats
 //! an update until they agree. No response to a client waits for that.
@@ -22,20 +22,22 @@ use super::metadata::redirect;
 use crate::quotas::Resource;
 use crate::stream::table::Definition;
 
-/// The encoded definitions per stream. Every server holds them in memory.
+/// The most bytes of consumer definitions per stream. Every server holds them in memory.
 pub(crate) const BYTES_MAX: usize = 512 << 10;
 /// How long an update may take before it is repeated.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// The delay per byte of an update. Each has all definitions of its stream, so this limits an
-/// account to 250 kB/s of the metadata log per shard.
+/// The delay that an account incurs per byte of an update. Each update has all definitions of its
+/// stream, so this limits an account to 250 kB/s of the metadata log per shard.
 const PAUSE_PER_BYTE: Duration = Duration::from_micros(4);
-/// The delay that an account may owe before it waits, so that a few consumers are saved at once.
+/// An account may run up this much delay before it has to wait, so that a few consumers are saved
+/// at once.
 const BURST: Duration = Duration::from_secs(1);
 
 /// The streams of this shard whose consumers may differ from the catalog.
 #[derive(Default)]
 pub(super) struct ConsumerBackups {
-    /// The streams to compare, in FIFO order. Each of these accounts has one timer.
+    /// The streams to compare, by account, in FIFO order. Each account in this map has one entry in
+    /// `timers`.
     queues: BTreeMap<AccountId, VecDeque<GroupId>>,
     queued: BTreeSet<GroupId>,
     timers: BTreeSet<(Time, AccountId)>,
@@ -114,7 +116,7 @@ fn send_update(group: GroupId, ctx: &mut Context) -> Option<usize> {
 }
 
 /// Applies an update on the metadata leader, unless the definition has changed since `version`. A
-/// delayed update thus cannot undo a later one.
+/// delayed update thus cannot undo a later update.
 pub(super) fn save(
     group: GroupId,
     version: u64,
@@ -138,8 +140,8 @@ pub(super) fn save(
     Ok(())
 }
 
-/// Whether the consumers of a definition may take `bytes`. They must not grow into the margin of a
-/// full disk, which removals need, or beyond the account's quota.
+/// Whether a stream's consumer definitions may take `bytes`. They may not grow beyond the account's
+/// quota, or while any server's disk is full, because removals need the space that is left.
 fn admits(old: &Definition, bytes: usize, ctx: &Context) -> bool {
     let growth = bytes.saturating_sub(old.consumers.len());
     let used = ctx.index.account(&old.account).map_or(0, |account| account.metadata_bytes);

@@ -1,4 +1,8 @@
-//! What the parts of a shard's JetStream share.
+//! The state that all parts of a shard's JetStream node share, and helpers that combine those
+//! parts.
+//!
+//! The *first shard* is shard 0, which alone has the catalog. A *barrier* here is a round trip
+//! through all shards and routes, after which they have applied this shard's changes of interest.
 
 use std::time::Duration;
 
@@ -21,9 +25,11 @@ use crate::api::ApiResult;
 use crate::bus::{MessageBus, Subscription, is_direct_get};
 use crate::streams::Streams;
 
-/// How long a request waits for an election. Clients time out after 2 seconds or more.
+/// How long a request waits for a leader to be elected. It must be below the timeout of clients,
+/// which is 2 seconds or more.
 pub(super) const HOLD: Duration = Duration::from_millis(1500);
-/// Shards always acknowledge a barrier, so a standalone server does not give up on a slow one.
+/// The barrier timeout of a standalone server. It is long, because only shards take part, and
+/// shards always answer.
 pub(super) const STANDALONE_BARRIER_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) struct Context {
@@ -32,7 +38,8 @@ pub(super) struct Context {
     pub(super) shards: u32,
     /// The name of this server's cluster; empty if it is standalone.
     pub(super) cluster: Box<str>,
-    /// The highest format level of this version. [`Node::format_level`] is the one to write.
+    /// The highest format level that this version supports. Data must be written at
+    /// [`Node::format_level`], which may be lower.
     pub(super) supported_format_level: u32,
     pub(super) node: Node,
     /// The decoded catalog. Empty on all shards but the first.
@@ -62,7 +69,7 @@ impl Context {
         self.streams.core.accounts.name(account)
     }
 
-    /// Runs stream code, which may respond to forwarded requests.
+    /// Runs stream code with a bus that captures its responses to forwarded requests.
     pub(super) fn with_streams<T>(
         &mut self,
         bus: &mut dyn MessageBus,
@@ -143,14 +150,16 @@ impl Context {
         self.responses.finish(message, outcome, Bytes::new(), &mut self.transport);
     }
 
-    /// Tells the server that forwarded a request not to hold back others for its response.
+    /// Tells the server that forwarded a request to go on with later requests, because the response
+    /// to this request may take long.
     pub(super) fn send_accepted(&mut self, message: &Delivered) {
         if let Some(caller) = self.responses.find(message).map(|inbound| inbound.caller) {
             self.transport.send(caller.address, Head::Accepted(caller.id), Bytes::new());
         }
     }
 
-    /// Replies once no shard or server can act on this shard's earlier interest.
+    /// Replies to `caller` once all shards and servers have applied this shard's changes of
+    /// interest, or after the timeout.
     pub(super) fn reply_after_barrier(&mut self, caller: Caller, timeout: Duration) {
         let timeout = if self.is_clustered() { timeout } else { STANDALONE_BARRIER_TIMEOUT };
         self.responses.reply_after_barrier(

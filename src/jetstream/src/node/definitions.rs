@@ -41,7 +41,8 @@ struct RestoreRequest {
     state: StoredState,
 }
 
-/// Handles `STREAM.CREATE`. An equal stream counts as success.
+/// Handles `STREAM.CREATE`. It also succeeds if a stream with the same name and configuration
+/// exists.
 pub(super) fn create(request: Request<'_>, ctx: &mut Context) -> Result<GroupId, ApiError> {
     let (config, pedantic) = read_config(request.parsed.body, ctx)?;
     check_name(request, &config)?;
@@ -73,7 +74,8 @@ pub(super) fn restore(request: Request<'_>, ctx: &mut Context) -> Result<GroupId
         request.parsed.names[0].clone_into(&mut config.name);
     }
     check_name(request, &config)?;
-    // The metadata of a backup from before API levels is preserved.
+    // Validation adds the required API level to the metadata. A backup from before API levels has
+    // no such entry, and keeps its metadata as it was.
     let has_level = config.metadata.contains_key(REQUIRED_LEVEL);
     let mut config = check_config(request.account, config, false, ctx)?;
     config.metadata.retain(|key, _| has_level || key != REQUIRED_LEVEL);
@@ -159,7 +161,7 @@ pub(super) fn replace(
     Ok(())
 }
 
-/// A stream that clients can see.
+/// Finds a stream by name. A stream that is being restored is hidden, and counts as not found.
 pub(super) fn find<'a>(
     account: &str,
     name: &str,
@@ -169,7 +171,8 @@ pub(super) fn find<'a>(
     Ok((group, ctx.index.get(group).filter(|stream| !stream.is_restoring).ok_or(STREAM_NOT_FOUND)?))
 }
 
-/// As in nats-server, a standalone server ignores placement.
+/// The placement requirements of a stream. As in nats-server, a standalone server ignores
+/// `placement`.
 pub(crate) fn spec_of(config: &StreamConfig, is_clustered: bool) -> Spec {
     let placement = if is_clustered { config.placement.clone() } else { None };
     let placement = placement.unwrap_or_default();
@@ -207,7 +210,7 @@ fn check_config(
     let config = config.check(pedantic, window_max, &|name| {
         let (_, definition) = find(ctx.account_name(account), name, ctx).ok()?;
         let config = &definition.config;
-        // Source validation walks these lists.
+        // Charge for the lists that the validation of sources will walk.
         ctx.streams.core.charge((1 + config.sources.len()) * (1 + config.subjects.len()));
         Some(config)
     })?;
@@ -311,7 +314,8 @@ fn check_account_limits(
     let is_full =
         u128::try_from(bytes_max(&limits, config.storage)).is_ok_and(|max| reserved > max);
     let is_too_large = stream_bytes_max > 0 && config.max_bytes > stream_bytes_max;
-    // Only a standalone nats-server checks a new stream's reservation before its size.
+    // If both limits are exceeded, report the same error as nats-server. It checks the reservation
+    // first only for a new stream on a standalone server.
     if is_full && (!is_too_large || (own.is_none() && !ctx.is_clustered())) {
         return Err(full);
     }
@@ -331,7 +335,8 @@ fn demand(tiers: &[Tier], config: &StreamConfig, is_tiered: bool) -> (usize, u12
     let reserved: u128 =
         (0..).zip(tiers).map(|(copies, tier)| copies * tier.reserved[storage]).sum();
     let streams: usize = tiers.iter().map(|tier| tier.streams).sum();
-    // As in nats-server, the highest limit admits one stream of any size.
+    // Cap the amount, so that as in nats-server an account with the highest possible limit can
+    // create one stream of any size.
     let own = (own * replicas(config) as u128).min(i64::MAX.unsigned_abs().into());
     (streams + 1, reserved + own)
 }

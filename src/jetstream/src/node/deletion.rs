@@ -1,10 +1,13 @@
 //! Decides when the deletion of a stream may be reported as a success.
 //!
-//! A stream serves without the metadata quorum, so replicas that have not learned of its deletion
-//! go on acknowledging writes if they are a quorum. A client that was told of a success would
-//! create the stream again, and take those acknowledgements for the new stream's. As in
-//! nats-server, it therefore gets no success while such a quorum is connected, or was just
-//! now.
+//! A stream keeps serving without the metadata leader. If a majority of its replicas has not
+//! learned of the deletion, they go on acknowledging publishes. A client that was told of a success
+//! might create the stream again, and take those PubAcks for the new stream's. As in nats-server,
+//! the client therefore gets no success while such a majority may still be running.
+//!
+//! For example, a stream has replicas on A, B and C. If A and B confirm the deletion, C alone is no
+//! majority, and the response is a success. If only A confirms while B and C are connected but
+//! silent, they are asked again, and after 10 seconds the response is an error that names them.
 
 use std::time::Duration;
 
@@ -26,8 +29,9 @@ pub(super) struct Deletion {
     pub(super) group: GroupId,
     /// The shards to query in the next round.
     pub(super) queried: Vec<Address>,
-    /// The other unconfirmed shards: those of stopped servers, and in the first round those of all
-    /// offline ones, so that a silent minority does not delay the response.
+    /// The unconfirmed shards that are not queried: shards of stopped servers, and in the first
+    /// round the shards of all offline servers, so that a silent minority does not delay the
+    /// response.
     skipped: Vec<Address>,
     /// The servers that are certainly voters. During a reconfiguration, any others may be too.
     voters: Vec<NodeId>,
@@ -81,7 +85,8 @@ fn may_be_quorum(servers: &[NodeId], voters: &[NodeId]) -> bool {
     servers.len() > voters.iter().filter(|voter| !servers.contains(voter)).count()
 }
 
-/// A server that is paused or cut off falls silent, but unlike a stopped one keeps its route.
+/// Whether a server may still be serving its streams. A server that is paused or cut off falls
+/// silent like a stopped server, but it keeps its route.
 fn may_be_running(server: NodeId, node: &Node) -> bool {
     node.servers().iter().filter(|peer| peer.server.id == server).any(|peer| {
         peer.online

@@ -1,4 +1,9 @@
-//! Dispatches events, envelopes and finished calls to their handlers.
+//! The node's inner loop: passes each pending item to its handler.
+//!
+//! There are four kinds of item: events of the replication node, *envelopes* (calls and replies
+//! from other shards and servers), calls of this shard that have finished, and the requests of
+//! streams to the replication node. Handling one can produce others, so `Handlers::dispatch` runs
+//! until all four queues are empty.
 
 use std::time::Duration;
 
@@ -30,7 +35,7 @@ const CONSUMER_BARRIER_TIMEOUT: Duration = Duration::from_millis(250);
 /// How long a push consumer waits to learn that the response to its creation has been published.
 const RELAY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The roles of one shard.
+/// The handlers of one shard, each with its own state.
 #[derive(Default)]
 pub(super) struct Handlers {
     pub(super) frontend: Frontend,
@@ -38,14 +43,16 @@ pub(super) struct Handlers {
     surveys: Surveys,
     pub(super) replicas: Replicas,
     pub(super) missing_accounts: MissingAccounts,
-    /// Requests for the inbox.
+    /// Forwarded requests that the host must put into its inbox, behind earlier messages of the
+    /// same account.
     pub(super) forwarded: Vec<Delivered>,
 }
 
 impl Handlers {
     /// Runs until nothing is pending. Returns whether anything but commits was handled.
     ///
-    /// The node's events come first, because they end the right to mutate a partition.
+    /// The replication node's events come first. One of them may end this shard's leadership, after
+    /// which nothing may change that partition.
     pub(super) fn dispatch(&mut self, ctx: &mut Context, bus: &mut dyn MessageBus) -> bool {
         let mut has_acted = false;
         loop {
@@ -206,7 +213,8 @@ impl Handlers {
                 self.replicas.await_removal(group, caller, ctx.now);
                 return Ok(());
             }
-            // The response may still be in the mailbox of its client's shard.
+            // With several shards, the response may still be in the mailbox of its client's shard.
+            // A barrier waits until that shard has taken it.
             Method::AwaitRelay(_) if ctx.shards > 1 => {
                 ctx.reply_after_barrier(caller, CONSUMER_BARRIER_TIMEOUT);
                 return Ok(());
@@ -268,7 +276,7 @@ impl Handlers {
         };
         ctx.responses.register(ctx.now, inbound, &mut message);
         if is_here {
-            // It has been through this inbox already.
+            // The request came from this shard, so it has been through this inbox already.
             self.handle_forwarded(message, ctx, bus);
         } else {
             self.forwarded.push(message);
@@ -299,12 +307,14 @@ impl Handlers {
     }
 }
 
-/// How long a response may wait until the interest that its request has added is known everywhere.
-/// `None` if the client cannot be ahead of that interest.
+/// How long a response may wait until all shards and servers know of the subscriptions that its
+/// request has added. Otherwise the client's next message could find no responder. `None` if the
+/// response need not wait.
 fn barrier_timeout(op: JsOp, is_here: bool, ctx: &Context) -> Option<Duration> {
     let timeout = match op {
         JsOp::StreamCreate | JsOp::StreamUpdate | JsOp::StreamRestore => BARRIER_TIMEOUT,
-        // Its own client gets the response after the interest.
+        // If this shard has forwarded the request itself, the response follows the new
+        // subscriptions on the same path, and needs no barrier.
         JsOp::ConsumerCreate | JsOp::DurableCreate if !is_here => CONSUMER_BARRIER_TIMEOUT,
         _ => return None,
     };

@@ -26,11 +26,14 @@ pub(super) struct Envelope {
 pub(super) enum Head {
     Call(Caller, Method),
     Reply(u64, Outcome),
-    /// The call has taken its place in its stream's order. Its reply is small, and may take long.
+    /// The call with this id has taken effect in its stream's order, so the caller may send later
+    /// requests. The reply will be small, but may take long.
     Accepted(u64),
-    /// Checks that this attempt of a call is still in progress. It follows the call on its route.
+    /// Asks whether this attempt of a call is still in progress. It travels on the same path as the
+    /// call, and cannot overtake it.
     Inquiry(Caller, u32),
-    /// It is not, so the call or its reply was lost.
+    /// The answer to an inquiry about an attempt that is not in progress: the call or its reply was
+    /// lost.
     Lost(u64, u32),
     /// Requests an acknowledgement of this many bytes of Raft frames, calls and replies.
     Probe(Address, u64),
@@ -50,7 +53,8 @@ pub(super) enum Method {
     Catalog(Forwarded),
     /// Notifies the metadata leader that a restore has ended.
     EndRestore { group: GroupId, is_complete: bool },
-    /// Replaces the consumers of a definition that has this version by those in the payload.
+    /// Replaces the consumers in a stream's definition with the payload, if the definition still
+    /// has this version.
     SaveConsumers { group: GroupId, version: u64 },
     /// A client's request to the leader of a stream whose definition has at least this version.
     /// `from_catalog` is what the request needs of the catalog, which only first shards have: the
@@ -65,8 +69,8 @@ pub(super) enum Method {
     Usage(String),
     /// Replies once a shard has removed a stream, and all servers have dropped its interest.
     AwaitRemoval(GroupId),
-    /// Follows the response to the creation of a push consumer of this stream. Replies once that
-    /// response is queued for its client.
+    /// Sent behind the response to the creation of a push consumer of this stream. The reply comes
+    /// once that response is queued for its client.
     AwaitRelay(GroupId),
     /// Asks a server's first shard what the cluster stores towards a limit.
     Survey(PoolName),
@@ -76,10 +80,12 @@ pub(super) enum Method {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Outcome {
-    /// The payload is the result. That of a client's request starts with this many header bytes.
+    /// The payload is the result. For a client's request, it starts with this many bytes of
+    /// headers.
     Done(u32),
-    /// The catalog has committed. The stream's leader responds, once it has this version. The
-    /// payload has the addresses of the stream's replicas, encoded with `postcard`.
+    /// The metadata leader has done its part, and the caller must now call the stream's leader,
+    /// which responds once it has this version of the definition. The payload has the addresses of
+    /// the stream's replicas, encoded with `postcard`.
     Proceed(GroupId, u64),
     /// Nothing was done, because the receiver does not lead. It names the leader if it knows one.
     Retry(Option<NodeId>),
@@ -87,7 +93,8 @@ pub(super) enum Outcome {
     Unavailable,
 }
 
-/// A client's request without its body. Account ids differ between servers, so it has the name.
+/// A client's request without its body. It names the account, because account ids differ between
+/// servers.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Forwarded {
     pub(super) account: String,
@@ -127,7 +134,8 @@ impl Method {
         match self {
             Self::Catalog(request) | Self::Stream { request, .. } => &request.account,
             Self::Usage(account) => account,
-            // An account could otherwise make its surveys time out behind its other calls.
+            // Surveys count as the server's own calls. Otherwise an account could make its surveys
+            // time out behind its other calls.
             Self::Survey(_) | Self::Holdings(..) => "",
             Self::EndRestore { group, .. }
             | Self::SaveConsumers { group, .. }

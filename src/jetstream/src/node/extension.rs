@@ -1,8 +1,10 @@
 //! Decides whether a leaf node joins the JetStream of its hub, or has its own.
 //!
-//! The handshake, on any shard, records the hub's response. The first shard passes it to the
-//! replication node as part of the topology, and the node decides when it is safe to become an
-//! observer. Only then do the leaf node connections carry JetStream's subjects.
+//! A leaf node that *extends* its hub becomes an *observer* in the hub's JetStream cluster, instead
+//! of forming its own. The leaf node handshake, on any shard, records whether the hub accepts that.
+//! The first shard passes the answer to the replication node as part of the topology, and the node
+//! decides when it is safe to become an observer. Only then do the leaf node connections carry
+//! JetStream's subjects.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,13 +18,15 @@ const WARNING_AFTER: Duration = Duration::from_secs(5);
 
 /// Withholds JetStream from the accounts that the hub has not confirmed.
 ///
-/// The catalog knows accounts by name. Without this, a local account whose remote is bound to
-/// another account of the hub would reach the streams of its namesake there.
+/// The catalog knows accounts by name. Suppose that the local account A is connected to the hub's
+/// account B. Without this check, the clients of A would reach the streams of the hub's own account
+/// A.
 #[derive(Default)]
 pub(super) struct Access {
     configured: Arc<Accounts>,
     unconfirmed: Vec<String>,
-    /// As of the last call of `accounts`. A server that has its own streams withholds nothing.
+    /// Whether the server was an observer at the last call of `accounts`. A server with its own
+    /// JetStream withholds nothing.
     is_observer: bool,
 }
 

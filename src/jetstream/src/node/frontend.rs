@@ -4,12 +4,14 @@
 //! metadata leader, whose catalog is authoritative. Creating or updating a stream takes both: the
 //! metadata leader commits the change, and the stream's leader responds once it has applied it.
 //!
-//! The requests that name one stream form a queue and keep their order. A queue waits while its
-//! stream is being changed or its leader is unknown. A change waits for the requests before it,
-//! which it would otherwise overtake on its way through the metadata leader.
+//! The requests that name one stream form a queue, and keep their order. For example, a client
+//! sends `STREAM.CREATE` and `CONSUMER.CREATE` without waiting. The two take different paths, so
+//! the second stays in the queue until the first has finished. A queue also waits while its
+//! stream's leader is unknown. Conversely, a change of the stream waits for the requests before it,
+//! or it could overtake them on its way through the metadata leader.
 //!
-//! A small request can have a large response, so a request is sent only with a permit for the
-//! response that it is expected to have. Until then it waits in its queue.
+//! A small request can have a large response, so each request is charged the expected size of its
+//! response. While the account's quota for responses is used up, requests wait in their queues.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -33,7 +35,8 @@ use crate::error::{NOT_CLUSTERED, STREAM_OFFLINE, TOO_MANY_REQUESTS, UNAVAILABLE
 use crate::json;
 use crate::quotas::{Permit, Resource};
 
-/// Forwarded requests per account that await their responses, each of which can be large.
+/// The most forwarded requests per account that may await their responses, each of which can be
+/// large.
 const IN_FLIGHT_MAX: usize = 128;
 /// The expected size of a response whose size the catalog cannot predict: a consumer's info, or a
 /// page of names.
@@ -66,18 +69,19 @@ struct Tenant {
 struct RequestQueue {
     waiting: VecDeque<Routed>,
     in_flight: usize,
-    /// Covers the responses to the requests in flight.
+    /// Charges the expected responses to the requests in flight.
     responses: Option<Permit>,
-    /// It is in `ready`.
+    /// The queue is in its tenant's `ready` list.
     is_ready: bool,
     /// A request in flight must finish before the next one starts.
     is_blocked: bool,
-    /// Its last request found no leader, so the time in the queue counts towards [`HOLD`].
+    /// The queue's last request found no leader. The time that later requests have spent in the
+    /// queue then counts towards their [`HOLD`], so that they do not each wait for the full time.
     is_failing: bool,
 }
 
 struct Routed {
-    /// Its body is in `payload`.
+    /// The request without its body, which is in `payload`.
     message: Delivered,
     payload: Bytes,
     op: JsOp,
@@ -170,7 +174,8 @@ impl Frontend {
         } else if call.jetstream() == Some(JsOp::DirectGet) {
             gets::route(message, ctx, bus);
         } else if !ctx.options().requires_domain_prefix {
-            // In the account it cannot overtake the interest in its reply subject.
+            // Publish the request in its account. That way it cannot overtake the interest in its
+            // reply subject.
             republish(&message, bus);
         } else if let Some(group) = find(message.account, name, ctx) {
             // The client repeats a pull request that gets no response.
@@ -265,8 +270,8 @@ impl Frontend {
         self.release(&mut routed, finished.outcome == Outcome::Unavailable, ctx);
     }
 
-    /// Lets other requests proceed while an erasure waits for the disk, which may be full, or a
-    /// deletion for a silent server.
+    /// Lets other requests proceed while this request waits for something slow: an erasure for the
+    /// disk, which may be full, or a deletion for a silent server.
     pub(super) fn on_accepted(&mut self, id: u64, ctx: &mut Context) {
         if let Some(mut routed) = self.in_flight.remove(&id) {
             self.release(&mut routed, false, ctx);
@@ -313,7 +318,8 @@ impl Tenant {
         };
         let would_overtake =
             queue.in_flight > 0 && !name.is_empty() && route_of(next.op) == Route::Catalog;
-        // A stream that does not respond must leave some of the account's requests to the others.
+        // A stream may have only as much in flight as its account has left. A stream that does not
+        // respond thus cannot block the account's other streams.
         let has_its_bytes = queue.responses.as_ref().is_some_and(|responses| {
             responses.amount() + responses.account_total() >= Resource::ResponseBytes.limit()
         });
@@ -337,8 +343,8 @@ impl Routed {
         ctx.with_calls(|calls, network| calls.start(call, network));
     }
 
-    /// The call that takes the request to the leader of a stream, with the version that it needs,
-    /// or else to the metadata leader.
+    /// The call that takes the request to its leader. `stream` is the stream's group and the
+    /// version of the definition that the request needs, or `None` for the metadata leader.
     fn to_call(
         &self,
         id: u64,
@@ -365,7 +371,8 @@ impl Routed {
             method,
             payload: self.payload.clone(),
             owner: Owner::Frontend(id),
-            // A stream's leader only reports the result of a committed create or update.
+            // The second step of a create or update is safe to repeat. The change has committed,
+            // and the stream's leader only reports the result.
             is_idempotent: is_idempotent(self.op)
                 || (stream.is_some() && matches!(self.op, JsOp::StreamCreate | JsOp::StreamUpdate)),
             hold_until,

@@ -1,4 +1,8 @@
-//! Responses of the metadata leader that need the replies of other shards.
+//! Requests that the metadata leader can answer only after asking other shards.
+//!
+//! The catalog has the definitions of streams, but not their state. For `STREAM.LIST`, for example,
+//! the metadata leader calls the leader of each listed stream for its info. A *gather* sends such
+//! calls in parallel, and builds the response once each has replied or timed out.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -50,7 +54,8 @@ struct Gather {
 #[derive(Default)]
 pub(super) struct Gathers {
     active: BTreeMap<u64, Gather>,
-    /// Lists that wait until their account has room for the infos. Other replies are small.
+    /// `STREAM.LIST` requests that wait until their account has quota for the infos. The replies to
+    /// other queries are small, so those queries never wait.
     waiting: BTreeMap<AccountId, VecDeque<(Delivered, Query)>>,
     last_id: u64,
 }
@@ -72,7 +77,8 @@ impl Gathers {
         }
     }
 
-    /// Starts the lists of an account while it has quota. The last one may overshoot.
+    /// Starts an account's waiting list requests while it has any quota left. The last may
+    /// overshoot.
     fn start_waiting(&mut self, account: AccountId, ctx: &mut Context, bus: &mut dyn MessageBus) {
         while ctx.streams.core.quotas.allows(account, Resource::GatherBytes, 1) {
             let next = self.waiting.get_mut(&account).and_then(VecDeque::pop_front);

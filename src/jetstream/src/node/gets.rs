@@ -1,13 +1,19 @@
 //! Holds direct gets until their replica is known to be current, and runs the followers' readers.
 //!
+//! Any replica may answer a direct get. A follower may be behind, however, and a leader may have
+//! been deposed without knowing it. Either could return a value that a client has already
+//! overwritten. A replica must therefore pass this test first:
+//!
 //! | replica | serves a get |
 //! |---|---|
 //! | the only voter | at once |
 //! | a leader | if a quorum has confirmed it since [`LEASE`] before the get arrived |
 //! | a follower | once it has applied a commit index that it asked for after the get arrived |
 //!
-//! A follower subscribes to gets when it has passed that test within [`TIMEOUT`]. When it fails the
-//! test it unsubscribes, publishes its gets again for the other replicas, and keeps trying.
+//! Each request for such a confirmation is a *round*, and the gets that wait for it are kept with
+//! it. A follower starts a *reader*, a read-only stream that subscribes to gets, once a round has
+//! completed within [`TIMEOUT`]. If a round takes longer, the follower unsubscribes, publishes its
+//! gets again for the other replicas, and keeps trying.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -27,8 +33,8 @@ use crate::bus::{self, Destination, MessageBus, PublishOutcome, Subscription};
 use crate::quotas::{Permit, Resource};
 use crate::stream::Role;
 
-/// How long a leader relies on a confirmation, from its request. A successor needs longer to be
-/// elected and to commit, unless the leader's routes were closed.
+/// How long a leader relies on a confirmation, counted from when it asked. Another replica needs
+/// longer than this to be elected and to commit, unless the leader's routes were closed.
 const LEASE: Duration = Duration::from_millis(100);
 /// How long a follower holds a get. That covers an election after a silent failure.
 const TIMEOUT: Duration = Duration::from_secs(1);
@@ -55,7 +61,8 @@ enum Admission {
     PassOn,
 }
 
-/// The state of one replica. It is dropped when the replica starts or stops to lead.
+/// The confirmations of one replica. They are dropped when the replica gains or loses the
+/// leadership.
 struct Gate {
     currency: Currency,
     /// The outstanding confirmations, oldest first.
@@ -71,7 +78,7 @@ enum Currency {
     },
     /// A follower that subscribes to gets.
     Current,
-    /// A follower that does not.
+    /// A follower that does not subscribe to gets, because it has not shown that it is current.
     Behind,
 }
 
@@ -82,7 +89,8 @@ struct Round {
 }
 
 impl Gets {
-    /// The round of a requested confirmation. `currency` applies if the replica has no gate yet.
+    /// The round for the confirmation `number`, which is added if it is new. `currency` applies
+    /// only if the replica has no gate yet.
     fn request(
         &mut self,
         group: GroupId,
@@ -276,7 +284,8 @@ pub(super) fn on_leader_confirmed(
     let confirmed = rounds.partition_point(|round| round.number <= number);
     let Some(last) = confirmed.checked_sub(1) else { return };
     *lease_end = rounds[last].requested_at + LEASE;
-    // The lease also covers later gets, which new ones would otherwise overtake.
+    // While the new lease lasts, also serve the gets of later rounds. New gets are served at once,
+    // and would overtake them.
     let covered = if ctx.now < *lease_end { rounds.len() } else { confirmed };
     let gets = take_gets(rounds.range_mut(..covered));
     rounds.drain(..confirmed);
@@ -295,7 +304,8 @@ pub(super) fn on_follower_confirmed(
     let Some(last) = confirmed.checked_sub(1) else { return };
     let is_prompt = ctx.now < gate.rounds[last].requested_at + TIMEOUT;
     match gate.currency {
-        // The confirmation predates the election, and a leader's rounds have other numbers.
+        // This replica asked for the confirmation before it was elected. A leader numbers its
+        // rounds differently, so ignore it.
         Currency::Leader { .. } => {}
         Currency::Current => {
             let gets = take_gets(gate.rounds.range_mut(..confirmed));

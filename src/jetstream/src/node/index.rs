@@ -48,7 +48,8 @@ pub(super) struct Tier {
     pub(super) reserved: [u128; 2],
 }
 
-/// The definition of an assignment; `None` if a later version wrote one that this one cannot read.
+/// Decodes the definition in a catalog entry. `None` if a later version has written it in a form
+/// that this version cannot read.
 pub(super) fn decode(assignment: &Assignment) -> Option<Definition> {
     let definition = serde_json::from_slice(&assignment.definition).ok()?;
     let restored_epoch = assignment.is_restored.then_some(assignment.epoch);
@@ -65,7 +66,8 @@ fn info_size(config: &StreamConfig) -> usize {
     const FIXED: usize = 1024;
     let mut text = Vec::new();
     json::write(&mut text, config);
-    // The info repeats most of these, beside their progress.
+    // Count the mirror and the sources twice, because the info repeats most of their configuration
+    // beside their progress.
     json::write(&mut text, &(&config.mirror, &config.sources));
     FIXED + text.len()
 }

@@ -1,4 +1,8 @@
-//! `STREAM.NAMES` and `STREAM.LIST`.
+//! `STREAM.NAMES` and `STREAM.LIST`, on the metadata leader.
+//!
+//! Names come from the catalog alone. A list also needs each stream's info from its leader, so
+//! `list` returns a query for the module `gather`, and `encode` builds the response from the
+//! replies.
 
 use bytes::Bytes;
 use ringmesh_replication::GroupId;
@@ -35,7 +39,8 @@ pub(super) fn names(request: Request<'_>, ctx: &Context) -> ApiResult {
     json_response(&Names { page, streams: Some(names).filter(|names| !names.is_empty()) })
 }
 
-/// Cuts the page by the sizes that the catalog predicts, so that no info is fetched in vain.
+/// Plans a `STREAM.LIST`. It cuts the page by the sizes that the catalog predicts, so that no info
+/// is fetched only to be dropped.
 pub(super) fn list(request: Request<'_>, ctx: &Context) -> Result<Query, ApiError> {
     let (mut page, streams) = select(request, INFOS_PER_PAGE, ctx)?;
     let streams = page.fill(streams.into_iter(), |(_, group)| ctx.index.info_bytes(*group));

@@ -3,6 +3,10 @@
 //! A request is decided at once, against a catalog that includes uncommitted changes. The decision
 //! takes effect when those have committed and a quorum has confirmed the leadership, so neither a
 //! success nor an error reveals state that a failover can undo.
+//!
+//! For example, two clients create the stream `ORDERS` with different subjects. The second request
+//! sees the first, and is decided as "name already in use". That error waits until the first
+//! creation has committed, because a failover could otherwise leave the name free after all.
 
 use std::collections::VecDeque;
 
@@ -35,9 +39,11 @@ pub(super) enum Decision {
     Respond(ApiResult),
     /// Success, after an advisory with these fields.
     ServerRemoved(serde_json::Value),
-    /// The stream's leader responds, once it has this version.
+    /// The caller must pass the request on to the stream's leader, which responds once it has this
+    /// version of the definition.
     Proceed(GroupId, u64),
-    /// The request names no stream. Its handler chooses among the possible errors.
+    /// The request's stream does not exist. The ordinary handler runs anyway, because it may report
+    /// another error first, such as an invalid body.
     NotFound,
     /// The response needs data from other shards.
     Gather(Query),
@@ -88,7 +94,7 @@ impl Metadata {
         let decision =
             decide(request, is_checked, ctx).unwrap_or_else(|error| Decision::Respond(Err(error)));
         if parsed.op == JsOp::MetaStepDown {
-            // The leadership is about to end.
+            // Respond at once. The leadership is about to end, so no barrier would confirm it.
             return self.execute(message, decision, ctx, bus);
         }
         self.hold(Subject::Request(message, decision), ctx, bus);
@@ -119,7 +125,8 @@ impl Metadata {
     }
 
     fn hold(&mut self, subject: Subject, ctx: &mut Context, bus: &mut dyn MessageBus) {
-        // Without a barrier the leader is stepping down, and `on_stopped` follows.
+        // There is no barrier if the leader is stepping down. The decision then stays queued until
+        // `on_stopped` fails it.
         let barrier = ctx.node.catalog_read_barrier().unwrap_or(u64::MAX);
         self.decided.push_back(Decided {
             change_id: ctx.node.catalog_change_id(),
@@ -129,7 +136,8 @@ impl Metadata {
         self.release(0, ctx, bus);
     }
 
-    /// Executes the decisions that are committed, given that barriers up to `confirmed` are.
+    /// Executes, in order, the decisions whose changes have committed and whose read barrier is
+    /// confirmed. `confirmed` is a barrier that has just been confirmed, or 0.
     pub(super) fn release(&mut self, confirmed: u64, ctx: &mut Context, bus: &mut dyn MessageBus) {
         self.confirmed = self.confirmed.max(confirmed);
         while self.decided.front().is_some_and(|decided| {
@@ -181,7 +189,8 @@ impl Metadata {
         }
     }
 
-    /// Fails the requests whose commit is now unknown.
+    /// Handles the end of this server's metadata leadership. It fails the held requests, because
+    /// their changes may or may not commit.
     pub(super) fn on_stopped(&mut self, ctx: &mut Context, bus: &mut dyn MessageBus) {
         self.confirmed = 0;
         for decided in self.decided.drain(..) {
@@ -189,7 +198,8 @@ impl Metadata {
                 Subject::Request(message, Decision::NotFound | Decision::Proceed(_, 0)) => {
                     ctx.finish(&message, Outcome::Retry(None));
                 }
-                // It changed nothing, and the offline servers are why the quorum is lost.
+                // Send this error anyway. The request changed nothing, and the offline servers that
+                // the error mentions are the reason why the quorum was lost.
                 Subject::Request(message, Decision::Respond(Err(error)))
                     if error.is_peer_offline() =>
                 {

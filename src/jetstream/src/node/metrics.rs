@@ -166,7 +166,8 @@ fn add_replica(
     let status = ctx.node.status(assignment.group);
     let followers = check_health(&mut page.health, assignment, status.as_ref(), replicas, ctx);
     let stream = ctx.streams.stream(assignment.group).filter(|stream| !stream.is_reader);
-    // A follower has scanned its table to count the consumers, and a leader looks for faults.
+    // Charge for the consumers that were visited: a follower has scanned its table to count them,
+    // and a leader looks through dead letters and sources for faults.
     let visited = stream.map_or(own.consumers, |stream| {
         (stream.consumers.with_dead_letters().len() + stream.inputs.sources.links().len()) as u64
     });

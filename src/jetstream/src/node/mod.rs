@@ -1,10 +1,15 @@
 //! JetStream on one shard: a replication node, the streams that it leads, and the routing of API
 //! requests. A standalone server runs the same code as a cluster.
 //!
+//! A client can send an API request to any server, but the request must be handled by a leader: the
+//! leader of its stream, or the *metadata leader*, which changes the catalog of streams. Either may
+//! be on another shard or server.
+//!
 //! A server's first shard receives the API requests of its clients, and has a replica of the
-//! catalog. `frontend` orders a request and chooses its destination, and `calls` finds that leader,
-//! retries and times out. There, `metadata` decides a change of the catalog, or `replicas` passes
-//! the request to its stream. `responses` returns the result to the server that has asked.
+//! catalog. `frontend` keeps the requests in order and chooses each one's destination. `calls`
+//! finds that leader, retries and times out. At the leader, `metadata` decides a change of the
+//! catalog, or `replicas` passes the request to its stream. `responses` returns the result to the
+//! server that asked.
 //!
 //! | module | role | shard |
 //! |---|---|---|
@@ -94,12 +99,12 @@ use super::streams::Streams;
 /// reached it. `docs/replication.md` lists the levels.
 pub const FORMAT_LEVEL: u32 = 1;
 
-/// A shard's least snapshot window. It also limits the size of a chunk, and each chunk of a full
-/// window takes a round trip.
+/// The least that a shard may have in flight to replicas that are catching up. This also limits the
+/// size of a snapshot chunk, and when the window is full each chunk takes a round trip.
 const CATCHUP_BYTES_MIN: u64 = 4096;
 
-/// The bytes of replicated entries that a replica applies per unit of work. A shard is charged one
-/// unit for each byte that it receives, so it applies faster than it reads.
+/// The bytes of replicated entries that a replica may apply per unit of work. Receiving costs one
+/// unit per byte, so a shard applies entries faster than it can receive them.
 const APPLIED_BYTES_PER_WORK: u64 = 2;
 /// The bytes that a replica may apply in even the shortest turn.
 const APPLIED_BYTES_MIN: u64 = 4096;
@@ -113,7 +118,7 @@ pub struct SharedState {
     usage: Arc<SharedUsage>,
     /// The server takes the API requests of its clients. It does not if nats-server members do.
     serves_api: AtomicBool,
-    /// Shards whose stores have only the current encryption key.
+    /// How many shards have finished re-encrypting their store with the current key.
     reencrypted: AtomicU16,
     may_found: AtomicBool,
     /// A hub has accepted this server since it started.
@@ -173,7 +178,8 @@ pub struct JetStream {
     access: Access,
     shared: Arc<SharedState>,
     nats_servers: NatsServers,
-    /// Handlers have run after the node's turn, and may have left it work.
+    /// Something has happened since the replication node last ran, so the event loop must not sleep
+    /// yet.
     needs_turn: bool,
     fsync_latency: Hist,
     /// The store is encrypted, and may still have data with another key.
@@ -315,7 +321,8 @@ impl JetStream {
         self.needs_turn = true;
     }
 
-    /// Leaves the API to nats-server members, unless this cluster has had streams of its own.
+    /// Decides whether this server answers API requests. It leaves them to nats-server members of
+    /// the cluster, unless the Ringmesh servers have had streams of their own.
     fn update_participation(&mut self, bus: &mut dyn MessageBus) {
         let serves = !self.nats_servers.are_seen() || self.ctx.node.has_history();
         if self.shared.serves_api.swap(serves, Ordering::Relaxed) != serves {
@@ -427,7 +434,8 @@ impl JetStream {
             | Subscription::Upstream(_)
             | Subscription::InterestOnly => return ctx.deliver(message, bus),
         }
-        // A request for this shard takes effect before the client's next message.
+        // Dispatch now, so that a request for this shard takes effect before the client's next
+        // message.
         handlers.dispatch(ctx, bus);
     }
 
@@ -601,8 +609,9 @@ impl JetStream {
             if !self.ctx.options().defers_to_nats_server {
                 report.off_reason = self.nats_servers.off_reason();
             } else if self.nats_servers.are_connected() || self.ctx.address().shard != 0 {
-                // The streams are on nats-server members, so nothing is expected of this one. Only
-                // the first shard knows whether they are connected, and reports it if they are not.
+                // The streams are on nats-server members, so this server has no problems to report.
+                // The exception is when those members are disconnected, which only the first shard
+                // knows.
                 report.problems.clear();
             }
         }

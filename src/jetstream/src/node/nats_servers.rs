@@ -14,12 +14,12 @@ pub(super) enum NatsServers {
     /// There has been none, or they have been replaced.
     #[default]
     None,
-    /// One is connected, or may return.
+    /// Such a member is connected, or may return.
     Seen {
         /// The member that was connected last.
         name: String,
         is_connected: bool,
-        /// The Ringmesh members of that time.
+        /// The Ringmesh members at the time when that member was last connected.
         members: BTreeSet<String>,
     },
 }
@@ -32,7 +32,8 @@ impl NatsServers {
             *self = Self::Seen { name: name.clone(), is_connected: true, members };
         } else if let Self::Seen { is_connected, members, .. } = self {
             *is_connected = false;
-            // A cluster that has formed without nats-servers does not have them among its routes.
+            // The nats-servers are gone for good if a new Ringmesh server has arrived, or if the
+            // Ringmesh cluster has formed, which shows that they are not among its routes.
             if has_formed || !peers.members.is_subset(members) {
                 *self = Self::None;
             }

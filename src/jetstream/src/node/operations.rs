@@ -9,11 +9,11 @@ use crate::api::messages::is_erasure;
 pub(super) enum Route {
     /// The stream's leader.
     Stream,
-    /// The same, in a cluster only.
+    /// The stream's leader, in a cluster only.
     StepDown,
     /// The metadata leader.
     Catalog,
-    /// The same, in a cluster only.
+    /// The metadata leader, in a cluster only.
     Membership,
     /// The server that has received the request.
     Server,

@@ -1,4 +1,8 @@
-//! Runs a stream for each group that this shard leads, and serves the calls to their leaders.
+//! Runs a stream for each Raft group that this shard leads, and serves the calls to those streams.
+//!
+//! The replication node reports when a group starts serving here, begins to transfer its
+//! leadership, or stops. This module starts, drains and stops the stream to match. In the other
+//! direction, it passes on what streams ask of the node, such as read barriers.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -26,8 +30,8 @@ use crate::streams::{StartError, Stop};
 pub(super) const BARRIER_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a shard waits for the removal of a deleted stream.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long the end of a restore waits for a metadata leader. A new leader of the stream repeats
-/// it.
+/// How long the report of a finished restore waits for a metadata leader. If the stream gets a new
+/// leader meanwhile, that leader repeats the report.
 const END_RESTORE_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
 struct Led {
@@ -42,7 +46,8 @@ struct Led {
 #[derive(Default)]
 pub(super) struct Replicas {
     led: BTreeMap<GroupId, Led>,
-    /// The streams' own barrier numbers, by group and the number that the node has given them.
+    /// The pending read barriers. Streams and the replication node number them separately, so this
+    /// maps a group and the node's number to the stream's number.
     barriers: BTreeMap<(GroupId, u64), u64>,
     /// Restored streams, which the catalog reveals once these change ids have committed.
     restored: BTreeMap<GroupId, ChangeId>,
@@ -94,7 +99,8 @@ impl Replicas {
         }
     }
 
-    /// Sets the views of the streams that have waited for their accounts.
+    /// Fills in the `cluster` block of the streams that have only now started, because their
+    /// accounts were not known before.
     pub(super) fn set_missing_views(&self, ctx: &mut Context) {
         let missing =
             ctx.streams.iter().filter(|stream| !stream.is_reader && stream.view.cluster.is_null());
@@ -267,7 +273,8 @@ impl Replicas {
         if ctx.is_clustered() && request.op != JsOp::MessageGet {
             self.refresh_view(group, ctx);
         }
-        // Other requests leave them alone, because the response may be deferred.
+        // Set the alternates only for an info request. Another request must not overwrite them,
+        // because the response to an earlier info may still be deferred.
         if request.op == JsOp::StreamInfo
             && let Some(view) = ctx.streams.view_mut(group)
         {
@@ -358,8 +365,9 @@ pub(super) fn start(
     };
     let mut definition = index::decode(assignment).ok_or(StartError::LaterVersion)?;
     if assignment.epoch > 0 {
-        // A partition with a definition keeps its own creation time. One without has restarted
-        // empty and reuses sequences, which sources must learn from a new identity.
+        // The group was forced to continue without a quorum, and may have restarted empty. It would
+        // then reuse sequences, so give it a new creation time, from which sources see a new
+        // identity. A partition that still has its definition keeps the creation time stored there.
         definition.created = ctx.streams.core.date();
     }
     ctx.with_streams(bus, |streams, bus| streams.start(group, partition, definition, role, bus))

@@ -54,7 +54,8 @@ pub(super) fn report(
                 .insert("_meta_".into(), view::raft_group(&status, ctx));
         }
     }
-    // Probes and `/varz` must not copy the assignments, whose size tenants choose.
+    // Copy only the assignments whose details are requested. Tenants choose their size, so health
+    // probes and `/varz` must not pay for them.
     let mut detailed = Vec::new();
     for assignment in ctx.node.hosted_groups() {
         add_totals(&mut report, assignment, replicas, ctx);
@@ -248,7 +249,7 @@ fn consumer_count(partition: &Partition) -> usize {
     count
 }
 
-/// The consumers that a partition has persisted.
+/// The names of the consumers in a partition's table.
 fn consumer_names(partition: &Partition) -> Vec<String> {
     let mut names = Vec::new();
     partition.for_each(&Key::Consumer("").encode(), &mut |key, _| {
@@ -344,8 +345,9 @@ fn stream_problem(
     }
 }
 
-/// The requested account, stream or consumer that does not exist. Only shard 0 checks the stream,
-/// because it has the catalog, and only the shard that hosts the stream checks the consumer.
+/// Which of the requested account, stream and consumer does not exist, if any. Only shard 0 checks
+/// the stream, because it has the catalog, and only the shard that hosts the stream checks the
+/// consumer.
 fn missing_asset(request: &JetStreamRequest, ctx: &Context) -> Option<MissingAsset> {
     let JetStreamRequest { account, stream, consumer, .. } = request;
     if account.is_empty() {

@@ -1,7 +1,8 @@
 //! `META.RESCUE`: makes the catalog of one server authoritative after the loss of a majority.
 //!
-//! Only one server applies a request, because two would start rival epochs. As in nats-server, all
-//! of them respond to one that is invalid or unnecessary.
+//! Only one server applies the request. If two did, each would continue with its own catalog. Every
+//! server also receives a copy of the request, and as in nats-server responds to it if the request
+//! is invalid or unnecessary.
 
 use ringmesh_auth::permissions::Principal;
 use ringmesh_base::ids::AccountId;
@@ -35,9 +36,10 @@ pub(super) fn handle(message: &Delivered, ctx: &mut Context, bus: &mut dyn Messa
     ctx.send_advisory((AccountId::SYSTEM, "SERVER.META_RESCUE"), "meta_rescue", &fields, bus);
 }
 
-/// Handles the copy of a request that every server receives. It never applies it.
+/// Handles the copy of a request that every server receives. It can refuse the request, but never
+/// applies it.
 pub(super) fn observe(message: &Delivered, ctx: &mut Context, bus: &mut dyn MessageBus) {
-    // The client's own server has taken the request itself.
+    // Answer only a copy from another server. The client's own server handles the request itself.
     if message.principal == Principal::Server
         && admin::is_own_request(message, ctx)
         && let Err(error) = check(message, ctx)

@@ -1,8 +1,13 @@
 //! Returns the responses to forwarded requests through the shard that forwarded them.
 //!
-//! A response that was published here could overtake the interest in the client's inbox, which
-//! travels on another path. A forwarded request therefore gets a private reply subject, and
-//! [`Intercept`] captures what the handler publishes to it.
+//! Suppose that a client of server A subscribes to its inbox and sends a request, which A forwards
+//! to server B. The request and the subscription reach B on different paths. If B published the
+//! response itself, it might not know of the inbox yet, and would drop the response. A forwarded
+//! request therefore gets a private reply subject, and [`Intercept`] captures what the handler
+//! publishes to that subject. The captured response returns to A as the reply to its call.
+//!
+//! Some responses first wait for a *barrier*: a round trip through all shards and routes, after
+//! which they know of the subscriptions that the request has added.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,7 +28,8 @@ use crate::bus::{MessageBus, PublishOutcome, Waiter};
 /// A request that is still without a response after this time fails.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Barrier numbers wrap here, to fit a token. The host has the higher ones.
+/// Barrier numbers wrap here, so that they fit into a token. The host uses the higher numbers for
+/// its own barriers.
 const BARRIERS_MAX: u32 = 1 << 23;
 
 /// A forwarded request in progress.
@@ -60,7 +66,8 @@ struct HeldReply {
 }
 
 impl HeldReply {
-    /// Returns the consumer that waits for the reply's publication, and the shard that does that.
+    /// Sends the reply. If a push consumer waits for it to be published, returns the shard that
+    /// will publish it, and that consumer.
     fn send(self, transport: &mut Transport) -> Option<(Address, Waiter)> {
         transport.reply(self.caller, self.outcome, self.payload);
         Some((self.caller.address, self.waiter?))
@@ -79,7 +86,8 @@ pub(super) struct Responses {
     held: BTreeMap<u32, Vec<HeldReply>>,
     /// The number of the barrier that the shard starts next.
     next_barrier: u32,
-    /// The consumers whose responses have left, and the shards that will publish those.
+    /// The push consumers whose creation responses have been sent, each with the shard that will
+    /// publish the response.
     pub(super) relayed: Vec<(Address, Waiter)>,
 }
 
@@ -125,7 +133,8 @@ impl Responses {
         }
     }
 
-    /// Fails the requests to a stream that has stopped, or is gone. Captured responses are valid.
+    /// Fails the requests to a stream that has stopped or is gone. Responses that were already
+    /// captured are still sent.
     pub(super) fn fail(&mut self, now: Time, group: GroupId, transport: &mut Transport) {
         self.flush(now, transport);
         self.inbound.retain(|_, (inbound, _)| {
@@ -255,7 +264,8 @@ impl MessageBus for Intercept<'_> {
 
     fn await_relay(&mut self, account: AccountId, reply: &[u8], waiter: Waiter) -> bool {
         let found = id_of(self.prefix, account, reply).and_then(|id| self.inbound.get_mut(&id));
-        // A creation has no barrier if this shard publishes the response itself.
+        // The creation has no barrier if this shard has forwarded the request itself. It then
+        // publishes the response too, and the consumer need not wait.
         let Some((inbound, _)) = found.filter(|(inbound, _)| inbound.barrier.is_some()) else {
             return false;
         };

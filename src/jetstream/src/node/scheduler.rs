@@ -15,11 +15,13 @@ use super::envelope::Caller;
 /// The first byte of a fragment. The packet's id, its length and the fragment's offset follow.
 pub(super) const FRAGMENT: u8 = 3;
 
-/// The bounds of what an account sends before the next one, in bytes.
+/// The bounds on the *quantum*: the bytes that an account sends before the next account has its
+/// turn.
 const QUANTUM_MIN: usize = 4 << 10;
 const QUANTUM_MAX: usize = 64 << 10;
-/// An account with this many queued bytes loses further large packets. Callers hold permits for
-/// half of that, so it takes replies that they have underestimated or given up on.
+/// Once an account has this many bytes queued, its further large packets are dropped. Callers
+/// reserve quota for half of this amount, so it is reached only by replies that they have
+/// underestimated or given up on.
 const QUEUE_BYTES_MAX: usize = 128 << 20;
 /// How long an incomplete packet is kept after its last fragment.
 const REASSEMBLY_TIMEOUT: Duration = Duration::from_secs(15);
@@ -30,7 +32,7 @@ pub(super) struct Packet {
     pub(super) id: u128,
     /// The shard that it goes to.
     pub(super) shard: u32,
-    /// The call that it is the reply to.
+    /// If the packet is a reply, the call that it answers.
     pub(super) answers: Option<Caller>,
     pub(super) bytes: Vec<u8>,
 }

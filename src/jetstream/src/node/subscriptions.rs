@@ -14,8 +14,9 @@ use ringmesh_base::subject::API_QUEUE;
 use super::context::Context;
 use crate::bus::{MessageBus, Subscription, subscribe};
 
-/// Each account's interest under `$JS.API.`. It is coarser than [`ENDPOINTS`], which decides what
-/// is served, to keep the number of subscriptions low. It leaves out what streams subscribe to.
+/// The subjects under `$JS.API.` to which each account subscribes. To keep the number of
+/// subscriptions low, they are coarser than [`ENDPOINTS`], which decides what is served. Subjects
+/// to which streams subscribe themselves are left out.
 const REQUESTS: &[&str] = &[
     "*",
     "STREAM.>",
@@ -48,14 +49,16 @@ impl Subscriptions {
             let held = &mut self.0[id.index()];
             let covers_api =
                 |import: &Arc<ServiceImport>| import.request(b"$JS.API.INFO").is_some();
-            // The other side of a leaf node connection responds, or the exporter.
+            // Whether someone else answers the account's requests: the other side of a leaf node
+            // connection, or an account from which it imports the API.
             let is_served_elsewhere = || {
                 account.shares_jetstream_api()
                     || account.delegates_domain(&ctx.options().domain)
                     || account.services.iter().any(covers_api)
             };
-            // With a resolver that works on demand, a request is what makes this server load an
-            // account whose clients are all on servers without JetStream.
+            // With an on-demand resolver, keep the subscriptions of an account that is not loaded.
+            // If all its clients are on servers without JetStream, only a request makes this server
+            // load it.
             let is_gone =
                 account.status != Status::Active && accounts.discovery != Discovery::OnDemand;
             let is_declined =
@@ -101,7 +104,8 @@ fn owner_subjects(ctx: &Context) -> Vec<(String, Subscription)> {
     rows.map(|row| (row.pattern.to_owned(), Subscription::Api)).collect()
 }
 
-/// As in nats-server, a standalone server does not subscribe to requests about clusters.
+/// The subjects of the system account. As in nats-server, a standalone server does not subscribe to
+/// requests about clusters.
 fn system_subjects(ctx: &Context) -> Vec<(String, Subscription)> {
     if ctx.options().requires_domain_prefix {
         return domain_subject(ctx).into_iter().collect();

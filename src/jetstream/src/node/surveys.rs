@@ -30,7 +30,7 @@ const SHARD_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a shard waits for the first shard.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A [`Pool`] as other servers know it.
+/// A [`Pool`] in the form in which it is sent to other servers, where account ids differ.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct PoolName {
     account: String,
@@ -46,7 +46,8 @@ struct Holdings {
     replicas: Vec<(GroupId, bool, u64)>,
 }
 
-/// The size of each stream: that of its leader, or else that of its largest replica.
+/// The size of each stream: the size of its leader's replica, or without a leader the size of its
+/// largest replica.
 #[derive(Default)]
 struct Sizes(BTreeMap<GroupId, (bool, u64)>);
 
@@ -203,8 +204,8 @@ pub(super) fn renew(pool: Pool, reply: &[u8], ctx: &mut Context) {
     ctx.streams.on_allowance_renewed(pool.account);
 }
 
-/// The pool towards which a stream's messages would count more after an update, if that has a
-/// limit.
+/// If an update makes a stream's messages count more towards a limited pool, as a higher replica
+/// count does: that pool and its limit.
 pub(super) fn growing_pool(
     account: AccountId,
     group: GroupId,
@@ -217,7 +218,8 @@ pub(super) fn growing_pool(
 }
 
 /// Checks a stream's new replica count against its account's limit, given the replies to [`calls`].
-/// The catalog includes uncommitted updates, so concurrent ones cannot use the same free bytes.
+/// The catalog includes uncommitted updates, so two concurrent updates cannot both use the same
+/// free bytes.
 pub(super) fn check_scaling(
     account: AccountId,
     group: GroupId,

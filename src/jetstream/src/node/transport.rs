@@ -1,9 +1,10 @@
-//! Carries Raft frames and envelopes: through mailboxes to other shards, and over reserved subjects
-//! of the system account to other servers.
+//! Carries Raft frames and *envelopes* (API calls and their replies): through mailboxes to other
+//! shards, and over reserved subjects of the system account to other servers.
 //!
 //! Routes buffer without limit and may belong to other shards, so flow control is end to end: a
-//! server acknowledges the frames that it has received. Calls and replies share that window with
-//! the frames, and follow them in each turn.
+//! server acknowledges the frames that it has received. The sender limits the unacknowledged bytes
+//! with a congestion window. Calls and replies share that window with the frames, and are sent
+//! after them in each turn.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -101,7 +102,7 @@ impl Transport {
         subject_of(&self.prefix, to)
     }
 
-    /// Whether a subject is that of this server's own broadcasts.
+    /// Whether a message on `subject` is this server's own broadcast.
     pub(super) fn is_echo(&self, subject: &[u8]) -> bool {
         subject == self.broadcast.as_bytes()
     }
@@ -111,7 +112,8 @@ impl Transport {
         caller.address == self.address
     }
 
-    /// Sends a call, or what must follow it, in the turn of the named account.
+    /// Sends a call, or an envelope that must stay behind a call. For another server, it is queued
+    /// with the other packets of `account`.
     pub(super) fn send_for(&mut self, account: &str, to: Address, head: Head, payload: Bytes) {
         if to.node == self.address.node {
             self.send(to, head, payload);
@@ -137,7 +139,8 @@ impl Transport {
         }
     }
 
-    /// Sends an envelope at once. One for another server must be small.
+    /// Sends an envelope without waiting for the window. An envelope for another server must
+    /// therefore be small.
     pub(super) fn send(&mut self, to: Address, head: Head, payload: Bytes) {
         let envelope = Envelope { head, payload };
         if to == self.address {
@@ -201,8 +204,8 @@ impl Transport {
         node.set_credit(from, window.credit());
     }
 
-    /// Sends the node's frames, then the envelopes. A reply thus follows the commit that it
-    /// implies.
+    /// Sends the node's frames, and then the envelopes. A reply that implies a commit thus arrives
+    /// after the frame that announces the commit.
     pub(super) fn flush(&mut self, now: Time, node: &mut Node, bus: &mut dyn MessageBus) {
         let mut frames = std::mem::take(&mut self.frames);
         node.take_frames(&mut frames);
@@ -220,8 +223,8 @@ impl Transport {
         }
     }
 
-    /// Sends calls and replies to the servers whose windows are open. They have a turn's credit of
-    /// their own, so that continuous replication cannot starve them.
+    /// Sends calls and replies to the servers whose windows are open. They get their own credit in
+    /// each turn, so that continuous replication cannot starve them.
     fn send_queued(&mut self, now: Time, bus: &mut dyn MessageBus) {
         let Self { prefix, flows, unanswered, .. } = self;
         for (node, flow) in flows.iter_mut().filter(|(_, flow)| !flow.scheduler.is_empty()) {
@@ -276,7 +279,8 @@ impl Transport {
             if let Some(bytes) = window.poll_probe(now) {
                 let envelope =
                     Envelope { head: Head::Probe(self.address, bytes), payload: Bytes::new() };
-                // A restarted server may have fewer shards.
+                // Repeat a probe to shard 0, because the server may have restarted with fewer
+                // shards.
                 let shard = if is_retry { 0 } else { *shard };
                 self.remote.push((Address { node: *id, shard }, envelope));
                 node.set_credit(*id, window.credit());

@@ -24,7 +24,7 @@ const ENTRY_BYTES: usize = 17;
 /// The limit of [`ringmesh_replication::Usage::report`].
 const REPORT_BYTES_MAX: usize = 256 << 10;
 
-/// What one shard holds for an account. Its streams are those that the shard leads.
+/// What one shard holds for an account, in the streams that the shard leads.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct ShardUsage {
@@ -136,7 +136,7 @@ pub(super) fn account_info(account: AccountId, replies: &[Listed], ctx: &Context
     let ledger = &ctx.streams.core.ledger;
     let mut tiers = ledger.tiers(account).cloned().unwrap_or_default();
     if !tiers.is_empty() {
-        // Streams outlive the removal of their tier.
+        // Also list a tier that was removed from the limits but still has streams.
         for (tier, _) in (0..).zip(&catalog).filter(|(_, entry)| entry.streams > 0) {
             tiers.entry(tier).or_insert(StorageLimits::TIERED);
         }
@@ -185,8 +185,8 @@ impl Reporter {
     }
 }
 
-/// The bytes of this shard's replicas that no stream accounts for, by storage type.
-/// The second value is the size of the indexes of those in memory.
+/// The bytes of the replicas that this shard follows, by storage type. No running stream charges
+/// them to the ledger. The second value is the size of the indexes of the memory replicas.
 fn followed_bytes(ctx: &Context) -> ([u64; 2], u64) {
     let mut bytes = [0; 2];
     let mut indexes = 0;
@@ -218,7 +218,8 @@ fn exchange(ctx: &mut Context) {
         }
     }
     let shards: u64 = ctx.node.catalog().servers().map(|server| u64::from(server.shards)).sum();
-    // The catalog of a new cluster does not have all its servers yet.
+    // Assume at least three servers, because the catalog of a new cluster does not have them all
+    // yet. Too low a count would make each shard's allowance too large.
     ctx.streams.core.ledger.set_cluster_shards(shards.max(3 * u64::from(ctx.shards)));
     let (ledger, mut report) = (&ctx.streams.core.ledger, Vec::new());
     for (id, account) in ctx.streams.core.accounts.iter().filter(|(id, _)| ledger.is_limited(*id)) {

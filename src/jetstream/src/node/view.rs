@@ -43,7 +43,8 @@ fn group_class(assignment: &Assignment) -> String {
 }
 
 /// Adds the names of Raft groups to a stream of `/jsz`. Consumers share their stream's group, but
-/// each gets a name of its own, because `nats server consumer-check` identifies them by it.
+/// each gets a group name of its own, because `nats server consumer-check` identifies consumers by
+/// that name.
 pub(super) fn add_group_names(detail: &mut Value, assignment: &Assignment) {
     let class = group_class(assignment);
     let consumers = detail["consumer_detail"].as_array().into_iter().flatten();
@@ -63,7 +64,8 @@ fn name_of(node: NodeId, ctx: &Context) -> &str {
     ctx.node.server_name(node).unwrap_or_default()
 }
 
-/// Tools read 0 as "not seen", so a contact in this very turn is 1.
+/// The time since the last contact, in nanoseconds. Tools read 0 as "never seen", so a contact in
+/// this very turn is reported as 1.
 fn nanos(duration: Option<Duration>) -> u64 {
     duration.map_or(0, |duration| u64::try_from(duration.as_nanos().max(1)).unwrap_or(u64::MAX))
 }
@@ -145,7 +147,8 @@ fn desired(assignment: &Assignment, ctx: &Context) -> Value {
     desired
 }
 
-/// A stream and its mirrors, those of this cluster first. Null without mirrors or a cluster.
+/// The `alternates` of a stream: the stream and its mirrors, with the streams of this cluster
+/// first. Null if it has no mirrors, or on a standalone server.
 pub(super) fn alternates(group: GroupId, ctx: &Context) -> Value {
     if !ctx.is_clustered() {
         return Value::Null;
@@ -174,8 +177,8 @@ pub(super) fn alternates(group: GroupId, ctx: &Context) -> Value {
     all.into_iter().map(|mirror| describe(mirror)).collect()
 }
 
-/// Whether all servers of a stream are offline. A server without a metadata leader cannot know,
-/// because it may be the one that is cut off.
+/// Whether all servers of a stream are offline. A server without a metadata leader answers no,
+/// because it may itself be cut off.
 pub(super) fn is_offline(group: GroupId, ctx: &Context) -> bool {
     let is_online = |node| node == ctx.address().node || ctx.node.is_online(node);
     ctx.is_clustered()

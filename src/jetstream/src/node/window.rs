@@ -2,13 +2,18 @@
 //!
 //! Heartbeats and votes share a route with entries and snapshots. A fixed window that suits a LAN
 //! queues seconds of data on a slow link, and the failure detectors then take that for silence. So
-//! the window follows the queueing delay, which probes measure.
+//! the window follows the *queueing delay*: the round-trip time minus the shortest round trip seen.
+//!
+//! The sender regularly sends a *probe* with the number of bytes sent so far, and the receiver
+//! echoes it. That acknowledges the bytes and measures a round trip. The window starts at 64 KiB.
+//! While it is in use and the delay is low, each measurement doubles it, up to 4 MiB. A delay above
+//! 250 ms shrinks it.
 
 use std::time::Duration;
 
 use ringmesh_ring::Time;
 
-/// Byte counts are cumulative.
+/// The window for one server. `sent`, `acknowledged` and `probed` count bytes since the start.
 pub(super) struct Window {
     /// Unacknowledged bytes above which entries and snapshots are held back.
     limit: u64,
@@ -20,9 +25,10 @@ pub(super) struct Window {
     timed: Option<(u64, Time)>,
     /// The round-trip time without queueing.
     rtt_min: Duration,
-    /// Since when every round trip has been longer than that.
+    /// Since when every round trip has shown a queueing delay.
     delayed_since: Option<Time>,
-    /// Set while `rtt_min` is measured again: when the queue will have drained.
+    /// Set while the window is reduced in order to measure `rtt_min` again. It is the time by which
+    /// the queue will have drained.
     drained_at: Option<Time>,
     /// Whether the limit may have held the sender back since the last measurement.
     was_needed: bool,
@@ -93,7 +99,8 @@ impl Window {
     fn update_fullness(&mut self, retry_at: Time) {
         let in_flight = self.sent - self.acknowledged;
         self.retry_at = (in_flight >= self.current_limit()).then_some(retry_at);
-        // With a short round trip, the credit of a turn is the limit that a sender meets.
+        // A turn sends at most a quarter of the limit. With a short round trip, that cap holds the
+        // sender back before the window is full, so a fifth already counts as using the window.
         self.was_needed |= in_flight >= self.limit / 5;
     }
 
@@ -105,7 +112,8 @@ impl Window {
         }
         self.rtt_min = self.rtt_min.min(rtt);
         let delay = rtt - self.rtt_min;
-        // The credit of one turn alone queues for a quarter of the round trip.
+        // Tolerate a delay of half a round trip, because what one turn sends already queues for a
+        // quarter of a round trip.
         if delay < (self.rtt_min / 2).clamp(DELAY_LOW, DELAY_HIGH) {
             self.delayed_since = None;
             self.limit = (self.limit << u32::from(was_needed)).min(LIMIT_MAX);
@@ -115,7 +123,8 @@ impl Window {
             let excess = rtt.as_micros().div_ceil((self.rtt_min + DELAY_HIGH).as_micros());
             self.limit = (self.limit / u64::try_from(excess).unwrap_or(u64::MAX)).max(LIMIT_MIN);
         }
-        // The path may have become longer. Only a round trip without a queue can tell.
+        // The delay may persist because the path has become longer. Only a round trip without a
+        // queue can tell, so drain the queue and measure again.
         let interval = (REMEASURE_ROUND_TRIPS * self.rtt_min).max(REMEASURE_AFTER);
         if now >= *self.delayed_since.get_or_insert(now) + interval {
             self.drained_at = Some(now + rtt.min(REMEASURE_AFTER));
@@ -126,10 +135,12 @@ impl Window {
 const LIMIT_MIN: u64 = 16 << 10;
 const LIMIT_INITIAL: u64 = 64 << 10;
 const LIMIT_MAX: u64 = 4 << 20;
-/// A window that is in use doubles below the first queueing delay, and shrinks above the second.
+/// A window that is in use doubles while the queueing delay is below `DELAY_LOW` (more on a long
+/// path), and shrinks when the delay is above `DELAY_HIGH`.
 const DELAY_LOW: Duration = Duration::from_millis(75);
 const DELAY_HIGH: Duration = Duration::from_millis(250);
-/// A persistent delay is measured again after the longer of these. That idles a few round trips.
+/// When a delay has lasted for the longer of these two, `rtt_min` is measured again. That costs a
+/// few nearly idle round trips.
 const REMEASURE_AFTER: Duration = Duration::from_secs(3);
 const REMEASURE_ROUND_TRIPS: u32 = 40;
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);

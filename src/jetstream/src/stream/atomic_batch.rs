@@ -1,8 +1,9 @@
 //! Atomic batch publish: either all messages of a batch are stored, or none.
 //!
-//! A batch is staged in memory until it commits. Each message is then validated as if its
-//! predecessors were stored. The changes of a turn form one log entry, so the batch is also atomic
-//! across a crash.
+//! The messages of a batch are *staged* in memory until the publisher sends `Nats-Batch-Commit`.
+//! (In this file, "commit" means that request, not a Raft commit.) Each message is then validated
+//! as if its predecessors were stored. The changes of a turn form one log entry, so the batch is
+//! also atomic across a crash.
 //!
 //! Batches are limited in size, in idle time, and in number per stream and per account.
 
@@ -28,7 +29,7 @@ use crate::limits::Demand;
 use crate::operation::GatedBus;
 use crate::quotas::{Permit, Resource};
 
-/// Bytes per batch, which is stored in one turn.
+/// The largest batch, in bytes. The whole batch is stored in one turn.
 const BATCH_BYTES_MAX: usize = 7 << 20;
 /// Open batches per stream, unless a limit is configured.
 const PER_STREAM_MAX: usize = 50;
@@ -46,7 +47,7 @@ struct Batch {
     memory: Permit,
     messages: Vec<Staged>,
     bytes: usize,
-    /// It is abandoned unless another message arrives by then.
+    /// The batch is abandoned unless another message arrives by then.
     deadline: Time,
 }
 
@@ -96,7 +97,7 @@ struct Committed {
     id: Box<[u8]>,
 }
 
-/// The cumulative effect of the messages validated so far.
+/// What the messages of a batch that have been validated so far would add to the stream.
 #[derive(Default)]
 struct Draft {
     /// Messages by subject.
@@ -403,7 +404,8 @@ impl Draft {
         Ok(Checked { message, expires, is_marker, effects })
     }
 
-    /// Checks the expected sequences. They may not refer to a subject that the batch has written.
+    /// Checks the expected sequences. An expectation may not refer to a subject that an earlier
+    /// message of the batch has written.
     fn check_order(
         &self,
         target: &Appender<'_>,

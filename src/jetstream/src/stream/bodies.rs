@@ -1,11 +1,13 @@
 //! Reading message bodies, and the readers that wait for the disk or for a commit.
 //!
-//! On a cache miss the reader is parked until the disk read completes. Nothing else blocks.
+//! A *reader* is anything that needs a stored message: a consumer, a backup job or a get request.
+//! If the body is not in the cache, or the message has not committed, the reader is *parked* in a
+//! list of its stream, and the shard carries on. When the disk read or the commit completes, the
+//! reader is woken and tries again. Parked requests count against a per-account quota.
 //!
-//! Invariant: clients never see an uncommitted message. After a crash its sequence could be
-//! reassigned, and a consumer that had passed it would miss the new message.
-//!
-//! Parked requests count against a per-account quota.
+//! Invariant: clients never see an uncommitted message. Suppose that a consumer delivered message 7
+//! early, and a crash then lost it. The next publish would also get sequence 7, and a client that
+//! had passed 7 would miss it.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
@@ -21,7 +23,8 @@ use crate::quotas::{Permit, Resource};
 
 /// A parked reader.
 pub(crate) enum Reader {
-    /// A consumer, by stream slot and consumer slot. Waking another one instead is harmless.
+    /// A consumer, by stream slot and consumer slot. If another consumer has taken the slot
+    /// meanwhile, waking that consumer is harmless.
     Consumer(u32, u32, Wait),
     Job(Job),
     /// A request to retry, and the slot of its stream.
@@ -71,8 +74,10 @@ pub(crate) struct Readers {
     awaited: BTreeSet<u64>,
 }
 
-/// A message that a limit has removed while a consumer was waiting for its commit. It is still
-/// delivered, or the watcher of a key that changes faster than it commits would receive nothing.
+/// A copy of a message that a limit has removed while a consumer was waiting for its commit.
+///
+/// The consumer still delivers the copy. Otherwise, in a bucket with a history of 1, each update of
+/// a key could evict the previous update before it commits, and a watcher would receive nothing.
 pub(crate) struct Evicted {
     pub(crate) meta: Meta,
     pub(crate) body: Vec<u8>,
@@ -94,14 +99,14 @@ impl Readers {
         self.awaited.remove(&seq)
     }
 
-    /// Schedules the readers that wait for [`Wait::Commit`], also if the commit has failed. They
-    /// may have to wait again.
+    /// Schedules the readers that wait for [`Wait::Commit`]. It is also called when the commit has
+    /// failed. A reader may find that it has to wait again.
     pub(crate) fn on_commit(&mut self, core: &mut Core) {
         core.ready_readers.extend(std::mem::take(&mut self.for_commit));
     }
 
-    /// Schedules the readers that wait for the disk, except those whose read is still in flight.
-    /// Otherwise each completed read would make every waiting request start over.
+    /// Schedules the readers whose disk read is no longer in flight. Waking all of them would make
+    /// every waiting request start over after each completed read.
     pub(crate) fn on_ready(&mut self, core: &mut Core, messages: &Partition) {
         let ready = self.for_disk.extract_if(.., |(pending, _)| !messages.is_loading(*pending));
         core.ready_readers.extend(ready.map(|(_, waiting)| waiting));
@@ -119,7 +124,8 @@ impl Readers {
 
 pub(crate) struct Waiting {
     pub(crate) reader: Reader,
-    /// Consumers and jobs need none: their number is limited already.
+    /// Charges a parked request to its account. Consumers and jobs need no permit, because their
+    /// number is already limited.
     _permit: Option<Permit>,
 }
 
@@ -147,10 +153,11 @@ impl<'a> LoadedMessage<'a> {
     }
 }
 
-/// The least that a waiting request is charged, which also limits the disk reads in flight.
+/// A parked request is charged at least this many bytes, which also limits the disk reads in
+/// flight.
 const REQUEST_BYTES_MIN: usize = 4096;
-/// Bytes of a body that cost as much to copy as one subject visit. The router charges only for
-/// bytes that reach a subscriber.
+/// Copying this many bytes of a body is charged as one subject visit. The router's own charge is
+/// not enough, since it covers only bytes that reach a subscriber.
 pub(super) const COPIED_BYTES_PER_VISIT: usize = 512;
 
 impl MessageLog {
@@ -170,7 +177,8 @@ impl MessageLog {
     ) -> Result<bool, Pending> {
         core.charge(meta.body_len as usize / COPIED_BYTES_PER_VISIT);
         let is_found = self.messages.read_body(meta.seq, &mut core.body)?;
-        // The storage engine and the replicas treat bodies as opaque.
+        // Check that the body ends with CR LF, which callers rely on. The storage engine and the
+        // replicas treat bodies as opaque, so nothing else has checked it.
         let payload = core.body.get(meta.header_len as usize..);
         Ok(is_found && payload.is_some_and(|payload| payload.ends_with(b"\r\n")))
     }

@@ -47,14 +47,17 @@ pub(crate) struct Commits {
     pub(crate) deliveries: HeldDeliveries,
     /// The stream has had other replicas during this leadership, which could elect a successor.
     pub(crate) is_replicated: bool,
-    /// The last turn in which a recent change has committed. A quorum has thereby confirmed the
-    /// leader.
+    /// The time of the last turn in which a change committed promptly. In that turn, a quorum has
+    /// just confirmed the leader.
     pub(crate) confirmed_at: Option<Time>,
-    /// The leader is handing over, and starts no delivery that it might not complete.
+    /// The leader is transferring its leadership, and starts no delivery that it might not
+    /// complete.
     pub(crate) is_draining: bool,
-    /// Responses that also wait for erased messages to leave the disk. They delay no others.
+    /// Responses that also wait for erased messages to leave the disk. They have their own queue,
+    /// so that they delay no other response.
     pub(crate) erasures: Outbox,
-    /// The erasure that each of them waits for, by the change id of its gate.
+    /// For the responses in `erasures`: the change id of their gate, and the erasure that they wait
+    /// for.
     erasure_marks: VecDeque<(ChangeId, ErasureMark)>,
     /// The response that ends a restore. It waits until the catalog has revealed or deleted the
     /// stream.
@@ -62,7 +65,7 @@ pub(crate) struct Commits {
     /// The last read barrier requested, and the last one confirmed.
     read_requested: u64,
     read_confirmed: u64,
-    /// Covers the last removal of a message.
+    /// The stream's change id just after its last removal of a message.
     pub(crate) removed_at: ChangeId,
     /// The responses to direct gets that were held since the last commit, in bytes.
     pub(crate) held_get_bytes: usize,
@@ -71,7 +74,8 @@ pub(crate) struct Commits {
     pub(crate) stored_bytes: u64,
     /// The current operation has erased a message.
     pub(crate) has_erased: bool,
-    /// Commits need the reserve of a replica's full disk, which is for removals.
+    /// A replica that the quorum needs has a full disk. Its remaining space is for removals, so new
+    /// messages are rejected.
     pub(crate) is_full: bool,
     /// The last change id and the time of each turn that has uncommitted changes.
     timed: VecDeque<(ChangeId, Time)>,
@@ -114,8 +118,8 @@ impl Commits {
 pub(crate) struct Visible(());
 
 impl MessageLog {
-    /// Permits output at once that reveals only the messages up to `seq` and the changes up to
-    /// `change_id`, if those have committed.
+    /// Issues the proof that `send_visible` needs, if the messages up to `seq` and the changes up
+    /// to `change_id` have committed. The output must reveal nothing later.
     pub(crate) fn visible(&self, seq: u64, change_id: ChangeId) -> Option<Visible> {
         (self.is_visible(seq) && change_id <= self.visible_change_id()).then_some(Visible(()))
     }
@@ -154,7 +158,7 @@ impl MessageLog {
         staged: &mut Staged,
     ) {
         let has_erased = std::mem::take(&mut self.commits.has_erased);
-        // Every gate up to this one is open.
+        // How far commits and read barriers have got. Every gate up to here is open.
         let mut reached =
             Gate { change_id: self.visible_change_id(), read_barrier: self.commits.read_confirmed };
 
@@ -171,7 +175,8 @@ impl MessageLog {
             }
         }
 
-        // Responses leave in order: first those of earlier operations, then those of this one.
+        // Responses leave in order: first the responses of earlier operations, then the new
+        // responses.
         self.commits.outbox.send(reached, bus);
         if !staged.responses.is_empty() {
             // A response may reveal any change so far, even if its own operation has only read.
@@ -239,8 +244,8 @@ impl MessageLog {
         consumers: &mut Consumers,
         reached: Gate,
     ) {
-        // A leadership transfer does not wait for a barrier that is requested after the last
-        // commit.
+        // Do not recheck stale messages during a leadership transfer. The transfer would not wait
+        // for a read barrier that is requested after the last commit.
         let doubts_stale = self.commits.is_replicated && !self.commits.is_draining;
         let has_failed = self.has_failed(core) && !self.commits.is_replicated;
         let deliveries = &mut self.commits.deliveries;
@@ -256,7 +261,8 @@ impl MessageLog {
         }
     }
 
-    /// Whether output can wait for a commit, and has to.
+    /// Whether output must wait for commits. It does not with `persist_mode: async`, or when the
+    /// disk has failed and nothing will commit.
     pub(crate) fn awaits_commits(&self, core: &Core) -> bool {
         self.config.persist_mode == PersistMode::Default && !self.has_failed(core)
     }
@@ -330,7 +336,7 @@ impl MessageLog {
         matches!(core.health, Health::Failed(_)) && self.messages.is_durable()
     }
 
-    /// Whether the stream must wait for its changes to commit.
+    /// Whether the stream must accept no further change until some of its changes have committed.
     pub(crate) fn is_write_blocked(&self, core: &Core) -> bool {
         self.commits.held_bytes.has_its_share(SHARE_BYTES_MIN)
             || self.commits.uncommitted_bytes.has_its_share(SHARE_BYTES_MIN)
@@ -340,7 +346,8 @@ impl MessageLog {
     fn charge_uncommitted(&mut self, core: &Core) {
         let mut uncommitted = self.messages.uncommitted_bytes();
         if self.has_failed(core) {
-            // The account must not be blocked for ever. Responses that wait only for a read barrier
+            // Nothing will commit any more, so drop the responses that wait for a commit, or their
+            // quota would block the account for ever. Responses that wait only for a read barrier
             // stay, so that a member of a cluster still serves reads.
             if self.messages.change_id() > self.visible_change_id() {
                 self.commits.outbox.clear();

@@ -429,7 +429,8 @@ impl StreamConfig {
         Err(ApiError::config(text))
     }
 
-    /// Whether two validated configurations are equal. A restored one may lack the required level.
+    /// Whether two validated configurations are equal. `self` may come from a backup, and then lack
+    /// the metadata entry for the required API level.
     pub(crate) fn is_equivalent(&self, other: &Self) -> bool {
         let mut own = self.clone();
         require_level(&mut own.metadata, self.level());
@@ -478,7 +479,7 @@ pub(crate) fn is_name(name: &str) -> bool {
 /// The longest name of a stream or consumer, in bytes.
 pub(crate) const NAME_MAX: usize = 255;
 
-/// Like [`is_name`], whatever the length: that has error codes of its own.
+/// Like [`is_name`], without checking the length. A name that is too long gets a different error.
 pub(crate) fn has_name_syntax(name: &str) -> bool {
     let is_invalid = |c: char| c.is_ascii_control() || " .*>/\\".contains(c);
     !name.is_empty() && !name.contains(is_invalid)

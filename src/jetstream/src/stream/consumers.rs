@@ -69,8 +69,9 @@ impl Stream {
         }
     }
 
-    /// Gives a replica that was abandoned the consumers that were created in its absence. That is
-    /// done once, because the catalog may still list a consumer that has been deleted since.
+    /// After an operator has restored an abandoned replica, adds the consumers that were created
+    /// while it was abandoned. This happens once per restore. The catalog may still list a consumer
+    /// that has been deleted since, and doing it at every start would bring that consumer back.
     pub(crate) fn add_interim_consumers(&mut self, core: &mut Core, definition: &Definition) {
         let Some(epoch) = definition.restored_epoch.map(u64::to_le_bytes) else { return };
         let key = Key::RestoredEpoch.encode();
@@ -112,11 +113,13 @@ impl Stream {
         let Some(pull) = consumer.admit_pull(core, bus, self.log.account, body, reply) else {
             return;
         };
-        // Only a replicated stream can have a successor while the client stays connected.
+        // Record the reply subject so that a new leader can end the request. Only a replicated
+        // stream can get a new leader while the client stays connected.
         let is_recorded = self.log.commits.is_replicated && pull.is_recorded();
         consumer.pulls.waiting.push_back(pull);
         if consumer.config.priority_policy == PriorityPolicy::Prioritized {
-            // A request with a higher priority may arrive in the same turn.
+            // Deliver at the end of the turn, because a request with a higher priority may still
+            // arrive.
             consumer.wake(core, self.log.slot);
         } else {
             self.serve(slot, core, bus);

@@ -1,7 +1,9 @@
-//! The only way to add a message to a stream, or to remove one.
+//! The only way to add a message to a stream, or to remove a message from it.
 //!
-//! Each change reaches everything that refers to messages: the consumers, the indexes of TTLs and
-//! schedules, and the storage ledger.
+//! Several things refer to a stream's messages: the consumers, the indexes of TTLs and schedules,
+//! and the storage ledger. `Contents` borrows them all, and updates them with each change. A
+//! removal that bypassed it would, for example, leave the message pending in a consumer and its
+//! bytes charged to the account.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -55,7 +57,8 @@ impl Contents<'_> {
         Contents { log, consumers, expiry, schedules, ids }
     }
 
-    /// Appends a message and notifies the consumers. Returns its sequence.
+    /// Appends a message, notifies the consumers and charges the account. Returns the message's
+    /// sequence. The message has not committed yet.
     pub(crate) fn put(
         &mut self,
         core: &mut Core,
@@ -100,7 +103,7 @@ impl Contents<'_> {
         let meta = self.log.messages.erase(seq)?;
         self.log.commits.has_erased = self.log.messages.is_durable();
         if seq == self.log.messages.last_seq() {
-            // The last message id is a copy of one of the erased headers.
+            // The table keeps the `Nats-Msg-Id` of the last message, so that copy must go too.
             self.log.delete_key(Key::LastMessageId);
         }
         self.on_removed(core, &meta, false);
@@ -133,7 +136,9 @@ impl Contents<'_> {
     /// Like [`evict`](Self::evict), for the oldest message of a subject, whose sequence is `seq`.
     /// It does not read the message unless a consumer needs the copy.
     pub(super) fn evict_oldest(&mut self, core: &mut Core, subject: &[u8], seq: u64) -> bool {
-        // A memory stream has the message at hand, and may have no table to look its TTL up in.
+        // Use the ordinary path if a consumer needs the copy, and for a memory stream. Reading from
+        // memory is cheap, and such a stream may have no table in which to look up the message's
+        // TTL.
         if !self.log.messages.is_durable() || self.log.readers.is_awaited(seq) {
             return self.evict(core, seq);
         }
@@ -174,7 +179,8 @@ impl Contents<'_> {
         }
     }
 
-    /// Removes all messages. The caller must delete the returned keys, and notify the consumers.
+    /// Removes all messages. The caller must delete the returned keys from the table, and notify
+    /// the consumers.
     pub(super) fn clear(&mut self, core: &mut Core) -> Option<StaleKeys> {
         self.log.release_bytes(core);
         self.log.messages.clear();
@@ -219,7 +225,7 @@ impl Contents<'_> {
         match Key::decode(key) {
             Some(Key::Ids(page)) => self.ids.load_page(page, value)?,
             Some(Key::Released(seq)) => self.ids.released.load(seq, value)?,
-            // The former leader had not finished deleting it after a purge.
+            // A purge has removed this message, but the former leader had not deleted its key yet.
             Some(key @ (Key::Expiry(seq) | Key::Schedule(seq)))
                 if seq < self.log.messages.first_seq() =>
             {

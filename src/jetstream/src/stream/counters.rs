@@ -3,7 +3,8 @@
 //! A publisher sends an increment and the stream stores the total. The current value is read from
 //! the subject's last message.
 //!
-//! A counter with sources tracks the last total of each source and adds the difference.
+//! A counter can also sum the counters of its sources. It remembers the last total of each source,
+//! and adds the difference: if a source's total goes from 10 to 13, this counter grows by 3.
 
 use std::collections::BTreeMap;
 
@@ -21,7 +22,7 @@ use crate::error::{
 };
 use crate::json;
 
-/// Characters of an increment or a sum. Decimal conversion takes quadratic time.
+/// The most characters in an increment or a total. Decimal conversion takes quadratic time.
 const NUMBER_LEN_MAX: usize = 1024;
 
 /// The last totals of source counters, by stream and subject.

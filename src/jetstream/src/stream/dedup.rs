@@ -1,8 +1,11 @@
 //! Message deduplication: the `Nats-Msg-Id` values that a stream saw within its duplicate window.
 //!
 //! Only a keyed 128-bit digest of each id is kept, so an id takes about 40 bytes whatever its
-//! length. Their number is charged to the account. The table has the digests in pages, which are
-//! deleted when their newest id has expired.
+//! length. The number of ids is charged to the account.
+//!
+//! The digests are also persisted in the stream's table, so that a new leader recognises a retried
+//! publish. They are grouped into *pages* of 1,024, each of which is one value in the table. A page
+//! is deleted when its newest id has expired.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -29,7 +32,7 @@ const PAGE_LEN: usize = 1024;
 /// The message ids within a stream's duplicate window.
 #[derive(Debug)]
 pub(crate) struct DedupWindow {
-    /// The key of the digests.
+    /// The secret SipHash key from which the digests are computed.
     keys: [u64; 2],
     log: Log,
     /// For each digest, the offset of its latest entry in `log`.
@@ -37,7 +40,7 @@ pub(crate) struct DedupWindow {
     /// Entries up to this timestamp have expired, even if they are not removed yet.
     expired_until: Option<WallTime>,
     newest: WallTime,
-    /// The number and the newest timestamp of each page, oldest first.
+    /// For each page, oldest first: the sequence of its first message, and its newest timestamp.
     pages: VecDeque<(u64, WallTime)>,
     /// Ids that still fit into the last page.
     page_capacity: usize,
@@ -63,7 +66,8 @@ struct Entry {
     seq: u64,
 }
 
-/// Bytes instead of integers, which `postcard` would lengthen.
+/// Stored as bytes, because `postcard`'s variable-length encoding would make random integers
+/// longer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Digest([[u8; 8]; 2]);
 
@@ -202,8 +206,9 @@ impl DedupWindow {
         self.permit.resize(len);
     }
 
-    /// Starts the window of the ids from the future at `date`. Ids are freed in order, so after a
-    /// step back of the clock all later ones would otherwise add up until the account's limit.
+    /// After the clock has stepped back, gives the ids that are now in the future the timestamp
+    /// `date`. Ids are freed in order, so those ids would otherwise keep all later ids in memory,
+    /// until the account reaches its limit.
     fn backdate(&mut self, date: WallTime) {
         let entries = self.log.entries.iter_mut().map(|entry| &mut entry.time);
         let pages = self.pages.iter_mut().map(|(_, newest)| newest);

@@ -1,8 +1,9 @@
 //! Fast batch publish: non-atomic batches with periodic, cumulative acknowledgements.
 //!
 //! Messages are stored as they arrive. The batch state is carried in the reply subject,
-//! `<inbox>.<id>.<flow>.<gap>.<sequence>.<operation>.$FI`. The ack interval shrinks as more batches
-//! are open.
+//! `<inbox>.<id>.<flow>.<gap>.<sequence>.<operation>.$FI`. The publisher gets one acknowledgement
+//! per `flow` messages, the *ack interval*. A stream divides 500 messages among its open batches,
+//! so with 10 batches the interval of each is at most 50.
 //!
 //! Batches are limited in idle time, and in number per stream and per account.
 

@@ -1,7 +1,9 @@
-//! Operations on lists of subject filters whose cost does not grow with the square of the list.
+//! Overlap checks and matching for long lists of subject filters.
 //!
-//! A sorted list serves as an implicit trie: binary search narrows it token by token, and only
-//! filters that have a wildcard along that path need a full comparison.
+//! A request can list thousands of filters, and comparing each with every other would stall the
+//! shard. A sorted list serves as an implicit trie instead: binary search narrows it token by
+//! token. For `a.b`, for example, only the filters that begin with `*`, `>`, `a.*` or `a.>`, or
+//! that equal `a.b`, need a full comparison.
 
 use std::cell::Cell;
 
@@ -129,8 +131,8 @@ fn wildcard_prefix(filter: &[u8]) -> Option<&[u8]> {
     memchr::memchr2(b'*', b'>', filter).map(|at| &filter[..at])
 }
 
-/// The filters that have a wildcard along `path`, then those that equal it or, if `is_prefix`,
-/// start with it.
+/// The filters that may match `path`: first the filters that have a wildcard along it, then the
+/// filters that equal it or, if `is_prefix`, start with it.
 fn candidates<'a, T: AsRef<[u8]>>(
     sorted: &'a [T],
     path: &'a [u8],
@@ -152,7 +154,8 @@ fn candidates<'a, T: AsRef<[u8]>>(
     ranges.flatten().flatten()
 }
 
-/// Of sorted filters that share their first `offset` bytes, those that continue with `bytes`.
+/// Narrows sorted filters that share their first `offset` bytes to the filters that continue with
+/// `bytes`.
 fn narrow<'a, T: AsRef<[u8]>>(sorted: &'a [T], offset: usize, bytes: &[u8]) -> &'a [T] {
     let rest = &sorted[sorted.partition_point(|filter| filter.as_ref()[offset..] < *bytes)..];
     &rest[..rest.partition_point(|filter| filter.as_ref()[offset..].starts_with(bytes))]

@@ -11,8 +11,8 @@ const BURST_BYTES: usize = 4 << 20;
 const SLOW_BURST_BYTES: usize = 256 << 10;
 /// The maximum bytes sent to a recipient that stays slow, after which the batch ends.
 const SLOW_BYTES_MAX: usize = 16 << 20;
-/// The assumed minimum capacity of the socket buffers. It covers the headers of a batch of large
-/// messages whose payloads add up to `max_pending`.
+/// How many bytes the socket buffers are assumed to take beyond `max_pending`. This leaves room for
+/// the headers when the payloads of a few large messages add up to exactly `max_pending`.
 const SOCKET_BYTES: usize = 64 << 10;
 /// The pause between bursts. It doubles, up to [`PAUSE_MAX`], while the recipient is slow.
 const PAUSE_MIN: Duration = Duration::from_millis(1);
@@ -21,8 +21,8 @@ const PAUSE_MAX: Duration = Duration::from_millis(64);
 /// The flow control state of one batch.
 #[derive(Debug)]
 pub(crate) struct Flow {
-    /// The remaining capacity of a recipient that has read nothing. It is the only bound for one on
-    /// another shard or server, whose queue is not visible.
+    /// How many more bytes the recipient could take if it had read nothing. For a recipient on
+    /// another shard or server this is the only bound, because its queue is not visible from here.
     capacity_bytes: usize,
     /// Bytes sent since the last pause.
     burst_bytes: usize,
@@ -45,7 +45,7 @@ impl Flow {
         Self { capacity_bytes, burst_bytes: 0, slow_bytes: 0, pause: PAUSE_MIN }
     }
 
-    /// Records a sent message. The batch ends unless another one of the same size would fit.
+    /// Records a sent message. The batch ends unless another message of the same size would fit.
     pub(crate) fn on_sent(&mut self, bytes: usize, is_slow: bool) -> Next {
         self.capacity_bytes = self.capacity_bytes.saturating_sub(bytes);
         self.burst_bytes += bytes;

@@ -1,7 +1,8 @@
 //! The form in which a stream retains its last message id, for `Nats-Expected-Last-Msg-Id`.
 //!
-//! An id can have 64 KiB, and outlives its message. A long one is therefore retained as its start
-//! and a digest. That form is longer than any id that is retained whole, so the two never collide.
+//! An id can be 64 KiB long, and the stream keeps it even after its message is removed. An id above
+//! 256 bytes is therefore retained as its first 256 bytes and a SHA-256 digest. That form is longer
+//! than any id that is retained whole, so the two never collide.
 
 use std::borrow::Cow;
 

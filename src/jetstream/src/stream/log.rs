@@ -1,4 +1,5 @@
-//! The part of a stream that all others build on: its definition, its messages and their commits.
+//! The part of a stream that all its other parts build on: the definition, the messages and their
+//! commits.
 
 use std::rc::Rc;
 
@@ -48,7 +49,8 @@ pub(crate) struct MessageLog {
     pub(crate) rejections: Rejections,
     /// The last sequence stored from each source.
     pub(crate) source_tracker: SourceTracker,
-    /// The stream's state goes into the table, because it is a file stream or in a cluster.
+    /// Whether the stream writes its state to the table. A memory stream on a standalone server
+    /// does not, and neither does a reader.
     pub(crate) is_persisted: bool,
     /// The stream serves only direct gets, from a replica that is not the leader.
     pub(crate) is_reader: bool,
@@ -65,7 +67,7 @@ struct StreamAdvisory<'a> {
 }
 
 impl MessageLog {
-    /// The log on `partition`. Its quotas are those of the account of `permit`.
+    /// Creates the log on `partition`. Its memory is charged to the same account as `permit`.
     pub(super) fn new(
         core: &mut Core,
         identity: Identity,
@@ -105,7 +107,7 @@ impl MessageLog {
         StreamRef { account: self.account, name: &self.config.name }
     }
 
-    /// A hash that distinguishes this stream from a recreated one of the same name.
+    /// A hash that distinguishes this stream from a recreated stream of the same name.
     pub(crate) fn identity(&self) -> String {
         hash(&Stamp(self.created).to_string())
     }
@@ -115,8 +117,8 @@ impl MessageLog {
         matches!(core.health, Health::Congested) && self.messages.is_durable()
     }
 
-    /// The partition, unless nothing would ever read its table: that of a memory stream on a
-    /// standalone server.
+    /// The partition, for writing to its table. `None` if nothing would ever read that state, as
+    /// for a memory stream on a standalone server.
     pub(crate) fn table(&self) -> Option<&Partition> {
         self.is_persisted.then_some(&self.messages)
     }

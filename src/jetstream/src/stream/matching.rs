@@ -1,7 +1,8 @@
-//! A skip scan over sorted subjects for those that match a filter.
+//! Finds the subjects of a stream that match a filter, a page at a time.
 //!
-//! Subjects with a common prefix are adjacent, so ranges that cannot match are skipped: `a.*.b`
-//! seeks once per second token instead of visiting everything under `a`.
+//! The subject index is sorted, so subjects with a common prefix are adjacent, and the scan can
+//! skip ranges that cannot match. For example, the filter is `a.*.b` and the scan meets `a.x.c`. No
+//! later subject under `a.x.` can match, so the scan seeks past all of them.
 
 use std::ops::Bound;
 
@@ -48,8 +49,8 @@ impl SubjectPage {
         (0..).map_while(|index| self.get(index))
     }
 
-    /// Replaces the page with the matches among the next subjects, of which it visits about
-    /// `visits`. If that is pending, the page is empty.
+    /// Replaces the page with the next matching subjects, looking at about `visits` subjects. If it
+    /// returns `Pending`, the page is empty.
     pub(crate) fn load_next(
         &mut self,
         messages: &Messages,
@@ -95,7 +96,7 @@ impl SubjectPage {
 /// The range of subjects that is being skipped.
 #[derive(Default)]
 struct Skip {
-    /// No subject before this one matches.
+    /// No subject that sorts before this one can match.
     next: Vec<u8>,
     passed: usize,
 }
@@ -103,7 +104,8 @@ struct Skip {
 impl Skip {
     /// Whether `subject` matches, and where to continue.
     fn visit(&mut self, filter: &[u8], subject: &[u8]) -> (bool, Visit) {
-        // `memcmp` is slow at the dangling address of an empty vector.
+        // Test for emptiness first, because `memcmp` is slow at the dangling address of an empty
+        // vector.
         if self.next.is_empty() || *subject >= *self.next {
             self.passed = 0;
             return (matches(filter, subject, &mut self.next), Visit::Next);
@@ -113,7 +115,8 @@ impl Skip {
     }
 }
 
-/// Whether `filter` matches. If not, sets `next` to a lower bound for the next match, or clears it.
+/// Whether `filter` matches `subject`. If not, sets `next` to a lower bound for the next match, or
+/// clears `next` if there is no useful bound.
 fn matches(filter: &[u8], subject: &[u8], next: &mut Vec<u8>) -> bool {
     next.clear();
     let mut tokens = filter.split(|byte| *byte == b'.').peekable();

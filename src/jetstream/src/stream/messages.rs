@@ -23,9 +23,10 @@ pub(crate) const MARKER: u8 = 1;
 
 /// The highest sequence that can be skipped to, so that sequences never overflow.
 const SKIPPED_MAX: u64 = u64::MAX / 2;
-/// Messages that are scanned before the subject index is consulted.
+/// How many messages a search scans before it tries the subject index.
 const SCANNED_MIN: usize = 256;
-/// Newest messages that are checked for the last match of a wildcard.
+/// How many of the newest messages are checked for the last match of a wildcard, before all
+/// subjects are scanned.
 const RECENT: u64 = 32;
 
 /// A message to store.
@@ -61,7 +62,7 @@ impl Expires {
         }
     }
 
-    /// The end of a TTL. One that lies beyond the range of dates never ends.
+    /// The expiry of a message with a TTL. A TTL that ends beyond the range of dates never ends.
     pub(crate) fn after(stored_at: WallTime, ttl: Duration) -> Self {
         let date = stored_at + ttl;
         if date.unix_nanos() == u64::MAX { Self::Never } else { Self::At(date) }
@@ -178,9 +179,10 @@ impl Messages {
 
     /// The timestamp for a message that is stored at `date`.
     ///
-    /// Lookups by time rely on the order of timestamps, so a clock that is slightly behind the last
-    /// one, as after a leader change, repeats it. A larger step back is followed. Otherwise one
-    /// timestamp from a wrong clock would be repeated until its date has come.
+    /// Lookups by time need ascending timestamps. If the clock is up to a second behind the last
+    /// message, as it may be after a leader change, the last timestamp is repeated. If it is
+    /// further behind, the clock wins. Otherwise one message from a clock that was a year ahead
+    /// would fix all timestamps for a year.
     pub(crate) fn next_time(&self, date: WallTime) -> WallTime {
         let last = WallTime::from_unix_nanos(self.totals().last_time);
         if last.since(date) <= Duration::from_secs(1) { last.max(date) } else { date }
@@ -251,7 +253,8 @@ impl Messages {
         Ok(None)
     }
 
-    /// The first message at or after `seq` that matches the sorted `filters`. No filters match all.
+    /// The first message at or after `seq` that matches the sorted `filters`. An empty list matches
+    /// everything.
     pub(crate) fn next_matching(
         &self,
         mut seq: u64,
@@ -270,9 +273,11 @@ impl Messages {
     /// Like [`next_matching`](Self::next_matching), but pauses after a few times `effort_max`
     /// visits.
     ///
-    /// Scanning messages costs the distance to the match, and the subject index costs the number of
-    /// matching subjects. Neither is known, so the two alternate with doubling effort. That costs a
-    /// constant factor more than the cheaper one, which keeps a pass over a stream linear.
+    /// There are two ways to search. Scanning the messages costs the distance to the match, and
+    /// asking the subject index costs the number of matching subjects. Neither cost is known in
+    /// advance, so the search alternates between the two and doubles the effort each time. It thus
+    /// takes only a constant factor longer than the cheaper way, which keeps a pass over a stream
+    /// linear.
     pub(crate) fn search(&self, mut seq: u64, filters: &[Box<[u8]>], effort_max: usize) -> Scan {
         let is_literal = match filters {
             [] => return scan_result(seq, self.next_from(seq)),
@@ -361,7 +366,7 @@ impl Messages {
 
 /// The sum of [`message_size`] over the messages of a partition.
 pub(crate) const fn stored_bytes(totals: &ringmesh_storage::Totals, storage: Storage) -> u64 {
-    // Each stored body includes its CR LF.
+    // These are the overheads in `message_size` minus 2, because a stored body includes its CR LF.
     match storage {
         Storage::Memory => totals.bytes + 14 * totals.messages,
         Storage::File => totals.bytes + 28 * totals.messages + 4 * totals.with_headers,

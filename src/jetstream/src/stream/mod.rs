@@ -16,6 +16,8 @@
 //! one message, and keeps the consumers, the indexes and the ledger consistent. On top of it,
 //! [`Reaper`] applies retention and [`Runner`] runs tasks. [`Appender`] uses all three to store a
 //! message that its [`Validator`](validate::Validator) has accepted.
+//!
+//! A publish enters at `Stream::ingest`.
 
 pub(super) mod atomic_batch;
 pub(super) mod bodies;
@@ -96,7 +98,9 @@ pub(crate) struct Stream {
     permit: Permit,
     /// The subscriptions to the stream's subjects and to its direct gets.
     subscriptions: Vec<SubscriptionId>,
-    /// The [`fence`] group in which the leader of a stream in a cluster subscribes to its subjects.
+    /// In a cluster, the queue group in which the leader subscribes to the stream's subjects. Its
+    /// name is new for each leader, which shuts out publishes that were routed to an earlier
+    /// leader. See [`fence`].
     fence: Option<NameBuf>,
     /// The stream's creation has not been announced yet.
     pub(crate) is_new: bool,
@@ -120,7 +124,8 @@ pub(crate) struct Inputs {
     pub(crate) sources: Sources,
 }
 
-/// What only the replication layer knows of a stream, as JSON for responses. Null is omitted.
+/// The parts of a stream's responses that only the replication layer knows, as JSON. A part that is
+/// null is omitted.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct View {
     /// The `cluster` block.
@@ -267,11 +272,13 @@ impl Stream {
         let has_new_retention = before.retention != config.retention;
         let has_new_replica_count = before.num_replicas != config.num_replicas;
         let has_new_prefix = before.dead_letter_prefix() != config.dead_letter_prefix();
-        // While TTLs are disabled, only mirrors and sources can store messages that have one.
+        // Enabling TTLs may affect stored messages, but only in a mirror or a stream with sources.
+        // Publishers cannot store a message with a TTL while TTLs are disabled.
         let has_new_ttls = config.allow_msg_ttl
             && !before.allow_msg_ttl
             && (before.mirror.is_some() || !before.sources.is_empty());
-        // A different replica count may move the stream to another tier.
+        // Take the bytes out of the ledger, and add them again below. A different replica count may
+        // move the stream to another tier of the account's limits.
         self.log.release_bytes(core);
         self.log.version = new.version;
         self.log.config = config;
@@ -391,7 +398,8 @@ impl Stream {
                 ));
             }
         }
-        // The old subscriptions go last, so that the interest in unchanged subjects has no gap.
+        // Remove the old subscriptions last, so that subjects in both lists never lose their
+        // interest.
         before.into_iter().for_each(|id| bus.unsubscribe(id));
     }
 
@@ -401,7 +409,8 @@ impl Stream {
         self.consumers.unsubscribe(bus);
     }
 
-    /// Handles a message published to one of the stream's subjects.
+    /// Handles a message published to one of the stream's subjects: stores it, or hands it to its
+    /// batch, and stages the PubAck.
     pub(crate) fn ingest(
         &mut self,
         core: &mut Core,
@@ -430,7 +439,8 @@ impl Stream {
             return inputs.fast_batches.ingest(core, bus, &mut target, incoming);
         }
         let block = &incoming.body[..incoming.header_len as usize];
-        // Avoid parsing the headers twice for messages outside a batch.
+        // Search for the header before parsing, so that a message outside a batch is parsed only
+        // once.
         if target.log().config.allow_atomic
             && memchr::memmem::find(block, b"\nNats-Batch-Id:").is_some()
             && PublishHeaders::of(block).batch.is_some_and(|id| !id.is_empty())
@@ -461,8 +471,9 @@ impl Stream {
             self.log.charge_bytes(core);
             self.runner().recount_all(core);
             if self.log.config.num_replicas > 1 {
-                // The group is about to stop this leader and repair it. Deliveries pause, because
-                // mirrors and ordered consumers would skip the lost messages and never return.
+                // The group is about to stop this leader and repair it from another replica. Pause
+                // deliveries meanwhile, because mirrors and ordered consumers would skip the lost
+                // messages and never return to them.
                 for consumer in self.consumers.iter_mut() {
                     consumer.pace.delay_until(core.now + LOSS_PAUSE);
                 }
@@ -476,8 +487,8 @@ impl Stream {
         if self.restore_deadline.take_if(|at| *at <= core.now).is_some() {
             core.events.push(Event::RestoreFailed(self.log.group));
         }
-        // During a restore, a delete marker or a scheduled message would take a sequence of the
-        // backup.
+        // Do nothing during a restore. A delete marker or a scheduled message would take a sequence
+        // that belongs to a message of the backup.
         if self.log.is_complete {
             self.reaper().expire(core);
             self.inputs.batches.expire(core, bus, &self.log);

@@ -2,14 +2,15 @@
 //!
 //! The server publishes dead letters on its own authority, so nobody's permissions apply to their
 //! subjects. Like the target of `republish`, their prefix is therefore part of the stream's
-//! configuration. Whoever may only create consumers, or imports that API, chooses no subject.
+//! configuration. If it were part of a consumer's configuration, a user who may only create
+//! consumers could make the server publish to any subject.
 
 use ringmesh_base::subject;
 
 use super::config::StreamConfig;
 use crate::error::ApiError;
 
-/// How the metadata keys of all options begin, also those of consumers.
+/// The prefix of the metadata keys of all Ringmesh options, for streams and for consumers.
 pub(crate) const PREFIX: &str = "ringmesh.";
 pub(crate) const DEAD_LETTER_PREFIX: &str = "ringmesh.dead_letter_prefix";
 /// The characters of an unknown option's name that its error repeats.

@@ -1,8 +1,10 @@
-//! Loads what an operation will read before it changes anything.
+//! Loads the data that a publish will read, before the publish changes anything.
 //!
-//! A publish cannot be suspended half-way. It waits in the stream's backlog
-//! until the reads that can be predicted are cached, so that a miss delays the stream and not the
-//! shard. A read that was not predicted still succeeds, by blocking.
+//! Storing a message can need older data. With `max_msgs_per_subject`, for example, the stream must
+//! look up the subject and remove its oldest message. A publish cannot be suspended half-way, so a
+//! cache miss at that point would block the whole shard. The publish therefore waits in the
+//! stream's backlog until the reads that can be predicted are cached. A read that was not predicted
+//! still succeeds, by blocking.
 
 use ringmesh_storage::Pending;
 

@@ -1,6 +1,13 @@
 //! The stream publish path: validation, storage, the PubAck and republishing.
 //!
-//! Checks run in nats-server's order, so that a message that fails several gets the same error.
+//! Every new message goes through `Appender::accept`, whether it comes from a client, a source, a
+//! mirror or a schedule. (An atomic batch checks all its messages first, and then calls
+//! `Appender::store_checked`.) `accept` does all its checks before it stores anything, so it never
+//! has to undo a change. It then appends the message, and applies its roll-up and the stream's
+//! limits. The caller stages the PubAck, which leaves when the message has committed.
+//!
+//! The checks run in nats-server's order, so that a message that fails several of them gets the
+//! same error from both servers.
 
 use ringmesh_auth::permissions::{Principal, Privilege};
 use ringmesh_base::subject::transform::Transform;
@@ -68,7 +75,8 @@ pub(crate) fn invalid_subject(error: SubjectError) -> ApiError {
     Cause::InvalidSubject(error).into()
 }
 
-/// The parts of a message's id, if MQTT has released the message from its staging stream.
+/// If MQTT is releasing this QoS 2 message from its staging stream, the parsed form of the
+/// message's id. See the module `released`.
 fn staged_id(headers: &PublishHeaders<'_>, privilege: Option<Privilege>) -> Option<StagedId> {
     if privilege == Some(Privilege::LastingMessageId) {
         StagedId::parse(headers.msg_id?)
@@ -84,7 +92,7 @@ pub(crate) struct Intake {
     republish: Option<Transform>,
     /// The beginning of every PubAck, up to the sequence.
     ack_prefix: Box<[u8]>,
-    /// In the form of [`last_id::compact`].
+    /// The `Nats-Msg-Id` of the last message, in the form of [`last_id::compact`].
     last_msg_id: Box<[u8]>,
 }
 
@@ -191,8 +199,8 @@ impl Intake {
 
     pub(crate) fn set_last_msg_id(&mut self, log: &MessageLog, id: Box<[u8]>) {
         let id = last_id::compact(id);
-        // Even for empty slices, `memcmp` issues a masked load. At the dangling address of an
-        // empty box, that takes a microcode assist of over 100 ns.
+        // Avoid comparing two empty ids. Even for empty slices, `memcmp` issues a masked load, and
+        // at the dangling address of an empty box that takes a microcode assist of over 100 ns.
         if id.len() != self.last_msg_id.len() || !id.is_empty() && id != self.last_msg_id {
             log.table().inspect(|table| table.put(&Key::LastMessageId.encode(), &id));
             self.last_msg_id = id;
@@ -251,8 +259,9 @@ impl Appender<'_> {
         let duplicate = self.find_duplicate(core, &headers, origin, staged);
         let log = self.log();
         let validator = self.validator();
-        // A retry after a failover must not fail on the sequence that its first attempt has taken.
-        // nats-server has this order for replicated streams only.
+        // A duplicate skips the check of its expected sequence. A retry after a failover would
+        // otherwise fail, because its own first attempt has moved the sequence on. nats-server does
+        // this only for replicated streams, and so do we.
         if origin == Origin::Publisher && (duplicate.is_none() || log.config.num_replicas == 1) {
             validator.check_sequences(&headers, subject, log.messages.last_seq(), false)?;
             self.contents.schedules.check(log, &headers, subject, core.date())?;
@@ -308,8 +317,9 @@ impl Appender<'_> {
         Ok(Accepted { count, ..self.store_checked(core, bus, seq, message, effects, admission) })
     }
 
-    /// Stores a checked message and applies its effects. One that is not
-    /// [wanted](Self::has_interest) comes without an admission, and only consumes its sequence.
+    /// Stores a checked message and applies its effects. `admission` is `None` for a message that
+    /// interest retention does not [want](Self::has_interest). Such a message only uses up its
+    /// sequence.
     pub(crate) fn store_checked(
         &mut self,
         core: &mut Core,

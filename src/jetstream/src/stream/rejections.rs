@@ -1,7 +1,8 @@
 //! Remembers that a stream has rejected a publish for lack of room, for monitoring.
 //!
 //! Only a full stream, account, server or disk counts. A wrong sequence, an oversized message or
-//! the limit of one subject concerns a single publisher, and applications provoke those on purpose.
+//! the limit of one subject concerns a single publisher, and applications provoke such errors on
+//! purpose.
 
 use std::cell::Cell;
 
@@ -11,7 +12,8 @@ use crate::core::Core;
 use crate::error::{ApiError, SUBJECT_MESSAGES_MAX};
 use crate::limits::Demand;
 
-/// The rejections under this leader. They are noted by checks that only borrow the stream.
+/// The rejections since this leader took over. The fields are cells, because the checks that record
+/// a rejection have only a shared reference to the stream.
 #[derive(Debug, Default)]
 pub(crate) struct Rejections {
     total: Cell<u64>,
@@ -38,8 +40,8 @@ impl Rejections {
 }
 
 impl MessageLog {
-    /// The error that the last rejected publish would get now. Checking again ends the report as
-    /// soon as there is room, even if the publisher has given up.
+    /// The error that the last rejected publish would get if it were repeated now. Checking again
+    /// lets the report end as soon as there is room, even if the publisher has given up.
     pub(crate) fn current_rejection(&self, core: &Core) -> Option<ApiError> {
         let demand = self.rejections.last.get()?;
         let validator =

@@ -2,10 +2,10 @@
 //!
 //! A publisher sends such a message in two steps. At its PUBLISH, MQTT only *stages* the message,
 //! in a stream for that purpose. At its PUBREL, MQTT *releases* it: it copies the message to the
-//! stream that subscribers read, and then deletes the staged one. If the connection breaks between
-//! the copy and the deletion, the publisher repeats PUBREL when it returns, and the message is
-//! copied again. The copy has a `Nats-Msg-Id`, but the publisher may return days later, when that
-//! id has long left the duplicate window.
+//! stream that subscribers read, and then deletes the staged message. If the connection breaks
+//! between the copy and the deletion, the publisher repeats PUBREL when it returns, and the message
+//! is copied again. The copy has a `Nats-Msg-Id`, but the publisher may return days later, when
+//! that id has long left the duplicate window.
 //!
 //! Keeping every id for ever would take unbounded memory. But the id is a [`StagedId`], which has
 //! the message's sequence in the staging stream, and nearly all staged messages are released. A
@@ -13,8 +13,8 @@
 //! message that is staged and not released leaves a hole, and so begins a new range.
 //!
 //! If the staging stream is deleted or restarts empty, its sequences begin at 1 again, and new
-//! messages would be taken for released ones. So an id also has the staged message's timestamp, and
-//! a range covers only the ids between the timestamps of its first and last message.
+//! messages would be taken for released messages. So an id also has the staged message's timestamp,
+//! and a range covers only the ids between the timestamps of its first and last message.
 
 use std::collections::BTreeMap;
 
@@ -25,7 +25,7 @@ use super::table::Key;
 use crate::codec::{self, InvalidState};
 use crate::quotas::Permit;
 
-/// Each message that is staged and not released ends a range. Beyond this, the oldest is forgotten.
+/// The most ranges that a stream keeps. Beyond this, it forgets the oldest range.
 const RANGES_MAX: usize = 1 << 18;
 
 /// Ranges of released messages, by their first sequence in the staging stream.
@@ -64,7 +64,8 @@ impl ReleasedRanges {
         if self.contains(id) {
             return;
         }
-        // The sequence is in use again, so the messages of that range are no longer staged.
+        // The sequence is covered but the timestamp is not, so the staging stream has started
+        // again. The old range refers to messages that no longer exist.
         if let Some(stale) = self.at_or_before(id.seq).filter(|range| id.seq <= range.last.seq) {
             self.remove(table, stale);
         }

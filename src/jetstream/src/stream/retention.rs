@@ -1,4 +1,9 @@
 //! Which messages a stream removes by itself: by limits, by age, by TTL and by interest.
+//!
+//! `Expiry` knows when the next message expires, and arms the stream's timer. `Reaper` does the
+//! removing: after a publish for the limits, on the timer for age and TTL, and after an
+//! acknowledgement for interest and work queue retention. It removes a bounded number of messages
+//! at once, and leaves the rest to a task or to the next timer.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -21,16 +26,17 @@ use crate::time::{span, stored_at};
 const EXPIRY_VISITS_MAX: u64 = 32_000;
 /// How long expiry waits for a disk read.
 const EXPIRY_RETRY_INTERVAL: Duration = Duration::from_millis(1);
-/// Acknowledged messages that are removed at once. More of them become a task.
+/// The most acknowledged messages that are removed at once. A task removes the rest.
 const RELEASED_AT_ONCE_MAX: usize = 256;
-/// The same for the small messages that a large one displaces.
+/// The most messages that one publish evicts at once, as when a large message displaces many small
+/// ones. A task evicts the rest.
 const EVICTED_AT_ONCE_MAX: usize = 256;
 
 /// When the messages of a stream expire, by `max_age` or by their TTL.
 pub(super) struct Expiry {
     /// The deadline and sequence of each message with a TTL.
     ttls: BTreeSet<(WallTime, u64)>,
-    /// No message that `max_age` applies to is older than this, or has a lower sequence.
+    /// Lower bounds on the timestamp and the sequence of the messages that `max_age` applies to.
     oldest: Option<(WallTime, u64)>,
     /// Expiry waits for the disk until then.
     resumes_at: Time,
@@ -77,8 +83,8 @@ impl Expiry {
         }
     }
 
-    /// Like [`unindex`](Self::unindex), for a message of a file stream that was not read. If it
-    /// has a TTL, the table has the date.
+    /// Like [`unindex`](Self::unindex), for a message of a file stream that was removed without
+    /// being read. Its expiry date, if it has a TTL, comes from the table.
     pub(super) fn unindex_unread(&mut self, log: &MessageLog, seq: u64) {
         if !self.ttls.is_empty()
             && let Some(value) = log.messages.value(&Key::Expiry(seq).encode())
@@ -88,7 +94,8 @@ impl Expiry {
         }
     }
 
-    /// Forgets all messages. Returns the deadline and sequence of those with a key in the table.
+    /// Forgets all messages. Returns the deadline and sequence of the messages with a TTL, whose
+    /// keys the caller must delete from the table.
     pub(super) fn clear(&mut self) -> BTreeSet<(WallTime, u64)> {
         self.oldest = None;
         std::mem::take(&mut self.ttls)
@@ -160,7 +167,7 @@ impl<'a> Reaper<'a> {
         if self.contents.log.config.discard == Discard::Old
             && is_over_limits(self.contents.log, 0, 0)
         {
-            // An unfinished roll-up may still free enough capacity.
+            // If a task is running, evict nothing yet. It may be a roll-up that frees enough room.
             let mut left = if self.tasks.is_running() { 0 } else { EVICTED_AT_ONCE_MAX };
             while is_over_limits(self.contents.log, 0, 0) {
                 if left == 0 {
@@ -216,14 +223,16 @@ impl<'a> Reaper<'a> {
         if let Some((time, from)) = self.contents.expiry.oldest.filter(|(time, _)| is_old(*time)) {
             self.contents.expiry.oldest = match self.contents.log.messages.next_from(from)? {
                 None => None,
-                // Exempt messages accumulate at the front, so they are skipped only once.
+                // Move the bound past a message that never expires. Such messages collect at the
+                // front of the stream, and would otherwise be visited every time.
                 Some(meta) if Expires::of(&meta) == Expires::Never => Some((time, meta.seq + 1)),
                 Some(meta) if is_old(stored_at(&meta)) => {
                     self.remove_expired(core, &meta)?;
                     Some((time, meta.seq + 1))
                 }
-                // A message from the future may be removed before it expires, and those behind it
-                // must then not wait for its date.
+                // Cap the bound at the current date. A message with a timestamp in the future may
+                // be removed before it expires, and the messages behind it must not then wait for
+                // its date.
                 Some(meta) => Some((stored_at(&meta).min(core.date()), meta.seq)),
             };
             return Ok(true);

@@ -1,6 +1,7 @@
 //! Resumable scans of a stream's index.
 //!
-//! A scan keeps its position as a subject or a sequence, so messages may be removed between steps.
+//! A stream can have millions of subjects and messages, so a scan runs in steps of bounded cost. It
+//! keeps its position as a subject or a sequence, so messages may be removed between steps.
 
 use std::ops::ControlFlow;
 
@@ -28,7 +29,7 @@ pub(crate) struct SubjectScan {
 }
 
 impl SubjectScan {
-    /// No filters match all subjects.
+    /// A scan for sorted `filters`. An empty list matches all subjects.
     pub(crate) fn new(mut filters: Vec<Box<[u8]>>) -> Self {
         if filters.is_empty() {
             filters.push(b">"[..].into());
@@ -40,8 +41,8 @@ impl SubjectScan {
         self.current == self.filters.len()
     }
 
-    /// Visits a bounded number of subjects, or fewer if `visit` breaks. Returns its result then.
-    /// If `visit` is pending, the next step repeats it for the same subject.
+    /// Visits a bounded number of subjects. If `visit` breaks, stops and returns its value. If
+    /// `visit` returns `Pending`, the next step calls it again for the same subject.
     pub(crate) fn step<T>(
         &mut self,
         messages: &Messages,
@@ -76,8 +77,8 @@ pub(crate) enum Scanned {
     Done,
 }
 
-/// The messages below a sequence that match a sorted list of filters, in sequence order. That order
-/// reads each batch once, and lets removals coalesce.
+/// The messages below a sequence that match a sorted list of filters, in sequence order. In that
+/// order, the storage engine reads each batch of messages once, and can merge adjacent removals.
 #[derive(Debug)]
 pub(crate) struct MessageScan {
     filters: Vec<Box<[u8]>>,
@@ -86,7 +87,7 @@ pub(crate) struct MessageScan {
 }
 
 impl MessageScan {
-    /// No filters match all messages.
+    /// A scan for sorted `filters`. An empty list matches all messages.
     pub(crate) const fn new(filters: Vec<Box<[u8]>>, below: u64) -> Self {
         Self { filters, from: 0, below }
     }
@@ -99,7 +100,8 @@ impl MessageScan {
         if let (0, [filter]) = (self.from, &*self.filters)
             && !subject::has_wildcard(filter)
         {
-            // A roll-up must not load the start of the stream.
+            // Jump to the subject's first message, so that a roll-up of one subject need not load
+            // the start of the stream.
             self.from = messages.subject(filter)?.map_or(u64::MAX, |state| state.first);
             return Ok(Scanned::Paused);
         }

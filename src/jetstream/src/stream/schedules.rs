@@ -1,10 +1,10 @@
 //! Message schedules: stored messages that the server publishes to a target subject in the same
 //! stream, once or repeatedly.
 //!
-//! Only the last message of a subject can be a schedule. The table has the next firing time of
-//! each, and the message is read when it fires.
+//! Only the last message of a subject can be a schedule. The stream's table stores the next firing
+//! time of each schedule, and the message is read only when the schedule fires.
 //!
-//! The stream's limits bound their number, and a bounded number fires per turn.
+//! The stream's limits bound the number of schedules, and at most 256 of them fire per turn.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -104,7 +104,8 @@ impl Pattern {
         Some(Self::Cron(Box::new(cron)))
     }
 
-    /// The next firing time after `from`. Firings missed during downtime are coalesced.
+    /// The next firing time after `from`. Firings that were missed during downtime are not repeated
+    /// one by one: if the next time has passed, it counts from `now` instead.
     fn next(&self, from: WallTime, now: WallTime) -> Option<WallTime> {
         let round_to_second = |time: WallTime| {
             let seconds = (time + Duration::from_millis(500)).since_epoch().as_secs();
@@ -157,7 +158,8 @@ impl Schedules {
         Ok(())
     }
 
-    /// Removes any schedule, and returns the sequence of its message.
+    /// Removes one schedule, no matter which, and returns the sequence of its message. Use it only
+    /// to drain all schedules.
     pub(crate) fn pop(&mut self) -> Option<u64> {
         self.due.pop_first();
         self.by_subject.pop_first().map(|(_, schedule)| schedule.seq)
@@ -289,7 +291,8 @@ impl Schedules {
         } else if scheduler.is_empty() {
             self.cancel(log, subject);
         }
-        // In a backup, only the messages that a schedule produced show how far it has got.
+        // Advance the schedule that produced this message. A backup does not contain firing times,
+        // so during a restore this header is the only record of how far the schedule has got.
         let next = headers.schedule_next.and_then(|text| std::str::from_utf8(text).ok());
         let next = next.and_then(|text| text.parse::<Timestamp>().ok());
         if let Some(next) = next
@@ -386,7 +389,8 @@ pub(super) fn fire(core: &mut Core, bus: &mut GatedBus<'_>, target: &mut Appende
             privilege: None,
             is_trace_only: false,
         };
-        // Storing the message would advance the schedule, but interest retention may drop it.
+        // Advance the schedule below even though storing the message also does, because interest
+        // retention may drop the message instead.
         let accepted = target.accept(core, bus, arrival);
         let Contents { log, schedules, .. } = &mut target.contents;
         match (accepted, next) {
@@ -404,7 +408,7 @@ fn load_message(log: &MessageLog, seq: u64, body: &mut Vec<u8>) -> Result<Option
     Ok(log.messages.read_body(seq, body)?.then_some(meta.header_len))
 }
 
-/// Strips the schedule's own headers, and those that could cause a rejection.
+/// Strips the schedule's own headers, and the headers that could get the fired message rejected.
 fn strip_schedule_headers(block: &[u8]) -> Vec<u8> {
     let is_stripped = |text: &&[u8]| {
         let prefixes = [

@@ -1,4 +1,7 @@
 //! The subject scans of get requests with wildcards, in bounded steps.
+//!
+//! To find the last message on `orders.*`, for example, the stream may have to visit every matching
+//! subject. A `Selection` does that as a task, and collects the sequences that the get then sends.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -11,12 +14,12 @@ use super::scan::SubjectScan;
 /// Which of the matching messages a request selects.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Query {
-    /// The newest one.
+    /// The newest message.
     Last,
-    /// The `max` oldest ones at or after `from`.
+    /// The `max` oldest messages at or after `from`.
     Next { from: u64, max: usize },
-    /// The last one of each subject up to `up_to`, unless it is below `from`. The scan ends early
-    /// once there are more than `max`.
+    /// The last message of each subject up to `up_to`, unless it is below `from`. The scan ends
+    /// early once it has more than `max` messages.
     LastPerSubject { from: u64, up_to: u64, max: usize },
 }
 
@@ -24,9 +27,10 @@ pub(crate) enum Query {
 #[derive(Debug, Default)]
 pub(crate) struct Selected {
     pub(crate) seqs: BTreeSet<u64>,
-    /// For [`Query::Next`]: all matching messages at or after `from`.
+    /// For [`Query::Next`]: the number of matching messages at or after `from`.
     pub(crate) total: u64,
-    /// On a follower, keeps the partition as the scan has seen it until the get has been served.
+    /// On a follower, keeps the partition in the state that the scan saw, until the get has been
+    /// served.
     pub(crate) pin: Option<Pin>,
 }
 
@@ -56,7 +60,8 @@ impl Selection {
 }
 
 impl Selected {
-    /// Adds the messages of a subject. It can be repeated if it is pending.
+    /// Adds the messages of a subject. After `Pending`, it is safe to call it again for the same
+    /// subject.
     fn add(
         &mut self,
         messages: &Messages,

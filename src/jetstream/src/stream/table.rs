@@ -26,11 +26,13 @@ pub(crate) struct Definition {
     pub(crate) version: u64,
     /// It is hidden until a backup has been uploaded.
     pub(crate) is_restoring: bool,
-    /// What [`Consumers::encode`](crate::consumer::table::Consumers::encode) has returned, in case
-    /// the stream restarts empty. Only the catalog has it, and treats it as opaque.
+    /// The backup of the durable consumers, from
+    /// [`Consumers::encode`](crate::consumer::table::Consumers::encode), in case the stream
+    /// restarts empty. It is stored only in the catalog, which does not interpret it.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub(crate) consumers: String,
-    /// The epoch of the stream's group, if that continues from a replica that had been abandoned.
+    /// If an operator has made the stream continue from an abandoned replica, the epoch of its
+    /// group.
     #[serde(skip)]
     pub(crate) restored_epoch: Option<u64>,
 }
@@ -40,9 +42,9 @@ pub(crate) struct Definition {
 pub(crate) enum Key<'a> {
     /// A [`Definition`] as JSON. A new leader's catalog may lag behind it.
     Definition,
-    /// The key of the digests of message ids.
+    /// The secret key from which the digests of message ids are computed.
     DigestSecret,
-    /// Removals that have begun.
+    /// The bulk removals that have begun, so that the next leader can finish them.
     Intents,
     LastMessageId,
     /// When interest retention last dropped a message on arrival.
@@ -53,7 +55,7 @@ pub(crate) enum Key<'a> {
     Consumer(&'a str),
     /// A checkpoint of a consumer's delivery state, and the changes since.
     Progress(&'a str),
-    /// The reply subjects of a consumer's long pull requests.
+    /// The reply subjects of a consumer's pull requests that have heartbeats.
     Inboxes(&'a str),
     /// How far a source has been copied.
     Source(&'a str),
@@ -143,7 +145,8 @@ impl Messages {
     }
 }
 
-/// The key of a stream's message id digests, which is created if there is none.
+/// The secret key for a stream's message id digests. It is created and stored if the table has
+/// none.
 pub(super) fn digest_key(table: Option<&Partition>, secrets: &mut Secrets) -> [u64; 2] {
     let key = Key::DigestSecret.encode();
     let stored = table.and_then(|table| table.value(&key)?.try_into().ok());

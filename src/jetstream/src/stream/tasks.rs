@@ -1,13 +1,16 @@
-//! Operations whose cost grows with the size of a stream: bulk removals and subject scans.
+//! Tasks: operations whose cost grows with the size of a stream, such as bulk removals and subject
+//! scans.
 //!
-//! A task starts in the turn that requests it, where a small one on cached data also ends.
-//! Otherwise it continues
-//! with a bounded amount of work per turn, and the stream is *busy*: its messages, timers and
-//! deliveries wait (see `jetstream::backlog`), so that no request observes a partial result. Other
-//! streams are not affected.
+//! Purging a million messages in one go would stall every client of the shard. A task therefore
+//! does a bounded amount of work per turn. It starts in the turn that requests it, and a small task
+//! on cached data also ends there. While a task is unfinished, the stream is *busy*: its messages,
+//! timers and deliveries wait (see `jetstream::backlog`), so that no request observes a partial
+//! result. Other streams are not affected.
 //!
-//! Invariant: a removal that outlasts its first turn is persisted as an *intent* along with its
-//! first effects. Recovery or a new leader completes it; repeating one is harmless.
+//! Invariant: a removal that outlasts its first turn is persisted as an *intent*, together with its
+//! first effects. For example, the leader crashes half-way through a purge of `orders.>` below
+//! sequence 1,000. The next leader finds that intent in the table, and runs the purge again before
+//! it serves anything. Repeating a removal is harmless.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, BinaryHeap, VecDeque};
@@ -43,8 +46,9 @@ pub(crate) struct Tasks {
     pub(crate) is_waiting: bool,
     /// The stream is in [`Core::busy`]: it has tasks, or a backlog that they caused.
     pub(crate) is_busy: bool,
-    /// The request that started the tasks awaits its response. No delivery may precede that: a
-    /// mirror or source takes a consumer's position in the response as its own.
+    /// The request that started the tasks has not had its response yet. No delivery may precede
+    /// that response, because a mirror or source adopts the consumer position that the response
+    /// reports.
     pub(crate) has_request: bool,
     /// Consumers whose deliveries wait for the tasks, or for that response.
     deferred_consumers: Vec<u32>,
@@ -56,7 +60,8 @@ pub(crate) struct Tasks {
     pub(crate) listing: Listing,
     /// The result of the last selection.
     pub(crate) selected: Selected,
-    /// The wildcard in the condition of the next publish, and its last sequence.
+    /// If the next publish expects the last sequence of a wildcard subject: that wildcard, and its
+    /// last sequence.
     pub(crate) condition: Option<(Box<[u8]>, u64)>,
 }
 
@@ -91,9 +96,9 @@ enum Task {
     Interest {
         scan: MessageScan,
     },
-    /// Removes those of the acknowledged messages that no consumer needs.
+    /// Removes these acknowledged messages, unless another consumer still needs them.
     Release(VecDeque<u64>),
-    /// Loads the per-message keys of the table after this one, and then expires messages.
+    /// Loads the table's per-message keys that sort after this key. With `None`, expires messages.
     Load(Option<Vec<u8>>),
     /// Applies the TTLs of the messages from this sequence on, which were stored without them.
     ApplyTtls(u64),
@@ -117,7 +122,7 @@ enum Task {
     },
 }
 
-/// Work that a task may do even if the turn's budget is spent, so that small ones never wait.
+/// A task may do this much work even if the turn's budget is spent, so that small tasks never wait.
 const VISITS_MIN: u64 = 512;
 
 impl Tasks {
@@ -192,8 +197,9 @@ impl<'a> Runner<'a> {
         Reaper::new(self.contents.reborrow(), self.tasks)
     }
 
-    /// Purges the messages that match `filter`: those below `seq`, or all but the newest `keep`. An
-    /// empty or zero argument is unset. The number removed accumulates in [`Tasks::purged`].
+    /// Purges the messages that match `filter`: all of them below `seq`, or all but the newest
+    /// `keep`. An empty or zero argument means that it is not set. [`Tasks::purged`] counts the
+    /// removed messages.
     pub(crate) fn purge(&mut self, core: &mut Core, filter: &[u8], seq: u64, keep: u64) {
         let filter = if filter == b">" { b"" } else { filter };
         let end = self.contents.log.messages.last_seq() + 1;
@@ -229,7 +235,8 @@ impl<'a> Runner<'a> {
 
     /// Enforces the limits once the removals that are queued so far have finished.
     pub(crate) fn enforce_limits(&mut self, core: &mut Core, per_subject: bool) {
-        // An earlier pass would discard messages to free capacity that a later roll-up frees.
+        // Drop a queued pass over the limits, in favour of the new pass at the back. The earlier
+        // pass would discard messages to make room that a later roll-up frees anyway.
         self.tasks.queue.retain(|task| !matches!(task, Task::Limits { subjects: None, .. }));
         self.start(core, self.limits_task(per_subject));
     }
@@ -358,7 +365,8 @@ impl<'a> Runner<'a> {
     }
 
     fn start(&mut self, core: &mut Core, mut task: Task) {
-        // Purges commute, which lets each roll-up of a batch take effect at once.
+        // The order of purges does not matter, so a purge may run ahead of queued purges. That lets
+        // each roll-up in a batch take effect at once.
         let is_purge = |task: &Task| matches!(task, Task::Purge { .. } | Task::Sweep(_));
         let may_run =
             self.tasks.queue.front().is_none_or(|first| is_purge(first) && is_purge(&task));
@@ -406,7 +414,8 @@ impl<'a> Runner<'a> {
             }
         }
         if !self.tasks.is_running() {
-            // The stream accepts no change until now, so finished intents could stay meanwhile.
+            // Delete all intents together. The stream has accepted no change while tasks were
+            // running, so repeating a finished intent would have done no harm.
             if std::mem::take(&mut self.tasks.has_intents) {
                 self.contents.log.delete_key(Key::Intents);
             }
@@ -553,7 +562,8 @@ impl<'a> Runner<'a> {
             }
             return Ok(false);
         }
-        // Nobody may see what has expired while the stream had no leader.
+        // Expire messages as part of the load, so that no client sees a message that expired while
+        // the stream had no leader.
         let is_done = !self.reaper().expire_one(core)?;
         if is_done {
             self.contents.arm(core);

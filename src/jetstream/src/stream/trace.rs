@@ -1,4 +1,8 @@
 //! The JetStream event of a message trace.
+//!
+//! A traced message first makes a *dry run* through the publish checks, which stores nothing. The
+//! outcome becomes the trace event. Unless the message is trace-only, it is then published for
+//! real.
 
 use ringmesh_base::report::Step;
 use ringmesh_proto::headers::{self, TRACE_DEST, TRACE_DISABLED};
@@ -58,7 +62,8 @@ pub(super) fn dry_run(
     None
 }
 
-/// The text of a rejection. That of the PubAck does not say which expectation has failed.
+/// The error text for the trace. It differs from the PubAck's text, which does not say which
+/// expectation has failed.
 fn rejection(
     validator: Validator<'_>,
     error: &ApiError,

@@ -24,7 +24,8 @@ use crate::time::{SECOND, nanos, span};
 pub(crate) struct Validator<'a> {
     pub(super) config: &'a StreamConfig,
     pub(super) messages: &'a Messages,
-    /// See [`Tasks::condition`](super::tasks::Tasks::condition).
+    /// The result of a wildcard lookup that was done in advance; see
+    /// [`Tasks::condition`](super::tasks::Tasks::condition).
     pub(super) condition: Option<&'a (Box<[u8]>, u64)>,
 }
 
@@ -75,7 +76,7 @@ impl Validator<'_> {
             let (header_len, body) = with_header(body, header_len, "Nats-Rollup", "sub");
             Rewritten { header_len, body, count: None }
         } else if origin == Origin::Publisher && self.raises_ttl(headers) {
-            // Mirrors and sources take the TTL from the header.
+            // Write the raised TTL into the header, because mirrors and sources take it from there.
             let seconds = nanos(self.config.ttl_min()).div_ceil(SECOND).to_string();
             let (header_len, body) = ringmesh_proto::headers::without(body, header_len, "Nats-TTL");
             let (header_len, body) = with_header(&body, header_len, "Nats-TTL", &seconds);
@@ -220,7 +221,8 @@ impl Validator<'_> {
         rolls_up: bool,
     ) -> Result<(), ApiError> {
         let config = &self.config;
-        // A key-value bucket discards new messages, but usually has no limit at which it would.
+        // Skip the lookups below if there is no limit to enforce. A key-value bucket has
+        // `discard: new`, but usually no such limit.
         let has_limit =
             config.max_msgs >= 0 || config.max_bytes >= 0 || config.discard_new_per_subject;
         if config.discard == Discard::Old || !has_limit {
@@ -238,8 +240,8 @@ impl Validator<'_> {
         self.check_totals(size, freed)
     }
 
-    /// Enforces `max_msgs` and `max_bytes` under `discard: new`, for a message of `size` bytes that
-    /// may evict one of `evicted` bytes.
+    /// Enforces `max_msgs` and `max_bytes` under `discard: new`, for a message of `size` bytes.
+    /// `evicted` is the size of the message that it displaces, if any.
     pub(super) fn check_totals(&self, size: u64, evicted: Option<u64>) -> Result<(), ApiError> {
         let config = &self.config;
         if config.discard == Discard::Old {
@@ -283,7 +285,8 @@ impl StreamConfig {
         })
     }
 
-    /// A message must outlive the delete marker before it, unless it replaces that.
+    /// The shortest TTL that a message can have. A message must outlive an earlier delete marker on
+    /// its subject, unless it replaces the marker because the subject keeps only one message.
     const fn ttl_min(&self) -> Duration {
         let marker_ttl = span(self.subject_delete_marker_ttl);
         if self.max_msgs_per_subject == 1 { Duration::ZERO } else { marker_ttl }

@@ -1,14 +1,16 @@
 //! Holds the PUBLISH packets of a persistent session until its packet ids are saved.
 //!
-//! Only a QoS 2 packet waits for a save. Those with QoS 1 wait behind it, because they come from
-//! the same stream, in order. One with QoS 0 waits only behind a retained message, because the
-//! older value must not arrive last.
+//! The id of a QoS 2 packet must be saved before the client sees it, so that the next connection
+//! can redeliver the message under the same id. Only QoS 2 packets wait for a save. QoS 1 packets
+//! wait behind them, because both come from the same stream and must stay in order. A QoS 0 packet
+//! waits only behind a retained message, because the older value must not arrive last.
 
 use std::collections::VecDeque;
 
 use ringmesh_proto::mqtt::{PublishHead, Qos};
 
-/// The packets that wait, and the versions of the packet ids. Each change makes a new version.
+/// The packets that wait. Each change of the ids in use increments `version`, and `saved` is the
+/// last version that has been stored.
 #[derive(Debug, Default)]
 pub(super) struct Held {
     version: u64,
@@ -43,7 +45,7 @@ impl Held {
         self.bytes
     }
 
-    /// Takes a packet that must wait. Returns false for one that may be sent now.
+    /// Takes a packet if it must wait. Returns false if the caller may send it now.
     pub(super) fn hold(&mut self, head: &PublishHead<'_>, payload: &[u8]) -> bool {
         let must_wait = match head.qos {
             Qos::AtMostOnce => self.has_retained,

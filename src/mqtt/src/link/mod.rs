@@ -1,6 +1,8 @@
-//! MQTT link state: outbound packets that await acknowledgement.
+//! The packets that an MQTT connection has sent to its client, and that await acknowledgement.
 //!
-//! Bounded by the packet id space. Consumers also limit each subscription to `max_ack_pending`.
+//! Each delivery with QoS 1 or 2 gets a packet id. The *link* maps that id to the delivery's
+//! JetStream ack subject, so that the client's acknowledgement can be passed on to the consumer.
+//! There are at most 65,535 ids, and consumers also limit each subscription to `max_ack_pending`.
 //!
 //! A client recognizes a repeated QoS 2 message by its packet id, until it gets the PUBREL. Two
 //! rules therefore prevent duplicates, also if the client moves to another server. A persistent
@@ -34,7 +36,8 @@ pub struct MqttLink {
     positions: Positions,
     /// The last packet id that was allocated.
     last: u16,
-    /// `None` for a clean session, whose ids end with its connection.
+    /// The packets that wait until their ids are saved. `None` for a clean session, whose ids end
+    /// with its connection.
     held: Option<Held>,
 }
 
@@ -74,8 +77,8 @@ struct InFlight {
 /// The progress of a message. With QoS 1 it ends after the first step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
-    /// An earlier connection has had the message. This one waits for a redelivery or a stored
-    /// PUBREL.
+    /// An earlier connection gave the message this id. This connection waits for a redelivery or a
+    /// stored PUBREL.
     Reserved,
     /// PUBLISH has been sent, or is held.
     Published,
@@ -118,8 +121,9 @@ impl MqttLink {
     pub fn number(&mut self, ack: &[u8], qos: Qos) -> Option<(u16, bool)> {
         let Ack { message, is_redelivery } = Ack::parse(ack);
         let is_qos2 = qos == Qos::ExactlyOnce;
-        // An unacknowledged message keeps its packet id, as MQTT requires. A new leader may not
-        // know of the first delivery, so a QoS 2 message is looked up in any case.
+        // A redelivered message keeps its packet id, as MQTT requires. A QoS 2 message is looked up
+        // even if it does not look like a redelivery, because a new leader may not know of the
+        // first delivery.
         let is_same = |pending: &InFlight| MessageId::of(&pending.ack) == message;
         let mut known = if is_qos2 { self.qos2_id(ack) } else { None };
         if known.is_none() && is_redelivery {
@@ -227,8 +231,8 @@ impl MqttLink {
         self.advance(id, Step::Acking, Step::Released)
     }
 
-    /// Handles the delivery of a stored PUBREL. `release` is the ack subject of that delivery, and
-    /// `ack` that of the message, which is empty if nats-server has stored the PUBREL.
+    /// Handles the delivery of a stored PUBREL. `release` is the ack subject of the PUBREL itself.
+    /// `ack` is the ack subject of its message, and is empty if a nats-server stored the PUBREL.
     pub(crate) fn on_release(&mut self, id: u16, release: &[u8], ack: &[u8]) -> OnRelease {
         let completed = self.completed.remove(&id);
         if completed.is_some_and(|completed| MessageId::of(&completed) == MessageId::of(ack)) {
@@ -247,13 +251,15 @@ impl MqttLink {
                     Step::Acking | Step::Released => OnRelease::Wait,
                 }
             }
-            // Only a PUBCOMP frees an id for another message.
+            // The id now belongs to another message. Only a PUBCOMP frees an id, so the client has
+            // completed this PUBREL already.
             Some(_) if !ack.is_empty() => OnRelease::Discard,
             // The id is busy. The consumer repeats this PUBREL later.
             Some(pending) if pending.step != Step::Published => OnRelease::Wait,
-            // The PUBREL is from an earlier connection. If that was to a nats-server, another
-            // message may have taken its id. The client has discarded that one, so it is left to be
-            // redelivered.
+            // The PUBREL is from an earlier connection. If that connection was to a nats-server,
+            // which saves no ids, we may have given the id to another message. The client has then
+            // discarded that message as a duplicate, so take the id back, and let the consumer
+            // redeliver the message.
             Some(_) | None => {
                 let release = Some(release.into());
                 self.insert_qos2(id, InFlight { step: Step::Acking, ack: ack.into(), release });
@@ -266,7 +272,8 @@ impl MqttLink {
     pub fn on_pubcomp(&mut self, id: u16) -> Option<Box<[u8]>> {
         let pending = self.remove(id, Step::Released)?;
         if self.qos2.is_empty() {
-            // The next connection would otherwise release the ids of the last save again.
+            // Save that no id is in use. The next connection would otherwise send a PUBREL for
+            // every id in the last save.
             self.mark_ids_unsaved();
         }
         if !pending.ack.is_empty() && pending.release.is_none() {
@@ -275,8 +282,9 @@ impl MqttLink {
         pending.release
     }
 
-    /// Ends the connection. Returns the ack subjects of the deliveries that the next connection must
-    /// get again. Those with QoS 1 keep their ids here, and the others in the session's saved ids.
+    /// Ends the connection. Returns the ack subjects of the deliveries that the next connection
+    /// must get again. QoS 1 deliveries keep their ids in this link, and QoS 2 deliveries in the
+    /// session's saved ids.
     pub(crate) fn suspend(&mut self) -> Vec<Box<[u8]>> {
         self.completed.clear();
         self.held = None;
@@ -317,7 +325,7 @@ impl MqttLink {
         Some(pending)
     }
 
-    /// Gives an id to a QoS 2 message, in place of any other.
+    /// Gives an id to a QoS 2 message, and drops any other message that had the id.
     fn insert_qos2(&mut self, id: u16, pending: InFlight) {
         self.take(id);
         self.qos2.insert(qos2_key(id, &pending.ack), consumer_of_ack(&pending.ack).into());
@@ -379,7 +387,8 @@ impl MqttLink {
     /// Notes that a version of the ids is saved. Returns the encoded packets to send now, in order.
     pub(crate) fn on_ids_saved(&mut self, version: u64) -> Vec<Vec<u8>> {
         let Some(held) = &mut self.held else { return Vec::new() };
-        // A held redelivery must not follow the PUBREL of its message.
+        // Drop a held redelivery if the client has sent PUBREC meanwhile. It could otherwise follow
+        // the PUBREL, and the client would take it for a new message.
         let is_published =
             |id| self.in_flight.get(&id).is_some_and(|pending| pending.step == Step::Published);
         let packets = held.on_saved(version).into_iter();

@@ -1,17 +1,21 @@
-//! Recognizes stale QoS 2 deliveries: those that a consumer sent before a position that the
-//! connection already knows it to have reached.
+//! Recognizes *stale* QoS 2 deliveries, which the consumer sent before a position that the
+//! connection already knows it to have passed.
 //!
-//! A stalled route can hold a delivery until the stream has another leader, which delivers the
-//! message again. Once the client has had the PUBREL, it would take the late copy for a new message.
+//! For example, the delivery of message 7 is stuck on a route. The stream gets another leader,
+//! which delivers 7 again, and the client completes it. Then the route recovers and the first copy
+//! arrives. The client has had its PUBREL, and would take the copy for a new message. The
+//! connection knows that the consumer has confirmed the acknowledgement of 7, so it does not pass
+//! the copy on.
 //!
-//! A stale delivery may also be the only one so far, so it is not merely dropped, but answered with
-//! a NAK. The consumer ignores that for an acknowledged message, and otherwise repeats the message.
+//! A stale delivery may also be the only delivery of its message so far. It is therefore answered
+//! with a NAK, not merely dropped. The consumer ignores the NAK if the message is acknowledged, and
+//! otherwise delivers the message again.
 
 use std::collections::BTreeMap;
 
 use super::fields_of_ack;
 
-/// The consumers that are remembered. A session can replace its consumers any number of times.
+/// The most consumers that are remembered. A session can replace its consumers any number of times.
 const CONSUMERS_MAX: usize = 1024;
 
 /// A position that a consumer has recorded. It holds until the consumer is recreated or reset.
@@ -21,8 +25,9 @@ pub(crate) struct ConsumerPosition {
     pub(crate) stream_seq: u64,
     /// Every later redelivery has a higher consumer sequence.
     pub(crate) consumer_seq: u64,
-    /// A time at which those messages had been stored, in nanoseconds of the Unix epoch. It tells
-    /// them from the messages of a stream that has restarted empty, and reuses their sequences.
+    /// A time by which the messages up to `stream_seq` had been stored, in nanoseconds of the Unix
+    /// epoch. If the stream restarts empty and reuses their sequences, the new messages are later
+    /// than this.
     pub(crate) time: u64,
 }
 
@@ -35,7 +40,7 @@ pub(super) struct Positions {
 #[derive(Debug)]
 struct Known {
     position: ConsumerPosition,
-    /// A consumer sequence below that of the first delivery of any later message, unless the
+    /// The first delivery of any later message has a consumer sequence above this. If not, the
     /// consumer has started over.
     first_deliveries_after: u64,
 }
@@ -60,8 +65,9 @@ impl Positions {
         else {
             return;
         };
-        // A later message replaces both values, since one of them falls if the stream has started
-        // over, or the clock was set back.
+        // A message is later if either its sequence or its time is higher, and it then replaces
+        // both. The sequence falls if the stream has started over, and the time falls if the clock
+        // was set back.
         if own.stream_seq > position.stream_seq || own.time > position.time {
             position.stream_seq = own.stream_seq;
             position.time = own.time;
@@ -78,7 +84,8 @@ impl Positions {
     pub(super) fn is_stale(&self, ack: &[u8]) -> bool {
         let Some((consumer, deliveries, own)) = parse(ack) else { return false };
         self.by_consumer.get(consumer).is_some_and(|Known { position: known, .. }| {
-            // A new leader may reuse the consumer sequence of a first delivery.
+            // For a first delivery, ignore the consumer sequence, because a new leader may have
+            // reused it.
             let is_earlier = deliveries == 1 || own.consumer_seq <= known.consumer_seq;
             is_earlier && own.stream_seq <= known.stream_seq && own.time <= known.time
         })

@@ -1,4 +1,7 @@
 //! Checkpoints of an [`AckState`], for the stream's table and for backups.
+//!
+//! A checkpoint, `Progress`, is a complete copy of the state as plain lists. It has dates instead
+//! of monotonic deadlines, so that another server can restore it.
 
 use std::time::Duration;
 
@@ -71,8 +74,9 @@ impl AckState {
         progress
     }
 
-    /// A checkpoint for a backup, whose format has no NAK delays. As in nats-server, such a message
-    /// gets the timestamp from which its ack wait ends at the same time.
+    /// A checkpoint for a backup, whose format has no NAK delays. As in nats-server, a delayed
+    /// message gets a shifted timestamp instead. With an ack wait of 30 seconds, a message that is
+    /// due in 100 seconds gets a timestamp 70 seconds from now.
     ///
     /// The format has no failures either, so a failed message is due at once. The keys of pending
     /// messages are read from the stream after a restore.

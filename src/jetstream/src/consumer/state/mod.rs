@@ -51,7 +51,8 @@ pub(crate) struct AckState {
     pending: BTreeMap<u64, Pending>,
     due: BTreeSet<(Time, u64)>,
     redeliveries: BTreeSet<u64>,
-    /// Delivery counts of redelivered messages.
+    /// The delivery counts that are not 1: redelivered messages, and redriven messages (0). An
+    /// exhausted message always has an entry.
     deliveries: BTreeMap<u64, u32>,
     /// Unacknowledged messages that reached `max_deliver`.
     exhausted: BTreeSet<u64>,
@@ -64,7 +65,8 @@ pub(crate) struct AckState {
 /// The part of a consumer's configuration that governs its [`AckState`].
 struct Rules {
     ack_policy: AckPolicy,
-    /// The wait after each delivery of a message. The last one repeats.
+    /// The ack wait after the first delivery of a message, after the second, and so on. The last
+    /// entry applies to all further deliveries.
     ack_waits: Box<[Duration]>,
     max_deliver: u32,
     max_ack_pending: Option<usize>,
@@ -193,9 +195,10 @@ impl Due {
     const NEVER: Self = Self::At(Time::MAX);
 }
 
-/// The changes.
+/// Methods that change the state.
 impl AckState {
-    /// The state of a consumer without a position. Its quotas are those of `account`.
+    /// The state of a consumer without a position. Its memory is charged to the same account as the
+    /// permit `account`.
     pub(super) fn new(config: &ConsumerConfig, options: &Options, account: &Permit) -> Self {
         Self {
             rules: Rules::new(config, options),
@@ -286,7 +289,8 @@ impl AckState {
             Change::Redriven { seq, at, key } => {
                 self.exhausted.remove(&seq);
                 self.deliveries.insert(seq, 0);
-                // With this consumer sequence, its acknowledgement lets the ack floor move on.
+                // Give the message the consumer sequence just above the ack floor, so that its
+                // acknowledgement lets the floor move on.
                 let consumer_seq = self.ack_floor.consumer_seq.saturating_add(1);
                 let since = since(at);
                 let pending = Pending { consumer_seq, since, due: Due::Queued, is_delayed: true };
@@ -375,8 +379,9 @@ impl AckState {
         self.set_deadline(seq, due, true);
     }
 
-    /// The deadline of a message that is due now. One that becomes a dead letter instead of being
-    /// redelivered must not wait for a worker.
+    /// The deadline for a message that is due now. Normally the message is queued for the next
+    /// worker. A message that will become a dead letter instead must not wait for a worker, so it
+    /// goes to the timer.
     fn immediate_deadline(&self, seq: u64) -> Due {
         let fails = self.rules.has_dead_letters && self.has_reached_max_deliver(seq);
         if fails { Due::OVERDUE } else { Due::Queued }
@@ -441,7 +446,8 @@ impl AckState {
         self.ack_floor.stream_seq = self.ack_floor.stream_seq.max(stream_seq);
     }
 
-    /// Unlike single acknowledgements, this moves the ack floor past exhausted messages.
+    /// Acknowledges all messages up to `seq`. Unlike single acknowledgements, this moves the ack
+    /// floor past exhausted messages.
     fn mark_acked_up_to(&mut self, seq: u64) {
         let covered = self.unacked_up_to(seq);
         covered.iter().for_each(|seq| _ = self.mark_acked(*seq));
@@ -498,7 +504,7 @@ impl AckState {
     }
 }
 
-/// The queries.
+/// Methods that only read the state.
 impl AckState {
     pub(super) fn pending(&self, seq: u64) -> Option<&Pending> {
         self.pending.get(&seq)
@@ -627,7 +633,8 @@ impl AckState {
         waits[(self.delivery_count(seq) as usize).clamp(1, waits.len()) - 1]
     }
 
-    /// The first pending message that holds the ack floor back. A redriven one may be below it.
+    /// The first pending message above the ack floor, which is what holds the floor back. A
+    /// redriven message can be pending below the floor, and does not count.
     fn first_above_floor(&self) -> Option<(u64, Pending)> {
         let mut above = self.pending.range(self.ack_floor.stream_seq.saturating_add(1)..);
         above.next().map(|(seq, pending)| (*seq, *pending))
