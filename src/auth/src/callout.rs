@@ -1,10 +1,13 @@
-//! Auth callout: authentication by an external service.
+//! Auth callout: an external service decides whether a client may log in.
 //!
-//! [`Callout::build_request`] builds a signed request, encrypted if the service has an xkey.
-//! [`Callout::verify_response`] turns the response into an [`Admission`] or a [`Denial`].
+//! 1. [`Callout::build_request`] describes the client in a JWT that this server signs, and encrypts
+//!    it if the service has an xkey. The request names a freshly generated user key.
+//! 2. The caller publishes the request on `$SYS.REQ.USER.AUTH`, and waits for the response.
+//! 3. [`Callout::verify_response`] turns the response into an [`Admission`] or a [`Denial`]. The
+//!    response must be for this server and for that user key, so it cannot be replayed for another
+//!    login.
 //!
-//! The caller transports the messages. The cryptography takes several hundred microseconds and must
-//! not run on a shard.
+//! The cryptography takes several hundred microseconds, and must not run on a shard.
 //!
 //! Invariant: client credentials appear in requests but never in logs.
 
@@ -168,7 +171,7 @@ pub enum Denial {
     Misdirected(&'static str),
     /// The signing key is unknown.
     Signer,
-    /// The response claims to be issued for this account, which is not that of the service.
+    /// The response claims to be issued for this account, which is not the service's account.
     ResponseAccount(Box<str>),
     /// The service rejected the client with this error.
     Refused(Box<str>),
@@ -326,7 +329,8 @@ impl Callout {
         if *response.audience != *self.keys.id() {
             return Err(Denial::Misdirected("server"));
         }
-        // Successful decryption already authenticates the service.
+        // Only the service can encrypt with its xkey, so an encrypted response needs no check of
+        // its signer.
         if opened.is_none() {
             if !self.has_signer(&response.issuer) {
                 return Err(Denial::Signer);
@@ -495,7 +499,7 @@ fn capitalized(text: &str) -> String {
 }
 
 impl CalloutClient {
-    /// The identity that the client claims. A token is redacted.
+    /// The identity that the client claims to have. A token is redacted.
     fn claimed(&self) -> String {
         let Login { nkey, user, token, .. } = &self.login;
         let texts = [nkey, user].into_iter().flatten().map(|text| (**text).to_owned());
@@ -505,7 +509,7 @@ impl CalloutClient {
         texts.chain(key).chain(secret).find(|text| !text.is_empty()).unwrap_or_default()
     }
 
-    /// The name that the service assigned, or else the claimed one.
+    /// The user name that the service has assigned, or else the name that the client claims.
     fn user_name(&self, name: Box<str>) -> Box<str> {
         if name.is_empty() { self.claimed().into() } else { name }
     }
@@ -545,7 +549,8 @@ impl CalloutClient {
 
     fn options(&self) -> Value {
         let presented = self.login.credentials();
-        // MQTT has no field for a JWT, and outside operator mode the login keeps none.
+        // An MQTT client sends its JWT as the password. Outside operator mode the login has no
+        // separate JWT, so we pass the password as the JWT if it is one.
         let is_mqtt = matches!(self.connection, ConnectionTypes::MQTT | ConnectionTypes::MQTT_WS);
         let is_jwt = |text: &&str| is_mqtt && Jwt::<User>::decode(text).is_ok();
         let jwt = presented.jwt.or_else(|| presented.pass.filter(is_jwt));

@@ -1,4 +1,9 @@
 //! Client certificates as credentials.
+//!
+//! A listener can use a certificate in two ways. With `verify`, the certificate is only an extra
+//! condition, and the client still logs in with its other credentials. With `verify_and_map`, a
+//! name in the certificate selects the user. TLS has already verified the certificate by the time
+//! it gets here.
 
 use std::fmt;
 
@@ -9,8 +14,9 @@ use super::{Anonymous, Authenticator, Credentials, Entry, Rule};
 /// The role of client certificates at one listener.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CertificatePolicy {
-    /// A certificate is required in addition to any other credential. This matters for protocols
-    /// tunnelled through WebSocket, where their own listener's TLS handshake cannot enforce it.
+    /// A certificate is required in addition to any other credential. A listener's own TLS
+    /// handshake normally enforces that, but cannot if the protocol arrives through the WebSocket
+    /// listener.
     pub is_required: bool,
     /// `verify_and_map`: the certificate selects the user, and the name in CONNECT is ignored.
     pub maps_users: bool,
@@ -35,7 +41,8 @@ impl fmt::Display for CertificateError {
 }
 
 impl Authenticator {
-    /// Sets the certificate policy. As in nats-server, mapping needs a list with a named user.
+    /// Sets the certificate policy. As in nats-server, certificates are mapped to users only if the
+    /// user list has a user that is not an nkey.
     #[must_use]
     pub fn with_certificates(self, mut certificates: CertificatePolicy) -> Self {
         certificates.maps_users &=
@@ -43,8 +50,8 @@ impl Authenticator {
         Self { certificates, ..self }
     }
 
-    /// Whether the certificate selects the user. An nkey takes precedence, including one that is
-    /// the `no_auth_user`.
+    /// Whether the certificate selects the user. An nkey takes precedence, even if it is only the
+    /// `no_auth_user`.
     #[must_use]
     pub fn maps_certificate(&self, credentials: &Credentials<'_>) -> bool {
         let is_default_nkey = || {

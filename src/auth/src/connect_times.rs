@@ -6,8 +6,8 @@ use jiff::{Timestamp, Zoned};
 
 use super::jwt::{Rights, Window};
 
-/// When a session that starts at `now` ends: at `expires_at`, or earlier with its time window. Of
-/// overlapping windows, the one that lasts longest counts. All times are Unix seconds.
+/// When a session that starts at `now` ends: at `expires_at`, or earlier with its time window. If
+/// several windows are open, the window that ends last counts. All times are Unix seconds.
 ///
 /// It may read the time zone database, so call it only for a token from a trusted issuer.
 ///
@@ -36,7 +36,8 @@ pub(super) fn expiry(
     Ok(Some(expires_at.map_or(end, |at| at.min(end))))
 }
 
-/// The end of a window, if it is open. One that starts after its end spans midnight.
+/// The end of a window, if the window is open now. A window that starts after its end, such as
+/// 22:00 to 06:00, spans midnight.
 fn end_of(window: &Window, now: &Zoned) -> Result<Option<i64>, jiff::Error> {
     let parse = |text: &str| Time::strptime("%H:%M:%S", text);
     let start = parse(&window.start)?;

@@ -7,12 +7,14 @@
 //!
 //! # Logging in
 //!
-//! [`Authenticator::check`] turns [`Credentials`] into a [`Verdict`], for every listener. An
-//! accepted peer gets an [`Identity`]: its account, permissions, limits and expiry.
+//! [`Authenticator::check`] turns [`Credentials`] into a [`Verdict`]. Each listener has its own
+//! authenticator. An accepted peer gets an [`Identity`]: its account, permissions, limits and
+//! expiry.
 //!
-//! Plaintext secrets are compared inline. bcrypt takes about 100 ms and would stall a shard, so it
-//! is returned as a [`HashJob`] for a worker thread. After a reload, clients are
-//! [rechecked](Authenticator::recheck). The session enforces the authentication timeout.
+//! A plaintext secret is compared at once. Checking a bcrypt hash takes about 100 ms and would
+//! stall the shard, so the verdict is then a [`HashJob`], which the caller runs on a worker thread.
+//! After a reload, the caller [rechecks](Authenticator::recheck) every client against the new
+//! authenticator. The caller also enforces the authentication timeout.
 //!
 //! # Modules
 //!
@@ -92,9 +94,9 @@ pub enum AuthMethod {
     None,
     /// A single user. An empty name disables authentication.
     User(User),
-    /// A plaintext or bcrypt token. An empty one disables authentication.
+    /// A plaintext or bcrypt token. An empty token disables authentication.
     Token(String),
-    /// A user list. An empty one disables authentication.
+    /// A user list. An empty list disables authentication.
     Users(Vec<User>),
     /// A JWT that one of these accounts has signed.
     Jwts(Trust),
@@ -212,8 +214,8 @@ impl SessionLimits {
         }
     }
 
-    /// Whether the publish rate is the only limit that differs. A peer is never told its rate, so
-    /// such a change needs no new handshake.
+    /// Whether the publish rate is the only limit that differs. A peer is never told its rate
+    /// limit, so such a change needs no new handshake.
     #[must_use]
     pub fn differs_only_in_rate(self, other: Self) -> bool {
         self != other && Self { rate: other.rate, ..self } == other
@@ -231,7 +233,8 @@ pub struct Expiry {
     pub user_at: Option<WallTime>,
 }
 
-/// Credentials retained for reauthentication.
+/// The credentials that a client has presented, kept so that it can be checked again after a
+/// reload.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Login {
     /// `user`
@@ -295,7 +298,7 @@ pub struct HashJob {
     identity: Identity,
 }
 
-/// Checks credentials.
+/// Checks the credentials of the clients of one listener.
 pub struct Authenticator {
     rule: Rule,
     certificates: CertificatePolicy,
@@ -306,7 +309,7 @@ pub struct Authenticator {
     /// Permissions of clients that are not in a user list.
     permissions: Option<Arc<Permissions>>,
     timeout: Duration,
-    /// The auth callout scope.
+    /// Which clients must be authorized by an auth callout service.
     delegation: Option<Delegation>,
 }
 
@@ -326,21 +329,21 @@ impl Authenticator {
         Self { rule, certificates, has_nkeys, anonymous, permissions, timeout, delegation: None }
     }
 
-    /// Sets the auth callout scope.
+    /// Sets which clients must be authorized by an auth callout service.
     #[must_use]
     pub fn delegating(self, delegation: Option<Delegation>) -> Self {
         Self { delegation, ..self }
     }
 
-    /// The auth callout scope.
+    /// Which clients must be authorized by an auth callout service.
     #[must_use]
     pub const fn delegation(&self) -> Option<&Delegation> {
         self.delegation.as_ref()
     }
 
     /// The account whose callout service must authorize this client, if any. As in nats-server,
-    /// unknown and rejected users go to the callout too. In operator mode only clients with a valid
-    /// JWT do, to their own account's service.
+    /// unknown and rejected users go to the callout too. In operator mode, only a client with a
+    /// valid JWT goes to a callout, and that is its own account's service.
     #[must_use]
     pub fn callout_account(
         &self,
@@ -354,7 +357,8 @@ impl Authenticator {
         self.is_delegated(delegation, presented, verdict).then_some(delegation.account)
     }
 
-    /// The account that the resolver must look up before a rejection is final, if any.
+    /// The account that the resolver should look up before we reject this client, because its JWT
+    /// is unknown or out of date here.
     #[must_use]
     pub fn account_to_look_up(
         &self,
@@ -394,7 +398,8 @@ impl Authenticator {
                     .contains(&presented.connection)
                     || delegation.covers(identity.account)
             }
-            // The password matters only in accounts outside the callout's scope.
+            // If the callout covers the user's account, the service decides, and we need not check
+            // the hash.
             Verdict::Hash(job) => delegation.covers(job.identity.account),
             Verdict::Rejected | Verdict::Unsigned(_) | Verdict::Untrusted(_) => true,
             Verdict::Uncertified(_) => false,
@@ -441,7 +446,8 @@ impl Authenticator {
     }
 
     /// The JWT that a client logs in with: its own, or else `default_sentinel`. `None` outside
-    /// operator mode, because clients with a JWT send it to every server.
+    /// operator mode. A client that has a JWT sends it to every server, so there it is simply
+    /// ignored.
     #[must_use]
     pub fn login_jwt(&self, presented: Option<Box<str>>) -> Option<Box<str>> {
         let Rule::Jwts(trust) = &self.rule else { return None };
@@ -465,7 +471,8 @@ impl Authenticator {
         Some(entry.account == account && is_permitted)
     }
 
-    /// Reauthenticates a client that `earlier` admitted to `account`.
+    /// Checks a client again after a reload. `earlier` is the previous authenticator, which
+    /// admitted the client to `account`.
     ///
     /// As in nats-server, a named user stays connected only if it is in [`AuthMethod::Users`], or
     /// is the single user that replaces the list. A reload without authentication changes
@@ -520,8 +527,8 @@ impl Authenticator {
         }
     }
 
-    /// The result for a client whose credentials are unaffected. Its permissions or limits may
-    /// have changed.
+    /// The result for a client whose credentials the reload has not affected. Its permissions or
+    /// limits may still have changed.
     fn keep(&self, earlier: &Self, name: &str) -> Recheck {
         let now = self.identity(name);
         let before = earlier.identity(name);
@@ -563,7 +570,7 @@ impl Authenticator {
         credentials.nkey.filter(|key| !key.is_empty() && self.has_nkeys)
     }
 
-    /// Whether a client may omit CONNECT. As in nats-server, that takes a `no_auth_user` that is
+    /// Whether a client may omit CONNECT. As in nats-server, that requires a `no_auth_user` that is
     /// not an nkey. The client is still subject to [`check`](Self::check).
     #[must_use]
     pub fn allows_implicit_login(&self, connection: ConnectionTypes) -> bool {
@@ -582,7 +589,7 @@ impl Authenticator {
         let password = credentials.pass.unwrap_or_default();
         match self.certificate_user(credentials) {
             Err(error) => return Verdict::Uncertified(error),
-            // A mapped user that has a password needs both credentials.
+            // If the certificate maps to a user that has a password, the client needs both.
             Ok(Some(name)) => {
                 let check = |entry: &Entry| entry.secret.check(password, entry.identity(name));
                 return self.rule.user(name).map_or(Verdict::Rejected, check);
@@ -659,7 +666,7 @@ impl Authenticator {
 }
 
 impl Login {
-    /// These credentials, if there are any.
+    /// These credentials, to be stored with the connection. `None` if they are empty.
     #[must_use]
     pub fn kept(self) -> Option<Box<Self>> {
         (self.nkey.is_some() || self.jwt.is_some() || !self.credentials().is_empty())

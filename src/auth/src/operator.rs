@@ -1,5 +1,12 @@
-//! JWT authentication in operator mode: the account signs the user's claims, and the user signs the
-//! nonce.
+//! Logins in operator mode, where users are not listed in the configuration.
+//!
+//! The server trusts an operator, the operator signs account JWTs, and an account signs user JWTs.
+//! The accounts here have already been checked against the operator. A login checks the last two
+//! links: the user JWT must be signed by a key of a known account, and the client must sign the
+//! server's nonce with the user's key. A *bearer* token skips the second check.
+//!
+//! A user's permissions and limits come from its own JWT, unless the account has signed it with a
+//! *scoped* signing key. They then come from that key's template, and the user JWT must have none.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -28,7 +35,8 @@ use crate::permissions::{self, Permissions, Responses, Rules};
 pub struct Trust {
     /// All accounts. Only those with a JWT are trusted.
     accounts: Arc<Accounts>,
-    /// Users must be signed with signing keys, not with their accounts' own.
+    /// Users must be signed with one of their account's signing keys, and not with its identity
+    /// key.
     is_strict: bool,
     /// The only accounts, beside the system account, whose users may log in. Empty for all.
     pinned: BTreeSet<Box<str>>,
@@ -135,7 +143,8 @@ impl Trust {
         (id.index() < self.accounts.len()).then(|| self.accounts.get(id).jwt.as_deref())?
     }
 
-    /// The account to look up, if a newer JWT of it might admit a user that was rejected.
+    /// The account to look up, if a newer JWT of that account might admit the user that was
+    /// rejected.
     pub(super) fn account_to_look_up(&self, jwt: &str, reason: &JwtRejection) -> Option<Box<str>> {
         let is_unknown = matches!(reason, JwtRejection::UnknownAccount);
         let may_help = match self.accounts.discovery {
@@ -164,8 +173,8 @@ impl Trust {
         Self { sentinel, ..self }
     }
 
-    /// The client's JWT, or the sentinel if the client presented nothing that decodes as one. An
-    /// MQTT client's password takes the place of the JWT, and may be any text.
+    /// The client's JWT, or the sentinel if the client has presented nothing that decodes as a JWT.
+    /// An MQTT client's password takes the place of the JWT, and may be any text.
     pub(super) fn or_sentinel(&self, presented: Option<Box<str>>) -> Option<Box<str>> {
         let Some(sentinel) = &self.sentinel else { return presented };
         let is_jwt = |text: &str| Jwt::<User>::decode_again(text).is_ok();
@@ -208,7 +217,8 @@ impl Trust {
             return Recheck::Unchanged;
         }
         match self.identity(credentials, Signatures::Checked) {
-            // As in nats-server, a client reconnects to learn the new limits of its role.
+            // If the template of the user's scoped key has changed, the client must reconnect, as
+            // in nats-server.
             Ok(identity)
                 if identity.account == id && self.scope(&identity) == earlier.scope(&identity) =>
             {
@@ -222,7 +232,7 @@ impl Trust {
         }
     }
 
-    /// The template of the scoped signing key that has signed a user, if one has.
+    /// The template of the key that has signed a user, if that key is scoped.
     fn scope(&self, identity: &Identity) -> Option<&Rights> {
         let mut keys = self.account(identity.account)?.jwt.claims.signing_keys.iter();
         match keys.find(|key| Some(key.key()) == identity.issuer.as_deref())? {
@@ -232,7 +242,7 @@ impl Trust {
     }
 
     /// Validates a user JWT and builds its identity. The checks run in nats-server's order, so that
-    /// the same one fails first.
+    /// both servers give the same reason for a rejection.
     fn identity(
         &self,
         presented: &Credentials<'_>,
@@ -304,7 +314,7 @@ impl JwtAccount {
         Ok(Self { permissions, jwt, validity })
     }
 
-    /// The rights of a user: its own, or those of the key that has signed it.
+    /// The rights of a user: its own, or the template of the scoped key that has signed it.
     fn rights_of<'a>(
         &'a self,
         user: &'a Jwt<User>,

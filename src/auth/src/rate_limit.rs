@@ -30,8 +30,8 @@ impl RateLimit {
 
     /// The lowest limits among the tags of a JWT. Like all tags, they are case-insensitive.
     ///
-    /// # Errors
-    /// A tag has the prefix but sets no limit. Ignoring it would leave the user unlimited.
+    /// # Errors A tag has the prefix but sets no valid limit. If we ignored it, a typo would leave
+    /// the user unlimited.
     pub(crate) fn from_tags(tags: &[Box<str>]) -> Result<Self, Invalid> {
         let mut lowest = Self::default();
         for tag in tags {

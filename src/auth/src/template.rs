@@ -1,4 +1,11 @@
-//! Templates in the permissions of scoped signing keys: `{{name()}}` stands for the user's name.
+//! Expands the templates in the permissions of a scoped signing key.
+//!
+//! Such a key gives the same permissions to every user that it signs, and templates adapt them to
+//! the user. For the user `bob`, `inbox.{{name()}}.>` becomes `inbox.bob.>`. A tag can have several
+//! values: with the tags `team:a` and `team:b`, `{{tag(team)}}.>` becomes both `a.>` and `b.>`.
+//!
+//! Whatever goes wrong, the user must not gain rights. An allow entry that expands to no valid
+//! subject allows nothing, and such a deny entry fails the login.
 
 use ringmesh_base::subject::has_wildcard;
 
@@ -7,11 +14,13 @@ use crate::jwt::{Account, Jwt, Lists, User};
 
 /// Maximum subjects per expanded list. Repeated tags expand to a Cartesian product.
 const SUBJECTS_MAX: usize = 4096;
-/// Bytes that expanding one pair of lists may scan or copy. It runs on a shard, at every login.
+/// The most bytes that expanding one pair of lists may scan or copy. The expansion runs on a shard
+/// at every login, so it must be short.
 const WORK_MAX: usize = 256 << 10;
 /// The cost of one string beyond its length.
 const STRING_COST: usize = 16;
-/// Replaces an unsafe value: an empty token invalidates any subject that contains it.
+/// Replaces a value that is not safe to use. It contains an empty token, which makes the whole
+/// subject invalid.
 const INVALID: &str = "..";
 
 /// The claims that templates can reference.
@@ -39,7 +48,7 @@ impl TemplateContext<'_> {
             filled.deny.extend(subjects);
         }
         if filled.allow.is_empty() && !lists.allow.is_empty() {
-            // An empty list would allow everything.
+            // No allow entry is left, and an empty allow list would allow everything.
             filled.deny.push(">".into());
         }
         (filled.allow.len().max(filled.deny.len()) <= SUBJECTS_MAX).then_some(filled)
@@ -90,8 +99,8 @@ impl TemplateContext<'_> {
                 (None, None) => None,
             },
         }?;
-        // The holder of a scoped key chooses the user's name and tags, and must not widen the
-        // scope with them. No value may add a queue group.
+        // Whoever holds a scoped key chooses the user's name and tags, and could widen the scope
+        // with a wildcard in them. A space in any value would add a queue group.
         let is_of_account = function.starts_with("account-");
         let is_safe = |value: &str| {
             !value.contains(' ') && (is_of_account || !has_wildcard(value.as_bytes()))

@@ -1,5 +1,5 @@
-//! Credentials for outbound connections: a user seed, or a `.creds` file from `nsc` with a JWT and
-//! a seed.
+//! The credentials with which this server logs in to another server: a user's nkey seed, or a
+//! `.creds` file from `nsc`, which has a JWT and a seed.
 
 use std::fmt;
 
@@ -57,7 +57,7 @@ impl UserKey {
         self.pair.public_key()
     }
 
-    /// Signs a nonce, as its text.
+    /// Signs the text of a nonce, and returns the signature in base64.
     #[must_use]
     pub fn sign(&self, nonce: &str) -> Option<String> {
         let signature = self.pair.sign(nonce.as_bytes()).ok()?;

@@ -1,11 +1,23 @@
-//! Decides which cluster a server belongs to.
+//! Decides which cluster a server belongs to, from the heartbeats of its peers.
 //!
-//! Founding a cluster is cheap and needs no agreement, because a new cluster accepts no
-//! assignments. The guarded step is the next one: [`may_establish`]. A cluster that has never had
-//! an assignment [yields](should_dissolve) to any that ranks higher, so concurrent founders
-//! converge, and empty servers end up with the one that has data. Clusters with data never merge.
+//! A server with an empty store cannot tell whether its cluster is new, or whether its own disk was
+//! wiped while the servers with the data are out of reach. Clusters with data never merge, so a
+//! wrong guess must not lead to a second cluster with streams. A cluster therefore goes through
+//! *phases*:
 //!
-//! An observer follows the cluster of the electable servers. They ignore it in all these decisions.
+//! 1. `Forming`. Any server may *found* a cluster without agreement, because that cluster accepts
+//!    no assignments of streams yet.
+//! 2. `Unused`. The cluster accepts assignments, once [`may_establish`] has seen that every known
+//!    server has joined it.
+//! 3. `Used`. It has had an assignment, and its servers are *bound* to it for good.
+//!
+//! Until it is used, a cluster [yields](should_dissolve) to any cluster that ranks higher: a later
+//! phase wins, and then the lower cluster id. For example, empty servers A and B found a cluster
+//! while C, which has streams, is down. If their routes name C, they stay in `Forming`. When C
+//! returns, their cluster dissolves, and they join C's.
+//!
+//! An *observer* is a leaf node that extends its hub. It follows the cluster of the other servers,
+//! which are called *electable*, and they ignore it in all these decisions.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -32,7 +44,8 @@ pub(crate) struct Identity {
     pub(crate) decisions: Vec<Decision>,
     /// The highest format level that the server has seen committed. The store may use it.
     pub(crate) format_level: u32,
-    /// Whether the server has become an observer. Its membership, if any, is then that of its hub.
+    /// Whether the server has become an observer. An observer's membership, if it has any, is in
+    /// the cluster of its hub.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     #[serde(deserialize_with = "catalog::appended_flag")]
     pub(crate) is_observer: bool,
@@ -43,7 +56,7 @@ pub(crate) struct Identity {
 pub(crate) enum Step {
     /// Start a cluster as its only voter.
     Found,
-    /// Discard the metadata replica, if any, and wait for a snapshot.
+    /// Discard the metadata replica, if there is any, and wait for a snapshot from this cluster.
     Join { cluster: u64, epoch: u64, is_bound: bool },
     /// Discard the metadata replica and the membership.
     Leave { is_dissolved: bool },
@@ -72,12 +85,14 @@ pub(crate) fn next_step(peers: &Peers, identity: &Identity) -> Option<Step> {
         return Some(Step::Leave { is_dissolved: true });
     }
     let is_stranded = best.is_none_or(|(_, theirs)| theirs.cluster != cluster);
-    // No observer can commit the dissolution of an unused cluster whose voters were wiped.
+    // If the voters of an unused cluster were wiped and have founded another, nobody can commit the
+    // old cluster's dissolution. An observer then leaves it by itself.
     let is_superseded = own.is_observer && best.is_some() && own.phase < Some(Phase::Used);
     if (own.phase.is_none() || is_superseded) && is_stranded {
         return Some(Step::Leave { is_dissolved: false });
     }
-    // The replica is discarded only in favour of one that has state.
+    // A rescue has started a later epoch of our cluster. We discard our replica for it only if some
+    // server in that epoch has a catalog.
     let is_usable = |peer: &&Heartbeat| peer.progress.applied > 0;
     let epochs = peers.electable().filter(is_usable).filter_map(|peer| peer.membership);
     let latest =
@@ -85,8 +100,8 @@ pub(crate) fn next_step(peers: &Peers, identity: &Identity) -> Option<Step> {
     (latest > epoch).then_some(Step::Join { cluster, epoch: latest, is_bound: identity.is_bound })
 }
 
-/// A server whose streams cannot merge with this server's: one of another cluster with at least
-/// `servers_min` members.
+/// A server whose streams cannot merge with ours, because it belongs to another used cluster. Only
+/// a cluster with at least `servers_min` members counts.
 pub(crate) fn rival(peers: &Peers, servers_min: usize) -> Option<&Heartbeat> {
     conflict(peers).filter(|rival| rival.servers >= servers_min)
 }
@@ -105,8 +120,9 @@ fn may_found(peers: &Peers) -> bool {
 
 /// Whether a server without a cluster may become an observer.
 ///
-/// Its own cluster may have streams, which it must then help to serve. It therefore waits until it
-/// has received a heartbeat from every peer, or one of them is an observer already.
+/// The server may be a wiped member of a leaf cluster that has streams of its own, and must then
+/// rejoin that cluster instead. It therefore waits until it has received a heartbeat from every
+/// peer, or until one of them is an observer already.
 pub(crate) fn may_observe(peers: &Peers, now: Time) -> bool {
     let own = peers.own();
     let is_precedent =
@@ -121,9 +137,10 @@ pub(crate) fn may_observe(peers: &Peers, now: Time) -> bool {
 
 /// Whether a forming cluster may start to accept assignments.
 ///
-/// Every connected peer must have joined, so none has other data. A server alone never qualifies,
-/// because a wiped seed knows of nobody else. No known server may be absent, because it may be the
-/// only one with data. The servers of other clusters vouch for their own routes.
+/// Every connected peer must have joined, which shows that none has other data. A server alone
+/// never qualifies, because a wiped seed server knows of nobody else. No known server may be
+/// absent, because it may be the only server with data. We cannot see the routes of clusters behind
+/// gateways, so each server there reports whether it misses a peer.
 pub(crate) fn may_establish(peers: &Peers, catalog: &Catalog, now: Time) -> bool {
     let topology = peers.topology();
     let has_joined =
@@ -154,14 +171,16 @@ pub(crate) fn is_alone(peers: &Peers) -> bool {
     peers.topology().peers.is_empty() && peers.electable().next().is_none()
 }
 
-/// Whether a cluster that has never had an assignment should yield. Ranks only rise, so two
-/// clusters cannot yield to each other, however stale their views. A hub outranks all.
+/// Whether a cluster that has never had an assignment should dissolve in favour of another. A
+/// cluster's rank only rises, so two clusters cannot yield to each other, however stale their views
+/// are. A hub outranks every cluster.
 pub(crate) fn should_dissolve(peers: &Peers, phase: Phase) -> bool {
     let Some(ClusterMembership { cluster, .. }) = peers.own().membership else { return false };
     let is_foreign =
         |peer: &&Heartbeat| peer.membership.is_some_and(|theirs| theirs.cluster != cluster);
     let mut ranks = peers.electable().filter(is_foreign).filter_map(rank);
-    // A catalog that has restarted empty is in an early phase, but its servers never leave it.
+    // A catalog that has restarted empty is in an early phase again, but its servers are still
+    // bound to the cluster, and never leave it.
     phase < Phase::Used
         && peers.own().phase != Some(Phase::Used)
         && (peers.topology().has_hub || ranks.any(|theirs| theirs > (phase, Reverse(cluster))))
@@ -175,8 +194,8 @@ fn conflict(peers: &Peers) -> Option<&Heartbeat> {
     peers.electable().filter(conflicts).max_by_key(|peer| peer.servers)
 }
 
-/// Whether the other of two servers has lost its metadata replica. A quorum of two is both, so
-/// this server has every committed entry and may continue alone.
+/// Whether the cluster has two servers, and the other has lost its metadata replica. A quorum of
+/// two is both servers, so this server has every committed entry, and may continue alone.
 pub(crate) fn has_lost_partner(peers: &Peers, catalog: &Catalog) -> bool {
     let own = peers.own();
     let mut others = catalog.electable().filter(|server| server.id != own.node);
@@ -184,8 +203,8 @@ pub(crate) fn has_lost_partner(peers: &Peers, catalog: &Catalog) -> bool {
     !own.is_observer && is_back_without_replica(peers, partner)
 }
 
-/// Whether `server` is online again, or a wiped successor under its name, with another metadata
-/// replica than the catalog records.
+/// Whether `server` is online again without the metadata replica that the catalog records for it.
+/// It may also have been wiped, and be back under its old name with a new node id.
 fn is_back_without_replica(peers: &Peers, server: &Server) -> bool {
     peers.electable().any(|peer| {
         let is_wiped = peer.profile.name == server.profile.name && !peers.is_online(server.id);
@@ -204,8 +223,8 @@ pub(crate) fn has_lost_majority(peers: &Peers, catalog: &Catalog, voters: &[Repl
     voters.len() > 2 && 2 * catalog.servers().filter(is_lost).count() >= voters.len()
 }
 
-/// Whether this server is bound to a cluster whose catalog no known server has. It founds no other,
-/// because a server that it has forgotten may still have the data.
+/// Whether this server is bound to a cluster whose catalog no known server has. It must not found
+/// another cluster, because a server that it no longer knows of may still have the data.
 pub(crate) fn has_lost_catalog(peers: &Peers, now: Time) -> bool {
     let is_empty = |heartbeat: &Heartbeat| {
         heartbeat.progress.applied == 0 && heartbeat.progress.last == (0, 0)
@@ -216,12 +235,12 @@ pub(crate) fn has_lost_catalog(peers: &Peers, now: Time) -> bool {
         && has_met_all_peers(peers, now)
 }
 
-/// Whether all known servers are online, and unknown ones have had the time to connect.
+/// Whether all known servers are online, and unknown servers have had the time to connect.
 pub(crate) fn has_met_all_peers(peers: &Peers, now: Time) -> bool {
     !is_alone(peers) && !misses_peers(peers) && peers.stable_for(now) >= RECOVERY_STABLE_TIME
 }
 
-/// The online server with the latest metadata, if it has committed changes that this one lacks.
+/// The online server with the latest metadata, if that server has committed changes that we lack.
 pub(crate) fn better_survivor(peers: &Peers) -> Option<&Heartbeat> {
     let own = peers.own();
     let is_ahead = |peer: &&Heartbeat| {
@@ -232,7 +251,7 @@ pub(crate) fn better_survivor(peers: &Peers) -> Option<&Heartbeat> {
     peers.electable().filter(is_ahead).max_by_key(|peer| peer.progress.applied)
 }
 
-/// The cluster and the epoch. Log positions are comparable only within one.
+/// The sender's cluster and epoch. Log positions can be compared only if both are equal.
 fn history(heartbeat: &Heartbeat) -> Option<(u64, u64)> {
     heartbeat.membership.map(|membership| (membership.cluster, membership.epoch))
 }
@@ -243,10 +262,12 @@ fn rank(heartbeat: &Heartbeat) -> Option<(Phase, Reverse<u64>)> {
     Some((phase, Reverse(heartbeat.membership?.cluster)))
 }
 
-/// How long the topology must be stable, so that servers learnt through gossip count.
+/// How long the topology must be unchanged before a cluster forms. Servers that we learn of through
+/// gossip need that time to appear.
 const STABLE_TIME: Duration = Duration::from_millis(150);
-/// Replaces [`STABLE_TIME`] with gateways. It spans two heartbeats, because the server at the other
-/// end of a gateway may run no node although others of its cluster do.
+/// Replaces [`STABLE_TIME`] if there are gateways. It spans two heartbeats. The server at the other
+/// end of a gateway may run no JetStream although others in its cluster do, and we learn of those
+/// only from their heartbeats.
 const GATEWAY_STABLE_TIME: Duration = Duration::from_millis(1200);
 /// How long the topology must be stable before the catalog counts as lost. Running members that
 /// this server does not know redial every second, and must have time to appear.

@@ -15,8 +15,18 @@
 //! - The leader of the metadata group runs the *controller*, which places groups and replaces lost
 //!   replicas. Every node starts and stops its replicas to match the committed assignments.
 //!
-//! An *epoch* counts the times that a group was forced to continue without a quorum. Replicas of
-//! different epochs ignore each other.
+//! For example, to create a stream with three replicas, the controller picks three servers and
+//! commits an assignment. Each of those servers sees the assignment in its copy of the catalog and
+//! starts a replica, and the replicas elect a leader.
+//!
+//! # Terms
+//!
+//! - A *replica* is one copy of a group's partition. Its id is unique within the group, and is
+//!   never reused, even on the same server.
+//! - An *epoch* counts the times that a group was *forced* to continue without a quorum. Replicas
+//!   of different epochs ignore each other.
+//! - A replica is *divergent* if its log has other entries than the leader's at the same index and
+//!   term. Raft alone rules that out, but it can happen after a disk is restored from a backup.
 //!
 //! # Modules
 //!
@@ -38,15 +48,15 @@
 //! - The host mutates a partition only between [`Event::Serving`] and [`Event::Stopped`].
 //! - A replica id never runs with less state than it had before. A replica that may have forgotten
 //!   a vote or an entry is replaced under a new id.
-//! - A replica never applies an entry on top of another history. A divergent one is replaced, and
-//!   its data is kept.
+//! - A replica never applies an entry on top of another history. A divergent replica is replaced,
+//!   and its data is kept.
 //! - The controller keeps all work in progress in the catalog, so any leader can resume it.
-//! - A stream's partition is deleted only after its removal from the catalog has committed. One
-//!   that the catalog does not know is kept.
+//! - A stream's partition is deleted only after its removal from the catalog has committed. A
+//!   partition that the catalog does not know is kept.
 //! - No step discards a committed write to a file stream unless an operator has asked for it. A
-//!   replica that may have the only copy of one is [abandoned](Abandoned): kept, and able to
-//!   return.
-//! - Clusters that both have data never merge.
+//!   replica that may have the only copy of such a write is [abandoned](Abandoned): kept, and able
+//!   to return.
+//! - Two clusters that both have data never merge.
 //! - The crate is sans-io, and its random choices are seeded, so simulations are reproducible.
 
 #![forbid(unsafe_code)]

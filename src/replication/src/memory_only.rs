@@ -62,15 +62,16 @@ pub(crate) fn takeover(
     now: Time,
 ) -> Option<Takeover> {
     let own = peers.own();
-    // A server sends a heartbeat as soon as it loses its leader. Only from then on does its last
-    // heartbeat show how long its log is.
+    // A server sends a heartbeat as soon as it loses its leader. Before that its log may still be
+    // growing, and its last heartbeat would not show how long the log is.
     let is_leaderless = servers(peers).all(|server| !server.is_current);
     let is_lost = if own.has_catalog {
         voters.iter().any(|half| !half.is_empty() && 2 * intact(peers, half) <= half.len())
     } else {
-        // Without a catalog, only the routes show which servers exist. A cluster that has never had
-        // a stream needs no takeover then, because its servers leave it and found another.
-        // A gateway does not reveal the servers behind it, so each server vouches for its routes.
+        // Without a catalog, only the routes show which servers exist. A gateway does not reveal
+        // the servers behind it, so each server reports whether it misses a peer. A cluster that
+        // has never had a stream needs no takeover, because its servers simply leave it and found
+        // another.
         own.phase == Some(Phase::Used)
             && bootstrap::has_met_all_peers(peers, now)
             && peers.electable().all(|peer| !peer.misses_peers)
@@ -86,10 +87,11 @@ pub(crate) fn takeover(
         .then(|| Takeover { has_catalog: own.has_catalog, latest_epoch: epochs.fold(0, u64::max) })
 }
 
-/// The servers of this one's cluster that are online and may vote, this one included.
+/// The online servers that belong to our cluster and may vote, including this server.
 ///
 /// Restarted servers that have missed the survivors may have founded another cluster, and lost its
-/// quorum in turn. That needs a takeover of its own, because only a leader can dissolve it.
+/// quorum in turn. That other cluster needs a takeover of its own, because only a leader can
+/// dissolve it.
 fn servers(peers: &Peers) -> impl Iterator<Item = &Heartbeat> {
     let cluster = |server: &Heartbeat| server.membership.map(|membership| membership.cluster);
     let own = cluster(peers.own());

@@ -1,7 +1,12 @@
-//! Lists, restores and discards abandoned replicas while their server is stopped.
+//! Lists, restores and discards abandoned replicas while their server is stopped, for `ringmesh
+//! store`.
 //!
-//! Only the metadata leader can change an assignment. A decision is therefore stored with the
-//! server's identity, and the server submits it after its next start.
+//! A replica is *abandoned* when its group has continued without it. Its data is kept, because it
+//! may be the only copy of acknowledged writes, and an operator decides what becomes of it.
+//!
+//! Only the metadata leader can change an assignment, and this tool cannot reach the leader. It
+//! therefore stores the operator's *decision* with the server's identity, and the server submits
+//! the decision after its next start.
 
 use ringmesh_ring::Time;
 use ringmesh_storage::{Directory, Partition, PartitionId, Store, Totals};
@@ -91,8 +96,8 @@ pub fn list(directory: &Directory, describe: Describe) -> Result<Vec<Item>, Erro
     Ok(items)
 }
 
-/// Makes a replica's group continue from it once the server runs. The replicas that the group has
-/// then are abandoned in turn.
+/// Makes a replica's group continue from it once the server runs. The group's replicas at that time
+/// are abandoned in turn, so another restore can undo this.
 ///
 /// # Errors
 /// If the store has no such replica in a usable state, or cannot be written.
@@ -199,7 +204,8 @@ impl Contents {
         id: u64,
         decision: Option<Decision>,
     ) -> Result<(), Error> {
-        // The first shard is opened again, because `partition` has applied uncommitted entries.
+        // We must not write through these stores, because `partition` has applied uncommitted
+        // entries in them. `change` opens shard 0 afresh.
         let Self { mut identity, stores, .. } = self;
         drop(stores);
         identity.decisions.retain(|earlier| earlier.member.partition != id);

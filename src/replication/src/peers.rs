@@ -1,4 +1,13 @@
-//! The failure detector: tracks the liveness of peers from their heartbeats.
+//! Tracks which other servers are online, from their heartbeats.
+//!
+//! Every server broadcasts a heartbeat twice a second. With the default failure timeout, a peer is
+//! *suspect* after 750 ms of silence, which makes it a poor choice for new replicas. It is
+//! *offline* after 2 s, or at once when its connection closes. This serves the catalog and the
+//! controller. Raft groups have a faster failure detector of their own.
+//!
+//! A heartbeat has the sender's *node id*, which is stored on its disk, and its *boot id*, which is
+//! random for each start. A new boot id means that the peer has restarted. A heartbeat with our own
+//! node id and another name comes from a *twin*: a server that runs on a copy of our store.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,18 +19,19 @@ use crate::group::NodeId;
 use crate::node::Topology;
 use crate::protocol::Heartbeat;
 
-/// The last heartbeat of every server, this one included, and the host's view of the mesh.
+/// The last heartbeat of every server, including our own, and the host's view of the mesh.
 #[derive(Debug)]
 pub(crate) struct Peers {
     own: Heartbeat,
     peers: BTreeMap<NodeId, Peer>,
-    /// The name of a server that has this one's node id, and its last heartbeat.
+    /// The name of a server that has our node id, and the time of its last heartbeat.
     twin: Option<(String, Time)>,
     topology: Topology,
     topology_changed_at: Time,
     failure_timeout: Duration,
     started_at: Time,
-    /// The last call of [`expire`](Self::expire), and the last one that followed a pause.
+    /// The time of the last call of [`expire`](Self::expire). `resumed_at` is the last call that
+    /// followed a pause of this server.
     expired_at: Time,
     resumed_at: Time,
     /// Increases with every change that the controller may have to act upon.
@@ -36,8 +46,8 @@ pub(crate) struct Peer {
     pub(crate) is_online: bool,
     /// The peer has missed a heartbeat.
     is_suspect: bool,
-    /// The boot id before the peer's last restart. A late heartbeat with it must not undo the
-    /// restart.
+    /// The boot id before the peer's last restart. A delayed heartbeat with that id must not look
+    /// like another restart.
     previous_boot: Option<u64>,
 }
 
@@ -80,7 +90,7 @@ impl Peers {
         let node = heartbeat.node;
         let has_own_heartbeat = self.own.boot != 0;
         if has_own_heartbeat && node == self.own.node && heartbeat.boot != self.own.boot {
-            // Under the same name it is a late heartbeat of the previous boot.
+            // If the name is ours too, this is only a delayed heartbeat from our previous boot.
             if heartbeat.profile.name != self.own.profile.name {
                 self.version += u64::from(self.twin.is_none());
                 self.twin = Some((heartbeat.profile.name, now));
@@ -138,8 +148,8 @@ impl Peers {
 
     /// Marks silent servers as offline, and eventually forgets them.
     ///
-    /// Silence during a pause of this server does not count: the heartbeats may be unread, or the
-    /// peers may have been paused with it.
+    /// Silence during a pause of this server does not count. The heartbeats may be waiting in a
+    /// socket, or the peers may have been paused too.
     pub(crate) fn expire(&mut self, now: Time) {
         if now.since(std::mem::replace(&mut self.expired_at, now)) >= PAUSE_MIN {
             self.resumed_at = now;
@@ -158,7 +168,7 @@ impl Peers {
         self.peers.retain(|_, peer| now.since(peer.last_contact) < FORGET_AFTER);
     }
 
-    /// The name of an online server that runs on a copy of this one's store.
+    /// The name of an online server that runs on a copy of our store.
     pub(crate) fn twin(&self) -> Option<&str> {
         self.twin.as_ref().map(|(name, _)| name.as_str())
     }
@@ -191,7 +201,7 @@ impl Peers {
         self.online().filter(|peer| !peer.is_observer)
     }
 
-    /// The heartbeat of a server that is online, which may be this one.
+    /// The heartbeat of a server that is online, which may be this server.
     pub(crate) fn heartbeat(&self, node: NodeId) -> Option<&Heartbeat> {
         let peer = self.get(node).filter(|peer| peer.is_online).map(|peer| &peer.heartbeat);
         peer.or_else(|| (node == self.own.node).then_some(&self.own))
@@ -225,13 +235,14 @@ impl Peers {
     }
 }
 
-/// The longest gap between the heartbeats of a server that is well.
+/// The longest gap between the heartbeats of a healthy server.
 const HEARTBEAT_GAP: Duration = Duration::from_millis(700);
 /// With the default failure timeout, a server is suspect after 750 ms.
 const SUSPECT_MARGIN: Duration = Duration::from_millis(50);
 /// With the default failure timeout, a server is offline after 2 s.
 const OFFLINE_MARGIN: Duration = Duration::from_millis(1300);
-/// Twice the interval at which a running server sends heartbeats and expires its peers.
+/// A gap this long between two calls of `expire` means that this server was paused. It is twice the
+/// normal interval.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 const FORGET_AFTER: Duration = Duration::from_secs(24 * 3600);
 const PEERS_MAX: usize = 4096;

@@ -1,4 +1,13 @@
-//! Chooses the servers of a group.
+//! Chooses the servers for a group's replicas.
+//!
+//! The *candidates* are the servers of one cluster that have the required tags and enough space.
+//! They are ranked, healthy and lightly loaded servers first, and taken in that order. If
+//! `unique_tag` is set, a candidate is skipped when a chosen server has the same value. For
+//! example, with `unique_tag: "az:"` and the ranking A (`az:1`), B (`az:1`), C (`az:2`), a group of
+//! two goes to A and C.
+//!
+//! If there are not enough servers, the error lists every reason for which a server was rejected,
+//! as nats-server's does.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -19,7 +28,7 @@ pub(crate) struct Placement<'a> {
 
 impl Placement<'_> {
     /// Extends `kept` to `count` servers of `cluster`. As in nats-server, offline servers are
-    /// chosen last, and only while a majority is online.
+    /// chosen last, and only if a majority of the result is online or was kept.
     pub(crate) fn select(
         &self,
         cluster: &str,
@@ -55,8 +64,8 @@ impl Placement<'_> {
         Ok(chosen)
     }
 
-    /// Places a whole group in the required cluster, or else in the first that can take it,
-    /// starting with `preferred`. The first server is the one that should lead.
+    /// Places a whole group in the required cluster, or else in the first cluster that can take it,
+    /// starting with `preferred`. The first server of the result should lead.
     pub(crate) fn select_anywhere(
         &self,
         preferred: &str,
@@ -64,7 +73,8 @@ impl Placement<'_> {
         let first = self.spec.cluster.as_deref().unwrap_or(preferred);
         let requires_tag = self.spec.tags.iter().any(|tag| !tag.starts_with('!'));
         let others: BTreeSet<&str> = (self.catalog.servers())
-            // A leaf node may lack the account, and its site may be less trusted.
+            // Observers are leaf nodes, which may lack the account and may be at a less trusted
+            // site. Their cluster is a fallback only if the request requires a tag.
             .filter(|server| !server.is_observer || requires_tag)
             .map(|server| server.profile.cluster.as_str())
             .filter(|cluster| self.spec.cluster.is_none() && *cluster != first)
@@ -137,7 +147,7 @@ impl Placement<'_> {
         (is_unusable, is_evacuated, available == 0, usage)
     }
 
-    /// Whether `server` differs from the `chosen` ones in `unique_tag`.
+    /// Whether `server` has another value of `unique_tag` than all `chosen` servers.
     pub(crate) fn is_unique(&self, server: &Server, chosen: &[NodeId]) -> bool {
         let prefix = self.peers.own().profile.unique_tag.to_ascii_lowercase();
         let value = |tags: &[String]| {
@@ -166,7 +176,7 @@ pub struct PlacementError {
     pub excluded: bool,
     /// A server lacks the space.
     pub no_storage: bool,
-    /// A server lacks the unique tag, or shares its value with a chosen one.
+    /// A server lacks the unique tag, or has the same value as a server that was chosen.
     pub not_unique: bool,
     /// A server has reached `max_ha_assets`.
     pub ha_assets: bool,

@@ -1,4 +1,14 @@
-//! The messages that nodes exchange besides those of their Raft groups.
+//! The messages that nodes exchange, apart from the Raft messages of their groups.
+//!
+//! Every frame starts with an `Envelope`, whose `Kind` says what follows:
+//!
+//! - `Raft`: a frame of the Raft groups, which this module does not look into.
+//! - `Heartbeat`: broadcast by every server twice a second. Servers find their cluster by
+//!   heartbeats, and the metadata leader registers them from their heartbeats.
+//! - `Control`: *reports* from any shard to the *controller* on the metadata leader, and the
+//!   controller's *probes*, which ask how much of the log a replica has. They may be lost, and are
+//!   repeated until they have had their effect.
+//! - `Local`: from shard 0, which has the catalog, to the other shards of the same server.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -49,7 +59,7 @@ impl Envelope {
     }
 }
 
-/// What every server broadcasts about itself. It doubles as the request to be registered.
+/// What every server broadcasts about itself. It is also the server's request to be registered.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Heartbeat {
     pub(crate) node: NodeId,
@@ -89,12 +99,13 @@ impl Heartbeat {
     }
 }
 
-/// The part of a heartbeat that changes all the time, and triggers nothing.
+/// The part of a heartbeat that changes all the time. A change here does not make the controller
+/// act.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Progress {
     pub(crate) applied: u64,
     /// The term and the index of the last entry that the sender's metadata replica has, or had
-    /// before damage.
+    /// before it was damaged.
     pub(crate) last: (u64, u64),
     pub(crate) store_bytes: u64,
     pub(crate) memory_bytes: u64,
@@ -120,8 +131,8 @@ pub(crate) enum Control {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Report {
-    /// The membership equals the target of this revision. `has_lost_messages` is whether the leader
-    /// has ranges that no member could repair.
+    /// The group's membership equals the target of this revision. `has_lost_messages` says that the
+    /// leader has lost messages that no member could repair.
     Reached { epoch: u64, revision: u64, has_lost_messages: bool },
     /// The replica cannot run.
     Lost(ReplicaId, Loss),
@@ -129,14 +140,14 @@ pub(crate) enum Report {
     Position(ReplicaId, Option<Position>),
     /// The replica cannot run, and has writes that its group's history lacks.
     Diverged(ReplicaId),
-    /// The history that started empty has a message in this epoch.
+    /// The group had restarted empty, and now has a message in this epoch.
     Written { epoch: u64 },
     /// What is in a partition that was abandoned in `epoch`.
     Found { partition: u64, epoch: u64, finding: Finding },
     /// An operator's decision, from the server in whose store it was made.
     Decided(Decision),
-    /// The leader has committed an entry of its term, and exactly these replicas have acknowledged
-    /// none to it.
+    /// The leader has committed an entry of its term, and exactly these replicas have not
+    /// acknowledged any entry to it.
     Unheard { epoch: u64, replicas: Vec<ReplicaId> },
 }
 
@@ -158,8 +169,8 @@ pub(crate) struct Decision {
     pub(crate) action: Action,
 }
 
-/// An `epoch` is that of the replica's record. A repeated decision thus has no effect on a replica
-/// that was restored and abandoned again.
+/// What to do with the replica. `epoch` is the epoch in which it was abandoned. If the replica is
+/// restored and later abandoned again, a delayed copy of the old decision therefore has no effect.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Action {
     Restore {
@@ -173,7 +184,7 @@ pub(crate) enum Action {
 }
 
 impl Decision {
-    /// Whether the decision can be carried out, and has not been.
+    /// Whether the decision can be carried out, and has not been carried out yet.
     pub(crate) fn is_pending(&self, catalog: &Catalog) -> bool {
         let assignment = catalog.get(self.group);
         match &self.action {
@@ -238,9 +249,11 @@ pub(crate) struct FeedState {
     pub(crate) ids: Ids,
     /// The shard has every assignment that mentions it, as of `ids`.
     pub(crate) is_complete: bool,
-    /// The catalog lists this boot, so it is later than anything that earlier boots acted upon.
+    /// The catalog lists the server's current boot id, so it is newer than anything that an earlier
+    /// run of the server has acted on.
     pub(crate) is_current: bool,
-    /// Nothing more is to be expected without a peer.
+    /// The catalog will bring nothing more unless another server takes part. A standalone server
+    /// can then finish its start.
     pub(crate) is_recovered: bool,
 }
 

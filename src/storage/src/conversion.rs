@@ -1,7 +1,9 @@
-//! The first start with a key: takes over a shard whose manifest and WAL are unencrypted.
+//! The first start with an encryption key, for a shard whose manifest and WAL are still
+//! unencrypted.
 //!
-//! The caller then writes both again, encrypted, which is atomic across a crash. Segments and the
-//! subject index follow in the background.
+//! This module prepares the recovered logs. The caller then writes a new, encrypted WAL and
+//! manifest, which is atomic across a crash. Segments and the subject index are rewritten later, in
+//! the background.
 
 use crate::error::{Error, Result};
 use crate::io::Fs;
@@ -10,7 +12,9 @@ use crate::segments::Verifier;
 use crate::wal::Recovered;
 use crate::{Options, partition, segments, subjects};
 
-/// Makes the recovered logs independent of unencrypted files that the manifest does not name.
+/// Makes the recovered logs independent of unencrypted data that the manifest does not list. A log
+/// entry may refer to its messages in a segment file, and recovery from the new WAL would expect
+/// that file to be encrypted. So each such reference is replaced by the messages themselves.
 pub(crate) fn prepare(
     fs: &Fs,
     options: &Options,

@@ -5,6 +5,16 @@
 //! shards/<generation>-<shard>/      manifest, WAL, subject index, reserve, label
 //! segments/                         the segments of all shards
 //! ```
+//!
+//! Each partition belongs to one shard, chosen by its id and the number of shards. If a server
+//! restarts with another number, the partitions' logs are redistributed to a new *generation* of
+//! shard directories. Segments are shared, and stay where they are. For example, going from 2
+//! shards to 4 writes `shards/2-0` to `shards/2-3`, then creates `layout-2-4`, and only then
+//! removes `layout-1-2`, `shards/1-0` and `shards/1-1`. The newest layout file counts, so a crash
+//! leaves one complete generation.
+//!
+//! Opening a store deletes whatever its layout does not account for. A wrong layout could therefore
+//! destroy data, and much of this file checks that the layout and the directories agree.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -45,8 +55,9 @@ struct Layout {
 }
 
 /// The name of a file in a shard's directory that says which shard it is, and of how many. Without
-/// it, a store that has lost its last directory would look like one of fewer shards, and a
-/// directory under another's name would have that shard's segments removed as orphans.
+/// it, a store that has lost its last shard directory would look like a complete store with fewer
+/// shards. And if a directory were renamed to another shard's name, that shard's segments would be
+/// removed as orphans.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Label {
     shard: usize,
@@ -153,8 +164,8 @@ impl Directory {
         Ok((manifest, recovered))
     }
 
-    /// Writes `logs` to a new WAL in `path`, and then a manifest that refers to it. It succeeds
-    /// `previous`, if there is one.
+    /// Writes `logs` to a new WAL in `path`, and then a manifest that refers to that WAL. The new
+    /// manifest replaces `previous`, if there is a previous manifest.
     pub(crate) fn rebuild(
         &self,
         path: &Path,
@@ -193,8 +204,8 @@ impl Directory {
     fn create(&self, fs: &Fs) -> Result<()> {
         let root = &self.options.directory;
         fs.replace(&readme_path(root), README)?;
-        // The caller may just have created the ancestors, so their entries must become durable too.
-        // One that cannot be opened existed before, so errors are ignored.
+        // The caller may just have created the parent directories, so they must become durable too.
+        // A directory that we cannot open must have existed before, so errors are ignored.
         for ancestor in root.ancestors().skip(1) {
             let _ = fs.sync_directory(ancestor);
         }
@@ -231,7 +242,8 @@ impl Directory {
         if layouts.is_empty() && directories.is_empty() {
             return Ok(());
         }
-        // The layout file may come from a backup.
+        // The layout file may be an old copy from a backup. Unless the directories match it,
+        // deleting the others could destroy the current data.
         if found != Some(self.layout) {
             let path = root.join(self.layout.file_name());
             return Err(Error::corruption(&path, 0, MISMATCH));
@@ -243,8 +255,8 @@ impl Directory {
         fs.sync_directory(&root.join(SHARDS))
     }
 
-    /// Checks that a directory without a layout file holds no data. Its shard directories may only
-    /// be those of an interrupted first start.
+    /// Checks that a directory without a layout file holds no data. It may only have the empty
+    /// shard directories that an interrupted first start leaves behind.
     fn check_unused(&self, fs: &Fs) -> Result<()> {
         let root = &self.options.directory;
         let directories = fs.list_directories(&root.join(SHARDS))?;
@@ -282,7 +294,8 @@ impl Directory {
     /// for. That is safe only with a layout that the server wrote or has verified.
     fn adopt_layout(&self, fs: &Fs) -> Result<()> {
         let path = self.options.directory.join(self.layout.file_name());
-        // The server's own file has a header. Even if that is corrupt, the name is authentic.
+        // A layout file that the server wrote has a header, and an operator's file is empty. Even
+        // if the header is corrupt, the server has chosen the name, so we can trust it.
         if fs.read(&path)?.len() >= FILE_HEADER {
             return find_misplaced_shard(fs, &self.options.directory)?.map_or(Ok(()), Err);
         }
@@ -296,7 +309,7 @@ impl Directory {
         }
     }
 
-    /// Describes the first evidence that `layout` is not that of the store, or that a shard
+    /// Describes the first evidence that `layout` does not belong to this store, or that a shard
     /// directory is lost.
     fn find_contradiction(&self, fs: &Fs, layout: Layout) -> Result<Option<String>> {
         let root = &self.options.directory;
@@ -337,7 +350,7 @@ impl Directory {
         }))
     }
 
-    /// Labels the shard directories, and then makes them the current ones.
+    /// Labels the shard directories, and then writes the layout file that makes them current.
     fn write_layout(&self, fs: &Fs) -> Result<()> {
         let header = FileKind::Layout.header(self.layout.generation);
         for shard in 0..self.layout.shards {
@@ -366,7 +379,8 @@ impl Layout {
         Some(Self { generation: generation.parse().ok()?, shards })
     }
 
-    /// The layout that has exactly those of `directories` that belong to `generation`.
+    /// The layout of `generation`, if that generation's directories in `directories` are numbered
+    /// from 0 without a gap.
     fn of_generation(generation: u64, directories: &[String]) -> Option<Self> {
         let prefix = format!("{generation}-");
         let shards = directories.iter().filter(|name| name.starts_with(&prefix)).count();
@@ -390,8 +404,8 @@ impl Layout {
     }
 }
 
-/// Describes the first shard directory whose [`Label`] contradicts its place in `layout`. A label
-/// that is lost contradicts nothing.
+/// Describes the first shard directory whose [`Label`] contradicts its place in `layout`. A missing
+/// label is not an error.
 fn find_wrong_label(fs: &Fs, root: &Path, layout: Layout) -> Result<Option<String>> {
     for shard in 0..layout.shards {
         let name = layout.name_of(shard);
@@ -428,7 +442,8 @@ pub(crate) fn shard_directories(fs: &Fs, root: &Path) -> Result<Vec<PathBuf>> {
     Ok((0..layout.shards).map(|shard| root.join(SHARDS).join(layout.name_of(shard))).collect())
 }
 
-/// Finds the current layout. It is in the file's name, so the file's contents may be corrupt.
+/// Finds the current layout. The file's name has all the information, so corrupt contents do no
+/// harm.
 fn read_layout(fs: &Fs, root: &Path) -> Result<Option<Layout>> {
     // Journal files belong to another format, which must not be mistaken for an empty store.
     let sibling = root.parent().map(|parent| parent.join("journal"));

@@ -9,10 +9,13 @@
 //! [`Place`], so a misdirected or stale frame is invalid. The checksum is of the ciphertext, which
 //! distinguishes corruption from a wrong key.
 //!
-//! A [`Codec`] with a key accepts only encrypted frames. Files from before the key was set are read
-//! with one that has none, and only if the manifest says so.
+//! A [`Codec`] with a key accepts only encrypted frames, since anyone could forge an unencrypted
+//! frame. A file from before the key was set is read with a codec without a key, but only if the
+//! manifest says that the file is unencrypted.
 //!
-//! Each [`Sealer`] derives a key from the configured key and a fresh salt, and counts its nonces.
+//! To *seal* a frame is to encrypt it and add its checksum, and to *open* it is the reverse. Each
+//! [`Sealer`] derives a key of its own from the configured key and a random salt. It can therefore
+//! count its nonces from 0 without ever reusing a nonce under the same key.
 
 use std::ops::Range;
 use std::path::Path;
@@ -43,7 +46,8 @@ pub(crate) struct Place {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Codec(Option<Arc<Keys>>);
 
-/// Writes frames. Make one whenever a file is opened for writing. Clones share the nonce counter.
+/// Writes frames. Create a new sealer whenever a file is opened for writing. Clones share the nonce
+/// counter.
 #[derive(Clone, Debug)]
 pub(crate) struct Sealer(Option<Arc<SealingKey>>);
 
@@ -203,7 +207,6 @@ impl Sealer {
         FRAME_HEADER + if self.0.is_some() { TRAILER } else { 0 }
     }
 
-    /// Appends a frame.
     pub(crate) fn append(&self, out: &mut Vec<u8>, kind: u8, place: Place, payload: &[u8]) {
         let start = out.len();
         out.reserve(payload.len() + self.overhead());
@@ -213,7 +216,8 @@ impl Sealer {
         self.seal(&mut out[start..], kind, place);
     }
 
-    /// Turns a payload into its frame, and returns the checksum. Only encryption copies it.
+    /// Turns a payload into its frame, and returns the checksum. The payload is copied only if it
+    /// must be encrypted.
     pub(crate) fn seal_gathered(&self, payload: &mut Gather, kind: u8, place: Place) -> u32 {
         let len = payload.len() + self.overhead();
         if self.0.is_some() {

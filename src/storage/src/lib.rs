@@ -1,17 +1,17 @@
 //! The storage engine: durable and in-memory message logs that can be replicated.
 //!
-//! This crate knows nothing of NATS or Raft. It builds on `ring`, for files and time, and takes its
-//! varints from `base`.
-//! `replication` runs a Raft group for each partition, and `jetstream` keeps a stream in each. The
-//! disk format is described in `docs/storage.md`.
+//! This crate knows nothing of NATS or Raft. Its unit is the *partition*: `jetstream` keeps one
+//! stream in each partition, and `replication` runs one Raft group for each. Files and time come
+//! from `ring`. The disk format is described in `docs/storage.md`.
 //!
 //! # Main types
 //!
 //! - A [`Partition`] is a replicated state machine: messages by sequence, an index of their
 //!   subjects, and a small key-value table. It is either volatile, in memory only, or durable.
 //! - A [`Store`] holds the durable partitions of one shard. They share one write-ahead log (WAL),
-//!   and so one fsync per turn. *Checkpoints* move their changes to segment files, the subject
-//!   index and the manifest, which bounds memory and recovery time.
+//!   so one *turn* of the shard's event loop costs one fsync, however many partitions it has
+//!   changed. *Checkpoints* move their changes to segment files, the subject index and the
+//!   manifest, which bounds memory and recovery time.
 //! - A [`Directory`] is a server's storage directory, from which each shard opens its store.
 //! - [`SnapshotSender`] and [`SnapshotReceiver`] copy a partition, or repair its corrupt ranges,
 //!   from one replica to another.
@@ -22,11 +22,11 @@
 //! revealed. Followers and recovery [apply](Partition::apply) committed entries, and a deposed
 //! leader [rolls back](Partition::rollback).
 //!
-//! A running store is sans-io: the host submits the file operations of [`Store::take_ops`] and
-//! passes their completions to [`Store::complete`]. A read that misses the store's caches and the
-//! page cache returns [`Pending`], and is retried when [`Store::take_ready`] names the partition.
-//! Opening a store blocks, and so do reads inside [`blocking`] and removals of messages that are
-//! not cached.
+//! A running store is sans-io: the *host*, which is the shard that owns the store, submits the file
+//! operations of [`Store::take_ops`] and passes their completions to [`Store::complete`]. A read
+//! that misses the store's caches and the page cache returns [`Pending`], and is retried when
+//! [`Store::take_ready`] names the partition. Opening a store blocks, and so do reads inside
+//! [`blocking`] and removals of messages that are not cached.
 //!
 //! # Modules
 //!
@@ -50,10 +50,11 @@
 //!
 //! - An entry that was reported durable survives any crash, once and in order, or is reported as
 //!   lost ([`Partition::is_damaged`], [`Partition::lost`]).
-//! - A partition's log writes become durable in order; see [`LogMark`]. Only with an
-//!   [`Options::sync_interval`] is any [persisted](Partition::persisted_mark) before it is durable.
+//! - A partition's log writes become durable in order; see [`LogMark`]. A write may be
+//!   [acknowledged](Partition::persisted_mark) before it is durable only if
+//!   [`Options::sync_interval`] is set.
 //! - Only committed state is published in a checkpoint or leaves in a snapshot.
-//! - A segment file is unlinked only when no checkpoint and no log entry can still name it.
+//! - A segment file is unlinked only when no checkpoint and no log entry can still refer to it.
 //! - Every frame's checksum covers its file and offset, so misdirected and stale data is detected.
 //! - A failed fsync is never retried. The store [fails](Health::Failed) until a restart.
 //! - Time comes from the host, and random choices other than encryption salts from

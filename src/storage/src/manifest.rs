@@ -1,11 +1,17 @@
-//! The manifest: the last checkpoint of each partition of a shard, and where the WAL starts.
+//! The manifest: the last checkpoint of each partition of a shard, and the place in the WAL where
+//! recovery starts.
 //!
-//! It is a series of transactions, one frame each, of which the first holds the whole state. Two
-//! copies are written one after the other, so a crash tears at most one, and corruption of either
-//! loses nothing. A transaction is published once the first copy has it.
+//! The file is a series of transactions, one frame each. The first holds the whole state, and each
+//! checkpoint appends a transaction with its changes. When the file has doubled, it is rewritten as
+//! one transaction.
 //!
-//! The manifest is the root of trust of an encrypted store: only the files that it names as
-//! unencrypted may be.
+//! Without the manifest the shard's data cannot be found, so there are two copies. They are written
+//! and synced one after the other, so a crash tears at most one copy. For example, after a crash
+//! copy A ends with transaction 41, and copy B with a torn 41. Opening uses A, and rewrites B from
+//! it. A transaction counts as *published* once the first copy has it.
+//!
+//! The manifest is also the root of trust of an encrypted store: a file may be unencrypted only if
+//! the manifest says so.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -54,7 +60,8 @@ pub(crate) enum Update {
     Remove(PartitionId),
 }
 
-/// A partition's image, which its log reads and the checkpoint's job changes.
+/// A partition's checkpointed state, as a key-value map. The partition's log reads it, and the
+/// checkpoint's worker thread changes it.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SharedImage(Arc<Mutex<Image>>);
 
@@ -142,7 +149,8 @@ impl Manifest {
             was_outdated,
             predates_key,
         };
-        // An encrypted manifest cannot refer to the unencrypted WAL.
+        // A manifest from before the key was set is not rewritten here. That would encrypt it, and
+        // an encrypted manifest cannot refer to the unencrypted WAL. The caller replaces both.
         if (!is_clean || was_outdated) && !predates_key {
             // The newest copy is replaced last, so that a crash in between leaves it intact.
             unless_full(manifest.rewrite(fs, &[1 - newest, newest]))?;
@@ -164,7 +172,8 @@ impl Manifest {
             }
             newest => newest.ok(),
         };
-        // Only the last transaction can be torn, and only in one copy.
+        // A crash can tear only the last transaction of one copy. Any other invalid tail is
+        // corruption.
         let sequence =
             loaded.iter().flatten().map(|copy| copy.contents.sequence).max().unwrap_or(0);
         errors.extend(loaded.iter().filter_map(|copy| {
@@ -203,8 +212,8 @@ impl Manifest {
         self.was_outdated
     }
 
-    /// Whether the manifest is unencrypted although there is a key. It must then be replaced, with
-    /// its WAL.
+    /// Whether the manifest is unencrypted although the store now has a key. The caller must then
+    /// replace it, together with its WAL.
     pub(crate) const fn predates_key(&self) -> bool {
         self.predates_key
     }
@@ -251,8 +260,8 @@ impl Manifest {
         Ok(())
     }
 
-    /// Rewrites the copies that are out of date or have doubled, or all of them. Returns false if
-    /// the disk is too full for that.
+    /// Rewrites the copies that are out of date or have doubled in size, or both copies if
+    /// `is_forced`. Returns false if the disk is too full for that.
     pub(crate) fn compact(&mut self, fs: &Fs, is_forced: bool) -> Result<bool> {
         let is_due = |index: &usize| {
             self.copies[*index]
@@ -360,8 +369,8 @@ impl Copy {
     }
 }
 
-/// Loads both copies. An unencrypted copy beside an encrypted one is rejected: it is left from the
-/// conversion, or is forged.
+/// Loads both copies. An unencrypted copy beside an encrypted copy is rejected: it is either left
+/// over from the first start with a key, or forged.
 fn load_copies(fs: &Fs, codec: &Codec, directory: &Path) -> [Result<Loaded>; 2] {
     let loaded = COPIES.map(|name| load(fs, codec, &directory.join(name)));
     let is_converted = loaded.iter().flatten().any(|copy| !copy.predates_key);
@@ -404,7 +413,8 @@ fn load(fs: &Fs, codec: &Codec, path: &Path) -> Result<Loaded> {
     Ok(Loaded { contents, copy, has_invalid_tail: at < bytes.len(), is_outdated, predates_key })
 }
 
-/// The index of the newest copy, unless a published transaction may be lost.
+/// The index of the newest copy. It is an error if a published transaction may be missing from
+/// both.
 fn choose(loaded: &[Result<Loaded>; 2]) -> Result<usize> {
     for error in loaded.iter().filter_map(|result| result.as_ref().err()) {
         if matches!(error, Error::UnsupportedVersion { .. } | Error::WrongKey { .. }) {
@@ -416,8 +426,8 @@ fn choose(loaded: &[Result<Loaded>; 2]) -> Result<usize> {
         loaded[0].as_ref().ok().is_none_or(|a| b.contents.sequence > a.contents.sequence)
     }));
     let chosen = loaded[newest].as_ref().map_err(Error::clone)?;
-    // A torn copy is at most one transaction behind an intact one. Two invalid tails at the same
-    // transaction cannot both be torn.
+    // A crash tears only one copy. If both have an invalid tail after the same transaction, at
+    // least one is corrupt, and the next transaction may have been published.
     let is_other_invalid = loaded[1 - newest].as_ref().is_ok_and(|other| {
         other.has_invalid_tail && other.contents.sequence == chosen.contents.sequence
     });

@@ -29,10 +29,11 @@ pub struct Options {
     pub wal_block_bytes: usize,
     /// The bytes of queued records at which writers pause. Half as many may await a deferred sync.
     pub wal_queue_bytes: u64,
-    /// The bytes of durable log entries that stay in memory. Replication has its own cache for
-    /// followers, so a large one would only keep freed memory from being reused while it is warm.
+    /// The bytes of durable log entries that stay in memory. This can be small, because replication
+    /// has its own cache for followers. A large value would only keep memory from being reused
+    /// while it is still in the CPU's cache.
     pub entry_cache_bytes: u64,
-    /// The WAL growth that starts a checkpoint. Three times as much is congestion.
+    /// The WAL growth that starts a checkpoint. At three times as much, writers must pause.
     pub checkpoint_bytes: u64,
     /// The WAL growth that starts a checkpoint while the WAL's blocks are small, for each partition
     /// that has changed.
@@ -41,7 +42,8 @@ pub struct Options {
     pub checkpoint_interval: Duration,
     /// The time without writes after which the store is idle.
     pub idle_timeout: Duration,
-    /// The pause between two renewals of the WAL for erasures, while it is being written to.
+    /// The pause between two replacements of the WAL's files for secure erasures, while the WAL is
+    /// busy.
     pub erasure_pause: Duration,
     /// The size below which the manifest is not rewritten.
     pub manifest_bytes_min: u64,
@@ -53,7 +55,8 @@ pub struct Options {
     pub batch_bytes: usize,
     /// The budget of each cache: batches, footers, subject state.
     pub cache_bytes: u64,
-    /// The budget of subject index changes that await a checkpoint. Half of it starts one.
+    /// The memory for changes to subject indexes that wait for a checkpoint. Reaching half of it
+    /// starts a checkpoint.
     pub subject_overlay_bytes: u64,
     /// The limit on open segment files.
     pub open_files_max: usize,

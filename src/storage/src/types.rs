@@ -14,11 +14,12 @@ pub const SEQ_MAX: u64 = 3 << 62;
 pub struct PartitionId(pub u64);
 
 /// The data is being loaded. Retry when [`Store::take_ready`](crate::Store::take_ready) names the
-/// partition. A caller with many readers can spare those whose data
-/// [is still loading](crate::Partition::is_loading).
+/// partition. A caller with many waiting reads can skip the reads whose data [is still
+/// loading](crate::Partition::is_loading).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Pending {
-    /// The number of the segment load before whose end a retry is of no use.
+    /// The number of the segment load that the read waits for. A retry before that load ends is
+    /// useless.
     pub(crate) load: Option<u64>,
 }
 
@@ -54,8 +55,8 @@ impl Meta {
     }
 }
 
-/// What a message adds to the [`Totals`] besides its subject. Whoever knows that and the subject
-/// can remove the message without reading it.
+/// What a message adds to the [`Totals`], apart from its subject. A caller that knows the footprint
+/// and the subject can remove the message without reading it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Footprint {
     /// The length of the body.
@@ -81,7 +82,7 @@ impl Footprint {
 /// A message to append.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Message<'a> {
-    /// The sequence: above the partition's last one, and at most [`SEQ_MAX`].
+    /// The sequence: above the partition's last sequence, and at most [`SEQ_MAX`].
     pub seq: u64,
     /// Nanoseconds since the Unix epoch. It decreases if the clock is stepped back. A lookup by
     /// time is a binary search, which may then miss messages from before the last decrease.
@@ -138,7 +139,8 @@ pub struct SubjectState {
 pub enum Visit {
     /// Continue with the next subject.
     Next,
-    /// Continue with the first subject at or after this one, which must be above the current one.
+    /// Continue with the first subject that does not sort before the given subject. The given
+    /// subject must sort after the current subject.
     Seek(Vec<u8>),
     /// End the iteration.
     Stop,

@@ -98,7 +98,8 @@ impl Verification {
     }
 }
 
-/// A disk that refuses changes. Recovery removes obsolete files as it goes, which is skipped.
+/// A disk that refuses changes. Recovery removes obsolete files as it goes, so a removal is
+/// reported as done, but does nothing.
 #[derive(Debug)]
 struct ReadOnly(Arc<dyn Disk>);
 

@@ -1,4 +1,5 @@
-//! Advisories about clients: connects, disconnects and failed revocation checks.
+//! The JSON payloads of the advisories about clients: connects, disconnects and failed revocation
+//! checks. Their fields are named as in nats-server, because tools parse them.
 
 use std::time::Duration;
 
@@ -31,7 +32,8 @@ pub(super) struct Disconnected<'a> {
     reason: &'a str,
 }
 
-/// A leaf node has joined a supercluster. nats-server then tracks the account's interest exactly.
+/// A leaf node has connected to a server that has gateways. On this event, nats-server starts to
+/// track the account's interest exactly across its gateways.
 #[derive(Debug, Serialize)]
 pub(super) struct LeafConnected<'a> {
     pub(super) server: ServerInfo<'a>,

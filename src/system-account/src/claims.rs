@@ -1,4 +1,8 @@
-//! Requests about the JWTs of accounts, as `nsc` and `nats auth` send them.
+//! Handles the requests with which `nsc` and `nats auth` look up, update, list and delete account
+//! JWTs.
+//!
+//! The JWTs are kept by the server's account resolver. This module only turns each request into a
+//! query for the resolver, and the query's result into nats-server's form of the response.
 
 use ringmesh_proto::headers;
 use ringmesh_ring::Time;
@@ -24,7 +28,8 @@ struct Failure<'a> {
 }
 
 impl Events {
-    /// Handles a resolver request.
+    /// Turns a request into a query for the resolver. A *pack* request asks for all JWTs, and comes
+    /// from a server that synchronizes its resolver. That may be this server itself.
     pub(super) fn on_claims_request(
         &mut self,
         now: Time,

@@ -10,9 +10,11 @@ use snap::write::FrameEncoder;
 /// The content encoding that a message requests for its response or trace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Encoding {
-    /// No encoding was requested: no compression, and no header.
+    /// No encoding was requested. The payload is not compressed, and has no `Content-Encoding`
+    /// header.
     Unspecified,
-    /// Only unsupported encodings were requested: no compression, which a header states.
+    /// Only unsupported encodings were requested. The payload is not compressed, and its header
+    /// says `identity`.
     Identity,
     Gzip,
     /// The Snappy framing format, which S2 decoders also read.
@@ -52,7 +54,7 @@ impl Encoding {
 }
 
 fn gzip(payload: &[u8]) -> io::Result<Vec<u8>> {
-    // The fastest level, because tenants can request this work on the control thread.
+    // We use the fastest level, because any tenant can make the control thread do this work.
     let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
     encoder.write_all(payload)?;
     encoder.finish()

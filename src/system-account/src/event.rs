@@ -1,4 +1,8 @@
-//! Inputs and outputs of the system events state machine.
+//! The inputs and outputs of `Events`, the state machine behind the `$SYS` subjects.
+//!
+//! The caller feeds it each `Event`, and carries out the `Action`s that it returns. The state
+//! machine has none of the server's data itself. When it needs some, it returns `Action::Query`
+//! with an id, and the caller later answers with `Event::QueryResult` and the same id.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -200,7 +204,7 @@ pub enum ClaimsRequest {
     },
     /// Return the digest of all JWTs.
     Digest,
-    /// Store those JWTs that are newer than the local ones.
+    /// Store the JWTs that are newer than the local JWTs of the same accounts.
     Merge {
         /// Entries of the form `<public key>|<JWT>`.
         accounts: Vec<String>,

@@ -1,8 +1,9 @@
 //! The system account: `$SYS` events and requests.
 //!
 //! [`Events`] is a sans-io state machine from [`Event`]s to [`Action`]s. It publishes heartbeats,
-//! shutdown events, connection counts and client advisories, and serves system requests. It obtains
-//! data by issuing queries and resumes when their results arrive.
+//! shutdown events, connection counts and client advisories, and serves system requests. It has no
+//! access to the server's data. For a `VARZ` request, for example, it emits a query for the `/varz`
+//! report, and publishes the response when the result comes back as another event.
 //!
 //! ```text
 //!  Deliveries ─▶ Topic ─▶ Request ─▶ Query ┄┄▶ Result ─▶ Publish

@@ -1,4 +1,7 @@
-//! Tracks live servers by their heartbeats.
+//! Tracks which other servers are alive, from the `STATSZ` heartbeats that they publish.
+//!
+//! Their number is reported as `active_servers`, and says how many responses to expect when a
+//! request goes to all servers.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -34,7 +37,6 @@ impl Peers {
         true
     }
 
-    /// Removes a server.
     pub(super) fn remove(&mut self, id: &str) {
         self.last_seen.remove(id);
     }

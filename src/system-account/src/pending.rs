@@ -1,4 +1,13 @@
-//! Pending cluster-wide requests: relayed tenant requests and scatter-gather sums.
+//! Requests that this server has passed on to all servers, and whose responses it is waiting for.
+//!
+//! Each gets a random token, and the responses arrive on this server's inbox under that token.
+//! There are two kinds:
+//!
+//! - A *relay* is a tenant's request about its own account, such as its connections. Tenants cannot
+//!   reach the system account, so this server asks there on their behalf. For 5 s, it forwards
+//!   every response to the tenant's reply subject.
+//! - A *sum* asks every server for a number, and responds once with the total: when all known
+//!   servers have answered, or after 500 ms.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -41,7 +50,7 @@ struct Sum {
     missing: usize,
 }
 
-/// The action for a received response.
+/// What to do with a response that has arrived.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Arrival {
     /// Relay the response to this account and subject.
@@ -95,7 +104,7 @@ impl PendingRequests {
         true
     }
 
-    /// Handles a response.
+    /// Handles a response that has arrived on the inbox token `name`.
     pub(super) fn on_response(&mut self, name: &str, body: &[u8]) -> Arrival {
         if let Some(relay) = self.relays.get(name) {
             return Arrival::Relay(relay.account, relay.reply.clone());
@@ -123,7 +132,6 @@ impl PendingRequests {
         taken.map(|sum| (sum.reply, sum.sum)).collect()
     }
 
-    /// Removes expired relays.
     pub(super) fn expire_relays(&mut self, now: Time) {
         self.relays.retain(|_, relay| relay.due > now);
     }

@@ -1,7 +1,11 @@
-//! Running and queued queries.
+//! Limits how many queries run for system requests at a time.
 //!
-//! Both are bounded and excess requests are dropped, which limits the CPU time that a flood of
-//! requests can consume.
+//! A *query* asks the rest of the server for data, such as the `/connz` report, and can be
+//! expensive. At most 8 run at once, 256 more wait, and further requests are dropped. A flood of
+//! requests therefore cannot take unbounded CPU time or memory. The server's own queries, such as
+//! for its heartbeat, bypass the limit.
+//!
+//! Each query is stored with its `Purpose`, which says what to do when the result arrives.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -36,7 +40,7 @@ impl EncodedReply {
     }
 }
 
-/// How to use a query's result.
+/// What to do with a query's result.
 #[derive(Debug)]
 pub(super) enum Purpose {
     /// Publish a STATSZ heartbeat.
@@ -49,7 +53,8 @@ pub(super) enum Purpose {
     Health { reply: EncodedReply, code: u16 },
     /// Acknowledge a command, if it has a reply subject.
     Done(Option<EncodedReply>),
-    /// Publish the connection counts of `accounts` and, with `all`, every nonzero count.
+    /// Publish the connection counts of `accounts`. With `all`, also publish every other count that
+    /// is not zero.
     Counts { accounts: BTreeSet<AccountId>, all: bool },
     /// Respond with one account's connection count.
     Count { reply: ReplyTo, account: AccountId },
@@ -67,7 +72,6 @@ pub(super) enum Purpose {
     Subscribers(ReplyTo),
 }
 
-/// The query scheduler.
 #[derive(Debug, Default)]
 pub(super) struct Queries {
     running: BTreeMap<u64, Purpose>,
@@ -103,7 +107,8 @@ impl Queries {
         Some(purpose)
     }
 
-    /// Coalesces a request with a pending STATSZ query. Returns whether there was one.
+    /// Adds a STATSZ request to a query that is already running or waiting, so that both share its
+    /// result. Returns whether there was such a query.
     pub(super) fn share_statistics(&mut self, reply: &[u8]) -> bool {
         let waiting = self.waiting.iter_mut().map(|(_, purpose)| purpose);
         for purpose in self.running.values_mut().chain(waiting) {

@@ -1,4 +1,9 @@
-//! The connections of accounts on other servers, which count towards their limits here.
+//! The connections that accounts have on other servers.
+//!
+//! An account's connection limit applies to the whole cluster. Every server publishes its own count
+//! for each account, and this module keeps the counts of the others. With a limit of 100, and 30
+//! and 50 clients on two other servers, this server admits 20. A server's counts are dropped when
+//! it leaves, or when it has not refreshed them for 100 s.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -57,7 +62,6 @@ impl RemoteCounts {
         accounts.get(account).connections.is_exceeded().then_some(account)
     }
 
-    /// Drops the counts of a server.
     pub(super) fn remove(&mut self, accounts: &Accounts, server: &str) {
         self.retain(accounts, |id, _| id != server);
     }

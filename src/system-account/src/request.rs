@@ -1,4 +1,8 @@
-//! Request options and response envelopes.
+//! The JSON of system requests and their responses.
+//!
+//! A request's payload is an optional object of *options*. Some of these form a `Filter`, by which
+//! a request to all servers selects the servers that respond. A response is an `Envelope`: the
+//! identity of the responding server, and then data or an error. The field names are nats-server's.
 
 use ringmesh_auth::permissions::{Lists, Permissions, Responses, Rules};
 use ringmesh_proto::headers;
@@ -131,7 +135,6 @@ pub(super) enum Content<T> {
     Done {},
 }
 
-/// An API error.
 #[derive(Debug, Serialize)]
 pub(super) struct ApiError {
     pub(super) code: u16,
@@ -153,7 +156,6 @@ pub(super) struct UserInfo<'a> {
     pub(super) expires: Option<u64>,
 }
 
-/// The permissions of a client's user.
 #[derive(Debug, Serialize)]
 pub(super) struct UserPermissions<'a> {
     publish: SubjectLists<'a>,
@@ -200,7 +202,6 @@ pub(super) struct Identity<'a> {
     pub(super) id: &'a str,
 }
 
-/// JSON in bytes.
 pub(super) fn json(value: &impl Serialize) -> Vec<u8> {
     serde_json::to_vec(value).expect("a struct with string keys always has a JSON form")
 }

@@ -1,4 +1,14 @@
-//! Requests from clients and peers.
+//! Handles the messages that arrive on the server's system subscriptions: requests from clients and
+//! tools, and the heartbeats and responses of other servers.
+//!
+//! Each subscription has a `Topic`, which selects the handler. Most requests take two steps,
+//! because the data is elsewhere. For example, on `$SYS.REQ.SERVER.PING.CONNZ`, `on_request` checks
+//! that the request's filter selects this server, and starts a query for the `/connz` report. The
+//! query's `Purpose` holds the reply subject. When the report arrives, `on_query_result` wraps it
+//! in an envelope and publishes it.
+//!
+//! Tenants can ask about their own account. Such a request is *relayed*: this server repeats it in
+//! the system account, where all servers answer, and forwards the responses.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,7 +36,8 @@ use super::resolver_sync;
 use super::state::{Events, is_token, publish};
 use super::topic::{self, ACCOUNT_TOKEN, AccountTopic, INBOX_TOKEN, SERVER_TOKEN, Topic};
 
-/// The largest tenant request that is relayed into the system account, whose backlog is shared.
+/// The largest tenant request that is relayed into the system account. All tenants share that
+/// account's backlog, so none may fill it with large requests.
 const RELAYED_BYTES_MAX: usize = 4096;
 /// The status of a malformed request.
 const BAD_REQUEST: u16 = 400;
@@ -138,7 +149,8 @@ impl Events {
 
     /// Relays a tenant's request about its own account to all servers.
     fn relay_request(&mut self, what: &str, now: Time, message: &Delivered, out: &mut Vec<Action>) {
-        // Remote clients are served by their own server.
+        // Only a local client has a `requester`. A remote client's request is relayed by its own
+        // server.
         let (Some(_), Some(reply)) = (&message.requester, &message.reply) else { return };
         let account = self.accounts.name(message.account);
         if !is_token(account) || message.body.len() > RELAYED_BYTES_MAX {
@@ -203,7 +215,6 @@ impl Events {
         }
     }
 
-    /// Starts the query for a request.
     fn start_query(
         &mut self,
         now: Time,
@@ -265,7 +276,6 @@ impl Events {
         self.queries.submit(Query::Body { body, options }, purpose, out);
     }
 
-    /// Queries account statistics.
     fn query_stats(&mut self, options: Value, reply: EncodedReply, out: &mut Vec<Action>) {
         let query = Query::Body { body: Body::Accstatz, options };
         self.queries.submit(query, Purpose::AccountStats(reply), out);
@@ -359,7 +369,7 @@ impl Events {
         }
     }
 
-    /// Handles a query result.
+    /// Responds to the request, or publishes the event, for which a query was started.
     pub(super) fn on_query_result(
         &mut self,
         now: Time,
@@ -418,7 +428,8 @@ impl Events {
             (Purpose::Claims(Some(reply)), QueryResult::Claims(response)) => {
                 self.respond_claims(now, &reply, response, out);
             }
-            // Ignore mismatched results, and leave leader-only requests to the leader.
+            // We ignore a result that does not fit its purpose, and a refusal of a request that
+            // only the leader answers.
             (
                 _,
                 QueryResult::Statistics(_)
@@ -530,7 +541,6 @@ impl Events {
         publish_encoded(reply, json(&Envelope { server: self.stamper.stamp(now), content }), out);
     }
 
-    /// Publishes an error response.
     pub(super) fn respond_error(
         &mut self,
         now: Time,
@@ -549,7 +559,8 @@ impl Events {
     }
 }
 
-/// Sets the status of a health report: `code` for any failure but a missing asset.
+/// Sets the status code of a health report. A failure gets `code`, unless it is the 404 for
+/// something that does not exist.
 fn with_status_code(mut health: Value, code: u16) -> Value {
     if health["status_code"] != NOT_FOUND {
         let code = if health["status"] == "ok" { 200 } else { code };

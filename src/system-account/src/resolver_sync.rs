@@ -1,8 +1,13 @@
-//! Anti-entropy between full account resolvers.
+//! Keeps the account JWTs of full resolvers in step across servers.
 //!
-//! A server publishes its digest periodically and when it discovers a peer. One member of a queue
-//! group responds, with all its JWTs if the digests differ. `nsc push` reaches all servers directly
-//! and does not depend on this.
+//! `nsc push` reaches all running servers directly, but a server that was down misses it. So each
+//! server publishes a *digest* of its JWTs, periodically and whenever it discovers a peer. The
+//! request goes to a queue group of all such servers, and one of them responds. If its digest
+//! differs, it sends all its JWTs, which are called a *pack*, one per message. An empty message
+//! ends the response.
+//!
+//! The requester is a member of that queue group too, and may get its own request. It then tries
+//! again after a short backoff.
 
 use std::time::Duration;
 
@@ -50,7 +55,6 @@ pub struct ResolverSyncOptions {
     pub timeout: Duration,
 }
 
-/// Resolver synchronization state.
 #[derive(Debug)]
 pub(super) struct ResolverSync {
     options: ResolverSyncOptions,
@@ -77,7 +81,7 @@ impl ResolverSync {
         self.backoff = (self.backoff * 2).min(self.options.interval);
     }
 
-    /// Handles a response message; an empty one ends the pack.
+    /// Handles one message of a response. An empty message ends the pack.
     pub(super) fn on_response(&mut self, now: Time, payload: &[u8]) {
         self.backoff = BACKOFF_INITIAL;
         if payload.is_empty() {
@@ -117,7 +121,8 @@ impl Events {
         }));
     }
 
-    /// Merges received JWTs as one batch, because every change updates all shards.
+    /// Stores the JWTs that have arrived. They are merged as one batch, because every change of the
+    /// accounts must be sent to all shards.
     pub(super) fn merge_received(&mut self, out: &mut Vec<Action>) {
         let arrived = self.resolver_sync.as_mut().map(|sync| std::mem::take(&mut sync.arrived));
         if let Some(accounts) = arrived.filter(|accounts| !accounts.is_empty()) {

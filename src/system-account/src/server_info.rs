@@ -1,4 +1,5 @@
-//! The `server` field of system messages.
+//! The `server` field that system messages carry: who has sent the message, when, and with which
+//! sequence number.
 
 use std::collections::BTreeMap;
 
@@ -23,7 +24,6 @@ pub(super) struct ServerInfo<'a> {
     tags: &'a [String],
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     metadata: &'a BTreeMap<String, String>,
-    /// Whether JetStream is enabled.
     jetstream: bool,
     /// JetStream capability flags.
     flags: u64,

@@ -1,4 +1,15 @@
-//! The state machine, its timers and its unsolicited events.
+//! `Events`, the state machine behind the `$SYS` subjects, and the messages that it publishes
+//! without being asked.
+//!
+//! - **Heartbeats** carry the server's statistics, and tell other servers that it is alive. The
+//!   first comes after 250 ms, and the interval doubles up to 10 s. A new peer brings the next
+//!   heartbeat forward.
+//! - **Connection counts** let other servers enforce an account's connection limit. An account's
+//!   count is published when it changes, at most every 250 ms, and all nonzero counts every 30 s.
+//! - **Advisories** report connects, disconnects, failed logins and the server's shutdown.
+//!
+//! Heartbeats and counts need data from the shards. Their timers therefore only start a query, and
+//! the message is published when the result arrives. Requests are handled in `requests`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -32,7 +43,7 @@ use super::topic::{self, ClaimsTopic, SCOPE_OF_ACCOUNTS, Topic};
 const HEARTBEAT_FIRST: Duration = Duration::from_millis(250);
 /// The longest time between heartbeats.
 const HEARTBEAT_MAX: Duration = Duration::from_secs(10);
-/// The minimum interval for heartbeats that peers trigger.
+/// The shortest time between two heartbeats when a new peer brings the next heartbeat forward.
 const HEARTBEAT_MIN: Duration = Duration::from_secs(1);
 /// Connection count changes are coalesced over this interval.
 const COUNTS_DEBOUNCE: Duration = Duration::from_millis(250);
@@ -41,12 +52,13 @@ const COUNTS_REFRESH: Duration = Duration::from_secs(30);
 /// Maximum accounts published per batch.
 const COUNTS_BATCH_MAX: usize = 256;
 
-/// The system events state machine.
+/// The state machine behind the `$SYS` subjects.
 #[derive(Debug)]
 pub struct Events {
     pub(super) stamper: Stamper,
     pub(super) accounts: Arc<Accounts>,
-    /// By account id, whether the account has the subscriptions of the tenant endpoints.
+    /// For each account id, whether we have subscribed in that account to the requests that tenants
+    /// may send.
     subscribed: Vec<bool>,
     /// Topics by subscription id.
     pub(super) topics: Vec<Topic>,
@@ -135,8 +147,8 @@ impl Events {
         self.subscribe_accounts(out);
     }
 
-    /// Subscribes to the tenant endpoints in the accounts that have become active, and
-    /// unsubscribes in those that no longer are.
+    /// Subscribes to the requests of tenants in the accounts that have become active, and
+    /// unsubscribes in the accounts that no longer are.
     fn subscribe_accounts(&mut self, out: &mut Vec<Action>) {
         self.subscribed.resize(self.accounts.len(), false);
         for ((account, _), is_subscribed) in self.accounts.iter().zip(&mut self.subscribed) {
@@ -295,7 +307,7 @@ impl Events {
     /// Queries the connection counts of changed accounts, or of all.
     fn count(&mut self, now: Time, all: bool, out: &mut Vec<Action>) {
         if self.queries.is_counting() {
-            // The running query may miss later changes, so retry.
+            // The running query may have missed these changes, so we try again later.
             self.counts.due = Some(now + COUNTS_DEBOUNCE);
             return;
         }
@@ -354,7 +366,6 @@ impl Events {
         })
     }
 
-    /// Publishes a client advisory.
     fn publish_advisory(&mut self, now: Time, event: &ClientEvent, out: &mut Vec<Action>) {
         let ClientEvent { change, client } = event;
         if !is_token(&client.account) {

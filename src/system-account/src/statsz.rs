@@ -1,4 +1,5 @@
-//! The STATSZ payload.
+//! The JSON payload of `STATSZ`: the server's statistics, which it publishes as its heartbeat and
+//! returns on request. The fields are nats-server's, because other servers and tools parse them.
 
 use ringmesh_base::stats::Counters;
 use ringmesh_monitor::Traffic;
@@ -42,7 +43,7 @@ pub(super) struct Statsz {
     #[serde(skip_serializing_if = "Value::is_null")]
     jetstream: Value,
     gomaxprocs: u16,
-    /// The Ringmesh version; an extension.
+    /// The Ringmesh version. nats-server has no such field.
     ringmesh: &'static str,
 }
 

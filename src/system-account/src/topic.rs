@@ -1,4 +1,10 @@
-//! System subscriptions and their handlers.
+//! The subjects that the server subscribes to for its system API, and the `Topic` of each, which
+//! selects the handler.
+//!
+//! The requests come from the API table in `base`. A request to one server, such as
+//! `$SYS.REQ.SERVER.<id>.VARZ`, usually also has a form for all servers,
+//! `$SYS.REQ.SERVER.PING.VARZ`. The server also subscribes to the events of other servers, and to
+//! its own inbox. A few requests are for tenants, and are subscribed to in their accounts.
 
 use ringmesh_base::api::{self, Operation, SysOp};
 use ringmesh_base::system::{ClientCommand, Scope};
@@ -28,9 +34,9 @@ pub(super) enum Topic {
     AccountStats,
     /// An account resolver request.
     Claims(ClaimsTopic),
-    /// How many subscriptions of this server a subject matches.
+    /// How many subscriptions on this server match a subject.
     Subscribers,
-    /// How many subscriptions of the whole cluster a subject matches.
+    /// How many subscriptions in the whole cluster match a subject.
     AllSubscribers,
     /// A peer's heartbeat.
     PeerAlive,
@@ -159,7 +165,8 @@ pub(super) fn of_the_system_account(id: &str, name: &str) -> Vec<(Topic, String)
     topics
 }
 
-/// Tenant endpoints serve local clients only, because every server has them.
+/// The subscriptions for tenants' requests are not advertised to other shards or servers. Each has
+/// its own, so a request is answered only where its client is connected.
 pub(super) const SCOPE_OF_ACCOUNTS: Scope = Scope::Shard;
 
 /// The server's inbox prefix.

@@ -1,4 +1,8 @@
-//! Publishes message trace events.
+//! Publishes the event of a message trace.
+//!
+//! A message with a `Nats-Trace-Dest` header, or a sampled `traceparent`, is traced: the shard
+//! records each step that it takes on this server. This module encodes those steps in nats-server's
+//! JSON, and publishes them to the trace's destination.
 
 use std::collections::BTreeMap;
 
@@ -25,7 +29,7 @@ struct TraceEvent<'a> {
     events: &'a [Step],
 }
 
-/// The message.
+/// The headers and the size of the traced message.
 #[derive(Serialize)]
 struct Request {
     header: BTreeMap<String, Vec<String>>,

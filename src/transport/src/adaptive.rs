@@ -1,8 +1,10 @@
 //! Adapts a connection's compression level to the measured ratio and CPU cost.
 //!
-//! `s2_auto` selects a target level by RTT. If the data is incompressible, or compression costs
-//! more time than it saves, the level is lowered one step at a time. The next higher level is
-//! probed with exponential backoff.
+//! `s2_auto` selects a *target* level from the round-trip time alone, but the data may be
+//! incompressible, or compressing it may take longer than sending it. So each *window* of 256 KiB
+//! is rated. It is *bad* if it shrinks by less than 5 %, or if each byte saved costs more than 80
+//! ns of CPU time. Two bad windows in a row lower the level by one step. The data may change, so
+//! the next higher level is *probed* after a second, and then with exponential backoff.
 //!
 //! ```text
 //!          two bad windows: step down             backoff expired: step up
@@ -22,14 +24,15 @@ use super::Level;
 
 /// Uncompressed bytes per measurement window.
 const WINDOW_BYTES: u64 = 256 << 10;
-/// Consecutive bad windows before stepping down. A single one may be an outlier.
+/// The consecutive bad windows that lower the level. A single bad window may be an outlier.
 const BAD_WINDOWS: u32 = 2;
 /// A level that lasts this many windows resets the backoff.
 const STABLE_WINDOWS: u32 = 16;
 /// The bounds of the probe backoff.
 const RETRY_MIN: Duration = Duration::from_secs(1);
 const RETRY_MAX: Duration = Duration::from_secs(64);
-/// Thresholds for the compressed size, in percent of the input. The gap provides hysteresis.
+/// Thresholds for the compressed size, in percent of the input. The gap between them keeps the
+/// level from flapping.
 const BAD_PERCENT: u64 = 95;
 const GOOD_PERCENT: u64 = 90;
 /// Thresholds for the CPU time per byte saved. 80 ns is the transmission time of a byte at 100
@@ -40,7 +43,7 @@ const GOOD_NANOS: u64 = 60;
 /// A feedback controller that caps the compression level.
 #[derive(Debug)]
 pub(crate) struct AdaptiveLevel {
-    /// The current cap.
+    /// The highest level that is currently allowed.
     cap: Level,
     is_probing: bool,
     window: Window,

@@ -65,11 +65,12 @@ impl Level {
 /// The level for each RTT threshold.
 const BY_THRESHOLD: [Level; 3] = [Level::Uncompressed, Level::Fast, Level::Better];
 
-/// The level that `s2_auto` selects for an RTT.
+/// The level that `s2_auto` selects for a round-trip time.
 ///
-/// Thresholds are ascending. The first that `rtt` does not exceed selects the level; above all
-/// three it is [`Level::Best`]. A zero threshold skips its level. With one or two thresholds, the
-/// last one's level is the maximum.
+/// The thresholds ascend. The first threshold that `rtt` does not exceed selects the level, and
+/// above all three it is [`Level::Best`]. With the default of 10, 50 and 100 ms, an RTT of 30 ms
+/// selects `Fast`. A zero threshold skips its level. With only one or two thresholds, the last
+/// threshold's level is the maximum.
 #[must_use]
 pub(crate) fn level_for_rtt(rtt: Duration, thresholds: &[Duration]) -> Level {
     let below = thresholds.iter().position(|threshold| !threshold.is_zero() && rtt <= *threshold);

@@ -4,8 +4,8 @@
 //! work on buffers, and know neither the socket below nor the protocol above.
 //!
 //! The crate depends on `base` and `ring`. A link in `routing` owns a [`Transport`] if its
-//! connection needs one, and `shard` drives the handshakes and feeds it input. `auth` maps client
-//! certificates to users with [`tls::user`].
+//! connection has any such layer, and `shard` drives the handshakes and feeds it input. `auth` maps
+//! client certificates to users with [`tls::user`].
 //!
 //! # Main types
 //!

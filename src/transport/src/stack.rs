@@ -1,4 +1,14 @@
-//! A connection's transport stack: S2 or WebSocket framing, over optional TLS.
+//! The layers of one connection, between its socket and its protocol.
+//!
+//! ```text
+//! protocol bytes ── seal ─▶ S2 or WebSocket ─▶ TLS ─▶ wire bytes
+//! protocol bytes ◀─ open ── S2 or WebSocket ◀─ TLS ◀─ wire bytes
+//! ```
+//!
+//! Every layer is optional, and S2 or WebSocket framing can be added while the connection runs. For
+//! example, a route completes its TLS handshake and exchanges INFO, and only then turns on S2. Data
+//! between two layers passes through buffers in `Scratch`, which all connections of a shard share,
+//! so an idle connection holds no such buffer.
 
 use std::fmt;
 use std::time::Duration;
@@ -35,7 +45,6 @@ const RATIO_MAX: usize = 16;
 pub struct Transport {
     tls: Option<Box<Tls>>,
     s2: Option<Box<S2>>,
-    /// WebSocket framing.
     websocket: Option<Box<WebSocket>>,
     counts: TransportCounts,
 }
@@ -74,7 +83,7 @@ pub enum TransportError {
     Tls(TlsError),
     /// The S2 stream is invalid or exceeds its budget.
     S2(S2Error),
-    /// WebSocket framing.
+    /// The peer violated the WebSocket protocol.
     Frames(FrameError),
 }
 
@@ -329,8 +338,9 @@ impl Transport {
         Ok(progress)
     }
 
-    /// Takes over the compression and the counts of the connection that this one replaces. Both
-    /// directions start a new S2 stream, whose sender is trusted.
+    /// Takes over the compression settings and the counts from the transport of the socket that
+    /// this transport replaces. Both directions start a new S2 stream. The peer has already logged
+    /// in, so its input has no budget.
     pub fn succeed(&mut self, previous: Self) {
         self.s2 = previous.s2.map(|s2| Box::new(S2 { decoder: Decoder::new(usize::MAX), ..*s2 }));
         self.counts.wire_in += previous.counts.wire_in;

@@ -1,9 +1,14 @@
-//! The two ways across an account boundary.
+//! The checks for the two ways in which a message crosses from one account to another.
+//!
+//! With JetStream, it is not enough that a subject is imported, because a request can name further
+//! subjects in its own subject or in its headers. For example, an account imports only the keys
+//! `$KV.cfg.eu.>` of a bucket. If it could publish there with `Nats-Rollup: all`, it would purge
+//! the whole bucket, including `$KV.cfg.us.>`.
 //!
 //! Every request that leaves an importer passes [`to_exporter`], whether a client, a mirror, a
 //! source or an advisory sends it. Every message of an exporter that an importer's stream stores
 //! passes [`to_importer`]. The rules are here and not with those callers, so that a new caller
-//! cannot forget one.
+//! cannot forget a rule.
 
 use ringmesh_base::ids::AccountId;
 use ringmesh_base::subject::{self, Subject, SubjectBuf};
@@ -115,7 +120,7 @@ pub fn to_exporter(
 /// `is_imported` accepts. `body` starts with `header_len` bytes of headers.
 ///
 /// A roll-up that is not limited to the message's subject is removed. It would purge the importer's
-/// own messages, and those of other exporters.
+/// own messages, and the messages of other exporters.
 pub fn to_importer(
     subject: &[u8],
     header_len: u32,
@@ -135,8 +140,8 @@ pub fn to_importer(
     rewritten.map_or(Admission::Unchanged, |(len, body)| Admission::Rewritten(len, body))
 }
 
-/// The header length and body of a request that the server sends on behalf of `account`, with the
-/// `Nats-Request-Info` by which a service tells it from a request of its own account.
+/// The header length and body of a request that the server sends on behalf of `account`. It adds
+/// `Nats-Request-Info`, from which a service can tell that the request is not from its own account.
 #[must_use]
 pub fn on_behalf_of(
     accounts: &Accounts,

@@ -1,4 +1,12 @@
-//! Resolved stream and service imports.
+//! An account's imports, after they have been matched with the exports of other accounts.
+//!
+//! A *stream import* lets the account receive messages that are published in the exporter. (It has
+//! nothing to do with JetStream.) A *service import* lets the account send requests to the
+//! exporter, and get the responses.
+//!
+//! An import can rename subjects, and each import translates in both directions. For example,
+//! `orders.*` is imported as `shop.orders.*`. A subscription to `shop.>` then wants `orders.*` in
+//! the exporter, and a message on `orders.new` arrives as `shop.orders.new`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -55,7 +63,7 @@ pub struct StreamImport {
     pub exporter: Box<str>,
     /// Message traces may cross the account boundary.
     pub allow_trace: bool,
-    /// Maps the exporter's subjects to those of the importing account.
+    /// Maps the exporter's subjects to the importing account's subjects.
     inward: Transform,
     outward: Transform,
 }
@@ -118,7 +126,7 @@ pub struct ServiceImport {
     /// The export's latency tracking.
     pub latency: Option<Arc<LatencyTracking>>,
     subject: Box<str>,
-    /// Maps the importing account's subjects to those of the exporter.
+    /// Maps the importing account's subjects to the exporter's subjects.
     outward: Transform,
 }
 

@@ -1,6 +1,8 @@
 //! Weighted subject mappings of an account.
 //!
-//! The first mapping whose source matches applies. Its result is not mapped again.
+//! A mapping replaces the subject of a published message. It can split the traffic: with the
+//! destinations `v1.orders` at 90 % and `v2.orders` at 10 %, each message draws one of the two at
+//! random. The first mapping whose source matches applies. Its result is not mapped again.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +12,6 @@ use ringmesh_base::subject::{self, Subject, SubjectBuf, SubjectError};
 /// A mapping of one source, to one or several destinations by weight.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Mapping {
-    /// The source filter.
     source: Box<str>,
     /// The default destinations.
     destinations: Vec<Destination>,
@@ -18,7 +19,6 @@ pub struct Mapping {
     by_cluster: BTreeMap<String, Vec<Destination>>,
 }
 
-/// A weighted destination.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Destination {
     /// The destination subject, as configured.

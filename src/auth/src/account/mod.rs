@@ -1,16 +1,17 @@
 //! The account table. Each account is an isolated subject namespace.
 //!
-//! Subscriptions, users and connections are stored elsewhere and refer to accounts by id.
+//! Subscriptions, users and connections are stored elsewhere, and refer to an account by its id,
+//! which is an index into this table. An id is never reused or withdrawn while the process runs.
 //!
-//! Servers gain and lose accounts at different times, but a server sends its interest only once. An
-//! account therefore gets an id as soon as another server uses it, and keeps that id when it is
-//! removed. The interest of other servers is thus in place whenever the account arrives. An id
-//! alone does not make an account exist: see [`Status`].
+//! Having an id does not mean that the account exists: see [`Status`]. For example, server A gets a
+//! new account by a reload, and a client subscribes in it. A sends that interest to server B only
+//! once, perhaps before B has reloaded too. B therefore *reserves* an id for the unknown name, and
+//! stores the interest under it. When B gets the account, the interest is already in place. For the
+//! same reason, an account keeps its id when it is removed.
 //!
-//! A table that is indexed by id therefore keeps an entry for each account that ever was. Its owner
-//! must free the buffers of that entry when the account is no longer [active](Accounts::is_active).
-//!
-//! Invariant: ids are stable for the life of the process.
+//! Any other table that is indexed by id thus keeps an entry for each account that has ever
+//! existed. Its owner must free that entry's buffers when the account is no longer
+//! [active](Accounts::is_active).
 
 pub mod crossing;
 pub mod imports;
@@ -30,13 +31,13 @@ use mapping::Mapping;
 
 /// The name of the global account, to which all clients of no other account belong.
 pub const GLOBAL: &str = "$G";
-/// The name of the system account, unless the configuration names another one.
+/// The name of the system account, unless the configuration names another.
 pub const SYSTEM: &str = "$SYS";
 
 /// Maximum account ids allocated over the life of the process; slightly below `u16::MAX`.
 pub const IDS_MAX: usize = 65_000;
-/// No id is [reserved](Accounts::reserve) in a table of this size, so that other servers cannot
-/// take the ids that this server needs for its own accounts.
+/// Once the table has this many accounts, no more ids are [reserved](Accounts::reserve). Otherwise
+/// other servers could use up the ids that this server needs for its own accounts.
 const RESERVED_IDS_MAX: usize = 60_000;
 
 /// Whether an account that has an id exists on this server.
@@ -58,7 +59,7 @@ pub struct Account {
     wire_name: NameBuf,
     /// Whether the account exists on this server.
     pub status: Status,
-    /// The account's JWT, if that admits users at some time.
+    /// The account's JWT, if it is valid now or at some other time.
     pub jwt: Option<Arc<JwtAccount>>,
     /// JetStream is enabled.
     pub jetstream: bool,
@@ -82,9 +83,12 @@ pub struct Account {
     pub connections: ConnectionQuota,
     /// Maximum leaf node connections.
     pub leafs_max: Option<u32>,
-    /// The limits of each connection. Those of an account JWT are part of the user's identity.
+    /// The limits of each connection. The limits in an account JWT are not here, but in each user's
+    /// identity.
     pub session_limits: SessionLimits,
-    /// The extended hub has not confirmed this name, so its streams may belong to another tenant.
+    /// This server is a leaf node that extends its hub's JetStream, and the hub has not confirmed
+    /// that it uses this name for the same account. Streams under the name may belong to another
+    /// tenant.
     pub is_unconfirmed: bool,
 }
 
@@ -100,9 +104,9 @@ impl Account {
         self.default_js_domain.as_deref() == Some("")
     }
 
-    /// Whether the account delegates the API of the server's own domain to leaf nodes in that
-    /// domain. The global account and those with a JWT never do: they can gain JetStream while a
-    /// leaf node is connected, and both sides would then respond.
+    /// Whether the account leaves the JetStream API of the server's own domain to leaf nodes in
+    /// that domain. The global account and accounts with a JWT never do. They can gain JetStream
+    /// while a leaf node is connected, and both sides would then respond.
     #[must_use]
     pub fn delegates_domain(&self, own: &str) -> bool {
         let is_fixed = self.jwt.is_none() && *self.name != *GLOBAL;
@@ -154,7 +158,7 @@ impl ConnectionQuota {
         self.counts.local.fetch_update(Ordering::Relaxed, Ordering::Relaxed, more).is_ok()
     }
 
-    /// The part of the limit that other servers have left.
+    /// The part of the limit that the account's clients on other servers have left for this server.
     fn local_max(&self) -> Option<u32> {
         Some(self.max?.saturating_sub(self.counts.remote_clients.load(Ordering::Relaxed)))
     }
@@ -171,8 +175,8 @@ impl ConnectionQuota {
         self.counts.remote_leafs.load(Ordering::Relaxed)
     }
 
-    /// Whether there are more connections than the limit. It has been lowered, or servers have
-    /// admitted clients at the same time.
+    /// Whether there are more connections than the limit allows. That happens if the limit is
+    /// lowered, or if several servers admit clients at the same time.
     #[must_use]
     pub fn is_exceeded(&self) -> bool {
         self.local_max().is_some_and(|max| self.counts.local.load(Ordering::Relaxed) > max)
@@ -288,7 +292,8 @@ impl Accounts {
         accounts
     }
 
-    /// Adds an [active](Status::Active) account, or activates one and updates its JetStream flag.
+    /// Adds an [active](Status::Active) account. If the name already has an id, this activates that
+    /// account and updates its JetStream flag.
     ///
     /// # Panics
     /// With more than 65,536 accounts: see [`has_capacity_for`](Self::has_capacity_for).
@@ -346,7 +351,7 @@ impl Accounts {
         self.get_mut(id).status = Status::Disabled;
     }
 
-    /// Whether `name` has no id yet, and [`reserve`](Self::reserve) would give it one.
+    /// Whether `name` has no id yet, and [`reserve`](Self::reserve) would give it an id.
     #[must_use]
     pub fn may_reserve(&self, name: &[u8]) -> bool {
         self.find(name).is_none()
@@ -362,7 +367,7 @@ impl Accounts {
     }
 
     /// Gives an id to an [absent](Status::Absent) account that another server uses, if it
-    /// [may](Self::may_reserve) have one.
+    /// [may](Self::may_reserve) have an id.
     pub fn reserve(&mut self, name: &str) {
         if self.may_reserve(name.as_bytes()) {
             let id = self.add(name, false);
@@ -508,7 +513,7 @@ impl Accounts {
         title.map_or_else(|| name.to_owned(), |title| format!("{name}/{title}"))
     }
 
-    /// All accounts in id order, including absent ones.
+    /// All accounts in id order, including absent accounts.
     pub fn iter(&self) -> impl Iterator<Item = (AccountId, &Account)> {
         (0..).map(AccountId).zip(self.list.iter().map(Arc::as_ref))
     }

@@ -1,4 +1,9 @@
 //! The JWT claims that the server uses, under their JSON names. Other fields are ignored.
+//!
+//! There is one struct for each type of token: operator, account, user, activation, auth callout
+//! response and deletion. Each implements `Claims`, which says what kinds of key may be its subject
+//! and its issuer. The kind of an nkey is its first letter: `O` for an operator, `A` for an account
+//! and `U` for a user.
 
 use std::collections::BTreeMap;
 

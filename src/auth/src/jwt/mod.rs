@@ -1,4 +1,5 @@
-//! Operator, account and user JWTs, which form a chain of trust.
+//! Operator, account and user JWTs, which form a chain of trust: the operator signs accounts, and
+//! an account signs its users.
 //!
 //! [`Jwt::decode`] checks the format, the kind and the signature; [`Jwt::validate`] checks the
 //! claims and the validity period. The module has no clock and does not decide which issuers to
@@ -185,7 +186,8 @@ pub fn is_public_key(text: &str, prefixes: &[char]) -> bool {
     text.starts_with(prefixes) && KeyPair::from_public_key(text).is_ok()
 }
 
-/// All claims of a verified token. The type and tags of version 1 move to where version 2 has them.
+/// All claims of a verified token. For a version 1 token, the type and the tags are moved to where
+/// version 2 has them.
 #[must_use]
 pub fn raw_claims(text: &str) -> Option<Value> {
     let body = undecorated(text).split('.').nth(1)?;
@@ -240,8 +242,8 @@ struct Kind {
     version: i64,
 }
 
-/// Upgrades version 1 claims in place. Returns whether it did, because a version 1 signature does
-/// not cover the header.
+/// Converts version 1 claims to version 2, in place. Returns whether it did, because the caller
+/// must know that a version 1 signature does not cover the header.
 fn upgrade_v1(claims: &mut Value) -> bool {
     let Some(claims) = claims.as_object_mut() else { return false };
     let Some(kind) = claims.remove("type") else { return false };
@@ -253,7 +255,8 @@ fn upgrade_v1(claims: &mut Value) -> bool {
             }
         }
         nats.extend(["tags", "issuer_account"].iter().filter_map(|key| claims.remove_entry(*key)));
-        // Version 1 has the kind of an activation where version 2 has the type of the claims.
+        // In version 1, `nats.type` of an activation says "stream" or "service". Version 2 calls
+        // that `kind`, and uses `type` for the type of the token.
         if let Some(import_kind) = nats.insert("type".into(), kind) {
             nats.insert("kind".into(), import_kind);
         }

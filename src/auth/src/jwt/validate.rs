@@ -1,4 +1,9 @@
-//! Validation of decoded tokens: validity period, claims, delegation and revocation.
+//! Checks a token whose signature is already verified: is it valid now, are its claims consistent,
+//! has the right key signed it, and has it been revoked?
+//!
+//! An account can sign its users with its own *identity key*, or with one of its *signing keys*. A
+//! signing key can be *scoped*: it then has a template of permissions and limits, which applies to
+//! every user that it signs.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -48,7 +53,8 @@ impl fmt::Display for Invalid {
     }
 }
 
-/// A validity period in Unix seconds, both ends included. The default is unlimited.
+/// A validity period in Unix seconds. It includes `not_before`, and ends at the start of
+/// `expires_at`. The default is unlimited.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Validity {
     /// `nbf`
@@ -88,7 +94,8 @@ impl Validity {
     }
 }
 
-/// Revoked subjects (`*` for all), each with the latest issue time that is affected.
+/// The keys whose tokens are revoked, or `*` for all keys. Each has a time, and tokens that were
+/// issued up to that time are revoked.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 pub struct Revocations(BTreeMap<Box<str>, i64>);
 

@@ -1,7 +1,12 @@
-//! A token trie of permission entries. A search visits each node at most once, regardless of the
-//! number of entries.
+//! The entries of one allow or deny list, as a trie of subject tokens.
 //!
-//! Searching and dropping the tree are recursive. Its depth is bounded by that of a [`Subject`].
+//! A list can have thousands of entries, and is searched while a shard handles a message. A search
+//! therefore follows the subject's tokens instead of trying each entry. With the entries `a.b`,
+//! `a.*` and `c.>`, a search for `a.b` visits `a`, and then both `b` and `*`, and never looks below
+//! `c`.
+//!
+//! Searching and dropping the trie are recursive. That is safe because a [`Subject`] has a bounded
+//! number of tokens.
 
 use memchr::memchr;
 use ringmesh_base::subject::Subject;
@@ -32,7 +37,8 @@ struct Literal {
     child: Node,
 }
 
-/// Entries with the same subject.
+/// The entries that have the same subject: whether one has no queue group, and the queue groups of
+/// the others.
 #[derive(Clone, Debug, Default)]
 struct Ends {
     plain: bool,
@@ -51,26 +57,26 @@ pub(super) struct Found {
 }
 
 impl Found {
-    /// The verdict of an allow list. An entry with a queue group excludes all other groups for its
-    /// subject.
+    /// The verdict of an allow list. If any entry for the subject names a queue group, a queue
+    /// subscriber must be in one of the named groups, even if another entry allows the subject
+    /// without a group.
     pub(super) const fn allows(self) -> bool {
         if self.has_queues { self.names_queue } else { self.plain }
     }
 }
 
-/// Search parameters.
 #[derive(Clone, Copy)]
 struct Search<'a> {
     queue: Option<&'a [u8]>,
     mode: Mode,
 }
 
-/// How a search compares `*` in an entry with `>`.
+/// How a search treats wildcards.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Mode {
     /// The wildcards of the subject are ordinary tokens.
     Literal,
-    /// The subject is a filter, and everything that it matches has to be matched.
+    /// The subject is a filter, and an entry must match everything that the filter matches.
     Covering,
     /// A final `*` of an entry counts as `>`.
     Widened,
@@ -108,8 +114,8 @@ impl Filters {
     fn search(&self, subject: &[u8], search: Search<'_>) -> Found {
         let mut found = Found::default();
         self.root.find(Some(subject), search, &mut found);
-        // A subject with an empty token matches nothing. Check this last, because most deny list
-        // lookups miss anyway.
+        // A subject with an empty token matches nothing. We check this last, because most searches
+        // of a deny list find nothing anyway.
         if found != Found::default() && subject.split(|byte| *byte == b'.').any(<[u8]>::is_empty) {
             return Found::default();
         }

@@ -1,4 +1,14 @@
-//! The state that one connection adds to its user's permissions.
+//! Enforces a user's permissions on one connection.
+//!
+//! The rules are shared by all of a user's connections, but two things depend on what a connection
+//! has done:
+//!
+//! - Whether its deliveries must be checked. A user that is denied `orders.secret` may still
+//!   subscribe to `orders.*`. From then on, each delivery to the connection is checked against the
+//!   deny list, and a denied message is *withheld*. Connections without such a subscription skip
+//!   that work.
+//! - Which reply subjects it may publish to. With `allow_responses`, each request that it receives
+//!   permits a response, even if the publish rules do not.
 
 use std::sync::Arc;
 
@@ -59,8 +69,9 @@ impl Guard {
             Enforcement::Compatible => self.permissions.may_subscribe(filter, queue),
             Enforcement::Strict => self.permissions.may_subscribe_to_all(filter, queue),
         };
-        // Subjects under these prefixes can stand for a denied subject without overlapping the deny
-        // list, so their deliveries are always checked.
+        // A subject under one of these prefixes can be an alias of a denied subject, although it
+        // does not match the deny list. For example, `$MQTT.msgs.foo` carries the messages of
+        // `foo`. Such deliveries are always checked.
         let is_aliased = [&b"$MQTT.>"[..], b"_GR_.>", b"$JS.*.API.>"]
             .iter()
             .any(|alias| subject::overlap(alias, filter));
@@ -81,7 +92,8 @@ impl Guard {
             && (self.permissions.withholds(subject, queue) || self.withholds_alias(subject, queue))
     }
 
-    /// Whether a gateway, domain or MQTT prefix hides a subject that the user may not receive.
+    /// Whether a subject is an alias, with a gateway, domain or MQTT prefix, of a subject that the
+    /// user may not receive.
     fn withholds_alias(&self, subject: &[u8], queue: Option<&[u8]>) -> bool {
         if !namespace::may_have_prefix(subject) {
             return false;
@@ -92,15 +104,16 @@ impl Guard {
         if permissions.withholds(topic.unwrap_or(&subject), queue) {
             return true;
         }
-        // MQTT session state and JetStream responses embed messages of any topic.
+        // MQTT's session state and JetStream responses can contain messages of any topic. With
+        // strict enforcement, a user that has any deny list therefore sees none of them.
         self.enforcement == Enforcement::Strict
             && namespace::has_mqtt_prefix(&subject)
             && (!permissions.rules().subscribe.deny.is_empty()
                 || topic.is_some_and(|topic| !permissions.may_subscribe(topic, queue)))
     }
 
-    /// Whether some subscription that the user may make would receive a subject. This authorizes
-    /// stored MQTT messages, which arrive without such a subscription.
+    /// Whether the user could make a subscription that receives this subject. This authorizes the
+    /// delivery of stored MQTT messages, which does not go through such a subscription.
     #[must_use]
     pub fn may_receive(&self, subject: &[u8]) -> bool {
         let permissions = &*self.permissions;
@@ -128,14 +141,16 @@ impl Guard {
         }
     }
 
-    /// Whether responding to `reply` requires a [recorded](Self::note_request) request.
+    /// Whether a response to `reply` is allowed only if the request is
+    /// [recorded](Self::note_request).
     #[must_use]
     pub fn tracks_reply(&self, reply: &[u8]) -> bool {
         self.replies.is_some() && !self.permissions.may_publish(reply)
     }
 
-    /// Records a request that the connection has sent to itself. It permits responses only if the
-    /// user could receive them; otherwise naming any subject as the reply would grant that subject.
+    /// Records a request that the connection has sent to itself. That permits a response only if
+    /// the user could also receive on the reply subject. Otherwise a client could gain the right to
+    /// publish anywhere, by naming that subject as the reply of its own request.
     pub fn note_own_request(&mut self, reply: &[u8], now: Time) {
         if subject::is_reserved_reply(reply) || self.permissions.may_subscribe(reply, None) {
             self.note_request(reply, now);

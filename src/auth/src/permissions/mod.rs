@@ -4,7 +4,9 @@
 //! adds per-connection state: whether deliveries need filtering, and which responses are allowed.
 //! Unrestricted users have no guard and incur no cost.
 //!
-//! The default [`Enforcement`] accepts what nats-server accepts.
+//! The default [`Enforcement`] accepts what nats-server accepts. For example, the allow entry `a.*`
+//! then permits a subscription to `a.>`, because the `>` is taken as one literal token. Strict
+//! enforcement refuses that subscription.
 //!
 //! Invariant: a message that a deny rule forbids never reaches the user, whatever wildcard or queue
 //! group it has subscribed with.
@@ -145,9 +147,9 @@ impl Permissions {
         is_allowed && !deny.iter().any(|entry| subject::covers(entry.as_bytes(), filter))
     }
 
-    /// Whether the user may subscribe. As in nats-server, the filter is taken literally, so `a.*`
-    /// allows `a.>`. A partly denied filter is accepted, and denied messages are
-    /// [withheld](Self::withholds).
+    /// Whether the user may subscribe. As in nats-server, the filter is taken literally, so the
+    /// entry `a.*` allows the filter `a.>`. A filter that is partly denied is accepted, and the
+    /// denied messages are [withheld](Self::withholds).
     #[must_use]
     pub fn may_subscribe(&self, filter: &[u8], queue: Option<&[u8]>) -> bool {
         self.subscribe.allow.as_ref().is_none_or(|allow| allow.find(filter, queue).allows())

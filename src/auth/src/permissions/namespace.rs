@@ -1,4 +1,12 @@
-//! Subject normalization: what a subject addresses once its routing prefixes are removed.
+//! What a subject really addresses, once its routing prefixes are removed.
+//!
+//! The same destination can have several spellings. `$JS.hub.API.STREAM.INFO.S` is
+//! `$JS.API.STREAM.INFO.S` in the domain `hub`, and `_GR_.<cluster>.<server>.foo` is `foo` as a
+//! reply through a gateway. A check that looked only at the literal subject could be bypassed with
+//! such a prefix, so checks *normalize* the subject first.
+//!
+//! A subject's `Namespace` says which part of the server acts on it, such as the JetStream API or
+//! Raft.
 
 use std::borrow::Cow;
 
@@ -18,7 +26,7 @@ pub enum Namespace<'a> {
     FlowControl,
     /// Backup acknowledgements and restore chunks.
     Snapshot,
-    /// The PubAcks of dead letters, which acknowledge their originals.
+    /// The PubAcks of dead letters. Each acknowledges the original message to its consumer.
     DeadLetterAck,
     /// System requests and server events.
     System,
@@ -79,7 +87,8 @@ pub const fn may_have_prefix(subject: &[u8]) -> bool {
     matches!(subject, [b'$', ..] | [b'_', b'G', ..])
 }
 
-/// Removes every `_GR_.<cluster>.<server>.` prefix. Each hop removes one, so they can be nested.
+/// Removes every `_GR_.<cluster>.<server>.` prefix. Each gateway hop removes only one prefix, so
+/// they can be nested.
 #[must_use]
 pub fn strip_gateway_prefix(mut subject: &[u8]) -> &[u8] {
     while let Some(rest) = subject::without_gateway_prefix(subject) {

@@ -1,9 +1,14 @@
-//! On whose authority a message is published.
+//! The *principal* of a message: on whose authority it is published.
 //!
-//! Tenants choose many of the subjects that the server publishes to: replies, deliver subjects,
-//! republish and trace destinations, API prefixes of sources. The principal keeps the server from
-//! becoming a confused deputy. The wire protocols cannot carry it, so the server where a message
-//! originates enforces it, before matching.
+//! Tenants choose many of the subjects that the server publishes to: reply subjects, deliver
+//! subjects, republish and trace destinations, and the API prefixes of sources. For example, a user
+//! who may not delete streams sends a request with the reply subject `$JS.API.STREAM.DELETE.S`. If
+//! the server sent its response there with its own authority, it could delete the stream for that
+//! user. The response therefore has the principal `Response`, which may not address the JetStream
+//! API.
+//!
+//! The wire protocols cannot carry a principal. So the server where a message originates enforces
+//! it, before it matches the message against subscriptions.
 
 use ringmesh_base::ids::AccountId;
 
@@ -16,7 +21,7 @@ pub enum Principal {
     User,
     /// A leaf node or hub, which relays its own clients and MQTT sessions.
     Leaf,
-    /// This server on a subject of its own choice, or a route or gateway peer.
+    /// This server, publishing to a subject of its own choice, or a route or gateway peer.
     Server,
     /// The MQTT implementation, using its streams.
     Mqtt,
@@ -29,7 +34,7 @@ pub enum Principal {
     Delivery,
 }
 
-/// What a stream does for a [`Principal`] that it does for no client.
+/// Something that a stream does for certain principals, and never for an ordinary client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Privilege {
     /// The message may exceed the storage limits by a small reserve. An MQTT subscriber has to
@@ -59,7 +64,8 @@ impl Principal {
     pub fn may_address(self, account: AccountId, subject: &[u8]) -> bool {
         match Namespace::of(account, subject) {
             Namespace::Application => true,
-            // NATS clients store QoS and retained messages this way, but never session state.
+            // A NATS client may publish QoS and retained messages to MQTT's streams, but never
+            // session state.
             Namespace::MqttStore if self == Self::User => namespace::mqtt_topic(subject).is_some(),
             reserved => self.may_enter(reserved),
         }
@@ -94,10 +100,12 @@ impl Principal {
         }
     }
 
-    /// Whether a request is MQTT's own, given its reply subject.
+    /// Whether a request comes from the MQTT implementation, judging by its principal and its reply
+    /// subject.
     ///
-    /// A request from the MQTT sessions of another server arrives on that server's authority. But
-    /// there, no client was allowed to ask for a response among those that MQTT acts on.
+    /// A request from the MQTT sessions of another server arrives with the principal of that
+    /// server's connection. We recognize it by its reply subject, which is in MQTT's namespace for
+    /// responses. The other server has not let any client use such a reply subject.
     #[must_use]
     pub fn is_mqtt(self, account: AccountId, reply: Option<&[u8]>) -> bool {
         match self {
@@ -113,7 +121,7 @@ impl Principal {
     ///
     /// MQTT's privileges are for its own bookkeeping, so they do not cover everything that it
     /// stores: a retained message has a payload of its publisher's choice. A leaf node may belong
-    /// to a tenant, and so gets none that would lift a limit.
+    /// to a tenant, and so gets no privilege that would lift a limit.
     #[inline]
     #[must_use]
     pub fn privilege(
@@ -135,8 +143,8 @@ impl Principal {
         }
     }
 
-    /// Whether a stream may store the message. If responses were stored, a reply subject would
-    /// grant write access to every stream of the account.
+    /// Whether a stream may store the message. If responses were stored, a client could write to
+    /// any stream of its account by naming that stream's subject as its reply subject.
     #[must_use]
     pub const fn may_be_stored(self) -> bool {
         !matches!(self, Self::Response | Self::Source)

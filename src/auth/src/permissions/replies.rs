@@ -1,4 +1,11 @@
-//! Temporary publish permissions that `allow_responses` grants for received requests.
+//! The temporary publish permissions that `allow_responses` grants.
+//!
+//! A service may have no right to publish at all. When it receives a request with the reply subject
+//! `_INBOX.x`, it may publish to that subject, by default once and within two minutes.
+//!
+//! A map holds what is left for each reply subject. A queue holds the requests in order of arrival,
+//! so that those which are never answered can be expired. An answered request is removed only from
+//! the map, and leaves a *stale* entry in the queue.
 
 use std::collections::VecDeque;
 
@@ -10,7 +17,7 @@ use super::Responses;
 
 /// Maximum pending requests. The oldest is evicted first.
 const PENDING_MAX: usize = 1 << 16;
-/// The queue is compacted when stale entries outnumber live ones by this much.
+/// The queue is compacted when its stale entries outnumber its live entries by this much.
 const STALE_MAX: usize = 1024;
 
 /// The reply subjects that a connection may publish to.

@@ -1,4 +1,9 @@
 //! The subjects that a message's headers make a stream read, write or purge.
+//!
+//! Permission to publish to a subject is not enough to authorize every message on it. For example,
+//! a message on `jobs.a` with `Nats-Schedule-Target: billing.x` makes the stream store messages
+//! under `billing.x`. This module lists such accesses, so that the caller can check each against
+//! the publisher's permissions or an account's imports.
 
 use std::borrow::Cow;
 
@@ -7,7 +12,8 @@ use ringmesh_proto::headers;
 
 use super::namespace;
 
-/// Bounds the checks per message. Only duplicate headers can exceed it.
+/// The most accesses that are checked per message. Only a message with duplicate headers can have
+/// more, and it is refused.
 const ACCESSES_MAX: usize = 16;
 
 /// An access beyond storing the message under its own subject.
@@ -36,11 +42,13 @@ impl<'a> StreamAccess<'a> {
         pairs.filter_map(move |(name, value)| match name {
             b"Nats-Schedule-Target" | b"Nats-Scheduler" => Some(Self::Write(value.into())),
             b"Nats-Schedule-Source" => Some(Self::Read(value)),
-            // Only for buckets do the stream's subjects follow from the message's.
+            // This purges the whole stream. Only for a bucket can we tell the stream's subjects
+            // from the message's subject.
             b"Nats-Rollup" if value.eq_ignore_ascii_case(b"all") => {
                 namespace::bucket_filter(subject).map(|bucket| Self::Write(bucket.into()))
             }
-            // A schedule is an implicit roll-up of its subject.
+            // These purge the message's own subject, which reaches other subjects if it has a
+            // wildcard. A schedule is an implicit roll-up.
             b"Nats-Rollup" | b"Nats-Schedule" if has_wildcard => Some(Self::Write(subject.into())),
             _ => None,
         })

@@ -1,23 +1,29 @@
-//! Allocation of group, replica and partition ids.
+//! Allocates the ids of groups, replicas and partitions, and remembers which it has allocated.
+//!
+//! A server that comes back may have a partition that no assignment mentions. If the catalog has
+//! allocated that id, the stream was deleted or moved, and the partition can go. If it has not, the
+//! catalog has lost entries, and the partition may be the only copy of a stream. Remembering the
+//! allocated ids thus replaces a tombstone for every deleted stream.
+//!
+//! One counter would not be enough. If the catalog is rolled back from 20 to 15, it issues 16 to 20
+//! again, and would then take the old partitions with those ids for removed. A catalog cannot tell
+//! that it was rolled back, so every metadata leader starts a new *series* with a random tag:
+//!
+//! ```text
+//! id = tag of the series (32 bits) | counter (16 bits) | slot (16 bits), which selects the shard
+//! ```
 
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-/// Allocates ids, and remembers which were allocated.
-///
-/// An id is the random 32-bit tag of a series, a 16-bit counter and a 16-bit slot, which selects
-/// the shard. A partition whose id was allocated and that no assignment mentions has been removed
-/// by a committed entry, so removals need no tombstones.
-///
-/// A catalog cannot tell whether it has lost entries, as it does when a majority of its volumes is
-/// rolled back. Every leader therefore allocates from a new series. The catalog thus neither reuses
-/// the ids that it has forgotten nor takes them for removed.
+/// The ids that the catalog has allocated, as the last counter of each series.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Ids {
-    /// Ordered by when an assignment was last seen to mention them. The last one is in use.
+    /// Ordered by when an assignment was last seen to mention one of their ids, oldest first. New
+    /// ids come from the last series.
     series: Vec<Series>,
-    /// Forgotten ids whose partitions an operator has restored.
+    /// Ids that the catalog had forgotten, and whose partitions an operator has restored.
     adopted: Vec<u64>,
 }
 
@@ -30,7 +36,8 @@ struct Series {
 }
 
 impl Ids {
-    /// Starts a new series, and forgets the oldest ones of which no id is `in_use`.
+    /// Starts a new series. Of the series that have no id `in_use`, it forgets all but the
+    /// newest 256.
     pub(crate) fn start_series(
         &mut self,
         rng: &mut fastrand::Rng,
@@ -60,7 +67,8 @@ impl Ids {
         }
     }
 
-    /// Records that the catalog was rescued, and may lack later changes of the ids so far.
+    /// Records that the catalog was rescued from one replica. It may have lost later changes to the
+    /// assignments with the ids so far.
     pub(crate) fn on_rescue(&mut self) {
         self.series.iter_mut().for_each(|series| series.predates_rescue = true);
     }
@@ -99,8 +107,9 @@ pub(crate) fn shard_of(partition: u64, shards: u32) -> u32 {
 
 /// Lower tags are reserved for partitions that the catalog does not manage.
 const TAG_MIN: u32 = 1 << 16;
-/// The series that are remembered although all their partitions have been removed. A server that
-/// has missed more leaders than this keeps and reports such a partition, instead of deleting it.
+/// How many series are remembered although all their partitions have been removed. If a server has
+/// missed more metadata leaders than this, it keeps and reports such a partition instead of
+/// deleting it.
 const UNUSED_SERIES_MAX: usize = 256;
 
 #[cfg(test)]

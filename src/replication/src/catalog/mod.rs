@@ -1,4 +1,13 @@
-//! The state of the metadata group: the server registry and the assignments.
+//! The catalog: the state that the metadata group replicates to every server.
+//!
+//! It consists of *records*, each of which is one key in the group's partition:
+//!
+//! - a `Server` for each member of the cluster;
+//! - an `Assignment` for each Raft group, which says on which servers its replicas belong;
+//! - one `Header`, with the state of the cluster as a whole.
+//!
+//! `Catalog` holds the records in memory, with two indexes: assignments by name, and the load that
+//! they put on each server. The submodule `table` keeps it in step with the partition.
 
 mod ids;
 mod records;
@@ -98,7 +107,7 @@ impl Catalog {
         self.servers().filter(|server| !server.is_observer)
     }
 
-    /// All server records, including those of former members.
+    /// All server records, including the records of former members.
     pub(crate) fn records(&self) -> impl Iterator<Item = &Server> {
         self.servers.values().map(Rc::as_ref)
     }
@@ -117,7 +126,8 @@ impl Catalog {
         assignments.chain(servers).chain([Record::Header(Rc::default())]).map(|record| record.key())
     }
 
-    /// Applies a record, and returns the one that undoes it.
+    /// Applies a record, and returns the record that it has replaced. Applying that undoes the
+    /// change.
     pub(crate) fn apply(&mut self, record: Record) -> Record {
         match record {
             Record::Header(header) => Record::Header(std::mem::replace(&mut self.header, header)),
@@ -145,7 +155,8 @@ impl Catalog {
 
     fn unindex(&mut self, assignment: &Assignment) {
         if let Some(names) = self.names.get_mut(&assignment.namespace) {
-            // Records arrive in key order, so a successor may have taken the name already.
+            // Records are read in key order, not in the order of their changes. A new stream with
+            // the same name may therefore be indexed already.
             if names.get(&assignment.name) == Some(&assignment.group) {
                 names.remove(&assignment.name);
             }
@@ -156,7 +167,8 @@ impl Catalog {
         self.account(assignment, -1);
     }
 
-    /// Adds an assignment to the loads, or subtracts it. Wrapping keeps the two exact inverses.
+    /// Adds an assignment to the loads of its servers, or subtracts it. The arithmetic wraps, so
+    /// that subtracting exactly undoes adding even after an overflow.
     fn account(&mut self, assignment: &Assignment, sign: isize) {
         let spec = &assignment.spec;
         let reserved =
@@ -188,7 +200,8 @@ pub(crate) struct Header {
     pub(crate) phase: Phase,
     /// 0 until the cluster has formed. It never decreases.
     pub(crate) format_level: u32,
-    /// The last rescue that the catalog has accounted for.
+    /// The epoch of the metadata group, as of the last rescue that the catalog has taken into
+    /// account.
     pub(crate) epoch: u64,
     /// Whether any member has ever had file storage. If not, all file streams are empty.
     #[serde(skip_serializing_if = "std::ops::Not::not", deserialize_with = "appended_flag")]
@@ -205,7 +218,8 @@ pub(crate) enum Phase {
     Unused,
     /// The cluster has had an assignment.
     Used,
-    /// The cluster has yielded to another one before its first assignment. Its members start over.
+    /// The cluster has yielded to another cluster before its first assignment. Its members start
+    /// over.
     Dissolved,
 }
 
@@ -273,7 +287,7 @@ pub(crate) fn decode<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Option<T> 
 
 /// Decodes a flag that was appended to a record, and is omitted if it is false.
 pub(crate) fn appended_flag<'de, D: serde::Deserializer<'de>>(from: D) -> Result<bool, D::Error> {
-    // Only the end of the input fails the read of a byte.
+    // Reading a byte fails only at the end of the input, which means that the flag was omitted.
     match u8::deserialize(from) {
         Err(_) | Ok(0) => Ok(false),
         Ok(1) => Ok(true),
@@ -281,7 +295,7 @@ pub(crate) fn appended_flag<'de, D: serde::Deserializer<'de>>(from: D) -> Result
     }
 }
 
-/// The format of records and messages. A later one needs a new format level.
+/// The format of records and messages. A new format needs a new format level.
 pub(crate) const FORMAT: u8 = 1;
 /// The start of the keys of server records.
 pub(crate) const SERVER_PREFIX: &[u8] = b"n";

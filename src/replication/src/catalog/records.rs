@@ -1,4 +1,14 @@
-//! The records of the catalog.
+//! The records of the catalog: a `Server` for each member of the cluster, and an `Assignment` for
+//! each Raft group.
+//!
+//! An assignment lists the group's replicas. The replicas that are not leaving are its *target*,
+//! and the group's leader changes the Raft membership to match. For example, moving a replica from
+//! C to D turns "A, B, C" into "A, B, C leaving, D joining". When the leader reports that this is
+//! done, the assignment becomes "A, B, D", and C deletes its data.
+//!
+//! If a group loses its quorum for good, Raft cannot replace its replicas. The group then starts a
+//! new *epoch*, either from one *survivor* or empty. Replicas that it leaves behind may hold the
+//! only copy of acknowledged writes, so they are recorded as *abandoned*, and their data is kept.
 
 use std::fmt;
 
@@ -30,7 +40,8 @@ pub struct Assignment {
     pub revision: u64,
     /// Increases whenever the group is forced onto a survivor or restarted empty.
     pub epoch: u64,
-    /// The state before the requested reconfiguration that is in progress.
+    /// The state before the reconfiguration that is in progress, if a user has requested it.
+    /// Cancelling returns to this state.
     pub origin: Option<Origin>,
     /// The last recovery of a durable group that may have lost acknowledged writes.
     pub data_loss: Option<DataLoss>,
@@ -41,8 +52,9 @@ pub struct Assignment {
     pub is_restored: bool,
     /// Whether the group has restarted empty, and no message has been reported since.
     pub(crate) is_blank: bool,
-    /// Whether a leader has reached the epoch's target, or the epoch was restored. From then on, a
-    /// replica without state needs a valid [`StartPermit`] to start empty.
+    /// Whether the group is known to have started in this epoch: a leader has reached the target,
+    /// or the epoch continues from a restored replica. From then on, a replica without state needs
+    /// a valid [`StartPermit`] to start empty.
     pub(crate) is_formed: bool,
     /// Whether an operator has agreed to force the group if it has lost its majority.
     pub(crate) may_force: bool,
@@ -96,7 +108,7 @@ impl Assignment {
     }
 
     /// Gives [`StartPermit::AnyBoot`] to the replicas that the leader of a forming group has not
-    /// heard from, and takes it from all that a leader has heard from.
+    /// heard from, and takes it away from every replica that a leader has heard from.
     pub(crate) fn update_permits(&mut self, unheard: &[ReplicaId]) {
         for at in 0..self.replicas.len() {
             self.replicas[at].permit = self.next_permit(&self.replicas[at], unheard);
@@ -123,8 +135,9 @@ impl Assignment {
         self.spec.replicas == 1 && self.origin.is_none()
     }
 
-    /// Whether the group continues without data when no replica has any. That is reversible for an
-    /// unreplicated group, and the data of a volatile one cannot return.
+    /// Whether the group restarts empty if no replica has any data. An unreplicated group may,
+    /// because the restart is undone if its old replica returns. A volatile group may, because its
+    /// data cannot return. Any other group needs an operator's consent.
     pub(crate) const fn may_restart_empty(&self) -> bool {
         self.is_unreplicated() || !self.spec.durable || self.may_force
     }
@@ -155,7 +168,7 @@ impl Assignment {
     }
 }
 
-/// A durable replica that a later epoch has left behind. Its data is kept, but not served.
+/// A durable replica that its group has left behind. Its data is kept, but not served.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Abandoned {
     /// The replica's last identity, and its location.
@@ -173,12 +186,13 @@ pub struct Abandoned {
 /// Why an abandoned replica is kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Standing {
-    /// No message was reported for the replica. It is deleted once its server confirms that.
+    /// The replica belonged to a group that had restarted empty, and no message was reported for
+    /// it. It is deleted once its server confirms that it is empty.
     Blank,
     /// The group has all committed entries of the replica. It is deleted once the group is rebuilt.
     Copied,
-    /// The group has continued without the replica, and without an operator. If the replica returns
-    /// before the group has a new message, the group continues from it.
+    /// The group has continued without the replica, and no operator has agreed to that. If the
+    /// replica returns before the group has a new message, the group continues from it.
     Awaited,
     /// Both the replica and the group have messages that the other lacks.
     Conflicting,
@@ -221,19 +235,23 @@ impl Replica {
     }
 }
 
-/// When a server that has no state of a replica may create it empty, rather than report it as lost.
+/// When a server that has no partition for a replica may create it empty. Otherwise the server
+/// reports the replica as lost: it may have run before, and forgotten its votes. A *boot id* is
+/// random for each start of a server.
 ///
-/// Encoded as one integer, of which boot ids take all but three values.
+/// The permit is encoded as one integer. Three values are reserved, and all others are boot ids.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "u64", into = "u64")]
 pub(crate) enum StartPermit {
-    /// Not yet. The server has been offline since the placement, so the replica is certain not to
-    /// have run when the server returns.
+    /// Not yet. The server has been offline since the placement, so the replica cannot have run. It
+    /// gets a permit when the server returns.
     Deferred,
-    /// Under this boot id. A durable replica may also be created later, until its group is formed.
+    /// While the server runs under this boot id. A durable replica may also be created after a
+    /// restart, until its group is formed.
     Boot(u64),
-    /// Under any boot id. The leader of a forming durable group had no acknowledgement from the
-    /// replica, whose server may have failed before it could store anything.
+    /// Under any boot id. The leader of a new durable group has had no acknowledgement from the
+    /// replica, so the group does not rely on it. Its server may have failed before it could store
+    /// anything.
     AnyBoot,
     /// No longer. The replica had `AnyBoot`, and has acknowledged an entry since.
     Spent,
@@ -317,7 +335,7 @@ pub enum DataLoss {
 /// How an epoch of a group starts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Seed {
-    /// The group starts empty, with these voters. The first one campaigns.
+    /// The group starts empty, with these voters. The first voter campaigns.
     Founders(Vec<Member>),
     /// The group continues from the data of this replica, which is the only voter.
     Survivor(ReplicaId),
@@ -326,7 +344,8 @@ pub(crate) enum Seed {
 /// What a server declares about itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Profile {
-    /// `server_name`. A new node id under a registered name replaces the old one.
+    /// `server_name`. A server with a new node id and the name of an offline member replaces that
+    /// member.
     pub name: String,
     /// The cluster name; empty for a standalone server.
     pub cluster: String,
@@ -359,8 +378,8 @@ pub struct Server {
     /// Whether the server's replicas are given up: it was replaced, or was offline when it was
     /// removed.
     pub(crate) is_gone: bool,
-    /// Whether the server has been assigned the replicas that were waiting for it when it
-    /// registered.
+    /// Whether the controller has reviewed all assignments since the server registered, so that the
+    /// server has the replicas that were waiting for it.
     pub(crate) is_provisioned: bool,
     /// The server's last known boot id.
     pub(crate) boot: u64,

@@ -1,4 +1,15 @@
-//! Keeps the catalog in step with the table of the metadata partition.
+//! Keeps the in-memory catalog in step with the key-value table of the metadata partition, where it
+//! is stored and replicated.
+//!
+//! The leader writes each change to both at once, so that its next decision sees the change. It
+//! also remembers the old record until the change commits. If it is deposed first, it puts the old
+//! records back.
+//!
+//! A follower's partition is changed by Raft. The follower collects the changed keys, and reads
+//! them into the catalog, 512 per turn. It reads only committed state that is at least as new as
+//! what it has read before. For example, the catalog has reached index 97, and a rollback takes the
+//! partition back to its checkpoint at 90. Reading now would make recent streams look deleted, so
+//! the catalog waits until the partition is at 97 again.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::rc::Rc;
@@ -9,14 +20,11 @@ use super::{Assignment, Catalog, Header, Record, Server};
 use crate::group::GroupId;
 
 /// The catalog and the partition that stores it.
-///
-/// The leader writes to both. A follower reads changed keys, but only from committed state that is
-/// no older than what it has read before: a rollback briefly takes the partition back in time.
 #[derive(Debug, Default)]
 pub(crate) struct Table {
     catalog: Catalog,
     partition: Option<Partition>,
-    /// Keys whose values the catalog may not have.
+    /// Keys whose values in the catalog may be out of date.
     unread: BTreeSet<Box<[u8]>>,
     /// The commit index that the catalog has reached.
     index: u64,
@@ -26,7 +34,7 @@ pub(crate) struct Table {
     has_unknown_records: bool,
 }
 
-/// A record and the one that it replaced.
+/// A new record, and the record that it has replaced.
 #[derive(Debug)]
 pub(crate) struct Change {
     pub(crate) old: Record,
@@ -34,7 +42,8 @@ pub(crate) struct Change {
 }
 
 impl Table {
-    /// Switches to another partition. The catalog stays as it is until that one has a state.
+    /// Switches to another partition. The catalog stays as it is until the new partition has
+    /// committed state.
     pub(crate) fn attach(&mut self, partition: Option<Partition>) {
         self.abandon();
         self.index = 0;
@@ -46,7 +55,7 @@ impl Table {
         self.partition = partition;
     }
 
-    /// Forgets a catalog without assignments.
+    /// Empties the catalog. It must have no assignments.
     pub(crate) fn clear(&mut self) {
         self.attach(None);
         for key in std::mem::take(&mut self.unread) {
@@ -95,8 +104,8 @@ impl Table {
         true
     }
 
-    /// Takes the uncommitted mutations out of the catalog when the leadership ends. Their keys are
-    /// marked unread, so mutations that commit after all are read back.
+    /// Takes the uncommitted changes out of the catalog when the leadership ends. Their keys are
+    /// marked as unread, so a change that commits after all is read back from the partition.
     pub(crate) fn abandon(&mut self) {
         self.confirm();
         while let Some((_, change)) = self.uncommitted.pop_back() {

@@ -1,8 +1,17 @@
-//! Keeps the replicas that a new epoch leaves behind, and continues from one that returns.
+//! Keeps track of the replicas that a group has left behind, and continues from such a replica if
+//! it returns.
 //!
-//! A volume that is not mounted looks like a replaced disk, so the restart of an unreplicated group
-//! must be reversible. The old replica wins when it returns, provided that the new history has no
-//! message. Otherwise both are kept, and an operator chooses.
+//! A volume that is not mounted looks exactly like a replaced disk. When the only replica of a
+//! stream is missing, the stream restarts empty in a new *epoch*, and that must be reversible. So
+//! the old replica is recorded as *abandoned*, and the new history is *blank* until it has a
+//! message.
+//!
+//! For example, a server starts without its volume, and stream S restarts empty. The operator
+//! mounts the volume and restarts the server. If nobody has published to S meanwhile, S continues
+//! from the old replica, and nothing is lost. Otherwise S has two histories that use the same
+//! sequences. That is a *conflict*: both are kept, and an operator chooses.
+//!
+//! An abandoned replica's `Standing` says why it is kept, and so what happens when it returns.
 
 use super::Controller;
 use crate::catalog::{
@@ -13,8 +22,8 @@ use crate::node::Error;
 use crate::protocol::{Action, Decision, Finding};
 
 impl Controller<'_> {
-    /// Raises the group's epoch, and records the durable replicas that satisfy `keeps` as
-    /// abandoned. The others are deleted once the caller has replaced them.
+    /// Raises the group's epoch, and records the durable replicas for which `keeps` is true as
+    /// abandoned. The other replicas are deleted once the caller has replaced them.
     pub(super) fn begin_epoch(
         &self,
         assignment: &mut Assignment,
@@ -22,7 +31,8 @@ impl Controller<'_> {
         keeps: impl Fn(&Replica) -> bool,
     ) {
         if standing != Standing::Copied {
-            // The history that had their entries may end here.
+            // Some replicas were to be deleted because the current history has all their entries.
+            // That history may end here, so they must be kept.
             assignment.change_standing(Standing::Copied, Standing::GivenUp);
         }
         if assignment.spec.durable {
@@ -44,8 +54,9 @@ impl Controller<'_> {
         assignment.is_restored = false;
     }
 
-    /// Has a divergent replica replaced like a damaged one, but keeps its data: it may be the only
-    /// copy of acknowledged writes. Returns false if there is nothing to change.
+    /// Marks a divergent replica as damaged, so that it is replaced, and also as abandoned, so that
+    /// its data is kept. It may be the only copy of acknowledged writes. Returns false if there is
+    /// nothing to change.
     pub(super) fn abandon_divergent(&self, assignment: &mut Assignment, id: ReplicaId) -> bool {
         let mut intact = assignment.replicas.iter_mut().filter(|replica| replica.loss.is_none());
         let Some(replica) = intact.find(|replica| replica.member.replica == id) else {
@@ -62,7 +73,8 @@ impl Controller<'_> {
             data_loss: assignment.data_loss,
         });
         assignment.data_loss = Some(DataLoss::Diverged);
-        // An operator's consent covers only the losses that were known.
+        // If an operator has agreed to force the group, that consent covered only the losses known
+        // at the time.
         assignment.may_force = false;
         true
     }
@@ -86,8 +98,9 @@ impl Controller<'_> {
         })
     }
 
-    /// Continues from an abandoned replica that is back, if that discards nothing: the current
-    /// history has no message, or `would_restart_empty`. Returns whether it has done so.
+    /// Continues the group from an abandoned replica that is back, if that discards nothing: either
+    /// the current history has no message, or the group `would_restart_empty` anyway. Returns
+    /// whether it has done so.
     pub(super) fn review_abandoned(
         &mut self,
         assignment: &mut Assignment,
@@ -95,7 +108,8 @@ impl Controller<'_> {
     ) -> bool {
         let is_candidate = |record: &&Abandoned| match record.standing {
             Standing::Awaited | Standing::Conflicting => assignment.is_blank || would_restart_empty,
-            // The replica may have messages whose report has not reached the catalog.
+            // The replica seemed empty, but may have messages whose report never reached the
+            // catalog. It is still better than nothing.
             Standing::Blank => would_restart_empty,
             Standing::Copied | Standing::GivenUp => false,
         };
@@ -111,8 +125,8 @@ impl Controller<'_> {
             );
             self.continue_from(assignment, record, Standing::Awaited);
         }
-        // Another history is in conflict if it is within reach, or later than the one that
-        // continues.
+        // A replica that is still awaited becomes a conflict if its server is back, or if it is
+        // newer than the replica that we have just continued from.
         let returned = best.as_ref().filter(|best| best.standing != Standing::Blank);
         for record in &mut assignment.abandoned {
             let is_later = returned.is_some_and(|returned| record.epoch > returned.epoch);
@@ -124,8 +138,8 @@ impl Controller<'_> {
         best.is_some()
     }
 
-    /// Makes an abandoned replica the only one of a new epoch. The current replicas are abandoned
-    /// with `standing`.
+    /// Makes an abandoned replica the only replica of a new epoch. The current replicas are
+    /// abandoned with `standing`.
     fn continue_from(&mut self, assignment: &mut Assignment, from: &Abandoned, standing: Standing) {
         assignment.abandoned.retain(|record| record.member != from.member);
         self.begin_epoch(assignment, standing, |replica| {
@@ -141,7 +155,8 @@ impl Controller<'_> {
         assignment.is_restored = true;
     }
 
-    /// Resolves a conflict in favour of the current history. The others stay on their disks.
+    /// Resolves a conflict in favour of the current history. The replicas with other histories stay
+    /// on their disks.
     pub(crate) fn keep_current(&mut self, group: GroupId) -> Result<(), Error> {
         let mut assignment = self.assignment(group)?;
         if assignment.has_conflict() {
@@ -152,8 +167,9 @@ impl Controller<'_> {
         Ok(())
     }
 
-    /// Carries out what an operator has decided with the server stopped. The decision is repeated
-    /// until the catalog shows its effect.
+    /// Carries out what an operator has decided while a server was stopped. That server repeats the
+    /// decision until the catalog shows its effect, so a decision that is no longer pending is
+    /// ignored.
     pub(super) fn handle_decision(&mut self, decision: Decision) {
         if !decision.is_pending(self.catalog()) {
             return;

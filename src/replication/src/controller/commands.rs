@@ -1,4 +1,13 @@
-//! The mutations that the host requests. Each validates first, so a refusal changes nothing.
+//! The changes to the catalog that users ask for: creating, updating, moving and deleting groups,
+//! and removing peers and servers.
+//!
+//! A command only edits an assignment or a server's record. For example, scaling a stream from 1 to
+//! 3 replicas picks two more servers, and adds them to the assignment's *target*, the set of
+//! replicas that the group should end up with. The servers and the group's leader do the rest once
+//! that has committed. The previous state is kept as the *origin*, so that the change can be
+//! cancelled.
+//!
+//! Each command validates before it writes, so a refused command changes nothing.
 
 use super::Controller;
 use super::plan::target_nodes;
@@ -22,7 +31,8 @@ impl Controller<'_> {
         let mut assignment = Assignment { cluster, ..Assignment::new(group, request) };
         self.found(&mut assignment, &nodes);
         if self.state.defers_volatile && !assignment.spec.durable {
-            // As for a server that is offline, the replicas then belong to its next boot.
+            // The replicas get the permit of an offline server, so they start only after the
+            // server's next boot.
             assignment
                 .replicas
                 .iter_mut()
@@ -141,7 +151,8 @@ impl Controller<'_> {
             return self.evacuate_peer(group, node);
         }
         if !self.peers.is_online(node) && assignment.replica_on(node).is_some() {
-            // Without a replacement, only a group that has no quorum may shrink.
+            // A group that still has a quorum gives up a replica only if a replacement exists. A
+            // group without a quorum may shrink.
             let is_online = |replica: &&Replica| {
                 replica.loss.is_none() && self.peers.is_online(replica.member.node)
             };
@@ -181,7 +192,8 @@ impl Controller<'_> {
         let online = others().filter(|other| self.peers.is_online(other.id)).count();
         let silent_voters =
             others().filter(|server| self.votes(server) && !self.peers.is_online(server.id));
-        // The online servers can all become voters, and must outnumber the voters that are silent.
+        // The metadata group must keep a quorum. All online servers can become voters, and they
+        // must outnumber the voters that are offline.
         if online <= silent_voters.count() {
             return Err(Error::NoQuorum);
         }
@@ -211,7 +223,8 @@ impl Controller<'_> {
         Ok((own.profile.cluster.clone(), vec![own.node]))
     }
 
-    /// The target for a new specification. It keeps as many replicas as it can, the best first.
+    /// Chooses the cluster and the servers for a changed specification. It keeps as many of the
+    /// current replicas as it can, the healthiest first.
     fn replan(
         &self,
         assignment: &Assignment,
@@ -250,7 +263,7 @@ impl Controller<'_> {
         }
     }
 
-    /// The target with another server in place of `node`.
+    /// The servers of the target, with another server in place of `node`.
     fn replace(
         &self,
         assignment: &Assignment,

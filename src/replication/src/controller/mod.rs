@@ -1,5 +1,16 @@
-//! The metadata leader's work: it maintains the registry, and moves every assignment toward its
-//! specification.
+//! The controller, which runs on the metadata leader and makes all changes to the catalog.
+//!
+//! It keeps the *registry* of servers up to date from their heartbeats, and moves every assignment
+//! toward its specification. It works on three kinds of input:
+//!
+//! - *Commands* from users, such as creating a stream.
+//! - *Reports* from the shards of all servers, such as "this replica is lost".
+//! - Changes of the registry. Each starts a *scan*, which *reviews* all assignments, 256 per turn,
+//!   and replaces the replicas that cannot stay.
+//!
+//! For example, a server comes back with an empty disk. The registry marks its old identity as
+//! replaced, and the scan gives each of its streams a new replica. Each stream's leader reports
+//! when that replica has joined, and the controller then drops the old replica from the assignment.
 //!
 //! The controller has no state that a successor would need. Whatever is in progress is recorded in
 //! the catalog, and a new leader finds it with one scan.
@@ -36,14 +47,16 @@ pub(crate) struct LeaderTerm {
     has_series: bool,
     /// The last group that the running scan of all assignments has reviewed.
     scan: Option<GroupId>,
-    /// Whether something has changed since that scan began.
+    /// Whether something has changed since the running scan began, so that another scan must
+    /// follow.
     needs_scan: bool,
     /// The version of the peers that the registry was last compared with.
     peers_version: Option<u64>,
     /// The servers that could take replicas as of `peers_version`.
     writable: Vec<NodeId>,
     next_tick: Time,
-    /// The next slot of each server, which spreads its replicas over its shards.
+    /// For each server, the low 16 bits of its next partition id. They select the shard, so
+    /// counting up spreads the server's replicas over its shards.
     slots: BTreeMap<NodeId, u16>,
     recoveries: Recoveries,
     probes: BTreeMap<Address, Vec<(GroupId, ReplicaId)>>,
@@ -93,7 +106,8 @@ pub(crate) struct Controller<'a> {
 }
 
 impl Controller<'_> {
-    /// Does a bounded amount of work. Returns whether the metadata group's target may have changed.
+    /// Does a bounded amount of work. Returns whether the membership that the metadata group should
+    /// have may have changed.
     pub(crate) fn poll(&mut self) -> bool {
         let version = Some(self.peers.version());
         let is_tick = self.state.is_clustered && self.now >= self.state.next_tick;
@@ -121,7 +135,8 @@ impl Controller<'_> {
                     return;
                 }
                 if has_lost_messages {
-                    // A replica that was passed over may have what the survivor found corrupt.
+                    // The leader has lost messages to corruption. An abandoned replica that was to
+                    // be deleted may still have them, so it is kept.
                     assignment.change_standing(Standing::Copied, Standing::GivenUp);
                 }
                 complete(&mut assignment);
@@ -133,7 +148,8 @@ impl Controller<'_> {
                     return;
                 };
                 replica.loss = Some(loss);
-                // An operator's consent covers only the losses that were known.
+                // If an operator has agreed to force the group, that consent covered only the
+                // losses known at the time.
                 assignment.may_force = false;
             }
             Report::Unheard { epoch, .. } if epoch != assignment.epoch => return,
@@ -187,7 +203,8 @@ impl Controller<'_> {
     }
 }
 
-/// Records that the membership equals the target, which lets the former replicas delete their data.
+/// Records that the group's membership has reached the target. The replicas that have left can then
+/// delete their data.
 fn complete(assignment: &mut Assignment) {
     assignment.replicas.retain(|replica| replica.stage != Stage::Leaving);
     for replica in &mut assignment.replicas {

@@ -1,11 +1,17 @@
-//! Edits of an assignment's membership.
+//! The basic edits of an assignment, which the rest of the controller uses.
+//!
+//! An assignment's *target* is the set of replicas that are not leaving. `retarget` changes it
+//! without dropping any replica: with replicas on A, B and C, the target A, B, D marks C as
+//! leaving, and adds a joining replica on D. `save` gives each new target a higher *revision*, so
+//! that a group's leader can tell a stale target from the current target.
 
 use super::Controller;
 use crate::catalog::{Assignment, Replica, Seed, Stage, StartPermit};
 use crate::group::{Member, NodeId, ReplicaId};
 
 impl Controller<'_> {
-    /// Makes `nodes` the target. A replica that is leaving one of them stays after all.
+    /// Makes `nodes` the target. If a replica on one of these servers was leaving, it stays after
+    /// all.
     pub(super) fn retarget(&mut self, assignment: &mut Assignment, nodes: &[NodeId]) {
         for replica in &mut assignment.replicas {
             let stays = replica.loss.is_none() && nodes.contains(&replica.member.node);
@@ -22,7 +28,7 @@ impl Controller<'_> {
         }
     }
 
-    /// Replaces all replicas by empty ones on `nodes`.
+    /// Replaces all replicas with empty replicas on `nodes`.
     pub(super) fn found(&mut self, assignment: &mut Assignment, nodes: &[NodeId]) {
         let replicas = nodes.iter().map(|node| self.new_replica(*node, Stage::Member));
         assignment.replicas = replicas.collect();
@@ -43,8 +49,9 @@ impl Controller<'_> {
         self.table.put_assignment(assignment);
     }
 
-    /// The successor of a revision or an epoch. A rescued catalog may have forgotten some that the
-    /// group has seen, so they continue above a floor that each rescue raises.
+    /// The next revision, epoch or version after `version`. A rescued catalog may have forgotten
+    /// values that the group has already seen. Each rescue therefore raises a floor, and all
+    /// counters continue above it.
     pub(super) fn next_version(&self, version: u64) -> u64 {
         version.max(self.catalog().header().epoch << VERSION_BITS).saturating_add(1)
     }
@@ -64,7 +71,8 @@ impl Controller<'_> {
         id
     }
 
-    /// The permit for a replica on `node` that has not run.
+    /// The start permit for a new replica on `node`: it may start empty during the server's current
+    /// boot, or must wait for a permit if the server is offline.
     pub(super) fn permit_on(&self, node: NodeId) -> StartPermit {
         match self.catalog().server(node) {
             Some(server) if self.peers.is_online(node) => StartPermit::Boot(server.boot),
@@ -88,5 +96,5 @@ pub(super) fn target_nodes(assignment: &Assignment) -> Vec<NodeId> {
     assignment.target().map(|replica| replica.member.node).collect()
 }
 
-/// The bits of a version below the metadata epoch.
+/// A version's low bits, which count changes. The bits above them hold the metadata epoch.
 const VERSION_BITS: u32 = 24;

@@ -1,10 +1,21 @@
 //! Recovers groups that have lost so many replicas that Raft cannot replace them.
 //!
-//! While an assignment has lost replicas, the controller probes the others. If their configuration
-//! still allows a quorum, it leaves the group alone. Otherwise it starts a new epoch from the best
-//! survivor if that is lossless, if what is missing exists nowhere any more (the group is volatile,
-//! or its only replica is damaged), or if an operator has accepted the loss. In all other cases the
-//! group is blocked, because the replicas that seem lost may be on volumes that are not mounted.
+//! While an assignment has lost replicas, the controller *probes* the others: it asks each how much
+//! of the log it has. When all have responded, `judge` decides:
+//!
+//! - If the intact replicas are still a quorum, Raft replaces the lost replicas by itself.
+//! - If at least half of the voters are intact, one of them has every committed entry. The group is
+//!   *forced*: it starts a new epoch with the most advanced of them as its only voter, and loses
+//!   nothing.
+//! - Otherwise, forcing may lose writes. It happens only if those writes exist nowhere any more,
+//!   because the group is volatile or its only replica is damaged, or if an operator has accepted
+//!   the loss. If no replica has any data, the group restarts empty instead.
+//! - In all other cases the group is *blocked*, because the replicas that seem lost may be on
+//!   volumes that are just not mounted.
+//!
+//! For example, a file stream with two replicas loses one. Every commit needed both, so the other
+//! has everything, and the stream continues. A file stream with three replicas that loses two is
+//! blocked: those two may have committed a write that the third has never seen.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -25,7 +36,7 @@ pub(super) struct Recoveries {
     timers: BTreeSet<(Time, GroupId)>,
 }
 
-/// The responses to the last probes of one group.
+/// The responses to the latest probes of one group, and when to probe again.
 #[derive(Debug)]
 struct Round {
     due: Time,
@@ -77,7 +88,7 @@ impl Controller<'_> {
         if lost == 0 {
             return self.state.recoveries.cancel(assignment.group);
         }
-        // A minority is normally replaced before the first probe is due.
+        // If only a minority is lost, Raft normally replaces it before the first probe is due.
         let delay = if 2 * lost >= former { Duration::ZERO } else { PROBE_INTERVAL };
         self.state.recoveries.schedule(assignment.group, self.now + delay);
     }
@@ -140,7 +151,8 @@ impl Controller<'_> {
         self.save(assignment);
     }
 
-    /// The number of servers that have lost a replica. Successive stores of one server count once.
+    /// The number of servers that have lost a replica. A server that was wiped twice has had
+    /// several node ids, so servers are counted by name.
     fn lost_servers(&self, assignment: &Assignment) -> usize {
         let lost = assignment.replicas.iter().filter(|replica| replica.loss.is_some());
         let names = lost.map(|replica| {
@@ -167,7 +179,8 @@ impl Controller<'_> {
         assignment.data_loss = assignment.spec.durable.then_some(DataLoss::Emptied);
     }
 
-    /// Makes `survivor` the only voter, under a new id. The target's other servers join it empty.
+    /// Makes `survivor` the only voter of a new epoch, under a new id. The other servers of the
+    /// target join it with empty replicas.
     fn force_onto(&mut self, assignment: &mut Assignment, survivor: ReplicaId, is_lossless: bool) {
         let mut replica = assignment.replica(survivor).expect("it has responded").clone();
         let mut nodes = target_nodes(assignment);
@@ -190,10 +203,13 @@ impl Controller<'_> {
         self.retarget(assignment, &nodes);
     }
 
-    /// Begins an epoch without the assignment's replicas. Those that could not be consulted keep
-    /// their data, and so do damaged ones that an operator or a survivor has passed over. Without
-    /// an operator, intact ones do too, because the survivor may fail or prove corrupt in the
-    /// rebuild.
+    /// Begins a new epoch without the assignment's replicas. Some of them keep their data as
+    /// abandoned replicas:
+    ///
+    /// - replicas that we could not ask, because they are offline or were removed;
+    /// - damaged replicas that were passed over, for a better survivor or by an operator;
+    /// - after a lossless recovery, also the intact replicas, because the survivor may fail or turn
+    ///   out corrupt before the group is rebuilt.
     fn abandon_replicas(&self, assignment: &mut Assignment, is_lossless: bool) {
         let standing = match (is_lossless, assignment.may_force) {
             (true, _) => Standing::Copied,
@@ -201,7 +217,8 @@ impl Controller<'_> {
             (false, false) => Standing::Awaited,
         };
         self.begin_epoch(assignment, standing, |replica| {
-            // Without either, the epoch begins only if the damaged replicas have nothing left.
+            // With the standing `Awaited`, the epoch begins only if the damaged replicas have no
+            // data left, so they need not be kept.
             let is_passed_over =
                 standing != Standing::Awaited && replica.loss == Some(Loss::Damaged);
             is_passed_over || (is_lossless && replica.loss.is_none()) || self.is_away(replica)
@@ -212,7 +229,8 @@ impl Controller<'_> {
 /// Decides how a group with lost replicas continues, given the responses to the probes.
 fn judge(assignment: &Assignment, positions: &Positions, lost_servers: usize) -> Verdict {
     let replicas = &assignment.replicas;
-    // A silent replica may be the only one that has an acknowledged write.
+    // We wait for every response. A silent replica may be the only replica with an acknowledged
+    // write.
     if replicas
         .iter()
         .any(|replica| replica.may_have_data() && !positions.contains_key(&replica.member.replica))
@@ -224,7 +242,8 @@ fn judge(assignment: &Assignment, positions: &Positions, lost_servers: usize) ->
         |id: &ReplicaId| assignment.replica(*id).is_some_and(|replica| replica.loss.is_none());
     let Some((survivor, _)) = states().max_by_key(|(id, position)| (position.last, is_intact(id)))
     else {
-        // The replicas that are not lost are then successors, which have received nothing.
+        // No replica has any data. The replicas that are not lost are then replacements, which have
+        // not received anything yet.
         return if assignment.may_restart_empty() {
             Verdict::RestartEmpty
         } else {
@@ -240,11 +259,12 @@ fn judge(assignment: &Assignment, positions: &Positions, lost_servers: usize) ->
         if halves.clone().all(|voters| 2 * intact(voters) > voters.len()) {
             return Verdict::Wait;
         }
-        // Half of the voters intersect every quorum, so one of them has each committed entry.
+        // Any quorum includes at least one of any half of the voters. So if half of the voters have
+        // survived, one of them has every committed entry.
         let complete =
             |voters: &[ReplicaId]| survivors().filter(|(id, _)| voters.contains(id)).count();
-        // The survivors may not have applied a later configuration, so they must also intersect
-        // every quorum of the specified size.
+        // The survivors may not have applied the latest membership change. So they must also
+        // overlap with every quorum of a group of the specified size.
         let stays =
             |id: &ReplicaId| assignment.target().any(|replica| replica.member.replica == *id);
         let staying = survivors().filter(|(id, _)| stays(id)).count();

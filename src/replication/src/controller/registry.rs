@@ -1,4 +1,14 @@
-//! Registers servers, chooses the metadata voters, and advances the cluster's phase.
+//! The registry: which servers are members of the cluster, and which of them vote in the metadata
+//! group. This module also advances the cluster's phase.
+//!
+//! A server needs no request to join. The controller compares every heartbeat with the catalog, and
+//! *registers* a server that is new or has changed.
+//!
+//! A server is identified by the random node id in its store, but operators know it by its name. If
+//! server `n2` comes back with an empty store, it has a new node id. It *claims* the name from the
+//! old identity, which is marked as replaced, and the streams of the old identity are rebuilt on
+//! the new identity. If the old store was only unmounted and returns, it claims the name back in
+//! the same way. A name cannot be claimed while its *holder* is online.
 
 use std::time::Duration;
 
@@ -21,7 +31,8 @@ impl Controller<'_> {
     /// The membership that the metadata group should have.
     pub(crate) fn metadata_target(&self) -> Target {
         let voters = self.choose_voters();
-        // A server that was given up serves its old replicas until it learns of that.
+        // A server whose replicas were given up stays a learner while it is online. It keeps
+        // serving its old replicas until it learns from the catalog that they are gone.
         let learners = self
             .catalog()
             .records()
@@ -108,15 +119,16 @@ impl Controller<'_> {
             }
             Some(_) | None if self.claim_name(heartbeat) => announced,
             Some(known) => Server { metadata: theirs.metadata, ..known },
-            // A wiped server may be back before its old identity counts as offline.
+            // A wiped server may be back before its old identity counts as offline. We do not
+            // refuse it, but try again later.
             None if heartbeat.servers == 0 && self.is_in_holders_cluster(heartbeat) => return,
             None => Server { state: ServerState::Replaced, is_gone: true, ..announced },
         };
         self.change_server(server);
     }
 
-    /// Replaces the member that has a new server's name. Returns false if that member is online, or
-    /// belongs to another cluster.
+    /// Lets a new server take its name from the member that has it, which is marked as replaced.
+    /// Returns false if that member is online, or belongs to another cluster.
     fn claim_name(&mut self, heartbeat: &Heartbeat) -> bool {
         let name = &heartbeat.profile.name;
         let Some(holder) = self.holder_of(name).cloned() else { return true };
@@ -140,8 +152,9 @@ impl Controller<'_> {
         self.catalog().servers().find(|server| server.profile.name == name)
     }
 
-    /// Whether the sender may take over its name: it is in the holder's cluster, or the holder was
-    /// that cluster's only member. An observer never replaces a non-observer.
+    /// Whether the sender may take over its name from the current holder: it is in the holder's
+    /// cluster, or the holder was that cluster's only member. An observer never replaces a server
+    /// that is not an observer.
     fn is_in_holders_cluster(&self, heartbeat: &Heartbeat) -> bool {
         self.holder_of(&heartbeat.profile.name).is_none_or(|holder| {
             let cluster = &holder.profile.cluster;
@@ -152,9 +165,8 @@ impl Controller<'_> {
         })
     }
 
-    /// Gives up removed servers that have come back with an empty store while they were still
-    /// handing their replicas over. The name then refers to the new member, so no operator could
-    /// give up the old identity.
+    /// Gives up a removed server that was wiped while its replicas were still being moved away. Its
+    /// name now refers to the new member, so no operator could give up the old identity by name.
     fn replace_removed_servers(&mut self) {
         let is_replaced = |old: &&Server| {
             let has_successor = self.holder_of(&old.profile.name).is_some_and(|new| {
@@ -199,8 +211,8 @@ impl Controller<'_> {
         } else if header.phase == Phase::Forming && self.has_formed() {
             header.phase = Phase::Unused;
         }
-        // A new cluster has no earlier version to return to. Afterwards only an operator raises the
-        // level.
+        // A new cluster starts at the highest format level that all its servers support, because it
+        // has no earlier version to return to. After that, only an operator raises the level.
         if header.format_level == 0 && header.phase.is_open(self.state.is_clustered) {
             let levels = self.catalog().servers().map(|server| server.profile.format_level);
             header.format_level = levels.min().unwrap_or(0);
@@ -224,9 +236,11 @@ impl Controller<'_> {
         self.voters.contains(&server.metadata.replica)
     }
 
-    /// Keeps the voters that are members, and fills up with online servers, spread over the
-    /// clusters. A voter gives way to an online learner if it stays offline, or if that evens out
-    /// the clusters, so that the quorum survives the loss of one of three.
+    /// Chooses the voters of the metadata group. The current voters stay while they are members,
+    /// and online servers fill the remaining places. If there are more servers than places, a voter
+    /// gives way to an online learner in two cases: it has been offline for a while, or the swap
+    /// spreads the voters more evenly over the clusters. With three clusters, the quorum then
+    /// survives the loss of any one.
     fn choose_voters(&self) -> Vec<Member> {
         let is_absent = |node: NodeId| self.peers.offline_for(node, self.now) >= DEMOTE_AFTER;
         let (voting, mut spare): (Vec<_>, Vec<_>) =

@@ -1,4 +1,16 @@
-//! Compares one assignment with the registry, and replaces the replicas that cannot stay.
+//! The review of one assignment: compares it with the registry of servers, and replaces the
+//! replicas that cannot stay.
+//!
+//! A review first marks replicas as *lost*: their server was wiped or removed, or they were in
+//! memory and their server has restarted. It then chooses the *target*, the servers that the group
+//! should end up on. It keeps the servers that may stay, and adds others until the group has its
+//! specified size.
+//!
+//! For example, a memory stream is on A, B and C, and C restarts. The review marks C's replica as
+//! lost and leaving, and adds a new, joining replica on C. The group's leader does the rest. A
+//! server that is merely offline keeps its replicas.
+//!
+//! If too many replicas are lost for Raft to go on, `recovery` takes over.
 
 use super::Controller;
 use crate::catalog::{Assignment, Loss, Record, Replica, ServerState, Stage, StartPermit};
@@ -36,7 +48,8 @@ impl Controller<'_> {
             let loss = self.loss_of(&assignment, &assignment.replicas[at]);
             let old = std::mem::replace(&mut assignment.replicas[at].loss, loss);
             if old.is_none() && loss.is_some() {
-                // An operator's consent covers only the losses that were known.
+                // If an operator has agreed to force the group, that consent covered only the
+                // losses known at the time.
                 assignment.may_force = false;
                 has_removal |= loss == Some(Loss::Removed);
             }
@@ -76,7 +89,7 @@ impl Controller<'_> {
         let has_returned = match replica.loss {
             Some(Loss::Removed) => self.peers.is_online(node),
             // A replaced server has registered again with its old store, so its volume was only
-            // unmounted. If the replica is missing, the server reports it again.
+            // unmounted. If the replica is missing after all, the server will report that again.
             Some(Loss::Wiped) => !server.is_provisioned,
             Some(Loss::Damaged) | None => false,
         };
@@ -96,7 +109,8 @@ impl Controller<'_> {
         }
     }
 
-    /// Keeps the servers that may stay, and fills up as far as placement allows.
+    /// Chooses the servers of the target: those that may stay, and as many more as the
+    /// specification wants and placement allows.
     fn choose_target(&self, assignment: &mut Assignment) -> Vec<NodeId> {
         let mut nodes = Vec::new();
         let mut leaving = Vec::new();
@@ -111,13 +125,14 @@ impl Controller<'_> {
                 list.push(node);
             }
         }
-        // Follows a renamed cluster, and a standalone server that has joined one.
+        // The assignment follows its servers if their cluster was renamed, or if a standalone
+        // server has joined a cluster.
         if let Some(server) = nodes.first().and_then(|node| self.catalog().server(*node)) {
             assignment.cluster.clone_from(&server.profile.cluster);
         }
         self.fill(assignment, &mut nodes);
-        // Without a placement candidate, an evacuated server keeps its replica. A removed server
-        // keeps it only if it is the last.
+        // If no other server can take its replica, an evacuated server keeps it. A removed server
+        // keeps it only if it is the group's last replica.
         for node in leaving {
             let is_member =
                 self.catalog().server(node).is_some_and(|server| server.state.is_member());
@@ -147,8 +162,8 @@ impl Controller<'_> {
         }
     }
 
-    /// The server that takes a replica's place: the replica's own server, or the server that has
-    /// replaced it.
+    /// The server that should have this replica, or a replacement for it: the replica's own server,
+    /// or the server that has taken over that server's name.
     fn successor(&self, replica: &Replica) -> Option<NodeId> {
         let server = self.catalog().server(replica.member.node)?;
         match (server.state, replica.loss) {

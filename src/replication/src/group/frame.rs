@@ -1,4 +1,8 @@
-//! Frames: messages batched and fragmented for the transport.
+//! Frames: the units in which a shard sends the messages of all its Raft groups to another shard.
+//!
+//! One frame carries many small messages. A message that is too large is split into *fragments*
+//! over several frames, so that a log entry of 10 MiB does not hold up the heartbeats and votes
+//! behind it. Each priority has its own queue, and so at most one message that is partly sent.
 //!
 //! A frame is a version byte, a postcard [`Header`], and fragments. A fragment is a byte with its
 //! priority and the flags `FIRST` and `LAST`, a little-endian `u32` length, and that many bytes.
@@ -11,8 +15,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{Address, DiskHealth};
 
-/// The priority class of a message. Messages keep their order within a class, and earlier classes
-/// overtake later ones.
+/// The priority class of a message. Messages keep their order within a class, and a class overtakes
+/// the classes that are listed after it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Priority {
     /// Heartbeats, votes and acknowledgements.
@@ -34,7 +38,7 @@ pub(super) struct Header {
     pub(super) from: Address,
     pub(super) shards: u32,
     pub(super) boot_id: u64,
-    /// Counts the frames to this destination, so that it notices a loss.
+    /// Numbers the frames to this destination, so that the receiver notices a lost frame.
     pub(super) sequence: u64,
     pub(super) health: DiskHealth,
     pub(super) is_leaving: bool,
@@ -92,7 +96,8 @@ impl Queue {
     pub(super) fn fill(&mut self, priority: Priority, frame: &mut Gather, frame_bytes: usize) {
         while let Some(&length) = self.lengths.front() {
             let free = frame_bytes.saturating_sub(frame.len() + FRAGMENT_HEADER_BYTES);
-            // A message that fits the next frame waits for it, which saves the receiver a copy.
+            // If the message does not fit and this frame is more than half full, the message waits
+            // for the next frame. It may fit there whole, which saves the receiver a copy.
             if length > free && free < frame_bytes / 2 {
                 return;
             }
@@ -126,8 +131,8 @@ impl Queue {
     }
 }
 
-/// The partly received message of each priority. Its fragments stay in their frames until the last
-/// one has shown its size, and are then copied once.
+/// The partly received message of each priority. Its fragments are not copied until the last
+/// fragment has arrived. The total size is then known, so they are copied only once.
 #[derive(Default)]
 pub(super) struct Reassembly([Option<Gather>; Priority::ALL.len()]);
 
@@ -146,7 +151,8 @@ impl Reassembly {
                 return;
             };
             let partial = &mut self.0[priority as usize];
-            // A small message or fragment that is retained must not pin a large frame.
+            // A slice keeps its whole frame in memory. A small message or fragment that we may keep
+            // for long is therefore copied.
             let is_small = length < frame_bytes / 4;
             if flags & FIRST != 0 && flags & LAST != 0 {
                 *partial = None;

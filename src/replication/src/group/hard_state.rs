@@ -1,4 +1,5 @@
-//! What a durable replica persists beside its log.
+//! What a durable replica persists besides its log: Raft's term and vote, and the facts that it
+//! must not forget in a restart, such as who it is and whether it has fully joined its group.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -17,14 +18,18 @@ pub(super) struct HardState {
     pub(super) commit: u64,
     /// False until a replica that joins an existing group has a durable snapshot.
     pub(super) has_joined: bool,
-    /// The lowest index that a snapshot may have. The log, which a snapshot replaces, holds nothing
-    /// committed beyond this index, and a partly installed snapshot holds nothing newer.
+    /// The lowest index that the replica accepts for a snapshot. A snapshot replaces the log, so it
+    /// must include everything that the log has committed. It must also be at least as new as the
+    /// data that an interrupted snapshot has left in the partition.
     pub(super) snapshot_index_min: u64,
-    /// The history that a partly installed snapshot belongs to, which the log does not show.
+    /// The index and hash of the history that a partly installed snapshot comes from. The log still
+    /// has the old history, and so cannot say.
     pub(super) snapshot_position: Option<Position>,
-    /// The founding or forced membership. It holds until the partition has a later one.
+    /// The membership with which the group was founded or forced. It is in force until the
+    /// partition has applied a later membership.
     pub(super) membership: Membership,
-    /// Lost sequence ranges that no other replica has either.
+    /// Ranges of messages that this replica has lost, and that no other replica has either. No
+    /// further repair is tried for them.
     pub(super) accepted_losses: Vec<(u64, u64)>,
 }
 

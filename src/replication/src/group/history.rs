@@ -1,12 +1,15 @@
 //! The running hash, by which replicas notice that their logs hold different histories.
 //!
 //! Raft identifies an entry by its index and term, and assumes that no replica forgets. A disk that
-//! is rolled back to an earlier copy breaks that: a term can be used again, and a leader can lack
-//! committed entries. Every entry therefore has a hash of the log up to it, in two halves:
+//! is restored from a backup breaks that. For example, A leads term 3 and commits entry 12 together
+//! with B, while C is down. A is restored to a copy from term 2, and wins term 3 again with C's
+//! vote. It then appends a different entry 12 in term 3, and Raft cannot tell the two apart. Every
+//! entry therefore has a hash of the log up to it, in two halves:
 //!
 //! - The low half is a running CRC-32C of the entries, which each replica computes for itself.
-//! - The high half is a random id of the *leadership* that appended the entry. It is drawn for the
-//!   empty entry that begins a term, so two leaderships differ even if they share their term.
+//! - The high half is a random id of the *leadership* that appended the entry, which is one
+//!   replica's time as leader. The id is drawn for the empty entry that begins a term, so two
+//!   leaderships differ even if they share their term.
 //!
 //! The log keeps the hash with each entry. Of compacted entries, a [`Lineage`] keeps the high half.
 
@@ -30,9 +33,9 @@ impl Position {
     }
 }
 
-/// The latest leaderships of an applied history, oldest first: the index of each one's first entry,
-/// and its id. It follows the membership in a partition's annotation, and so is part of every
-/// checkpoint and snapshot.
+/// The latest leaderships in the history that a partition has applied, oldest first. Each has the
+/// index of its first entry, and its id. The lineage is stored after the membership in the
+/// partition's annotation, and so is part of every checkpoint and snapshot.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Lineage(Vec<(u64, u32)>);
 
@@ -58,14 +61,15 @@ impl Lineage {
         }
     }
 
-    /// Whether another leadership has appended the entry at an applied index. False if the lineage
-    /// does not reach back that far.
+    /// Whether, in our history, a different leadership appended the entry at `position`, whose
+    /// index must be applied. False if the lineage does not reach back that far.
     pub(super) fn contradicts(&self, position: Position) -> bool {
         let own = self.0.iter().rfind(|(first, _)| *first <= position.index);
         own.is_some_and(|(_, id)| *id != leadership(position.hash))
     }
 
-    /// Whether the leadership of the entry at `index` has been dropped for later ones.
+    /// Whether the entry at `index` is older than all leaderships that the lineage still has room
+    /// for.
     pub(super) fn has_forgotten(&self, index: u64) -> bool {
         self.0.len() == LEADERSHIPS_MAX && self.0.first().is_some_and(|&(first, _)| index < first)
     }
@@ -97,8 +101,9 @@ pub(super) fn of_leadership(id: u32) -> u64 {
 
 /// The hash of an empty log, and of a state in memory whose log is gone.
 pub(super) const UNKNOWN: u64 = 0;
-/// A replica that has missed more leaderships than this, and needs a snapshot, cannot be
-/// compared. It counts as divergent, so that its data is kept.
+/// The most leaderships in a lineage. If a replica has missed more than this and needs a snapshot,
+/// its history cannot be compared with the leader's. It then counts as divergent, so that its data
+/// is kept.
 const LEADERSHIPS_MAX: usize = 64;
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Reads the state of a partition that no replica runs.
+//! Brings a partition up to date without starting a replica, so that an offline tool can read it.
 
 use bytes::Bytes;
 use ringmesh_storage::{Applied, Partition, blocking};

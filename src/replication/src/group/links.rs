@@ -1,8 +1,14 @@
-//! Links to other shards: send queues and failure detection.
+//! Links to the shards of other servers: send queues and failure detection.
 //!
-//! Every frame counts as a heartbeat, so the cost of failure detection does not depend on the
-//! number of groups. Silence is counted in ticks, of which a pause of this shard produces only one.
-//! Heartbeats are due by the clock instead, so a shard sends one with each late tick.
+//! All Raft groups between two shards share one *link*. A shard *watches* a link if one of its
+//! groups has a member at the other end. Every frame on the link counts as a heartbeat, and an idle
+//! link sends an empty frame every 100 ms. Detecting a failed server therefore costs the same for
+//! 10,000 groups as for one, and idle groups need no heartbeats of their own.
+//!
+//! A watched link is *down* after a silence of the failure timeout, by default 700 ms. The silence
+//! is counted in *ticks* of 50 ms, and not read from the clock. If this shard is descheduled for 2
+//! s, that makes only one tick, so it does not blame its peers for its own pause. Its own
+//! heartbeats do go by the clock, so a shard that rarely runs sends a heartbeat whenever it does.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
@@ -25,7 +31,8 @@ pub(super) struct Links {
     links: BTreeMap<Address, PeerLink>,
     /// Links with a frame to send.
     pending: BTreeSet<Address>,
-    /// Servers whose groups must wake: one of their links went up or down, or lost a frame.
+    /// Servers whose groups must wake up, because a link to the server has gone up or down, or has
+    /// lost a frame.
     changed: BTreeSet<NodeId>,
     /// A link may have stopped being congested.
     is_relieved: bool,
@@ -100,8 +107,8 @@ impl Links {
         }
     }
 
-    /// The shard that hosts a member. Shard 0 stands in while the server's shard count is unknown;
-    /// its heartbeat reveals the count.
+    /// The shard that hosts a member. That depends on its server's shard count. While the count is
+    /// unknown we use shard 0, whose first frame tells us the count.
     pub(super) fn address(&self, member: &Member) -> Address {
         let shards = self.nodes.get(&member.node).map_or(1, |node| node.shards);
         Address { node: member.node, shard: crate::catalog::shard_of(member.partition, shards) }
@@ -125,7 +132,8 @@ impl Links {
         self.nodes.get(&node).and_then(|node| node.credit).unwrap_or(usize::MAX)
     }
 
-    /// Announces this shard's condition at once.
+    /// Sets this shard's disk health and whether it is shutting down, and tells all its peers at
+    /// once.
     pub(super) fn set_condition(&mut self, health: DiskHealth, is_leaving: bool) {
         self.local.health = health;
         self.local.is_leaving = is_leaving;
@@ -217,8 +225,9 @@ impl Links {
             // A frame was lost or the sender restarted, so partial messages cannot be completed.
             link.reassembly = Reassembly::default();
         }
-        // A gap shows a delay only if the sender owed heartbeats, and none was lost. One beyond the
-        // longest timeout was an outage.
+        // A gap between frames lengthens the timeout only if it shows a delay: the sender was due
+        // to send heartbeats, and no frame was lost. A gap beyond the longest timeout was an
+        // outage, and does not count either.
         let gap_ticks = previous_at.map_or(0, |at| timeouts::ticks(now.since(at)));
         if is_in_order
             && previous.is_some_and(|previous| previous.wants_heartbeats)
@@ -282,12 +291,14 @@ impl Links {
 
     pub(super) fn take_frames(&mut self, now: Time, frames: &mut Vec<(Address, Gather)>) {
         for address in mem::take(&mut self.pending) {
-            // Without credit only control messages leave, so that heartbeats and votes still flow.
+            // Without credit only control messages are sent, so that heartbeats and votes still
+            // flow.
             let (classes, credit) = match self.credit(address.node) {
                 0 => (1, usize::MAX),
                 credit => (PRIORITIES, credit),
             };
-            // Only a whole frame counts as a heartbeat, so a slow link needs small ones.
+            // A frame counts as a heartbeat only when it has arrived in full, so a slow link needs
+            // small frames.
             let frame_bytes = (credit / FRAMES_PER_TURN).clamp(FRAME_BYTES_MIN, self.frame_bytes);
             let Some(link) = self.links.get_mut(&address) else { continue };
             link.sent_at = now;
@@ -307,7 +318,7 @@ impl Links {
 }
 
 impl PeerLink {
-    /// Whether either end monitors the other.
+    /// Whether either end watches the other, so that we must send heartbeats.
     fn is_active(&self) -> bool {
         let is_wanted = self.remote.is_some_and(|(header, _)| header.wants_heartbeats);
         self.is_watched || (is_wanted && self.silent_ticks < UNUSED_TICKS)
@@ -332,7 +343,8 @@ impl PeerLink {
         self.sequence += 1;
         let header = Header { sequence: self.sequence, wants_heartbeats: self.is_watched, ..local };
         let mut frame = Gather::from(header.encode());
-        // Every eighth frame reverses the priorities, so that a busy queue cannot starve others.
+        // Every eighth frame serves snapshot chunks before log entries, so that a busy stream
+        // cannot starve a snapshot. Control messages always go first.
         let is_reversed = self.sequence.is_multiple_of(8);
         for position in 0..classes {
             let priority =
@@ -374,7 +386,8 @@ const HEARTBEAT_AFTER: Duration = Duration::from_millis(75);
 const GAP_PERIOD_TICKS: u32 = 100;
 /// A link that no local group needs counts as unused after 10 s of silence.
 const UNUSED_TICKS: u32 = 200;
-/// Limits how long one turn copies, and how far it runs ahead of the host's backlog signal.
+/// The most frames per link and turn. This limits how long a turn spends copying, and how much we
+/// send before the host can report that the transport is backlogged.
 const FRAMES_PER_TURN: usize = 4;
 const CONGESTED_BYTES: usize = 4 << 20;
 /// A queue that holds this much drops further messages.

@@ -1,7 +1,19 @@
-//! A group's membership, and the steps from one to another.
+//! A group's membership, and the steps from one membership to the next.
 //!
-//! A membership entry holds the complete new membership, and its log index makes applying it
-//! idempotent.
+//! A *voter* counts for the quorum, and a *learner* only receives the log. Voters change only
+//! through a *joint configuration*, in which a decision needs a majority of both *halves*: the
+//! outgoing voters and the incoming voters. For example, replacing C with D takes three log
+//! entries:
+//!
+//! ```text
+//! start    voters A B C
+//! step 1   voters A B C, learner D
+//! step 2   joint: outgoing A B C, incoming A B D
+//! step 3   voters A B D
+//! ```
+//!
+//! Each entry holds the complete new membership. The membership remembers the entry's index, so
+//! applying the entry again after a restart has no effect.
 
 use serde::{Deserialize, Serialize};
 
@@ -13,8 +25,9 @@ pub(super) struct Membership {
     pub(super) index: u64,
     /// The version of the target that this membership is a step toward.
     pub(super) version: u64,
-    /// The index at which the group last grew from a single member. That member recorded its
-    /// changes incompletely, so no entry up to here may be sent to another replica.
+    /// The index at which the group last grew from a single member. A sole member takes shortcuts
+    /// in its entries, such as references to its own files, so no entry up to this index may be
+    /// sent to another replica.
     pub(super) shared_after: u64,
     /// Ordered by replica id.
     seats: Vec<Seat>,
@@ -28,7 +41,7 @@ struct Seat {
     is_outgoing: bool,
 }
 
-/// The role of a member outside the outgoing half of a joint configuration.
+/// The role that a member has once a joint configuration has ended, or at once if there is none.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 enum Suffrage {
     Voter,
@@ -42,7 +55,7 @@ impl Membership {
         Self::of_seats(index, 0, voters.iter().map(seat).collect())
     }
 
-    /// Builds a membership from unordered seats. Of several seats for one replica, the first
+    /// Builds a membership from seats in any order. If a replica has several seats, the first
     /// counts.
     fn of_seats(index: u64, version: u64, mut seats: Vec<Seat>) -> Self {
         seats.retain(|seat| seat.id() != 0);
@@ -102,7 +115,7 @@ impl Membership {
     }
 
     /// The next step toward `target`: leave a joint configuration, adjust the learners, or enter a
-    /// joint configuration. `None` if it is reached.
+    /// joint configuration. `None` if the target is reached.
     pub(super) fn next(&self, target: &Target) -> Option<Self> {
         if self.is_joint() {
             return Some(self.leave_joint());

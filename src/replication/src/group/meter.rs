@@ -1,4 +1,7 @@
-//! Shard-wide resource accounting.
+//! Totals of a resource over all replicas of a shard, such as the bytes of cached log entries.
+//!
+//! Each user holds a `Charge` for its share. Dropping the charge subtracts that share, so a replica
+//! that stops cannot leave the total too high.
 
 use std::cell::Cell;
 use std::rc::Rc;

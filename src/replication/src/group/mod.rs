@@ -1,8 +1,15 @@
 //! The Raft groups of one shard.
 //!
-//! Consensus comes from the `raft` library, which only `consensus` uses. This module connects it to
-//! partitions, the WAL, time and the transport, and shares the cost of all that among the groups.
-//! See `docs/raft.md`.
+//! Consensus comes from the `raft` library, which only the module `consensus` uses. This module
+//! connects the library to partitions, the WAL, time and the transport. Its caller is the *host*.
+//!
+//! A shard can have thousands of groups, so they share what they can: one fsync per turn, one frame
+//! per destination, and one failure detector per pair of shards. A group that has been idle for a
+//! second *hibernates*, and then costs neither timers nor messages. A turn therefore looks only at
+//! the replicas that have input, and a *tick* of 50 ms only at the replicas that are awake.
+//!
+//! A leader *serves* once it has applied everything from earlier terms. Only then may the host
+//! change the group's partition. See also `docs/raft.md`.
 
 mod consensus;
 mod frame;
@@ -85,15 +92,18 @@ impl Groups {
         Some(HardState::parse(&stored).ok()??.identity)
     }
 
-    /// Starts a replica, replacing any other of its group on this shard.
+    /// Starts a replica, replacing any other replica of its group on this shard.
     ///
-    /// If the partition has persisted the same identity, the replica resumes. If it has persisted
-    /// another replica id in the same epoch, as after damage to the WAL, the replica ignores
-    /// its log and votes, joins as a new member, and fetches only the messages that it lacks.
+    /// If the partition has persisted the same identity, the replica resumes. If the partition has
+    /// persisted another replica id in the same epoch, as after damage to the WAL, the replica
+    /// ignores the old log and votes. It joins as a new member, and fetches only the messages that
+    /// it lacks.
     ///
-    /// Under its old id a damaged replica reports [`Failure::LogLost`], and can only be forced.
+    /// If a damaged partition is started under its old id, the replica reports
+    /// [`Failure::LogLost`], and can only be forced.
     ///
     /// # Errors
+    ///
     /// If the persisted state is invalid, or belongs to an earlier epoch.
     pub fn start(&mut self, config: ReplicaConfig, partition: Partition) -> Result<(), Failure> {
         let predecessor = self.take(config.group);
@@ -121,9 +131,11 @@ impl Groups {
         Some(replica)
     }
 
-    /// Makes the local replica the only member of its group, in a higher `epoch` and under the id
-    /// `replica`, which may be new. Its whole log commits. Entries that only others had are lost,
-    /// and those others can rejoin only with empty partitions. Does nothing if it has that epoch.
+    /// Makes the local replica the only member of its group, after the group has lost its quorum
+    /// for good. The replica continues in the higher `epoch` and under the id `replica`, which may
+    /// be new. Its whole log commits. Entries that only other replicas had are lost, and those
+    /// replicas can rejoin only with empty partitions. Does nothing if the replica already has that
+    /// epoch.
     pub fn force(&mut self, group: GroupId, replica: ReplicaId, epoch: u64) {
         self.update(group, |local, shard| local.force(replica, epoch, shard));
     }
@@ -135,8 +147,9 @@ impl Groups {
         self.update(group, |replica, _| replica.set_target(target));
     }
 
-    /// Drains, then transfers leadership to `to` or else to the most current voter. Returns false
-    /// if this replica does not lead or there is no such reachable voter.
+    /// Lets the pending writes commit, and then transfers the leadership to `to`, or else to the
+    /// most current voter. Returns false if this replica does not lead, or if no such voter is
+    /// reachable.
     pub fn transfer_leadership(&mut self, group: GroupId, to: Option<ReplicaId>) -> bool {
         self.update(group, |replica, shard| replica.transfer_leadership(to, shard)) == Some(true)
     }
@@ -160,9 +173,9 @@ impl Groups {
         self.update(group, |replica, _| replica.follower_read())
     }
 
-    /// Marks a group whose followers are read, like the metadata group. It emits
-    /// [`Event::Applied`], announces and persists its commit index at once, and may use the reserve
-    /// of a full disk.
+    /// Marks a group whose followers are read, like the metadata group. Its followers emit
+    /// [`Event::Applied`], its commit index is announced and persisted at once, and it may use the
+    /// reserved space of a full disk.
     pub fn watch(&mut self, group: GroupId) {
         self.update(group, |replica, _| replica.watch());
     }
@@ -219,7 +232,8 @@ impl Groups {
         self.shard.limits.apply_bytes = bytes;
     }
 
-    /// Handles a frame from another shard. It names its sender. Malformed input is dropped.
+    /// Handles a frame from another shard. The frame itself names its sender. Malformed input is
+    /// dropped.
     pub fn handle_frame(&mut self, now: Time, frame: Bytes) {
         self.shard.now = now;
         let mut messages = Vec::new();
@@ -238,7 +252,8 @@ impl Groups {
         self.shard.now = now;
         self.shard.budget = self.shard.limits.apply_bytes;
         if now >= self.next_tick && self.needs_ticks() {
-            // One tick however late it is, so that a pause of this shard is not held against peers.
+            // We count one tick, however late it is. Otherwise a pause of this shard would look
+            // like silence of its peers.
             self.next_tick = now + TICK;
             self.tick();
         }
@@ -322,8 +337,8 @@ impl Groups {
         self.replicas.get(&group).is_some_and(|replica| replica.is_congested(&self.shard))
     }
 
-    /// Whether the leader's disk, or one that its quorum needs, is full. The host should then
-    /// refuse everything but removals, which commit by using the reserve.
+    /// Whether the leader's disk is full, or a disk that its quorum needs. The host should then
+    /// refuse everything but removals, which can commit by using the disk's reserved space.
     pub fn is_full(&self, group: GroupId) -> bool {
         self.replicas.get(&group).is_some_and(|replica| replica.is_full(&self.shard))
     }
@@ -405,7 +420,8 @@ impl Groups {
             needed.extend(members.map(|member| links.address(member)));
             links.retain(&needed);
         }
-        // A shard that cannot keep up slows its timers down.
+        // If some replicas have not had the previous tick yet, this tick is skipped. The timers of
+        // an overloaded shard thus run slower, instead of piling up.
         if self.ticking.is_empty() {
             self.ticking.extend(&self.awake);
         }

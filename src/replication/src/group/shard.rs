@@ -20,11 +20,11 @@ pub(super) struct Shard {
     pub(super) events: VecDeque<Event>,
     pub(super) rng: fastrand::Rng,
     pub(super) logger: slog::Logger,
-    /// The store's health.
     pub(super) health: DiskHealth,
     /// The server is shutting down.
     pub(super) is_leaving: bool,
-    /// The bytes that may still be applied, installed from a snapshot or sent in one, in this call.
+    /// The bytes that the current poll may still apply, install from a snapshot, or send in a
+    /// snapshot.
     pub(super) budget: u64,
     /// Bytes of applied entries in memory.
     pub(super) cache: Meter,
@@ -34,8 +34,8 @@ pub(super) struct Shard {
     pub(super) catchup: Meter,
     /// The number of snapshots that are being sent.
     pub(super) snapshots: Meter,
-    /// The number of repairs that are being sent. They have their own limit, because a leader does
-    /// not serve until it is repaired.
+    /// The number of repairs that are being sent. They have their own limit and do not queue behind
+    /// snapshots, because a leader does not serve until it is repaired.
     pub(super) repairs: Meter,
     /// Leaders that hold entries back until a link or a follower's disk has caught up.
     pub(super) throttled: BTreeSet<GroupId>,

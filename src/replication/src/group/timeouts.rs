@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use super::TICK;
 
-/// Timeouts in ticks. The documentation of each gives its value for the default of 700 ms.
+/// Timeouts in ticks of 50 ms. The comment on each gives its value for the default failure timeout
+/// of 700 ms.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Timeouts {
     failure_ticks: u32,
@@ -18,8 +19,10 @@ impl Timeouts {
     /// The silence after which a link is down, given the longest recent gap between its frames:
     /// 700 ms, and up to 2.8 s.
     ///
-    /// Late frames show that a thread on their path, on either server, has to wait for a core. Its
-    /// next wait may be several times as long, and must not be taken for a failure.
+    /// Late frames show that some thread on their path, on either server, has to wait for a core.
+    /// Its next wait may be several times as long, and must not be taken for a failure. For
+    /// example, a recent gap of 400 ms is 250 ms more than normal, and raises the timeout by four
+    /// times that, to 1.7 s.
     pub(super) fn link_silence_ticks(self, gap_ticks: u32) -> u32 {
         let allowance = gap_ticks.saturating_sub(PUNCTUAL_TICKS).saturating_mul(DELAY_FACTOR);
         self.failure_ticks.saturating_add(allowance).min(self.link_silence_ticks_max())
@@ -29,18 +32,19 @@ impl Timeouts {
         self.failure_ticks.saturating_mul(DELAY_FACTOR)
     }
 
-    /// The silence after which a replica is given up although its link works: 4 s. It is also the
-    /// period of a leader's check-quorum.
+    /// The silence after which a follower gives up its leader although their link works: 4 s. A
+    /// leader also checks at this interval that it has heard from a quorum.
     pub(super) const fn replica_silence_ticks(self) -> u32 {
         self.link_silence_ticks_max().saturating_add(24)
     }
 
-    /// How long a leader stays after the links to a quorum have gone down: 800 ms.
+    /// How long a leader keeps leading after its links to a quorum have gone down: 800 ms.
     pub(super) const fn isolated_ticks(self) -> u32 {
         self.failure_ticks.saturating_add(2)
     }
 
-    /// How far a leader's disk may be behind those of a quorum before it hands over: 1.5 s.
+    /// How far a leader's disk may be behind the disks of a quorum before it transfers the
+    /// leadership: 1.5 s.
     pub(super) const fn outpaced_ticks(self) -> u32 {
         self.failure_ticks.saturating_mul(2).saturating_add(2)
     }

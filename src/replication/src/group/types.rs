@@ -1,4 +1,7 @@
-//! Identifiers, events and status reports.
+//! The identifiers, settings, events and status reports of Raft groups.
+//!
+//! The *host* is the caller that drives the groups, and that changes a partition while its replica
+//! leads.
 
 use std::time::Duration;
 
@@ -23,7 +26,7 @@ id! {
 }
 id! {
     /// The Raft id of a replica: nonzero, unique in its group and never reused. A replica that has
-    /// lost state needs a new one, because it may have forgotten votes and acknowledgements.
+    /// lost state needs a new id, because it may have forgotten votes and acknowledgements.
     ReplicaId
 }
 
@@ -50,8 +53,8 @@ pub struct Member {
 /// The membership that a group should reach.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Target {
-    /// Grows with each new target. A leader ignores a target older than one that the group has
-    /// already acted on.
+    /// Grows with each new target. A leader ignores a target if the group has already acted on a
+    /// newer version.
     pub version: u64,
     /// The voters, of which there is at least one. If the leader is not among them, the first that
     /// is current takes over.
@@ -127,8 +130,9 @@ pub struct ReplicaConfig {
     /// at once. Empty for a replica that joins an existing group: it neither votes nor campaigns
     /// until it has received a snapshot.
     ///
-    /// Ignored if the partition has Raft state. Never pass it for a replica id that may have run
-    /// before and lost its state, such as a volatile one after a restart.
+    /// Ignored if the partition has Raft state. Never pass founders for a replica id that may have
+    /// run before and lost its state, such as a volatile replica after a restart: it could vote
+    /// twice in one term.
     pub founders: Vec<Member>,
 }
 
@@ -162,14 +166,15 @@ pub enum DiskHealth {
 /// What the host must react to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// This replica leads, has applied an entry of its own term and has no gaps that a peer could
-    /// fill. The host may now mutate the partition.
+    /// This replica leads, has applied an entry of its own term, and has lost no messages that a
+    /// peer could restore. The host may now mutate the partition.
     Serving(GroupId),
-    /// The host must stop mutating the partition and drop the responses that it withholds. No
-    /// rollback or foreign entry touches the partition until this event has been polled.
+    /// The host must stop mutating the partition, and drop the responses that wait for a commit.
+    /// The partition is neither rolled back nor changed by another leader's entries until this
+    /// event has been polled.
     Stopped(GroupId),
     /// A leadership transfer is about to begin. The host should accept no new requests, so that the
-    /// pending ones commit. `Stopped` follows.
+    /// pending requests can commit. `Stopped` follows.
     Draining(GroupId),
     /// The committed change id of a serving partition has advanced.
     Committed(GroupId),
@@ -191,8 +196,8 @@ pub enum Event {
     MembersHeard(GroupId),
     /// This replica leads, and the committed membership equals the target.
     TargetReached(GroupId),
-    /// This replica has known no leader for 5 s, or for 700 ms while it reaches no quorum. Once
-    /// per outage.
+    /// This replica has known no leader for 5 s, or for 700 ms while it cannot reach a quorum.
+    /// Emitted once per outage.
     QuorumLost(GroupId),
     /// No replica has the partition's lost ranges, so the leader serves without them.
     DataLost(GroupId),
@@ -214,7 +219,8 @@ pub enum Failure {
     InvalidState,
     /// The replica has entries that contradict its leader's history, as after a disk of the group
     /// was rolled back to an earlier copy. They may be the only copy of acknowledged writes. The
-    /// partition has applied nothing of the leader's history beyond the common part.
+    /// partition has applied none of the leader's entries beyond the point where the histories
+    /// split.
     #[error("the replica's history differs from its leader's")]
     Diverged,
 }
@@ -248,7 +254,7 @@ pub struct Status {
     /// Whether the replica is between [`Event::Serving`] and [`Event::Stopped`].
     pub serving: bool,
     /// Whether the replica knows a leader, has applied what it knows to be committed, and has no
-    /// gaps.
+    /// lost messages to repair.
     pub current: bool,
     /// Whether the replica has stopped ticking.
     pub hibernating: bool,
@@ -266,7 +272,7 @@ pub struct Status {
     pub last_term: u64,
     /// The incoming and the outgoing voters. Both are empty while the replica is joining.
     pub voters: [Vec<ReplicaId>; 2],
-    /// All members, this one included.
+    /// All members, including this replica.
     pub members: Vec<MemberStatus>,
 }
 

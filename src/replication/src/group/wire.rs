@@ -18,7 +18,8 @@ pub(super) struct Envelope {
     pub(super) epoch: u64,
     pub(super) to: ReplicaId,
     pub(super) from: ReplicaId,
-    /// Locates the sender, which the receiver's membership may not include yet.
+    /// The sender's partition id, which determines its shard. The receiver's membership may not
+    /// include the sender yet.
     pub(super) partition: u64,
     pub(super) term: u64,
     pub(super) body: Body,
@@ -28,7 +29,8 @@ pub(super) struct Envelope {
 pub(super) enum Body {
     /// The payload is the data of the entries.
     Raft(RaftBody),
-    /// The leader stops sending heartbeats.
+    /// The group is idle, and the leader stops sending heartbeats. `commit` is its final commit
+    /// index.
     Hibernate {
         commit: u64,
     },
@@ -41,17 +43,18 @@ pub(super) enum Body {
     ReadRequest {
         token: u64,
     },
-    /// The response to that. The entry at `index` has the term of the envelope.
+    /// The response to a `ReadRequest`. The entry at `index` has the term of the envelope.
     ReadIndex {
         token: u64,
         index: u64,
         position: Option<Position>,
     },
-    /// The leader's log lacks a position that the receiver has reported.
+    /// The receiver has reported a position that is not in the leader's history, and must stop.
     Diverged,
 }
 
-/// A message of the snapshot transfer or repair with the given id, which the receiver picks.
+/// A message of a snapshot transfer or a repair. It travels with the transfer's id, which the
+/// transfer's receiver has picked.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Transfer {
     /// Requests a transfer of the state as of `index_min` or later. The payload says what the
@@ -61,8 +64,8 @@ pub(super) enum Transfer {
     Chunk { number: u64, source: Source },
     /// Acknowledges chunks. With `is_probe` it requests `Sent` or `Abort`.
     Ack { chunks: u64, is_probe: bool },
-    /// The sender has sent this many chunks. The message is queued behind them, so it reveals the
-    /// loss of the last ones.
+    /// The sender has sent this many chunks. This message is queued behind them, so the receiver
+    /// notices even if the last chunks were lost.
     Sent { chunks: u64 },
     /// The sender has no such transfer.
     Abort,

@@ -1,4 +1,10 @@
-//! A server's side of abandoned replicas: what they hold, and what an operator has decided.
+//! Tells the metadata leader what this server's abandoned replicas hold.
+//!
+//! A replica is *abandoned* when its group has moved on without it, for example because the group
+//! was forced to continue while this server was down. The replica may have the only copy of
+//! acknowledged writes, so its partition is kept. Only its own server can look into that partition.
+//! The metadata leader uses the report to decide whether to forget the replica, restore it, or
+//! leave the choice to an operator.
 
 use ringmesh_storage::{Partition, PartitionId};
 
@@ -7,7 +13,8 @@ use crate::catalog::{Abandoned, Assignment, Standing};
 use crate::group::Groups;
 use crate::protocol::{Finding, Report};
 
-/// The report that this shard owes about one of its abandoned replicas.
+/// The report that this shard should send about one of its abandoned replicas. `None` if the report
+/// would not change the catalog.
 pub(super) fn inspect(
     shard: &Shard,
     assignment: &Assignment,

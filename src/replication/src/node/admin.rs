@@ -1,4 +1,10 @@
-//! The operations that the host requests: barriers, step-downs and catalog mutations.
+//! The operations that the host requests: read barriers, leadership transfers and changes to the
+//! catalog.
+//!
+//! The *catalog* lists the cluster's servers, and has an *assignment* for each group, which says
+//! where its replicas belong. Only the metadata leader can change it. A change shows in the
+//! leader's catalog at once and returns a `ChangeId`. The servers act on the change when that
+//! change id has committed.
 
 use ringmesh_storage::ChangeId;
 
@@ -48,8 +54,9 @@ impl Node {
         self.step_down(METADATA, preferred)
     }
 
-    /// Lets the volatile groups that are created from now on start only at the next boot, for which
-    /// a restart would otherwise count as their loss. It is for a tool that prepares a store.
+    /// Makes the volatile groups that are created from now on start only at the next boot. This is
+    /// for a tool that prepares a store: if the groups started now, the server's first start would
+    /// report them as lost.
     pub fn defer_volatile_groups(&mut self) -> Result<(), Error> {
         let defer = self.command(|controller| {
             controller.state.defers_volatile = true;
@@ -58,8 +65,8 @@ impl Node {
         defer.map(drop)
     }
 
-    /// Places and creates an assignment. Like all mutations it needs the metadata leader, shows in
-    /// its catalog at once, and takes effect when the change id commits.
+    /// Places a new group and creates its assignment. Like all changes to the catalog, this works
+    /// only on the metadata leader, and takes effect when the change id commits.
     pub fn create(&mut self, request: Create) -> Result<(GroupId, ChangeId), Error> {
         if self.is_metadata_leader() && !self.shard.is_writable() {
             return Err(Error::Storage);
@@ -67,8 +74,9 @@ impl Node {
         self.command(|controller| controller.create(request))
     }
 
-    /// Replaces the definition and the specification, and scales or moves the group if it must.
-    /// Among equally healthy replicas, a scale-down keeps the one on `leader`, which may be stale.
+    /// Replaces the definition and the specification, and scales or moves the group if necessary.
+    /// If a scale-down has to choose among equally healthy replicas, it keeps the replica on
+    /// `leader`. That is only a hint, and may be stale.
     pub fn update(
         &mut self,
         group: GroupId,
@@ -89,8 +97,8 @@ impl Node {
         self.mutate(|controller| controller.purge(namespace))
     }
 
-    /// Moves the replica on `from` to a server that also has `tags`. If its cluster has none, the
-    /// whole group moves to another cluster.
+    /// Moves the replica on `from` to a server that also has `tags`. If the replica's cluster has
+    /// no such server, the whole group moves to another cluster.
     pub fn move_replica(
         &mut self,
         group: GroupId,
@@ -122,8 +130,8 @@ impl Node {
         self.mutate(|controller| controller.force(group))
     }
 
-    /// Resolves a [conflict](Assignment::has_conflict) in favour of the history that is served. The
-    /// other one stays abandoned.
+    /// Resolves a [conflict](Assignment::has_conflict) in favour of the history that is being
+    /// served. The replica with the other history stays abandoned.
     pub fn keep_current(&mut self, group: GroupId) -> Result<ChangeId, Error> {
         self.mutate(|controller| controller.keep_current(group))
     }
@@ -133,7 +141,7 @@ impl Node {
         self.mutate(|controller| controller.evacuate_server(node))
     }
 
-    /// Removes a server, which may be this one, and its replicas as by `remove_peer`.
+    /// Removes a server, and its replicas as `remove_peer` does. A server may remove itself.
     pub fn remove_server(&mut self, node: NodeId) -> Result<ChangeId, Error> {
         self.mutate(|controller| controller.remove_server(node))
     }
@@ -144,8 +152,9 @@ impl Node {
         self.mutate(|controller| controller.finalize_upgrade())
     }
 
-    /// Makes this server's catalog the authoritative one after a majority of the voters was lost
-    /// for good. The other servers discard theirs and rejoin. Works on any server without a leader.
+    /// Makes this server's catalog authoritative, after a majority of the voters was lost for good.
+    /// The other servers discard their catalogs and rejoin. This works on any server that knows no
+    /// metadata leader.
     pub fn rescue(&mut self) -> Result<(), Error> {
         self.metadata.as_mut().ok_or(Error::NotLeader)?.rescue(&mut self.shard)
     }

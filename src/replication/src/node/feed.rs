@@ -1,4 +1,12 @@
 //! Passes committed assignments from shard 0 to the shards that they concern.
+//!
+//! Only shard 0 has a replica of the catalog, but every shard runs replicas of streams. When an
+//! assignment changes, the *feed* queues it for each local shard that has a member in its old or
+//! its new version. A shard thus also learns when its replica has been removed. The queues are sent
+//! in batches of 128 per turn, so that loading 10,000 assignments does not stall shard 0.
+//!
+//! Each batch also says whether the shard now has all its assignments, and whether the catalog is
+//! current. Until then, the shard cannot conclude anything from a missing assignment.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -62,7 +70,8 @@ impl Feed {
         }
     }
 
-    /// Sends one batch to every shard that has news. Returns whether more is left.
+    /// Sends one batch to every shard for which something has changed. Returns whether more batches
+    /// are left.
     pub(super) fn flush(&mut self, shard: &mut Shard, readiness: Readiness) -> bool {
         let Readiness { is_loaded, is_current, is_recovered } = readiness;
         for (index, queue) in (0..).zip(&mut self.shards) {

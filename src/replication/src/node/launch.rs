@@ -1,9 +1,17 @@
-//! Decides whether and how an assigned replica may run.
+//! Decides whether a replica that the catalog assigns to this shard may run, and starts it.
 //!
 //! A replica id must never run with less state than it had before, or it could vote twice in a term
-//! and forget entries that it has acknowledged. Whenever that cannot be ruled out, the replica is
-//! reported as lost, and the controller adds a new one. The catalog learns of a replica's first
-//! acknowledgement only afterwards, so a volume that is rolled back in between goes unnoticed here.
+//! and forget entries that it has acknowledged. The hard case is an assigned replica for which the
+//! store has no partition: is it new, or was its disk wiped?
+//!
+//! The assignment's *start permit* tells the two apart. It usually names the *boot id*, which is
+//! random for each start of the process, that the server had when the replica was placed. If we
+//! still run under that boot id, the replica cannot have run before, and starts empty. If the
+//! server has restarted since, it may have run. Whenever that cannot be ruled out, the replica is
+//! reported as *lost*, and the controller adds a replacement under a new id.
+//!
+//! The catalog learns of a replica's first acknowledgement only afterwards. If the volume is rolled
+//! back in between, that goes unnoticed here.
 
 use ringmesh_storage::{Partition, PartitionId};
 
@@ -16,7 +24,8 @@ use crate::protocol::{FeedState, Position};
 #[derive(Clone, Debug)]
 pub(super) enum Run {
     Running(Partition),
-    /// Undecided until the catalog has caught up with the metadata leader, or names a boot id.
+    /// Undecided until the local catalog has caught up with the metadata leader, or until the
+    /// replica has a start permit.
     Waiting,
     Lost(Loss),
 }
@@ -62,7 +71,8 @@ pub(super) fn launch(
 /// Starts a stored partition as the only voter of a new epoch. Returns false if it is unusable.
 pub(super) fn force(shard: &mut Shard, wanted: Identity, partition: &Partition) -> bool {
     let old = Groups::identity(partition);
-    // If the Raft state is invalid, a new id discards it and keeps the data.
+    // If the partition's Raft state is invalid, starting it under a new id discards that state and
+    // keeps the data.
     let blank = Identity { epoch: old.map_or(0, |old| old.epoch), ..wanted };
     let mut attempts = old.into_iter().chain([blank]);
     if !attempts
@@ -79,7 +89,7 @@ pub(super) fn config(identity: Identity, founders: Vec<Member>) -> ReplicaConfig
     ReplicaConfig { group, replica, epoch, founders }
 }
 
-/// The position of a running replica; `None` if it has no complete state.
+/// How much of the log a running replica has. `None` if it is still waiting for its snapshot.
 pub(super) fn running_position(shard: &Shard, assignment: &Assignment) -> Option<Position> {
     let status =
         shard.groups.status(assignment.group).filter(|status| status.role != Role::Joining)?;
@@ -87,28 +97,29 @@ pub(super) fn running_position(shard: &Shard, assignment: &Assignment) -> Option
     Some(Position { last, applied: status.applied, voters: status.voters })
 }
 
-/// The position of a damaged replica; `None` if nothing is left of it.
+/// How much of the log a damaged replica has. `None` if nothing usable is left of it.
 pub(super) fn stored_position(shard: &Shard, member: Member, epoch: u64) -> Option<Position> {
     let partition = shard.store.partition(PartitionId(member.partition))?;
     let index = partition.last_index().max(partition.applied());
     let term = partition.term(index).unwrap_or_else(|| partition.annotation().term);
     let has_state = index > 0 && !partition.has_partial_snapshot();
-    // The catalog was rescued, and does not know this epoch. Its terms are not comparable, so the
-    // replica is the last choice.
+    // The replica is from an epoch that the catalog has forgotten in a rescue. Its terms cannot be
+    // compared with the others', so term 0 makes it the last choice.
     let is_foreign = Groups::identity(&partition).is_some_and(|stored| stored.epoch > epoch);
     let term = if is_foreign { 0 } else { term };
     has_state.then(|| Position { last: (term, index), ..Position::default() })
 }
 
-/// Whether a replica without state may start empty, because its group is not known to rely on it.
+/// Whether a replica without a partition may start empty, because its group is not known to rely on
+/// any state that it had.
 fn may_start_empty(
     shard: &Shard,
     feed: &FeedState,
     assignment: &Assignment,
     replica: &Replica,
 ) -> bool {
-    // A server may crash between the commit of an assignment and the creation of its replica. If a
-    // majority did, calling them lost would leave the group without a quorum.
+    // A server may crash after an assignment has committed and before it has created its replica.
+    // If a majority did so, calling their replicas lost would leave the new group without a quorum.
     let is_forming = assignment.spec.durable && !assignment.is_formed;
     let is_permitted = match replica.permit {
         StartPermit::Boot(boot) => boot == shard.options.boot_id || (is_forming && feed.is_current),

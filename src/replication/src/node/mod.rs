@@ -1,4 +1,15 @@
-//! One shard's part of a server.
+//! A `Node` is one shard's part of JetStream's replication, and the crate's main interface.
+//!
+//! The *host*, our caller, sees streams that it may serve. Behind that, the node runs:
+//!
+//! - the shard's store and its Raft groups (`shard`);
+//! - `replicas`, which starts and stops replicas as the catalog assigns them to this shard;
+//! - on shard 0 only, `metadata`: the catalog itself, and the server's membership in its cluster.
+//!
+//! For example, the host appends a message to a partition that this shard leads. `end_turn`
+//! proposes the change as a log entry, and `take_frames` yields the frames for the followers. When
+//! their acknowledgements have come in through `handle_frame` and the local write is durable,
+//! `poll` emits `Event::Committed`, and the host sends the PubAck.
 
 mod abandoned;
 mod admin;
@@ -44,7 +55,7 @@ pub struct Node {
     shard: Shard,
     replicas: Replicas,
     metadata: Option<Metadata>,
-    /// The catalog of the other shards.
+    /// What `catalog` returns on shards other than 0.
     empty: Catalog,
     disk: DiskHealth,
 }
@@ -60,7 +71,8 @@ impl Node {
         Ok(Self { shard, metadata, replicas, empty: Catalog::default(), disk: DiskHealth::Ok })
     }
 
-    /// The store, for its operations, completions and statistics. The node ends its turns.
+    /// The store, for its operations, completions and statistics. Do not call its `end_turn`; the
+    /// node does that.
     pub fn store(&mut self) -> &mut Store {
         &mut self.shard.store
     }
@@ -117,7 +129,8 @@ impl Node {
 
     /// When the next turn is due, the store's included. In the past if work is left over.
     pub fn next_deadline(&self) -> Option<Time> {
-        // A failed store never takes the catalog's changes, so they are no reason to stay awake.
+        // On a failed store, the catalog's changes are never proposed. If they counted as work, the
+        // shard would spin.
         let has_changes =
             self.table().and_then(Table::partition).is_some_and(Partition::has_changes)
                 && self.shard.disk_health() != DiskHealth::Failed;
@@ -132,8 +145,9 @@ impl Node {
         deadlines.into_iter().flatten().min()
     }
 
-    /// Whether every local group that needs no peer serves. That takes a few turns and no timer; a
-    /// standalone server should wait for it on all shards before it accepts clients.
+    /// Whether every local group that needs no peer is serving. That takes a few turns, and waits
+    /// for no timer. A standalone server should wait for this on all shards before it accepts
+    /// clients.
     pub fn is_recovered(&self) -> bool {
         self.shard.options.clustered || !self.shard.is_writable() || self.replicas.is_recovered()
     }
@@ -168,13 +182,15 @@ impl Node {
         Some(self.shard.view.cluster).filter(|id| *id != 0)
     }
 
-    /// Whether this server is an observer. It stays one until it restarts without
-    /// [`Options::may_observe`]. Available on every shard.
+    /// Whether this server is an observer: a member that takes replicas, but has no vote in the
+    /// metadata group. It stays an observer until it restarts without [`Options::may_observe`].
+    /// Available on every shard.
     pub fn is_observer(&self) -> bool {
         self.shard.view.is_observer
     }
 
-    /// Reports the mesh, whenever it changes. A peer that drops out is taken to be offline at once.
+    /// Reports which servers are connected. Call it whenever that changes. A peer that drops out
+    /// counts as offline at once.
     pub fn set_topology(&mut self, now: Time, topology: Topology) {
         self.shard.now = now;
         if let Some(metadata) = &mut self.metadata {
@@ -228,8 +244,9 @@ impl Node {
         }
     }
 
-    /// Acts on what the groups have done. The steps in between may start and stop groups, so their
-    /// events are taken after each, before they can be mistaken for those of a successor.
+    /// Acts on what the groups have done. Each step here may stop a replica and start another for
+    /// the same group. We take the groups' events after each step, so that an event of the old
+    /// replica is not mistaken for an event of the new replica.
     fn react(&mut self) {
         self.take_group_events();
         let leader = self.shard.view.leader;
@@ -314,5 +331,6 @@ fn group_of(event: &group::Event) -> group::GroupId {
 }
 
 const MESSAGES_PER_TURN: usize = 4;
-/// Further control messages from other servers are dropped. They will be repeated.
+/// The most control messages that may wait. Further messages from other servers are dropped, and
+/// their senders repeat them.
 const INBOX_MAX: usize = 256;

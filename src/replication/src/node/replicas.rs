@@ -1,4 +1,18 @@
-//! Reconciles the replicas of one shard with its committed assignments.
+//! Keeps the replicas of one shard in line with the catalog's committed assignments.
+//!
+//! Information flows both ways. Shard 0 *feeds* this shard the assignments that mention it, and
+//! `reconcile` starts, replaces or stops the local replica to match. In return, the shard *reports*
+//! what only it can know to the controller on the metadata leader: that a replica is lost, or that
+//! a group has reached its target membership. A report is derived from the current state, and is
+//! repeated until a new assignment shows its effect.
+//!
+//! For example, a stream moves away from this server. The first new assignment marks our replica as
+//! leaving, and it keeps running. The group's leader changes the membership and reports that. The
+//! next assignment no longer mentions us, so the replica stops, and its partition is *unclaimed*.
+//!
+//! The *sweep* deletes an unclaimed partition only if the catalog has issued its id, because then
+//! its removal must have committed. Any other partition may belong to a stream that the catalog has
+//! forgotten. It is kept, and reported as *unknown* if it may have messages.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -19,17 +33,18 @@ use crate::protocol::{Control, FeedState, Kind, Position, Report, Update};
 #[derive(Debug)]
 pub(super) struct Replicas {
     entries: BTreeMap<GroupId, Entry>,
-    /// Assignments to reconcile; `None` for a deleted one.
+    /// Assignments to reconcile. `None` means that the assignment was deleted.
     incoming: BTreeMap<GroupId, Option<Rc<Assignment>>>,
     feed: FeedState,
-    /// Whether the shard has been in line with a current catalog since it started.
+    /// Whether the shard has caught up with a current catalog at least once since it started.
     has_synced: bool,
     /// The groups of the running replicas.
     running: BTreeMap<PartitionId, GroupId>,
-    /// The running replicas whose first message the controller has to learn of.
+    /// The running replicas of groups that have restarted empty. The controller must be told of
+    /// their first message, because from then on the old data cannot simply be restored.
     blank: BTreeSet<PartitionId>,
-    /// Groups with a replica in [`Run::Waiting`], or with an abandoned one that is not inspected
-    /// yet.
+    /// Groups to reconcile again once the catalog is current: their replica is in [`Run::Waiting`],
+    /// or they have an abandoned replica that we have not inspected yet.
     waiting: BTreeSet<GroupId>,
     /// Groups that need no peer and do not serve yet.
     starting: BTreeSet<GroupId>,
@@ -104,7 +119,8 @@ impl Replicas {
         let event = match *event {
             group::Event::Serving(group) => {
                 self.starting.remove(&group);
-                // The log that the replica has just applied may have had the first message.
+                // The log that the replica has just applied may have had the group's first message,
+                // which must be reported.
                 self.report(shard, group);
                 Event::Serving(group)
             }
@@ -138,7 +154,8 @@ impl Replicas {
         shard.events.push(event);
     }
 
-    /// Reports the first message of a blank group in the turn that proposes it.
+    /// If a group has restarted empty, reports its first message in the turn that proposes that
+    /// message.
     pub(super) fn on_dirty(&mut self, shard: &Shard, partition: PartitionId) {
         if self.blank.contains(&partition)
             && let Some(group) = self.group_of(partition)
@@ -151,8 +168,8 @@ impl Replicas {
         self.unknown.len()
     }
 
-    /// Responds to the controller's probes for the replicas whose state is known. The others are
-    /// left out, so the controller keeps waiting for them.
+    /// Responds to the controller's questions about how much of the log some replicas have. A
+    /// replica whose state we do not know yet is left out, so the controller keeps waiting for it.
     pub(super) fn handle_probes(
         &self,
         shard: &mut Shard,
@@ -216,9 +233,10 @@ impl Replicas {
             }
             Run::Lost(_) => return Err(Unhealthy::Lost),
         };
-        // A rolling restart relies on a healthy replica being one that counts toward the quorum.
+        // A replica is healthy only once it counts toward the quorum. A rolling restart relies on
+        // that before it stops the next server.
         let votes = status.voters[0].contains(&member.replica) && status.voters[1].is_empty();
-        // A server is not at fault if the source of a move is down.
+        // If a stream is moving here and its old server is down, that is not this server's fault.
         let awaits_source = status.role == Role::Joining
             && status.leader.is_none()
             && assignment.replicas.iter().any(|replica| replica.stage == Stage::Leaving)
@@ -290,14 +308,14 @@ impl Replicas {
                 let topic = Topic::Abandoned(record.member.partition);
                 self.reports.update(topic, assignment.group, report);
             } else {
-                // The group may continue from the replica when the controller registers this
-                // server.
+                // We report nothing yet. When the controller registers this server, it may decide
+                // to continue the group from this replica.
                 self.waiting.insert(assignment.group);
             }
         }
     }
 
-    /// Turns the current replica into the assigned one.
+    /// Keeps, forces, stops or starts the local replica, so that it matches the assignment.
     fn transition(
         &mut self,
         shard: &mut Shard,
@@ -387,7 +405,8 @@ impl Replicas {
         self.report(shard, group);
     }
 
-    /// Derives what the controller has yet to learn about a group.
+    /// Works out what the controller has yet to learn about a group, and queues or withdraws the
+    /// report.
     fn report(&mut self, shard: &Shard, group: GroupId) {
         match self.entries.get(&group).and_then(|entry| entry.news(shard)) {
             Some((Report::Lost(id, _), is_urgent)) if self.diverged.contains(&id) => {
@@ -410,8 +429,8 @@ impl Replicas {
         }
     }
 
-    /// Deletes the partitions whose removal has committed, and keeps those that have no record in
-    /// the catalog.
+    /// Deletes the partitions whose removal has committed. Partitions whose ids the catalog has
+    /// never issued are kept.
     fn sweep(&mut self, shard: &mut Shard) {
         self.needs_sweep = false;
         let is_removed = |id: &u64| self.feed.ids.is_allocated(*id);
@@ -440,7 +459,7 @@ impl Replicas {
 }
 
 impl Entry {
-    /// The report that this replica owes, and whether it is urgent.
+    /// What this replica has to report to the controller, and whether that is urgent.
     fn news(&self, shard: &Shard) -> Option<(Report, bool)> {
         let assignment = &self.assignment;
         let (member, run) = self.replica.as_ref()?;
@@ -455,7 +474,8 @@ impl Entry {
         let is_unformed = assignment.spec.durable && !assignment.is_formed;
         let has_latecomers =
             assignment.replicas.iter().any(|replica| replica.permit == StartPermit::AnyBoot);
-        // The first report of a new group can wait. By then, all founders have usually responded.
+        // The first report of a new group can wait for the next retry. By then all its replicas
+        // have usually responded, so one report is enough.
         let is_urgent = assignment.is_reconfiguring() || has_latecomers;
         if (is_unformed || has_latecomers)
             && let Some(replicas) = self.unheard_replicas(shard)
@@ -472,8 +492,8 @@ impl Entry {
         has_reached.then_some((report, is_urgent))
     }
 
-    /// The replicas that have acknowledged no entry to the local one. `None` unless that leads, and
-    /// has committed an entry of its term.
+    /// The replicas that have not acknowledged any entry to the local replica. `None` unless the
+    /// local replica leads, and has committed an entry of its term.
     fn unheard_replicas(&self, shard: &Shard) -> Option<Vec<ReplicaId>> {
         let status = shard.groups.status(self.assignment.group);
         let members =

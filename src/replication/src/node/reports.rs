@@ -1,4 +1,9 @@
-//! Repeats a shard's reports to the controller until the catalog shows their effect.
+//! Sends a shard's reports to the controller, which runs on the metadata leader.
+//!
+//! A report is a fact that should change the catalog, such as "replica 7 is lost". Reports are not
+//! acknowledged, and may be dropped on the way or by a deposed leader. So each stays pending, and
+//! is sent again every second and after each change of leader. The caller withdraws it when the
+//! catalog shows its effect.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -28,8 +33,8 @@ pub(super) struct Reports {
 }
 
 impl Reports {
-    /// Records a group's report. One that is not urgent waits for the next retry, to share a commit
-    /// with others.
+    /// Records a group's report. A report that is not urgent waits for the next retry, so that it
+    /// shares a catalog commit with other reports.
     pub(super) fn set(&mut self, group: GroupId, report: Report, is_urgent: bool) {
         self.insert(Topic::Replica(group), (group, report), is_urgent);
     }

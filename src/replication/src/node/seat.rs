@@ -1,4 +1,16 @@
-//! A server's persistent identity and its replica of the metadata group.
+//! A server's *seat* in its cluster: its persistent identity, and its replica of the metadata
+//! group.
+//!
+//! The identity has the server's node id and its *membership*: which cluster it belongs to, in
+//! which epoch of the metadata group, and under which replica id. A new membership is written
+//! before its replica starts.
+//!
+//! At startup, the seat resumes the metadata replica. If that is damaged or missing, it may have
+//! forgotten votes, so the server continues under a new replica id and gets a snapshot from the
+//! leader. Later, the seat carries out the steps that other modules decide: founding, joining or
+//! leaving a cluster, and a *rescue*. A rescue makes this replica the only voter of a higher epoch,
+//! after the group has lost its quorum for good. The other servers see that epoch in our
+//! heartbeats, discard their own catalogs, and join.
 
 use ringmesh_storage::{LogMark, Partition, PartitionId};
 
@@ -17,7 +29,7 @@ pub(super) const METADATA: GroupId = GroupId(0);
 /// Why the metadata group continues from one replica.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Rescue {
-    /// No other server can have later metadata.
+    /// The rescue is automatic, because no other server can have later metadata.
     Safe,
     /// An operator has chosen the replica. That outranks the automatic rescues of other servers.
     Operator,
@@ -26,12 +38,13 @@ pub(super) enum Rescue {
 /// This server's place in its cluster.
 pub(super) struct Seat {
     identity: Identity,
-    /// A partition without a group, whose hard state is the identity. It shares the WAL with the
-    /// metadata replica, so the identity is durable before anything that is done under it.
+    /// A partition that belongs to no group, and stores the identity as its hard state. It shares
+    /// the WAL with the metadata replica, so the identity is durable before anything that is done
+    /// under it.
     record: Partition,
     /// The log mark that covers the last change of the identity.
     mark: LogMark,
-    /// The last entry that a damaged metadata replica showed before it was renewed.
+    /// The term and index of the last entry that recovery found in a damaged metadata replica.
     last_seen: (u64, u64),
     rng: fastrand::Rng,
 }
@@ -70,9 +83,10 @@ impl Seat {
         seat.resume(shard, table, partition);
         seat.persist();
         if seat.identity.membership.is_none() {
-            // The node id goes into both copies of the manifest before anything is stored under it.
-            // A server that lost it with a block of its WAL would take its own replicas for those
-            // that another server has had removed, and delete them.
+            // The node id must be in both copies of the manifest before anything is stored under
+            // it. If it were only in the WAL, one corrupt block could make the server draw a new
+            // id. The server would then take its own replicas for leftovers of another server, and
+            // delete them.
             shard.store.checkpoint_blocking(shard.now);
         }
         Ok(seat)
@@ -82,8 +96,8 @@ impl Seat {
         &self.identity
     }
 
-    /// Whether the identity may be announced. Peers discard their metadata for a higher epoch, so
-    /// a crash must not take that back.
+    /// Whether the identity may be announced in heartbeats. Peers discard their metadata when they
+    /// see a higher epoch, so a crash must not take that epoch back.
     pub(super) fn is_durable(&self) -> bool {
         self.record.durable_mark() >= self.mark
     }
@@ -127,7 +141,8 @@ impl Seat {
     }
 
     pub(super) fn take_step(&mut self, shard: &mut Shard, table: &mut Table, step: Step) {
-        // Until here, a server that was started without its hub by mistake can return to it.
+        // A server that was an observer and now runs without its hub stops being an observer only
+        // here. Until this step, it can still return to the hub, in case that was a mistake.
         self.identity.is_observer = self.is_observer(shard);
         match step {
             Step::Found => {
@@ -146,7 +161,8 @@ impl Seat {
                 }
                 list.drain(..list.len().saturating_sub(DISSOLVED_MAX));
                 if !self.identity.is_bound {
-                    // The next cluster may have a lower level, and no stream has used this one.
+                    // The next cluster may have a lower format level. We can follow it, because no
+                    // stream has used the current level.
                     self.identity.format_level = 0;
                 }
                 self.persist();
@@ -155,7 +171,7 @@ impl Seat {
         }
     }
 
-    /// Replaces the metadata replica by an empty one with a new id.
+    /// Replaces the metadata replica with an empty replica under a new id.
     pub(super) fn rejoin(&mut self, shard: &mut Shard, table: &mut Table) {
         if let Some(ClusterMembership { cluster, epoch, .. }) = self.identity.membership {
             self.start_empty(shard, table, cluster, epoch, false);
@@ -169,7 +185,8 @@ impl Seat {
         }
     }
 
-    /// Makes this server the only voter of an epoch that all servers will follow.
+    /// In a cluster without file storage, makes this server the only voter of an epoch above the
+    /// epochs of all other servers, so that they all follow.
     pub(super) fn take_over(&mut self, shard: &mut Shard, table: &mut Table, takeover: Takeover) {
         let Some(membership) = &mut self.identity.membership else { return };
         membership.epoch = takeover.latest_epoch;
@@ -202,7 +219,8 @@ impl Seat {
             self.renew(shard, membership, &partition)
         };
         if has_started {
-            // Until a snapshot replaces it, a damaged log shows how far the catalog had advanced.
+            // A replica that waits for a snapshot keeps its damage flag, because the damaged log
+            // still shows how far the catalog had advanced.
             if shard.groups.status(METADATA).is_some_and(|status| status.role != Role::Joining) {
                 partition.clear_damage();
             }
@@ -235,7 +253,8 @@ impl Seat {
         is_founder: bool,
     ) {
         self.discard(shard);
-        // Series 0 and slot 0: not managed by the catalog, and on shard 0.
+        // The high 32 bits are 0, which marks a partition that the catalog does not manage. The low
+        // 16 bits are 0, which puts it on shard 0.
         let id = u64::from(self.rng.u32(1..)) << 16;
         let replica = ReplicaId(self.rng.u64(1..));
         let metadata = Member { replica, node: self.identity.node, partition: id };
@@ -260,12 +279,13 @@ impl Seat {
         Some(membership)
     }
 
-    /// Begins a new metadata epoch under a new replica id. The epoch's low bits are random, so that
-    /// concurrent rescues on two servers have one winner.
+    /// Begins a new metadata epoch under a new replica id. The epoch's low bits are random, so if
+    /// two servers are rescued at the same time, one has the higher epoch and wins.
     fn raise_epoch(&mut self, rescue: Rescue) -> Option<ClusterMembership> {
         let membership = self.identity.membership.as_mut()?;
         let low_bits = u64::from(self.rng.u16(2..));
-        // An operator's rescue skips further ahead, so that it outranks concurrent automatic ones.
+        // An operator's rescue skips more epochs, so that it outranks a concurrent automatic
+        // rescue.
         let skipped = if rescue == Rescue::Operator { 0xff_ffff } else { 0xffff };
         membership.epoch = (membership.epoch | skipped).saturating_add(1 + low_bits);
         membership.metadata.replica = ReplicaId(self.rng.u64(1..));

@@ -1,4 +1,8 @@
-//! What the parts of a node share: the store, the groups and the queues to the host.
+//! What the parts of a node share on one shard: the store, the Raft groups, and the queues of
+//! frames and events for the host, which is our caller.
+//!
+//! `send` hides where a message goes. A message to this very shard is put into its inbox. A message
+//! to another shard, of this server or of another, becomes a frame that the host must carry.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -22,11 +26,13 @@ pub(super) struct Shard {
     pub(super) events: Events,
     /// Frames to this very shard, and local frames that wait for `poll`.
     pub(super) inbox: VecDeque<(Kind, Bytes)>,
-    /// The replicas that have been found divergent since the start.
+    /// The number of replicas that were found to have another history than their leader, since the
+    /// start.
     pub(super) divergences: u64,
     frames: Vec<Frame>,
     raft_frames: Vec<(Address, Gather)>,
-    /// Partitions to remove once the host has seen that they have stopped.
+    /// Partitions to remove at the start of the next poll, when the host has seen that they have
+    /// stopped.
     doomed: Vec<PartitionId>,
 }
 
@@ -58,7 +64,8 @@ impl Shard {
     pub(super) fn set_view(&mut self, view: View) {
         if view.node != self.view.node {
             self.groups = new_groups(&self.options, view.node, self.now);
-            // The node passes on only changes of health, and the store may have opened full.
+            // The node tells the groups only about changes of the disk's health, and the disk may
+            // have been full from the start.
             self.groups.set_disk_health(self.disk_health());
             self.events.push(Event::Identified(view.node));
         }
@@ -75,7 +82,7 @@ impl Shard {
         }
     }
 
-    /// Whether the store takes writes. A stalled one does, and may yet complete them.
+    /// Whether the store takes writes. A stalled store does, and may still complete them.
     pub(super) fn is_writable(&self) -> bool {
         matches!(self.store.health(), Health::Ok | Health::Congested)
     }
@@ -104,7 +111,7 @@ impl Shard {
         if to == self.address() {
             self.inbox.push_back((kind, body));
         } else if to.node == self.view.node {
-            // The address may be a peer's input.
+            // The address may come from a peer, so the shard may not exist.
             if to.shard < self.options.shards {
                 self.push_frame(Destination::Local(to.shard), kind, body);
             }
@@ -130,7 +137,7 @@ impl Shard {
         self.groups.take_frames(&mut self.raft_frames);
         let header = Envelope { kind: Kind::Raft, cluster: self.view.cluster, boot: 0 }.encode();
         for (to, body) in self.raft_frames.drain(..) {
-            // A member on this same server can only be a lost replica, which needs no frames.
+            // Another member on this same server can only be a lost replica, which needs no frames.
             if self.options.clustered && to.node != self.view.node {
                 frames.push(Frame { to: Destination::Remote(to), header, body });
             }
@@ -149,14 +156,15 @@ fn new_groups(options: &Options, node: NodeId, now: Time) -> Groups {
     Groups::new(config, now)
 }
 
-/// The events for the host. Leadership that is lost before its event is delivered is omitted, so
-/// the host never starts to serve a partition that it must not touch.
+/// The queue of events for the host. If a group gains and loses its leadership before the host
+/// polls, both events are dropped. Otherwise the host would start to serve a partition that it must
+/// no longer touch.
 #[derive(Debug, Default)]
 pub(super) struct Events {
     queue: VecDeque<Event>,
-    /// The groups whose last queued transition is `Serving`.
+    /// The groups that will be serving once the host has polled all queued events.
     serving: BTreeSet<GroupId>,
-    /// The groups whose last delivered transition is `Serving`.
+    /// The groups that are serving as far as the host has been told.
     announced: BTreeSet<GroupId>,
 }
 

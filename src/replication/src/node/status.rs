@@ -1,4 +1,8 @@
-//! The queries of a node.
+//! The methods of `Node` that only read: this shard's replicas, the catalog, the cluster's servers,
+//! and the health of each.
+//!
+//! A group is *hosted* if the catalog assigns one of its replicas to this shard. Only shard 0 has
+//! the catalog, so on other shards it looks empty.
 
 use std::rc::Rc;
 
@@ -51,7 +55,7 @@ impl Node {
     /// A new cluster has the highest level that all its founders support. Only
     /// [`finalize_upgrade`](Self::finalize_upgrade) raises it, so until then every server can go
     /// back to its previous version. A server must *read* all formats that it supports, because
-    /// another one may learn of a new level first.
+    /// another server may learn of a new level first.
     pub fn format_level(&self) -> u32 {
         self.shard.view.format_level
     }
@@ -61,7 +65,7 @@ impl Node {
         self.shard.groups.is_congested(group)
     }
 
-    /// Whether the leader's disk, or one that its quorum needs, is full. The host should then
+    /// Whether the leader's disk is full, or a disk that its quorum needs. The host should then
     /// refuse everything but removals.
     pub fn is_full(&self, group: GroupId) -> bool {
         self.shard.groups.is_full(group)
@@ -87,8 +91,8 @@ impl Node {
         self.replicas.unknown_partitions()
     }
 
-    /// How many replicas of this shard, the metadata's included, have been found to differ from
-    /// their leader's history since the start.
+    /// How many replicas of this shard, including the metadata replica, have been found since the
+    /// start to have another history than their leader.
     pub fn divergences(&self) -> u64 {
         self.shard.divergences
     }

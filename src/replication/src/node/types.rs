@@ -1,4 +1,7 @@
 //! Options, events, errors and status reports of a node.
+//!
+//! A *node* is one shard's part of replication. The *host* is its caller, which carries its frames
+//! and serves its streams. The *catalog* lists the servers, and assigns each group to some of them.
 
 use std::time::Duration;
 
@@ -42,16 +45,16 @@ pub struct Topology {
     pub peers: Vec<String>,
     /// The number of configured or discovered servers and remote clusters that are not connected.
     pub absent: usize,
-    /// The connected remote clusters that are known to run nodes of this domain. Their servers are
-    /// known from heartbeats only.
+    /// The connected remote clusters that are known to run nodes of this domain. We know their
+    /// servers only from heartbeats.
     pub clusters: Vec<String>,
     /// Whether the server accepts gateways, through which further peers may appear.
     pub has_gateways: bool,
     /// Never found a cluster, because the streams are stored elsewhere. Joining is allowed.
     pub inhibited: bool,
-    /// Become an observer of a hub's cluster, unless this server's own has had an assignment. Needs
-    /// [`Options::may_observe`]. The host must exchange no frames with the hub until
-    /// [`is_observer`](super::Node::is_observer) holds.
+    /// The server is a leaf node that extends a hub. It becomes an observer of the hub's cluster,
+    /// unless its own cluster has had an assignment. Needs [`Options::may_observe`]. The host must
+    /// exchange no frames with the hub until [`is_observer`](super::Node::is_observer) is true.
     pub has_hub: bool,
 }
 
@@ -99,10 +102,10 @@ pub enum Event {
     /// This shard leads the group, and the host may mutate its
     /// [`partition`](super::Node::partition). See also [`hosted`](super::Node::hosted).
     Serving(GroupId),
-    /// Accept no new requests, so that the pending ones commit. `Stopped` follows.
+    /// Accept no new requests, so that the pending requests can commit. `Stopped` follows.
     Draining(GroupId),
-    /// Stop mutating the partition and drop withheld responses. The partition is intact until the
-    /// next call of `poll` or `end_turn`.
+    /// Stop mutating the partition, and drop the responses that wait for a commit. The partition is
+    /// unchanged until the next call of `poll` or `end_turn`.
     Stopped(GroupId, StopReason),
     /// A hosted group has a new version of its definition.
     DefinitionChanged(GroupId),
@@ -125,8 +128,8 @@ pub enum Event {
     QuorumLost(GroupId),
     /// Shard 0: this server leads the metadata group and accepts catalog mutations.
     MetadataServing,
-    /// Shard 0: this server no longer leads the metadata group. Change ids and barriers are void:
-    /// drop withheld responses.
+    /// Shard 0: this server no longer leads the metadata group. Its change ids and barriers will
+    /// never be confirmed, so drop the responses that wait for them.
     MetadataStopped,
     /// Shard 0: the metadata group has a new leader, or none.
     MetadataLeaderChanged(Option<NodeId>),
@@ -168,7 +171,7 @@ pub struct Create {
     pub definition: Vec<u8>,
     /// Resources and constraints.
     pub spec: Spec,
-    /// The cluster to try first if `spec` names none: that of the client.
+    /// The cluster to try first if `spec` names none. It is the client's cluster.
     pub preferred_cluster: Option<String>,
 }
 
@@ -196,7 +199,7 @@ pub enum Error {
     /// There is no reconfiguration to cancel.
     #[error("no reconfiguration is in progress")]
     NotReconfiguring,
-    /// No other voter, or not the preferred one, is reachable.
+    /// No other voter is reachable, or the preferred voter is not.
     #[error("no suitable replica can take over")]
     NoSuccessor,
     /// The operation would leave the metadata group without a quorum.
@@ -258,7 +261,8 @@ pub enum Unhealthy {
          if those are lost, send $JS.API.META.RESCUE to a server that has it"
     )]
     MajorityLost,
-    /// The same in a cluster without file storage, which recovers once the named member is online.
+    /// Like `MajorityLost`, in a cluster without file storage. It recovers by itself once the named
+    /// member is online.
     #[error(
         "a majority of the servers has restarted, and '{0}' may have the latest metadata: start or \
          reconnect it, or if it is gone for good, stop all servers and start them with empty stores"
@@ -285,7 +289,7 @@ pub enum Unhealthy {
     /// The named server has data of another cluster, which has more servers.
     #[error("server '{0}' belongs to another cluster, and both have data")]
     Conflict(String),
-    /// The named server has this one's node id.
+    /// The named server has the same node id as this server.
     #[error("server '{0}' runs on a copy of the same store: restart the copy with an empty one")]
     Twin(String),
     /// The cluster was created by a later version, or an upgrade to one has been finalized.
@@ -309,8 +313,8 @@ pub enum Unhealthy {
          loss of messages by removing a lost peer or its server"
     )]
     ReplicasLost,
-    /// The group has a [conflict](crate::Assignment::has_conflict) with a replica that the named
-    /// server has abandoned.
+    /// The group has a [conflict](crate::Assignment::has_conflict) with an abandoned replica on the
+    /// named server.
     #[error(
         "has two histories, and serves one. The other is in a store of server '{0}'. To keep the \
          one that is served, remove the peer '{0}' from the stream. To serve the other, start that \

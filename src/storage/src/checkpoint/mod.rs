@@ -1,4 +1,5 @@
-//! Checkpoints: the protocol between the store and its partitions.
+//! Checkpoints: the protocol between the store and its partitions. A checkpoint saves each
+//! partition's state in the manifest, so that recovery has to replay only the WAL after it.
 //!
 //! 1. On the shard, the store takes a [`Capture`] of each dirty partition.
 //! 2. The partition syncs its segments. The store holds the capture until that is done, its index
@@ -6,7 +7,8 @@
 //! 3. A job writes the subject index, and appends its root and the [`Edit`]s to the manifest.
 //! 4. On the shard, [`Participant::end_checkpoint`] reports the outcome.
 //!
-//! A partition has at most one capture at a time.
+//! A capture that has reached the manifest is *published*. A partition has at most one capture at a
+//! time.
 
 use std::collections::BTreeMap;
 
@@ -31,7 +33,8 @@ pub(crate) enum Edit {
 /// A durable partition, as the store sees it.
 pub(crate) trait Participant {
     /// Captures the changes since the last published checkpoint, without copying bulk data. Returns
-    /// `None` while the state is between two indexes; the store tries again later.
+    /// `None` while the state matches no log index, for example while an entry is partly applied.
+    /// The store then tries again later.
     fn capture(&self) -> Option<Capture>;
 
     /// What the capture waits for.
@@ -40,8 +43,9 @@ pub(crate) trait Participant {
     /// Further edits of a ready capture, which were unknown until its index committed.
     fn late_edits(&self) -> Vec<Edit>;
 
-    /// Ends the capture, unless `Log::cancel_capture` did. If it was not published, the next
-    /// capture must include its changes again.
+    /// Reports the outcome of the capture. It is not called for a capture that
+    /// `Log::cancel_capture` has dropped. If the capture was not published, the next capture must
+    /// include its changes again.
     fn end_checkpoint(&self, is_published: bool);
 
     /// Does a bounded amount of background work. The store calls it when the partition is ready.

@@ -9,7 +9,8 @@ use ringmesh_ring::{Errno, FileOp, FileOutcome, OwnedFile};
 
 use crate::error::{Error, Result};
 
-/// How often, and how many times, an operation is repeated during a shortage: for an hour.
+/// The pause between attempts while the system is short of memory or descriptors. With
+/// `RETRIES_MAX`, an operation keeps trying for an hour.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 const RETRIES_MAX: u32 = 180_000;
 
@@ -28,8 +29,8 @@ pub(crate) struct File(Arc<Handle>);
 #[derive(Debug)]
 struct Shared {
     disk: Arc<dyn Disk>,
-    /// Files that a worker is to close, since closing an unlinked file frees its blocks, which is
-    /// slow. With `None` a file closes at once.
+    /// Files that a worker thread is to close. Closing an unlinked file frees its blocks, which is
+    /// too slow for the shard. If this is `None`, files are closed at once.
     closing: Mutex<Option<Vec<OwnedFile>>>,
 }
 
@@ -48,8 +49,8 @@ impl Fs {
     }
 
     /// A handle that waits while the process is out of file descriptors, so that a flood of
-    /// connections stalls the store instead of failing it. The shard itself must not wait, because
-    /// it closes those connections.
+    /// connections stalls the store instead of failing it. The shard itself must not use such a
+    /// handle, because it is the thread that would close those connections.
     pub(crate) fn for_worker(&self) -> Self {
         Self { shared: self.shared.clone(), waits_for_descriptors: true }
     }
@@ -117,7 +118,8 @@ impl Fs {
             let outcome = self.shared.disk.run(FileOp::SyncDirectory { path: path.into() });
             outcome.error().map_or(Ok(()), |errno| Err(Error::fsync(path, errno)))
         };
-        // Only a lack of descriptors proves that the fsync itself has not failed.
+        // A failed fsync must never be retried. Only a lack of descriptors proves that we never got
+        // as far as the fsync.
         retry(attempt, |error| self.waits_after(error))
     }
 

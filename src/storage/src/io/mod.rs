@@ -1,7 +1,9 @@
-//! File operations and background jobs, as seen from a shard.
+//! How a shard starts file operations and background jobs without waiting for them.
 //!
-//! [`Io`] queues them for the ring and returns a [`Task`] to poll. A completion makes the owning
-//! partition ready. Jobs use the blocking [`Fs`] and [`File`].
+//! [`Io`] queues an operation for the ring, and returns a [`Task`] that will hold the result. A
+//! *job* is a closure that runs on a worker thread, where it may use the blocking [`Fs`] and
+//! [`File`]. When an operation completes, the partition that started it becomes *ready*: the store
+//! polls it, and tells its own caller to repeat that partition's pending reads.
 
 mod fs;
 
@@ -19,7 +21,8 @@ pub(crate) use self::fs::{File, Fs};
 use crate::PartitionId;
 use crate::error::{Error, Result};
 
-/// The token index of all the store's operations. The generation identifies each one.
+/// The index of every ring token that the store uses. The token's generation tells the operations
+/// apart.
 pub const TOKEN_INDEX: u32 = 0;
 
 /// A shard's access to its disk. Clones share the queue.

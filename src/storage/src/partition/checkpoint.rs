@@ -1,7 +1,14 @@
-//! A durable partition's checkpoints: capturing one, and returning to the last.
+//! A durable partition's part in checkpoints, and its rollback to the last checkpoint.
 //!
-//! A capture takes the leader's speculative state, which costs no copy. The store publishes it only
-//! once its index has committed.
+//! A checkpoint starts with a *capture*: the partition notes its current state, without copying any
+//! messages. On a leader that state includes uncommitted entries, so the store holds the capture
+//! and *publishes* it, by writing it to the manifest, only once its index has committed. What the
+//! manifest then has for the partition is its *image*, a small key-value map.
+//!
+//! Segments and the subject index have no undo log. A deposed leader therefore rolls back by
+//! *reopening* the image, and applies the committed entries again. For example, the checkpoint is
+//! at index 90, entries up to 97 have committed, and 98 and 99 have not. The rollback returns to
+//! 90, and the caller applies 91 to 97.
 
 use std::cell::{Cell, RefCell};
 use std::path::Path;
@@ -43,7 +50,7 @@ struct Scalars {
 }
 
 impl Partition {
-    /// The partition as of its last checkpoint. An empty image makes a new one.
+    /// The partition as of its last checkpoint. An empty image makes a new partition.
     pub(crate) fn durable(
         log: Log,
         segments: &mut SegmentStore,
@@ -148,8 +155,9 @@ impl PartitionData {
     /// Rolls a durable partition back, after the table's undo log has been applied.
     pub(super) fn roll_back_durable(&mut self) {
         let committed = self.history.committed;
-        // Changes to the table alone are undone in place, so that its watchers never see it
-        // regress.
+        // If only the table has uncommitted changes, its undo log has already reverted them. We
+        // avoid the return to the checkpoint, during which watchers of the table would see older
+        // values.
         let is_undone = self.messages_change_id <= committed.change_id;
         let durable = self.messages.durable();
         let captured = durable.captured.as_ref().map(|captured| captured.index);

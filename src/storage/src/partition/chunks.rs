@@ -125,8 +125,8 @@ impl Chunks {
         self.get(seq).map(|slot| (seq, slot)).or_else(|| self.from(seq).next())
     }
 
-    /// The last sequence of the chunk that holds the live `seq` if the chunk has no gaps, and
-    /// otherwise `seq`.
+    /// A sequence up to which there is no gap after `seq`, which must be live: the end of its chunk
+    /// if the chunk is full, and otherwise `seq` itself.
     pub(super) fn dense_until(&self, seq: u64) -> u64 {
         if self.chunk(seq >> 8).is_some_and(|chunk| chunk.len() == 256) { seq | 0xff } else { seq }
     }

@@ -1,4 +1,9 @@
-//! The keys of a table that the next checkpoint must write.
+//! Tracks which keys of a partition's table have changed, so that a checkpoint writes only those
+//! keys to the manifest.
+//!
+//! Changes are relative to the last *capture*, which is the state that the previous checkpoint
+//! took. If a value of 10,000 bytes has since been extended by 20, only the 20 bytes are written.
+//! If a key has been created and deleted again, nothing is.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +25,7 @@ enum Change {
     /// The capture does not have the key, so deleting it again leaves nothing to write.
     Created,
     Overwritten,
-    /// The capture has a prefix of this length.
+    /// The value had this length at the capture, and has only been appended to since.
     Extended(usize),
 }
 

@@ -1,11 +1,16 @@
-//! Direct writes: the bulk data of an unreplicated entry is written only to the segments.
+//! Direct writes, which keep a large unreplicated entry from being written to disk twice.
+//!
+//! Normally a message is written to the WAL as part of a log entry, and later to a segment file. If
+//! the partition has no other replica, nobody else needs the entry. So when a turn appends much
+//! data, the segments write it at once, and the log entry only has a *reference* to its place:
 //!
 //! ```text
 //! entry = DIRECT | reference (byte string) | effects, whose appends have only a sequence and time
 //! ```
 //!
-//! The log holds such an entry back until its batches are durable. Only recovery applies it, by
-//! reading them and appending their messages again.
+//! The log holds such an entry back until the segment is synced, or a crash could leave a reference
+//! to data that was never written. Only recovery applies the entry: it reads the messages from the
+//! referenced place, and appends them again.
 
 use bytes::Bytes;
 
@@ -25,7 +30,7 @@ pub(super) const DIRECT: u8 = 0x80 | VERSION;
 pub(super) struct Expanded {
     pub(super) index: u64,
     pub(super) data: Bytes,
-    /// The messages whose batches are corrupt. The entry skips them.
+    /// The messages that could not be read because they are corrupt. `data` skips their sequences.
     pub(super) lost: Vec<Lost>,
 }
 

@@ -1,4 +1,11 @@
-//! The messages of a durable partition: its segments, kept in step with its subject index.
+//! The messages of a durable partition: its segments, and the subject index over them.
+//!
+//! The segments hold the messages, and the index is derived from them. Every append and removal
+//! here changes both. Two things can make them disagree, and this module mends both:
+//!
+//! - The segments find corruption and drop a range of messages. `absorb_losses` removes that range
+//!   from the index, and runs before every read of the index.
+//! - The index loses its database. `rebuild_some` then feeds it all messages again, in steps.
 
 use std::cell::Cell;
 use std::ops::Bound;
@@ -39,8 +46,9 @@ impl Durable {
         }
     }
 
-    /// Only a limit per subject removes messages by their subject, and makes reads random. Other
-    /// partitions would pay for footprints without using them.
+    /// Whether the index stores each message's footprint, so that the message can be removed
+    /// without being read. That pays only if messages are removed by subject, which is what a limit
+    /// per subject does. The same limit sets `has_random_reads`.
     fn keeps_footprints(&self) -> bool {
         self.segments.settings().has_random_reads
     }
@@ -51,7 +59,8 @@ impl Durable {
             return Ok(None);
         };
         let footprint = match known {
-            // This loads the segment's bitmap, which the removal changes.
+            // `contains` also loads the segment's bitmap, so that the removal which follows does
+            // not block.
             Some(footprint) => self.segments.contains(seq)?.then_some(footprint),
             None => self.segments.get(seq)?.as_ref().map(Meta::footprint),
         };
@@ -77,8 +86,8 @@ impl Durable {
         self.segments.remove(seq).inspect(|meta| self.subjects.remove(&meta.subject, seq))
     }
 
-    /// Stores those of the ascending messages that lie in a lost range. The others were removed
-    /// meanwhile.
+    /// Stores the messages of a repair, which must ascend. A message that is no longer in a lost
+    /// range was removed while the repair ran, and is dropped.
     pub(super) fn restore(&self, mut messages: Vec<Message<'_>>) {
         self.absorb_losses();
         let lost = self.segments.lost();
@@ -90,8 +99,9 @@ impl Durable {
             return;
         }
         self.segments.insert(&messages);
-        // Inserting reads neighbouring batches. A loss found there may span the new messages, so it
-        // must reach the subject index before they do, and may have taken some of them.
+        // Inserting reads neighbouring batches, and may find more corruption. That can destroy some
+        // of the new messages, so we check which remain. The index must also drop the newly lost
+        // range before we add the messages, or it would drop them with the range.
         messages.retain(|message| blocking(|| self.segments.contains(message.seq)));
         self.absorb_losses();
         for message in &messages {
@@ -109,7 +119,8 @@ impl Durable {
         }
     }
 
-    /// Reads the subject index. A blocking read must first finish a rebuild, and may start one.
+    /// Reads the subject index. Inside `blocking`, this first completes any rebuild, including a
+    /// rebuild that the read itself has started by finding corruption.
     pub(super) fn read_subjects<T>(
         &self,
         mut read: impl FnMut(&DurableIndex) -> Result<T, Pending>,

@@ -1,6 +1,8 @@
-//! The encoding of log entries: a version byte, then the effects of one turn.
+//! The encoding of log entries: a version byte, then the *effects* of one turn.
 //!
-//! Effects are results, not commands, so applying them reads no clock and makes no decision.
+//! An effect is a result, not a command. For a publish to a full stream, the leader logs "append
+//! message 101 with this timestamp" and "remove message 1". A follower therefore needs no clock and
+//! no knowledge of limits, and cannot come to a different result.
 
 use bytes::Bytes;
 use ringmesh_base::varint;
@@ -34,7 +36,8 @@ pub(super) enum Effect<'a> {
     Append(Message<'a>),
     /// Removes whatever exists in an inclusive range.
     Remove(u64, u64),
-    /// Removes a message if it exists. Its subject and footprint spare a follower the read.
+    /// Removes a message if it exists. The effect carries the subject and the footprint, so that a
+    /// follower need not read the message from disk.
     RemoveKnown(u64, &'a [u8], Footprint),
     Erase(u64),
     Clear,
@@ -187,11 +190,12 @@ pub(super) fn parse_range(input: &mut Reader<'_>) -> Result<(u64, u64), ParseErr
 pub(super) struct Changes {
     encoded: Vec<u8>,
     previous: Previous,
-    /// Consecutive removals that are not encoded yet. A removal commutes with all later effects,
-    /// so the range can stay open across them: a stream at its limit logs one range per turn.
+    /// A range of consecutive removals that is not encoded yet. Moving a removal behind later
+    /// effects does not change the result, so the range can keep growing between them. A stream at
+    /// its limit, which alternates appends and removals, thus logs one range per turn.
     removed: Option<(u64, u64)>,
-    /// A little more than the size of recent entries. The next one is allocated with it, because
-    /// growing would copy its messages.
+    /// A little more than the size of recent entries. The next entry is allocated with this size,
+    /// because growing its buffer would copy its messages.
     size_hint: usize,
 }
 
@@ -231,10 +235,12 @@ impl Changes {
 
     pub(super) fn take(&mut self) -> Bytes {
         self.close_range();
-        // One short turn must not make the long entries after it grow, so the hint falls slowly.
+        // The hint falls slowly. Otherwise, after one short entry, the next long entry would have
+        // to grow its buffer.
         let size_hint = (self.encoded.len() * 5 / 4).max(self.size_hint * 7 / 8).min(1 << 20);
         let mut entry = std::mem::replace(self, Self { size_hint, ..Self::default() }).encoded;
-        // Entries are cached and accounted by their length.
+        // The log caches entries and counts only their length, so spare capacity would be memory
+        // that no budget sees.
         if entry.capacity() > 2 * entry.len() + 64 {
             entry.shrink_to_fit();
         }

@@ -1,10 +1,18 @@
-//! Which mutations belong to which entry, and which of them are committed.
+//! Tracks which of a partition's log entries have committed, and the state at the end of each.
+//!
+//! A leader changes its partition before the changes commit. For each entry that it proposes, the
+//! history keeps a `Mark` with the partition's counters at that point. If entry 5 ended at change
+//! id 8 and sequence 42, then committing entry 5 makes those the committed change id and sequence,
+//! even if the partition has reached sequence 50 by then. A rollback returns to the committed mark.
+//!
+//! The history also keeps *annotations*: the Raft term and membership from some index on. A
+//! checkpoint or a snapshot stores the annotation that is in force at its index.
 
 use std::collections::VecDeque;
 
 use super::{Annotation, ChangeId, Settings};
 
-/// The scalar state of a partition at the end of an entry.
+/// A partition's counters and settings at the end of an entry.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Mark {
     pub(super) index: u64,
@@ -18,12 +26,12 @@ pub(super) struct Mark {
 #[derive(Debug, Default)]
 pub(super) struct History {
     pub(super) committed: Mark,
-    /// Entries that were taken and are not committed, with their sizes.
+    /// The entries that were proposed and have not committed, with their sizes in bytes.
     proposed: VecDeque<(Mark, u64)>,
     pub(super) proposed_bytes: u64,
     pub(super) applied: u64,
-    /// Annotations in order of index, starting with the one in force at `checkpoint`, or else at
-    /// the commit index.
+    /// In order of index. The first is the annotation in force at `checkpoint`, or at the commit
+    /// index if there is no checkpoint.
     annotations: VecDeque<Annotation>,
     /// The index of a durable partition's last checkpoint, to which a rollback may return.
     pub(super) checkpoint: Option<u64>,

@@ -1,4 +1,7 @@
-//! A durable partition's log, in its shard's WAL.
+//! The methods with which Raft uses a durable partition's log, which is stored in the shard's WAL.
+//!
+//! Writes return at once, and reach the disk later, in order. To learn when, the caller takes
+//! `log_mark` after a write, and waits until `durable_mark` has reached that mark.
 
 use std::cell::Ref;
 use std::ops::Range;
@@ -72,9 +75,10 @@ impl Partition {
         self.log().durable_mark()
     }
 
-    /// The mark up to which writes may be acknowledged. It exceeds the
-    /// [durable mark](Self::durable_mark) only by [unreplicated](Self::append_unreplicated) entries
-    /// that survive a crash of the process. `take_ready` names the partition when it advances.
+    /// The mark up to which writes may be acknowledged. It is ahead of the [durable
+    /// mark](Self::durable_mark) only for [unreplicated](Self::append_unreplicated) entries that
+    /// are written but not synced: they survive a crash of the process, but not a power failure.
+    /// `take_ready` names the partition when the mark advances.
     pub fn persisted_mark(&self) -> LogMark {
         self.log().persisted_mark()
     }
@@ -85,8 +89,8 @@ impl Partition {
         self.is_durable() && self.log().is_damaged()
     }
 
-    /// The highest term and index that a damaged log still showed, including the entries after the
-    /// damage, which it has dropped. `None` if it is not damaged.
+    /// The highest term and index that recovery found in a damaged log. This includes the entries
+    /// after the damage, although recovery has dropped them. `None` if the log is not damaged.
     pub fn last_seen(&self) -> Option<(u64, u64)> {
         self.is_durable().then(|| self.log().last_seen())?
     }
@@ -96,8 +100,10 @@ impl Partition {
         self.log().clear_damage();
     }
 
-    /// Clears the damage on a serving leader that has no peer to recover from. It skips the
-    /// sequences that the lost entries may have used, and reports them as [`lost`](Self::lost).
+    /// Clears the damage on a leader that has no other replica to recover from. The lost entries
+    /// may have held acknowledged messages, whose sequences must not be given to new messages. So
+    /// this skips as many sequences as those entries could have used, and reports them as
+    /// [`lost`](Self::lost).
     pub fn accept_damage(&self) {
         let before = self.totals().last_seq;
         let at_risk = self.log().sequences_at_risk();

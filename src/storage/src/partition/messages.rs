@@ -1,4 +1,5 @@
-//! A partition's messages and subject index, wherever they are kept.
+//! One interface to a partition's messages and subject index, which forwards each call to the
+//! implementation in memory (`Volatile`) or on disk (`Durable`).
 
 use std::ops::Bound;
 
@@ -88,8 +89,8 @@ impl Messages {
         }
     }
 
-    /// A sequence up to which there is no gap after the live `seq`. It is found in constant time,
-    /// so it need not be the highest.
+    /// A sequence up to which there is no gap after `seq`, which must be live. It is found in
+    /// constant time, so it need not be the highest such sequence.
     pub(super) fn dense_until(&self, seq: u64) -> u64 {
         match self {
             Self::Volatile(volatile) => volatile.live.chunks.dense_until(seq),
@@ -262,7 +263,8 @@ impl Messages {
         }
     }
 
-    /// Sets the time of the last append, whose message a snapshot may no longer include.
+    /// Sets the time of the last append. A snapshot needs this, because that message may have been
+    /// removed since.
     pub(super) fn set_last_time(&mut self, time: u64) {
         match self {
             Self::Volatile(volatile) => volatile.live.totals.last_time = time,

@@ -1,9 +1,18 @@
-//! The partition: messages, a subject index and a table, as a replicated state machine.
+//! The partition: messages, a subject index and a key-value table, as a replicated state machine.
 //!
-//! The leader mutates its partition directly. The partition records the effects, and once per turn
-//! they become one log entry. A [`ChangeId`] tracks when a mutation has committed and may
-//! be revealed. Followers and recovery apply committed entries only. Checkpoints and snapshots hold
-//! committed state only. A deposed leader rolls back.
+//! The leader mutates its partition directly, so that the next request sees the result. The
+//! partition records the *effect* of each mutation, and the effects of one turn of the event loop
+//! become one log entry. Until that entry commits, the leader's state is ahead of what would
+//! survive a crash. A [`ChangeId`] tells the caller when a mutation has committed and may be
+//! revealed.
+//!
+//! For example, a turn appends messages 41 and 42, which take the change ids 7 and 8. At the end of
+//! the turn, `take_changes` returns both as entry 5. When a quorum has stored entry 5, `commit(5)`
+//! raises the committed change id to 8, and both PubAcks can be sent. If the leader is deposed
+//! first, `rollback` undoes both appends.
+//!
+//! Followers and recovery apply only committed entries, and checkpoints and snapshots hold only
+//! committed state.
 
 mod checkpoint;
 mod chunks;
@@ -67,7 +76,8 @@ impl Partition {
         self.state().messages.is_durable()
     }
 
-    /// Reports changes and garbage to a shard from now on.
+    /// Connects the partition to a shard, which from now on learns of its changes and frees its
+    /// discarded memory.
     pub(crate) fn attach(&self, signals: &Signals) {
         let state = &mut *self.state_mut();
         if !state.changes.is_empty() {
@@ -136,7 +146,7 @@ impl Settings {
 /// What replication stores with checkpoints and snapshots.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Annotation {
-    /// The index from which the annotation is in force, until the next one.
+    /// The index from which the annotation is in force, until the next annotation.
     pub index: u64,
     /// The term of the entries from `index` on.
     pub term: u64,

@@ -1,4 +1,5 @@
-//! Reads of a follower's partition, which entries change between any two turns.
+//! Lets a read on a follower see one state, even if the read takes several turns. Otherwise the
+//! follower could apply log entries between any two of them.
 
 use super::Partition;
 
@@ -9,7 +10,8 @@ use super::Partition;
 pub struct Pin(Partition);
 
 impl Partition {
-    /// Whether the state is the committed state of one log index, and lacks no messages.
+    /// Whether a follower may answer reads: its state is exactly the committed state at one log
+    /// index, and it has lost no messages.
     pub fn is_readable(&self) -> bool {
         self.is_consistent()
             && !self.is_applying()
@@ -17,7 +19,8 @@ impl Partition {
             && self.lost().is_empty()
     }
 
-    /// Defers the application of entries. A snapshot still replaces the state.
+    /// Keeps entries from being applied until the pin is dropped. A snapshot can still replace the
+    /// state.
     pub fn pin(&self) -> Pin {
         self.state_mut().pins += 1;
         Pin(self.clone())

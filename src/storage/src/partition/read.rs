@@ -120,7 +120,8 @@ impl Partition {
         self.state().messages.subjects(from, visit)
     }
 
-    /// Whether reads by subject wait for work that grows with the partition.
+    /// Whether reads by subject are pending because the subject index is being repaired. That takes
+    /// time in proportion to the partition's size.
     pub fn is_rebuilding_index(&self) -> bool {
         self.state().messages.as_durable().is_some_and(|durable| durable.subjects.is_rebuilding())
     }
@@ -140,7 +141,7 @@ impl Partition {
         self.state().table.for_each(prefix, visit);
     }
 
-    /// Copies of at most `limit` entries whose keys have this prefix and are above `after`.
+    /// Copies of at most `limit` entries whose keys have this prefix and sort after `after`.
     #[must_use]
     pub fn values_after(
         &self,
@@ -153,7 +154,7 @@ impl Partition {
         entries.map(|(key, value)| (key.to_vec(), value.clone())).collect()
     }
 
-    /// Reports keys with this prefix in `take_changed_keys`.
+    /// From now on, `take_changed_keys` reports changes to the keys with this prefix.
     pub fn watch(&self, prefix: &[u8]) {
         self.state_mut().table.watch(prefix);
     }

@@ -1,4 +1,19 @@
 //! The receiving side of snapshots and repairs.
+//!
+//! A *snapshot* catches up a replica that is too far behind for the leader's log. A *repair*
+//! fetches only the ranges of messages that the replica has lost to corruption. In both cases the
+//! receiver first says what it has, and the sender then streams what is missing, in numbered
+//! chunks.
+//!
+//! For example, the receiver has messages 1 to 100, and the sender has 61 to 150. The snapshot has
+//! the key-value table, "1 to 60 are absent", and the messages 101 to 150. The receiver keeps its
+//! own 61 to 100.
+//!
+//! Records are installed directly in the live partition, so a transfer that is interrupted loses no
+//! progress. In exchange, the partition matches no log index while a snapshot is partly installed,
+//! and must not be used. The sender also reads from its live state, so it may report removals from
+//! entries after the snapshot's index. The receiver is *consistent* only once it has applied those
+//! entries too.
 
 use bytes::Bytes;
 
@@ -15,7 +30,8 @@ use crate::types::Message;
 #[derive(Debug)]
 pub struct SnapshotReceiver {
     partition: Partition,
-    /// The partition's generation, or `None` once the transfer is complete or has failed.
+    /// The partition's generation when the transfer began. If that changes, the transfer is
+    /// cancelled. `None` once the transfer is complete or has failed.
     generation: Option<u64>,
     request: Request,
     next_page: Option<u64>,
@@ -44,9 +60,9 @@ pub enum InstallProgress {
     More,
     /// Call again with the same chunk when the partition is ready.
     Pending,
-    /// The transfer is complete. After a snapshot, `applied()` and `annotation()` are those of the
-    /// snapshot, and the log is empty and continues from there. That is durable when
-    /// `durable_mark()` reaches the current `log_mark()`.
+    /// The transfer is complete. After a snapshot, `applied()` and `annotation()` return the
+    /// snapshot's index and annotation, and the log is empty and continues from that index. The
+    /// snapshot is durable when `durable_mark()` reaches the current `log_mark()`.
     Complete,
 }
 
@@ -69,14 +85,15 @@ impl Partition {
             .filter(|receiving| !receiving.request.lost.is_empty())
     }
 
-    /// Whether a snapshot is partly installed, even before a restart. Until another one completes,
+    /// Whether a snapshot is partly installed. This survives a restart. Until a snapshot completes,
     /// the replica must not apply entries, campaign or serve.
     pub fn has_partial_snapshot(&self) -> bool {
         self.state().partial_snapshot.is_some()
     }
 
-    /// Whether the state is exactly that of one log index. False while a snapshot is partly
-    /// installed, and until the entries whose removals a transfer included are applied.
+    /// Whether the state is exactly the state at one log index. This is false while a snapshot is
+    /// partly installed. A transfer can also include removals from later entries, and then it stays
+    /// false until those entries are applied.
     pub fn is_consistent(&self) -> bool {
         let state = self.state();
         state.partial_snapshot.is_none()
@@ -143,7 +160,8 @@ impl SnapshotReceiver {
     ) -> Result<InstallProgress, InvalidEntry> {
         let partition = self.partition.clone();
         let state = &mut *partition.state_mut();
-        // A new loss may cover a message that was removed after the sender read it.
+        // Corruption found since the request may have marked a removed message as lost. If the
+        // sender read that message before its removal, the repair would bring it back.
         let is_stale = !self.request.is_snapshot && self.losses != state.losses();
         if self.generation != Some(state.generation) || is_stale {
             return Err(InvalidEntry("the transfer was cancelled"));
@@ -307,7 +325,8 @@ impl SnapshotReceiver {
         state.partial_snapshot = None;
         state.commit_all(header.index);
         if let Some(log) = state.messages.as_durable().map(|durable| durable.log.clone()) {
-            // An earlier capture may have the same index, and would be taken for the snapshot.
+            // A capture from before the snapshot may have the same index. The log would take its
+            // publication as proof that the snapshot is durable.
             if log.cancel_capture() {
                 state.end_capture(false);
             }

@@ -1,4 +1,12 @@
-//! The partition as a state machine: proposing, applying, committing and rolling back entries.
+//! The partition as a replicated state machine: the methods with which Raft drives it.
+//!
+//! - A leader has already changed its partition. `take_changes` turns those changes into a log
+//!   entry, and `commit` reports that a quorum has stored the entry. Each mutation has a *change
+//!   id*, by which its caller can tell whether it has committed.
+//! - A follower passes each committed entry to `apply`, and so does recovery. One entry can remove
+//!   a million messages, so `apply` stops when its budget is spent or it needs the disk, and the
+//!   caller repeats the call later.
+//! - A deposed leader calls `rollback`, which discards the changes that have not committed.
 
 use bytes::Bytes;
 
@@ -10,7 +18,8 @@ use super::state::PartitionData;
 use super::{Annotation, Applied, ChangeId, InvalidEntry, Partition};
 use crate::types::Pending;
 
-/// What an effect or a removed message costs, in addition to its bytes.
+/// What each effect and each removed message costs from the budget of `apply`, in addition to the
+/// effect's bytes.
 pub(super) const EFFECT_COST: u64 = 128;
 
 /// How far an entry is applied.
@@ -48,8 +57,8 @@ impl Partition {
         !self.state().changes.is_empty()
     }
 
-    /// The effects since the last call, never empty. If there are any, the state now has `index`,
-    /// which must be above [`applied`](Self::applied).
+    /// Returns the changes since the last call as the data of log entry `index`, or `None` if there
+    /// are none. `index` must be above [`applied`](Self::applied), and becomes the applied index.
     pub fn take_changes(&self, index: u64) -> Option<Bytes> {
         let state = &mut *self.state_mut();
         if state.changes.is_empty() {
@@ -66,9 +75,10 @@ impl Partition {
         Some(entry)
     }
 
-    /// False, the default, means that this is the only member. A volatile partition then commits
-    /// everything at once and records nothing, and the entries of a durable one may refer to its
-    /// files. A member added later therefore needs a snapshot.
+    /// Says whether the partition has other replicas. The default is false, which allows two
+    /// shortcuts: a volatile partition commits every change at once and builds no entries, and the
+    /// entries of a durable partition may refer to its own files. A member that is added later
+    /// therefore needs a snapshot.
     pub fn set_replicated(&self, is_replicated: bool) {
         let state = &mut *self.state_mut();
         let was_recording = state.is_recording();
@@ -127,11 +137,12 @@ impl Partition {
         self.state().has_uncommitted()
     }
 
-    /// Discards uncommitted changes. Returns the index that the state now has, which for a durable
-    /// partition may be below the commit index: apply the entries after it again.
+    /// Discards uncommitted changes, and returns the index that the state now has. A durable
+    /// partition returns to its last checkpoint, which may be below the commit index. The caller
+    /// must then apply the entries after that index again.
     ///
-    /// If that is the index of a checkpoint that is still being written, `apply` is pending until
-    /// it ends. Should the write fail, [`applied`](Self::applied) drops to the checkpoint before.
+    /// If that checkpoint is still being written, `apply` is pending until the write ends. If the
+    /// write fails, [`applied`](Self::applied) drops to the previous checkpoint.
     pub fn rollback(&self) -> u64 {
         let state = &mut *self.state_mut();
         state.roll_back();
@@ -305,7 +316,8 @@ impl PartitionData {
                 self.erasures += u64::from(applied == Applied::Done);
                 return Ok(applied);
             }
-            // The undo record keeps a partly applied entry out of views of the table.
+            // Until the whole entry is applied, a snapshot must not see this change. The change id
+            // gives it an undo record, which makes views of the table treat it as uncommitted.
             Effect::Put(key, _) | Effect::Extend(key, _) | Effect::Delete(key) => {
                 self.table.report(key);
                 self.change_id.0 += 1;
@@ -344,7 +356,8 @@ impl PartitionData {
             from = seq + 1;
         }
         if let (true, Some(durable)) = (is_erasure, self.messages.as_durable()) {
-            // The log may hold a message that the segments never had.
+            // Even if the segments never had the message, the log entry that appended it may still
+            // be in the WAL.
             durable.log.erase();
             durable.segments.erase_lost(first, last);
         }

@@ -1,7 +1,15 @@
 //! The sending side of snapshots and repairs.
 //!
-//! A transfer pins nothing. Committed messages never change, so it reads them from the live state.
-//! That state may be ahead in removals, which the receiver can safely apply a second time.
+//! A snapshot describes the partition at the commit index at which the transfer began, but the
+//! partition keeps changing while it is sent. The key-value table is read through a copy-on-write
+//! view. Messages need no copy: a committed message never changes, so the sender reads them from
+//! the live state.
+//!
+//! A message can be removed, though. For example, the snapshot is at index 90, and entry 95 removes
+//! message 7 before the sender gets to it. The sender then reports message 7 as absent. That is
+//! harmless, because applying entry 95 will remove nothing on the receiver, but only if entry 95
+//! commits. So encoded records wait in a *block* until the removals that they may reflect have
+//! committed, and the last record tells the receiver up to which index removals are included.
 
 use std::collections::VecDeque;
 
@@ -17,7 +25,8 @@ use crate::types::{Lost, Message, Pending};
 
 /// Keys, messages and gaps visited per poll.
 const STEPS_MAX: usize = 8192;
-/// Blocks that may wait for a commit, so that a busy stream sends more than one per round trip.
+/// The most blocks that may wait for a commit. With only one, a stream that removes messages all
+/// the time would send one block per round trip of Raft.
 const WAITING_MAX: usize = 4;
 
 /// The sending side of a snapshot transfer or a repair. Drop it to cancel.
@@ -30,7 +39,7 @@ pub struct SnapshotSender {
     receiver_erasures: u64,
     /// The partition's count of losses when the transfer began.
     losses: u64,
-    /// The table, and its last key sent.
+    /// The view of the table and the last key that was sent, until the whole table has been sent.
     table: Option<(View, Option<Key>)>,
     spans: VecDeque<Span>,
     has_ended: bool,
@@ -38,7 +47,8 @@ pub struct SnapshotSender {
     encoded: Vec<u8>,
     previous: Previous,
     body: Vec<u8>,
-    /// Encoded records, and the removal that must commit before they leave.
+    /// Encoded records, each with the change id of the last removal before they were read. They may
+    /// be sent once that change id has committed.
     blocks: VecDeque<(ChangeId, Bytes)>,
     chunk_number: u64,
 }
@@ -113,7 +123,8 @@ impl Partition {
     }
 }
 
-/// The spans to send: the receiver's lost ranges and, for a snapshot, everything around them.
+/// The spans to send. The receiver needs the messages of its lost ranges. For a snapshot, it also
+/// needs the messages after its last sequence, and the gaps among the messages that it has.
 fn plan(request: &Request, last_seq: u64) -> VecDeque<Span> {
     let tail = request.is_snapshot.then_some((request.last_seq + 1, last_seq));
     let mut spans = VecDeque::new();
@@ -157,7 +168,8 @@ impl SnapshotSender {
                 self.generation = None;
                 return SendProgress::Aborted;
             }
-            // An empty chunk keeps the transfer going while nothing differs.
+            // A block is queued even if it is empty. Its chunk keeps the transfer going while we
+            // pass over messages that the receiver already has.
             if !(is_pending && self.encoded.is_empty()) {
                 let block = std::mem::take(&mut self.encoded).into();
                 self.blocks.push_back((state.removal_change_id, block));
@@ -269,7 +281,7 @@ impl SnapshotSender {
 }
 
 impl PartitionData {
-    /// The index up to which the messages may reflect removals.
+    /// The last log index whose removals the sender may have seen in the live state.
     fn removals_index(&self) -> u64 {
         let index = if self.removal_change_id <= self.committed().change_id {
             self.history.committed.index

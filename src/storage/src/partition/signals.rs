@@ -1,4 +1,11 @@
-//! What partitions report to their shard.
+//! Three queues through which partitions ask their shard for attention:
+//!
+//! - A partition is *dirty* when it has changes, which the shard must turn into a log entry at the
+//!   end of the turn.
+//! - A partition is *ready* when something that it was waiting for has happened, such as a disk
+//!   read, so that pending calls should be repeated.
+//! - *Garbage* is memory that is too large to free in one turn, such as the messages of a purged
+//!   stream. The shard frees it in steps.
 
 use std::cell::RefCell;
 use std::collections::{BTreeSet, VecDeque};

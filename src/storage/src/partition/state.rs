@@ -1,4 +1,9 @@
 //! The state behind a [`Partition`](super::Partition) handle, and how effects change it.
+//!
+//! An *effect* is one change, such as an append or a removal. The leader *performs* an effect on
+//! its state, and *records* it for the next log entry. A follower only performs it. Each of the
+//! leader's mutations takes the next *change id*, which labels its undo record until the entry
+//! commits.
 
 use super::direct::Expanded;
 use super::effect::{Changes, Effect};
@@ -26,17 +31,19 @@ pub(super) struct PartitionData {
     /// The partly applied entry with its messages, if it refers to segments.
     pub(super) expanded: Option<Expanded>,
     pub(super) is_replicated: bool,
-    /// The last mutation.
+    /// The change id of the last mutation.
     pub(super) change_id: ChangeId,
-    /// The leader's last mutation of messages.
+    /// The change id of the leader's last mutation of messages or settings, as opposed to the
+    /// table.
     pub(super) messages_change_id: ChangeId,
-    /// The leader's last removal.
+    /// The change id of the leader's last removal.
     pub(super) removal_change_id: ChangeId,
     /// Changes when the state is replaced, which cancels transfers in both directions.
     pub(super) generation: u64,
     /// The index of a snapshot that is partly installed.
     pub(super) partial_snapshot: Option<u64>,
-    /// A snapshot or a repair has included removals up to this index.
+    /// The state is consistent only once this index is applied. A snapshot or a repair has brought
+    /// in removals from the entries up to it, or a rollback has gone back to an earlier checkpoint.
     pub(super) consistent_from: u64,
     /// The number of [`Pin`](super::Pin)s.
     pub(super) pins: u32,
@@ -67,7 +74,8 @@ impl PartitionData {
         }
     }
 
-    /// Whether mutations become entries. Otherwise they commit at once.
+    /// Whether mutations are recorded in log entries. In an unreplicated volatile partition they
+    /// are not, and commit at once.
     #[inline]
     pub(super) fn is_recording(&self) -> bool {
         self.is_replicated || self.messages.is_durable()
@@ -78,7 +86,7 @@ impl PartitionData {
         self.is_recording().then_some(ChangeId(self.change_id.0 + 1))
     }
 
-    /// The current scalar state, as that of `index`.
+    /// The current counters and settings, labelled with `index`.
     pub(super) fn mark(&self, index: u64) -> Mark {
         let totals = self.messages.totals();
         Mark {
@@ -91,7 +99,7 @@ impl PartitionData {
         }
     }
 
-    /// The scalar state of everything committed.
+    /// The counters and settings as of the last committed mutation.
     pub(super) fn committed(&self) -> Mark {
         if self.is_recording() {
             self.history.committed
@@ -123,7 +131,8 @@ impl PartitionData {
         if !durable.remove_known(seq, subject, footprint) {
             return false;
         }
-        // A sole member applies its entries only in a recovery, so it logs the shorter form.
+        // The subject and the footprint would spare a follower a read. Without followers, only
+        // recovery applies the entry, so the shorter form is better.
         self.record(if self.is_replicated {
             Effect::RemoveKnown(seq, subject, footprint)
         } else {

@@ -1,4 +1,15 @@
-//! A partition's key-value table, with an undo log and copy-on-write views of past states.
+//! A partition's key-value table, which is kept in memory.
+//!
+//! Besides the current values, the table can reproduce two kinds of earlier state:
+//!
+//! - The *undo log* has the previous value for each uncommitted change, so that a deposed leader
+//!   can roll back.
+//! - A *view* shows the table as it was committed at one moment, so that a snapshot can be sent
+//!   over many turns. Before a key changes, the table saves the old value in every view.
+//!
+//! Many values only grow, through `extend`. For those, an earlier state is just a length: if 20
+//! bytes are appended to a value of 10,000 bytes, the undo log stores `Prefix(10000)` and copies
+//! nothing.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -19,7 +30,7 @@ pub(super) struct Table {
     views: Vec<Weak<RefCell<Differences>>>,
     watched: Vec<Box<[u8]>>,
     changed: BTreeSet<Box<[u8]>>,
-    /// The changes since the last capture, for a durable partition.
+    /// The keys that the next checkpoint must write. `None` in a volatile partition.
     pub(super) delta: Option<Delta>,
 }
 
@@ -47,7 +58,7 @@ impl Table {
         with_prefix(&self.values, prefix).for_each(|(key, value)| visit(key, value));
     }
 
-    /// The entries whose keys have this prefix and are above `after`.
+    /// The entries whose keys have this prefix and sort after `after`.
     pub(super) fn after<'a>(
         &'a self,
         prefix: &'a [u8],
@@ -77,8 +88,8 @@ impl Table {
         if !self.views.is_empty() {
             self.preserve(key, true);
         }
-        // Every delivery and acknowledgement comes here. A range yields the shared key and the
-        // value in one search.
+        // This runs for every delivery and acknowledgement. Unlike `get_mut`, a range returns both
+        // the shared key and the value from one search.
         let mut from = self.values.range_mut::<[u8], _>((Bound::Included(key), Bound::Unbounded));
         let (key, len) =
             if let Some((key, value)) = from.next().filter(|(found, _)| ***found == *key) {
@@ -178,8 +189,9 @@ impl Table {
         View(view)
     }
 
-    /// Visits the view's first key after `after`, and returns it. The value is `None` for a key
-    /// that was created later, so that every step takes bounded time.
+    /// Visits the first key after `after`, and returns that key. A key that was created after the
+    /// view is visited with the value `None`. Skipping such keys instead could make one call take
+    /// unbounded time.
     pub(super) fn visit_next(
         &self,
         view: &View,

@@ -1,4 +1,5 @@
-//! The wire format of snapshots and repairs.
+//! The wire format of snapshots, which catch up a whole replica, and of repairs, which fetch only
+//! the messages that a replica has lost to corruption.
 //!
 //! The receiver sends a [`Request`]. The sender responds with a stream of [`Record`]s, cut into
 //! numbered chunks at arbitrary offsets: a header, the table, messages and gaps in sequence order,
@@ -81,8 +82,9 @@ pub(super) enum Record<'a> {
     Header(Header),
     /// The settings, a value of the table or a message.
     Effect(Effect<'a>),
-    /// An inclusive range without messages. If the receiver has missed an erasure, the affected
-    /// sequence is unknown, so it erases the whole range.
+    /// An inclusive range in which the sender has no messages. `is_erasure` is set if the receiver
+    /// has missed a secure erasure. Nobody knows which message that was, so the receiver erases all
+    /// that it has in the range.
     Absent {
         first: u64,
         last: u64,
@@ -90,7 +92,7 @@ pub(super) enum Record<'a> {
     },
     /// A range that the receiver lacks and the sender has lost.
     Lost(Lost),
-    /// The records include removals up to this index.
+    /// The last record. The earlier records may reflect removals from log entries up to this index.
     End(u64),
 }
 

@@ -1,4 +1,8 @@
-//! The messages and the subject index of a volatile partition, with their undo log.
+//! The messages and the subject index of a volatile partition, which exists only in memory.
+//!
+//! A leader changes them before the change has committed, and may have to roll back. So an
+//! uncommitted removal moves the message to an undo log, where it stays until its change id
+//! commits.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;

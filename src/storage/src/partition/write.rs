@@ -15,13 +15,15 @@ impl Partition {
         state.mutate(Effect::Append(message));
     }
 
-    /// Removes a message. It blocks unless `get` has just succeeded.
+    /// Removes a message. A durable partition must read the message for that, so the call blocks on
+    /// the disk unless `get` has just succeeded.
     pub fn remove(&self, seq: u64) -> Option<Meta> {
         self.state_mut().remove(seq, false)
     }
 
-    /// Removes a subject's oldest message, and returns what [`oldest_of`](Self::oldest_of) would
-    /// have. It blocks unless that has just succeeded. Followers need not read the message.
+    /// Removes a subject's oldest message, and returns its sequence and footprint. The call blocks
+    /// on the disk unless [`oldest_of`](Self::oldest_of) has just succeeded. Followers can apply
+    /// this removal without reading the message.
     pub fn remove_oldest_of(&self, subject: &[u8]) -> Option<(u64, Footprint)> {
         let (seq, footprint) = blocking(|| self.oldest_of(subject))?;
         self.state_mut().remove_known(seq, subject, footprint).then_some((seq, footprint))

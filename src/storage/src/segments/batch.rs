@@ -1,4 +1,8 @@
-//! Batches: runs of messages, stored as a frame of metadata followed by a frame of bodies.
+//! Batches: the runs of consecutive messages in which a segment file is written and read.
+//!
+//! A batch is stored as two frames. The first has the *records*, which are the messages' metadata
+//! and subjects. The second has the bodies. A removal or a search by subject needs only the
+//! records, and so does not have to read large bodies.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -99,7 +103,7 @@ impl Batch {
         self.bodies.clear();
     }
 
-    /// An empty batch with buffers for as much as this one holds.
+    /// An empty batch whose buffers can hold as much as this batch holds.
     pub(super) fn successor(&self) -> Self {
         let list = Vec::with_capacity(self.records.list.len());
         let subjects = Vec::with_capacity(self.records.subjects.len());

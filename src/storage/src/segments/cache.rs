@@ -1,8 +1,14 @@
-//! A shard's caches of what is stored in segment files.
+//! A shard's caches for the contents of segment files: directories, bitmaps, records and bodies.
 //!
-//! A read may need a directory, a bitmap and a batch, which arrive in different turns. So that it
-//! always makes progress, a cache may exceed its budget for entries that were used since the
-//! oldest load in flight began.
+//! Each cache evicts its least recently used entries, but that alone could starve a reader. One
+//! read may need a segment's bitmap, its directory and a batch, which are loaded one after the
+//! other, in different turns. If the bitmap were evicted while the batch is loading, the retry
+//! would start over, possibly for ever.
+//!
+//! So an entry that was used since the oldest load in flight began is protected, even if the cache
+//! exceeds its budget. The protection lasts three turns longer than the load, to give the reader
+//! time for its retry. At twice the budget, only entries from the last three turns are still
+//! protected.
 
 use std::collections::VecDeque;
 use std::rc::{Rc, Weak};
@@ -22,8 +28,9 @@ use crate::PartitionId;
 /// A segment's key, and an offset in its file.
 pub(super) type Key = (u64, u64);
 
-/// The metadata of a batch, and its bodies at least if they were requested. The open batch keeps
-/// its bodies to itself.
+/// The records of a batch, and its bodies. The bodies may be missing if the reader did not ask for
+/// them. They are always missing for the open batch, where the reader finds them in
+/// `SegmentList::open`.
 pub(super) type CachedBatch = (Arc<Records>, Option<Arc<Vec<u8>>>);
 
 pub(super) struct Caches {
@@ -38,7 +45,8 @@ pub(super) struct Caches {
     pub(super) runs: LruCache<(PartitionId, u64), Run, FixedState>,
     /// The loads in flight, with the turn in which they began.
     pins: VecDeque<(u64, Weak<()>)>,
-    /// For each recent turn, the turn in which the oldest load in flight began.
+    /// For each of the last few turns, the turn in which the oldest load then in flight had begun.
+    /// Entries that were used since the oldest of these turns are protected.
     floors: [u64; GRACE_TURNS],
 }
 
@@ -88,14 +96,15 @@ impl Caches {
         }
     }
 
-    /// A batch, if all that is wanted of it is cached.
+    /// A batch, if its records are cached, and also its bodies if those are wanted.
     pub(super) fn batch(&mut self, key: Key, wants_bodies: bool) -> Option<CachedBatch> {
         let records = self.records.get(key)?;
         let bodies = if wants_bodies { Some(self.bodies.get(key)?) } else { None };
         Some((records, bodies))
     }
 
-    /// Caches a batch that can be had again without a wait, if the hard limits allow it.
+    /// Caches a batch unless that would exceed the hard limit. No reader may depend on finding it
+    /// there.
     pub(super) fn offer_batch(&mut self, key: Key, (records, bodies): CachedBatch) {
         self.records.offer(key, records);
         if let Some(bodies) = bodies {
@@ -111,8 +120,8 @@ impl Caches {
         Some((records.clone(), bodies))
     }
 
-    /// Evicts the directory and the batches of a segment that was dropped. Without its directory
-    /// the batches are unknown, and age out.
+    /// Evicts the directory and the batches of a segment that was dropped. If the directory is not
+    /// in memory, we cannot find the batches, and leave them to age out.
     pub(super) fn forget(&mut self, segment: &Segment) {
         let directory = match &segment.directory {
             Part::Resident(directory) => Some(directory.clone()),

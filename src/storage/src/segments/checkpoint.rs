@@ -1,7 +1,14 @@
-//! Checkpoints of the segment list, reopening from one, and the release of obsolete files.
+//! Saves a partition's segment list in a checkpoint, restores it from there, and deletes the files
+//! that are no longer needed.
 //!
-//! Invariant: a file is unlinked only when neither the last finished checkpoint, nor one in
-//! progress, nor a log entry that recovery would apply can name it.
+//! A segment that leaves the list, for example after a compaction, cannot be deleted at once: a
+//! crash would return to the last checkpoint, which still names its file. The file becomes
+//! *obsolete*, and is labelled with the current *epoch*, which is the number of checkpoints begun
+//! so far. A file that becomes obsolete in epoch 4 is deleted when checkpoint 5 has finished, since
+//! that is the first checkpoint without it.
+//!
+//! Invariant: a file is unlinked only when nothing can refer to it: not the last finished
+//! checkpoint, not a checkpoint in progress, and not a log entry that recovery would apply.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,11 +29,12 @@ use crate::{Lost, Settings};
 pub(crate) struct Checkpoint {
     state: Vec<u8>,
     mark: SyncMark,
-    /// Files that became obsolete before this epoch can go once it has finished.
+    /// Files that became obsolete before this epoch can be deleted once the checkpoint has
+    /// finished. `None` if log entries that are not applied yet may refer to such files.
     releases_before: Option<u64>,
 }
 
-/// A file that is not in the segment list.
+/// A file that has left the segment list, and waits for a checkpoint before it is deleted.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Obsolete {
     pub(super) removal: Removal,
@@ -109,8 +117,8 @@ impl SegmentList {
         debug_assert!(checkpoint.is_durable());
         self.shared.request_compaction(self.id);
         self.shared.schedule(self.id);
-        // A checkpoint that keeps references releases nothing. The entries that are yet to be
-        // applied bring about the next one.
+        // Log entries that are not applied yet may refer to the obsolete files. Applying those
+        // entries causes another checkpoint, which then releases the files.
         let Some(before) = checkpoint.releases_before else { return };
         for obsolete in self.obsolete.extract_if(.., |obsolete| obsolete.epoch < before) {
             self.writer.remove(obsolete.removal);
@@ -129,7 +137,8 @@ impl SegmentList {
         }
     }
 
-    /// Replaces the state. `files` are those found at startup.
+    /// Replaces the segment list with a checkpoint's. At startup, `files` lists the partition's
+    /// files on disk, and those that the checkpoint does not name become obsolete.
     pub(super) fn restore(&mut self, image: Image, files: &[u64]) {
         let Image { header, segments, tail } = image;
         self.clear();
@@ -161,7 +170,7 @@ impl SegmentList {
         self.shared.schedule(self.id);
     }
 
-    /// Removes all files, which nothing names any more.
+    /// Removes all files. Neither the manifest nor the WAL may refer to them any more.
     pub(super) fn destroy(&mut self) {
         self.clear();
         self.writer.cancel_all();
@@ -176,7 +185,8 @@ impl SegmentList {
         self.shared.reserve_number(segment.summary.file);
         segment.key = self.shared.next_number();
         if segment.phase == Phase::Sealed {
-            // A later checkpoint that is being written may refer to what was appended since.
+            // After a rollback, the file may be longer than the checkpoint says. A later checkpoint
+            // that is being written may refer to those bytes, so we must not append over them.
             segment.summary.len = segment.summary.len.max(known_len);
         } else {
             segment.phase = Phase::Recovered { epoch: self.epoch };
@@ -202,8 +212,9 @@ impl SegmentList {
         }
     }
 
-    /// The live messages of the open batch if they are few, so that a quiet partition costs no
-    /// fsync. Otherwise writes the batch.
+    /// Decides what a checkpoint does with the open batch. If its live messages are few, they are
+    /// returned, to be stored in the manifest, so that a quiet partition costs no fsync of its own.
+    /// Otherwise the batch is written to the segment, and the result is empty.
     fn take_tail(&mut self) -> Batch {
         let mut tail = Batch::default();
         if !self.has_active() {
@@ -287,7 +298,8 @@ fn store(segment: &mut Segment, tail: &Batch) -> Option<StoredSegment> {
     })
 }
 
-/// Whether a segment's count agrees with its live set, as far as that needs no read.
+/// Whether a segment's message count agrees with its bitmap, as far as that can be checked without
+/// a read.
 fn has_valid_count(segment: &Segment) -> bool {
     let Summary { first, usage, .. } = segment.summary;
     match &segment.bitmap {

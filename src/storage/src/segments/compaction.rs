@@ -1,7 +1,13 @@
-//! Compaction: a job copies the live messages of adjacent segments to a new file.
+//! Compaction: a worker thread copies the live messages of adjacent segments to one new file.
 //!
-//! Messages may be removed meanwhile. Live sets are by sequence, so the new segment simply takes
-//! those that its inputs have when the job ends.
+//! A removal only marks a message as dead, so this is how its space is reclaimed. A segment is
+//! compacted if less than half of it is live, if it and its successor are both small, or if its
+//! file must be replaced: because it has an old key, corrupt bytes or an erased message.
+//!
+//! The partition keeps changing while the job runs. If the job copies messages 1 to 100 and message
+//! 7 is removed meanwhile, the new file has a dead message. That needs no special care, because the
+//! new segment takes its set of live sequences from the inputs when the job has ended. Only a
+//! repair, which inserts messages, makes the result useless.
 
 use std::ops::Range;
 use std::rc::Rc;
@@ -35,7 +41,7 @@ struct Running {
     task: Task<(Summary, Extent)>,
     /// The output is complete, and waits for the inputs' bitmaps to load.
     is_written: bool,
-    /// An input has gained messages.
+    /// A repair has inserted messages since the job began, so the output may lack them.
     is_stale: bool,
     _permit: Rc<()>,
 }
@@ -150,7 +156,8 @@ impl SegmentList {
         let segment = &self.segments[index];
         let live = segment.summary.live_bytes();
         let len = segment.summary.len;
-        // A segment that is consumed from the front will soon be dropped as a whole.
+        // A first segment without gaps is being consumed from the front, and will soon be dropped
+        // as a whole. It is copied only when less than a sixteenth remains.
         let factor = if index == 0 && segment.bitmap.is_none() { 16 } else { 2 };
         live * factor < len && len - live > self.small_bytes() / 4
     }
@@ -173,7 +180,8 @@ impl SegmentList {
                 || self.is_sparse(index)
                 || is_small(index) && is_small(index + 1)
         };
-        // On a full disk, a job that fits makes space for the larger ones.
+        // On a nearly full disk, we start with a segment that fits. That makes space for the larger
+        // segments.
         let space = (self.shared.free_bytes.get() / 2).max(small);
         let due = (0..count).filter(|index| is_eligible(*index) && is_due(*index));
         let seed = due.min_by_key(|index| {
@@ -206,7 +214,7 @@ impl SegmentList {
         (self.shared.options.segment_bytes / 128).max(self.shared.options.batch_bytes as u64 * 4)
     }
 
-    /// Replaces the inputs that remain with the output.
+    /// Replaces the input segments with the output. Inputs may have been dropped meanwhile.
     fn install(&mut self, running: &Running) -> Result<(), Miss> {
         let indexes = self.inputs(running);
         let (false, Some(&start)) = (running.is_stale, indexes.first()) else {
@@ -233,7 +241,8 @@ impl SegmentList {
         self.discard(running);
         self.compaction.retry_at = Some(self.io.now() + RETRY_DELAY);
         if !error.is_disk_full() && !error.is_out_of_descriptors() {
-            // The salvage finds out whether an input is at fault.
+            // An input may be corrupt. Marking them all as damaged starts a salvage, which checks
+            // each.
             self.inputs(running).into_iter().for_each(|index| self.mark_damaged(index));
         }
     }

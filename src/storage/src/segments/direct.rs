@@ -1,7 +1,9 @@
-//! Direct writes: a log entry refers to batches in segment files instead of holding their bodies.
+//! Direct writes: a log entry refers to batches in segment files, instead of holding their
+//! messages. Large amounts of data are then written to disk once, and not also to the WAL.
 //!
-//! The batches are synced before the entry is logged. A torn write therefore never leaves a
-//! reference behind, and a reference that cannot be read is corruption of durable data.
+//! A `Reference` is a list of byte ranges in segment files. The batches there are synced before the
+//! entry is logged, so a crash never leaves a reference to a torn write. If recovery cannot read a
+//! referenced batch, durable data has been corrupted, and the messages are reported as lost.
 
 use serde::{Deserialize, Serialize};
 
@@ -14,8 +16,8 @@ use super::state::SegmentList;
 use super::writer::SyncMark;
 use crate::error::{Error, Result};
 
-/// The location of consecutive batches. Their frames are bound to their file and offset, and no
-/// offset is written twice, so their checksums also validate the reference.
+/// The location of consecutive batches. A reference needs no checksum of the data: each frame's
+/// checksum covers its file and offset, and no offset is written twice.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Reference(Vec<Span>);
 
@@ -101,7 +103,8 @@ impl Reference {
 }
 
 impl Referenced {
-    /// The messages in ascending order. The first batch may start with those of earlier entries.
+    /// The messages in ascending order. The first batch may start with messages of earlier log
+    /// entries.
     pub(crate) fn messages(&self) -> impl Iterator<Item = crate::Message<'_>> {
         self.batches.iter().flat_map(Loaded::messages)
     }

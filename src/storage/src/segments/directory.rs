@@ -1,4 +1,5 @@
-//! The directory of a segment's batches, which is stored in its footer.
+//! The directory of a segment, which says where in the file each batch of messages is, and which
+//! sequences it has. A sealed segment stores its directory in its footer.
 
 use super::batch::encode;
 

@@ -1,8 +1,16 @@
-//! Erasure in place, for a segment whose copy does not fit on the disk.
+//! Excision: secure erasure in place, for a segment that is too large to copy on a nearly full
+//! disk.
 //!
-//! The batches that hold erased messages are appended again without them, with a new footer. Once a
-//! checkpoint names that footer, everything before it that it does not list is overwritten with
-//! zeros. No checkpoint refers to those bytes, so a crash at any point loses nothing.
+//! Normally an erasure copies the segment's other messages to a new file. An excision needs space
+//! for only one batch. To erase message 50:
+//!
+//! 1. Its batch is appended to the same file again, without message 50, followed by a new footer
+//!    that lists the new batch instead of the old batch.
+//! 2. A checkpoint stores the position of the new footer.
+//! 3. The *gaps*, which are all earlier bytes that the new footer does not list, are overwritten
+//!    with zeros. They include the old batch.
+//!
+//! By step 3 no checkpoint refers to the gaps, so a crash at any point loses nothing.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -85,12 +93,13 @@ impl SegmentList {
             && segment.summary.live_bytes() > self.usable_bytes()
     }
 
-    /// The space that one erasure may take. Half of the margin stays for removals.
+    /// The disk space that one erasure may take. Half of the reserved space is left for removals.
     fn usable_bytes(&self) -> u64 {
         self.shared.free_bytes.get().saturating_sub(self.shared.options.reserve_bytes / 2) / 2
     }
 
-    /// Overwrites the gaps, if a checkpoint from before this epoch has made them obsolete.
+    /// Called when a checkpoint has finished. Starts to overwrite the gaps if that checkpoint has
+    /// the new footer, which is so if the footer was written before the epoch `before`.
     pub(super) fn release_excised(&mut self, before: u64) {
         let is_due = |running: &mut Running| running.task.is_none() && running.epoch < before;
         let Some(mut running) = self.excision.running.take_if(is_due) else {
@@ -98,7 +107,8 @@ impl SegmentList {
                 self.excision.running.iter().any(|running| running.task.is_none());
             return;
         };
-        // A salvage or a repair may have put the gaps to use. The excision then starts over.
+        // After a salvage or a repair, the segment has another footer, which may list batches in
+        // our gaps. The excision then starts over.
         let is_current = |segment: &&Segment| {
             !segment.is_damaged
                 && matches!(segment.directory, Part::Stored(at) if at == running.footer)
@@ -128,7 +138,8 @@ impl SegmentList {
         // After a crash, the file may have copies of messages beyond its valid length.
         self.writer.truncate(segment.summary.file, segment.summary.len);
         segment.directory = Part::Resident(directory);
-        // A stored bitmap would be in a gap.
+        // A bitmap that is stored in the file would be overwritten with the gaps, so it moves to
+        // memory.
         segment.set_live(live.clone());
         for (at, (records, bodies)) in batches.into_iter().rev() {
             let bodies = bodies.expect("a sealed segment has no open batch");
@@ -168,7 +179,8 @@ impl SegmentList {
             let entry =
                 directory.get(at).filter(|entry| entry.first <= seq && !batches.contains_key(&at));
             if let Some(entry) = entry {
-                // Nothing is copied of a batch with one message, which may be large.
+                // A batch with only the erased message is dropped and not copied, so its size does
+                // not count.
                 bytes += if entry.first < entry.last { entry.len(true) } else { 0 };
                 match self.batch(index, seq, true) {
                     Ok(batch) if bytes <= budget => batches.insert(at, batch),

@@ -1,4 +1,7 @@
-//! The names of segment files, and a cache of their descriptors. Most methods block.
+//! The names of segment files, and a cache of their open descriptors. Most methods block.
+//!
+//! A store can have far more segments than the process may have descriptors, so the least recently
+//! used files are closed. The shard and its worker threads share the cache.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -25,8 +28,9 @@ pub(super) struct Files {
     open: Mutex<LruCache<Key, File>>,
 }
 
-/// A descriptor that is held for the shard's blocking reads. They cannot wait until one is free,
-/// because the shard closes the connections that have taken them.
+/// A descriptor that is kept open so that the shard can give it up for a blocking read. When client
+/// connections have used up all descriptors, a worker thread simply waits. The shard cannot wait,
+/// because it is the thread that would close those connections.
 pub(super) struct Spare {
     /// A handle whose files close at once, so that the descriptor is free when the spare is
     /// dropped.
@@ -60,7 +64,8 @@ impl Files {
         file: u64,
         is_sequential: bool,
     ) -> Result<Option<File>> {
-        // Opening under the lock keeps a concurrent removal from leaving a descriptor behind.
+        // We hold the lock while we open the file. Otherwise a concurrent removal could miss the
+        // new descriptor, which would then keep the deleted file's space in use.
         let mut open = self.lock();
         if let Some(handle) = open.get(&(partition, file, is_sequential)) {
             return Ok(Some(handle.clone()));
@@ -123,7 +128,8 @@ impl Files {
         handle.sync()
     }
 
-    /// Makes the directory's entries durable, and its own entry, which the first file creates.
+    /// Makes the files in the segment directory durable as directory entries. It also syncs the
+    /// parent, because the directory itself is created with its first file.
     pub(super) fn sync_directory(&self) -> Result<()> {
         let fs = self.fs.for_worker();
         fs.sync_directory(&self.directory)?;
@@ -156,7 +162,8 @@ impl Spare {
         spare
     }
 
-    /// Runs `read` while a file is open, in place of the spare if no other descriptor is free.
+    /// Opens the reader's file and runs `read`. If the process is out of descriptors, the spare
+    /// descriptor is closed to make room, and reopened afterwards.
     pub(super) fn with_open<T>(&self, reader: &Reader, read: impl FnOnce() -> T) -> T {
         let Reader { files, partition, file, .. } = reader;
         let is_lent =

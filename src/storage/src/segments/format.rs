@@ -5,7 +5,9 @@
 //! batch = records frame | bodies frame
 //! ```
 //!
-//! A file only grows, and the checkpoint says which footer and bitmap are current.
+//! A *batch* holds a run of messages, a *footer* lists the batches, and a *bitmap* says which
+//! sequences have not been removed. A file only grows: a changed footer or bitmap is appended, and
+//! the checkpoint says which of them are current.
 
 use std::borrow::Cow;
 
@@ -47,7 +49,7 @@ pub(super) struct Appender<'a> {
 }
 
 impl Extent {
-    /// The extent of the same length that follows this one.
+    /// The extent of the same length directly after this extent.
     pub(super) fn next(self) -> Self {
         Self { offset: self.offset + u64::from(self.len), ..self }
     }
@@ -78,7 +80,8 @@ impl Appender<'_> {
         self.frame(Kind::Footer, &encode_directory(directory), false)
     }
 
-    /// Writes two copies, because nothing can rebuild a bitmap. Returns the first.
+    /// Writes two copies of the bitmap, because a lost bitmap cannot be rebuilt from the other
+    /// frames. Returns the extent of the first copy.
     pub(super) fn bitmap(&mut self, bitmap: &RoaringTreemap) -> Extent {
         let bytes = encode_bitmap(bitmap);
         let first = self.frame(Kind::Bitmap, &bytes, false);

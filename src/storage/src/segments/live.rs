@@ -11,8 +11,8 @@ pub(super) struct LiveSet {
     pub(super) first: u64,
     /// No live sequence is higher.
     pub(super) last: u64,
-    /// `None` if the whole range is live. Members below `first` do not count, so that removal from
-    /// the front leaves a stored bitmap valid.
+    /// `None` if the whole range is live. Bits below `first` are ignored, so removing the oldest
+    /// message only raises `first`, and the bitmap on disk stays valid.
     pub(super) bitmap: Option<Arc<RoaringTreemap>>,
 }
 
@@ -36,13 +36,14 @@ impl LiveSet {
         previous.filter(|previous| *previous >= self.first)
     }
 
-    /// The number of members from `seq`, which is within the range.
+    /// The number of live sequences at or above `seq`, which must be within the range.
     pub(super) fn count_from(&self, seq: u64) -> u64 {
         let count = |bitmap: &Arc<RoaringTreemap>| bitmap.len() - bitmap.rank(seq - 1);
         self.bitmap.as_ref().map_or(self.last - seq + 1, count)
     }
 
-    /// The member that has `n` higher ones. There must be more than `n` members.
+    /// The live sequence that has `n` live sequences above it. The set must have more than `n`
+    /// members.
     pub(super) fn nth_highest(&self, n: u64) -> Option<u64> {
         let select = |bitmap: &Arc<RoaringTreemap>| bitmap.select(bitmap.len() - 1 - n);
         self.bitmap.as_ref().map_or(Some(self.last - n), select)
@@ -77,8 +78,8 @@ pub(super) fn previous(bitmap: &RoaringTreemap, seq: u64) -> Option<u64> {
     })
 }
 
-/// A copy without run-length encoding. Scattered removals split a run into thousands, and each
-/// further one would then move tens of kilobytes.
+/// A copy without run-length encoding. Scattered removals would split one run into thousands, and
+/// each further removal would then move tens of kilobytes of memory.
 pub(super) fn without_runs(bitmap: &RoaringTreemap) -> RoaringTreemap {
     RoaringTreemap::from_bitmaps(bitmap.bitmaps().map(|(key, part)| {
         let mut part = part.clone();

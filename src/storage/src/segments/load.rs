@@ -1,4 +1,15 @@
-//! Access to directories, bitmaps and batches through the caches: misses, loads and read-ahead.
+//! Gets the parts of a segment from the shard's caches, and loads the parts that are missing.
+//!
+//! A lookup needs up to three parts: the *bitmap* of live sequences, the *directory* of batches,
+//! and the *batch* with the message. The accessors here never wait. If a part is not cached, they
+//! return a `Miss` that says what to read. The caller then either passes the miss to `request`,
+//! which starts a *load* and returns `Pending`, or to `resolve`, which blocks. Both put the part
+//! into the cache, where the repeated lookup finds it. Readers that miss the same part share one
+//! load.
+//!
+//! A consumer reads batch after batch, and should not wait for each. When a reader reaches its
+//! third consecutive batch, it counts as a *run*, and the following batches are loaded ahead of it,
+//! in a window that grows with the run.
 
 use std::sync::Arc;
 
@@ -17,7 +28,7 @@ use crate::error::Result;
 use crate::io::{Queue, Task};
 use crate::types::Pending;
 
-/// What a lookup lacks.
+/// A part of a segment that a lookup needs and that is not in memory.
 #[derive(Debug)]
 pub(super) struct Miss {
     /// The index of the segment.
@@ -26,14 +37,14 @@ pub(super) struct Miss {
     request: Option<Request>,
 }
 
-/// The loads of a partition.
 #[derive(Default)]
 pub(super) struct Loads {
     /// Ordered by number.
     in_flight: Vec<Load>,
     /// The number of misses so far. A load has the number of the miss that started it.
     misses: u64,
-    /// The last sequence of the batch that was used last, and whether its bodies were.
+    /// The last sequence of the batch that was used last, and whether the reader wanted its bodies.
+    /// Further reads of the same batch skip the read-ahead logic.
     cursor: (u64, bool),
 }
 
@@ -127,7 +138,8 @@ impl SegmentList {
         let directory = self.directory(index)?;
         let at = position(&directory, seq);
         let entry = *directory.get(at).ok_or_else(|| Miss::damaged(index))?;
-        // Small bodies cost less than the second read that is likely to follow.
+        // Small bodies are read even if nobody has asked for them yet. That costs less than the
+        // second read that would probably follow.
         let with_bodies =
             wants_bodies || entry.bodies_len as usize <= self.shared.options.batch_bytes;
         let mut found = self.shared.caches.borrow_mut().batch((key, entry.offset), wants_bodies);
@@ -140,8 +152,9 @@ impl SegmentList {
             if self.is_worth_caching() {
                 self.shared.caches.borrow_mut().offer_batch((key, entry.offset), batch.clone());
             } else {
-                // Among many random reads, some look like a run. Reading ahead of them would fill
-                // the cache after all, and a true run does not need it while it never waits.
+                // Among many random reads, some look like a run by chance, and reading ahead for
+                // them would fill the cache after all. A real run loses nothing, because this batch
+                // was read without a wait.
                 needs_read_ahead = false;
             }
             found = Some(batch);
@@ -160,11 +173,12 @@ impl SegmentList {
         Ok(batch)
     }
 
-    /// Whether to cache the batches that are written or read inline.
+    /// Whether to cache the batches that are written, or read from the page cache without a wait.
     ///
-    /// Random reads of more than the cache holds would mostly miss it, and each miss would copy a
-    /// batch into cold memory and evict another. That costs more than the hits save. A batch that a
-    /// reader had to wait for is always cached, since that is where its retry finds it.
+    /// If reads are random and the partition is larger than the cache, most reads miss. Each miss
+    /// would then copy a batch into cold memory and evict another batch, which costs more than the
+    /// hits save. A batch that a reader had to wait for is always cached, because the reader's
+    /// retry looks for it there.
     pub(super) fn is_worth_caching(&self) -> bool {
         !self.settings.has_random_reads || self.usage.weight() <= self.shared.options.cache_bytes
     }
@@ -179,8 +193,9 @@ impl SegmentList {
         self.loads.misses += 1;
         let (number, in_flight) = (self.loads.misses, &self.loads.in_flight);
         let same = in_flight.iter().find(|load| load.key == key && load.request.covers(&request));
-        // A miss beyond the limit waits for any load to end. Such misses take the loads in
-        // rotation, so that the end of one wakes only a share of them.
+        // If too many loads are in flight, this miss waits for another load to end and then tries
+        // again. Such misses are spread over all loads, so that the end of one load does not wake
+        // all of them.
         let other = || in_flight[to_usize(number % LOADS_MAX as u64)].number;
         let awaited = same.map(|load| load.number);
         if let load @ Some(_) = awaited.or_else(|| (in_flight.len() >= LOADS_MAX).then(other)) {
@@ -235,7 +250,8 @@ impl SegmentList {
 
     fn on_loaded(&mut self, key: u64, response: Result<Response>) {
         let Ok(response) = response else {
-            // The salvage retries the read, in case the I/O error was transient.
+            // Marking the segment as damaged starts a salvage. That repeats the read, so a
+            // transient I/O error loses nothing.
             return self.position_of(key).into_iter().for_each(|index| self.mark_damaged(index));
         };
         let mut caches = self.shared.caches.borrow_mut();
@@ -253,13 +269,12 @@ impl SegmentList {
         }
     }
 
-    /// Keeps a growing window of batches loaded ahead of a sequential reader. The kernel's
-    /// read-ahead would multiply the cost of random reads, so only long runs use it.
+    /// Keeps a growing window of batches loaded ahead of a sequential reader.
     fn read_ahead(&mut self, index: usize, directory: &[Entry], at: usize, wants_bodies: bool) {
         let mut run = self.continue_run(index, directory, at, wants_bodies);
         let with_bodies = run.since_body < SKIPPED_BATCHES_MAX;
         let budget = self.shared.options.cache_bytes;
-        // What a batch takes in the cache, which for a compressed one is more than on disk.
+        // The size of a batch in the cache. A compressed batch takes more there than on disk.
         let cost = directory[at].len(with_bodies).max(self.batch_limit() as u64);
         let window = (run.batches * 2).min(to_usize(budget / 8 / cost).max(2));
         let start = position(directory, run.ahead + 1).max(at);
@@ -285,7 +300,8 @@ impl SegmentList {
         self.shared.caches.borrow_mut().runs.insert((self.id, directory[at].last), run);
     }
 
-    /// Takes the run that has reached the batch `at` or one shortly before it, or starts one.
+    /// Finds the run that has reached batch `at` or a batch shortly before it, and advances it.
+    /// Starts a new run if there is none.
     fn continue_run(
         &self,
         index: usize,
@@ -362,8 +378,8 @@ impl Request {
         })
     }
 
-    /// Whether `other` should wait for this request. If the wait turns out to be in vain, the
-    /// reader's retry makes the request again.
+    /// Whether a reader that needs `other` should wait for this request instead. If this request
+    /// turns out not to deliver the data, the reader's retry makes its own request.
     fn covers(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::Footer(_), Self::Footer(_)) | (Self::Bitmap(_), Self::Bitmap(_)) => true,
@@ -378,7 +394,8 @@ impl Request {
         (entries[0].first..=entries[entries.len() - 1].first).contains(&entry.first)
     }
 
-    /// Whether the request continues a long run, whose next bytes are likely to be read too.
+    /// Whether the request is part of a long run, and should use the kernel's read-ahead. For
+    /// random reads, that would multiply the amount read.
     fn is_sequential(&self, batch_bytes: u64) -> bool {
         matches!(self, Self::Batches { entries, with_bodies: true } if entries.len() > 1)
             && self.len() >= batch_bytes * SEQUENTIAL_BATCHES_MIN
@@ -398,7 +415,7 @@ impl Request {
 const LOADS_MAX: usize = 64;
 /// Read-ahead starts with this batch of a run.
 const RUN_BATCHES_MIN: usize = 3;
-/// The kernel reads ahead of requests with the size of so many batches.
+/// A request uses the kernel's read-ahead if it is at least as large as this many batches.
 const SEQUENTIAL_BATCHES_MIN: u64 = 64;
-/// A reader is sequential if it skips fewer batches.
+/// A reader still counts as sequential if it advances by fewer than this many batches at a time.
 const SKIPPED_BATCHES_MAX: usize = 4;

@@ -1,8 +1,20 @@
 //! The messages of a durable partition, by sequence, in segment files.
 //!
-//! Only the segment list is resident. Directories, bitmaps and batches are loaded into the shard's
-//! caches on demand. Writes are asynchronous, and durable once a [`Checkpoint`] says so; until then
-//! the WAL protects them. The file format is in `docs/storage.md`.
+//! Each *segment* is a file that covers one range of sequences. It has three kinds of content:
+//!
+//! - A *batch* is a run of messages, by default up to 16 KiB, and is the unit of reading.
+//! - The *directory* lists the segment's batches. It is stored in the *footer* when the segment is
+//!   *sealed*, which ends its appends.
+//! - The *bitmap* says which sequences are still *live*. A removal changes only the bitmap, and
+//!   compaction reclaims the space later.
+//!
+//! Only the list of segments is always in memory. The rest is loaded into the shard's caches on
+//! demand, and a read returns `Pending` meanwhile. For example, a cold read of message 1,234 finds
+//! its segment in the list, loads the bitmap to see that the message is live, loads the directory
+//! to find its batch, and then loads that batch.
+//!
+//! Writes are asynchronous, and are durable only once a [`Checkpoint`] says so. Until then,
+//! recovery would repeat them from the WAL. The file format is described in `docs/storage.md`.
 
 mod batch;
 mod cache;
@@ -45,8 +57,8 @@ use crate::error::{Error, Result};
 use crate::types::{ErasureCounts, is_blocking};
 use crate::{Footprint, Lost, Message, Meta, Pending, Scan, Settings, Totals};
 
-/// The messages of one partition. The methods that [`Partition`](crate::Partition) also has behave
-/// like those.
+/// A handle to the messages of one partition. Methods without a comment behave like the method of
+/// the same name on [`Partition`](crate::Partition).
 ///
 /// Any read or removal may find corruption and drop messages; see [`Self::take_losses`].
 #[derive(Clone)]
@@ -170,9 +182,9 @@ impl Segments {
         self.0.borrow().settings
     }
 
-    /// Whether a segment file may still hold an erased message. Only checkpoints complete an
-    /// erasure, so take one soon whenever this and [`needs_checkpoint`](Self::needs_checkpoint)
-    /// hold.
+    /// Whether a segment file may still hold an erased message. An erasure advances only through
+    /// checkpoints, so the caller should take a checkpoint soon whenever both this and
+    /// [`needs_checkpoint`](Self::needs_checkpoint) are true.
     pub(crate) fn has_pending_erasure(&self) -> bool {
         self.0.borrow().is_erasing()
     }
@@ -182,7 +194,8 @@ impl Segments {
         ErasureCounts { requested: state.erasures, completed: state.erased }
     }
 
-    /// Inserts ascending messages at or below the last sequence, and skips those that exist.
+    /// Inserts messages that a repair has fetched. They must ascend, and must not be above the last
+    /// sequence. Messages that already exist are skipped.
     pub(crate) fn insert(&self, mut messages: &[Message<'_>]) {
         while !messages.is_empty() {
             let count = self.run_blocking(|state| state.insert_some(messages).map(Some));
@@ -205,7 +218,7 @@ impl Segments {
     }
 
     /// The ranges that were dropped as corrupt since the last call. They hold no live message, and
-    /// the totals exclude them already. A new one makes the partition ready.
+    /// the totals already exclude them. A new loss wakes the partition.
     pub(crate) fn take_losses(&self) -> Vec<Lost> {
         std::mem::take(&mut self.0.borrow_mut().new_losses)
     }
@@ -227,8 +240,8 @@ impl Segments {
         self.0.borrow().needs_checkpoint
     }
 
-    /// Returns to the state of the last finished checkpoint, or of one that is in progress. The
-    /// corruption found since then is reported as a new loss.
+    /// Returns to `state`, which is from the last finished checkpoint or from the checkpoint in
+    /// progress. Corruption that was found since then is reported again as a new loss.
     pub(crate) fn rollback(&self, state: &[u8]) {
         let image = Image::parse(state).expect("the state of a checkpoint is valid");
         let state = &mut *self.0.borrow_mut();
@@ -242,8 +255,9 @@ impl Segments {
         self.0.borrow_mut().destroy();
     }
 
-    /// The size from which an entry should use a [`reference`](Self::reference), if it may. It is
-    /// lower while the entry would wait for a sync anyway.
+    /// The size from which a log entry should use a [`reference`](Self::reference) to its messages
+    /// instead of containing them. The size is lower while a sync is running, because the entry
+    /// would have to wait anyway. `None` if direct writes are not allowed at the moment.
     pub(crate) fn direct_write_bytes_min(&self) -> Option<usize> {
         let state = self.0.borrow();
         let divisor = if state.writer.is_syncing() { 8 } else { 1 };
@@ -251,15 +265,15 @@ impl Segments {
         state.shared.allows_direct_writes.get().then_some(bytes)
     }
 
-    /// Starts to sync the messages from `first` on, and returns their location for a log entry,
-    /// which must not be logged before the mark is durable. Returns `None` if some of them are in
-    /// no file any more.
+    /// Starts to sync the messages from `first` on, and returns their location for a log entry. The
+    /// entry must not be logged before the mark is durable. Returns `None` if some of the messages
+    /// are no longer in any file.
     pub(crate) fn reference(&self, first: u64) -> Option<(Reference, SyncMark)> {
         self.0.borrow_mut().reference(first)
     }
 
-    /// Reads the batches of a reference, blocking. Corrupt ones are left out. Returns `None` if
-    /// the disk has failed, and with it the store.
+    /// Reads the batches of a reference, and blocks meanwhile. Corrupt batches are left out.
+    /// Returns `None` if the disk has failed, which also fails the store.
     pub(crate) fn read_reference(&self, reference: &Reference) -> Option<Referenced> {
         let mut state = self.0.borrow_mut();
         state.read_reference(reference).map_err(|error| state.io.report(error)).ok()

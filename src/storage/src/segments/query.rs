@@ -1,4 +1,9 @@
-//! Lookups by sequence and time. They never wait: a [`Miss`] says what to load before a retry.
+//! Lookups of a partition's messages by sequence and by time.
+//!
+//! A lookup finds the segment in the list, checks in the segment's *live set* that the message has
+//! not been removed, and then gets the *batch* that holds it. It never waits for the disk. If it
+//! needs something that is not cached, it returns a [`Miss`], and the caller loads that part and
+//! repeats the lookup.
 
 use super::live::LiveSet;
 use super::load::Miss;

@@ -1,4 +1,7 @@
-//! Blocking, verified reads of a segment file.
+//! Blocking reads of a segment file, which verify every checksum.
+//!
+//! A `Reader` can be sent to a worker thread. Recent writes to the file may still be in the
+//! partition's queue, so the reader takes a copy of them along, and lays them over what it reads.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -62,7 +65,8 @@ impl Reader {
     pub(super) fn bitmap(&self, extent: Extent) -> Result<RoaringTreemap> {
         let first = self.parse(Kind::Bitmap, extent, parse_bitmap);
         first.or_else(|error| match self.parse(Kind::Bitmap, extent.next(), parse_bitmap) {
-            // An I/O error may pass, so it must not be hidden by corruption of the other copy.
+            // An I/O error may be transient. If the first copy had such an error, we must report
+            // that and not the second copy's corruption, or the segment would be given up.
             Err(Error::Corruption { .. }) => Err(error),
             second => second,
         })
@@ -91,7 +95,8 @@ impl Reader {
         let end = |entry: &Entry| entry.offset + entry.len(with_bodies);
         while let Some(first) = entries.first() {
             let is_close = |pair: &&[Entry]| {
-                // What lies between batches may be a sector that cannot be read.
+                // One read covers only batches that are directly adjacent. The bytes between other
+                // batches may include a bad sector, which would fail the read.
                 pair[0].end() == pair[1].offset
                     && pair[1].offset - end(&pair[0]) <= GAP_BYTES_MAX
                     && end(&pair[1]) - first.offset <= READ_BYTES_MAX
@@ -190,7 +195,8 @@ impl Loaded {
     }
 }
 
-/// One read spans unneeded bodies up to this size, which is cheaper than another request.
+/// One read may include unwanted bodies of up to this size, because that is cheaper than a second
+/// read.
 const GAP_BYTES_MAX: u64 = 16 << 10;
 /// The largest read of several batches. Its buffer stays in the CPU cache while it is verified and
 /// copied.

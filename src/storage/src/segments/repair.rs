@@ -1,8 +1,9 @@
 //! The record of lost ranges, and the insertion of their messages from another replica.
 //!
 //! When a batch of a segment turns out to be corrupt, its messages are dropped, and their sequences
-//! are recorded as [`Lost`]. That tells them from messages that were deleted on purpose. A replica
-//! later gets them from another one, and has to put them back in the middle of its segments.
+//! are recorded as [`Lost`]. That tells them from messages that were deleted on purpose. The
+//! replica later gets the messages from another replica, and has to put them back in the middle of
+//! its segments.
 //!
 //! Segment files are only ever appended to, so that a crash cannot harm what they hold. The
 //! restored messages go to the end of the file as new batches. Readers find batches through the
@@ -59,8 +60,9 @@ impl SegmentList {
         self.needs_checkpoint = true;
     }
 
-    /// Inserts the first of some ascending messages, and those after it that belong in the same
-    /// place. Returns how many it has consumed. [`finish_insert`] must follow the last call.
+    /// Inserts the first of `messages`, which must ascend, and as many of the following messages as
+    /// belong in the same place. Returns how many it has consumed. [`finish_insert`] must follow
+    /// the last call.
     ///
     /// [`finish_insert`]: Self::finish_insert
     pub(super) fn insert_some(&mut self, messages: &[Message<'_>]) -> Result<usize, Miss> {
@@ -92,8 +94,9 @@ impl SegmentList {
 
     /// The index of the segment for `seq`, and whether it must be created there.
     ///
-    /// Segments must not overlap, so one whose range covers `seq` takes it, however full it is. A
-    /// sequence between two segments joins the earlier one if that has room and the current key.
+    /// Segments must not overlap, so a segment whose range covers `seq` takes it, however full that
+    /// segment is. A sequence between two segments joins the earlier segment if that has room and
+    /// the current key.
     fn insertion_point(&mut self, seq: u64) -> (usize, bool) {
         let next = self.segments.partition_point(|segment| segment.summary.first <= seq);
         let Some(index) = next.checked_sub(1) else { return (0, true) };
@@ -145,8 +148,10 @@ impl SegmentList {
         }
     }
 
-    /// Replaces entries of a resident directory with batches of `messages`. `live` has the
-    /// segment's messages so far. Those are only moved, and do not add to its usage.
+    /// Writes `messages` as new batches, and puts them in place of the `replaced` entries of the
+    /// segment's directory, which must be in memory. `live` has the segment's live sequences so
+    /// far. Messages that are among them are only being moved, and do not add to the segment's
+    /// usage.
     pub(super) fn splice<'a>(
         &mut self,
         index: usize,

@@ -1,7 +1,17 @@
-//! Salvage: after a failed read, a job checks the whole segment and keeps what is intact.
+//! Salvage: after a read of a segment has failed, a worker thread checks the whole file and keeps
+//! what is intact.
 //!
-//! Nothing is removed from a damaged segment meanwhile, so the job's recount is exact. It needs no
-//! free space: the file stays, and gets a new footer.
+//! The segment is first marked as *damaged*, which makes its reads and removals wait. Its messages
+//! therefore cannot change, and the job can recount them exactly. The job verifies each part:
+//!
+//! - A corrupt batch is dropped, and its live sequences are recorded as *lost*, so that a repair
+//!   can fetch them from another replica.
+//! - A corrupt footer loses nothing. The job finds the batches by trying every offset of the file.
+//! - If both copies of the bitmap are corrupt, the whole segment is lost. Nothing else says which
+//!   messages were removed, and those must not reappear.
+//!
+//! If everything can be read after all, the error was transient, and the segment is used again as
+//! it is. Salvage needs no space for a copy: the file stays, and only gets a new footer.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -65,20 +75,21 @@ impl SegmentList {
         let segment = &self.segments[index];
         let reader = self.writer.reader(&segment.summary);
         let salvaged = self.shared.spare.with_open(&reader, || inspect(&reader, segment))?;
-        // The result of a job would be out of date by the time it arrives.
+        // A job that is already running would deliver an outdated result, so we drop it.
         self.salvage.running = None;
         self.on_salvaged(index, salvaged);
         Ok(())
     }
 
-    /// Salvages the segments that a rollback has restored although they overlap `lost`. Otherwise
-    /// the loss that has caused a rollback would be forgotten, and never be repaired.
+    /// After a rollback, salvages the restored segments that overlap `lost`, the losses that were
+    /// known before the rollback. The checkpoint may be older than those losses. They would then be
+    /// forgotten, and never be repaired.
     pub(super) fn salvage_again(&mut self, mut lost: Vec<Lost>) {
         lost.retain(|range| {
             let known = self.lost.get(self.lost.partition_point(|known| known.last < range.last));
             known.is_none_or(|known| known.first > range.first)
         });
-        // A salvage may drop its segment.
+        // In reverse, because a salvage may drop its segment and shift the later indexes.
         for index in (0..self.segments.len()).rev() {
             let summary = &self.segments[index].summary;
             let next = lost.get(lost.partition_point(|range| range.last < summary.first));
@@ -161,7 +172,8 @@ pub(super) fn inspect(reader: &Reader, segment: &Segment) -> Result<Salvaged> {
     let mut inspection = Inspection { reader, segment, found: Salvaged::default() };
     inspection.attempt(|| reader.header())?;
     let Some(live) = inspection.attempt(|| reader.live_set(segment))? else {
-        // Without the bitmap, removed messages would reappear.
+        // Without the bitmap we cannot tell which messages were removed. They must not reappear, so
+        // the whole segment is lost.
         let summary = &segment.summary;
         let lost = Lost { first: summary.first, last: summary.last, bytes: summary.usage.bytes };
         return Ok(Salvaged { lost: vec![lost], ..inspection.found });
@@ -236,7 +248,8 @@ impl Inspection<'_> {
                 at += 1;
                 continue;
             };
-            // A repair appends batches that replace those they overlap.
+            // A repair appends new versions of batches, so a later batch replaces the earlier
+            // batches that it overlaps.
             let start = directory.partition_point(|other| other.last < entry.first);
             let end = directory.partition_point(|other| other.first <= entry.last);
             directory.splice(start..end, [entry]);
@@ -245,10 +258,11 @@ impl Inspection<'_> {
         Ok(directory)
     }
 
-    /// Groups the live sequences that were not found into ranges.
+    /// Groups the live sequences that were not found into lost ranges.
     ///
-    /// The ranges leave out removed messages, or a repair from a replica that has missed their
-    /// removal would bring them back. Beyond [`EXACT_RANGES_MAX`], only a survivor ends a range.
+    /// A range leaves out messages that were removed on purpose. Otherwise a repair from a replica
+    /// that has missed their removal would bring them back. After [`EXACT_RANGES_MAX`] ranges we
+    /// give that up, and end a range only at a message that has survived.
     fn finish(mut self, live: &LiveSet) -> Salvaged {
         let missing = live.to_bitmap() - &self.found.live;
         let mut bytes = self.segment.summary.usage.bytes.saturating_sub(self.found.usage.bytes);
@@ -303,10 +317,12 @@ fn plausible_batch(offset: u64, bytes: &[u8]) -> Option<Entry> {
     Some(Entry { first: 0, last: 0, last_time: 0, offset, records_len, bodies_len })
 }
 
-/// The lost ranges of a segment that leave out its removed messages. The manifest holds them all.
+/// The most lost ranges per segment that leave out removed messages. The manifest must store every
+/// range, so their number needs a bound.
 const EXACT_RANGES_MAX: usize = 1024;
 const READ_ATTEMPTS: u32 = 8;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 const SCAN_BYTES: usize = 16 << 10;
-/// No metadata frame is longer, which bounds the cost of a false match.
+/// No frame of records is longer than this. The limit bounds the cost of checking bytes that only
+/// look like a frame.
 const RECORDS_BYTES_MAX: usize = 1 << 20;

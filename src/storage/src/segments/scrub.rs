@@ -1,4 +1,11 @@
-//! The scrubber, which reads every segment now and then, and the offline check.
+//! Finds corruption in segments that nobody reads: in the background, or offline.
+//!
+//! A message that is rarely read could rot unnoticed on one replica after another, until no good
+//! copy is left. The *scrubber* therefore reads and verifies every segment once per *pass*, by
+//! default once a week. It takes steps of about 1 MiB, and pauses between them to keep to its rate.
+//! It only marks a bad segment as damaged; the salvage then finds out what is lost.
+//!
+//! The `Verifier` runs the same checks on a store that is not running.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -52,7 +59,7 @@ pub(crate) struct Verifier(Arc<Files>);
 pub(crate) struct Verified {
     /// The first corruption in each damaged file.
     pub(crate) errors: Vec<Error>,
-    /// The messages that cannot be read, those of earlier losses included.
+    /// The messages that cannot be read, including messages that were found to be lost earlier.
     pub(crate) lost: Vec<Lost>,
 }
 
@@ -85,8 +92,9 @@ impl Scrubber {
         }
     }
 
-    /// The first pass starts at a random segment and is followed by a full one, so that a server
-    /// that restarts often still verifies everything.
+    /// Plans a pass. The first pass after a start begins at a random segment, and a full pass
+    /// follows at once. If every pass began at the first segment, a server that restarts often
+    /// would never get to the last.
     fn begin_pass(&mut self, shared: &Shared, partitions: &Partitions) -> Pass {
         let options = &shared.options;
         let now = shared.io.now();
@@ -129,7 +137,8 @@ impl Pass {
             let key = segment.key;
             let seq = self.seq;
             let reader = state.writer.reader(&segment.summary);
-            // After an error the salvage covers the rest of the segment.
+            // If the step fails, we continue behind this segment, because its salvage checks the
+            // rest of it. A successful step overwrites this position.
             self.seq = segment.summary.last + 1;
             return Some((
                 key,
@@ -215,7 +224,8 @@ fn verify_all(reader: &Reader, segment: &Segment) -> Result<()> {
     Ok(())
 }
 
-/// Verifies some batches from `seq` on, and with the first of them the rest of the file.
+/// Verifies about `STEP_BYTES` of batches from `seq` on. The first step of a segment also verifies
+/// its header and both copies of its bitmap.
 fn verify(reader: &Reader, segment: &Segment, seq: u64) -> Result<Step> {
     if seq <= segment.summary.first {
         reader.header()?;

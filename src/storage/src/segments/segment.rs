@@ -1,4 +1,9 @@
-//! An entry of the segment list, the only state that is resident for every segment.
+//! An entry of a partition's segment list: all that is kept in memory about every segment.
+//!
+//! A segment is one file with the messages of a range of sequences. Its *directory* says where each
+//! batch of messages is, and its *bitmap* says which sequences are *live*, meaning not removed.
+//! Each of the two is either in memory or in the file, from where it is loaded into a cache on
+//! demand.
 
 use std::sync::Arc;
 
@@ -24,13 +29,13 @@ pub(super) struct Segment {
     pub(super) is_referenced: bool,
     /// A read failed. Reads and removals wait until the segment has been salvaged.
     pub(super) is_damaged: bool,
-    /// The erased messages that the file may hold, oldest first. If there are any, the file needs a
-    /// wipe.
+    /// The erased messages that the file may still hold, oldest first. If there are any, the file
+    /// must be overwritten before it is deleted.
     pub(super) erasures: Vec<Erasure>,
 }
 
-/// An erased message. The default stands for all erasures that preceded the checkpoint that was
-/// opened.
+/// An erased message. A checkpoint does not store these, so after a restart one default value
+/// stands for all earlier erasures.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Erasure {
     pub(super) number: u64,
@@ -66,9 +71,9 @@ pub(super) struct Summary {
 pub(super) enum Phase {
     /// The last segment, which takes appends. Its range includes the open batch.
     Active,
-    /// The segment was active in the checkpoint that was opened. Log entries may refer to bytes
-    /// beyond its valid length, so nothing is written to it until a checkpoint after `epoch` has
-    /// finished.
+    /// The segment was active in the checkpoint that the partition was opened from. Log entries
+    /// that are yet to be applied may refer to bytes beyond its valid length. Nothing is therefore
+    /// written to it until a checkpoint after `epoch` has finished.
     Recovered {
         epoch: u64,
     },
@@ -104,7 +109,7 @@ impl Segment {
         self.summary.needs_wipe = true;
     }
 
-    /// The first erasure whose message the file may hold.
+    /// The number of the first erasure that cannot complete while this file exists as it is.
     pub(super) fn blocked_erasure(&self) -> Option<u64> {
         // The bytes beyond the valid length of a recovered segment may hold a copy of any erased
         // message.

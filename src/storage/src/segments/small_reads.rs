@@ -1,9 +1,15 @@
-//! Reads of single small batches, which need no other thread.
+//! Reads a single small batch of messages without the help of a worker thread.
 //!
-//! An *inline read* takes the batch from the page cache at once, so that its reader does not have
-//! to wait and start over. If that fails, the load is an operation of the ring, which passes those
-//! of a turn to the disk together. Either way the shard verifies and parses the batch, so large
-//! ones are left to jobs.
+//! Handing a small read to another thread can cost more than the read itself. The shard has two
+//! cheaper ways, and tries them in order:
+//!
+//! 1. An *inline read* takes the batch from the page cache at once, so the caller does not have to
+//!    wait and start over.
+//! 2. If the page cache does not have the batch, the shard submits a read to the ring. The ring
+//!    passes all reads of a turn to the disk together.
+//!
+//! Either way, the shard itself verifies and parses the batch. Large batches would make its turn
+//! too long, and are left to worker threads.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -29,17 +35,17 @@ pub(super) struct SmallReads {
     spare: RefCell<Vec<Pages>>,
     /// The buffer of all inline reads, which thus stays in the CPU's cache.
     inline: RefCell<Vec<u8>>,
-    /// Set while the disk is slow, so that jobs do all reads of files. The kernel starts a read on
-    /// the submitting thread, and would put the shard to sleep while the disk's queue is full. That
-    /// holds for an inline read too, if it misses the page cache.
+    /// Set while the disk is slow, so that worker threads do all reads of files. The kernel starts
+    /// a read on the thread that submits it, and would put the shard to sleep while the disk's
+    /// queue is full. An inline read that misses the page cache has the same problem.
     pub(super) is_suspended: Cell<bool>,
 }
 
 impl SegmentList {
     /// Reads a batch of the segment at `index` from the queued writes or the page cache.
     ///
-    /// Returns `None` after any kind of failure, a bad checksum included. The load that follows
-    /// tells corruption from a page that was not cached.
+    /// Returns `None` after any kind of failure, a bad checksum included. The caller then starts a
+    /// regular load, which tells corruption from a page that was not cached.
     pub(super) fn read_inline(
         &self,
         index: usize,
@@ -102,8 +108,9 @@ impl SegmentList {
     fn small_len(&self, entry: Entry, with_bodies: bool) -> Option<usize> {
         let batch_bytes = self.shared.options.batch_bytes;
         let len = to_usize(entry.len(with_bodies));
-        // A full batch exceeds the nominal size by the headers of its frames and records. The
-        // length of a compressed one does not show its work, but the partition's limit does.
+        // A full batch exceeds the nominal size by the headers of its frames and records. A
+        // compressed batch can be short on disk and still be much work to decode, so we also check
+        // the size at which this partition closes its batches.
         (len <= batch_bytes * 3 / 2 && self.batch_limit() <= batch_bytes).then_some(len)
     }
 

@@ -1,4 +1,17 @@
-//! The state of a partition's segments, and its mutations.
+//! A partition's list of segments, and how appends and removals change it.
+//!
+//! An append goes to the *open batch* in memory. When that batch is full, by default at 16 KiB, it
+//! is *closed*: queued for writing to the last segment, which is the *active* segment. When the
+//! active segment is large enough it is *sealed*, which writes its directory of batches as a
+//! footer. The next append starts a new segment.
+//!
+//! A removal never changes a batch. Removing a segment's oldest message just raises the segment's
+//! first sequence. Removing any other message clears a bit in the segment's bitmap of live
+//! sequences. When the last live message is gone, the segment leaves the list, and its file is
+//! deleted as soon as no checkpoint refers to it.
+//!
+//! A secure *erasure* is a removal that also destroys the message's bytes, which takes a rewrite
+//! and a checkpoint. Erasures are numbered, and each file knows the first erasure that it holds up.
 
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -39,11 +52,12 @@ pub(super) struct SegmentList {
     pub(super) lost: Vec<Lost>,
     /// Losses that the owner has not taken yet.
     pub(super) new_losses: Vec<Lost>,
-    /// The highest sequence of any segment that was dropped.
+    /// The highest sequence in any segment that was dropped or rewritten. A log entry can refer to
+    /// messages in segment files only above this sequence.
     pub(super) retired_seq: u64,
     /// The number of the last erasure.
     pub(super) erasures: u64,
-    /// The number of the last erasure up to which no file holds an erased message.
+    /// The erasures up to this number are complete: no file holds their messages.
     pub(super) erased: u64,
     /// The number of checkpoints that have begun.
     pub(super) epoch: u64,
@@ -154,7 +168,8 @@ impl SegmentList {
         usage: Usage,
         is_erasure: bool,
     ) {
-        // The segment ends with its last live message, even if the manifest counts more.
+        // This is the segment's last live message, so the segment must end up empty, even if its
+        // counters from the manifest say that there is more.
         let is_only = seq == live.first && live.next(seq + 1).is_none();
         let usage = if is_only { self.segments[index].summary.usage } else { usage };
         self.usage -= usage;
@@ -212,7 +227,8 @@ impl SegmentList {
             let batch = (batch.records, Some(Arc::new(batch.bodies)));
             self.shared.caches.borrow_mut().offer_batch(key, batch);
         } else if !self.settings.has_random_reads {
-            // Removals need the records, unless the subject index has the footprints.
+            // A removal must read the message's record, so we cache the records at least. With
+            // random reads, the subject index has what a removal needs.
             self.shared.caches.borrow_mut().offer_batch(key, (batch.records, None));
         }
         segment.directory_mut().push(entry);
@@ -293,9 +309,10 @@ impl SegmentList {
         self.segments.iter().position(|segment| segment.key == key)
     }
 
-    /// The size at which a batch is closed. Compression gains from larger batches, which still take
-    /// few bytes to read. Random reads gain from smaller ones, but only while the cache holds their
-    /// directories: a footer costs more to load than a large batch.
+    /// The size at which a batch is closed. Compression works better on larger batches, and they
+    /// are still short to read. Random reads are faster with smaller batches, but those make the
+    /// directories larger. That pays only while the directories fit into the cache, because loading
+    /// a directory costs more than loading a large batch.
     pub(super) fn batch_limit(&self) -> usize {
         let options = &self.shared.options;
         let is_small = self.settings.has_random_reads
@@ -304,8 +321,9 @@ impl SegmentList {
         if is_small { bytes / 4 } else { bytes }
     }
 
-    /// The size at which to seal. Removed messages at the front stay until their whole segment is
-    /// dead, so it is a fraction of the partition's size.
+    /// The size at which the active segment is sealed. Messages that are removed from the front
+    /// take space until their whole segment is dead, so a segment should be only a fraction of the
+    /// partition.
     pub(super) fn segment_target(&self) -> u64 {
         let max = self.shared.options.segment_bytes;
         let target = (self.usage.weight() / 4).clamp(max / 16, max);
@@ -349,8 +367,10 @@ impl SegmentList {
         self.erased < self.erasures
     }
 
-    /// A salvage only unlists a corrupt batch. Its bodies stay in the file until that is rewritten,
-    /// and no record says which file had which lost message.
+    /// Erases the messages in a range that were lost to corruption. A salvage only takes a corrupt
+    /// batch out of the directory, so its bytes stay in the file. Nothing records which file had
+    /// which lost message, so all salvaged files that have not been rewritten are treated as
+    /// holding them.
     pub(super) fn erase_lost(&mut self, first: u64, last: u64) {
         let next = self.lost.get(self.lost.partition_point(|lost| lost.last < first));
         if next.is_some_and(|lost| lost.first <= last) {
@@ -360,7 +380,7 @@ impl SegmentList {
         }
     }
 
-    /// Begins an erasure of which the segments at `indexes` may hold the message.
+    /// Begins an erasure. The segments at `indexes` may hold the erased message.
     fn on_erase(&mut self, indexes: &[usize], seq: Option<u64>) {
         self.erasures += 1;
         let number = self.erasures;
@@ -395,5 +415,6 @@ const BATCHES_MAX: usize = 4096;
 /// then take a third of the cache for directories.
 const SMALL_BATCHES_CACHES_MAX: u64 = 8;
 const CACHE_CREDIT_INITIAL: u64 = 2 << 20;
-/// A byte of a changed bitmap is pinned in memory, so it counts as so many bytes of the WAL.
+/// A changed bitmap must stay in memory until the next checkpoint. To bring that checkpoint
+/// forward, each of its bytes counts as this many bytes of WAL growth.
 const BITMAP_DEBT: u64 = 8;

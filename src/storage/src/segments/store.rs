@@ -1,4 +1,10 @@
-//! What the partitions of a shard share: caches, budgets and the scheduling of background work.
+//! What the segments of all partitions of a shard share: caches, memory budgets, and the scheduling
+//! of background work.
+//!
+//! A partition that has something to do, such as a write to start or a load to complete,
+//! *schedules* itself. The store polls only the scheduled partitions, so idle partitions cost
+//! nothing per turn. Only one compaction runs at a time, and the partitions that have asked for it
+//! take turns.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,7 +31,8 @@ pub(crate) struct SegmentStore {
     partitions: BTreeMap<PartitionId, Segments>,
     /// The files found at startup whose partition has not been opened.
     unclaimed: BTreeMap<PartitionId, Vec<u64>>,
-    /// Held by the one compaction that may run, so that checkpoints never queue behind many.
+    /// The running compaction holds a clone of this. Only one may run, because checkpoints use the
+    /// same worker queue, and would otherwise wait behind many compactions.
     compaction_permit: Rc<()>,
     /// Partitions take turns at compaction.
     last_compacted: PartitionId,
@@ -39,7 +46,7 @@ pub(super) struct Shared {
     pub(super) spare: Spare,
     pub(super) caches: RefCell<Caches>,
     pub(super) small_reads: Rc<SmallReads>,
-    /// Bytes that are too few to write yet.
+    /// The bytes in the partitions' write buffers, which are not yet large enough to be written.
     pub(super) buffered_bytes: Cell<u64>,
     /// The capacity that write buffers have reserved ahead of their contents.
     pub(super) reserved_bytes: Cell<u64>,
@@ -102,7 +109,8 @@ impl SegmentStore {
         state.restore(image, &self.unclaimed.remove(&id).unwrap_or_default());
         let segments = Segments(Rc::new(RefCell::new(state)));
         if let Some(destroyed) = self.partitions.insert(id, segments.clone()) {
-            // The destroyed partition's remaining files are orphans, which the next start removes.
+            // A destroyed partition with the same id may not have deleted all its files yet. The
+            // next start removes the rest as orphans.
             debug_assert!(destroyed.0.borrow().is_destroyed, "{id:?} is already open");
         }
         Ok(segments)
@@ -117,7 +125,7 @@ impl SegmentStore {
         self.unclaimed.clear();
     }
 
-    /// Whether a segment has another key than the current one.
+    /// Whether a segment was written with another key than the current key.
     pub(crate) fn is_outdated(&self) -> bool {
         let current = self.shared.files.codec.fingerprint();
         self.partitions.values().any(|partition| {
@@ -153,7 +161,8 @@ impl SegmentStore {
             }
             is_busy
         });
-        // Polling a partition starts all that it schedules.
+        // A partition that has scheduled itself during its own poll has already started that work,
+        // so those requests can be dropped.
         self.shared.scheduled.replace(scheduled);
         self.shared.has_work.set(false);
     }
@@ -232,7 +241,8 @@ impl Shared {
         self.compaction_requests.borrow_mut().insert(id);
     }
 
-    /// Whether a retry may run. If so it clears the time, and otherwise it requests a turn then.
+    /// Whether the time of a retry has come. If so, this clears `retry_at`. If not, it requests a
+    /// turn at that time.
     pub(super) fn is_due(&self, retry_at: &mut Option<Time>) -> bool {
         *retry_at = retry_at.filter(|at| *at > self.io.now());
         self.deadline.update(|deadline| deadline.into_iter().chain(*retry_at).min());

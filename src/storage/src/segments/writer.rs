@@ -1,7 +1,12 @@
-//! The queue of a partition's writes, syncs and unlinks.
+//! The queue of writes, syncs and unlinks for one partition's segment files.
 //!
-//! Writes run in order, in one job at a time, and stay queued until they have succeeded. Readers
-//! find them here meanwhile, and a full disk loses nothing.
+//! Appended batches first collect in a buffer, by default until there are 128 KiB, and then join
+//! the queue as one write. A worker thread runs the queue in order, one job at a time. A write
+//! leaves the queue only when it has succeeded. Until then readers find its bytes here, and if the
+//! disk is full, the write is simply tried again later.
+//!
+//! Operations have ascending ids. A `SyncMark` holds the id of a sync, and is durable when the
+//! queue has got that far.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -34,13 +39,14 @@ pub(super) struct Writer {
     last_sync: u64,
     /// The id of the last operation that succeeded.
     completed: Rc<Cell<u64>>,
-    /// Files with changes after the last sync, and whether their directory entry is one of them.
+    /// The files that have changed since their last sync. The flag is set if the file is new, so
+    /// that its directory must be synced too.
     unsynced: BTreeMap<u64, bool>,
     writing: Option<Task<Progress>>,
     retry_at: Option<Time>,
     has_failed: bool,
     removals: VecDeque<Removal>,
-    /// The job that performs the first removals of the queue, and their number.
+    /// The number of removals at the front of the queue that a job is performing, and that job.
     removing: Option<(usize, Task<()>)>,
 }
 
@@ -66,7 +72,8 @@ struct Buffer {
     file: u64,
     offset: u64,
     bytes: Vec<u8>,
-    /// Whether the previous buffer was worth a write. This one then gets its full size at once.
+    /// The previous buffer grew large enough for a write. This buffer probably will too, so it is
+    /// allocated at full size.
     is_busy: bool,
     /// This buffer's part of [`Shared::reserved_bytes`].
     reserved: u64,
@@ -79,7 +86,7 @@ enum Op {
     Sync { files: Vec<u64>, with_directory: bool },
 }
 
-/// The id of the last operation that succeeded, and the error of the next.
+/// The id of the last operation that succeeded, and the error of the next operation if it failed.
 type Progress = (u64, Option<Error>);
 
 impl Writer {
@@ -126,8 +133,8 @@ impl Writer {
         let len_before = out.len();
         let result = encode(&mut Appender { sealer, partition, summary, out });
         self.shared.buffered_bytes.update(|bytes| bytes + summary.len - start);
-        // Growing the buffer would copy it, so it is queued as soon as it has no room for another
-        // batch that is an eighth larger than this one.
+        // Growing the buffer would copy it. So the buffer is queued as soon as it has no room for a
+        // batch that is an eighth larger than the batch just added.
         let len = self.buffer.bytes.len();
         if len + (len - len_before) * 9 / 8 > self.buffer_bytes_max() {
             self.flush();
@@ -264,8 +271,8 @@ impl Writer {
         }
     }
 
-    /// Records an erasure. Any file that awaits its removal may hold the message that was just
-    /// erased.
+    /// Notes an erasure. Any file that is waiting to be deleted may hold the erased message, so the
+    /// erasure is not complete until those files are gone.
     pub(super) fn on_erase(&mut self, number: u64) {
         self.removals.iter_mut().for_each(|removal| removal.on_erase(number));
     }
@@ -296,7 +303,8 @@ impl Writer {
             result.unwrap_or_else(|error| self.io.report(error));
             self.io.wake();
         }
-        // A write in flight could create a file again after its removal.
+        // We wait for the write in flight, because it could recreate a file that we have just
+        // removed.
         if self.writing.is_none() {
             self.start_removing();
             self.start_writing();
@@ -437,7 +445,8 @@ fn write(
 
 fn remove(files: &Files, partition: PartitionId, removals: &[Removal]) -> Result<()> {
     for removal in removals {
-        // Overwriting needs space on a copy-on-write file system, and achieves nothing there.
+        // On a copy-on-write file system, overwriting needs new space and leaves the old blocks as
+        // they are. So if it fails for lack of space, we just delete the file.
         if removal.needs_wipe
             && let Err(error) = files.wipe(partition, removal.file, &[WHOLE_FILE])
             && !error.is_disk_full()

@@ -1,4 +1,19 @@
-//! Runs one checkpoint at a time, by the protocol in [`crate::checkpoint`].
+//! Runs the shard's checkpoints, one at a time, by the protocol in [`crate::checkpoint`].
+//!
+//! A checkpoint saves the state of all changed partitions in the manifest, so that the WAL before
+//! it can be released. A shard can have thousands of partitions, so the work is split into phases,
+//! and each turn handles at most 128 partitions:
+//!
+//! 1. *Collecting*: each changed partition takes a *capture* of its state. A capture is ready when
+//!    its index has committed and is durable in the WAL, and the partition's segments are synced.
+//! 2. *Assembling*: the captures that are ready become one transaction.
+//! 3. *Writing*: a worker thread writes the subject index, and then appends the transaction to the
+//!    manifest. That *publishes* the captures.
+//! 4. *Finishing*: each partition is told the outcome.
+//!
+//! A partition without a quorum must not hold up the others. If A and B are captured and only A's
+//! index commits within 100 ms, the checkpoint publishes A alone, and is reported as *partial*. B
+//! keeps its capture for the next checkpoint.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -17,7 +32,8 @@ use crate::wal::{Log, LogState, Wal};
 
 /// The partitions that each phase handles in one turn.
 const PARTITIONS_PER_TURN: usize = 128;
-/// How long a checkpoint waits for a capture to commit. The next one takes it otherwise.
+/// How long a checkpoint waits for a capture's index to commit. After that, the capture is left for
+/// the next checkpoint.
 const COMMIT_TIMEOUT: Duration = Duration::from_millis(100);
 
 pub(super) struct Checkpointer {
@@ -36,26 +52,27 @@ pub(super) struct Checkpointer {
     needs_rewrite: bool,
 }
 
-/// What the store knows and a checkpoint must respect.
+/// The state of the store, as far as it affects a checkpoint.
 #[derive(Clone, Copy)]
 pub(super) struct Conditions {
     pub(super) is_full: bool,
-    /// The WAL may hold a body whose erasure was published.
+    /// The WAL may still hold a message whose erasure an earlier checkpoint has published.
     pub(super) needs_scrub: bool,
-    /// No more entries will commit.
+    /// The store is shutting down, so no more entries will commit.
     pub(super) is_closing: bool,
 }
 
 /// The result of a checkpoint.
 pub(super) struct Report {
     pub(super) is_published: bool,
-    /// The logs whose erasures the checkpoint published, with the number of the last one.
+    /// The logs whose erasures the checkpoint has published, each with the number of its last
+    /// erasure.
     pub(super) erased: Vec<(Log, u64)>,
     /// The checkpoint published the removal of a partition, whose entries the WAL still holds.
     pub(super) has_removals: bool,
     /// The bytes of entries that the checkpoint does not cover.
     pub(super) needed_bytes: u64,
-    /// Some partition's state at the start was left out.
+    /// The checkpoint has left out changes that some partition had when the checkpoint began.
     pub(super) is_partial: bool,
 }
 
@@ -91,7 +108,8 @@ struct Assembly {
 
 struct Publication {
     shard: ShardState,
-    /// The partitions in the transaction, and whether with a capture.
+    /// The partitions in the transaction. The flag says whether it has the partition's capture, or
+    /// only the state of its log.
     members: Vec<(Member, LogState, bool)>,
     removed: Vec<Member>,
     is_rewrite: bool,
@@ -203,7 +221,8 @@ impl Checkpointer {
         }
     }
 
-    /// Captures partitions and waits for them. Returns whether that is complete.
+    /// Captures some more partitions, and checks the captures taken so far. Returns whether the
+    /// checkpoint can move on.
     fn collect(
         &mut self,
         collection: &mut Collection,
@@ -251,7 +270,8 @@ impl Checkpointer {
         is_complete
     }
 
-    /// What a partition's capture waits for, if it has one that may still be published.
+    /// What a partition's capture is waiting for. `None` if there is no capture, or if a rollback
+    /// or a snapshot has made it obsolete.
     fn status(&self, member: &Member) -> Option<CaptureStatus> {
         let index = self.captures.get(&member.log.id())?.index;
         if !member.log.holds_capture() || member.log.is_superseded(index) {
@@ -268,7 +288,8 @@ impl Checkpointer {
             Some(CaptureStatus::Ready) => return self.captures.remove(&id),
             Some(CaptureStatus::Uncommitted) => {}
             Some(CaptureStatus::Syncing) if !is_full => {}
-            // On a full disk, a later capture may have less to write.
+            // On a full disk, the segments may never finish syncing. We drop the capture, because a
+            // later capture may have less to write.
             Some(CaptureStatus::Syncing) | None => {
                 if self.captures.remove(&id).is_some() && member.log.holds_capture() {
                     member.abandon_capture();
@@ -292,14 +313,16 @@ impl Checkpointer {
         let Assembly { first_needed, mut updates, images, frozen, mut publication, .. } = assembly;
         publication.removed = std::mem::take(&mut self.removed);
         for id in publication.removed.iter().map(|member| member.log.id()) {
-            // A new partition with the same id must come after the removal.
+            // If a new partition has reused the id, the removal must come first, or it would remove
+            // the new partition.
             let position = if members.contains_key(&id) { 0 } else { updates.len() };
             updates.insert(position, Update::Remove(id));
         }
         for Member { log, .. } in
             publication.removed.iter().filter(|member| member.log.has_unpublished_erasure())
         {
-            // The WAL still holds the body. A new partition with the same id takes precedence.
+            // The WAL still holds the erased message. Later items of the list take precedence, so
+            // this goes to the front in case a new partition has the same id.
             publication.report.erased.insert(0, (log.clone(), log.erasures().requested));
         }
         publication.report.has_removals = !publication.removed.is_empty();
@@ -349,7 +372,8 @@ impl Checkpointer {
         }
     }
 
-    /// Makes a checkpoint rewrite the manifest, without what earlier transactions held.
+    /// Makes the next checkpoint rewrite the manifest from scratch, which destroys any erased data
+    /// in its earlier transactions.
     pub(super) const fn request_rewrite(&mut self) {
         self.needs_rewrite = true;
     }
@@ -415,7 +439,7 @@ impl Assembly {
 }
 
 impl Publication {
-    /// Reports the outcome to some partitions. Returns whether all have it.
+    /// Reports the outcome to some more partitions. Returns whether all partitions have been told.
     fn finish(&mut self) -> bool {
         let is_published = self.report.is_published;
         for _ in 0..PARTITIONS_PER_TURN {
@@ -435,8 +459,8 @@ impl Publication {
 }
 
 impl Transaction {
-    /// Writes the subject index, and then the manifest. Also returns whether the manifest was
-    /// rewritten where that was due.
+    /// Writes the subject index, and then the manifest. The flag in the result is false if the
+    /// manifest was due for a rewrite and the disk was too full for it.
     fn run(
         mut self,
         fs: &Fs,

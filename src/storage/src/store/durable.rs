@@ -1,4 +1,9 @@
-//! The part of a store that needs a disk.
+//! The part of a `Store` that needs a disk. A store with only volatile partitions does not have it.
+//!
+//! `Durable` owns what the shard's durable partitions share: the WAL, the segment caches, the
+//! subject database and the checkpointer. This file opens them, drives them once per turn, and sums
+//! up their state as the store's `Health`. The modules `schedule`, `erasure` and `rotation` add the
+//! methods for checkpoints, secure erasure and key rotation.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -21,7 +26,8 @@ use crate::subjects::SubjectStore;
 use crate::wal::{Log, Recovered, Wal};
 use crate::{Directory, Options, Partition, PartitionId};
 
-/// The age of a WAL write from which the disk counts as too slow for reads on the ring.
+/// Once a WAL write has been in flight this long, the disk counts as slow, and all reads move to
+/// worker threads. Even starting a read on a hung disk can block the shard.
 const SLOW_WRITE: Duration = Duration::from_millis(50);
 
 pub(super) struct Durable {
@@ -37,7 +43,7 @@ pub(super) struct Durable {
     pub(super) space: Space,
     pub(super) watchdog: Watchdog,
     pub(super) members: Members,
-    /// Partitions to name in `take_ready` that need no poll.
+    /// Partitions that `take_ready` must report, but that have no background work to poll.
     pub(super) ready: BTreeSet<PartitionId>,
     pub(super) damage: Vec<Error>,
     pub(super) failure: Option<Error>,
@@ -56,7 +62,9 @@ impl Durable {
         let codec = &directory.codec;
         let options = &directory.options;
         let (manifest, mut recovered, damage) = recover(directory, shard)?;
-        // The entries of a removed partition are not applied, and may include an erasure.
+        // A *scrub* replaces the WAL and rewrites the manifest, to destroy erased data and data
+        // under an old key. A removed partition needs a scrub too: its entries are never applied,
+        // so we cannot see whether they include an erasure.
         let needs_scrub = manifest.shard().needs_scrub
             || manifest.was_outdated()
             || recovered.is_outdated
@@ -122,9 +130,11 @@ impl Durable {
         if self.failure.is_none() {
             self.space.poll(self.wal.appended_bytes(), self.unflushed_bytes());
             self.wal.limit_file_size(self.wal_file_bytes_limit());
-            // On a full disk, a direct write that is stuck would hold up the removals behind it.
+            // A direct write puts messages straight into a segment, and later log entries wait for
+            // it. If it were stuck on a full disk, it would hold up the removals that free space.
             let has_space = self.space.checkpoint_bytes() >= self.options.checkpoint_bytes / 4;
-            // An entry with a direct write waits for an fsync, whatever the interval.
+            // An entry with a direct write always waits for an fsync, which would defeat the sync
+            // interval.
             let always_syncs = self.options.sync_interval.is_none();
             self.segments.allow_direct_writes(has_space && always_syncs && !self.is_full());
             self.segments.set_free_bytes(self.space.free);
@@ -203,8 +213,8 @@ impl Durable {
     }
 }
 
-/// Recovers a shard. A damaged WAL is replaced by one with what could be saved, and so is one that
-/// predates the key.
+/// Recovers a shard. If the WAL is damaged, the entries that could be saved are moved to a new WAL.
+/// The same happens if the WAL is unencrypted and the store now has a key.
 fn recover(directory: &Directory, shard: usize) -> Result<(Manifest, Recovered, Vec<Error>)> {
     let fs = crate::io::Fs::new(directory.disk.clone());
     let path = directory.shard_directory(shard);

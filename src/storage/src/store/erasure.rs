@@ -1,10 +1,17 @@
-//! Removes erased bodies and removed partitions from the files that a shard's partitions share.
+//! Destroys erased messages and removed partitions in the files that a shard's partitions share.
 //!
-//! A *scrub* rewrites the manifest and replaces all WAL files. It completes the erasures that
-//! checkpoints had published when it began; later ones share the next. Scrubs are rate-limited,
-//! because each one costs the other partitions their large and recycled WAL files.
+//! A secure erasure must leave no copy of the message on disk. Besides its segment, the message may
+//! be in the WAL and in an old transaction of the manifest. Once a checkpoint has published the
+//! erasure, a *scrub* rewrites the manifest, moves the WAL to new files and deletes the old files.
+//! The erasure is then complete.
 //!
-//! The removal of a partition causes a scrub too, which also has the subject index copied.
+//! A scrub costs all partitions their large, recycled WAL files, so scrubs are rate-limited, and
+//! erasures share them. For example, erasure 1 starts a scrub, and erasures 2 to 50 are published
+//! while it runs. After a pause, which is one second on a busy shard, a second scrub completes
+//! all 49.
+//!
+//! The removal of a partition causes a scrub too. That scrub also has the subject index copied to a
+//! new file, without the partition's subjects.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,9 +24,10 @@ use crate::wal::Log;
 
 /// A WAL is quiet while it grows by less than this fraction of its smallest file.
 const QUIET_FRACTION: u64 = 4;
-/// The pauses of a quiet WAL are shorter by this factor, since it has little to lose.
+/// A quiet WAL has no large files to lose, so its pauses between scrubs are shorter by this factor.
 const QUIET_SPEEDUP: u32 = 40;
-/// A busy WAL pauses this much longer for removals alone, since no response waits for them.
+/// A busy WAL pauses this many times longer before a scrub that only removed partitions need. No
+/// response waits for such a scrub.
 const REMOVAL_SLOWDOWN: u32 = 5;
 
 /// Logs, with the number of their last published erasure.
@@ -27,12 +35,13 @@ type Published = BTreeMap<PartitionId, (Log, u64)>;
 
 #[derive(Default)]
 pub(super) struct Erasures {
-    /// What the scrub in progress completes.
+    /// The erasures that the running scrub will complete. Those in `waiting` need the next scrub.
     scrubbing: Option<Published>,
     waiting: Published,
     /// The removal of a partition was published after the last scrub began.
     has_removals: bool,
-    /// The last record that may be a relocated copy of an entry in `waiting`.
+    /// The next scrub waits until this WAL record is durable. Records up to it may be relocated
+    /// copies of an erased entry, and must not end up in the new files.
     last_record: u64,
     /// The WAL's sealed bytes when the last scrub began.
     sealed_bytes: u64,
@@ -91,7 +100,8 @@ impl Durable {
         }
     }
 
-    /// When the next scrub starts, unless it waits for another or for a write.
+    /// When the next scrub may start. `None` if no scrub is needed, or if it must first wait for
+    /// the running scrub or for a WAL write.
     pub(super) fn scrub_due_at(&self) -> Option<Time> {
         let Erasures { scrubbing, waiting, last_record, ended_at, .. } = &self.erasures;
         let is_ready = scrubbing.is_none()

@@ -1,4 +1,11 @@
 //! A shard's store: its durable partitions, and the WAL and checkpoints that they share.
+//!
+//! This file is the interface for the *host*, the shard that owns the store. The store does no I/O
+//! while it runs. It queues file operations, which the host submits to the ring, and the host hands
+//! back their completions. For example, a publish appends to a partition, and `take_dirty` names
+//! that partition. The host appends the changes to the partition's log, and `take_ops` yields the
+//! WAL write. When the write has completed, `take_ready` names the partition, whose entry is now
+//! durable.
 
 mod checkpointer;
 mod durable;
@@ -228,9 +235,10 @@ impl Store {
         self.durable.as_ref().map_or(Health::Ok, |durable| durable.health())
     }
 
-    /// Whether the disk has completed no write for 3 s, for any store of the directory, and has not
-    /// been prompt again since. A stalled store still accepts what its [`health`](Self::health)
-    /// allows. Only the store that has noticed the stall schedules a turn when it changes.
+    /// Whether the disk is stalled: some store of the directory has waited 3 s for a write, and its
+    /// writes have not become fast again since. A stalled store still accepts what its
+    /// [`health`](Self::health) allows. Only the store that has noticed the stall schedules a turn
+    /// when this value changes.
     #[must_use]
     pub fn is_stalled(&self) -> bool {
         self.durable.as_ref().is_some_and(|durable| durable.watchdog.is_stalled())
@@ -251,8 +259,8 @@ impl Store {
         self.durable.as_ref().map_or(u64::MAX, |durable| durable.space.free / 2)
     }
 
-    /// The damage that recovery found in the WAL. The partitions that it may affect say so in
-    /// [`Partition::is_damaged`], also after further restarts.
+    /// The damage that recovery found in the WAL. Each partition that it may affect reports
+    /// [`Partition::is_damaged`], even after further restarts.
     #[must_use]
     pub fn damage(&self) -> &[Error] {
         self.durable.as_ref().map_or(&[], |durable| &durable.damage)
@@ -292,7 +300,8 @@ impl Store {
         }
     }
 
-    /// Whether everything stored has the current key, so that the store opens without the previous.
+    /// Whether all stored data is encrypted with the current key, so that the previous key is no
+    /// longer needed to open the store.
     #[must_use]
     pub fn has_current_key(&self) -> bool {
         self.durable.as_ref().is_none_or(|durable| durable.rotation == rotation::Rotation::Done)
@@ -314,7 +323,7 @@ impl Store {
     }
 
     /// Takes a checkpoint with blocking file operations, unless the disk is full or has failed.
-    /// Damage to the WAL then cannot take what has been written so far.
+    /// Afterwards, damage to the WAL can no longer destroy what has been written so far.
     pub fn checkpoint_blocking(&mut self, now: Time) {
         // A checkpoint publishes only the partitions and hard states that are durable in the WAL.
         self.run_blocking(now);

@@ -1,4 +1,9 @@
 //! Detects when a previous encryption key is no longer needed.
+//!
+//! After a change of key, other modules rewrite the WAL, the subject index and the segments in the
+//! background. This module only watches them. When no file in use has the old key, the manifest may
+//! still name the files that were replaced, and a crash would bring those back. So the rotation is
+//! done only after one more complete checkpoint.
 
 use std::time::Duration;
 
@@ -11,7 +16,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Rotation {
-    /// Some files may have another key or none. They are checked again at this time.
+    /// Some files may be unencrypted or have an old key. They are checked again at this time.
     Rewriting(Time),
     /// No file in use has an old key, but the manifest may name some until this many checkpoints
     /// have completed.

@@ -1,4 +1,17 @@
-//! When to checkpoint, and what follows: recycling the WAL and relocating old entries.
+//! Decides when to start a checkpoint, and tidies up the WAL afterwards.
+//!
+//! Checkpoints bound the size of the WAL, and with it the time that recovery takes. With the
+//! default options, a checkpoint starts:
+//!
+//! - under load, after 64 MiB of WAL growth, or earlier if the WAL's blocks are small;
+//! - when a change is a minute old;
+//! - when the store goes idle, so that the WAL can shrink and its memory be freed;
+//! - on request, for example for a snapshot, an erasure or a shutdown.
+//!
+//! After a checkpoint, the WAL files before the oldest entry that recovery still needs are
+//! released. A partition without a quorum has entries that no checkpoint can cover, and 1 KiB of
+//! those could keep gigabytes of later files alive. *Relocation* then appends those entries to the
+//! WAL again, and the next checkpoint releases the old files.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -14,9 +27,11 @@ use crate::wal::Log;
 const BACKOFF: Duration = Duration::from_millis(100);
 /// After this many idle timeouts, even a small change is checkpointed.
 const LONG_IDLE: u32 = 10;
-/// An erasure takes several checkpoints, so they may be more frequent than renewals of the WAL.
+/// A checkpoint that only an erasure needs waits for the pause between two scrubs of the WAL,
+/// divided by this. One erasure takes several checkpoints, so they must be more frequent than
+/// scrubs.
 const CHECKPOINTS_PER_PAUSE: u32 = 5;
-/// The part of a full disk's margin that the WAL may take between two checkpoints.
+/// On a full disk, the WAL may grow by the reserved space divided by this between two checkpoints.
 const MARGIN_FRACTION: u64 = 4;
 /// The steps of relocation in one turn, and the WAL queue at which it pauses.
 const RELOCATIONS_PER_TURN: usize = 64;
@@ -26,7 +41,7 @@ const RELOCATION_QUEUE_BYTES: u64 = 1 << 20;
 pub(super) struct Schedule {
     /// The WAL's counters when the last checkpoint began.
     began: Counters,
-    /// When a change was first seen that no checkpoint has.
+    /// When we first saw a change that no checkpoint covers.
     changed_at: Option<Time>,
     not_before: Option<Time>,
     /// When the last checkpoint ended.
@@ -38,10 +53,11 @@ pub(super) struct Schedule {
     has_burst_ended: bool,
     /// The running checkpoint was not caused by write load, so it keeps no WAL files for reuse.
     is_quiet: bool,
-    /// The entries that the last checkpoint did not cover.
+    /// The bytes of the entries that the last checkpoint did not cover.
     needed_bytes: u64,
     relocation: Option<Relocation>,
-    /// The WAL is being shrunk, which may take one relocation.
+    /// The WAL is moving to small files. That may need one relocation of the entries in the large
+    /// files.
     is_shrinking: bool,
     pub(super) is_closing: bool,
     pub(super) checkpoints: u64,
@@ -70,7 +86,7 @@ struct Relocation {
     /// The first log waits for a read.
     is_blocked: bool,
     last_record: u64,
-    /// A checkpoint follows at once.
+    /// A checkpoint must follow as soon as the relocation is durable.
     is_urgent: bool,
 }
 
@@ -89,7 +105,7 @@ impl Durable {
         };
         if let Some(report) = self.checkpointer.poll(&self.members, conditions) {
             self.on_checkpoint(report);
-            // A scrub waits for the records up to this point.
+            // A scrub of the WAL can start only when the records written so far are durable.
             self.wal.request_sync();
         }
         if self.checkpointer.is_collecting() || self.schedule.relocation.is_some() {
@@ -121,8 +137,8 @@ impl Durable {
         [idle, checkpoint, relocation, self.scrub_due_at()].into_iter().flatten().min()
     }
 
-    /// Whether recovery would have too much to replay. Entries that wait for a quorum do not count:
-    /// pausing other partitions would not help.
+    /// Whether recovery would have too much to replay, so that writers must pause. Entries that
+    /// wait for a quorum do not count, because pausing other partitions would not get rid of them.
     pub(super) fn is_backlogged(&self) -> bool {
         let replayed = self
             .wal
@@ -131,14 +147,16 @@ impl Durable {
         replayed + self.segments.checkpoint_debt() >= 3 * self.space.checkpoint_bytes()
     }
 
-    /// Whether a full disk needs a checkpoint before the WAL grows further. Without space for the
-    /// entries up to its capture, a checkpoint could never commit, and so never recycle the WAL.
+    /// Whether the disk is full, and the WAL must not grow further until a checkpoint has started.
+    /// A checkpoint needs space for the entries up to its capture. If the WAL used that space up,
+    /// no checkpoint could ever finish, and the WAL could never be recycled.
     pub(super) fn is_using_up_margin(&self) -> bool {
         let growth = self.wal.sealed_bytes() - self.schedule.began.sealed_bytes;
         self.is_full() && growth >= self.options.reserve_bytes / MARGIN_FRACTION
     }
 
-    /// Checkpoints, after moving to small WAL files if the present ones are large.
+    /// Requests a checkpoint. If the WAL's files are large, it first moves to small files, so that
+    /// the checkpoint releases the large files.
     pub(super) fn shrink(&mut self) {
         let is_large = self.wal.footprint() > 4 * self.options.wal_file_bytes_min;
         if is_large && !self.erasures.is_scrubbing() && !self.is_full() {
@@ -218,10 +236,11 @@ impl Durable {
 
     /// The WAL growth that starts a checkpoint.
     ///
-    /// Until a checkpoint frees files for recycling, every byte of the WAL is first written as
-    /// zeros, and a lone publish waits behind those. Small blocks are mostly padding, so they leave
-    /// a checkpoint little to do, and it comes early. Each changed partition may cost it an fsync,
-    /// and so postpones it.
+    /// A new WAL file must be filled with zeros before use, and a lone publish can get stuck behind
+    /// those writes. Only a checkpoint frees files that can be recycled instead. If the WAL's
+    /// blocks are small, they are mostly padding, so a checkpoint has little to do and is started
+    /// early. Each changed partition may cost the checkpoint an fsync, so the threshold grows with
+    /// their number.
     fn checkpoint_growth(&self) -> u64 {
         let usual = self.space.checkpoint_bytes();
         if !self.wal.has_small_blocks() {
@@ -231,8 +250,9 @@ impl Durable {
         usual.min(self.options.early_checkpoint_bytes * partitions)
     }
 
-    /// The largest WAL file to prepare. A checkpoint should free several. While checkpoints lag the
-    /// files grow, because each takes two descriptors.
+    /// The largest WAL file to prepare. Files should be small enough that one checkpoint frees
+    /// several. While checkpoints lag, the files grow instead of multiplying, because each takes
+    /// two descriptors.
     pub(super) fn wal_file_bytes_limit(&self) -> u64 {
         let replayed = self.wal.bytes_since(self.checkpointer.shard.start);
         self.checkpoint_growth().max(replayed / 2).min(self.space.checkpoint_bytes()) / 4
@@ -317,7 +337,7 @@ impl Durable {
         }
     }
 
-    /// Requests another checkpoint for what the last one has left undone.
+    /// Requests another checkpoint for the work that the last checkpoint has left undone.
     fn repeat_requests(&self, logs: &[Log]) {
         if logs.iter().any(Log::is_urgent)
             || self.checkpointer.has_removals()
@@ -330,7 +350,8 @@ impl Durable {
         }
     }
 
-    /// Copies old entries forward if they keep many more bytes of the WAL alive than their own.
+    /// Starts a relocation if old entries keep much more of the WAL alive than their own size, or
+    /// if they keep a scrub or paused writers waiting.
     fn plan_relocation(&mut self, logs: Vec<Log>) {
         let start = self.checkpointer.shard.start;
         let is_renewing = self.wal.is_before_renewal(start);

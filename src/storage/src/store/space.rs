@@ -1,8 +1,12 @@
-//! Disk space: when the store is full, and how much of it the WAL may take.
+//! Tracks free disk space: when the store is full, and how much of the disk the WAL may take.
 //!
-//! The store reports `Full` while a margin is still free, because removals need WAL blocks and a
-//! checkpoint before they free anything. If something else takes that margin, a reserve file is
-//! deleted to replace it.
+//! Freeing space takes space: a removal needs a WAL block and a checkpoint before any file is
+//! deleted. The store therefore reports `Full` while a *margin*, by default 1 MiB per shard, is
+//! still free. Another program could fill that margin, so each shard also keeps a *reserve* file of
+//! 1 MiB, and deletes it when a write fails for lack of space.
+//!
+//! Asking the file system is a blocking call, so a worker thread *probes* the free space now and
+//! then. Between probes, the store subtracts what it has appended.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -74,7 +78,8 @@ impl Space {
         (self.free / (12 * self.shards)).clamp(self.checkpoint_bytes_min, self.checkpoint_bytes_max)
     }
 
-    /// An estimate of the bytes that may still be appended. Each is written twice.
+    /// An estimate of the bytes that may still be appended. Each byte is written twice: to the WAL
+    /// and to a segment.
     pub(super) const fn available(&self, appended: u64, unflushed: u64) -> u64 {
         (self.free.saturating_sub(self.margin() + unflushed) / 2)
             .saturating_sub(appended - self.appended)
@@ -93,9 +98,11 @@ impl Space {
                 Ok(probed) => (self.free, self.has_reserve) = probed,
                 Err(error) => self.io.report(error),
             }
-            // The gap between the two thresholds keeps the state from flapping.
+            // A full store needs some extra space before it accepts writes again, so that its state
+            // does not flap.
             let needed = unflushed + if self.is_full { self.reserve.bytes } else { 0 };
-            // Writers pause without available bytes, and only a full store probes without writes.
+            // With no bytes available, the store must count as full. Otherwise writers would pause,
+            // and without writes there would be no further probe to release them.
             self.is_full = self.is_exhausted || self.available(self.appended, needed) == 0;
         }
         let written = appended - self.appended;

@@ -1,10 +1,13 @@
-//! Detection of a disk that completes no writes.
+//! Detects a disk that has stopped completing writes.
 //!
-//! Only WAL writes are timed. They have a bounded size, whereas a checkpoint may take long on a
-//! working disk. When another operation is overdue, an empty WAL block probes the disk. Probes also
-//! show that a stalled disk has returned, because no other writes may reach it meanwhile.
+//! The store is *stalled* once the WAL has waited 3 s for a write, and recovers after 8 fast writes
+//! in a row. Only WAL writes are timed, because their size is bounded, whereas a checkpoint can
+//! take long on a healthy disk. When any other operation is overdue, the watchdog writes an empty
+//! WAL block as a *probe*, and times that. It also probes during a stall, because there may be no
+//! other writes to show that the disk is back.
 //!
-//! Time is counted in samples, of which a pause of the process produces only one.
+//! The wait is counted in samples of 250 ms, not read from the clock. If the process is suspended
+//! for 10 s, that makes only one sample, and the disk is not blamed for it.
 
 use std::mem;
 use std::sync::Arc;
@@ -38,7 +41,8 @@ pub(super) struct Watchdog {
     completed: u64,
     /// Consecutive samples at which the WAL was waiting for the same write.
     waiting_samples: u32,
-    /// While this store is stalled, the prompt writes that it still has to complete.
+    /// While this store is stalled, the number of fast writes that it still needs in order to
+    /// recover.
     writes_to_recover: Option<u32>,
 }
 
@@ -72,7 +76,7 @@ impl Watchdog {
         let pending_since = wal.stats().pending_since;
         let completed = wal.progress();
         let has_progress = mem::replace(&mut self.completed, completed) != completed;
-        // A WAL that lacks space waits for that, and not for the disk.
+        // A WAL that is waiting for free space says nothing about the speed of the disk.
         let is_waiting = !wal.is_flushed() && wal.retry_at().is_none();
         if has_progress || !is_waiting {
             self.waiting_samples = 0;
@@ -91,7 +95,8 @@ impl Watchdog {
                 tracing::info!("Storage is no longer stalled");
                 self.clear();
             }
-            // A store that cannot probe has nothing to wait for.
+            // A sample without a pending write counts too. Otherwise a store that may not probe
+            // would never recover.
             Some(left) if has_progress || !is_waiting => self.writes_to_recover = Some(left - 1),
             Some(_) | None => {}
         }

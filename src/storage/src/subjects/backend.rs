@@ -1,12 +1,18 @@
-//! redb's storage: a file of checksummed and optionally encrypted pages.
+//! The storage backend of redb: a file of checksummed and optionally encrypted pages.
 //!
-//! redb's header is not in the file. It is kept in memory and stored in the manifest, so a commit
-//! takes effect with its checkpoint or not at all. redb is copy-on-write: one commit leaves the
-//! pages of its parent intact, so no torn write or failed attempt can damage a published state.
+//! The subject index must change atomically with the checkpoint that it belongs to. redb's header,
+//! which points to the root of its tree, is therefore not written to this file. It stays in memory
+//! and is stored in the manifest, so a commit takes effect when its checkpoint does, or not at all.
+//! redb is copy-on-write: a commit leaves the pages of its parent intact, so neither a torn write
+//! nor a failed attempt can damage the state that the manifest names.
 //!
-//! Page `n` is a frame in slot `n`. Slot 0 has the file header and two *markers*, written
-//! alternately, that name the latest commit that was started and its parent. The pages of any other
-//! commit may have been reused, which their checksums would not reveal.
+//! A commit may, however, reuse the pages of its grandparent, and a reused page has a valid
+//! checksum. To detect that, each commit first writes a *marker* with its own number and its
+//! parent's. If the latest marker says "commit 8, parent 7", a manifest that names 7 or 8 can be
+//! opened. A manifest that names 6 is refused, and the index is rebuilt.
+//!
+//! Page `n` is stored as a frame in slot `n` of the file. Slot 0 has the file header and two
+//! markers. Commits write the markers alternately, so that a torn write leaves one intact.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -26,7 +32,8 @@ pub(super) struct PageFile {
     pub(super) slot_bytes: usize,
     /// The number of the latest commit that was started.
     started: AtomicU64,
-    /// The oldest commit whose pages are intact. A background reader holds the lock.
+    /// The oldest commit whose pages are intact. A worker holds the lock while it reads, which
+    /// keeps a new commit from starting.
     oldest_intact: Mutex<u64>,
     /// The end of the last page written.
     size: AtomicU64,
@@ -47,16 +54,17 @@ struct FileView {
     /// `None` once the backend is read-only.
     sealer: Option<Sealer>,
     is_closed: bool,
-    /// The first failure, of which redb would keep only the text.
+    /// The first failure. redb would keep only its text, and callers need its kind.
     error: Option<Error>,
 }
 
 pub(super) const PAGE: usize = 4096;
 const KIND_PAGE: u8 = 1;
 const KIND_MARKER: u8 = 2;
-/// The distance of the markers, which is a sector.
+/// The distance between the markers: each has a disk sector of its own.
 const MARKER_BYTES: usize = 512;
-/// A read error costs a rebuild, so it should not be a transient one.
+/// How often a read is tried. A read error causes a rebuild of the index, which is too expensive
+/// for a transient fault.
 const READ_ATTEMPTS: usize = 3;
 
 impl PageFile {
@@ -103,7 +111,8 @@ impl PageFile {
         }
     }
 
-    /// Invalidates all commits but `parent`, and returns the number of the next.
+    /// Writes the marker of a new commit, and returns the commit's number. From then on, the pages
+    /// of every earlier commit except `parent` may be overwritten.
     pub(super) fn start_commit(&self, parent: u64, sealer: &Sealer) -> Result<u64> {
         *lock(&self.oldest_intact) = parent;
         let commit = self.started.fetch_add(1, Ordering::Relaxed) + 1;
@@ -113,13 +122,15 @@ impl PageFile {
         sealer.append(&mut frame, KIND_MARKER, self.place(at), &payload);
         self.file.write(at, &frame)?;
         if parent + 1 != commit {
-            // The abandoned commit may have reached the manifest despite an error.
+            // The previous attempt failed, but may have reached the manifest all the same. This
+            // commit overwrites its pages, so the marker that rules it out must be durable first.
             self.sync()?;
         }
         Ok(commit)
     }
 
-    /// Keeps the pages of `commit` from being reused, unless it is too late.
+    /// Keeps the pages of `commit` from being reused while the guard lives. Returns `None` if they
+    /// may have been reused already.
     pub(super) fn pin(&self, commit: u64) -> Option<MutexGuard<'_, u64>> {
         Some(lock(&self.oldest_intact)).filter(|oldest| **oldest <= commit)
     }
@@ -247,8 +258,8 @@ impl StorageBackend for Backend {
         Ok(())
     }
 
-    /// Does nothing. No reader refers to the new pages until the manifest does, so one sync before
-    /// that suffices.
+    /// Does nothing. Recovery cannot reach the new pages until the manifest names them, so it is
+    /// enough that the checkpoint syncs the file once, before it writes the manifest.
     fn sync_data(&self) -> Result<(), BackendError> {
         Ok(())
     }

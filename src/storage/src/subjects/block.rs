@@ -1,7 +1,10 @@
-//! Blocks: the prefix-compressed subjects of a key range, each with its posting list.
+//! Blocks: the database rows that hold subjects. A block has all subjects in one range of keys,
+//! each with its *posting list*, which is the list of its sequences. Subjects are
+//! prefix-compressed: after `orders.new`, `orders.paid` is stored as "7 shared bytes, then `paid`".
 //!
-//! The blocks of a partition tile the key space, so one block also proves that a subject is absent.
-//! A row's key has the inclusive lower bound, and its value is:
+//! The ranges of a partition's blocks have no gaps between them, so reading one block is also
+//! enough to prove that a subject is absent. A row's key has the inclusive lower bound, and its
+//! value is:
 //!
 //! | field | encoding |
 //! |---|---|
@@ -56,7 +59,7 @@ struct Encoder {
     last: Vec<u8>,
 }
 
-/// The bytes of a row that, with redb's overhead, fill one 4 KiB page.
+/// The largest row that, with redb's overhead, fits into one 4 KiB page.
 pub(super) const ROW_BYTES_MAX: usize = 4040;
 const RESTART_INTERVAL: usize = 16;
 
@@ -90,7 +93,8 @@ impl Block {
     /// The place of a subject's encoded posting list in [`bytes`](Self::bytes).
     pub(super) fn find(&self, subject: &[u8]) -> Option<Range<usize>> {
         let mut rest = self.restart_before(subject);
-        // The prefix that `subject` shares with the previous entry, which is below it.
+        // The length of the prefix that `subject` shares with the previous entry, which sorts
+        // before it.
         let mut matched = 0;
         while let Some((shared, suffix, value)) = parse_entry(&mut rest) {
             match shared.cmp(&matched) {
@@ -161,7 +165,8 @@ impl Builder {
     }
 
     pub(super) fn push(&mut self, subject: &[u8], value: &[u8]) {
-        // The subject counts twice, as an estimate of the upper bound.
+        // The subject counts twice, because the block also stores its upper bound, which is about
+        // as long.
         let size = self.current.size() + 2 * subject.len() + value.len();
         if size > self.bytes_max && self.current.count > 0 {
             let low = subject[..=common_prefix(&self.current.last, subject)].to_vec();
@@ -172,7 +177,8 @@ impl Builder {
         self.current.push(subject, value);
     }
 
-    /// Whether the run is so short that it should absorb the next block.
+    /// Whether the blocks built so far are so small that the caller should merge the next block
+    /// into them.
     pub(super) fn is_underfull(&self) -> bool {
         self.previous.is_none() && self.current.entries.len() < ROW_BYTES_MAX / 4
     }

@@ -1,4 +1,11 @@
-//! The shard's cache of encoded blocks and pages, with CLOCK eviction.
+//! The shard's cache of rows from the subject database.
+//!
+//! A row is either a *block* of subjects, or a *page* with sequences of one large subject. Rows are
+//! cached under the *version* of their partition. A checkpoint that changes a partition gives it a
+//! new version, which invalidates all its cached rows at once.
+//!
+//! Eviction uses the CLOCK algorithm: the oldest row is evicted, unless it was used since it was
+//! last considered, in which case it goes to the back of the queue.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, VecDeque};
@@ -31,7 +38,7 @@ pub(super) struct Cache {
     versions: BTreeMap<Version, Rows>,
     /// The eviction order.
     clock: VecDeque<(Version, Address)>,
-    /// The clock names rows of invalidated versions.
+    /// `clock` still has entries for versions that were invalidated.
     is_clock_stale: bool,
     bytes: usize,
     bytes_max: usize,
@@ -53,7 +60,8 @@ struct Slot<T: ?Sized> {
 
 /// The memory of a row besides its bytes.
 const ROW_OVERHEAD: usize = 256;
-/// Rows that stay whatever their size, so that a read that needs several can complete.
+/// This many rows stay cached even if they exceed the budget. Otherwise a read that needs several
+/// large rows could evict its first row while loading its second, and never complete.
 const ROWS_MIN: usize = 16;
 
 impl Row {
@@ -115,7 +123,7 @@ impl Cache {
         }
     }
 
-    /// Removes all rows of a version, for a worker to free.
+    /// Removes all rows of a version, and returns them so that a worker thread can free them.
     pub(super) fn invalidate(&mut self, version: Version) -> Option<Rows> {
         let rows = self.versions.remove(&version)?;
         self.bytes -= rows.bytes;

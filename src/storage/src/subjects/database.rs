@@ -1,7 +1,15 @@
-//! The shard's redb database, as immutable snapshots. Everything here blocks.
+//! The shard's redb database of subjects, as a series of immutable snapshots. Everything here
+//! blocks.
 //!
-//! Each commit opens a new redb instance at its parent's root, and that instance then serves the
-//! reads. A failed commit therefore poisons nothing that is in use.
+//! The shard must be able to read the last checkpoint while a worker writes the next one, and that
+//! write can fail, for example on a full disk. A redb instance is unusable after a failed commit.
+//! So each `Transaction` opens a new redb instance at its parent's root. If the commit succeeds,
+//! that instance becomes the next `Snapshot`. If it fails, the parent goes on serving reads.
+//!
+//! The database has two tables. `partitions` has one `Record` for each partition. `rows` has the
+//! *blocks* of subjects and the *pages* of sequences of all partitions, and each key starts with
+//! the *generation* from the partition's record. Clearing a partition just gives it a new
+//! generation. Its old rows are garbage until the live rows are copied to a new file.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -29,7 +37,7 @@ pub(super) struct Snapshot {
     _database: Database,
 }
 
-/// What the manifest holds.
+/// What the manifest stores in order to open the database at one commit.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Root {
     pub(super) file_number: u64,
@@ -42,7 +50,8 @@ pub(super) struct Root {
     pub(super) generation: u64,
     /// The size of the rows that no record refers to.
     pub(super) garbage_bytes: u64,
-    /// The commits since an erased subject was removed, including that one; 0 if there was none.
+    /// The number of commits since an erased subject was removed, including the commit that removed
+    /// it. The file may still hold that subject in a free page. 0 if there is no such subject.
     pub(super) erasure_age: u64,
     len: u64,
     header: Vec<u8>,
@@ -120,7 +129,8 @@ impl Snapshot {
         &self.backend.file
     }
 
-    /// Runs `read` on a worker, unless later commits may have reused the pages.
+    /// Runs `read`, and keeps new commits from reusing this snapshot's pages meanwhile. Returns
+    /// `None` if they may have been reused already. For worker threads.
     pub(super) fn pinned<T>(&self, read: impl FnOnce() -> T) -> Option<T> {
         let _pin = self.file().pin(self.root.commit)?;
         Some(read())
@@ -222,7 +232,8 @@ impl Transaction {
         // Without quick repair, opening the database would read the whole file.
         transaction.set_quick_repair(true);
         let commit = || {
-            // A reader of the parent keeps redb from reusing its pages right after the commit.
+            // While a read transaction is open on the parent, redb cannot reuse the parent's pages,
+            // which it would otherwise do right after the commit.
             let _parent = database.begin_read()?;
             Ok(transaction.commit()?)
         };

@@ -1,4 +1,5 @@
-//! The changes of one layer, by subject.
+//! The changes that one layer of a subject index holds in memory: for each subject, a `Delta` with
+//! the sequences that were added and removed.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map;
@@ -13,11 +14,14 @@ use super::footprints::Footprints;
 use super::key::Key;
 use super::overlay::Delta;
 
-/// An ordered map with a hash index, since every key-value get and put looks a subject up.
+/// A map from subjects to their deltas. Scans and checkpoints need the subjects in order, so there
+/// is a B-tree. Every key-value get and put looks up a single subject, so there is a hash table
+/// too. Both refer to an entry by its *slot* in `entries`.
 #[derive(Debug)]
 pub(super) struct Deltas {
     entries: Slab<Entry>,
-    /// Each slot has its hash, so that growing the table touches no entry.
+    /// Pairs of a hash and a slot. With the hash at hand, growing the table need not read any
+    /// subject.
     by_hash: HashTable<(u32, u32)>,
     in_order: BTreeMap<Key, u32>,
     hasher: FixedState,

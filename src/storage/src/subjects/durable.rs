@@ -1,4 +1,23 @@
-//! The subject index of a durable partition.
+//! The subject index of a durable partition: which sequences does each subject have?
+//!
+//! A stream can have more subjects than fit into memory, but a publish must not wait for the disk.
+//! The index therefore has two parts. The shard's database has the index as of the last checkpoint,
+//! and an *overlay* in memory has the changes since then. A write changes only the overlay. A read
+//! combines both parts, and returns `Pending` while it waits for a row of the database.
+//!
+//! For example, the database has sequences 3 and 8 for `orders.new`. A publish inserts 12, and a
+//! limit removes 3, so the overlay holds "+12, -3" and a read sees 8 and 12. The next checkpoint
+//! *freezes* the overlay, and a worker thread merges it into the database. Meanwhile, new changes
+//! go to a fresh layer on top of the frozen layer.
+//!
+//! Two kinds of background work repair the index, and reads are pending during both:
+//!
+//! - A *rebuild* recreates the index if the database is missing or corrupt. The partition passes
+//!   all its messages to `rebuild`, in order, and then calls `finish_rebuild`.
+//! - A *sweep* removes messages that were lost to corruption. Their subjects were lost with them,
+//!   so the sweep has to search every subject for their sequences.
+//!
+//! This file is the interface that the partition uses. The layers themselves are in `state`.
 
 use std::cell::{Ref, RefCell, RefMut};
 use std::ops::Bound;
@@ -12,17 +31,18 @@ use super::sweep::Sweep;
 use super::view::View;
 use crate::types::{Footprint, Pending, SubjectState, Visit, is_blocking};
 
-/// The sequences of each subject: an overlay in memory over the shard's database.
+/// A handle to the subject index of one partition.
 ///
-/// Mutations never read. During a [rebuild](Self::rebuild_from) reads are pending even inside
-/// `blocking`, and any read may start one by finding corruption.
+/// Mutations never read the disk. A read that finds the database corrupt starts a
+/// [rebuild](Self::rebuild_from). Only the partition can feed a rebuild, so until it ends, reads
+/// are pending even inside `blocking`.
 pub(crate) struct DurableIndex {
     pub(super) store: SubjectStore,
     pub(super) state: Rc<RefCell<Layers>>,
 }
 
-/// An index as of one moment, for [`SubjectStore::begin_checkpoint`]. Dropping it abandons the
-/// checkpoint, and so does the next freeze.
+/// The state of an index at one moment, to be passed to [`SubjectStore::begin_checkpoint`].
+/// Dropping this value abandons the checkpoint, and so does freezing the index again.
 pub(crate) struct Frozen {
     pub(super) state: Rc<RefCell<Layers>>,
     pub(super) freezes: u64,
@@ -30,14 +50,15 @@ pub(crate) struct Frozen {
 }
 
 impl DurableIndex {
-    /// Adds a sequence that is not present, in any order.
+    /// Adds a sequence, which must not be present. Sequences may be added in any order.
     pub(crate) fn insert(&self, subject: &[u8], seq: u64) {
         self.state_mut().change(Change::Insert, subject, seq);
     }
 
-    /// Keeps the footprint of the message that was inserted last, for [`oldest`](Self::oldest).
+    /// Remembers the footprint of the message that was inserted last. [`oldest`](Self::oldest)
+    /// returns it, so that the caller can later remove the message without reading it.
     pub(crate) fn note_footprint(&self, seq: u64, footprint: Footprint) {
-        // Not refreshed, for the same reason as in `rebuild`.
+        // A rebuild calls this too, so it bypasses `state_mut` for the reason given in `rebuild`.
         self.state.borrow_mut().note_footprint(seq, footprint);
     }
 
@@ -46,8 +67,10 @@ impl DurableIndex {
         self.state_mut().change(Change::Remove, subject, seq);
     }
 
-    /// Like [`remove`](Self::remove). If the subject is left empty, it also disappears from the
-    /// file: at the next checkpoint, or one later for every 16 MiB of index.
+    /// Like [`remove`](Self::remove), for a secure erasure. If the subject has no other message,
+    /// its name must also leave the database's file, which takes a copy of the whole file. A small
+    /// index is copied at the next checkpoint, and a larger index waits one more checkpoint for
+    /// every 16 MiB.
     pub(crate) fn erase(&self, subject: &[u8], seq: u64) {
         self.remove(subject, seq);
         self.state_mut().top.note_erased(subject);
@@ -58,8 +81,8 @@ impl DurableIndex {
         self.wake();
     }
 
-    /// Removes all sequences of an inclusive range. Reads are pending until [`poll`](Self::poll)
-    /// has scanned the index.
+    /// Starts a sweep that removes the sequences `first..=last`, whatever their subjects. Reads are
+    /// pending until [`poll`](Self::poll) has scanned the whole index.
     pub(crate) fn drop_range(&self, first: u64, last: u64) {
         let state = &mut *self.state_mut();
         if matches!(state.coverage, Coverage::Below(end) if first >= end) {
@@ -69,7 +92,8 @@ impl DurableIndex {
         state.loader.wake(state.source.partition);
     }
 
-    /// Does a bounded amount of background work. Call it whenever the partition is ready.
+    /// Advances a sweep by one bounded step. Call it whenever the store reports the partition as
+    /// ready.
     pub(crate) fn poll(&self) {
         let _ = self.step_sweep();
     }
@@ -101,14 +125,18 @@ impl DurableIndex {
         self.view(subject, |view| view.count_from(seq))
     }
 
-    /// The exact number of subjects. This looks up the subjects that were changed blindly, that is
-    /// without reading their earlier state, since the last call or checkpoint.
+    /// The exact number of subjects.
+    ///
+    /// A write does not read the database, so it may not know whether it has created or emptied its
+    /// subject. This call looks up all subjects for which that is still unknown, and can be
+    /// pending.
     pub(crate) fn subject_count(&self) -> Result<u64, Pending> {
         drop(self.readable()?);
         self.state_mut().subject_count()
     }
 
-    /// Visits subjects in byte order. After `Pending`, resume behind the last subject visited.
+    /// Visits subjects in byte order. It may visit some subjects and then return `Pending`; call it
+    /// again with a bound that excludes the last subject visited.
     pub(crate) fn subjects(
         &self,
         from: Bound<&[u8]>,
@@ -123,8 +151,10 @@ impl DurableIndex {
         self.readable()?.scan(from, visit)
     }
 
-    /// During a rebuild, the sequence from which the messages have yet to be passed to
-    /// [`rebuild`](Self::rebuild). Changes to those are ignored. Checkpoints keep the progress.
+    /// During a rebuild, the first sequence that the caller has yet to pass to
+    /// [`rebuild`](Self::rebuild). Inserts and removals from that sequence on are ignored, because
+    /// the rebuild will see their result. Checkpoints save the progress, so a rebuild resumes after
+    /// a restart.
     pub(crate) fn rebuild_from(&self) -> Option<u64> {
         match self.state().coverage {
             Coverage::Below(end) => Some(end),
@@ -137,9 +167,12 @@ impl DurableIndex {
         self.rebuild_from().is_some() || self.state().sweep.is_some()
     }
 
-    /// Adds the first live message at or after [`rebuild_from`](Self::rebuild_from).
+    /// Advances a rebuild by one message, which must be the first live message at or after
+    /// [`rebuild_from`](Self::rebuild_from).
     pub(crate) fn rebuild(&self, subject: &[u8], seq: u64) {
-        // Not refreshed: if the rebuild starts over, that happens at the next `rebuild_from`.
+        // `state_mut` could restart the rebuild at 0 while the caller is in the middle of its scan,
+        // and the earlier messages would be skipped. The next `rebuild_from` notices a restart
+        // instead.
         let mut state = self.state.borrow_mut();
         if matches!(state.coverage, Coverage::Below(end) if seq >= end) {
             state.coverage = Coverage::Below(seq + 1);
@@ -154,8 +187,8 @@ impl DurableIndex {
         self.wake();
     }
 
-    /// Whether a checkpoint would change the index. A rebuild or a sweep does that without a log
-    /// entry.
+    /// Whether the next checkpoint has anything to write for this index. A rebuild or a sweep
+    /// changes the index without a log entry, so the partition cannot tell from its log.
     pub(crate) fn has_changes(&self) -> bool {
         let state = self.state();
         !state.top.is_empty() || !state.frozen.is_empty() || state.coverage != state.base.coverage
@@ -168,13 +201,14 @@ impl DurableIndex {
         Frozen { state: self.state.clone(), freezes: state.freezes, stamp }
     }
 
-    /// Returns to the last finished checkpoint. Publishing an earlier freeze after this is safe,
-    /// but costs a rebuild.
+    /// Discards all changes since the last finished checkpoint. A checkpoint that was frozen before
+    /// the rollback may still finish, but the index is then rebuilt.
     pub(crate) fn rollback(&self) {
         self.state_mut().rollback();
     }
 
-    /// The partition's removal is durable. The next checkpoint drops its rows.
+    /// Empties the index, once the partition's removal is durable. The next checkpoint drops the
+    /// partition's rows from the database.
     pub(crate) fn destroy(&self) {
         let mut state = self.state_mut();
         state.set_base(Some(Default::default()));
@@ -200,7 +234,8 @@ impl DurableIndex {
         }
     }
 
-    /// Returns whether no sweep is left.
+    /// Advances the sweep, if there is one. Returns whether reads no longer have to wait for a
+    /// sweep.
     fn step_sweep(&self) -> Result<bool, Pending> {
         let mut state = self.state_mut();
         let Some(mut sweep) = state.sweep.take() else { return Ok(true) };
@@ -234,7 +269,9 @@ impl DurableIndex {
 }
 
 impl Frozen {
-    /// What the partition's checkpoint must store for [`SubjectStore::index`].
+    /// A number that identifies this state of the index. The partition stores it in its checkpoint
+    /// and passes it to [`SubjectStore::index`] after a restart, which rebuilds the index unless
+    /// the database has the same stamp.
     pub(crate) const fn stamp(&self) -> u64 {
         self.stamp
     }

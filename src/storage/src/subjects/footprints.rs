@@ -1,7 +1,8 @@
-//! The footprints of the messages that one layer adds, by sequence.
+//! The footprints of the messages that one layer of a subject index has added, by sequence.
 //!
-//! With a [`Footprint`], a message can be removed without being read. That is only an optimization,
-//! so any of them may be missing.
+//! A [`Footprint`] has what a partition's counters need to know about a message, such as its size.
+//! With it, the message can be removed without being read from disk. That is only an optimization,
+//! so any footprint may be missing.
 
 use crate::types::Footprint;
 
@@ -16,7 +17,8 @@ pub(super) struct Footprints {
 }
 
 impl Footprints {
-    /// Adds a footprint, unless it is out of order, like that of a repaired message.
+    /// Adds a footprint. It is dropped if `seq` is not above all earlier sequences, which happens
+    /// when a repair inserts an old message.
     pub(super) fn push(&mut self, seq: u64, footprint: Footprint) {
         if seq < self.end {
             return;

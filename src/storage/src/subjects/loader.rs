@@ -1,6 +1,15 @@
-//! Reads of the database for a shard: through the cache, or else batched into a job.
+//! Reads rows of the subject database without blocking the shard.
 //!
-//! One job runs at a time. It takes its requests when it starts, so it has all those of the turn.
+//! A row that is cached is returned at once. Otherwise the loader queues a request and returns
+//! `Pending`. A job on a worker thread reads the requested rows, and its completion puts them into
+//! the cache and wakes the partitions, which repeat their reads. Inside `blocking`, the shard reads
+//! the row itself.
+//!
+//! One job runs at a time. It takes requests from a shared queue while it runs, so 500 cache misses
+//! in one turn usually cost one job.
+//!
+//! If a read fails, the loader discards the whole database and starts a new *epoch*. Each index
+//! notices the new epoch, and rebuilds itself from its partition's messages.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeSet, VecDeque};
@@ -23,7 +32,7 @@ pub(super) struct Loader {
     pub(super) cache: RefCell<Cache>,
     /// The state of the last checkpoint, if it has a database.
     pub(super) snapshot: RefCell<Option<Arc<Snapshot>>>,
-    /// Counts the databases that were given up.
+    /// The number of times that the database was discarded as unreadable.
     pub(super) epoch: Cell<u64>,
     /// Counts the searches for a single subject.
     pub(super) lookups: Cell<u64>,
@@ -43,7 +52,8 @@ pub(super) struct Loader {
     last_version: Cell<Version>,
 }
 
-/// The rows of one partition as of its last checkpoint.
+/// Identifies the rows of one partition as of its last checkpoint: `generation` in the database,
+/// and `version` in the cache.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Source {
     pub(super) partition: PartitionId,
@@ -69,10 +79,10 @@ struct Response {
     error: Option<(u64, Error)>,
 }
 
-/// The most outstanding requests. More rows than the cache holds would be evicted before they are
-/// used.
+/// The most requests that may be outstanding. If more rows were loaded than the cache holds, some
+/// would be evicted before they are used.
 const REQUESTS_MAX: usize = 4096;
-/// The requests of one job, which bounds the work of its completion.
+/// The most requests that one job serves. This bounds the work of its completion on the shard.
 const JOB_REQUESTS_MAX: usize = 1024;
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
@@ -144,7 +154,8 @@ impl Loader {
         });
     }
 
-    /// Gives up the database. Each index notices the new epoch and starts a rebuild.
+    /// Discards the database after a read error. Each index notices the new epoch and starts a
+    /// rebuild.
     pub(super) fn discard(&self, error: &Error) {
         tracing::warn!("Rebuilding the subject index: {error}");
         self.epoch.update(|epoch| epoch + 1);

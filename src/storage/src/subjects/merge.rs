@@ -1,4 +1,12 @@
-//! Merges a frozen layer into the rows of a partition, in one ordered pass.
+//! Merges the changes of a checkpoint into a partition's rows of the subject database.
+//!
+//! Subjects are stored in *blocks*, each of which covers a range of subjects. The changes are
+//! sorted by subject too, so one pass rewrites the blocks that have changes, and skips all others.
+//!
+//! Each subject in a block has a *posting list* of its sequences. The newest sequences, up to 64,
+//! are in the block itself and are called the *tail*. Older sequences are in *pages*, which are
+//! rows of their own. For example, adding 3 sequences to a tail of 10 rewrites only the block.
+//! Adding 3 to a tail of 63 moves 65 sequences to a page, and leaves the newest as the tail.
 
 use std::iter::Peekable;
 
@@ -27,8 +35,9 @@ struct List {
     encoded: Vec<u8>,
 }
 
-/// The sequences that may be inline. Slow subjects thus rewrite a page only now and then. It
-/// is also the longest history of a key-value bucket, whose keys thus always have footprints.
+/// The most sequences in a tail. A subject with few new messages therefore rewrites a page only now
+/// and then. 64 is also the longest history of a key-value bucket, so a key never has pages. That
+/// matters because only a list without pages stores footprints.
 const TAIL_MAX: usize = 64;
 /// A page with fewer sequences is merged with a changed neighbour.
 const PAGE_LEN_MIN: usize = 256;
@@ -51,7 +60,8 @@ impl Rows<'_, '_> {
             let Some(next) = wanted.map(|subject| self.block(subject)).transpose()? else {
                 return self.put_blocks(out.finish(block.high()));
             };
-            // The first block of a run is overwritten, and the others are cut anew.
+            // Adjacent blocks are rebuilt together, with new bounds. The first of them keeps its
+            // key and is overwritten, but the rows of the others must be deleted.
             if block.high() == Some(&next.low) {
                 self.delete(&block_key(self.record.generation, &next.low))?;
             } else {
@@ -189,7 +199,8 @@ impl Rows<'_, '_> {
     }
 }
 
-/// Completes the encoding of a list without pages with the footprints that either side has.
+/// Appends footprints to the encoding of a list without pages. Each comes from the old list or from
+/// the new changes, whichever has it.
 fn merge_footprints(old: Postings<'_>, added: &Footprints, list: &mut List) {
     let mut old = old.footprints().peekable();
     let footprints = list.seqs.iter().map(|seq| {

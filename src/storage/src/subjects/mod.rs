@@ -1,14 +1,17 @@
-//! The subject index: the sequences of each subject of a partition.
+//! The subject index, which maps each subject of a partition to the sequences of its messages.
 //!
 //! A [`VolatileIndex`] is in memory. A [`DurableIndex`] keeps only the changes since its last
-//! checkpoint there, over one redb database per shard, which belongs to the [`SubjectStore`].
+//! checkpoint in memory, in the *overlay*. The rest is in a redb database, which the partitions of
+//! a shard share through the [`SubjectStore`]. The database is derived from the messages, so a
+//! corrupt database is simply rebuilt.
 //!
 //! | runs on | modules |
 //! |---|---|
 //! | the shard | `store`, `durable`, `state`, `overlay`, `position`, `read`, `view`, `sweep`, `loader` |
 //! | a worker | `writer`, `merge`, `database`, `backend` |
 //!
-//! `block` and `postings` are the formats of rows. Their parsers trust the page checksums.
+//! `block` and `postings` define the formats of the database's rows. Their parsers do not validate
+//! their input, because `backend` has verified the checksum of every page.
 
 mod backend;
 mod block;

@@ -1,7 +1,14 @@
-//! The changes to a durable index since its last checkpoint, in layers.
+//! The overlay: the changes to a durable subject index since its last checkpoint, kept in memory.
 //!
-//! Only the top layer changes. A checkpoint freezes it and shares it with a worker. If the
-//! checkpoint is abandoned the layer stays, and the next one writes it.
+//! The overlay is a stack of *layers* on top of the database. A layer has a `Delta` for each
+//! subject that it changes, and only the top layer is ever written to. A checkpoint freezes the top
+//! layer and shares it with a worker thread, which merges it into the database. If the checkpoint
+//! is abandoned, the frozen layer stays in the stack, and the next checkpoint writes it.
+//!
+//! A layer also tracks how it changes the number of subjects. Adding sequence 12 to `foo` creates a
+//! subject only if the lower layers and the database have no sequence for `foo`. A write never
+//! reads the disk to find that out. If the answer is not in memory, the change is *blind*, and the
+//! subject is listed as `uncounted` until someone asks for the number of subjects.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -21,7 +28,8 @@ pub(super) struct Delta {
     pub(super) added: Sequences,
     /// Sequences that the lower layers have.
     pub(super) removed: Sequences,
-    /// The number of sequences in the lower layers, if it was known without a read.
+    /// The number of the subject's sequences in the lower layers and the database. `None` if the
+    /// change was blind and nobody has looked the number up since.
     pub(super) below: Option<u64>,
 }
 
@@ -35,15 +43,17 @@ pub(super) enum Change {
 #[derive(Debug)]
 pub(super) struct Layer<D> {
     pub(super) deltas: D,
-    /// The layer hides all lower layers and the disk.
+    /// The partition was cleared, so this layer hides all lower layers and the database.
     pub(super) clears: bool,
-    /// The subjects that the layer added, less those that it emptied, except for `uncounted`.
+    /// The number of subjects that the layer has created, minus the number that it has emptied. The
+    /// subjects in `uncounted` are not included.
     pub(super) net_subjects: i64,
     /// The subjects that were changed blindly: without knowing their sequences in the lower layers.
     /// Each is listed once.
     pub(super) uncounted: VecDeque<Key>,
-    /// Subjects were counted while a job held the layer, and their deltas do not show that. The
-    /// layer must not change again.
+    /// Some blind changes were counted while a worker shared the deltas, so `net_subjects` includes
+    /// them but `Delta::below` could not be set. Changing the layer again would make the count
+    /// wrong.
     pub(super) is_counted_apart: bool,
     /// The subjects from which a message was erased.
     pub(super) erased: Vec<Key>,
@@ -52,16 +62,17 @@ pub(super) struct Layer<D> {
 
 pub(super) type FrozenLayer = Layer<Arc<Deltas>>;
 
-/// A share of the shard's overlay budget, released on drop.
+/// The memory that a layer counts against the shard's budget for overlays. Dropping it releases the
+/// amount.
 #[derive(Debug)]
 pub(super) struct Charge {
     total: Rc<Cell<usize>>,
     bytes: usize,
 }
 
-/// The allocations that a third sequence causes.
+/// The memory that a set allocates for its third sequence. Two sequences are stored inline.
 const LIST_BYTES: usize = 112;
-/// A sequence in a list that grows by doubling.
+/// The average memory per sequence, in a list that grows by doubling.
 const SEQ_BYTES: usize = 12;
 
 pub(super) static NONE: Sequences = Sequences::Empty;
@@ -71,13 +82,14 @@ impl Delta {
         self.added.is_empty() && self.removed.is_empty()
     }
 
-    /// Whether nothing in the lower layers is live, so that a read can stop here.
+    /// Whether the delta has removed every sequence of the lower layers, so that a read need not
+    /// look at them.
     pub(super) fn is_complete(&self) -> bool {
         self.below == Some(self.removed.len())
     }
 
-    /// The delta's part of a view. A [complete](Self::is_complete) delta ends the view, so its
-    /// removals are left out.
+    /// The added and the removed sequences, for a read. A read ignores the layers below a
+    /// [complete](Self::is_complete) delta, so it must not subtract that delta's removals either.
     pub(super) fn changes(&self) -> Changes<'_> {
         (&self.added, if self.is_complete() { &NONE } else { &self.removed })
     }

@@ -4,8 +4,9 @@
 //! Only the first of these steps searches. The others go straight to the entries that it found.
 //!
 //! A position records where the subject's entries are, not what they contain, so it stays valid
-//! when they change. Whoever changes another subject [seeks](Position::seek) to that one first,
-//! which forgets the old places. It must be [reset](Position::reset) when the layers are replaced.
+//! when their contents change. Code that changes another subject first [seeks](Position::seek) to
+//! that subject, which forgets the old places. Code that replaces a layer must
+//! [reset](Position::reset) the position.
 
 use std::ops::Range;
 use std::rc::Rc;
@@ -48,8 +49,8 @@ impl Position {
         self.stored = None;
     }
 
-    /// The subject's slot in `layer`, which has `depth` layers above it. Those must have been asked
-    /// first.
+    /// The subject's slot in `layer`, which has `depth` layers above it. The caller must have asked
+    /// for the slots in those layers first.
     pub(super) fn slot(&mut self, depth: usize, layer: &Deltas) -> Option<usize> {
         if depth == self.slots.len() {
             self.slots.push(layer.slot(&self.subject));

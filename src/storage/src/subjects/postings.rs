@@ -1,11 +1,20 @@
-//! The encoding of one subject's sequences on disk. All of it is searched in place.
+//! Posting lists: how the sequences of one subject are encoded on disk. A list is searched in its
+//! encoded form.
+//!
+//! The newest sequences are in the list itself, and are called its *tail*. Older sequences are in
+//! *pages*, which are database rows of their own. For each page, `firsts` has its first sequence
+//! and `ends` has the number of sequences up to its end.
 //!
 //! ```text
 //! posting list = tail [firsts ends | 0 footprint...]
 //! ```
 //!
-//! A list without pages may have a varint for each sequence: its packed footprint, or 0. The 0 in
-//! front tells them from `firsts`, which begins with a length.
+//! For example, `firsts` = 1, 5000 and `ends` = 900, 1700 describe a page of 900 sequences that
+//! starts at 1, and a page of 800 that starts at 5000.
+//!
+//! A list without pages may instead have a varint for each sequence: the message's packed
+//! footprint, or 0 if that is unknown. The 0 before the footprints distinguishes them from
+//! `firsts`, which begins with a length of at least 1.
 
 use ringmesh_base::varint;
 

@@ -1,4 +1,18 @@
-//! Lookups, ordered scans and the subject count of a durable index.
+//! Reads of a durable subject index: lookups, ordered scans and the number of subjects.
+//!
+//! The index is a stack. At the bottom are the database's rows as of the last checkpoint, called
+//! the *base*. Above them are *layers* of changes in memory. A read returns `Pending` if it needs a
+//! row that is not cached.
+//!
+//! - A lookup collects the subject's changes from the newest layer down, and applies them to the
+//!   subject's sequences in the base.
+//! - A scan merges the layers and the base in subject order. It skips *emptied* subjects, whose
+//!   messages have all been removed since the checkpoint. After a large purge there can be millions
+//!   in a row, so a scan yields after 4,096 and records the range that it found empty. The retry
+//!   jumps over that range.
+//! - The number of subjects is the base's number plus each layer's net change. A write that did not
+//!   find its subject in memory is *blind*: it does not know whether it created or emptied the
+//!   subject. Counting first looks up those subjects, 1,024 per call.
 
 use std::collections::VecDeque;
 use std::iter::Peekable;
@@ -32,7 +46,7 @@ struct Scan<'a> {
     stack: Stack<'a>,
     /// The rest of each layer, newest first.
     layers: Vec<Peekable<Iter<'a>>>,
-    /// The scan has passed every subject below this one.
+    /// The scan has passed every subject that sorts before `position`.
     position: Vec<u8>,
     /// The first of the emptied subjects that were passed since the last visit, and their number.
     emptied: Option<(Key, usize)>,
@@ -52,10 +66,11 @@ const EMPTIED_MAX: usize = 4096;
 const EMPTY_RANGES_MAX: usize = 8;
 /// Subjects skipped linearly before a seek starts over.
 const STEPS_MAX: usize = 8;
-/// The blind changes that one call for the subject count resolves.
+/// The most blind changes that one call for the subject count looks up.
 const COUNTED_MAX: usize = 1024;
-/// After this many attempts that found new changes, a few remaining ones are resolved with blocking
-/// reads. Otherwise a steady trickle of new subjects would starve the count.
+/// After this many calls that each found new blind changes, the count looks up the remaining
+/// changes with blocking reads, if there are few. Otherwise a steady trickle of new subjects would
+/// keep the count pending for ever.
 const COUNT_ATTEMPTS_MAX: u32 = 4;
 const COUNTED_BLOCKING_MAX: usize = 32;
 
@@ -71,7 +86,8 @@ impl<'a> Stack<'a> {
         }
     }
 
-    /// Runs `read` on the sequences of a subject. `position` must be used with no other stack.
+    /// Runs `read` on the sequences of a subject. `position` caches places in this stack's layers,
+    /// so it must not be shared with another stack.
     pub(super) fn view<T>(
         self,
         position: &mut Position,
@@ -79,7 +95,7 @@ impl<'a> Stack<'a> {
         read: impl FnOnce(&View<'_>) -> Result<T, Pending>,
     ) -> Result<T, Pending> {
         position.seek(self.loader, subject);
-        // There are more layers only while checkpoints fail.
+        // Two layers need no allocation. There are more only while checkpoints keep failing.
         let mut few = [(&NONE, &NONE); 2];
         let mut many;
         let changes = if self.frozen.len() < few.len() {
@@ -280,7 +296,8 @@ impl<'a> Scan<'a> {
         }
     }
 
-    /// Positions the layers, beyond any range that is known to be empty. Returns the read-ahead.
+    /// Moves all layers to the scan's position, after skipping any range that is known to be empty.
+    /// Returns how many blocks to read ahead.
     fn seek(&mut self, state: &Layers) -> usize {
         let ranges = state.empty_ranges.borrow();
         let position = &self.position[..];
@@ -343,7 +360,8 @@ impl<'a> Scan<'a> {
         }
     }
 
-    /// Advances the layers that have `subject`. Returns whether the base is irrelevant to it.
+    /// Collects the changes to `subject`, and advances the layers past it. Returns whether the
+    /// changes remove all that the base has for the subject.
     fn take_changes(&mut self, subject: &[u8], changes: &mut Vec<Changes<'a>>) -> bool {
         let mut is_complete = false;
         changes.clear();
@@ -368,7 +386,8 @@ impl<'a> Scan<'a> {
         None
     }
 
-    /// Returns whether the scan has entered a range that is known to be empty.
+    /// Moves past an emptied subject, and yields after too many in a row. Returns whether the scan
+    /// has entered a range that is known to be empty.
     fn pass_emptied(&mut self, state: &Layers, subject: &[u8]) -> Result<bool, Pending> {
         let (_, count) = self.emptied.get_or_insert_with(|| (self.position[..].into(), 0));
         *count += 1;

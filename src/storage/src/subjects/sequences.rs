@@ -116,8 +116,8 @@ impl Sequences {
         true
     }
 
-    /// Frees up to `lists_max` lists, and returns how many that were. The set is then only good for
-    /// further calls, until one returns less.
+    /// Frees up to `lists_max` lists, and returns how many it freed. This leaves the set invalid:
+    /// call only this method again, until it returns less than `lists_max`.
     pub(super) fn free_some(&mut self, lists_max: usize) -> usize {
         let Self::Many(many) = self else { return 0 };
         let count = many.lists.len().min(lists_max);

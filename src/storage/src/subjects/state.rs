@@ -1,4 +1,21 @@
-//! The layers of one partition's durable index, and how checkpoints and rollbacks move them.
+//! The layers of one partition's durable subject index, and how checkpoints and rollbacks move
+//! them.
+//!
+//! ```text
+//! top       changes since the last freeze; the only layer that is written to
+//! frozen    changes that a checkpoint is writing, or has failed to write
+//! base      the partition's rows in the database, as of the last finished checkpoint
+//! ```
+//!
+//! A checkpoint calls `freeze`, which moves the top layer to the frozen layers. A worker thread
+//! merges those into the database, and `set_base` then drops them. A rollback drops the top and the
+//! frozen layers, which leaves the base.
+//!
+//! Each frozen state gets a random *stamp*. The partition's checkpoint and the database's record
+//! both store it, so after a restart equal stamps prove that the two belong together. Without a
+//! matching record, the index is rebuilt from the partition's messages. The *coverage* says how far
+//! that has come: with `Below(500)`, the index has the messages up to 499, and ignores changes to
+//! later messages, whose result the rebuild will see.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -22,9 +39,11 @@ pub(super) struct Layers {
     pub(super) loader: Rc<Loader>,
     /// The size of all overlays of the shard.
     pub(super) overlay_bytes: Rc<Cell<usize>>,
-    /// The seed of the hash tables, whose keys tenants choose.
+    /// The seed of the hash tables. It is random because tenants choose the subjects, and could
+    /// otherwise cause collisions.
     seed: u64,
-    /// The loader's epoch, as last seen.
+    /// The loader's epoch when we last looked. If that has changed, the shard has discarded the
+    /// database.
     epoch: u64,
     /// The last checkpoint.
     pub(super) base: Record,
@@ -38,13 +57,16 @@ pub(super) struct Layers {
     /// Which messages the index has. Never `Unknown`.
     pub(super) coverage: Coverage,
     pub(super) sweep: Option<Sweep>,
-    /// Ranges that scans found to have only emptied subjects, so that a retry gets further.
+    /// Ranges of subjects in which a scan found that all messages have been removed. The retry of a
+    /// pending scan skips them, so that it makes progress.
     pub(super) empty_ranges: RefCell<VecDeque<Range<Key>>>,
-    /// Changes with each freeze, and whenever the frozen layers are discarded.
+    /// Changes with each freeze and each rollback. A checkpoint that finishes compares it, to see
+    /// whether the layers that it wrote are still the frozen layers.
     pub(super) freezes: u64,
-    /// The calls for the subject count since its last result that found new blind changes.
+    /// How many calls for the subject count have found new uncounted subjects, since the count last
+    /// succeeded.
     pub(super) count_attempts: u32,
-    /// The blind changes that the last call left unresolved.
+    /// The number of subjects that the last such call left uncounted.
     pub(super) left_uncounted: usize,
 }
 
@@ -52,9 +74,9 @@ pub(super) struct Layers {
 pub(super) const STAMP_EMPTY: u64 = 0;
 /// The stamp of an index whose rows are gone. No record has it.
 const STAMP_LOST: u64 = 1;
-/// The size up to which the top layer is replayed onto an abandoned one instead of stacked on it.
+/// The largest top layer that `fold` merges into a frozen layer.
 const FOLD_BYTES_MAX: usize = 256 << 10;
-/// The size up to which a layer is freed on the shard.
+/// The largest layer that the shard frees itself. A worker thread frees larger layers.
 const FREE_BYTES_MAX: usize = 16 << 10;
 
 impl Layers {
@@ -94,7 +116,7 @@ impl Layers {
         self.epoch == self.loader.epoch.get()
     }
 
-    /// Starts a rebuild if the shard has given up the database that had the base.
+    /// Starts a rebuild if the shard has discarded the database that held the base.
     pub(super) fn refresh(&mut self) {
         if !self.is_current() {
             self.epoch = self.loader.epoch.get();
@@ -114,7 +136,7 @@ impl Layers {
         Stack { top: Some(&self.top.deltas), ..stack }
     }
 
-    /// The base and the first frozen layers.
+    /// The base, and the oldest `layer` frozen layers.
     pub(super) fn stack_below(&self, layer: usize) -> Stack<'_> {
         let source = (self.base.subjects > 0).then_some(self.source);
         Stack::below(&self.loader, source, &self.frozen[..layer])
@@ -179,7 +201,8 @@ impl Layers {
         }
     }
 
-    /// Freezes the top layer, and returns the stamp of that state: `fresh` if it needs a record.
+    /// Freezes the top layer, and returns the stamp of the frozen state. An unchanged index keeps
+    /// its stamp, an empty index has `STAMP_EMPTY`, and any other gets the random number `fresh`.
     pub(super) fn freeze(&mut self, fresh: u64) -> u64 {
         self.freezes += 1;
         if !self.top.is_empty() || !self.top.erased.is_empty() {
@@ -189,7 +212,7 @@ impl Layers {
             self.frozen.push(top.map(Arc::new));
             self.position.get_mut().reset();
         } else {
-            // Their messages were all removed again.
+            // Every message that the layer added was removed again, but their footprints remain.
             self.top.clear_footprints();
         }
         self.frozen_coverage = if self.sweep.is_some() { Coverage::Unknown } else { self.coverage };
@@ -202,7 +225,9 @@ impl Layers {
         }
     }
 
-    /// Keeps the layers few when checkpoints fail again and again, as on a full disk.
+    /// Merges a small top layer with the frozen layer that an abandoned checkpoint has left.
+    /// Otherwise each failed checkpoint, for example on a full disk, would add a layer that reads
+    /// must search.
     fn fold(&mut self) {
         if self.top.clears || self.top.charge.bytes() > FOLD_BYTES_MAX {
             return;

@@ -1,4 +1,17 @@
-//! The subject indexes of a shard, and their part in its checkpoints.
+//! What the subject indexes of a shard share: one database, one cache, and one memory budget for
+//! their *overlays*, which hold the changes since the last checkpoint.
+//!
+//! All indexes take part in the shard's checkpoint together:
+//!
+//! 1. Each changed partition freezes its index.
+//! 2. `begin_checkpoint` collects the frozen changes into a `Writer`, which a worker thread runs.
+//! 3. The checkpoint stores the database's new root in the manifest.
+//! 4. `finish_checkpoint` switches reads to the new state of the database, and drops the frozen
+//!    changes from memory.
+//!
+//! The database has one *record* per partition, with a *stamp* that the partition's own checkpoint
+//! stores too. If the stamps differ, or the database is unreadable, the index is rebuilt from the
+//! partition's messages.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -19,9 +32,8 @@ use crate::io::{Fs, Io, Queue};
 use crate::options::Options;
 use crate::types::PartitionId;
 
-/// The database, cache and overlay budget that the durable partitions of a shard share.
-///
-/// Its jobs complete through [`Io`] and make partitions ready.
+/// A handle to the shared state. Its background jobs complete through [`Io`], and then wake the
+/// partitions that wait for them.
 #[derive(Clone)]
 pub(crate) struct SubjectStore(Rc<Shared>);
 
@@ -34,7 +46,8 @@ struct Shared {
     overlay_bytes_max: usize,
     /// The number of the next new file.
     next_file: Cell<u64>,
-    /// The partitions that have a record but no index that uses it.
+    /// The partitions that have a record which no index uses, for example because they were
+    /// removed. The next checkpoint drops their rows.
     unclaimed: RefCell<BTreeSet<u64>>,
     in_flight: RefCell<Option<InFlight>>,
     /// See [`SubjectStore::request_copy`].
@@ -87,8 +100,8 @@ impl SubjectStore {
         }))
     }
 
-    /// The index of a partition whose last checkpoint has `stamp`; 0 for a new one. If the database
-    /// does not have that state, the index is rebuilt.
+    /// The index of a partition whose last checkpoint has `stamp`. A new partition has the stamp 0.
+    /// If the database does not have that state, the index is rebuilt.
     ///
     /// The first checkpoint drops the rows of all partitions that have no index by then.
     pub(crate) fn index(&self, partition: PartitionId, stamp: u64) -> DurableIndex {
@@ -116,8 +129,9 @@ impl SubjectStore {
         self.0.overlay_bytes.get() >= self.0.overlay_bytes_max / 2
     }
 
-    /// Whether a checkpoint has work even if no partition changed: the rows of a removed partition,
-    /// an erased subject or an outdated key. It is not urgent.
+    /// Whether a checkpoint has work even if no partition has changed: the database holds the rows
+    /// of a removed partition or an erased subject, or is encrypted with an old key. None of this
+    /// is urgent.
     pub(crate) fn has_garbage(&self) -> bool {
         self.0.loader.snapshot.borrow().as_ref().is_some_and(|snapshot| {
             self.0
@@ -130,13 +144,14 @@ impl SubjectStore {
         })
     }
 
-    /// Has the live rows copied to a new file, since the rows and free pages of a removed partition
-    /// hold its subjects. The next checkpoint treats that like an erased subject.
+    /// Asks for the live rows to be copied to a new file. After a partition is removed, its
+    /// subjects are still readable in dead rows and free pages. The copy is scheduled as it is for
+    /// an erased subject.
     pub(crate) fn request_copy(&self) {
         self.0.is_copy_requested.set(true);
     }
 
-    /// Whether the database has another key than the current one.
+    /// Whether the database was written with a different encryption key than the current key.
     pub(crate) fn is_outdated(&self) -> bool {
         let snapshot = self.0.loader.snapshot.borrow();
         snapshot
@@ -168,7 +183,8 @@ impl SubjectStore {
     /// Prepares the job of a checkpoint. The previous one must have ended, finished or not.
     pub(crate) fn begin_checkpoint(&self, mut frozen: Vec<Frozen>) -> Writer {
         let unclaimed = self.0.unclaimed.borrow().clone();
-        // A checkpoint that is still in flight has failed, and passes its request on.
+        // If the previous checkpoint never finished, it has failed, and this checkpoint takes over
+        // its request for a copy.
         let is_copy_requested = self.0.is_copy_requested.take()
             || self.0.in_flight.borrow().as_ref().is_some_and(|failed| failed.is_copy_requested);
         let mut writer = Writer {

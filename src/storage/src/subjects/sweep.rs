@@ -1,7 +1,11 @@
-//! Removes a range of sequences whose subjects are unknown, by scanning the index in steps.
+//! Removes a range of sequences from a subject index without knowing their subjects.
 //!
-//! Meanwhile reads are pending, and changes wait behind the scan: a repair may insert a sequence
-//! that the scan has not removed yet.
+//! When corruption destroys messages 100 to 150, their subjects are lost with them. The only way to
+//! take them out of the index is to search every subject for sequences in that range. A *sweep*
+//! does that in bounded steps, and reads of the index are pending until it ends.
+//!
+//! Changes to the index queue up behind the sweep. Otherwise a repair could insert message 120
+//! again, and the sweep would then remove it.
 
 use std::cell::Cell;
 use std::collections::VecDeque;

@@ -1,7 +1,14 @@
-//! The sequences of one subject: its posting list on disk, with the overlay's changes on top.
+//! The sequences of one subject: its list in the database (the *base*), with the changes that
+//! layers in memory have made on top.
 //!
-//! Only absent sequences are added and only present ones removed, so the rank of a sequence is a
-//! signed sum over the layers. Everything else follows from ranks, and reads at most a few pages.
+//! The list can have millions of sequences in many pages, so it is never merged in full. Queries
+//! use ranks instead. The *rank* of a sequence is the number of live sequences below it. A layer
+//! only adds absent sequences and only removes present sequences, so a rank is a plain sum: the
+//! base's count, plus the additions, minus the removals. That takes at most one page of the base.
+//!
+//! For example, the base has 3, 8 and 9, and a layer has added 12 and removed 3 and 8. The first
+//! candidate for "next from 0" is 3, which is removed. Its rank is 0, so the answer is the live
+//! sequence with rank 0, which is 9.
 
 use std::sync::Arc;
 
@@ -81,9 +88,10 @@ impl View<'_> {
         newest.is_none_or(|(_, removed)| !has(removed))
     }
 
-    /// The sequence that has `rank` others below it.
+    /// The live sequence with this rank, found by binary search.
     fn select(&self, rank: u64) -> Result<u64, Pending> {
-        // Ranks at page boundaries need no page, so the search reads only one.
+        // The rank of a page's first sequence is known without reading the page. So we first find
+        // the right page, and then read only that page.
         let is_before = |page| {
             let first = self.base.first_of(page).unwrap_or(u64::MAX);
             self.plus_changes(self.base.count_before(page), |seqs| seqs.count_below(first)) <= rank

@@ -7,10 +7,11 @@ use std::rc::Rc;
 use super::sequences::Sequences;
 use crate::types::{SubjectState, Visit};
 
-/// The sequences of each subject, in memory. To clear it, replace it with the default and call
-/// [`free_some`](Self::free_some) on the old one.
+/// The sequences of each subject, in memory. Dropping a large index at once would stall the shard.
+/// To clear it, replace it with the default, and call [`free_some`](Self::free_some) on the old
+/// index until nothing remains.
 ///
-/// Invariant: no set is empty.
+/// Invariant: every subject has at least one sequence.
 #[derive(Debug, Default)]
 pub(crate) struct VolatileIndex {
     subjects: BTreeMap<Rc<[u8]>, Subject>,

@@ -1,8 +1,14 @@
-//! The subject index's part of a checkpoint, which runs on a worker.
+//! Writes a checkpoint's changes to the subject database. This runs on a worker thread.
 //!
-//! Changes are merged in place. Copying the live rows to a new file does all else: it drops the
-//! rows of cleared and removed partitions, returns space, re-encrypts after a key rotation, and
-//! destroys the free pages that still hold an erased subject.
+//! Normally the changes are merged into the existing file. Everything else is done by one other
+//! mechanism, which copies the live rows to a new file and abandons the old file. A copy:
+//!
+//! - drops the rows of partitions that were cleared or removed, and so returns their space;
+//! - encrypts the rows with the current key, after a key rotation;
+//! - destroys the free pages that may still hold the name of an erased subject.
+//!
+//! A copy is expensive, so an erasure may wait for it. With 40 MiB of live rows, the copy happens
+//! at the third checkpoint, counting the checkpoint that has the erasure.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -30,7 +36,8 @@ pub(crate) struct Writer {
     /// The partitions whose rows are to be dropped, before the updates.
     pub(super) dropped: BTreeSet<u64>,
     pub(super) updates: Vec<Update>,
-    /// A message was erased from a partition that is now empty, or a partition was removed.
+    /// The old file holds subjects that must be destroyed, although no update says so: a partition
+    /// was removed, or a message was erased from a partition that is now empty.
     pub(super) drops_erased: bool,
 }
 
@@ -50,16 +57,19 @@ pub(super) struct Update {
 pub(crate) struct Written {
     root: Vec<u8>,
     pub(super) snapshot: Option<Arc<Snapshot>>,
-    /// Why the database was given up. The checkpoint is valid without it.
+    /// Set if the database was found corrupt, and must be discarded. The checkpoint is valid
+    /// without it.
     pub(super) corruption: Option<Error>,
 }
 
 /// The size of a record, as far as it matters for the decision to copy.
 const RECORD_BYTES: u64 = 64;
-/// Half-full pages and the two previous commits can take six times the size of the rows.
+/// A file this many times larger than its live rows is copied. Half-full pages and the two previous
+/// commits can account for a factor of six without any garbage.
 const AMPLIFICATION_MAX: u64 = 8;
 const SLACK_BYTES: u64 = 1 << 20;
-/// The copying that an erasure may cause per checkpoint. A larger index waits for more of them.
+/// After an erasure, the copy waits one checkpoint for each this many bytes of live rows. That
+/// bounds the average amount of copying per checkpoint.
 const ERASURE_BYTES: u64 = 16 << 20;
 
 impl Writer {
@@ -197,8 +207,8 @@ fn copy(from: &Snapshot, to: &mut Transaction) -> Result<()> {
     Ok(())
 }
 
-/// Copies a partition's rows. The blocks are cut anew, because their bounds may spell out subjects
-/// that are gone.
+/// Copies a partition's rows. The blocks are built anew instead of copied, because the bounds of an
+/// old block may contain the name of an erased subject.
 fn copy_rows(from: &Snapshot, to: &Transaction, record: &mut Record) -> Result<()> {
     let generation = record.generation;
     let mut out = Builder::new(&[]);

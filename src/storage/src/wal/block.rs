@@ -1,8 +1,10 @@
 //! The format of WAL blocks.
 //!
 //! A block is one frame, padded with zeros to whole pages of [`sectors`]. Its payload is a
-//! [`BlockHeader`] and a series of parts, each a [`PartHeader`] and data. A record that does not
-//! fit continues in the next block. Headers are encoded with `postcard`.
+//! [`BlockHeader`] and a series of *parts*, each a [`PartHeader`] and data. A part carries a
+//! *record*, which is one write of one partition, such as a log entry. A record that does not fit
+//! is split into several parts, and continues in the next block. Headers are encoded with
+//! `postcard`.
 
 use bytes::Bytes;
 use ringmesh_ring::file::PAGE;
@@ -16,8 +18,9 @@ use crate::frame::frame_len;
 pub(super) const BLOCK: u8 = 0xb2;
 /// The longest block of this format.
 pub(super) const BLOCK_BYTES_MAX: usize = 1 << 20;
-/// Where a block without parts has a second copy of its frame. Such a block is the last one of an
-/// idle WAL, so its corruption would otherwise count as a loss for every partition.
+/// Where an empty block has a second copy of its frame. An empty block is the last block of an idle
+/// WAL. No later block says that it held no records, so without the copy its corruption would count
+/// as a loss for every partition.
 pub(super) const COPY_OFFSET: usize = PAGE / 2;
 /// An upper bound on an encoded [`PartHeader`].
 pub(super) const PART_HEADER_MAX: usize = 80;
@@ -30,16 +33,20 @@ pub(super) const BLOCK_HEADER_MAX: usize = 48 + 10 * LISTED_MAX;
 pub(super) struct BlockHeader {
     /// The block's number. Blocks are numbered consecutively.
     pub(super) number: u64,
-    /// The last block that was durable when this one was sealed. If recovery cannot read that
-    /// block, it is corrupt rather than torn.
+    /// The last block that was durable when this block was written. If recovery cannot read that
+    /// earlier block, it is corrupt rather than torn by the crash.
     pub(super) durable: u64,
     /// The previous block's checksum.
     pub(super) previous: u32,
-    /// The last file that existed, so that its loss is noticed.
+    /// The number of the last WAL file that existed, so that recovery notices if the file is
+    /// missing.
     pub(super) last_file: u64,
-    /// Random per process, so that a block written after a crash never adopts a stale successor.
+    /// Random for each start of the process. A block that is written after a crash then has a
+    /// different checksum than the torn block that it replaces, so a leftover successor of the torn
+    /// block cannot continue the chain.
     pub(super) session: u32,
-    /// The partitions with records in the previous block, if known: its loss damages only them.
+    /// The partitions with records in the previous block, if known. If that block is lost, only
+    /// these partitions are damaged.
     pub(super) previous_partitions: Option<Vec<PartitionId>>,
 }
 
@@ -55,7 +62,8 @@ pub(super) enum Kind {
         kind: u8,
         hash: u64,
     },
-    /// A copy of an entry that frees an old file. It replaces no later entry.
+    /// A copy of an earlier entry, written so that the old WAL file can be released. Unlike
+    /// `Entry`, it leaves later entries in place.
     Relocated {
         index: u64,
         term: u64,
@@ -68,7 +76,8 @@ pub(super) enum Kind {
 pub(super) struct RecordHeader {
     /// The record's number, ascending within the WAL from 1.
     pub(super) number: u64,
-    /// The number of the partition's previous record, which shows whether a gap affects it.
+    /// The number of the same partition's previous record. After a gap in the WAL, it shows whether
+    /// the partition has lost a record.
     pub(super) previous: u64,
     pub(super) partition: PartitionId,
     pub(super) kind: Kind,

@@ -1,9 +1,13 @@
-//! The write-ahead log of a shard, which all its durable partitions share.
+//! The write-ahead log (WAL) of a shard, which all its durable partitions share.
 //!
-//! Each partition writes through its [`Log`]. The records of one turn form one block, written and
-//! fsynced as soon as fewer than two writes are in flight. A lone publisher never waits for a
-//! timer, and concurrent publishers share an fsync. A record of a lower [`Urgency`] lets its write
-//! or its fsync wait.
+//! Each partition writes *records* through its [`Log`]. The records of one turn form one *block*,
+//! which is written and fsynced as soon as fewer than two writes are in flight. A lone publisher
+//! therefore never waits for a timer, and 100 streams that are written in the same turn share one
+//! fsync. A record with a lower [`Urgency`] allows its write or its fsync to be delayed.
+//!
+//! The WAL is a series of numbered files. After a checkpoint, the files that recovery no longer
+//! needs are released and recycled. A recycled file still holds old messages, so a secure erasure
+//! *renews* the WAL: it moves on to fresh files, and deletes all earlier files.
 
 mod block;
 mod files;
@@ -155,7 +159,8 @@ impl Wal {
         self.0.writer.borrow_mut().confirm();
     }
 
-    /// Writes an empty block, unless a write is outstanding anyway.
+    /// Writes an empty block to find out whether the disk responds, unless a write is outstanding
+    /// anyway.
     pub(crate) fn probe(&self) {
         let mut writer = self.0.writer.borrow_mut();
         writer.is_unconfirmed |= writer.is_flushed();
@@ -204,7 +209,7 @@ impl Wal {
         self.0.writer.borrow().bytes_since(cursor)
     }
 
-    /// The bytes of all blocks since the start of the replay.
+    /// The total size of all blocks that were replayed or written since the WAL was opened.
     pub(crate) fn sealed_bytes(&self) -> u64 {
         self.0.writer.borrow().sealed_bytes
     }
@@ -231,7 +236,7 @@ impl Wal {
         self.0.writer.borrow().files.last_number
     }
 
-    /// Moves on to small files that never held a block.
+    /// Starts a renewal: the WAL moves on to new, small files that have never held a block.
     pub(crate) fn renew(&self) {
         self.0.writer.borrow_mut().files.renew();
     }
@@ -250,8 +255,8 @@ impl Wal {
         cursor.file < self.0.writer.borrow().files.boundary
     }
 
-    /// Gives up the files before `start`, except `retained_bytes` of them for lagging followers.
-    /// Up to `pool_bytes` are kept for recycling.
+    /// Releases the files before `start`, but keeps `retained_bytes` of them readable for lagging
+    /// followers. Up to `pool_bytes` of the released files are kept for recycling.
     pub(crate) fn release(&self, start: Cursor, retained_bytes: u64, pool_bytes: u64) {
         let mut writer = self.0.writer.borrow_mut();
         let first = writer.files.first_retained(start.file, retained_bytes);
@@ -304,7 +309,7 @@ impl Wal {
         self.0.active.borrow().len() as u64
     }
 
-    /// Whether recent blocks were a page or two, as those of lone publishes are.
+    /// Whether recent blocks were only a page or two long, which is typical of a lone publisher.
     pub(crate) fn has_small_blocks(&self) -> bool {
         self.0.writer.borrow().files.has_small_blocks
     }
@@ -322,7 +327,6 @@ impl Wal {
         self.0.is_checkpoint_requested.set(is_requested);
     }
 
-    /// Whether an erasure waits for a checkpoint.
     pub(crate) fn is_erasure_waiting(&self) -> bool {
         self.0.is_erasure_waiting.get()
     }

@@ -1,4 +1,7 @@
-//! Reads records back, in a job.
+//! Reads records back from the WAL, for log entries that are no longer cached.
+//!
+//! The shard builds a `ReadPlan`, which lists the blocks that hold the records. The plan does not
+//! refer to the WAL's state, so a worker thread can run it.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +14,7 @@ use crate::error::{Error, Result};
 use crate::frame::{Codec, Place};
 use crate::io::{File, Pages};
 
-/// One read loads further records only while its blocks are smaller than this.
+/// A plan takes no further records once its blocks have this many bytes.
 const READ_BYTES_MAX: usize = 4 << 20;
 
 /// The blocks that hold some durable records.

@@ -201,10 +201,12 @@ impl Replay {
         self.damage.push(gap.error);
     }
 
-    /// Cuts each log at its first missing entry, and marks those as damaged that have lost any.
+    /// Cuts each log at its first missing entry, and marks the logs that have lost records as
+    /// damaged.
     ///
-    /// The lost entries may have had messages that were acknowledged. A partition without a replica
-    /// must not give their sequences to new messages, so it learns how many there can have been.
+    /// The lost entries may have had messages that were acknowledged. A partition without another
+    /// replica must not give their sequences to new messages, so the log records how many messages
+    /// the lost bytes could have held.
     fn finish(&mut self, location: &Location) {
         for log in self.logs.values_mut() {
             let consecutive =
@@ -275,7 +277,8 @@ impl RecoveredLog {
             // The chain of this log's records is unbroken, so earlier gaps held none of them.
             self.suspect_bytes = 0;
         } else {
-            // The record may depend on a lost one, for example one that replaced entries.
+            // The record may depend on a lost record, which could for example have replaced
+            // entries.
             self.suspect_bytes += data.len() as u64 + 1;
             return self.distrust_if_stale(header.previous);
         }
@@ -299,8 +302,9 @@ impl RecoveredLog {
         }
     }
 
-    /// Drops the recovered entries if the manifest already reflects the lost record. Its hard state
-    /// may then commit indexes whose entries that record replaced.
+    /// Drops the recovered entries if the manifest's hard state is at least as new as the lost
+    /// record. That record may have replaced some of the entries, and the hard state's commit index
+    /// would then commit the replaced versions.
     fn distrust_if_stale(&mut self, lost_record: u64) {
         if lost_record <= self.state.last_record {
             self.suspect_bytes +=

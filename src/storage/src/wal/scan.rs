@@ -1,18 +1,22 @@
 //! Finds the chain of blocks at recovery, and distinguishes a torn tail from corruption.
 //!
-//! Each block has the number and the checksum of its predecessor, so the blocks form a chain.
-//! Several can be in flight at once, and a power failure can leave any subset of their sectors. An
-//! unreadable block followed by valid ones is therefore normal, and must not be taken for damage.
-//! Nor may damage be taken for the end, which would silently drop acknowledged writes.
+//! Each block has a consecutive number and the checksum of its predecessor, so the blocks form a
+//! chain. Several can be in flight at once, and a power failure can leave any subset of their
+//! sectors. An unreadable block followed by valid ones is therefore normal, and must not be taken
+//! for damage. Nor may damage be taken for the end, which would silently drop acknowledged writes.
 //!
 //! Each block also says which block was durable when it was written. The scanner searches on past
 //! an unreadable block, and keeps the valid ones that it finds as *orphans*:
 //!
 //! - If an orphan says that the unreadable block was durable, that block is corrupt. The scanner
 //!   reports a [`Gap`], and continues the chain with the orphans.
-//! - If none does, the block's own [`sectors`] decide. With one that fails its check, the block is
-//!   corrupt. Otherwise it was in flight or unsynced at the crash. Nothing in it or after it was
-//!   reported durable, so the orphans are dropped.
+//! - If no orphan says so, the block's own [`sectors`] decide. If a sector fails its check, the
+//!   block is corrupt. Otherwise the block was in flight or unsynced at the crash. Nothing in it or
+//!   after it was reported durable, so the orphans are dropped.
+//!
+//! For example, block 8 is unreadable and block 9 is valid. If block 9 says "durable up to 7", both
+//! were in flight together, and the WAL ends at block 7 unless a sector of block 8 is corrupt. If
+//! block 9 says "durable up to 8", block 8 is a gap.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -123,7 +127,8 @@ impl<'a> Scanner<'a> {
     }
 
     /// Reports a gap if the chain would continue with a corrupt block in this file. Call it for
-    /// each file after scanning all, because a renewal can leave any of them before it is full.
+    /// each file after all have been scanned. An erasure makes the WAL leave a file before it is
+    /// full, so the next block could be in any later file.
     pub(super) fn check_tail(&mut self, file: &WalFile) -> Result<()> {
         if file.number < self.cursor.file {
             return Ok(());
@@ -131,7 +136,8 @@ impl<'a> Scanner<'a> {
         let offset = self.end_in(file);
         let mut page = Pages::zeroed(PAGE);
         let (mut len, mut is_corrupt) = (0, false);
-        // A block that was durable has no unwritten sector, so it ends before the first such page.
+        // A block that was durable has no unwritten sector, so it must end before the first page
+        // that has such a sector.
         while len < BLOCK_BYTES_MAX as u64 && offset + len < file.size {
             file.file.read_into(offset + len, &mut page)?;
             let place = self.location.place(file.number, offset + len);

@@ -1,12 +1,18 @@
-//! Sector checks, by which recovery tells a corrupt last block from a torn one.
+//! Sector checks, by which recovery tells whether the last block of the WAL is corrupt or was only
+//! torn by a crash.
 //!
-//! A disk writes each sector completely or not at all. Every sector of a block ends in a checksum
-//! that also names its file, so recovery can see whether a sector is [`SectorContent::Written`],
-//! still has what was there before, or is corrupt.
+//! A torn block was never acknowledged and can be dropped, but a corrupt block may mean lost
+//! messages. The block's checksum fails in both cases. A disk writes each sector completely or not
+//! at all, so every sector gets a check of its own:
 //!
 //! ```text
 //! sector = 508 bytes of the block's frame or its padding | (crc32c + file id) u32
 //! ```
+//!
+//! WAL files are recycled under new ids, so subtracting the CRC from the check shows which file the
+//! sector was written for. In file 9, a result of 9 means [`SectorContent::Written`]. A result of 5
+//! means that the sector is left over from when this was file 5, so the write never reached it. A
+//! result that is no file's id means corruption.
 
 use std::sync::LazyLock;
 
@@ -78,8 +84,9 @@ pub(super) fn decode(sectors: &[u8]) -> Vec<u8> {
     frame
 }
 
-/// What a sector in the file of `place` holds. `earlier_files` is the number of files before
-/// that one. A check that names one of them is from before the file was recycled.
+/// Classifies a sector of the file that `place` is in. `earlier_files` is the number of files that
+/// the WAL had before this file. A check that names any of them was written before the file was
+/// recycled.
 pub(super) fn classify(sector: &[u8; SECTOR], place: Place, earlier_files: u64) -> SectorContent {
     let (data, check) = sector.split_last_chunk().expect("a sector ends in its check");
     let written_in = u32::from_le_bytes(*check).wrapping_sub(crc32c::crc32c(data));

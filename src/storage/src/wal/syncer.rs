@@ -1,7 +1,9 @@
 //! The fsyncs of a WAL with a [`sync_interval`](crate::Options::sync_interval).
 //!
-//! Such a WAL writes every block to the page cache alone. One sync at a time then makes durable all
-//! blocks whose writes had completed when it began, while later blocks are being written.
+//! Such a WAL writes its blocks only to the page cache, and this module syncs them later. One sync
+//! runs at a time, and covers the blocks whose writes had completed when it began. If blocks 5 to 9
+//! are written when a sync starts, and 10 and 11 follow while it runs, then its completion makes 9
+//! the last durable block. Blocks 10 and 11 wait for the next sync.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,8 +16,9 @@ use crate::{Options, PartitionId};
 
 pub(super) struct Syncer {
     interval: Duration,
-    /// The unsynced bytes at which writes pause. A quarter of them starts a sync, so that neither
-    /// a checkpoint nor a replicated partition waits for a long one.
+    /// Writes pause when this many bytes are unsynced. A quarter of this amount starts a sync
+    /// early, so that a checkpoint or a replicated partition never has to wait for a very long
+    /// sync.
     bytes_max: u64,
     /// The blocks that no sync covers yet.
     waiting: Option<Blocks>,
@@ -51,11 +54,12 @@ struct Running {
 }
 
 impl Syncer {
-    /// `None` if every write is durable by itself.
+    /// Returns `None` without a sync interval, because every write then includes its own fsync.
     pub(super) fn new(options: &Options) -> Option<Self> {
         Some(Self {
             interval: options.sync_interval?.min(options.checkpoint_interval),
-            // An entry stays in memory until it is synced.
+            // An entry stays in memory until it is synced, so the limit must respect the memory
+            // budget.
             bytes_max: options.checkpoint_bytes.min(options.wal_queue_bytes) / 2,
             waiting: None,
             running: None,
@@ -78,8 +82,8 @@ impl Syncer {
         if blocks.files.last().is_none_or(|last| last.path() != written.file.path()) {
             blocks.files.push(written.file.clone());
         }
-        // An empty block confirms the earlier ones or probes the disk, and does so only on the
-        // disk.
+        // An empty block is written to confirm the earlier blocks or to probe the disk. It does
+        // neither while it is in the page cache, so it is synced at once.
         if written.partitions.is_empty() || blocks.bytes >= self.bytes_max / 4 {
             blocks.due_at = Time::ZERO;
         }
@@ -120,8 +124,9 @@ impl Syncer {
         self.running = Some(Running { blocks, tasks, started_at: io.now() });
     }
 
-    /// The blocks that have become durable, and when their sync began. After an error no sync may
-    /// be started again, because it would succeed without the lost pages.
+    /// Takes the result of a finished sync: the blocks that are now durable, and when the sync
+    /// began. After an error the caller must never start another sync. The kernel may have dropped
+    /// the dirty pages, so a second fsync would succeed without them.
     pub(super) fn take_synced(&mut self) -> Option<Result<(Blocks, Time)>> {
         let running = self.running.take_if(|running| running.tasks.iter().all(Task::is_done))?;
         let result = running.tasks.iter().filter_map(Task::take).collect::<Result<()>>();

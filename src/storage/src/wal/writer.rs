@@ -1,7 +1,15 @@
-//! Group commit: records are queued during a turn, and leave as blocks at its end.
+//! Group commit: the WAL's records are queued during a turn, and written as blocks at its end.
 //!
-//! Invariants: records are written in order and become durable in order, and at most two blocks
-//! are in flight. Without a [`Syncer`], a record that is written is durable.
+//! At most two blocks are in flight. With a lone publisher there is always room, so its record is
+//! written at once. Under load, both writes are still in flight when a turn ends, and the records
+//! of several turns collect in the queue. They then leave as one block, and share its fsync.
+//!
+//! Each block's header says which earlier block was durable, so that recovery can tell a corrupt
+//! block from a torn write. The last block has no successor to say that. When the store goes idle,
+//! it therefore *confirms* that block by writing an empty block behind it.
+//!
+//! Invariants: records are written in order and become durable in order. Without a [`Syncer`],
+//! every write includes an fsync, so a record that is written is durable.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -24,15 +32,17 @@ use crate::io::{File, Io, Pages, Task};
 use crate::{Gather, Options, PartitionId};
 
 const WRITES_MAX: usize = 2;
-/// The latencies that are kept for a host that does not take them.
+/// The most write latencies that are kept until the host collects them.
 const LATENCIES_MAX: usize = 16;
 /// The smallest block that is written from the registered pool.
 const REGISTERED_BYTES_MIN: usize = 64 << 10;
-/// How long records of [`Urgency::Delay`] stay in the queue, unless they fill a part of a block.
+/// How long records of [`Urgency::Delay`] stay in the queue, unless they fill a quarter of a block
+/// first.
 const WRITE_DELAY: Duration = Duration::from_millis(10);
 const DELAYED_BLOCK_FRACTION: usize = 4;
 
-/// How soon a record must reach the disk. It takes all earlier records with it.
+/// How soon a record must reach the disk. Records are written in order, so an urgent record also
+/// hurries all records before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Urgency {
     /// The record is written and synced at once.
@@ -91,7 +101,8 @@ pub(super) struct Writer {
     sent: usize,
     pub(super) queued_bytes: u64,
     pub(super) next_record: u64,
-    /// The last record that must not be delayed, and the last whose fsync must not.
+    /// The last record that must be written at once. `awaited_record` is the last record that must
+    /// also be synced at once.
     urgent_record: u64,
     awaited_record: u64,
     /// When the delay of the queued records ends.
@@ -109,7 +120,7 @@ pub(super) struct Writer {
     blocks_in_file: u64,
     previous_partitions: Option<Vec<PartitionId>>,
     in_flight: VecDeque<Write>,
-    /// No later block says that the last one with records is durable.
+    /// The last block has records, and no later block says yet that it is durable.
     pub(super) is_unconfirmed: bool,
     /// Whether anything was appended, so that a store that is only read prepares no files.
     is_in_use: bool,
@@ -251,8 +262,8 @@ impl Writer {
         }
     }
 
-    /// Makes the last records durable, and then writes an empty block that says so, and names their
-    /// partitions. Call it until the WAL is flushed.
+    /// Makes the last records durable, and then writes an empty block whose header says so and
+    /// lists their partitions. Call it repeatedly until the WAL is flushed.
     pub(super) fn confirm(&mut self) {
         self.request_sync();
         if self.is_unconfirmed && self.is_flushed() && !self.has_failed {
@@ -279,7 +290,7 @@ impl Writer {
                     self.durable_block = block;
                     self.durable_record = record;
                 }
-                // No sync will follow, so the block must not be acknowledged.
+                // A failed WAL never syncs again, so this block must not be acknowledged.
                 Some(_) if self.has_failed => continue,
                 Some(syncer) => syncer.add(&Written {
                     block,
@@ -375,7 +386,8 @@ impl Writer {
         self.syncer.as_ref()?.running_since()
     }
 
-    /// Whether the queue has records, all of which may wait for more.
+    /// Whether the queue has records, and all of them may wait for more records to join their
+    /// block.
     fn is_delaying(&self) -> bool {
         self.queue.front().is_some_and(|first| first.header.number > self.urgent_record)
             && self.queued_bytes < (self.block_bytes / DELAYED_BLOCK_FRACTION) as u64
@@ -505,7 +517,8 @@ impl Writer {
     }
 
     fn on_written(&mut self, index: usize, pages: Pages, result: Result<(), Errno>) {
-        // The page cache also takes writes while the disk hangs.
+        // A write to the page cache succeeds even while the disk hangs. So it shows progress only
+        // if no sync is outstanding.
         let is_progress = self.syncing_since().is_none();
         let write = &mut self.in_flight[index];
         let Err(errno) = result else {

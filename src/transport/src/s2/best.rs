@@ -1,7 +1,14 @@
-//! The `s2_best` match finder: hash chains over four-byte prefixes, newest first.
+//! The `s2_best` match finder, which searches for earlier occurrences of the input that it can
+//! encode as copies.
 //!
-//! The search depth is fixed and a sufficiently long match ends it, so highly repetitive input is
-//! no more expensive than other input.
+//! It uses *hash chains*. A table has the latest position for each hash of four bytes, and each
+//! position links to the previous position with the same hash. The search follows that chain,
+//! newest first, and keeps the match that saves the most bytes. It compares at most 48 candidates,
+//! and stops at a match of 256 bytes, so highly repetitive input is no more expensive than other
+//! input.
+//!
+//! In this file, `at` is the position being searched, `emitted` is the end of what has been
+//! encoded, and `repeat` is the offset of the previous copy, which is cheaper to use again.
 
 use super::matching::{
     BlockTable, Match, Table, common_before, common_len, hash, load_u32, load_u64, low_half,
@@ -20,7 +27,8 @@ const NICE_LENGTH: usize = 256;
 /// Maximum positions indexed inside one match.
 const INSERT_MAX: usize = 4096;
 
-/// The step grows by one for every `1 << SKIP_SHIFT` bytes without a match.
+/// In input without matches, the search skips ahead: its step grows by one for every `1 <<
+/// SKIP_SHIFT` bytes.
 const SKIP_SHIFT: usize = 9;
 
 /// Lookahead needed after a position: an eight-byte load at the next position.

@@ -1,4 +1,13 @@
-//! The `s2_better` match finder: two hash tables and one step of lazy matching.
+//! The `s2_better` match finder, which searches for earlier occurrences of the input that it can
+//! encode as copies.
+//!
+//! It has two hash tables, which hold the latest position for each hash of eight bytes and of five
+//! bytes. The first finds long matches, and the second finds short matches that the first would
+//! miss. After finding a short match, it also tries the next position, in case a better match
+//! starts there (*lazy matching*).
+//!
+//! In this file, `at` is the position being searched, `emitted` is the end of what has been
+//! encoded, and `repeat` is the offset of the previous copy, which is cheaper to use again.
 
 use super::matching::{
     BlockTable, Match, Table, common_before, common_len, hash, load_u32, load_u64,
@@ -11,7 +20,8 @@ const LONG_BITS: u32 = 16;
 /// Log2 of the size of the short table, which hashes five bytes.
 const SHORT_BITS: u32 = 14;
 
-/// The step grows by one for every `1 << SKIP_SHIFT` bytes without a match.
+/// In input without matches, the search skips ahead: its step grows by one for every `1 <<
+/// SKIP_SHIFT` bytes.
 const SKIP_SHIFT: usize = 7;
 
 /// A match of this many bytes is taken without looking for a longer one.
@@ -100,7 +110,8 @@ impl Tables<'_> {
         None
     }
 
-    /// Indexes both ends of a match, which the search skips.
+    /// Adds both ends of a match to the tables. The search jumps over a match, so later input could
+    /// not otherwise refer to it.
     fn index_match(&mut self, uncompressed: &[u8], from: usize, to: usize) {
         for position in [from, from + 1, to - 2, to - 1] {
             let here = load_u64(uncompressed, position);

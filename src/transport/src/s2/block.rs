@@ -1,6 +1,12 @@
-//! S2 block decoding.
+//! Decodes one S2 block.
 //!
-//! A block is its uncompressed length followed by literals and copies. Invariant: a copy reads only
+//! A block is its uncompressed length, followed by elements that each start with a *tag* byte. A
+//! *literal* is bytes to output as they are. A *copy* has an offset and a length, and outputs again
+//! what was written that many bytes earlier. A *repeat* is a copy with the same offset as the
+//! previous copy. A copy may overlap its own output: after the literal `ab`, a copy with offset 2
+//! and length 6 gives `abababab`.
+//!
+//! The block comes from a peer, so every offset and length is checked. Invariant: a copy reads only
 //! earlier output of the same block.
 
 use ringmesh_base::varint::{self, VarintError};

@@ -1,8 +1,15 @@
-//! Incremental S2 stream decoding.
+//! Decodes an S2 stream as its bytes arrive.
 //!
-//! Complete chunks are decoded directly from the input; only a partial chunk is buffered, after its
-//! declared size has been checked. Invariant: the decoder buffers at most one chunk plus the input
-//! left over at a pause, and its output never exceeds its budget.
+//! A stream is a series of *chunks*, each a 4-byte header and a body. Complete chunks are decoded
+//! directly from the input. Only a partial chunk is buffered, after its declared size has been
+//! checked.
+//!
+//! A few bytes from a peer can expand to megabytes, so the output has two limits. A call *pauses*
+//! after about 1 MiB, so that the caller can consume that first. And the *budget* limits the total,
+//! which keeps a peer that has not logged in from causing much work.
+//!
+//! Invariant: the decoder buffers at most one chunk plus the input left over at a pause, and its
+//! output never exceeds its budget.
 
 use super::{
     BLOCK_MAX, CHECKSUM_LEN, COMPRESSED, HEADER_LEN, IDENTIFIER, RAW, S2, S2Error, SNAPPY,

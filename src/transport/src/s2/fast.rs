@@ -1,4 +1,12 @@
-//! The `s2_fast` match finder: one hash table and greedy matching.
+//! The `s2_fast` match finder, which searches for earlier occurrences of the input that it can
+//! encode as copies.
+//!
+//! One hash table holds the latest position for each hash of six bytes. The search is greedy: it
+//! takes the first candidate whose first four bytes match, and extends the match in both
+//! directions. Bytes between matches are encoded as literals.
+//!
+//! In this file, `at` is the position being searched, `emitted` is the end of what has been
+//! encoded, and `repeat` is the offset of the previous copy, which is cheaper to use again.
 
 use super::matching::{Table, common_before, common_len, hash, load_u32, load_u64, low_half};
 use super::writer::{Incompressible, Writer};
@@ -9,7 +17,8 @@ const BITS: u32 = 14;
 /// A hash covers this many bytes: shorter matches are rarely worth a copy.
 const BYTES: u32 = 6;
 
-/// The step grows by one for every `1 << SKIP_SHIFT` bytes without a match.
+/// In input without matches, the search skips ahead: its step grows by one for every `1 <<
+/// SKIP_SHIFT` bytes.
 const SKIP_SHIFT: usize = 6;
 
 /// Lookahead needed after a position: an eight-byte load two positions ahead.
@@ -81,7 +90,8 @@ fn search(
     end: usize,
     repeat: usize,
 ) -> Option<(usize, usize)> {
-    // Without an offset to repeat, a run of one byte is as good a guess as any.
+    // Before the first copy there is no offset to repeat. We try offset 1, which finds a run of
+    // equal bytes.
     let repeat = repeat.max(1);
     while at <= end {
         let here = load_u64(uncompressed, at);

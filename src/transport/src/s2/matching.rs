@@ -1,4 +1,8 @@
-//! Match finder primitives: loads, hashes, match lengths and hash tables.
+//! What the three S2 match finders share: word loads, hashes, match lengths and hash tables.
+//!
+//! A *match* is a run of input that also occurs `offset` bytes earlier in the block, and can be
+//! encoded as a copy. A finder hashes the bytes at each position, and looks up the last position
+//! with the same hash. That is only a candidate, so it then compares the actual bytes.
 
 /// Bytes that are compared at once in a long match.
 const WIDE: usize = 32;
@@ -131,8 +135,10 @@ const fn cost(offset: usize, length: usize, repeated: bool) -> usize {
 
 /// A hash table of block positions.
 ///
-/// The table is not cleared between blocks. Positions are stored relative to a base that grows with
-/// every block, so stale entries wrap around and read as out of range.
+/// Clearing the table for every small block would cost more than compressing the block. Instead,
+/// each position is stored with a base added, and the base grows with every block. An entry from an
+/// earlier block is below the current base, so subtracting the base wraps around, and the entry
+/// reads as out of range.
 pub(super) struct Table<const SIZE: usize> {
     slots: Box<[u32; SIZE]>,
     /// The base that positions of the next block are stored with.
@@ -155,7 +161,8 @@ impl<const SIZE: usize> Table<SIZE> {
     /// Starts a new block, invalidating all entries.
     pub(super) fn begin(&mut self, block_len: u32) -> BlockTable<'_, SIZE> {
         let base = self.base;
-        // If the base would overflow, stale entries could look current, so the table is cleared.
+        // If the base wrapped around, stale entries could look current, so we clear the table
+        // instead.
         let next = base.checked_add(block_len);
         let base = if next.is_some() {
             base

@@ -1,4 +1,14 @@
-//! Encodes literals and copies, aborting if the block exceeds a size limit.
+//! Writes the elements of one S2 block, and gives up if the block would exceed a size limit.
+//!
+//! Each element starts with a *tag* byte, whose low two bits give its kind:
+//!
+//! - 0: a *literal*, with its length and then its bytes.
+//! - 1: a *copy* of 4 to 11 bytes from an offset below 2,048, in 2 bytes. With offset 0 it is a
+//!   *repeat*: a copy from the same offset as the previous copy, which can be much longer.
+//! - 2: a copy of up to 64 bytes from an offset below 65,536, in 3 bytes.
+//! - 3: a copy of up to 64 bytes from any offset, in 5 bytes.
+//!
+//! A longer match is written as a short copy followed by a repeat.
 
 /// Writes one block's tags.
 ///
@@ -119,7 +129,8 @@ fn any_copy(out: &mut [u8], mut at: usize, last: usize, offset: usize, length: u
     let first = if offset == last {
         0
     } else if offset >= 1 << 16 {
-        // A repeat cannot encode a remainder of one to three bytes.
+        // A repeat has at least four bytes, so the first copy must not leave a remainder of one to
+        // three.
         let first = if length > 64 && length < 68 { length - 4 } else { length.min(64) };
         at = put(out, at, 3 | (first as u64 - 1) << 2 | (offset as u64) << 8, 5);
         first
@@ -155,7 +166,8 @@ fn repeat(out: &mut [u8], at: usize, offset: u64, length: u64) -> usize {
     }
 }
 
-/// Adds the low bytes of a word. All eight are stored, which costs no more than one.
+/// Writes the low `bytes` bytes of a word. It stores all eight, which is faster, and later output
+/// overwrites the excess.
 #[inline(always)]
 fn put(out: &mut [u8], at: usize, word: u64, bytes: usize) -> usize {
     out[at..at + 8].copy_from_slice(&word.to_le_bytes());

@@ -1,4 +1,7 @@
-//! Detects certificate chains that rustls would serve, but that peers reject.
+//! Checks the server's own certificate chain for faults that would make peers reject it.
+//!
+//! rustls serves whatever chain it is given, even an expired or malformed chain. The server would
+//! then seem to be fine, while its peers fail their handshakes.
 
 use std::fmt;
 use std::path::Path;
@@ -16,11 +19,11 @@ pub struct Chain(Vec<CertificateDer<'static>>);
 /// Why peers would reject a chain. Certificates are numbered from 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ChainError {
-    /// This certificate is not X.509.
+    /// The certificate with this number is not X.509.
     Malformed(usize),
-    /// This certificate was valid until that time.
+    /// The certificate with this number expired at this time.
     Expired(usize, ASN1Time),
-    /// This certificate is valid from that time.
+    /// The certificate with this number is not valid before this time.
     NotYetValid(usize, ASN1Time),
 }
 
@@ -35,9 +38,9 @@ impl Chain {
 
     /// Checks the chain at `now`, in Unix seconds.
     ///
-    /// # Errors
-    /// If a certificate is malformed, or the leaf or its issuer is outside its validity period.
-    /// Later certificates may be: peers can find another path to a root.
+    /// # Errors If a certificate is malformed, or the leaf or its issuer is outside its validity
+    /// period. The dates of certificates further up are not checked, because peers can find another
+    /// path to a root.
     pub fn check(&self, now: i64) -> Result<(), ChainError> {
         let mut chain = Vec::new();
         for (number, der) in (1..).zip(&self.0) {
@@ -51,7 +54,7 @@ impl Chain {
         let issuers =
             rest.iter().filter(|(_, issuer)| issuer.subject().as_raw() == leaf.issuer().as_raw());
         let results = issuers.map(|(number, issuer)| check_validity(*number, issuer, now));
-        // The file may hold several certificates of the issuer. One that is valid is enough.
+        // The file may hold several certificates of the issuer, and it is enough that one is valid.
         results.reduce(Result::or).unwrap_or(Ok(()))
     }
 }

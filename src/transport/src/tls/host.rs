@@ -29,7 +29,7 @@ pub(super) fn verify(certificate: &[u8], host: &ServerName<'_>) -> Result<(), Ce
         return Ok(());
     }
     let describe = |name: &GeneralName<'_>| match name {
-        // The text is logged, and the peer has chosen it.
+        // The peer has chosen this text and it will be logged, so we escape it.
         GeneralName::DNSName(name) => Some(name.escape_debug().to_string()),
         GeneralName::IPAddress(octets) => address(octets).map(|address| address.to_string()),
         _ => None,

@@ -1,9 +1,16 @@
-//! Sans-I/O TLS on rustls's unbuffered API.
+//! One end of a TLS connection, without I/O, on rustls's unbuffered API.
 //!
 //! [`Tls::open`] decrypts input, [`Tls::seal`] encrypts output, and [`Tls::take_output`] yields
-//! handshake records and alerts. Invariant: a connection buffers at most one record or handshake
-//! message, plus 64 KiB in each direction during the handshake, which includes the [`ocsp`] check.
-//! Between records it holds no buffer.
+//! handshake records and alerts. Output that is sealed during the handshake is buffered, and sent
+//! when the handshake completes.
+//!
+//! With `ocsp_peer`, the handshake has one more step. When rustls is done, the caller takes the
+//! [`ocsp`] check, asks the CA whether the peer's certificate is revoked, and then *clears* the
+//! peer. Until then no data passes in either direction, and what the peer has sent is *withheld*.
+//!
+//! Invariant: a connection buffers at most one record or handshake message, plus 64 KiB in each
+//! direction during the handshake. Between records it holds no buffer, so idle connections cost
+//! little memory.
 
 mod chain;
 mod host;
@@ -55,7 +62,7 @@ pub struct Tls {
     outgoing: Vec<u8>,
     /// Plaintext buffered until the handshake completes.
     early: Vec<u8>,
-    /// The revocation check; `None` once the peer is cleared, or if it needs none.
+    /// The revocation check. `None` once the peer is cleared, or if it needs no check.
     revocation: Option<Revocation>,
     /// Plaintext that has arrived before the peer was cleared.
     withheld: Vec<u8>,
@@ -180,7 +187,7 @@ impl Tls {
         matches!(self.revocation, Some(Revocation::Ready(_) | Revocation::Running))
     }
 
-    /// Returns, once, the revocation check that the handshake waits for.
+    /// Takes the revocation check that the handshake is waiting for. Later calls return `None`.
     pub fn take_peer_check(&mut self) -> Option<Box<PeerCheck>> {
         let ready = self.revocation.take_if(|state| matches!(state, Revocation::Ready(_)));
         let Some(Revocation::Ready(check)) = ready else { return None };
@@ -324,8 +331,9 @@ impl Tls {
         Ok(())
     }
 
-    /// Marks the connection as failed and extracts only the alert. The remaining input has been
-    /// discarded, but rustls may still hold offsets into it.
+    /// Marks the connection as failed, and collects the alert for the peer. We must not let rustls
+    /// process more than that: the remaining input has been discarded, but rustls may still hold
+    /// offsets into it.
     fn fail(&mut self) {
         self.is_broken = true;
         while self.state().wants_write() {
@@ -550,7 +558,7 @@ impl fmt::Display for TlsError {
             Self::NoCertificate => f.write_str("tls: client didn't provide a certificate"),
             Self::BadCertificate(error) => write!(f, "tls: bad certificate of the peer: {error}"),
             Self::NotPinned => f.write_str("tls: certificate not pinned"),
-            // Go reports an unknown CA in these words too.
+            // Go's TLS says "bad certificate" for an unknown CA too, so we add those words.
             Self::Refused(
                 alert @ (AlertDescription::BadCertificate | AlertDescription::UnknownCA),
             ) => write!(f, "tls: refused by the peer: {alert:?} (bad certificate)"),

@@ -1,4 +1,6 @@
-//! Cipher suite and curve names, as used in configuration files.
+//! The names of cipher suites and curves in configuration files, which are nats-server's names, and
+//! their rustls equivalents. The lists let the configuration say why it refuses a name: it is
+//! unknown, insecure, or just not supported here.
 
 use std::sync::Arc;
 
@@ -17,7 +19,7 @@ pub enum AlgorithmSupport {
     Unknown,
 }
 
-/// The supported suites. Those of TLS 1.3 are always enabled.
+/// The supported suites. The TLS 1.3 suites are always enabled.
 const SUITES: &[&str] = &[
     "TLS_AES_128_GCM_SHA256",
     "TLS_AES_256_GCM_SHA384",

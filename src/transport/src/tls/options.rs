@@ -51,7 +51,6 @@ pub struct TlsOptions {
     pub ocsp_peer: Option<OcspPolicy>,
 }
 
-/// The default handshake timeout.
 pub(super) const HANDSHAKE_TIMEOUT_DEFAULT: Duration = Duration::from_secs(2);
 
 static ONLY_V1_3: &[&SupportedProtocolVersion] = &[&rustls::version::TLS13];
@@ -321,8 +320,9 @@ impl TlsAcceptor {
     }
 
     /// The certification path within a chain that a handshake has accepted, in DER, from the
-    /// client's certificate to its CA. Only the former if no path is valid at `now`, the time since
-    /// the Unix epoch. It verifies many signatures, and must not run on a shard.
+    /// client's certificate to its CA. If no path is valid at `now`, the time since the Unix epoch,
+    /// the result is only the client's certificate. This verifies many signatures, and must not run
+    /// on a shard.
     #[must_use]
     pub fn verified_path(&self, chain: &[CertificateDer<'_>], now: Duration) -> Vec<Vec<u8>> {
         let Some((verifier, (own, rest))) = self.verifier.as_ref().zip(chain.split_first()) else {
@@ -392,8 +392,8 @@ pub(super) fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, 
     Ok(certificates)
 }
 
-/// Converts a PEM error. The parser's own messages quote the offending line. That is the whole
-/// private key if the file has lost its line breaks, so they must not reach the log.
+/// Converts a PEM error without the parser's own message, which quotes the offending line. If a key
+/// file has lost its line breaks, that line is the whole private key, and must not reach the log.
 fn unreadable(file: &Path, error: &pem::Error) -> TlsFileError {
     let reason = match error {
         pem::Error::Io(_) | pem::Error::NoItemsFound => error.to_string(),

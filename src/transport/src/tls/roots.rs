@@ -1,7 +1,7 @@
 //! The trusted CAs, each for its validity period.
 //!
 //! webpki keeps only the name and the key of a trust anchor, and so would trust it for ever. Go
-//! checks its dates like those of any other certificate in a path.
+//! checks the dates of a trust anchor as it does for any other certificate in a path.
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -55,7 +55,8 @@ impl Roots {
         let current = dated.filter(|(_, period)| period.contains(&now));
         let current: RootCertStore = current.map(|(root, _)| root.clone()).collect();
         validate(&current.into()).map_err(|error| {
-            // An operator would not suspect the dates if the error only named an unknown issuer.
+            // If the path would be valid with the out-of-date roots, we say so. An error about an
+            // unknown issuer would not make an operator suspect the dates.
             if validate(&self.all).is_ok() { Error::General(OUT_OF_DATE.to_owned()) } else { error }
         })
     }

@@ -1,9 +1,10 @@
-//! End-entity certificates that Go accepts and webpki does not.
+//! Accepts the end-entity certificates that Go, and so nats-server, accepts but webpki does not.
 //!
 //! These are X.509 version 1 certificates, which `openssl x509 -req` issues without an extension
-//! file, and those with an [extension that webpki refuses](is_refused). webpki is given a
-//! *stand-in* of version 3 without such extensions, and applies all its usual rules to it. Only the
-//! issuer's signature is checked against the original bytes.
+//! file, and those with an [extension that webpki refuses](is_refused). We rewrite such a
+//! certificate into a *stand-in* of version 3 without those extensions, and webpki applies all its
+//! usual rules to the stand-in. The issuer's signature does not match the rewritten bytes, so we
+//! hand webpki signature algorithms that verify the original bytes instead.
 //!
 //! Only an end-entity certificate gets a stand-in, and a stand-in has no basic constraints, so a
 //! peer cannot present it as an intermediate CA. As in Go, a version 1 certificate is valid for no
@@ -89,8 +90,8 @@ impl<'a> StandIn<'a> {
 /// Accepts or rejects a valid certification path.
 type PathVisitor<'a> = dyn Fn(&VerifiedPath<'_>) -> Result<(), webpki::Error> + 'a;
 
-/// Passes the valid paths of a certificate, with or without a stand-in, to `visit` until that
-/// accepts one.
+/// Passes the valid certification paths of a certificate to `visit`, until `visit` accepts a path.
+/// It uses a stand-in if the certificate needs one.
 pub(super) fn visit_paths(
     (leaf, intermediates): (&CertificateDer<'_>, &[CertificateDer<'_>]),
     roots: &RootCertStore,
@@ -157,7 +158,8 @@ fn rewrite_version_3(der: &[u8]) -> Option<Vec<u8>> {
         .then(|| sequence(&[VERSION_3, &fields.concat(), &encode(EXTENSIONS, &sequence(&kept))]))
 }
 
-/// Whether webpki refuses an end-entity certificate for this extension, which restricts nothing.
+/// Whether webpki would refuse an end-entity certificate because of this extension, although the
+/// extension restricts nothing.
 fn is_refused(extension: &X509Extension<'_>) -> bool {
     match extension.parsed_extension() {
         // `openssl req -x509 -CA` marks a certificate as a CA by default.

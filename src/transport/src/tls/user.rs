@@ -7,8 +7,9 @@
 //! 3. the exact text that Go writes for the subject, with and then without the domain components.
 //!    That text omits other attributes, such as `emailAddress`.
 //!
-//! In the second step nats-server knows only the attributes in `KNOWN`. Here a user name may list
-//! any, to tell apart certificates that differ only in those.
+//! An RDN is one component of a distinguished name, such as `CN=alice` in `CN=alice,O=Acme`. In the
+//! second step, nats-server knows only the attributes in `KNOWN`. Here a user name may list any
+//! attribute, to tell apart certificates that differ only in the others.
 
 use std::borrow::Cow;
 

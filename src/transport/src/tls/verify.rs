@@ -1,4 +1,15 @@
-//! Certificate verification and pinning.
+//! Verifies the certificates of peers: of clients and servers that connect to us, and of servers
+//! that we dial.
+//!
+//! A certificate passes these steps:
+//!
+//! 1. It must lead to a trusted CA. Normally webpki validates that path. A certificate that is
+//!    itself listed in `ca_file`, called an *anchor* here, is trusted directly.
+//! 2. A server's certificate must be valid for the host name that we dialled.
+//! 3. If `pinned_certs` is set, the SHA-256 of its public key must be among those *pins*.
+//!
+//! `insecure` skips the first two steps. Much of the rest of this file turns obscure failures, such
+//! as an RSA key that is too short, into errors that name the remedy.
 
 use std::collections::BTreeSet;
 use std::fmt::{self, Write as _};
@@ -32,7 +43,8 @@ const PIN_LEN: usize = 64;
 const INTERMEDIATES_MAX: usize = 8;
 /// The shortest RSA modulus that the crypto provider accepts.
 const RSA_BYTES_MIN: usize = 2048 / 8;
-/// The error for the only keys that Go accepts and the crypto provider does not.
+/// The error for short RSA keys, which are the only keys that Go accepts and our crypto provider
+/// does not.
 const SHORT_RSA_UNSUPPORTED: &str =
     "RSA keys below 2048 bits are not supported: issue the certificate with a longer key";
 
@@ -105,8 +117,8 @@ impl Anchors {
         self.0.insert(certificate.as_ref().into());
     }
 
-    /// Adds one of the system's roots if it can be a server's certificate too. Adding the others
-    /// would only make each failed validation parse all of them.
+    /// Adds one of the system's roots, but only if it has host names and so could be a server's
+    /// certificate too. Adding all roots would only make each failed validation parse all of them.
     pub(super) fn add_system_root(&mut self, certificate: &CertificateDer<'_>) {
         let has_names = X509Certificate::from_der(certificate)
             .is_ok_and(|(_, parsed)| matches!(parsed.subject_alternative_name(), Ok(Some(_))));
@@ -171,8 +183,8 @@ impl Anchors {
     }
 }
 
-/// Reports a bad signature as an unknown issuer. It occurs when an untrusted CA has the same name
-/// as a trusted one.
+/// Reports a bad signature as an unknown issuer. That is the usual cause: an untrusted CA has the
+/// same name as a trusted CA.
 fn map_unknown_issuer(error: Error) -> Error {
     match error {
         Error::InvalidCertificate(CertificateError::BadSignature) => {
@@ -196,8 +208,8 @@ pub(super) fn check_key(certificate: &[u8]) -> Result<(), Error> {
 /// Validates the certification paths of clients.
 #[derive(Debug)]
 pub(super) struct ClientPaths {
-    /// Names the CAs to clients and verifies handshake signatures. It ignores the dates of roots,
-    /// and so must not validate paths.
+    /// rustls's own verifier, which we use to name the CAs to clients and to verify handshake
+    /// signatures. It ignores the dates of roots, and so must not validate paths.
     regular: Arc<dyn ClientCertVerifier>,
     roots: Roots,
     provider: Arc<CryptoProvider>,
@@ -249,8 +261,9 @@ pub(super) struct ClientVerifier {
 impl ClientVerifier {
     /// The certification path of `leaf`, up to its CA in `ca_file`.
     ///
-    /// A client may present any certificates beside those that its path needs, and rustls does not
-    /// report which it used. The others are found by verifying without them.
+    /// A client may present more certificates than its path needs, and rustls does not report which
+    /// it has used. So we leave out each certificate in turn, and drop it if the path still
+    /// verifies.
     pub(super) fn path(
         &self,
         leaf: &CertificateDer<'_>,
@@ -309,7 +322,8 @@ impl ClientCertVerifier for ClientVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        // The signature of the handshake would fail too, but without a remedy.
+        // With a short key, the handshake's signature would fail later anyway, but with an error
+        // that names no remedy.
         check_key(end_entity)?;
         if !self.anchors.trusts(end_entity, now, true)? {
             let verified = self.paths.verify(end_entity, intermediates, now);
@@ -390,7 +404,8 @@ impl ServerCertVerifier for ServerVerifier {
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        // The signature of the handshake would fail too, but without a remedy.
+        // With a short key, the handshake's signature would fail later anyway, but with an error
+        // that names no remedy.
         check_key(end_entity)?;
         if let Some(ServerTrust { roots, anchors }) = &self.trust {
             let verify_path = |roots: &Arc<RootCertStore>| {

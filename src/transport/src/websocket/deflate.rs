@@ -1,6 +1,7 @@
 //! Compression of WebSocket messages (`permessage-deflate` without context takeover).
 //!
-//! All connections of a shard share one compressor and one decompressor.
+//! Without context takeover, each message is compressed on its own. No state lasts from one message
+//! to the next, so all connections of a shard can share one compressor and one decompressor.
 
 use flate2::{Compress, Compression, Decompress, FlushCompress, FlushDecompress, Status};
 
@@ -18,7 +19,7 @@ const KEPT_MAX: usize = 512 << 10;
 pub struct Deflate {
     compress: Option<Compress>,
     decompress: Option<Decompress>,
-    /// Bytes to send.
+    /// The message to compress. The caller fills this before it calls `deflate`.
     pub(super) uncompressed: Vec<u8>,
     compressed: Vec<u8>,
 }

@@ -1,9 +1,12 @@
-//! Sans-I/O WebSocket framing (RFC 6455).
+//! WebSocket framing (RFC 6455), without I/O.
 //!
-//! Frames carry a byte stream; their boundaries have no meaning. Compressed messages are
-//! reassembled before they are inflated, so a connection holds no compression state. Invariant: at
-//! most one compressed message is buffered, no message inflates beyond [`Limits::message_max`], and
-//! the output of one call is bounded.
+//! For NATS, frames just carry a byte stream, and their boundaries have no meaning. The payload of
+//! an uncompressed frame is therefore passed on as it arrives, without waiting for the end of the
+//! frame. A compressed message is collected first and then inflated at once, so that a connection
+//! needs no decompressor of its own. Pings and Close frames are answered here.
+//!
+//! Invariant: at most one compressed message is buffered, no message inflates beyond
+//! [`Limits::message_max`], and the output of one call is bounded.
 
 mod deflate;
 #[cfg(test)]
@@ -482,7 +485,6 @@ const fn header_len(second: u8) -> usize {
     2 + length + if second & 0x80 == 0 { 0 } else { 4 }
 }
 
-/// Appends a frame.
 fn write_frame(wire: &mut Vec<u8>, first: u8, payload: &[u8], mask: Option<[u8; 4]>) {
     wire.push(first);
     let len = payload.len();

@@ -1,4 +1,9 @@
 //! The WebSocket opening handshake (HTTP upgrade), as server and as client.
+//!
+//! As a server, `respond` checks the request and its origin, and builds the response. The request's
+//! path says which protocol follows: `/mqtt`, `/leafnode`, or else NATS. As a client, which is a
+//! leaf node that dials its hub, `ClientHandshake` builds the request and checks the response. Both
+//! yield `Negotiated`, from which the framing is set up.
 
 use std::fmt::{self, Write as _};
 use std::net::IpAddr;
@@ -181,7 +186,8 @@ fn path<'a>(request: &Request<'_, 'a>) -> &'a str {
 fn check_origin(headers: &[Header<'_>], host: &str, rules: &Rules) -> Result<(), &'static str> {
     let Some(origin) = value(headers, "origin").or_else(|| value(headers, "sec-websocket-origin"))
     else {
-        // Browsers always send an origin, and the check only protects against browsers.
+        // The check only protects users of browsers from other sites' scripts, and browsers always
+        // send an origin.
         return Ok(());
     };
     if !rules.same_origin && rules.allowed_origins.is_empty() {

@@ -1,4 +1,8 @@
-//! A [`Membership`] in the library's terms.
+//! Translates a [`Membership`] into the terms of the `raft` library.
+//!
+//! Our log entries hold the whole new membership, whereas the library wants a list of changes, so
+//! this module derives the changes. A *joint* configuration is Raft's intermediate step for
+//! changing voters, in which both the old and the new voters must have a majority.
 
 use raft::eraftpb::{
     ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, ConfState,
@@ -41,7 +45,8 @@ pub(super) fn changes(current: &Membership, next: &Membership) -> Option<Vec<Con
         let changes = singles.collect();
         return Some(vec![ConfChangeV2 { transition, changes, ..Default::default() }]);
     }
-    // The library treats every change of several members as joint.
+    // Only learners change here. The library would treat one change of several members as joint, so
+    // each member gets a change of its own.
     let alone = |single| ConfChangeV2 { changes: vec![single].into(), ..Default::default() };
     Some(singles.map(alone).collect())
 }

@@ -1,4 +1,11 @@
-//! The Raft log of one replica: a tail in memory, and for a durable partition the WAL behind it.
+//! The Raft log of one replica, as the `raft` library's `Storage`.
+//!
+//! The newest entries are in memory, in the *tail*. A durable partition also writes every entry to
+//! the shard's WAL, from which older entries are read back for a follower that lags. A volatile
+//! partition has only the tail, and a follower that needs older entries gets a snapshot.
+//!
+//! The tail's memory counts against two budgets of the shard. An entry that is not applied yet is
+//! *backlog*, and must stay. Once it is applied it is *cache*, and may be evicted.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -23,7 +30,8 @@ pub(in crate::group) struct Log {
     /// The entry before `tail`.
     base: EntryId,
     tail: VecDeque<Entry>,
-    /// Entries up to this index count as `cache` and may be evicted; later ones as `backlog`.
+    /// Entries up to this index count as `cache` and may be evicted. Later entries count as
+    /// `backlog`.
     applied: u64,
     /// Followers get entries after this index only; see `Membership::shared_after`.
     pub(super) shared_after: u64,
@@ -54,8 +62,9 @@ impl EntryId {
 }
 
 impl Log {
-    /// The log of a partition: what its WAL has, or for a volatile one nothing, after an entry with
-    /// `volatile_hash`. `None` if the WAL does not continue the partition's state.
+    /// Opens the log of a partition. A durable partition continues with what its WAL has. A
+    /// volatile partition starts with an empty log, after an entry whose hash is `volatile_hash`.
+    /// Returns `None` if the WAL does not reach the index of the partition's state.
     pub(in crate::group) fn open(
         partition: &Partition,
         volatile_hash: u64,
@@ -160,7 +169,8 @@ impl Log {
         }
     }
 
-    /// Evicts applied entries up to `index`, and further ones until at most `bytes_max` remain.
+    /// Evicts the applied entries up to `index`, and then more applied entries until at most
+    /// `bytes_max` bytes remain.
     pub(super) fn evict(&mut self, index: u64, bytes_max: u64) {
         while let Some(entry) = self.tail.front()
             && entry.index <= self.applied
@@ -199,10 +209,11 @@ impl raft::Storage for Log {
         context: GetEntriesContext,
     ) -> raft::Result<Vec<eraftpb::Entry>> {
         if !context.can_async() {
-            // Departure: the library reads committed entries synchronously, to hand them out and to
-            // look for unapplied membership changes before an election. Replicas read what they
-            // apply by themselves, so one placeholder serves both. Safety argument: it claims to be
-            // a membership change, which can only make the library refuse to campaign.
+            // Departure from the library's contract: it reads committed entries synchronously, to
+            // hand them to us and to look for unapplied membership changes before an election. We
+            // must not block on the disk, and replicas read the entries that they apply by
+            // themselves, so we return one placeholder. Safety argument: the placeholder claims to
+            // be a membership change, which can only make the library refuse to campaign.
             let entry_type = EntryType::EntryConfChangeV2;
             return Ok(vec![eraftpb::Entry { index: high - 1, entry_type, ..Default::default() }]);
         }

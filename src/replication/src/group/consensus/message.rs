@@ -1,4 +1,9 @@
-//! Raft's messages, and their translation from and to the library's.
+//! The Raft messages that replicas exchange, and their translation from and to the `raft` library's
+//! type.
+//!
+//! Our messages add a `position` to the library's: an index with a hash of the sender's whole log
+//! up to there. The receiver compares it with its own hash, and so notices two logs that differ
+//! although their indexes and terms agree.
 
 use bytes::Bytes;
 use raft::CAMPAIGN_TRANSFER;
@@ -19,9 +24,10 @@ pub(in crate::group) struct Message {
     pub(in crate::group) to: u64,
     #[serde(skip)]
     pub(in crate::group) term: u64,
-    /// The entry before those of an append, the last one of a candidate or a snapshot, or the one
-    /// that a response concerns. In a heartbeat, whose `commit` is capped at what the follower
-    /// has, it is the real commit index, from which the follower learns how far it lags.
+    /// In an append, the entry before the appended entries. In a vote request or a snapshot, the
+    /// last entry. In a response, the entry that it concerns. In a heartbeat, the leader's real
+    /// commit index, from which the follower learns how far it lags; `commit` is capped at what the
+    /// follower has.
     pub(in crate::group) index: u64,
     /// The term of the entry at `index`, or at `reject_hint`.
     pub(in crate::group) log_term: u64,
@@ -39,7 +45,8 @@ pub(in crate::group) struct Message {
     pub(in crate::group) entries: Vec<Entry>,
 }
 
-/// The types of message that replicas exchange. A proposal is none of them.
+/// The types of message that replicas exchange. Proposals are not among them, because only the
+/// leader proposes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::group) enum Kind {
     #[default]

@@ -1,10 +1,10 @@
 //! The only module that uses the `raft` library.
 //!
 //! [`Consensus`] owns the library's node, and no type of the library appears in its interface. Its
-//! first `impl` block uses the library as it is documented. The second holds every departure from
+//! first `impl` block uses the library as it is documented. The second holds every *departure* from
 //! that: a call that the library leaves public but does not expect, or a write to one of its
-//! fields. Other users of the library have not tested those, so each has a safety argument and
-//! asserts the premises of it.
+//! fields. Other users of the library have not tested those, so each departure has a safety
+//! argument, and asserts that argument's premises.
 //!
 //! The arguments rest on the source of `raft` 0.7.0, which `Cargo.toml` pins. Check each of them
 //! again before changing that version.
@@ -36,7 +36,8 @@ use super::wire::INDEX_MAX;
 /// The Raft state machine of one replica.
 pub(super) struct Consensus {
     node: RawNode<Log>,
-    /// Makes the leaderships of this process differ from those of any other.
+    /// Goes into the hash of each term that this replica leads. If a restored disk makes it lead
+    /// the same term twice, the two histories then have different hashes.
     boot_id: u64,
     /// The term at the last check of the invariants.
     checked_term: u64,
@@ -69,7 +70,7 @@ pub(super) struct Progress {
     pub(super) is_paused: bool,
 }
 
-/// How a leader feeds a member.
+/// How a leader sends entries to a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Flow {
     /// The leader searches for the last common entry, one message at a time.
@@ -321,7 +322,8 @@ impl Consensus {
         }
         let mut batch = self.node.ready();
         assert!(batch.snapshot().is_empty(), "the library never installs a snapshot");
-        // The read index needs no check: a serving partition is ahead of the commit index.
+        // We need not wait for the read index to be applied, because a leader that serves has
+        // already applied everything up to its commit index, and more.
         let reads = batch.take_read_states().into_iter();
         let reads = reads.map(|read| read.request_ctx.try_into().map_or(0, u64::from_le_bytes));
         let export = |messages: Vec<eraftpb::Message>| {
@@ -366,7 +368,8 @@ impl Consensus {
         self.log().take_is_loading()
     }
 
-    /// Gives up the log to a successor. This instance must not be used afterwards.
+    /// Gives up the log, so that a new `Consensus` can start with it. This instance must not be
+    /// used afterwards.
     pub(super) fn take_log(&mut self) -> Log {
         std::mem::take(self.node.mut_store())
     }
@@ -418,9 +421,10 @@ impl Consensus {
 
     /// Starts a pre-vote or, at the leader's request, an election that ignores leases.
     ///
-    /// Departure: the leader's request is held back until the caller is ready, and then made up
-    /// again here. Safety argument: that is a delayed message, and any voter may campaign at any
-    /// time. The assertion is the library's own condition for becoming leader.
+    /// Departure: the caller drops the leader's request to campaign, and this method recreates the
+    /// request once the caller is ready. Safety argument: that is the same as a delayed message,
+    /// and any voter may campaign at any time. The assertion is the library's own condition for
+    /// becoming leader.
     pub(super) fn campaign(&mut self, is_transfer: bool) {
         assert_eq!(self.persisted(), self.last_index(), "a candidate's log is durable");
         if is_transfer {
@@ -436,8 +440,9 @@ impl Consensus {
     /// Becomes a follower without a leader in the current term.
     ///
     /// Departure: the library does this only when check-quorum fails. Safety argument: the term,
-    /// the vote and the log stay, so the effect is that of a restart. A former leader has voted for
-    /// itself in this term, and a campaign begins a new one, so it cannot lead this term again.
+    /// the vote and the log stay, so this has the same effect as a restart. A former leader has
+    /// voted for itself in this term, and a campaign begins a new term, so it cannot lead this term
+    /// again.
     pub(super) fn step_down(&mut self) {
         self.follow(self.term(), NO_LEADER);
     }
@@ -518,9 +523,9 @@ impl Consensus {
         self.node.raft.send_append(id);
     }
 
-    /// Whether a follower rejects an append for lack of an entry that it has acknowledged. Either
-    /// the rejection has been overtaken, or the follower has lost its log, which the next heartbeat
-    /// reveals.
+    /// Whether a follower has rejected an append because it lacks an entry that it has already
+    /// acknowledged. Either the acknowledgement has overtaken the rejection, or the follower has
+    /// lost its log, which the next heartbeat reveals.
     ///
     /// Departure: while it probes, the library would go back to entries before `matched`, and send
     /// them again or, if they are compacted, a snapshot (tikv/raft-rs#557). Such a rejection is
@@ -539,7 +544,7 @@ impl Consensus {
     }
 
     /// Ends the probing of members that have acknowledged the whole log. The library ends a probe
-    /// only when an acknowledgement advances `matched`, which theirs cannot.
+    /// only when an acknowledgement advances `matched`, and theirs cannot advance any further.
     ///
     /// Departure: edits the progress. Safety argument: only flow control changes. The commit index
     /// depends on `matched` alone, which only acknowledgements move.
@@ -565,9 +570,10 @@ impl Consensus {
         }
     }
 
-    /// Raises a leader's commit index to one that a follower of its term knows to be committed. A
-    /// new leader whose quorum needs that follower could not find that out by itself, and the
-    /// follower accepts no snapshot below it.
+    /// Raises a leader's commit index to an index that a follower in its term knows to be
+    /// committed. Otherwise a new leader could be stuck: the follower accepts no snapshot below
+    /// that index, and if the quorum needs this follower, the leader cannot commit anything until
+    /// the follower has a snapshot.
     ///
     /// Departure: moves the commit index without counting acknowledgements. Safety argument: the
     /// follower has learnt the index in this term or an earlier one, so by Leader Completeness
@@ -581,8 +587,8 @@ impl Consensus {
         }
     }
 
-    /// Raises a follower's commit index to the one with which the leader of `term` has answered a
-    /// read. `position` is the leader's at that index, if it still knows it.
+    /// Raises a follower's commit index to the index with which the leader of `term` has answered a
+    /// read. `position` is the leader's hash at that index, if the leader still knows it.
     ///
     /// Departure: the library learns of commits only from appends and heartbeats. Safety argument:
     /// by Log Matching, a log that has this entry equals the leader's up to it. A term that was
@@ -696,5 +702,6 @@ impl Consensus {
 pub(super) const NO_LEADER: u64 = INVALID_ID;
 /// The limit on unacknowledged append messages to a follower that is catching up.
 pub(super) const CATCHUP_WINDOW_MESSAGES: usize = 8;
-/// Links detect failed servers, so these heartbeats only retry: every 250 ms.
+/// The links between servers detect failures, so Raft's heartbeats are needed only to repeat lost
+/// messages. Five ticks are 250 ms.
 const HEARTBEAT_TICKS: usize = 5;

@@ -1,8 +1,12 @@
-//! Checks of a peer's message before the library sees it.
+//! Checks a peer's message before the `raft` library sees it.
 //!
-//! The library panics on some input that no correct replica produces, and trusts that an index and
-//! a term identify an entry. These checks keep the process alive, and keep a foreign history out
-//! of the log. They do not make Raft tolerate a malicious member.
+//! The library panics on some input that no correct replica produces. It also trusts that an index
+//! and a term identify an entry, which is false after a server was restored from a backup: two
+//! different entries can then both be "index 12, term 3". So each entry also has a *hash* of the
+//! whole log up to it, and a replica stops as *diverged* if the leader's hash differs from its own.
+//!
+//! These checks keep the process alive, and keep another history out of the log. They do not make
+//! Raft tolerate a malicious member.
 
 use super::{Consensus, Kind, Message, NO_LEADER};
 use crate::group::{Failure, history};
@@ -16,7 +20,8 @@ pub(super) fn is_acceptable(receiver: &Consensus, message: &Message) -> bool {
     let term = receiver.term();
     match message.kind {
         Kind::Append | Kind::Heartbeat | Kind::Snapshot | Kind::TimeoutNow => {
-            // For a deposed leader the library only responds with the current term.
+            // A message from an earlier term is harmless: the library only responds with the
+            // current term. In the current term, there can be no second leader.
             let may_lead = [NO_LEADER, message.from].contains(&receiver.leader());
             message.term < term || ((message.term > term || may_lead) && has_valid_terms(message))
         }
@@ -29,7 +34,8 @@ pub(super) fn is_acceptable(receiver: &Consensus, message: &Message) -> bool {
     }
 }
 
-/// Checks a heartbeat, which announces only a commit index that the receiver has acknowledged.
+/// Checks a heartbeat. A leader announces a commit index only up to what this replica has
+/// acknowledged, so a higher index means that this replica has lost entries.
 pub(super) fn check_heartbeat(receiver: &Consensus, heartbeat: &Message) -> Result<(), Failure> {
     if heartbeat.commit > receiver.last_index() {
         return Err(Failure::LogLost);
@@ -49,7 +55,8 @@ pub(super) fn check_base(receiver: &Consensus, message: &Message) -> Result<(), 
 /// Computes the hashes of an append's entries, and checks them against those in the log.
 pub(super) fn chain_entries(receiver: &Consensus, append: &mut Message) -> Result<(), Failure> {
     check_base(receiver, append)?;
-    // Without a matching base the library appends nothing.
+    // If our log lacks the entry that the append follows, the library rejects the append, and the
+    // hashes are not needed.
     let Some(mut hash) = receiver.hash(append.index) else { return Ok(()) };
     if !receiver.has_entry(append.index, append.log_term) {
         return Ok(());
@@ -62,8 +69,8 @@ pub(super) fn chain_entries(receiver: &Consensus, append: &mut Message) -> Resul
     Ok(())
 }
 
-/// Compares an entry of the current leader with the receiver's. Raft allows them to differ only if
-/// their terms do, and the receiver's is not committed.
+/// Compares an entry of the current leader with the receiver's entry at the same index. Raft allows
+/// them to differ only if their terms differ and the receiver's entry is not committed.
 fn check_entry(receiver: &Consensus, index: u64, term: u64, hash: u64) -> Result<(), Failure> {
     let differs = receiver.position(index).is_some_and(|own| own.hash != hash);
     if differs && (index <= receiver.committed() || receiver.has_entry(index, term)) {

@@ -1,8 +1,13 @@
-//! Compares the history of a follower or a voter with this replica's.
+//! Checks whether a follower or a voter has a different history than this replica.
 //!
-//! A follower checks its leader's messages itself, in [`Consensus`](crate::group::consensus). That
-//! needs an entry that both logs have. The checks here cover the rest: a follower whose log is
-//! compacted past the leader's, or the other way round.
+//! That can happen after a disk was restored from a backup, and Raft does not notice it. Replicas
+//! therefore exchange *positions*: an index, with a hash of the log up to that index.
+//!
+//! A follower checks its leader's positions itself, in [`Consensus`](crate::group::consensus), but
+//! it can do so only for an entry that both logs have. The checks here cover the other cases. For
+//! example, a follower that has committed index 500 asks for a snapshot, and the leader's log
+//! starts at 900. The leader no longer has the hash of entry 500. It does still know which leader
+//! appended that entry, from the `Lineage` in its partition, and compares that.
 
 use super::Replica;
 use crate::group::Member;
@@ -12,7 +17,8 @@ use crate::group::shard::Shard;
 use crate::group::wire::Body;
 
 impl Replica {
-    /// The last point that this replica knows to be committed and holds data of.
+    /// The latest committed position of which this replica holds data. It may be from a partly
+    /// installed snapshot.
     pub(super) fn committed_position(&self) -> Option<Position> {
         let positions = [self.consensus.position(self.committed()), self.hard.snapshot_position];
         positions.into_iter().flatten().max_by_key(|position| position.index)
@@ -35,7 +41,8 @@ impl Replica {
         self.consensus.position(position.index).is_none() && lineage().has_forgotten(position.index)
     }
 
-    /// Whether a response comes from a replica with another history, and must not count.
+    /// Whether a vote or an acknowledgement comes from a replica with another history, and must not
+    /// be counted. A leader also tells the sender that it has diverged.
     pub(super) fn is_foreign(
         &mut self,
         from: &Member,
@@ -56,7 +63,8 @@ impl Replica {
         if self.is_leader() {
             self.send(from, Body::Diverged, shard);
         } else if self.election.note_foreign_vote() {
-            // Winning with this vote would discard what the voter knows to be committed.
+            // If we won with this vote, we would overwrite entries that the voter knows to be
+            // committed.
             tracing::warn!(
                 "Raft group {:016x} cannot be led from here: another replica has committed \
                  entries that this one lacks. If no leader appears, start the absent servers",

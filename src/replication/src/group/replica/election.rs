@@ -1,8 +1,21 @@
-//! Election timers.
+//! Decides when a replica gives up its leader, and when it campaigns.
 //!
-//! Followers do not tick the library, whose timeouts are not seeded and know nothing of links. A
-//! follower keeps its leader's lease until the link to it fails, the leader resigns, or the group
-//! alone has been silent for seconds. Then the voters campaign in a staggered order.
+//! We do not use the `raft` library's election timer. Its timeouts are not seeded, and it would
+//! need heartbeats in every group. Instead, a follower keeps its leader, and refuses to vote for
+//! others, until one of these happens:
+//!
+//! - The link to the leader's shard goes down, or that server restarts.
+//! - The leader says that it no longer leads.
+//! - The link works, but the leader of this group has been silent for seconds while the group is
+//!   awake.
+//!
+//! The voters then campaign one after another, in an order that they all compute alike. For
+//! example, leader A fails, and the order is C, B. C campaigns at once, and B would follow 150 ms
+//! later. By then B has usually voted for C, so the vote is not split. A campaign starts with a
+//! *pre-vote*, which does not raise the term, so a replica that is wrong about its leader disturbs
+//! nobody.
+//!
+//! Timers count *ticks* of 50 ms.
 
 use std::collections::BTreeSet;
 
@@ -19,7 +32,7 @@ pub(super) struct Election {
     observed_term: u64,
     observed_leader: u64,
     leader_boot_id: u64,
-    /// The leader of this term, if it was given up only because its link went down.
+    /// The leader of this term, if we have given it up only because its link went down.
     suspect: Option<u64>,
     /// Ticks since the last message from the leader.
     silent_ticks: u32,
@@ -32,7 +45,8 @@ pub(super) struct Election {
     has_timeout_now: bool,
     /// The highest commit index that a leader has announced.
     leader_commit: u64,
-    /// `leader_commit` a moment ago. A follower that has applied it counts as current.
+    /// The value of `leader_commit` up to half a second ago. A follower that has applied this much
+    /// counts as current.
     recent_commit: Option<u64>,
     ticks: u32,
 }
@@ -54,16 +68,16 @@ impl Election {
         self.has_timeout_now = true;
     }
 
-    /// Campaigns again at once in a new group. The first founder usually campaigns before the
-    /// others exist, and need not wait for its timer once one of them has started.
+    /// In a new group, campaigns again at once when a peer starts. The first founder usually
+    /// campaigns before the other replicas exist, and need not wait for its timer to try again.
     pub(super) fn on_peer_started(&mut self, role: RaftRole, term: u64) {
         if role == RaftRole::PreCandidate && term == 1 {
             self.countdown = 0;
         }
     }
 
-    /// Records a vote from a replica with another history. Returns whether it is the first since
-    /// the group had a leader.
+    /// Records a vote from a replica with another history. Returns true only for the first such
+    /// vote since the group last had a leader, so that we warn once.
     pub(super) const fn note_foreign_vote(&mut self) -> bool {
         !std::mem::replace(&mut self.has_reported_foreign_vote, true)
     }
@@ -101,7 +115,7 @@ impl Replica {
         self.broadcast(|| Body::Wake, shard);
     }
 
-    /// Reacts to a change of term or leader. It runs after everything that may cause one.
+    /// Reacts to a change of term or leader. Call it after anything that may cause such a change.
     pub(super) fn observe_role(&mut self, shard: &mut Shard) {
         let (term, leader) = (self.consensus.term(), self.consensus.leader());
         let previous_leader = self.election.observed_leader;
@@ -115,7 +129,8 @@ impl Replica {
         election.has_timeout_now = false;
         election.recent_commit = None;
         election.silent_ticks = 0;
-        // A vote takes two disk writes in sequence. Repeated failures suggest that they are slow.
+        // A vote takes two disk writes, first the candidate's and then the voter's. If elections
+        // keep failing, those may be slow, so we allow more time.
         let backoff = (election.leaderless_ticks / 4).min(2 * VOTE_TICKS);
         election.countdown = VOTE_TICKS + shard.rng.u32(0..=VOTE_TICKS + backoff);
         if leader != NO_LEADER {
@@ -185,7 +200,8 @@ impl Replica {
             election.countdown = election.countdown.saturating_sub(1);
         }
         let ticks = election.leaderless_ticks;
-        // By then a deposed leader has rolled back, so the host may read the partition.
+        // We wait until a deposed leader has rolled back its uncommitted changes, because the host
+        // may read the partition after `QuorumLost`.
         let is_cut_off = ticks > VOTE_TICKS + 1 && !self.reaches_quorum(shard);
         if (is_cut_off || ticks >= QUORUM_LOST_TICKS)
             && self.hard.has_joined
@@ -218,8 +234,8 @@ impl Replica {
         self.election.suspect = Some(leader);
     }
 
-    /// Follows a suspected leader again if its link is back before an election has begun. The
-    /// silence was then a delay, possibly of this server's own input.
+    /// Follows the previous leader again if its link has come back before an election has begun.
+    /// The silence was then only a delay, possibly in this server's own input.
     pub(super) fn recall_leader(&mut self, shard: &mut Shard) {
         let Some(leader) = self.election.suspect.and_then(|id| self.locate(id)) else { return };
         let peer = shard.links.peer(&leader);
@@ -266,7 +282,8 @@ impl Replica {
         if !self.consensus.step_vote_request(message) {
             return;
         }
-        // Of two pre-candidates that support each other, one yields, or they would split the vote.
+        // If two pre-candidates supported each other, both would campaign and split the vote. The
+        // one that comes later in the order yields.
         if self.consensus.role() == RaftRole::PreCandidate {
             if self.rank(self.id(), NO_LEADER) < self.rank(from, NO_LEADER) {
                 return;
@@ -285,7 +302,8 @@ impl Replica {
             self.consensus.campaign(true);
             self.election.has_timeout_now = false;
         } else {
-            // A pre-vote disturbs nobody, and fails while others still hold the lease: retry soon.
+            // A pre-vote fails while other replicas still follow the old leader. It disturbs
+            // nobody, so we can repeat it soon.
             let ticks = (2 + self.election.leaderless_ticks / 4).min(WAKE_TICKS);
             self.election.countdown = ticks + shard.rng.u32(0..=ticks / 2);
             self.consensus.campaign(false);
@@ -296,11 +314,12 @@ impl Replica {
     fn can_campaign(&self, shard: &Shard) -> bool {
         let is_fit = match self.health(shard) {
             DiskHealth::Ok | DiskHealth::Congested => true,
-            // Only if no other replica has won by now: somebody must commit removals.
+            // A replica with a full disk campaigns only if no other replica has won by now. The
+            // group needs some leader to commit the removals that free space.
             DiskHealth::Full => {
                 self.is_sole_voter() || self.election.leaderless_ticks >= PREFERENCE_TICKS
             }
-            // The last resort, in case all disks are that slow.
+            // A replica with a stalled disk is the last resort, in case all disks are that slow.
             DiskHealth::Stalled => {
                 self.is_sole_voter() || self.election.leaderless_ticks >= QUORUM_LOST_TICKS
             }
@@ -322,7 +341,7 @@ const STAGGER_TICKS: u32 = 3;
 const PREFERENCE_TICKS: u32 = 30;
 /// The shortest time that an election gets before the next begins.
 const VOTE_TICKS: u32 = 12;
-/// A follower that is not hibernating requests a heartbeat after 1 s without one.
+/// A follower that is not hibernating asks for a heartbeat after 1 s of silence from its leader.
 const WAKE_TICKS: u32 = 20;
 /// A replica reports [`Event::QuorumLost`] after at most 5 s without a leader.
 const QUORUM_LOST_TICKS: u32 = 100;

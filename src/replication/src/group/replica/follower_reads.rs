@@ -1,9 +1,14 @@
 //! Linearizable reads on a replica that does not lead.
 //!
-//! The follower asks the leader for its commit index, and confirms the read once it has applied
-//! that. The leader responds only when a quorum has been in its term since the request was sent, so
-//! no successor can have committed anything before the read began. The request itself shows that of
-//! the follower. With up to three voters that suffices, and a hibernating group stays asleep.
+//! A follower may be behind, so it asks the leader for its commit index, and confirms the read once
+//! it has applied that index. For example, a read arrives when the follower has applied entry 40.
+//! The leader answers "42", and the read waits until 42 is applied.
+//!
+//! The leader must make sure that it has not been replaced, or a successor could have committed
+//! more. So it answers only when it knows that a quorum was still in its term after the request was
+//! sent. The request itself proves that for the follower. With up to three voters, the two of them
+//! are a quorum, so the leader answers at once and a hibernating group stays asleep. With more
+//! voters, the leader first runs a round of heartbeats.
 
 use std::collections::VecDeque;
 use std::mem;
@@ -19,8 +24,8 @@ use crate::group::{DiskHealth, Event, Member};
 pub(super) struct FollowerReads {
     requested: u64,
     issued: u64,
-    /// The token and number of each unanswered request. Tokens are random, because a response may
-    /// outlive the process that asked for it.
+    /// The token and the read number of each unanswered request. Tokens are random, so that a
+    /// response to a request from before a restart cannot match a new request.
     sent: VecDeque<(u64, u64)>,
     /// The leader that got the last request.
     sent_to: Option<Member>,
@@ -31,7 +36,7 @@ pub(super) struct FollowerReads {
     inquiries: Vec<Inquiry>,
 }
 
-/// Reads that wait until an entry is applied.
+/// Reads that the leader has answered, and that wait until the entry at `index` is applied.
 #[derive(Clone, Copy)]
 struct Answered {
     number: u64,
@@ -44,7 +49,8 @@ struct Inquiry {
     from: Member,
     term: u64,
     token: u64,
-    /// The leader's own read that confirms it, if the two replicas are no quorum.
+    /// If the leader and the asking follower are not a quorum, the number of the leader's own read
+    /// that must be confirmed first.
     read: Option<u64>,
 }
 
@@ -82,7 +88,8 @@ impl Replica {
         let (_, number) = reads.sent[round];
         reads.sent.drain(..=round);
         reads.silent_ticks = 0;
-        // A later response is valid for earlier reads too.
+        // If too many responses are waiting, the new response replaces the newest of them. It is
+        // valid for the earlier reads too.
         reads.answered.truncate(ROUNDS_MAX - 1);
         reads.answered.push_back(Answered { number, index, term, position });
     }
@@ -99,10 +106,11 @@ impl Replica {
         self.follower_reads.silent_ticks = self.follower_reads.silent_ticks.saturating_add(1);
     }
 
-    /// It must run before `advance_service`, to see every interruption of the leader's service.
+    /// Sends, answers and confirms reads. This must run before `advance_service`, so that it sees
+    /// every interruption of the leader's service.
     pub(super) fn advance_follower_reads(&mut self, shard: &mut Shard) {
         self.answer_inquiries(shard);
-        // A stalled disk may not complete the reads either.
+        // With a stalled disk, this replica might never apply the entries that the reads wait for.
         if self.awaits_read_index() && self.health(shard) < DiskHealth::Stalled {
             self.request_read_index(shard);
         }
@@ -133,7 +141,8 @@ impl Replica {
 
     fn confirm_follower_reads(&mut self, shard: &mut Shard) {
         for Answered { index, term, position, .. } in &self.follower_reads.answered {
-            // The leader would announce its commit index only with its next entry.
+            // We commit up to the index in the response. Otherwise we would learn of that commit
+            // only with the leader's next entry or heartbeat.
             self.consensus.commit_for_read(*index, *term, *position);
         }
         if !self.service.is_stopped() || !self.partition.is_readable() {
@@ -155,7 +164,8 @@ impl Replica {
         inquiries.retain(|inquiry| self.is_leader() && inquiry.term == self.consensus.term());
         inquiries.retain_mut(|inquiry| {
             if !self.is_serving() {
-                // A new leader does not know the commit index yet, and a stop voids its reads.
+                // A new leader does not know the commit index yet. A leader that has stopped
+                // serving has dropped its reads, so the confirmation must start over.
                 inquiry.read = None;
                 return true;
             }
@@ -176,9 +186,10 @@ impl Replica {
     }
 }
 
-/// The limit on a follower's unanswered requests, and on its responses that are not applied.
+/// The most requests of a follower that may be unanswered, and the most responses that may wait for
+/// their entries.
 const ROUNDS_MAX: usize = 16;
-/// A leader drops further requests, which their senders repeat.
+/// The most requests that a leader keeps. It drops further requests, and their senders repeat them.
 const INQUIRIES_MAX: usize = 8 * ROUNDS_MAX;
 /// An unanswered request is repeated after 150 ms.
 const RETRY_TICKS: u32 = 3;

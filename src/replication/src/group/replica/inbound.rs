@@ -1,4 +1,12 @@
-//! Messages from other replicas.
+//! Handles the messages that a replica receives from other replicas of its group.
+//!
+//! A message for another replica id or another epoch is dropped. Raft's own messages go to the
+//! `Consensus`, after the checks here. The others are our additions, for hibernation, follower
+//! reads and snapshot transfers, and go to the modules for those.
+//!
+//! A sender need not be in the membership that this replica knows. A new replica, for example,
+//! knows no members at all until it has a snapshot. Such a sender is remembered as a *guest*, so
+//! that responses can reach it.
 
 use bytes::Bytes;
 
@@ -93,7 +101,8 @@ impl Replica {
             return;
         }
         if message.term > self.consensus.term() {
-            // Changes that are in the log may still commit. Others would force a rollback.
+            // We are about to be deposed, so we put our latest changes into the log first. There
+            // they may still commit, whereas changes outside the log always force a rollback.
             self.propose(shard);
         }
         let outcome = if message.is_from_leader() && message.term >= self.consensus.term() {
@@ -129,7 +138,8 @@ impl Replica {
         self.wake();
         match message.kind {
             Kind::Heartbeat if self.needs_snapshot() => {
-                // The snapshot replaces the log, so only the response matters.
+                // The snapshot will replace our log, so the commit index and the hash do not apply
+                // to it. We only want the leader to get its response.
                 message.commit = 0;
                 message.position = None;
                 self.consensus.step(message)?;
@@ -143,8 +153,9 @@ impl Replica {
         Ok(())
     }
 
-    /// Whether to drop entries, which the leader sends again later. A group whose backlog can only
-    /// shrink through further entries is never overloaded.
+    /// Whether to drop incoming entries to limit memory. The leader sends them again later. A
+    /// replica that has nothing to write or apply is never overloaded, because it may need further
+    /// entries before its backlog can commit.
     fn is_overloaded(&self, shard: &Shard) -> bool {
         let is_behind = self.applied < self.committed() || !self.writes.is_empty();
         self.health(shard) == DiskHealth::Failed

@@ -1,4 +1,17 @@
 //! A leader's duties: proposals, flow control, hibernation and leadership transfer.
+//!
+//! - **Proposals.** At the end of a turn, the partition's changes become one log entry.
+//! - **Flow control.** Each follower has a *window* of unacknowledged messages. The window is 0
+//!   while the follower is *throttled*, because its link or disk is congested, or *absent*, because
+//!   its link is down or its disk cannot take entries.
+//! - **Hibernation.** After a second without writes or reads, and once every reachable follower has
+//!   everything, the leader tells the followers and stops its timers. The links between the shards
+//!   still notice a failure, and then wake the group.
+//! - **Leadership transfer.** A leader is *unfit* if its server is shutting down, its disk is full,
+//!   failed or too slow, or it is being removed from the group. It then picks a successor, lets its
+//!   pending writes commit, stops serving, and asks the successor to campaign.
+//!
+//! Timers count *ticks* of 50 ms.
 
 use std::collections::BTreeMap;
 
@@ -24,17 +37,19 @@ pub(super) struct Leadership {
     /// The commit index at the last two ticks, the older one first.
     commits: [u64; 2],
 
-    /// The index and tick of the last large probe to each follower.
+    /// For each follower, the index and the tick of the last large probe. A probe is an append with
+    /// which Raft searches for the end of the follower's log.
     probes: BTreeMap<u64, (u64, u32)>,
     pub(super) leader_transfer: Option<LeaderTransfer>,
     /// No automatic transfer begins before this tick.
     leader_transfer_tick_min: u32,
     pub(super) has_reached_target: bool,
-    /// The cache may exceed its limit for the entries that follow a snapshot.
+    /// The entry cache may exceed its limit, to keep the entries that a follower needs after its
+    /// snapshot.
     pub(super) is_cache_raised: bool,
     /// The last value of `is_full`.
     was_full: bool,
-    /// The number of members, this one included, that have acknowledged an entry in this term.
+    /// The number of members, including the leader, that have acknowledged an entry in this term.
     heard: usize,
 }
 
@@ -52,7 +67,8 @@ impl Replica {
             return;
         }
         if !self.is_alone() && !self.unrepaired_ranges().is_empty() {
-            // The changes may rest on the absence of messages that a repair will bring back.
+            // The partition has lost messages to corruption. The changes may be based on their
+            // absence, although a repair will bring them back, so they must not commit.
             return self.stop_serving(shard);
         }
         self.append_changes(shard);
@@ -104,7 +120,7 @@ impl Replica {
         }
     }
 
-    /// Sizes the window of each follower, and resumes those that were waiting.
+    /// Sets the window of each follower, and sends entries to the followers that were waiting.
     fn pace(&mut self, shard: &mut Shard) {
         let was_loading = self.consensus.take_is_loading();
         let applied = self.consensus.log().applied();
@@ -118,7 +134,8 @@ impl Replica {
             let next = progress.next;
             let was_paused = progress.is_paused;
             let window = if !self.is_throttled(member, shard) {
-                // Messages with new entries are small and many, those with old ones full.
+                // A follower that keeps up gets many small messages, one per turn. A follower that
+                // is catching up gets full messages, so fewer of them suffice.
                 if next > applied { WINDOW_MESSAGES } else { CATCHUP_WINDOW_MESSAGES }
             } else {
                 if !self.is_absent(member, shard) {
@@ -138,15 +155,15 @@ impl Replica {
         peer.is_congested || peer.health == DiskHealth::Congested || self.is_absent(member, shard)
     }
 
-    /// Whether a follower takes no entries until its link or its disk changes.
+    /// Whether a follower cannot take entries until the state of its link or its disk changes.
     pub(super) fn is_absent(&self, member: &Member, shard: &Shard) -> bool {
         let peer = self.peer(member, shard);
         match peer.health {
             DiskHealth::Ok | DiskHealth::Congested => peer.is_down,
-            // A full disk's reserve is for the metadata, and for removals that cannot commit
-            // without this follower.
+            // The reserved space on a full disk is only for the metadata group, and for removals
+            // that cannot commit without this follower.
             DiskHealth::Full => peer.is_down || !(self.is_watched || self.is_full(shard)),
-            // The disk may be merely slow, which beats having no quorum.
+            // A stalled disk may be merely slow. Using it is better than having no quorum.
             DiskHealth::Stalled => peer.is_down || self.has_unstalled_quorum(shard),
             DiskHealth::Failed => true,
         }
@@ -170,8 +187,8 @@ impl Replica {
             || (self.membership.voters().any(is_full) && !self.membership.has_quorum(has_space))
     }
 
-    /// Whether an append may be sent. This filters probes, which the window does not limit and
-    /// which every heartbeat response would repeat.
+    /// Whether an append may be sent. The window does not limit probes, and the library repeats a
+    /// probe after every heartbeat response. This keeps large probes from flooding a slow link.
     pub(super) fn admit_append(&mut self, to: &Member, message: &Message, shard: &Shard) -> bool {
         let is_probe = self.progress(to).is_some_and(|progress| progress.flow == Flow::Probe);
         if !is_probe || !self.is_leader() || message.kind != Kind::Append {
@@ -198,7 +215,7 @@ impl Replica {
         self.consensus.progress(member.replica.0)
     }
 
-    /// Whether a follower has what was committed a tick ago, and takes more.
+    /// Whether a follower has everything that was committed a tick ago, and can take more.
     pub(super) fn is_current(&self, member: &Member, shard: &Shard) -> bool {
         let index = self.leadership.commits[0];
         let progress = self.progress(member);
@@ -241,7 +258,8 @@ impl Replica {
     }
 
     fn remind_followers(&mut self, shard: &Shard) {
-        // Under load the next append carries the commit index.
+        // Under load, followers learn the commit index from the next append. When the group goes
+        // quiet, we send a heartbeat instead.
         let is_uninformed = |member: &Member| {
             self.progress(member).is_some_and(|progress| {
                 !self.is_absent(member, shard)
@@ -252,7 +270,8 @@ impl Replica {
             self.consensus.ping();
         }
         if self.leadership.ticks.is_multiple_of(OFFER_TICKS) {
-            // An offer or its response may have been lost.
+            // A snapshot offer or its response may have been lost. Ending the wait makes the
+            // library offer again.
             let offered = self.others().filter(|member| {
                 self.progress(member).is_some_and(|progress| progress.flow == Flow::Snapshot)
                     && self.outgoing.iter().all(|transfer| transfer.to != **member)
@@ -302,8 +321,8 @@ impl Replica {
 
     /// The voter to hand over to: `wanted`, or else the best.
     fn successor(&self, wanted: Option<ReplicaId>, shard: &Shard) -> Option<u64> {
-        // A leader that is leaving, or whose disk is worse than full, accepts a successor with a
-        // full disk.
+        // If our own problem is a full disk, a successor with a full disk is no improvement. If we
+        // are shutting down or have any other problem, it is.
         let must_leave = shard.is_leaving || self.health(shard) != DiskHealth::Full;
         let is_eligible = |member: &&Member| {
             let peer = self.peer(member, shard);
@@ -362,7 +381,7 @@ impl Replica {
 const WINDOW_MESSAGES: usize = 256;
 /// A group hibernates after 1 s without proposals or reads.
 const IDLE_TICKS: u32 = 20;
-/// A leadership transfer is aborted after 2 s, and an automatic one is retried 2 s later.
+/// A leadership transfer is aborted after 2 s. An automatic transfer is tried again 2 s later.
 const LEADER_TRANSFER_TICKS: u32 = 40;
 /// An unanswered snapshot offer is repeated every 2 s.
 const OFFER_TICKS: u32 = 40;

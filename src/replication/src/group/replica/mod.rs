@@ -1,7 +1,18 @@
-//! One replica: its [`Consensus`], its partition, and the state around them.
+//! One replica of a Raft group: its [`Consensus`], its partition, and the state around them.
 //!
-//! Input only changes the state. [`Replica::advance`] then does everything that has become
-//! possible.
+//! Input, such as a message or a tick, only changes the replica's state. [`Replica::advance`] then
+//! does everything that has become possible, in a fixed order: it writes and sends entries, applies
+//! committed entries, and then runs the other parts. Each part is a submodule:
+//!
+//! - `pipeline`: writing, sending and applying entries.
+//! - `inbound`: messages from other replicas.
+//! - `election`, `leader` and `reconfigure`: who leads, and who is a member.
+//! - `service`: when the *host*, our caller, may change the partition.
+//! - `send_snapshot`, `receive_snapshot` and `repair`: catching up without the log.
+//! - `follower_reads`, `divergence` and `status`.
+//!
+//! A leader's partition is *speculative*: it already has the changes of entries that have not
+//! committed. If those entries are lost, the partition is rolled back.
 
 mod divergence;
 mod election;
@@ -52,11 +63,12 @@ pub(super) struct Replica {
     /// The last committed index that the partition has applied. After a rollback it is below the
     /// log's applied index.
     applied: u64,
-    /// The index and term of the last entry that the partition got by mutation, until it commits.
+    /// The index and term of the last entry that this replica proposed as leader, until that entry
+    /// commits. The partition already has the changes up to it.
     speculative: Option<(u64, u64)>,
     /// Committed entries read back from the WAL.
     replay: VecDeque<Entry>,
-    /// Readies that are not durable yet.
+    /// Batches of Raft output whose WAL writes are not durable yet.
     writes: VecDeque<Write>,
     /// The log mark of the last write of the term or vote.
     vote_mark: LogMark,
@@ -73,7 +85,7 @@ pub(super) struct Replica {
     outgoing: Vec<Outgoing>,
     incoming: Option<Box<Incoming>>,
     repair: Option<Box<Repair>>,
-    /// Senders that the membership does not include, so that responses find them.
+    /// Senders that are not in our membership. We remember where they are, so that we can respond.
     guests: Vec<Member>,
     is_hibernating: bool,
     is_watched: bool,
@@ -137,7 +149,8 @@ impl Replica {
         Ok(replica)
     }
 
-    /// Makes this replica the only member, in a new epoch.
+    /// Makes this replica the only member, in a new epoch. This is how a group continues after it
+    /// has lost its quorum for good.
     pub(super) fn force(&mut self, replica: ReplicaId, epoch: u64, shard: &mut Shard) {
         if epoch <= self.hard.identity.epoch || replica.0 == 0 {
             return;
@@ -146,7 +159,8 @@ impl Replica {
             return self.fail(Failure::InvalidState, shard);
         }
         if self.failure.is_some() {
-            // The host would take a report that it has not polled yet for a new failure.
+            // The old failure may still be in the event queue. The host would take it for a failure
+            // of the forced replica.
             let group = self.group();
             shard
                 .events
@@ -155,7 +169,8 @@ impl Replica {
         self.resign(shard);
         self.persist(shard);
         let member = Member { replica, node: shard.node, partition: self.partition.id().0 };
-        // The membership's index makes the replica skip every membership entry that the log holds.
+        // The new membership has the last index of the log, so the replica skips all membership
+        // entries that are still to be applied.
         self.membership = Membership::of_voters(self.last_index(), &[member]);
         let identity = Identity { replica, epoch, ..self.hard.identity };
         self.hard = HardState {
@@ -173,7 +188,7 @@ impl Replica {
         self.schedule_first_election(None, shard);
     }
 
-    /// Replaces the [`Consensus`] by one that starts from the hard state and `log`.
+    /// Replaces the [`Consensus`] with a new instance that starts from the hard state and `log`.
     fn restart_node(&mut self, log: Log, shard: &mut Shard) {
         self.writes.clear();
         self.outgoing.clear();
@@ -186,9 +201,11 @@ impl Replica {
         }
     }
 
-    /// Does all that is possible now. Returns whether it has stopped for lack of budget.
+    /// Does everything that is possible now. Returns true if it has stopped for lack of budget, and
+    /// must be called again.
     pub(super) fn advance(&mut self, shard: &mut Shard) -> bool {
-        // A round may produce input for the next: a vote, a no-op or a membership entry.
+        // One round may produce work for the next, such as a vote, a new leader's first entry or a
+        // membership entry.
         while self.failure.is_none() {
             self.observe_role(shard);
             self.persist(shard);
@@ -335,7 +352,8 @@ impl Replica {
         self.membership.member(id).or_else(guest).copied()
     }
 
-    /// The condition of a member's shard, this one included. Volatile groups ignore disks.
+    /// The condition of a member's shard, which may be our own shard. A volatile group does not use
+    /// disks, so it sees them all as healthy.
     fn peer(&self, member: &Member, shard: &Shard) -> Peer {
         let peer = if member.replica.0 == self.id() {
             Peer { health: shard.health, is_leaving: shard.is_leaving, ..Peer::default() }

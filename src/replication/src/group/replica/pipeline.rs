@@ -1,4 +1,18 @@
-//! The path of an entry: persist, send, apply, evict.
+//! The path of a log entry through a replica: persist, send, apply, evict.
+//!
+//! 1. **Persist.** The `raft` library hands out its output in batches. Their entries, and any new
+//!    term or vote, are written to the WAL.
+//! 2. **Send.** A leader sends entries at once, in parallel with its own write. A follower's
+//!    acknowledgement and any vote are *held* until the write is durable, because they promise that
+//!    the replica will not forget.
+//! 3. **Apply.** An entry is applied when it has committed and is durable here. A follower applies
+//!    its changes to the partition. The leader's partition has them already, and only marks them as
+//!    committed.
+//! 4. **Evict.** Applied entries stay in memory for followers that lag, within the shard's limit.
+//!
+//! For example, a follower receives entry 12 and writes it, which takes the log's *mark* to 30. Its
+//! acknowledgement waits in `writes` until the WAL reports mark 30 as durable. The leader's next
+//! message says that 12 has committed, and the follower applies it.
 
 use std::mem;
 
@@ -13,14 +27,14 @@ use crate::group::shard::Shard;
 use crate::group::wire::{Body, RaftBody};
 use crate::group::{DiskHealth, Event, Failure, Member};
 
-/// A `Ready` that waits for the WAL.
+/// A batch of Raft output that waits until the WAL is durable up to `mark`.
 pub(super) struct Write {
     number: u64,
     mark: LogMark,
     /// The messages to send once the write is durable.
     messages: Vec<Message>,
-    /// Ticks for which this has been the oldest outstanding write, with committed entries missing
-    /// from the local disk.
+    /// The ticks for which this has been the oldest outstanding write, while the group had
+    /// committed entries that are not on the local disk yet.
     outpaced_ticks: u32,
 }
 
@@ -32,8 +46,9 @@ impl Replica {
             self.reads.on_confirmed(ready.confirmed_read);
             self.write(&ready.entries);
             let mut held = Vec::new();
-            // A leader replicates in parallel with its own write. Only a sole voter can lead before
-            // its term is durable, and it must not, after a crash, reuse a term that others saw.
+            // A leader sends entries in parallel with its own write, but not before its term is
+            // durable. A sole voter can lead that early, and after a crash it would reuse a term
+            // that its learners have already seen.
             let may_send = self.is_durable(self.vote_mark);
             // A heartbeat response says nothing about entries, so it need not wait for them.
             let may_respond = self.is_durable(self.hard_state_mark);
@@ -46,8 +61,9 @@ impl Replica {
                     continue;
                 }
                 if message.kind == Kind::HeartbeatResponse && may_send {
-                    // Only the commit index has to be durable before it is reported. A leader that
-                    // heard nothing until then would lose its quorum to a slow disk.
+                    // Only the commit index in this response has to wait for the disk, so we send a
+                    // copy without it now. A leader that heard nothing until then would think that
+                    // it had lost its quorum.
                     self.send_raft(Message { commit: 0, ..message.clone() }, shard);
                 }
                 held.push(message);
@@ -81,7 +97,8 @@ impl Replica {
     }
 
     pub(super) fn tick_writes(&mut self) {
-        // Writes behind a snapshot wait for a whole checkpoint.
+        // Writes that follow a snapshot wait for a whole checkpoint, so their delay says nothing
+        // about the disk.
         let is_installing = self.is_installing();
         let is_committed = self.committed() > self.consensus.persisted();
         if !is_installing && let Some(write) = self.writes.front_mut() {
@@ -89,15 +106,16 @@ impl Replica {
         }
     }
 
-    /// Whether the followers have long committed entries that the leader's disk still has to write.
-    /// A disk that is slow for all replicas does not count: another leader would not help.
+    /// Whether this leader's disk has been behind its followers' disks for too long: they have
+    /// committed entries that it is still writing. If all disks are equally slow, this is false,
+    /// because another leader would not help.
     pub(super) fn is_outpaced(&self, shard: &Shard) -> bool {
         let ticks_max = shard.timeouts.outpaced_ticks();
         self.writes.front().is_some_and(|write| write.outpaced_ticks >= ticks_max)
     }
 
-    /// Writes the term and vote, the entries and the commit index, in an order of which every
-    /// prefix is a valid state after a crash.
+    /// Writes the term and vote, the entries and the commit index. They are written in such an
+    /// order that a crash after any of them leaves a valid state.
     fn write(&mut self, entries: &[Entry]) {
         let consensus = &self.consensus;
         if (consensus.term(), consensus.vote()) != (self.hard.term, self.hard.vote) {
@@ -107,8 +125,9 @@ impl Replica {
         }
         for run in entries.chunk_by(|_, next| next.kind != KIND_MEMBERSHIP) {
             if run[0].kind == KIND_MEMBERSHIP {
-                // A leader proposes a change only after the previous one has committed. A replica
-                // that forgot this could campaign two changes behind, where quorums do not overlap.
+                // Before a membership entry, we save that the previous membership has committed. A
+                // replica that forgot this in a restart could campaign with a membership that is
+                // two changes old, whose quorums need not overlap with the current quorums.
                 self.save_commit(self.committed().min(run[0].index - 1));
                 self.membership_index_max = self.membership_index_max.max(run[0].index);
             }
@@ -124,11 +143,12 @@ impl Replica {
         }
     }
 
-    /// Whether entries may commit before their fsync, if the store has a sync interval.
+    /// Whether these entries may commit before their fsync, if the store has a sync interval.
     ///
-    /// No other replica may ever hold an entry that this one can lose, so that ends with the
-    /// proposal of a membership, whose fsync covers all earlier entries. The catalog is watched,
-    /// and always synced.
+    /// That is safe only while the group has one member, because no other replica may ever hold an
+    /// entry that this replica can lose. So it ends when a membership change is proposed, and that
+    /// entry's fsync covers all earlier entries. The catalog is a watched group, and is always
+    /// synced.
     fn is_unreplicated(&self, entries: &[Entry]) -> bool {
         self.is_alone()
             && !self.is_watched
@@ -139,10 +159,10 @@ impl Replica {
 
     /// Whether the replica would forget in a restart that some of its entries are committed.
     ///
-    /// Raft does not need that knowledge, because a leader announces it again. But a leader that a
-    /// rolled-back majority has elected may lack those entries. It would overwrite them, and they
-    /// may be the only copy of acknowledged writes. A replica that knows stops as divergent
-    /// instead.
+    /// Raft does not need that knowledge, because a leader announces it again. But if other servers
+    /// were restored from backups, they may elect a leader that lacks those entries. That leader
+    /// would overwrite them here, and they may be the only copy of acknowledged writes. A replica
+    /// that knows them to be committed stops as divergent instead.
     fn has_unsaved_commit(&self) -> bool {
         self.committed() > self.hard.commit
             && self.partition.is_durable()
@@ -150,11 +170,13 @@ impl Replica {
             && !self.needs_snapshot()
     }
 
-    /// Saves the commit index by itself once a tick has passed without an entry to carry it.
+    /// Saves the commit index in a write of its own, once a tick has passed without a new entry
+    /// whose write it could share.
     pub(super) fn tick_commit(&mut self, shard: &Shard) {
         let last_index = self.last_index();
         let is_quiet = mem::replace(&mut self.last_index_at_tick, last_index) == last_index;
-        // The index must not precede its entries, which a pending batch may still hold.
+        // The commit index must not be written before its entries, which may still be in a batch
+        // that we have not taken.
         if is_quiet
             && self.has_unsaved_commit()
             && !self.consensus.has_ready()
@@ -231,7 +253,8 @@ impl Replica {
 
     fn apply_entries(&mut self, shard: &mut Shard) -> Result<(), Failure> {
         if self.partition.is_durable() && self.partition.applied() < self.applied {
-            // A rollback has waited for a checkpoint that could not be written.
+            // A rollback was waiting for a checkpoint, and that checkpoint has failed. The
+            // partition has gone back to the previous checkpoint, so we apply from there.
             self.applied = self.partition.applied();
             self.replay.clear();
         }
@@ -311,7 +334,8 @@ impl Replica {
         next.index = entry.index;
         let was_alone = self.membership.members().count() == 1;
         next.shared_after = if was_alone { entry.index } else { self.membership.shared_after };
-        // An offer to a new member names the applied index, which must include this entry.
+        // The change may make the library offer a snapshot to a new member. The offer has the
+        // applied index, which must include this entry.
         self.consensus.on_applied(entry.index);
         if !next.is_voter(self.id()) && self.membership.is_voter(self.id()) {
             self.resign(shard);
@@ -332,7 +356,8 @@ impl Replica {
         if cached == 0 {
             return;
         }
-        // Dropping the entries that follow a snapshot would only start the next one. They are sent
+        // While a snapshot is being sent, the cache may grow. If we dropped the entries that follow
+        // the snapshot, the receiver would need another snapshot at once. Those entries are sent
         // after the transfer, so the higher limit stays until the cache has drained.
         let total = shard.cache.total();
         let limit = shard.limits.cache_bytes;
@@ -347,8 +372,8 @@ impl Replica {
                 self.others().filter(|member| !is_tight || !shard.links.peer(member).is_down);
             needy.map(|member| self.needed_after(member)).min().unwrap_or(u64::MAX)
         } else {
-            // A follower keeps a small cache: as the next leader, it could then spare a replica
-            // that is slightly behind a snapshot.
+            // A follower keeps a few entries too. If it becomes leader, it can then catch up a
+            // replica that is slightly behind without a snapshot.
             bytes_max = bytes_max.min(if is_tight { 0 } else { FOLLOWER_CACHE_BYTES });
             0
         };
@@ -362,7 +387,8 @@ impl Replica {
     }
 }
 
-/// Further responses to a stalled write are dropped. Raft recovers from lost messages.
+/// The most messages that wait for one write. Further messages are dropped, and Raft recovers from
+/// that as from any loss.
 const HELD_MESSAGES_MAX: usize = 256;
 const FOLLOWER_CACHE_BYTES: u64 = 256 << 10;
 const SNAPSHOT_CACHE_FACTOR: u64 = 4;

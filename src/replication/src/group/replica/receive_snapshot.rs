@@ -1,8 +1,20 @@
 //! The receiving side of snapshot transfers and repairs.
 //!
-//! The receiver drives a transfer: it reports its state, acknowledges chunks, and restarts after a
-//! lost chunk, requesting only what is missing. A slow transfer never times out. The log and vote
-//! stay intact until a snapshot is complete.
+//! A *snapshot* catches up a replica that is new, or too far behind for the leader's log. A
+//! *repair* fetches messages that the replica has lost to corruption, from any peer. The receiver
+//! drives both:
+//!
+//! 1. It sends a request that says what it already has.
+//! 2. It installs the chunks in order, and acknowledges them.
+//! 3. Every 500 ms it *probes* the sender, which responds with the number of chunks that it has
+//!    sent.
+//!
+//! If the sender says "20 chunks" and only 18 have arrived, the transfer has lost some. The
+//! receiver then sends a new request, and gets only what is still missing. A transfer that is
+//! merely slow never times out.
+//!
+//! The replica keeps its log and its vote until a snapshot is complete, so it can still help to
+//! elect a leader. It acknowledges the snapshot only once a checkpoint has made it durable.
 
 use std::collections::VecDeque;
 
@@ -49,7 +61,7 @@ impl Incoming {
 }
 
 impl Replica {
-    /// Whether only a snapshot can continue the partition's state.
+    /// Whether the replica cannot apply log entries until it has installed a snapshot.
     pub(super) fn needs_snapshot(&self) -> bool {
         !self.hard.has_joined
             || self.incoming.as_ref().is_some_and(|incoming| !incoming.is_repair)
@@ -72,7 +84,9 @@ impl Replica {
         Ok(())
     }
 
-    /// Persists where a chunk comes from, before the partition holds any of it.
+    /// Persists which history a chunk comes from and how new it may be, before the partition holds
+    /// any of its data. After a restart, the replica must not complete this snapshot from an older
+    /// state or from another history.
     fn record_source(&mut self, source: &Source) {
         let hard = &mut self.hard;
         let known = hard.snapshot_position.map_or(0, |position| position.index);
@@ -243,7 +257,8 @@ impl Replica {
         }
     }
 
-    /// Continues Raft from the snapshot. Nothing is acknowledged until that is durable.
+    /// Restarts Raft from a snapshot that is completely installed. Nothing is acknowledged until
+    /// the snapshot is durable.
     fn restore(&mut self, mut incoming: Box<Incoming>, hash: u64, shard: &mut Shard) {
         incoming.stage = Stage::Installing(self.log_mark());
         incoming.chunks.clear();
@@ -288,13 +303,14 @@ impl Replica {
         let Some(incoming) = &mut self.incoming else { return };
         incoming.ticks = incoming.ticks.wrapping_add(1);
         incoming.silent_ticks = incoming.silent_ticks.saturating_add(1);
-        // A snapshot's sender is monitored as the leader.
+        // This is only for repairs. A snapshot comes from the leader, whose failure the election
+        // timers notice.
         let is_silent = incoming.silent_ticks >= REPAIR_SILENT_TICKS
             || shard.links.peer(&incoming.from).is_down;
         match incoming.stage {
             Stage::Offered => {}
             Stage::Failed if incoming.is_repair => {
-                // The pause keeps a peer that refuses from being flooded.
+                // We pause before the next request, so that we do not flood a peer that refuses.
                 self.incoming.take_if(|incoming| incoming.ticks.is_multiple_of(PROBE_TICKS));
             }
             Stage::Failed => incoming.stage = Stage::Offered,

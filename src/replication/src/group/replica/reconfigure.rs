@@ -1,8 +1,13 @@
-//! The one procedure for all membership changes.
+//! How a leader moves its group to a target membership. Every change takes the same steps:
 //!
-//! Each step follows from the committed membership and the target alone, so any leader resumes it:
-//! add learners, wait until they are current, enter a joint configuration, transfer leadership if
-//! the leader is on its way out, and leave the joint configuration.
+//! 1. Add the new replicas as learners.
+//! 2. Wait until they have caught up.
+//! 3. Enter a joint configuration, in which both the old and the new voters need a majority.
+//! 4. If the leader itself is being removed, transfer the leadership.
+//! 5. Leave the joint configuration.
+//!
+//! The next step follows from the committed membership and the target alone. If the leader fails
+//! halfway, its successor therefore continues without knowing what happened before.
 
 use super::Replica;
 use crate::group::consensus::KIND_MEMBERSHIP;
@@ -48,13 +53,16 @@ impl Replica {
         }
     }
 
-    /// The target, unless it is older than the membership, as it may be on a new leader.
+    /// The target, unless the group has already acted on a newer target. That can happen on a new
+    /// leader whose host is behind.
     pub(super) fn current_target(&self) -> Option<&Target> {
         self.target.as_ref().filter(|target| target.version >= self.membership.version)
     }
 
-    /// The step that promotes the current learners of a growing group while another one is absent.
-    /// Until then, writes would be acknowledged by fewer replicas than are available.
+    /// In a group that only grows, the step that promotes the learners that have caught up, if
+    /// another learner is unreachable. For example, a group grows from 1 to 3 replicas while one of
+    /// the new servers is down. Without this step, writes would stay on one replica although two
+    /// are available.
     fn partial_growth(&self, target: &Target, shard: &Shard) -> Option<Membership> {
         let (voters, waiting): (Vec<Member>, Vec<Member>) =
             (target.voters.iter()).partition(|voter| {
@@ -72,7 +80,8 @@ impl Replica {
         self.is_leader() && self.leadership.has_reached_target
     }
 
-    /// Whether the group stays available under `next`.
+    /// Whether the group would stay available under `next`: the voters that it promotes have caught
+    /// up, and so has a quorum.
     fn is_ready_for(&self, next: &Membership, shard: &Shard) -> bool {
         let is_current =
             |voter: &Member| voter.replica.0 == self.id() || self.is_current(voter, shard);
@@ -81,8 +90,9 @@ impl Replica {
             && (!next.is_joint() || (promoted.all(is_current) && next.has_quorum(is_current)))
     }
 
-    /// Whether a quorum has persisted that the membership is committed. Until then an election may
-    /// still need the votes of removed replicas, so they must not be deleted.
+    /// Whether a quorum has persisted the fact that the current membership is committed. Until
+    /// then, replicas could fall back to the previous membership in a restart, and need the votes
+    /// of the removed replicas. Those must therefore not be deleted yet.
     fn is_membership_commit_durable(&self) -> bool {
         let index = self.membership.index;
         self.membership.has_quorum(|member| {
@@ -97,12 +107,14 @@ impl Replica {
         if self.partition.has_changes() {
             self.propose(shard);
         }
-        // Earlier entries may depend on local files. New replicas start from a later snapshot.
+        // From now on, entries must be usable by other replicas. Earlier entries may refer to local
+        // files, so a new replica always starts from a snapshot.
         self.partition.set_replicated(true);
         self.append(KIND_MEMBERSHIP, next.encode(), shard);
     }
 
-    /// Lets the only member take shortcuts, once nothing recorded for others is left to commit.
+    /// If this is the only member, lets its partition take the shortcuts of an unreplicated
+    /// partition. It first waits until all entries have committed.
     pub(super) fn relax_if_alone(&self) {
         if self.is_alone() && self.applied == self.last_index() && !self.partition.has_uncommitted()
         {

@@ -1,7 +1,15 @@
-//! Repair of corrupt messages from other replicas.
+//! Fetches messages that this replica has lost to corruption from the other replicas.
 //!
-//! Peers are tried in turn, each with a transfer of the lost ranges. The loss is accepted once
-//! every other member has responded that it has none of them.
+//! The replica asks its peers in turn for the lost ranges. A peer is *exhausted* when a complete
+//! pass over the ranges has brought nothing from it. Only when every other member is exhausted does
+//! the replica *accept* the loss, and report it. A member that is down might have the only good
+//! copy, so it keeps the repair open.
+//!
+//! For example, A has lost messages 100 to 150. B has 100 to 120 and has lost the rest, and C is
+//! down. A gets 100 to 120 from B. It asks B again and gets nothing, so B is exhausted. A then
+//! waits for C.
+//!
+//! A request holds a limited number of ranges, called a *page*, so each peer has a cursor.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,7 +27,7 @@ pub(super) struct Repair {
     ranges: Ranges,
     /// Per peer, the sequence at which the next request starts, or [`SEARCHED`].
     cursors: BTreeMap<ReplicaId, u64>,
-    /// Peers that had none of the ranges when they were last searched to the end.
+    /// The peers that had none of the lost messages when we last asked them for all ranges.
     exhausted: BTreeSet<ReplicaId>,
     attempts: usize,
     /// What was lost when the last request was sent.
@@ -53,11 +61,13 @@ impl Replica {
         ranges.filter(|range| !contains(&self.hard.accepted_losses, *range)).collect()
     }
 
-    /// Whether a peer that needs no snapshot may still repair this replica.
+    /// Whether this replica has lost messages, and a peer that does not itself need a snapshot may
+    /// still have them.
     ///
-    /// A leader then changes no membership, which could remove the last intact copy. Nor does it
-    /// send snapshots: their receiver keeps its messages in the sender's lost ranges, even those
-    /// whose removal it has missed, and a repair from there would spread them.
+    /// Meanwhile, a leader makes no membership change, which could remove the last intact copy. Nor
+    /// does it send snapshots. A snapshot cannot say which messages in the sender's lost ranges
+    /// were removed, so its receiver would keep messages whose removal it has missed, and a later
+    /// repair from that receiver would spread them.
     pub(super) fn awaits_repair(&self) -> bool {
         let ranges = self.unrepaired_ranges();
         if ranges.is_empty() {
@@ -68,7 +78,8 @@ impl Replica {
         };
         let target = self.current_target();
         self.others().any(|member| {
-            // A replica that is being removed may be gone for good.
+            // We wait indefinitely only for voters that stay. A replica that is being removed may
+            // be gone for good.
             let is_permanent = self.membership.is_voter(member.replica.0)
                 && target.is_none_or(|target| target.voters.contains(member));
             (is_permanent || repair.idle_ticks < IDLE_TICKS_MAX)
@@ -125,7 +136,8 @@ impl Replica {
         let Some(repair) = &mut self.repair else { return };
         repair.idle_ticks = repair.idle_ticks.saturating_add(1);
         if repair.idle_ticks.is_multiple_of(RETRY_TICKS) {
-            // A peer may have been repaired since, from one that this replica cannot reach.
+            // We ask the exhausted peers again. One of them may have been repaired since, from a
+            // replica that we cannot reach.
             repair.cursors.retain(|_, cursor| *cursor != SEARCHED);
         }
         if repair.idle_ticks == IDLE_TICKS_MAX {
@@ -137,8 +149,8 @@ impl Replica {
         }
     }
 
-    /// Ends one repair transfer. A page of ranges is requested again until the peer has nothing
-    /// more for it.
+    /// Ends one repair transfer. If it has brought any messages, the same page is requested again.
+    /// Otherwise the peer's cursor moves to the next page.
     pub(super) fn finish_repair(&mut self, peer: &Member, shard: &mut Shard) {
         let remaining = self.unrepaired_ranges();
         match &mut self.repair {

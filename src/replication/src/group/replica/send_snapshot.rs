@@ -1,4 +1,16 @@
 //! The sending side of snapshot transfers and repairs.
+//!
+//! The leader sends a *snapshot* to a replica that cannot catch up from the log. Any replica sends
+//! a *repair* to a peer that has lost messages to corruption. Both start with the receiver's
+//! request, which says what it already has. A transfer then has three stages:
+//!
+//! 1. *Queued*: it waits until this replica has applied enough, and until the shard has fewer than
+//!    its limit of running transfers.
+//! 2. *Running*: chunks are read from the live partition and sent, with at most 16 unacknowledged.
+//! 3. *Sent*: it waits for the receiver to report that it has installed everything.
+//!
+//! The sender never repeats a chunk. After any problem the transfer is dropped, and the receiver
+//! sends a new request for what it still lacks.
 
 use std::collections::VecDeque;
 
@@ -51,11 +63,13 @@ impl Replica {
                 if !may_send || self.membership.member(from.replica.0).is_none() {
                     return self.send(&from, Body::Transfer(id, Transfer::Abort), shard);
                 }
-                // A transfer keeps the messages that its receiver has, so both need one history.
-                // The sender of a repair may be behind, and can judge only what it has committed.
+                // The receiver keeps the messages that it has, so both replicas must have the same
+                // history. The sender of a repair may be behind the receiver, and can compare only
+                // positions that it has committed.
                 let is_known =
                     |position: &Position| !is_repair || position.index <= self.committed();
-                // A snapshot would destroy what the receiver may have of another history.
+                // If the receiver's position is too old to compare, it may have another history. A
+                // snapshot would destroy that data, so we refuse.
                 let is_foreign =
                     |position| self.lacks(position) || (!is_repair && self.has_forgotten(position));
                 if position.filter(is_known).is_some_and(is_foreign) {
@@ -146,9 +160,11 @@ impl Replica {
         }
     }
 
-    /// Rolls back speculative changes that cannot commit without a snapshot's receiver. A snapshot
-    /// holds only committed state, so the transfer and the commit would otherwise wait for each
-    /// other.
+    /// Breaks a deadlock between a snapshot and the leader's uncommitted changes. A snapshot may
+    /// hold only committed state, so its chunks wait for those changes to commit. But if the quorum
+    /// needs the snapshot's receiver, they cannot commit before the snapshot is complete. The
+    /// leader then rolls the changes back. Their entries stay in the log, and are applied when they
+    /// commit.
     fn unblock_snapshots(&mut self, shard: &mut Shard) {
         let stalled_ticks = self.leadership.stalled_ticks;
         if stalled_ticks < 2 || self.outgoing.iter().all(|transfer| transfer.is_repair) {
@@ -181,8 +197,8 @@ impl Replica {
             let index_min =
                 outgoing.index_min.max(self.consensus.log().applied()).max(self.membership.index);
             if self.applied < index_min && outgoing.is_repair && outgoing.ticks >= BEHIND_TICKS {
-                // This replica may get no entries for a long time. The requester turns to another
-                // one.
+                // We are behind the requester, and may not catch up for a long time. We refuse, so
+                // that it asks another replica.
                 return None;
             }
             if self.applied < index_min || self.is_absent(&outgoing.to, shard) {
@@ -216,7 +232,8 @@ impl Replica {
             && shard.budget > 0
             && !self.is_absent(&outgoing.to, shard)
         {
-            // A transfer with nothing in flight gets no acknowledgement that would resume it.
+            // Even beyond the shard's limit, each transfer may have one chunk in flight. With
+            // nothing in flight, it would get no acknowledgement that resumes it.
             if !shard.can_send_chunk() && !outgoing.window.is_empty() {
                 break;
             }
@@ -231,7 +248,8 @@ impl Replica {
                 SendProgress::Pending => break,
                 SendProgress::Aborted => return None,
             };
-            // A chunk that only lists live sequences is small, but as much work as a full one.
+            // Every chunk is charged as a full chunk. A chunk that only describes messages which
+            // the receiver has is small, but takes as much work to produce.
             shard.budget = shard.budget.saturating_sub(bytes_max.max(1));
             outgoing.window.push_back(shard.catchup.charge(chunk.len() as u64));
             let commit = self.committed().max(self.hard.snapshot_index_min);
@@ -260,5 +278,6 @@ pub(super) const WINDOW_CHUNKS: usize = 16;
 const SILENT_TICKS: u32 = 100;
 /// A replica refuses a repair if it has not caught up with the requester after 500 ms.
 const BEHIND_TICKS: u32 = 10;
-/// After 5 s without a commit, assume that the quorum needs the receiver, even if the links are up.
+/// After 5 s without a commit, we assume that the quorum needs the snapshot's receiver, even if
+/// enough other members seem reachable.
 const STALLED_TICKS: u32 = 100;

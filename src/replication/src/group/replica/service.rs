@@ -1,4 +1,19 @@
-//! When the host may mutate the partition, and what happens to its speculative changes afterwards.
+//! When the host may change the partition, and what happens to its uncommitted changes afterwards.
+//!
+//! The *host* is our caller, which runs the stream. It changes the leader's partition directly,
+//! ahead of the commit. So the host and Raft must never both be in charge of the partition, and
+//! they pass it back and forth:
+//!
+//! ```text
+//! Idle ──▶ Serving ──▶ (Draining) ──▶ Stopping ──▶ Stopped ──▶ Idle
+//! ```
+//!
+//! A leader starts *serving* once it has applied its whole log. When it must stop, it emits
+//! `Event::Stopped`, but leaves the partition alone until the host has polled that event.
+//!
+//! Stopping does not always undo the host's changes. For example, a leader proposes entry 12 and is
+//! deposed. If the next leader commits that entry, the partition is already right. Only if the
+//! entry is overwritten, or no leader appears, is the partition rolled back.
 
 use super::Replica;
 use crate::group::shard::Shard;
@@ -8,11 +23,13 @@ use crate::group::{DiskHealth, Event};
 pub(super) enum Service {
     Idle,
     Serving,
-    /// [`Event::Draining`] is emitted.
+    /// The leadership is about to be transferred. [`Event::Draining`] has been emitted, and the
+    /// pending writes get time to commit.
     Draining,
-    /// [`Event::Stopped`] is emitted but not polled, so the host may still use the partition.
+    /// [`Event::Stopped`] has been emitted but not polled, so the host may still be using the
+    /// partition.
     Stopping,
-    /// The host has let go, and may have left changes that no entry holds.
+    /// The host has stopped using the partition. It may have left changes that are in no log entry.
     Stopped,
 }
 
@@ -78,8 +95,8 @@ impl Replica {
             (Service::Idle, None) if self.can_serve(shard) => {
                 self.service = Service::Serving;
                 if self.partition.is_damaged() {
-                    // The replica was forced. Clients may have seen sequences that it has
-                    // forgotten.
+                    // Only a forced replica serves with a damaged log. Clients may have seen
+                    // sequences that it has forgotten, so it skips those.
                     self.partition.accept_damage();
                     self.append_changes(shard);
                 }
@@ -112,8 +129,9 @@ impl Replica {
     /// Whether the host may start to serve. A leader's log ends with an entry of its own term, so
     /// once that entry is applied, everything earlier is too.
     fn can_serve(&self, shard: &Shard) -> bool {
-        // A restart forgets the commit index. If the disk fails before the new term's first entry
-        // is durable, the known committed state may lack acknowledged writes, and is not served.
+        // A read-only replica cannot write the first entry of its term, and a restart may have made
+        // it forget its commit index. It serves only if it has applied all its durable entries,
+        // because any of them may have been acknowledged.
         let persisted = self.consensus.persisted();
         let is_read_only = self.is_read_only(shard);
         let index = if is_read_only { self.committed().max(persisted) } else { self.last_index() };
@@ -151,7 +169,8 @@ impl Replica {
         }
     }
 
-    /// Makes a replica wait for the [`Event::Stopped`] of its predecessor.
+    /// If the replica that this replica replaces has an [`Event::Stopped`] that the host has not
+    /// polled, this replica must not touch the partition before then either.
     pub(in crate::group) fn succeed(&mut self, predecessor: &Self) {
         if predecessor.service == Service::Stopping {
             self.service = Service::Stopping;
@@ -164,7 +183,8 @@ impl Replica {
         }
     }
 
-    /// Rolls back changes that can no longer commit. Returns whether the partition may be touched.
+    /// Rolls back changes that can no longer commit. Returns false while the host may still be
+    /// using the partition, so that no entries may be applied.
     pub(super) fn roll_back_lost_changes(&mut self, shard: &Shard) -> bool {
         let is_orphaned = match self.service {
             Service::Serving | Service::Draining => return true,
@@ -176,7 +196,8 @@ impl Replica {
             }
         };
         self.service = Service::Idle;
-        // Without a leader the changes may never commit, and the host reads only committed state.
+        // Without a leader, the changes may never commit. The host may read the partition
+        // meanwhile, and must see only committed state.
         let is_abandoned = self.election.is_overdue() || self.is_read_only(shard);
         let is_lost = |(index, term)| is_abandoned || !self.consensus.has_entry(index, term);
         if is_orphaned || self.speculative.is_some_and(is_lost) {

@@ -1,4 +1,16 @@
-//! The part of a node that exists on shard 0 only: membership, catalog and controller.
+//! The part of a node that exists only on shard 0: this server's role in the metadata group.
+//!
+//! The metadata group replicates the *catalog*, which lists the cluster's servers and assigns each
+//! stream to some of them. `Metadata` ties these parts together, and polls them in order:
+//!
+//! - The `Table` keeps the catalog in step with the group's partition.
+//! - `Peers` tracks the other servers by their heartbeats.
+//! - The `Seat` is this server's persistent identity, and its replica of the metadata group.
+//! - The *controller* changes the catalog. It runs only while this server leads the group.
+//! - The `Feed` passes committed assignments to the shards that must run the replicas.
+//! - The `View` is the little that every shard must know, such as the cluster id and the leader.
+//!
+//! Joining and leaving a cluster, and sending heartbeats, are in `presence`.
 
 mod presence;
 
@@ -26,7 +38,7 @@ pub(super) struct Metadata {
     leadership: Option<Leadership>,
     /// Whether `poll` has anything to do before `next_heartbeat`.
     is_dirty: bool,
-    /// Whether the replica has applied what it knew to be committed when it started.
+    /// Whether the metadata replica has applied what it knew to be committed when it started.
     has_replayed: bool,
     has_warned_of_conflict: bool,
     has_warned_of_stall: bool,
@@ -42,7 +54,7 @@ struct Leadership {
     /// The voters and learners that were last requested.
     target_voters: Vec<Member>,
     target_learners: Vec<Member>,
-    /// Whether the host has been notified.
+    /// Whether the host has been told that this server leads, with `Event::MetadataServing`.
     is_announced: bool,
     is_draining: bool,
     committed: ChangeId,
@@ -154,7 +166,7 @@ impl Metadata {
     }
 
     pub(super) fn handle_reports(&mut self, shard: &mut Shard, reports: Vec<(GroupId, Report)>) {
-        // Without a leader the reports are dropped. They will be repeated.
+        // If this server does not lead, the reports are dropped. Their senders will repeat them.
         let _ = self.command(shard, |controller| {
             for (group, report) in reports.into_iter().take(BATCH_MAX) {
                 controller.handle_report(group, report);
@@ -163,8 +175,8 @@ impl Metadata {
         });
     }
 
-    /// Submits the operator's decisions from before this start, until the catalog shows their
-    /// effect.
+    /// Sends the metadata leader what an operator has decided about abandoned replicas while this
+    /// server was stopped. Each decision is repeated until the catalog shows its effect.
     pub(super) fn submit_decisions(&mut self, shard: &Shard, reports: &mut Reports) {
         if self.seat.identity().decisions.is_empty()
             || !self.is_registered(shard)
@@ -186,7 +198,8 @@ impl Metadata {
         });
     }
 
-    /// Runs a mutation on the leader.
+    /// Runs a change to the catalog, if this server leads. Returns the change's result, and the
+    /// change id that must commit before it is revealed.
     pub(super) fn command<T>(
         &mut self,
         shard: &mut Shard,
@@ -277,7 +290,8 @@ impl Metadata {
         for (to, probes) in leadership.controller.take_probes() {
             shard.send(to, Kind::Control, &Control::Probes(shard.address(), probes));
         }
-        // A standalone server first drops the memory streams of its previous run.
+        // A standalone server waits for the controller's first scan, which deletes the memory
+        // streams of its previous run.
         let is_ready =
             is_ready && (shard.options.clustered || !leadership.controller.is_scanning());
         if is_ready && !std::mem::replace(&mut leadership.is_announced, true) {
@@ -293,8 +307,8 @@ impl Metadata {
             leader.filter(|node| if *node == shard.view.node { self.is_leader() } else { is_open });
         let servers =
             self.feed.servers.values().map(|server| (server.id, server.profile.name.clone()));
-        // Two processes with the same replica ids could vote twice. Without a cluster id, neither
-        // exchanges Raft messages.
+        // If another server runs on a copy of our store, both have the same replica ids, and could
+        // vote twice. So both clear their cluster id, which stops all their Raft messages.
         let membership =
             if self.peers.twin().is_none() { self.seat.identity().membership } else { None };
         let view = View {
@@ -314,7 +328,8 @@ impl Metadata {
         }
     }
 
-    /// Whether the committed catalog lists this very process as a member.
+    /// Whether the committed catalog lists this server with its current boot id. The catalog is
+    /// then newer than anything that an earlier run of this server has acted on.
     fn is_registered(&self, shard: &Shard) -> bool {
         let own = self.feed.servers.get(&shard.view.node);
         own.zip(self.seat.identity().membership).is_some_and(|(own, membership)| {
@@ -346,7 +361,8 @@ impl Leadership {
     }
 }
 
-/// Whether a standalone server lacks the peers that its metadata group needs.
+/// Whether this server runs standalone although its metadata group has other voters, as when a
+/// cluster member is started without its cluster configuration.
 fn is_detached(shard: &Shard, status: Option<&Status>) -> bool {
     let is_alone = |status: &Status| {
         status.voters[0] == [status.identity.replica] && status.voters[1].is_empty()

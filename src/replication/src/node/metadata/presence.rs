@@ -1,4 +1,14 @@
-//! This server among its peers: heartbeats, joining and leaving, and the health of its membership.
+//! This server among its peers: heartbeats, joining and leaving a cluster, and its health as a
+//! member.
+//!
+//! Twice a second, every server broadcasts a heartbeat with its identity, its cluster and how much
+//! of the catalog it has. Heartbeats work without a leader, so they are the basis for everything
+//! that must happen before there is one, or after it is gone for good.
+//!
+//! The rules are in the modules `bootstrap` and `memory_only`. This file feeds them and carries out
+//! their decisions. It founds, joins or leaves a cluster, or it *rescues* the catalog: it makes
+//! this server's replica the only voter of a new epoch. Where no automatic step is safe, it logs
+//! the reason and reports it as the server's health.
 
 use std::time::Duration;
 
@@ -26,7 +36,8 @@ impl Metadata {
         if self.peers.on_heartbeat(now, heartbeat, report.map(Bytes::from)) {
             self.next_heartbeat = now;
             self.next_report = now;
-            // Frames to a shard that no longer exists would get no response.
+            // The server may have restarted with fewer shards, and frames to a shard that no longer
+            // exists would get no response.
             shard.groups.set_node(node, shards);
             shard.send_to_other_shards(&Local::Connected(node, shards));
         }
@@ -107,8 +118,8 @@ impl Metadata {
         }
     }
 
-    /// The level of this server's cluster, if this version lacks it. Such a server is not admitted
-    /// and gets no catalog, so it learns the level from heartbeats.
+    /// The format level of this server's cluster, if this version does not support it. Such a
+    /// server is not admitted and gets no catalog, so it learns the level from heartbeats.
     fn unsupported_level(&self) -> Option<Levels> {
         let own = self.peers.own();
         let cluster = |heartbeat: &Heartbeat| Some(heartbeat.membership?.cluster);
@@ -131,7 +142,8 @@ impl Metadata {
         let status = shard.groups.status(METADATA);
         let applied = status.as_ref().map_or(0, |status| status.applied);
         self.has_replayed |= status.as_ref().is_some_and(|status| {
-            // The only member does not persist its commit index: its whole log commits.
+            // A sole member does not persist its commit index, because its whole log commits
+            // anyway.
             let is_alone = status.members.len() == 1 && shard.disk_health() != DiskHealth::Failed;
             status.applied >= if is_alone { status.last_index } else { status.commit }
         });
@@ -172,7 +184,8 @@ impl Metadata {
             self.next_heartbeat = shard.now + DURABILITY_INTERVAL;
             return;
         }
-        // A new route drops frames until its subscriptions have arrived.
+        // A new route drops frames until its subscriptions have arrived, so for a while we send
+        // heartbeats more often.
         let is_topology_new = self.peers.stable_for(shard.now) < FAST_HEARTBEAT_PERIOD;
         self.next_heartbeat =
             shard.now + if is_topology_new { FAST_HEARTBEAT_INTERVAL } else { HEARTBEAT_INTERVAL };
@@ -223,7 +236,8 @@ impl Metadata {
 
     fn has_lost_partner(&self, shard: &Shard) -> bool {
         let catalog = self.table.catalog();
-        // Each half of the configuration is this server, alone or with the partner.
+        // In a group of two voters, every quorum includes this server, so it has every committed
+        // entry. During a membership change, that must hold for both halves of the configuration.
         let is_in_every_quorum = |Status { voters, identity, .. }| {
             let is_listed =
                 |id: &ReplicaId| catalog.servers().any(|server| server.metadata.replica == *id);
@@ -246,7 +260,7 @@ impl Metadata {
         memory_only::takeover(&self.peers, self.table.catalog(), &status.voters, shard.now)
     }
 
-    /// What the metadata group waits for, if it has lost too many replicas to elect a leader.
+    /// What the metadata group is waiting for, if it has lost too many replicas to elect a leader.
     fn metadata_loss(&self, shard: &Shard) -> Option<Unhealthy> {
         let loss = if self.has_lost_majority(shard) {
             Unhealthy::MajorityLost
@@ -319,7 +333,8 @@ impl Metadata {
     }
 }
 
-/// Whether the replica is current, and votes unless it is an observer or there are enough voters.
+/// Whether the metadata replica is current and has its vote. It needs no vote if it is an observer,
+/// or if the group already has the most voters.
 fn is_full_member(shard: &Shard, status: &Status) -> bool {
     let voters = &status.voters[0];
     let needs_no_vote = shard.view.is_observer || voters.len() >= VOTERS_MAX;

@@ -1,4 +1,19 @@
-//! A log's part in checkpoints, snapshots and erasure.
+//! A partition's log during checkpoints, and the operations that complete only with a checkpoint.
+//!
+//! A checkpoint first *captures* the partition's state at some index. Once that index has committed
+//! and is durable in the log, the store *publishes* the capture by writing it to the manifest.
+//! Recovery then no longer needs the WAL records of the entries up to that index.
+//!
+//! Three operations wait for a publication:
+//!
+//! - A *reset* empties the log, because a snapshot has replaced the partition's state. The snapshot
+//!   is not in the WAL, so it becomes durable with its checkpoint. Until then, later writes stay in
+//!   memory, and recovery would still use the old log.
+//! - An *erasure* destroys the copies of a message in the WAL. The WAL files can be deleted only
+//!   when a checkpoint covers their entries. Deleting them and rewriting the manifest is the
+//!   *scrub*.
+//! - A *repair* clears the flag that says that the log has lost records. The flag must not be
+//!   cleared on disk before the repaired state is there.
 
 use serde::{Deserialize, Serialize};
 
@@ -15,7 +30,8 @@ pub(crate) struct LogState {
     pub(crate) term: u64,
     pub(crate) hash: u64,
     pub(crate) hard_state: Vec<u8>,
-    /// Records up to this one belong to a log that was replaced.
+    /// Records up to this number belong to an earlier log of the partition, and recovery ignores
+    /// them.
     pub(crate) since: u64,
     /// The last record that `hard_state` reflects.
     pub(crate) last_record: u64,
@@ -55,12 +71,13 @@ pub(super) enum CaptureState {
     },
 }
 
-/// The number of the last erasure that has reached each stage. No field exceeds the one before it.
+/// Erasures are numbered. Each field has the number of the last erasure that has reached that
+/// stage, so no field exceeds the field before it.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Erasure {
     requested: u64,
     captured: u64,
-    /// A checkpoint covers it, but the WAL and the manifest still hold the body.
+    /// A checkpoint covers the erasure, but the WAL and the manifest may still hold the message.
     published: u64,
     scrubbed: u64,
 }
@@ -72,7 +89,8 @@ impl Log {
         self.0.state.borrow().durable.index
     }
 
-    /// The last published image. It changes while a capture is being written.
+    /// Reads the partition's state in the manifest. A worker changes it while a capture is being
+    /// written.
     pub(crate) fn with_image<T>(&self, read: impl FnOnce(&Image) -> T) -> T {
         read(&self.0.image.lock())
     }
@@ -90,8 +108,8 @@ impl Log {
         self.0.wal.set_checkpoint_requested(true);
     }
 
-    /// Empties the log, because the partition now has the state of `index`. That and all later
-    /// writes are durable only after a checkpoint.
+    /// Empties the log, because a snapshot has given the partition the state at `index`. The
+    /// snapshot and all later writes become durable only with the next checkpoint.
     pub(crate) fn reset(&self, index: u64, term: u64, hash: u64) {
         let mut state = self.0.state.borrow_mut();
         let first_needed = state.first_needed(state.durable.index);
@@ -180,7 +198,7 @@ impl Log {
         state.is_changed && state.capture == CaptureState::None
     }
 
-    /// Whether a request for a checkpoint is still unserved.
+    /// Whether a reset or a repair is waiting for a checkpoint.
     pub(crate) fn is_urgent(&self) -> bool {
         let state = self.0.state.borrow();
         state.reset.is_some() || state.repair != Repair::None
@@ -224,13 +242,15 @@ impl Log {
                 || state.slot(index).is_some_and(|slot| slot.record <= durable))
     }
 
-    /// The last erasure that the held capture publishes, if it has a new one.
+    /// The last erasure that the held capture publishes. `None` if the capture has no unpublished
+    /// erasure.
     pub(crate) fn captured_erasure(&self) -> Option<u64> {
         let Erasure { captured, published, .. } = self.0.state.borrow().erasure;
         (published < captured).then_some(captured)
     }
 
-    /// Starts to publish the durable hard state, and the held capture if `index` is its index.
+    /// Starts to publish the durable hard state. With an `index`, this also publishes the held
+    /// capture, which has that index.
     pub(crate) fn begin_publication(&self, index: Option<u64>) -> Publication {
         let mut state = self.0.state.borrow_mut();
         state.note_durable(self.0.wal.durable_record());
@@ -294,8 +314,9 @@ impl Log {
         self.0.state.borrow_mut().abandon_capture();
     }
 
-    /// A scrub resumes after a restart. The manifest does not say whose erasure it serves, so each
-    /// log assumes one. Returns its number.
+    /// Called when a scrub that a restart interrupted is resumed. The manifest does not say which
+    /// partition's erasure the scrub is for, so every log assumes that it has one erasure pending.
+    /// Returns the number of that erasure.
     pub(crate) fn on_scrub_resumed(&self) -> u64 {
         let erasure = Erasure { requested: 1, captured: 1, published: 1, scrubbed: 0 };
         self.0.state.borrow_mut().erasure = erasure;
@@ -307,8 +328,9 @@ impl Log {
         self.0.state.borrow_mut().erasure.scrubbed = number;
     }
 
-    /// Drops entries whose files are gone, and leaves the active set if nothing remains to do.
-    /// Returns whether a later checkpoint has anything to write.
+    /// Forgets the entries whose WAL files are gone. If later checkpoints have nothing to do for
+    /// this log, it also leaves the WAL's set of active logs. Returns whether a later checkpoint
+    /// has anything to write.
     pub(crate) fn trim(&self) -> bool {
         let mut state = self.0.state.borrow_mut();
         let needs_files = state.trim(self.0.wal.first_readable());

@@ -1,7 +1,14 @@
-//! The entries of a log: their cache, reading them back, and relocation.
+//! The data of log entries: caching it, reading it back from the WAL, and relocating it.
 //!
-//! An entry that was recovered or read back joins the cache's eviction queue only on its first use,
-//! so the retry after a [`Pending`] always succeeds.
+//! A log has a `Slot` for each entry, with the number of the WAL record that holds it. The data
+//! stays in memory only until the shard's cache evicts it. If a lagging follower then needs the
+//! entry, `entries` starts a read and returns [`Pending`]. An entry that was read back or recovered
+//! is *enrolled* in the eviction queue only on its first use, so it cannot be evicted before the
+//! retry.
+//!
+//! A WAL file can be reused only when checkpoints cover all its entries. One uncommitted entry of a
+//! partition without a quorum could thus keep all later files alive. *Relocation* appends such
+//! entries to the WAL again, so that the old files can go.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -76,13 +83,15 @@ impl Log {
         Ok(entries)
     }
 
-    /// Appends some entries after the checkpoint again if their records are below `before`,
-    /// starting at index `from`. Returns where to continue, or `None` at the end.
+    /// Appends entries to the WAL again if no checkpoint covers them and their record numbers are
+    /// below `before`. One call does a bounded step, starting at index `from`. Returns the index at
+    /// which to continue, or `None` at the end.
     pub(crate) fn relocate(&self, from: u64, before: u64) -> Result<Option<u64>, Pending> {
         let state = self.0.state.borrow();
         let from = from.max(state.durable.index + 1).max(state.base.index + 1);
         let end = (state.last_index() + 1).min(from + RELOCATION_SLOTS);
-        // A deferred write may have replaced entries in memory that the WAL still has.
+        // While a reset is pending, the entries in memory belong to the new log. They must stay out
+        // of the WAL, which still holds the old log.
         if from >= end || state.is_removed || state.reset.is_some() {
             return Ok(None);
         }
@@ -176,7 +185,8 @@ impl Log {
             if slot.data.is_some() {
                 self.activate(state);
             } else if is_covered {
-                // Only a lagging follower wanted the entry, and a snapshot serves it as well.
+                // The entry is unreadable, but a checkpoint covers it. Only a lagging follower
+                // wanted it, and that follower can get a snapshot instead.
                 state.compact(index);
             } else {
                 let wal = &self.0.wal.0;
@@ -203,8 +213,8 @@ impl LogTail {
         }
     }
 
-    /// Drops what the checkpoint covers and is neither cached nor readable. Returns whether entries
-    /// remain that depend on the WAL's files.
+    /// Forgets the entries that the checkpoint covers and that are neither cached nor still in a
+    /// WAL file. Returns whether any remaining entry depends on the WAL's files.
     pub(super) fn trim(&mut self, first_readable: u64) -> bool {
         let covered = self.position(self.durable.index + 1).unwrap_or(0).min(self.slots.len());
         let is_gone = |slot: &Slot| slot.record < first_readable && !slot.is_enrolled;

@@ -1,4 +1,16 @@
-//! A partition's log and hard state in the shard's WAL.
+//! One partition's Raft log and hard state, stored in the WAL that the shard's partitions share.
+//!
+//! Each write of the log becomes a *record* in the WAL. Records are numbered across all partitions.
+//! The log also numbers its own writes, with *marks*. For example, an append gets mark 7 and
+//! becomes record 1,204. When the WAL has synced record 1,204, the log's durable mark reaches 7,
+//! and Raft may acknowledge the entry.
+//!
+//! A write usually goes to the WAL at once. In two cases it is *deferred* in memory, and so are all
+//! writes after it, to keep their order:
+//!
+//! - The entry refers to messages that were written directly to a segment file. A *gate* holds the
+//!   entry until that file is synced.
+//! - A snapshot has *reset* the log, and no checkpoint has made the snapshot durable yet.
 
 mod checkpoint;
 mod entries;
@@ -20,7 +32,7 @@ use crate::manifest::SharedImage;
 use crate::segments::SyncMark;
 use crate::{Entry, LogMark, PartitionId};
 
-/// The record number of an entry that is held back.
+/// The record number of an entry that has not been passed to the WAL yet.
 const UNWRITTEN: u64 = u64::MAX;
 
 /// A handle to a partition's log.
@@ -47,7 +59,7 @@ struct LogTail {
     durable: LogState,
     mark: u64,
     durable_mark: u64,
-    /// The mark of the last write that counts only once it is durable.
+    /// The mark of the last write that may be acknowledged only after an fsync.
     sync_mark: u64,
     /// See [`Log::persisted_mark`].
     persisted_mark: u64,
@@ -76,13 +88,15 @@ struct Base {
     hash: u64,
 }
 
-/// An index whose entry, and so all later writes, wait for a sync of the segments.
+/// Holds back the entry at `index`, and so all later writes, until the segments are synced up to
+/// `mark`.
 struct Gate {
     index: u64,
     mark: SyncMark,
 }
 
-/// A record that recovery needs until a later one, which supersedes it, is durable.
+/// Keeps `record` in the WAL until record `until` is durable. `until` replaces it, so a crash
+/// before then must still find the old record.
 #[derive(Clone, Copy)]
 struct Pin {
     record: u64,
@@ -156,7 +170,8 @@ impl Log {
         for &Entry { index, term, kind, hash, ref data } in entries {
             assert!(index <= state.last_index() + 1, "log entries are consecutive");
             if index <= state.covered_index() {
-                // The entry is committed, so it equals the one that the checkpoint covers.
+                // The checkpoint covers this index, so the entry has committed, and the partition
+                // has already applied it.
                 continue;
             }
             state.truncate(index);
@@ -207,7 +222,8 @@ impl Log {
         LogMark(state.durable_mark)
     }
 
-    /// Writes up to this mark have reached the kernel, and those of [`Urgency::Sync`] are durable.
+    /// Writes up to this mark have reached the kernel. Writes with [`Urgency::Sync`] are also
+    /// durable.
     pub(crate) fn persisted_mark(&self) -> LogMark {
         let writer = self.0.wal.0.writer.borrow();
         let state = &mut *self.0.state.borrow_mut();
@@ -222,8 +238,9 @@ impl Log {
         LogMark(state.persisted_mark.max(state.durable_mark))
     }
 
-    /// Keeps the entry at `index`, which is yet to be appended, out of the WAL until the `bytes`
-    /// that it refers to are durable.
+    /// Keeps the entry at `index`, which is yet to be appended, out of the WAL until the segments
+    /// are synced up to `mark`. `bytes` is the size of the messages that the entry refers to, and
+    /// counts towards the next checkpoint.
     pub(crate) fn gate(&self, index: u64, mark: SyncMark, bytes: u64) {
         self.0.wal.0.appended_bytes.update(|appended| appended + bytes);
         self.0.state.borrow_mut().gates.push_back(Gate { index, mark });
@@ -279,7 +296,7 @@ impl Log {
         }
     }
 
-    /// Hands a record to the WAL. `mark` is durable with it.
+    /// Passes a record to the WAL. When the record is durable, so is `mark`.
     fn submit(&self, state: &mut LogTail, kind: Kind, data: Bytes, mark: u64, urgency: Urgency) {
         let wal = &self.0.wal;
         let hard_state = (kind == Kind::HardState).then(|| data.clone());
@@ -351,7 +368,6 @@ impl LogTail {
         }
     }
 
-    /// The slots after `index`.
     fn slots_after(&self, index: u64) -> impl Iterator<Item = &Slot> {
         self.slots.range(self.position(index + 1).unwrap_or(0).min(self.slots.len())..)
     }

@@ -1,4 +1,9 @@
-//! OCSP requests and responses.
+//! Encodes OCSP requests, and verifies the responses (RFC 6960).
+//!
+//! A request asks a CA's *responder* whether one certificate is revoked. It identifies the
+//! certificate by its serial number, and by hashes of its issuer's name and key. The response may
+//! arrive over plain HTTP, so we trust only its signature. That must be by the issuing CA, or by a
+//! *delegate*: a certificate that the CA has issued for signing responses.
 
 use std::fmt;
 use std::time::Duration;
@@ -111,8 +116,9 @@ impl ChainLink {
         let signed = Signed::from_der(basic.response.as_bytes())?;
         self.check_signer(&signed)?;
         let id = self.id()?;
-        // A response may identify the CA by another hash than the request did. Its signature then
-        // has to suffice, as it always does in nats-server.
+        // A response may identify the CA by another hash algorithm than the request did. We then
+        // compare only the serial number, and rely on the signature to identify the CA. nats-server
+        // always does that.
         let is_ours = |other: &CertId| {
             other.serial_number == id.serial_number
                 && (other.hash_algorithm.oid != id.hash_algorithm.oid
@@ -147,8 +153,9 @@ impl ChainLink {
 
     /// Checks that a response is signed by the CA, or by a delegate whose certificate it includes.
     ///
-    /// The CA has also issued the certificates of all peers, so its signature alone does not make a
-    /// delegate: the certificate must have the extended key usage `OCSPSigning`.
+    /// A delegate's certificate must have the extended key usage `OCSPSigning`. The CA has also
+    /// issued the certificates of all peers, so without that rule a revoked peer could sign its own
+    /// response.
     fn check_signer(&self, response: &Signed<'_>) -> Result<(), ResponseError> {
         if response.is_signed_by(&self.issuer_key)? {
             return Ok(());

@@ -28,7 +28,8 @@ use super::stand_in::{self, sequence};
 use super::user::subject_text;
 use super::verify::Anchors;
 
-/// The certification paths of one peer that are considered. Cross-signed CAs make for several.
+/// The most certification paths of one peer that are considered. There are several if a CA is
+/// cross-signed.
 const PATHS_MAX: usize = 4;
 /// The responders of one certificate that are tried.
 const RESPONDERS_MAX: usize = 4;
@@ -73,8 +74,9 @@ pub struct PeerCheck {
     pub role: Role,
     /// The peer's own certificate.
     pub peer: CertificateSummary,
-    /// For each valid certification path, its certificates that name a responder, starting at the
-    /// peer's end. The peer is cleared if all those of one path are, and so not without a path.
+    /// For each valid certification path, the certificates in it that name a responder, starting at
+    /// the peer's end. The peer is cleared if all certificates of any one path are cleared. With no
+    /// path, it is never cleared.
     pub paths: Vec<Vec<ChainLink>>,
 }
 
@@ -158,8 +160,9 @@ pub(super) struct Checker {
 impl Checker {
     /// The check for a chain that a handshake has accepted; `None` if there is nobody to ask.
     ///
-    /// The order of the chain is the peer's choice, and proves nothing. If it were taken for the
-    /// path, a peer could present a CA of its own as its issuer, and sign its own response.
+    /// The peer chooses which certificates it presents and in what order, so we must find the valid
+    /// paths ourselves. If we took the chain as it is, a peer could present a CA of its own as its
+    /// issuer, and sign its own response.
     pub(super) fn check_of(&self, chain: &[CertificateDer<'_>]) -> Option<PeerCheck> {
         let (peer, paths) = match chain.split_first() {
             // Nobody can revoke a certificate that is itself trusted.
@@ -184,7 +187,8 @@ impl Checker {
             Role::Server => KeyUsage::server_auth(),
         };
         let found = RefCell::new(Vec::new());
-        // webpki looks for another path for as long as this rejects the ones that it has found.
+        // webpki keeps looking for another path as long as this closure rejects the paths that it
+        // finds.
         let visit = |path: &VerifiedPath<'_>| {
             let mut found = found.borrow_mut();
             found.extend(links(own, path).ok());
@@ -199,7 +203,8 @@ impl Checker {
     }
 }
 
-/// The links of a path. `own` is its first certificate, of which `path` may only have a stand-in.
+/// The links of a path. `own` is the peer's original certificate; `path` may only have the
+/// rewritten copy from `stand_in`.
 fn links(own: &[u8], path: &VerifiedPath<'_>) -> Result<Vec<ChainLink>, CertificateError> {
     let mut links = Vec::new();
     let mut certificate = own.to_vec();
