@@ -34,8 +34,11 @@ impl Site {
     fn start_with(kind: Kind, name: &str, inside: &str, others: &[&Self], more: &str) -> Self {
         let urls: Vec<_> = others.iter().map(|other| other.remote("")).collect();
         let list = format!("gateways: [ {} ]", urls.join(", "));
-        let text =
-            format!("server_name: {name}1\ngateway {{ name: {name}\n{inside}\n{list} }}\n{more}\n");
+        let mut text = format!("gateway {{ name: {name}\n{inside}\n{list} }}\n{more}\n");
+        // Only JetStream requires a name.
+        if more.contains("jetstream") {
+            text += &format!("server_name: {name}1\n");
+        }
         Self::run(kind, &text)
     }
 

@@ -32,9 +32,8 @@ impl Cluster {
             format!("routes: [ \"nats-route://127.0.0.1:{port}\" ]")
         });
         let text = format!(
-            "server_name: H{}\n{leafnodes}\n\
+            "{leafnodes}\n\
              cluster {{ name: HUBS, listen: \"127.0.0.1:-1\"\n{} }}\n",
-            self.0.len(),
             routes.unwrap_or_default()
         );
         self.0.push(start(kind, &text, &[]));
@@ -44,9 +43,9 @@ impl Cluster {
         client_of(&self.0[hub].0, "")
     }
 
-    /// A nats-server leaf node of one hub; `more` is additional configuration.
-    fn leaf(&self, hub: usize, name: &str, more: &str) -> Leaf {
-        self.leaf_of(Kind::NatsServer, hub, name, more)
+    /// A nats-server leaf node of one hub, with nothing but its remote in its configuration.
+    fn leaf(&self, hub: usize) -> Leaf {
+        self.leaf_of(Kind::NatsServer, hub, "")
     }
 
     /// A remote with the address of one of the hubs.
@@ -55,9 +54,9 @@ impl Cluster {
         format!("{{ url: \"nats-leaf://127.0.0.1:{port}\" }}")
     }
 
-    fn leaf_of(&self, kind: Kind, hub: usize, name: &str, more: &str) -> Leaf {
+    fn leaf_of(&self, kind: Kind, hub: usize, more: &str) -> Leaf {
         let remote = self.remote(hub);
-        let text = format!("server_name: {name}\nleafnodes {{ remotes: [ {remote} ] }}\n{more}\n");
+        let text = format!("leafnodes {{ remotes: [ {remote} ] }}\n{more}\n");
         let (broker, _home) = start(kind, &text, &[]);
         broker.await_log("Leafnode connection created for account");
         Leaf { broker, _home }
@@ -66,11 +65,11 @@ impl Cluster {
     /// Two servers of another cluster, each of which dials a hub of its own.
     fn leafs_of_a_cluster(&self, kinds: [Kind; 2]) -> [Leaf; 2] {
         let cluster = "name: SPOKES, listen: \"127.0.0.1:-1\"";
-        let first = self.leaf_of(kinds[0], 0, "S0", &format!("cluster {{ {cluster} }}"));
+        let first = self.leaf_of(kinds[0], 0, &format!("cluster {{ {cluster} }}"));
         let port = logged_port(&first.broker, "Listening for route connections on ");
         let routes = format!("routes: [ \"nats-route://127.0.0.1:{port}\" ]");
         let more = format!("cluster {{ {cluster}\n{routes} }}");
-        let second = self.leaf_of(kinds[1], 1, "S1", &more);
+        let second = self.leaf_of(kinds[1], 1, &more);
         [first, second]
     }
 }
@@ -106,7 +105,7 @@ fn leaf_nodes_that_are_a_cluster_reach_everyone_once(kind: Kind) {
 fn check_everyone(hubs: [Kind; 2], spokes: [Kind; 2]) {
     const EACH: usize = 50;
     let cluster = Cluster::start(&hubs);
-    let alone = [cluster.leaf(0, "ONE", ""), cluster.leaf(1, "TWO", "")];
+    let alone = [cluster.leaf(0), cluster.leaf(1)];
     let together = cluster.leafs_of_a_cluster(spokes);
     let mut clients = vec![cluster.client(0), cluster.client(1)];
     clients.extend(alone.iter().chain(&together).map(Leaf::client));
@@ -117,7 +116,7 @@ fn a_queue_group_behind_two_hubs_is_served_once(kind: Kind) {
     const MESSAGES: usize = 100;
     for kinds in pairs(kind) {
         let hubs = Cluster::start(&kinds);
-        let (one, two) = (hubs.leaf(0, "ONE", ""), hubs.leaf(1, "TWO", ""));
+        let (one, two) = (hubs.leaf(0), hubs.leaf(1));
         let mut clients = vec![hubs.client(0), hubs.client(1), one.client(), two.client()];
         let mut member = two.client();
         member.queue_subscribe("work", "q");
@@ -157,7 +156,7 @@ fn non_hub_member_distinguishes_leaf_and_client_interest(kind: Kind) {
 
 /// A hub client and a leaf node subscribe to the same subject and unsubscribe in turn.
 fn check_shared_subjects(hubs: &Cluster) {
-    let leaf = hubs.leaf(1, "ONE", "");
+    let leaf = hubs.leaf(1);
     let (mut from, mut hub_client, mut leaf_client) =
         (hubs.client(0), hubs.client(1), leaf.client());
     let sid = leaf_client.subscribe("x");
@@ -181,7 +180,7 @@ fn check_shared_subjects(hubs: &Cluster) {
 fn late_member_receives_leaf_interest(kind: Kind) {
     for later in [kind, Kind::NatsServer] {
         let mut hubs = Cluster::start(&[kind]);
-        let leaf = hubs.leaf(0, "ONE", "");
+        let leaf = hubs.leaf(0);
         let mut leaf_client = leaf.client();
         leaf_client.subscribe("x");
         await_interest(&mut hubs.client(0), &mut leaf_client);
@@ -197,7 +196,7 @@ fn late_member_receives_leaf_interest(kind: Kind) {
 fn leaf_node_fails_over_to_another_hub(kind: Kind) {
     for other in [kind, Kind::NatsServer] {
         let mut hubs = Cluster::start(&[kind]);
-        let leaf = hubs.leaf(0, "ONE", "");
+        let leaf = hubs.leaf(0);
         hubs.join(other, LEAFNODES);
         let mut leaf_client = leaf.client();
         await_interest(&mut hubs.client(1), &mut leaf_client);

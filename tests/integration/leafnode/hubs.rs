@@ -200,7 +200,7 @@ fn a_server_may_be_a_leaf_node_and_a_hub(kind: Kind) {
         let remotes = format!("remotes: [{{ url: {url:?} }}]\n{RECONNECT}");
         let middle = Hub::start(kind, &remotes, "");
         middle.broker.await_log("Leafnode connection created for account");
-        let (left, right) = (middle.leaf("LEFT", "", ""), middle.leaf("RIGHT", "", ""));
+        let (left, right) = (middle.leaf("", ""), middle.leaf("", ""));
         let mut all = [top.client(), middle.client(), left.client(), right.client()];
         for client in &mut all {
             client.subscribe("news");
@@ -225,7 +225,7 @@ fn an_isolated_leaf_node_reaches_the_hub_of_its_hub(kind: Kind) {
         let url = format!("nats-leaf://{}", top.leaf_address());
         let remotes = format!("remotes: [{{ url: {url:?} }}]\n{RECONNECT}");
         let middle = Hub::start(kind, &remotes, "server_name: MIDDLE");
-        let alone = middle.leaf("ALONE", "", "request_isolation: true");
+        let alone = middle.leaf("", "request_isolation: true");
         count(&mut top.client(), &mut alone.client(), "x");
         // It receives only its hub's interest, and the hub forwards its messages.
         let mut all = middle.client();
@@ -592,7 +592,9 @@ fn leaf_node_identifies_itself_to_the_hub(kind: Kind) {
                     \"compress_mode\":\"off\",\"remote_account\":\"$G\",\"protocol\":3";
     let extensions = match kind {
         Kind::NatsServer => "",
-        Kind::Ringmesh { .. } => ",\"ringmesh_queues_only\":true,\"ringmesh_session\":\"new\"",
+        Kind::Ringmesh { .. } | Kind::RingmeshOnEpoll { .. } => {
+            ",\"ringmesh_queues_only\":true,\"ringmesh_session\":\"new\""
+        }
     };
     assert_eq!(tail, format!("{expected}{extensions}}}\r\n"));
     raw.send(JOINED);

@@ -179,9 +179,9 @@ impl Hub {
         rest.lines().next().unwrap().trim().to_owned()
     }
 
-    /// A nats-server leaf node of this hub.
-    fn leaf(&self, name: &str, login: &str, remote: &str) -> Leaf {
-        self.leaf_of(Kind::NatsServer, name, login, remote, "")
+    /// A nats-server leaf node of this hub. Like most, it has no `server_name`.
+    fn leaf(&self, login: &str, remote: &str) -> Leaf {
+        self.leaf_of(Kind::NatsServer, "", login, remote, "")
     }
 
     fn leaf_of(&self, kind: Kind, name: &str, login: &str, remote: &str, more: &str) -> Leaf {
@@ -189,7 +189,7 @@ impl Hub {
         let remote = format!("{{ url: {url:?}\n{remote} }}");
         let (inside, top_level) = if more.contains('{') { ("", more) } else { (more, "") };
         let leafnodes = format!("leafnodes {{ remotes: [ {remote} ]\n{inside} }}\n");
-        let text = format!("server_name: {name}\n{leafnodes}{top_level}\n");
+        let text = format!("{}{leafnodes}{top_level}\n", server_name(name));
         let (broker, _home) = start(kind, &text, &[]);
         broker.await_log("Leafnode connection created for account");
         Leaf { broker, _home }
@@ -234,13 +234,18 @@ fn start(kind: Kind, text: &str, args: &[&str]) -> (Broker, tempfile::TempDir) {
     (Broker::start(kind, &args), home)
 }
 
+/// The line that names a server; none for an empty name.
+fn server_name(name: &str) -> String {
+    if name.is_empty() { String::new() } else { format!("server_name: {name}\n") }
+}
+
 fn client_of(broker: &Broker, login: &str) -> Client {
     broker.client_with(login)
 }
 
 fn messages_and_requests_cross_in_both_directions(kind: Kind) {
     let hub = Hub::start(kind, "", "");
-    let leaf = hub.leaf("SP", "", "");
+    let leaf = hub.leaf("", "");
     cross(&mut hub.client(), &mut leaf.client());
 }
 
@@ -275,7 +280,7 @@ fn cross(one: &mut Client, other: &mut Client) {
 
 fn no_responders_is_reported_on_both_sides(kind: Kind) {
     let hub = Hub::start(kind, "", "");
-    let leaf = hub.leaf("SP", "", "");
+    let leaf = hub.leaf("", "");
     let (mut here, mut there) = (hub.client(), leaf.client());
     await_interest(&mut here, &mut there);
     assert!(here.request("nobody", "?").is_no_responders());
@@ -284,7 +289,7 @@ fn no_responders_is_reported_on_both_sides(kind: Kind) {
 
 fn queue_group_prefers_non_leaf_members(kind: Kind) {
     let hub = Hub::start(kind, "", "");
-    let leaf = hub.leaf("SP", "", "");
+    let leaf = hub.leaf("", "");
     let (mut here, mut there) = (hub.client(), leaf.client());
     let (mut member, mut requester) = (hub.client(), hub.client());
     there.queue_subscribe("work", "q");
@@ -318,7 +323,7 @@ fn queue_group_prefers_non_leaf_members(kind: Kind) {
 
 fn leaf_nodes_reach_each_other(kind: Kind) {
     let hub = Hub::start(kind, "", "");
-    let (one, two) = (hub.leaf("ONE", "", ""), hub.leaf("TWO", "", ""));
+    let (one, two) = (hub.leaf("", ""), hub.leaf("", ""));
     let (mut from, mut to) = (one.client(), two.client());
     to.subscribe("a");
     to.queue_subscribe("a", "q");
@@ -347,7 +352,7 @@ fn an_isolated_leaf_node_gets_what_others_send(kind: Kind) {
 
 fn a_large_message_crosses(kind: Kind) {
     let hub = Hub::start(kind, "", "");
-    let leaf = hub.leaf("SP", "", "");
+    let leaf = hub.leaf("", "");
     let (mut here, mut there) = (hub.client(), leaf.client());
     here.subscribe("up");
     there.subscribe("down");
@@ -363,7 +368,7 @@ fn a_leaf_node_joins_the_account_of_its_user(kind: Kind) {
     let accounts = "accounts {\n A { users: [{ user: a, password: pa }] }\n \
                     B { users: [{ user: b, password: pb }] }\n}";
     let hub = Hub::start(kind, "", accounts);
-    let leaf = hub.leaf("SP", "a:pa@", "");
+    let leaf = hub.leaf("a:pa@", "");
     let mut here = client_of(&hub.broker, r#""user":"a","pass":"pa""#);
     let mut other_account = client_of(&hub.broker, r#""user":"b","pass":"pb""#);
     let mut there = leaf.client();
@@ -415,7 +420,7 @@ fn mappings_and_service_imports_apply_to_leaf_nodes(kind: Kind) {
       B { users: [{ user: b, password: pb }], exports: [{ service: stock }] }
     }";
     let hub = Hub::start(kind, "", accounts);
-    let leaf = hub.leaf("SP", "a:pa@", "");
+    let leaf = hub.leaf("a:pa@", "");
     let mut service = client_of(&hub.broker, r#""user":"b","pass":"pb""#);
     let mut here = client_of(&hub.broker, r#""user":"a","pass":"pa""#);
     let mut there = leaf.client();
@@ -443,7 +448,7 @@ fn permissions_apply_to_leaf_nodes(kind: Kind) {
     let mut here = client_of(&hub.broker, r#""user":"b","pass":"pb""#);
     here.subscribe(">");
     here.flush();
-    let leaf = hub.leaf("SP", "a:pa@", "");
+    let leaf = hub.leaf("a:pa@", "");
     let mut there = leaf.client();
     there.subscribe(">");
     await_interest(&mut here, &mut there);
@@ -474,7 +479,7 @@ fn leaf_nodes_connect_by_tls(kind: Kind) {
     let ca = Authority::new();
     let hub = Hub::start(kind, &ca.block(""), "");
     let trust = format!("tls {{ ca_file: {:?} }}", ca.path("ca.pem"));
-    let leaf = hub.leaf("SP", "", &trust);
+    let leaf = hub.leaf("", &trust);
     let (mut here, mut there) = (hub.client(), leaf.client());
     await_interest(&mut here, &mut there);
     await_interest(&mut there, &mut here);

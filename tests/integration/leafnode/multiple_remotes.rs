@@ -84,7 +84,7 @@ fn a_server_is_the_hub_of_those_that_it_dials(kind: Kind) {
         let [mut one, mut two] = below.each_ref().map(Hub::client);
         count(&mut one, &mut two, "x");
         count(&mut two, &mut one, "x");
-        let far = below[0].leaf("FAR", "", "");
+        let far = below[0].leaf("", "");
         count(&mut far.client(), &mut two, "x");
         count(&mut two, &mut far.client(), "x");
     }

@@ -66,10 +66,15 @@ fn mixes() -> String {
     std::env::var("CLUSTER_MIXES").unwrap_or_else(|_| "ringmesh,mixed".to_owned())
 }
 
-/// [`on_each`] of [`layouts`].
+/// [`on_each`] of [`layouts`]. In half of the files of tests, servers with several shards use epoll.
 #[track_caller]
 pub fn on_each_layout(nodes: usize, test: impl Fn(&Layout) + Sync) {
-    on_each(&layouts(nodes), test);
+    let file = std::panic::Location::caller().file();
+    let mut layouts = layouts(nodes);
+    for kind in layouts.iter_mut().flat_map(|layout| &mut layout.0) {
+        *kind = kind.with_backend_for(file);
+    }
+    on_each(&layouts, test);
 }
 
 /// Runs a test for one case after another; panics with the list of those that failed.

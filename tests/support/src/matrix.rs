@@ -26,6 +26,11 @@ pub enum Kind {
         /// The value of `--shards`.
         shards: u8,
     },
+    /// The server under test on epoll, which it falls back to under Docker's seccomp profile.
+    RingmeshOnEpoll {
+        /// The value of `--shards`.
+        shards: u8,
+    },
 }
 
 impl Kind {
@@ -35,6 +40,20 @@ impl Kind {
 
     /// The smallest server that exercises cross-shard paths.
     pub const SHARDED: Self = Self::Ringmesh { shards: 2 };
+
+    /// What a user gets in a container on a large host.
+    pub const CONTAINER: Self = Self::RingmeshOnEpoll { shards: 2 };
+
+    /// Moves a server with several shards to epoll for half of all names. Both backends are then
+    /// tested without running any test twice, and a test always gets the same backend.
+    #[must_use]
+    pub fn with_backend_for(self, name: &str) -> Self {
+        let is_odd = name.bytes().fold(0, |sum, byte| sum ^ byte) & 1 == 1;
+        match self {
+            Self::Ringmesh { shards } if shards > 1 && is_odd => Self::RingmeshOnEpoll { shards },
+            Self::NatsServer | Self::Ringmesh { .. } | Self::RingmeshOnEpoll { .. } => self,
+        }
+    }
 
     /// The kind for a test that names none: [`Self::DEFAULT`], or [`Self::SHARDED`] in a full run.
     pub(crate) fn unspecified() -> Self {
@@ -57,14 +76,22 @@ impl Kind {
     /// A command that runs this server. `RINGMESH_IO` selects Ringmesh's I/O backend.
     pub fn command(self) -> Command {
         let mut command = Command::new(self.binary());
-        command.stdin(Stdio::null());
-        if let Self::Ringmesh { shards } = self {
-            command.args(["--shards", &shards.to_string()]);
-            if let Some(io) = std::env::var_os("RINGMESH_IO") {
-                command.arg("--io").arg(io);
-            }
+        command.stdin(Stdio::null()).args(self.flags());
+        if let (Self::Ringmesh { .. }, Some(io)) = (self, std::env::var_os("RINGMESH_IO")) {
+            command.arg("--io").arg(io);
         }
         command
+    }
+
+    /// The flags that select this kind.
+    pub(crate) fn flags(self) -> Vec<String> {
+        match self {
+            Self::NatsServer => Vec::new(),
+            Self::Ringmesh { shards } => vec!["--shards".into(), shards.to_string()],
+            Self::RingmeshOnEpoll { shards } => {
+                vec!["--shards".into(), shards.to_string(), "--io".into(), "epoll".into()]
+            }
+        }
     }
 
     /// Runs the executable to completion (`-t`, `-v`, invalid flags).
@@ -78,6 +105,7 @@ impl fmt::Display for Kind {
         match self {
             Self::NatsServer => write!(f, "nats-server"),
             Self::Ringmesh { shards } => write!(f, "ringmesh with {shards} shards"),
+            Self::RingmeshOnEpoll { shards } => write!(f, "ringmesh with {shards} shards on epoll"),
         }
     }
 }
@@ -94,7 +122,7 @@ macro_rules! on_each_kind {
 
             #[test]
             fn two_shards() {
-                super::$test($crate::Kind::SHARDED);
+                super::$test($crate::Kind::SHARDED.with_backend_for(stringify!($test)));
             }
 
             #[test]

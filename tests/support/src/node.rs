@@ -55,7 +55,8 @@ impl NodePlan {
     /// The effective route pool size; `None` if pooling is disabled.
     pub fn pool(&self) -> Option<usize> {
         match (self.kind, self.pool_size) {
-            (_, None | Some(0)) | (Kind::Ringmesh { .. }, Some(-1)) => Some(3),
+            (_, None | Some(0)) => Some(3),
+            (kind, Some(-1)) if kind != Kind::NatsServer => Some(3),
             (_, Some(size)) => usize::try_from(size).ok(),
         }
     }

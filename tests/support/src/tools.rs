@@ -79,9 +79,7 @@ pub fn python() -> PathBuf {
 #[track_caller]
 pub fn run_nats_py(kind: Kind, names: &[&str], more: &[(&str, &OsStr)]) {
     let mut broker = vec![kind.binary().to_str().unwrap().to_owned()];
-    if let Kind::Ringmesh { shards } = kind {
-        broker.extend(["--shards".to_owned(), shards.to_string()]);
-    }
+    broker.extend(kind.flags());
     let output = Command::new(python())
         .args(["-W", "ignore::ResourceWarning", "-m", "unittest", "-v"])
         .args(names)

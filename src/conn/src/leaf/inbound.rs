@@ -18,7 +18,6 @@ use ringmesh_proto::leaf_handshake::{LeafConnect, Version};
 use ringmesh_proto::route::RouteOp;
 use ringmesh_proto::route_info::MESSAGE_TRACES;
 use ringmesh_routing::outbound::LeafLink;
-use ringmesh_routing::router::UNNAMED;
 use ringmesh_transport::Compression;
 
 use super::action::{Action, Severity, log_and_reject, reject};
@@ -162,6 +161,7 @@ impl Inbound {
         if self.phase != Phase::Authenticating {
             return Ok(());
         }
+        let cid = session.cid;
         let leaf = session.state.init_leaf();
         if let Some((reason, text)) = objection(&leaf.connect, view) {
             return Err(log_and_reject(reason, text, out));
@@ -169,10 +169,10 @@ impl Inbound {
         admit(&leaf.connect, view, out)?;
         self.phase = Phase::Joined;
         set_jetstream_scope(leaf, view);
-        let cluster = Name::parse(leaf.connect.cluster.as_bytes()).unwrap_or(UNNAMED);
+        let origin = view.origin(&leaf.connect.cluster, cid);
         let supports_trace_only = leaf.connect.protocol >= MESSAGE_TRACES;
         out.push(Action::Join {
-            origin: (!leaf.connect.is_hub).then(|| cluster.into()),
+            origin: (!leaf.connect.is_hub).then_some(origin),
             link: Box::new(LeafLink { supports_trace_only, ..link_rules(leaf, view) }),
         });
         let version = Version::parse(&leaf.connect.version);

@@ -23,7 +23,6 @@ use ringmesh_proto::route::RouteOp;
 use ringmesh_proto::route_info::{MESSAGE_TRACES, SubjectRules};
 use ringmesh_ring::{Time, Token};
 use ringmesh_routing::outbound::LeafLink;
-use ringmesh_routing::router::UNNAMED;
 use ringmesh_transport::Mode;
 use ringmesh_transport::websocket::upgrade::{ClientHandshake, Key};
 
@@ -179,6 +178,14 @@ impl Outbound {
     /// The hub's server id; empty until the handshake is complete.
     pub fn hub_id(&self) -> &str {
         &self.hub_id
+    }
+
+    /// What the handshake waits for, in the words of the log.
+    pub const fn awaited(&self) -> &'static str {
+        match self.phase {
+            Phase::Dialled { .. } | Phase::Compressed { .. } => "INFO",
+            Phase::Connecting { .. } | Phase::Joined { .. } => "the response to CONNECT",
+        }
     }
 
     pub(super) fn index(&self) -> usize {
@@ -407,13 +414,13 @@ impl Outbound {
             ..Identity::default()
         })));
         session.handshake = HandshakeProgress::Connected;
+        let name = if info.cluster.is_empty() { &info.server_name } else { &info.cluster };
+        let origin = view.origin(name, session.cid);
         let leaf = session.state.init_leaf();
         leaf.granted = granted_subscriptions(&info);
         leaf.connect.ringmesh_fences = info.ringmesh_fences;
         leaf.connect.ringmesh_queues_only = info.ringmesh_queues_only;
         set_jetstream_scope(leaf, view);
-        let name = if info.cluster.is_empty() { &info.server_name } else { &info.cluster };
-        let name = Name::parse(name.as_bytes()).unwrap_or(UNNAMED);
         // With `hub: true` the roles are reversed, and the accepting server is the leaf node.
         let acts_as_hub = hub.connect.is_hub;
         let link = Box::new(LeafLink {
@@ -431,7 +438,7 @@ impl Outbound {
             shares_domain: info.jetstream && info.acc_is_sys && view.domain == info.domain,
         };
         out.extend([
-            Action::Join { origin: acts_as_hub.then(|| name.into()), link },
+            Action::Join { origin: acts_as_hub.then_some(origin), link },
             Action::SetHeaders(info.headers && view.headers),
             Action::Log(Severity::Info, domains),
             Action::Advertise,

@@ -4,6 +4,7 @@ use std::sync::Mutex;
 
 use ringmesh_base::ids::{AccountId, ConnId};
 use ringmesh_base::jetstream::ExtensionStatus;
+use ringmesh_base::subject::{Name, SharedName};
 use ringmesh_proto::leaf_handshake::{LeafInfo, Version};
 use ringmesh_ring::Time;
 use ringmesh_transport::Compression;
@@ -105,6 +106,19 @@ impl<'a> View<'a> {
             },
             registry,
         }
+    }
+
+    /// The origin cluster of the leaf node on the connection `cid`, which has named `cluster`.
+    ///
+    /// A nats-server with neither a cluster nor a `server_name` names none. Each such connection is
+    /// an origin of its own. If they shared an origin, they would count as members of one cluster,
+    /// between which a hub forwards nothing.
+    pub(super) fn origin(&self, cluster: &str, cid: u64) -> SharedName {
+        if let Ok(name) = Name::parse(cluster.as_bytes()) {
+            return name.into();
+        }
+        let unique = format!("{}:{cid}", self.server_id);
+        Name::parse(unique.as_bytes()).expect("a server id is one short word").into()
     }
 
     /// Whether the connection is bound to the system account.

@@ -12,7 +12,8 @@ use slab::Slab;
 
 use super::LocalInterest;
 
-/// The reserved origin cluster of leaf nodes without a cluster name.
+/// The origin under which a nats-server route announces leaf nodes that are in no cluster. No leaf
+/// node of this server has it, so that interest is withheld from nobody.
 pub const UNNAMED: &Name = Name::from_static("_");
 
 /// The id of the pseudo-cluster of all hubs. Sharing it keeps this server from bridging them.
