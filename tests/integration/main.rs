@@ -9,6 +9,8 @@
 mod auth;
 mod certificates;
 mod clients;
+#[cfg(feature = "mqtt")]
+mod closing;
 mod cluster;
 mod compatibility;
 mod documentation;

@@ -32,8 +32,8 @@ on_each_kind! {
 
 /// A CA with a responder, which knows the certificates `good` and `revoked` but not `unknown`.
 /// `plain` and `server` name no responder.
-struct Pki {
-    ca: Authority,
+pub(crate) struct Pki {
+    pub(crate) ca: Authority,
     address: String,
     responder: Arc<Responder>,
     serials: AtomicUsize,
@@ -60,7 +60,7 @@ enum Mode {
 }
 
 impl Pki {
-    fn new() -> Option<Self> {
+    pub(crate) fn new() -> Option<Self> {
         if !has_program("openssl") {
             return None;
         }
@@ -138,7 +138,7 @@ impl Pki {
     }
 
     /// A `tls` block that requires client certificates and checks them, with patient timeouts.
-    fn block(&self, options: &str) -> String {
+    pub(crate) fn block(&self, options: &str) -> String {
         let peer = format!("ocsp_peer {{ verify: true, ca_timeout: 50\n{options}\n}}");
         self.ca.block(&format!("verify: true, timeout: 50\n{peer}"))
     }

@@ -30,6 +30,8 @@ pub enum Timer {
     KeepAlive,
     /// Closes the connection as a duplicate, because its client id is flapping.
     Flapping,
+    /// Checks whether the earlier connections with the same client id have finished.
+    Queued,
     /// Times out the session's JetStream requests.
     Request,
     /// Repeats the session's save of its packet ids.

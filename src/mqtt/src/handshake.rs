@@ -20,7 +20,7 @@ use ringmesh_proto::route::node_hash;
 use serde_json::json;
 
 use crate::pending::{Purpose, Step};
-use crate::registry::{Claim, TAKEOVER_COOLDOWN};
+use crate::registry::{Claim, PROTECTED_WHILE_LOADING, TAKEOVER_COOLDOWN};
 use crate::request::consumers_of;
 use crate::response::{Failure, NO_MESSAGE, WRONG_LAST_SEQUENCE};
 use crate::session::{Phase, random_id};
@@ -61,6 +61,8 @@ fn streams(replicas: u8) -> [serde_json::Value; 5] {
 /// What an authenticated client waits for before CONNACK.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Handshake {
+    /// Earlier connections with the same client id, whose input has yet to be read.
+    Queued,
     /// The timer that closes the connection, because the session was taken over a moment ago.
     Flapping,
     /// The shard of the session's previous holder, which has to close that connection.
@@ -176,7 +178,25 @@ impl Session {
         if self.will.as_ref().is_some_and(|will| will.payload.len() > max_payload as usize) {
             return env.push(Action::Close(Close::OversizedWill));
         }
-        match registry.claim(self.key(env.account), env.conn, env.now) {
+        self.claim(env, registry);
+    }
+
+    /// Handles [`Timer::Queued`].
+    pub fn on_queue_timer(&mut self, env: &mut Env<'_>, registry: &mut Registry) {
+        if matches!(self.phase, Phase::Connecting(Handshake::Queued)) {
+            self.claim(env, registry);
+        }
+    }
+
+    fn claim(&mut self, env: &mut Env<'_>, registry: &mut Registry) {
+        let key = self.key(env.account);
+        if let Some(delay) = registry.queue(&key, env.conn, env.now) {
+            self.phase = Phase::Connecting(Handshake::Queued);
+            return env.push(Action::SetTimer { at: env.now + delay, timer: Timer::Queued });
+        }
+        let claim = registry.claim(key.clone(), env.conn, env.now);
+        registry.protect(&key, env.conn, env.now + PROTECTED_WHILE_LOADING);
+        match claim {
             Claim::Vacant => self.prepare(env),
             Claim::Succeeds(earlier) => {
                 env.push(Action::Evict(earlier));
@@ -330,7 +350,10 @@ impl Session {
                 }
             }
             Handshake::Reconciling { session_present } => self.accept(env, session_present),
-            Handshake::Flapping | Handshake::Evicting | Handshake::Loading { .. } => {
+            Handshake::Queued
+            | Handshake::Flapping
+            | Handshake::Evicting
+            | Handshake::Loading { .. } => {
                 unreachable!("no response ends {finished:?} without starting another step")
             }
         }

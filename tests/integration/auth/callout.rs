@@ -21,7 +21,7 @@ use ringmesh_test_support::tls::Authority;
 use ringmesh_test_support::{Broker, Kind, before_expiry, on_each_kind, poll};
 
 /// The bcrypt hash of `hashed`.
-const HASH: &str = "$2a$04$abcdefghijklmnopqrstuu369LYjJlegQeGD0CWsjs58fASePKjWq";
+pub(crate) const HASH: &str = "$2a$04$abcdefghijklmnopqrstuu369LYjJlegQeGD0CWsjs58fASePKjWq";
 
 /// The callout service's signing and encryption keys.
 #[derive(Clone)]
@@ -120,6 +120,17 @@ impl Service {
         });
         Self { requests }
     }
+}
+
+/// The `auth_callout` block for [`admit_everyone`]. It needs the user `auth` in the account `AUTH`.
+pub(crate) fn block() -> String {
+    let issuer = Keys::PLAINTEXT.issuer().public_key();
+    format!("auth_callout {{ issuer: {issuer}, account: AUTH, auth_users: [auth] }}")
+}
+
+/// Starts a service that admits ordinary users to the account `APP`.
+pub(crate) fn admit_everyone(broker: &Broker) -> Service {
+    Service::start(broker, &Keys::PLAINTEXT)
 }
 
 pub(crate) fn decode(jwt: &str) -> Value {

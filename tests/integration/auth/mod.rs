@@ -2,7 +2,7 @@
 
 mod account_limits;
 mod arrival;
-mod callout;
+pub(crate) mod callout;
 mod callout_jwt;
 mod denied;
 mod injection;

@@ -35,7 +35,7 @@ impl Engine {
             ShardCommand::CloseExcess(account) => self.reloader().close_excess(account),
             ShardCommand::Handshake(done) => {
                 let token = done.token;
-                let progress = self.handshaker().on_offloaded_step(*done);
+                let progress = self.handshaker().on_handshake_step(*done);
                 self.reader().continue_after_tls(token, progress);
             }
             ShardCommand::PeerChecked { token, is_cleared } => {

@@ -58,8 +58,7 @@ impl Reader<'_> {
                 self.received_wrapped(token, &[]);
             }
             Err(error) => {
-                let text = format!("TLS leafnode handshake error: {error}");
-                self.conns.log(self.cx).error(slot, text);
+                self.conns.log(self.cx).outbound_tls_error(slot, error);
                 self.closer().close(slot, CloseReason::TlsHandshakeFailure.into());
             }
         }

@@ -13,6 +13,10 @@
 //! threads, so that a connection storm delays no message. Without workers, as in simulations, they
 //! run inline.
 //!
+//! A connection is paused while a worker has its input. In TLS 1.3 a client sends its first data
+//! together with its last handshake message, so a sensor can connect, publish and close before the
+//! worker has run. Without the pause, the EOF would close the connection and discard that message.
+//!
 //! Invariant: during the handshake only TLS records are queued for the client, and at most two
 //! short reads are buffered: one on a worker and one waiting for it.
 
@@ -142,9 +146,6 @@ pub(crate) enum TlsProgress {
         plaintext: Vec<u8>,
         /// Records that arrived while a worker had the state.
         undecoded: Vec<u8>,
-        was_paused: bool,
-        /// The peer has sent EOF after those.
-        has_ended: bool,
     },
 }
 
@@ -304,7 +305,6 @@ impl Handshaker<'_> {
             Stage::Awaited => self.begin_handshake(token, bytes),
             Stage::Checking { waiting, .. } => {
                 waiting.extend_from_slice(bytes);
-                self.conns.stop_receiving(slot);
                 TlsProgress::Pending
             }
             Stage::InProgress { tls, waiting } => {
@@ -313,10 +313,6 @@ impl Handshaker<'_> {
                     return self.advance_handshake(token, tls, bytes.to_vec(), time_left);
                 }
                 waiting.extend_from_slice(bytes);
-                if let Some(publisher) = self.conns.sessions.publisher_mut(slot) {
-                    publisher.pause(PauseReason::Login);
-                }
-                self.conns.stop_receiving(slot);
                 TlsProgress::Pending
             }
         }
@@ -366,6 +362,7 @@ impl Handshaker<'_> {
         }
     }
 
+    /// Runs the next step, and pauses the connection until its result has been applied.
     fn advance_handshake(
         &mut self,
         token: Token,
@@ -373,10 +370,12 @@ impl Handshaker<'_> {
         wire: Vec<u8>,
         time_left: Duration,
     ) -> TlsProgress {
-        let Some(client) = self.conns.sessions.get(ConnSlot::of(token)) else {
-            return TlsProgress::Pending;
-        };
+        let slot = ConnSlot::of(token);
+        let Some(client) = self.conns.sessions.get_mut(slot) else { return TlsProgress::Pending };
+        client.publisher.pause(PauseReason::Login);
         let step = HandshakeStep { token, address: client.peer.ip(), tls, wire, time_left };
+        // After a PROXY header the receive may be continuous, and `waiting` would have no bound.
+        self.conns.stop_receiving(slot);
         match &self.logins.handshakes.offload {
             Some(offload) => {
                 offload(step);
@@ -386,13 +385,8 @@ impl Handshaker<'_> {
         }
     }
 
-    /// Handles a step that a worker has completed.
-    pub(crate) fn on_offloaded_step(&mut self, done: HandshakeStepDone) -> TlsProgress {
-        self.on_handshake_step(done)
-    }
-
     /// Applies the result of a handshake step.
-    fn on_handshake_step(&mut self, done: HandshakeStepDone) -> TlsProgress {
+    pub(crate) fn on_handshake_step(&mut self, done: HandshakeStepDone) -> TlsProgress {
         let HandshakeStepDone { token, mut tls, plaintext, error } = done;
         if !self.conns.links.is_live(token) || !self.logins.handshakes.has(ConnSlot::of(token)) {
             return TlsProgress::Pending;
@@ -424,9 +418,6 @@ impl Handshaker<'_> {
         let waiting = std::mem::take(waiting);
         if let Some(check) = tls.take_peer_check() {
             entry.stage = Stage::Checking { tls, waiting };
-            if let Some(publisher) = self.conns.sessions.publisher_mut(slot) {
-                publisher.pause(PauseReason::Login);
-            }
             self.conns.request_peer_check(self.cx, token, check);
             return TlsProgress::Pending;
         }
@@ -436,13 +427,10 @@ impl Handshaker<'_> {
         }
         if waiting.is_empty() {
             *stored = Some(tls);
-            if let Some(publisher) =
-                self.conns.sessions.publisher_mut(slot).filter(|publisher| publisher.is_paused())
-            {
+            if let Some(publisher) = self.conns.sessions.publisher_mut(slot) {
                 publisher.state = ReadState::Ready;
-                return TlsProgress::Unpaused;
             }
-            TlsProgress::Pending
+            TlsProgress::Unpaused
         } else {
             let time_left = entry.due - self.cx.now;
             self.advance_handshake(token, tls, waiting, time_left)
@@ -491,12 +479,10 @@ impl Handshaker<'_> {
         link.wire = Wire::Sealed(Box::new(Transport::from(tls)));
         let Some(client) = self.conns.sessions.get_mut(slot) else { return TlsProgress::Pending };
         client.is_tls_first = !has_sent_info && client.kind == ConnectionKind::Client;
-        let was_paused = client.is_paused();
         client.publisher.state = ReadState::Ready;
-        let has_ended = std::mem::take(&mut client.publisher.has_ended);
         self.on_transport_ready(token, !has_sent_info);
         self.conns.links.touch(slot);
-        TlsProgress::Complete { plaintext, undecoded, was_paused, has_ended }
+        TlsProgress::Complete { plaintext, undecoded }
     }
 
     fn fail_handshake(&mut self, slot: ConnSlot, error: &TlsError) -> TlsProgress {

@@ -41,16 +41,13 @@ impl Reader<'_> {
         match progress {
             TlsProgress::Pending | TlsProgress::Plaintext => {}
             TlsProgress::Unpaused => self.receive_next(slot),
-            TlsProgress::Complete { plaintext, undecoded, was_paused, has_ended } => {
+            TlsProgress::Complete { plaintext, undecoded } => {
                 self.on_decoded(token, &plaintext);
-                if !undecoded.is_empty() {
+                // Even without further records, the last step may have included `close_notify`.
+                if !self.conns.has_closed(token) {
                     self.received_encoded(token, &undecoded);
                 }
-                if has_ended {
-                    self.on_eof(slot);
-                } else if was_paused && self.conns.links.is_open(slot) {
-                    self.arm_unless_paused(slot);
-                }
+                self.receive_next(slot);
             }
         }
     }
@@ -117,12 +114,13 @@ impl Reader<'_> {
         }
         if let Err(error) = &opened {
             // Only outbound connections complete their handshake here.
-            let (what, reason) = if is_handshaking {
-                ("TLS leafnode handshake error: ", CloseReason::TlsHandshakeFailure)
+            let reason = if is_handshaking {
+                self.conns.log(self.cx).outbound_tls_error(slot, error);
+                CloseReason::TlsHandshakeFailure
             } else {
-                ("", CloseReason::ReadError)
+                self.conns.log(self.cx).error(slot, error);
+                CloseReason::ReadError
             };
-            self.conns.log(self.cx).error(slot, format_args!("{what}{error}"));
             self.closer().close(slot, Disconnect { reason, error: None });
         } else if has_ended && opened == Ok(Progress::Done) {
             self.on_eof(slot);

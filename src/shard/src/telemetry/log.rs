@@ -94,6 +94,13 @@ impl<'a> Log<'a> {
         }
     }
 
+    /// Logs that the TLS handshake with a hub or a gateway that this server has dialled has failed.
+    pub(crate) fn outbound_tls_error(self, slot: ConnSlot, error: impl fmt::Display) {
+        let is_gateway = self.sessions.get(slot).is_some_and(|session| session.kind.is_gateway());
+        let kind = if is_gateway { "gateway" } else { "leafnode" };
+        self.error(slot, format_args!("TLS {kind} handshake error: {error}"));
+    }
+
     /// Logs at info level, with the connection's prefix.
     pub(crate) fn notice(self, slot: ConnSlot, text: &str) {
         if let Some(client) = self.sessions.get(slot) {

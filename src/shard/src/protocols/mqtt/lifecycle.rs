@@ -38,6 +38,12 @@ impl MqttDriver<'_> {
         match timer {
             Timer::KeepAlive => self.check_keep_alive(token),
             Timer::Flapping => self.close_duplicate(slot),
+            Timer::Queued => {
+                let shared = Arc::clone(&self.cx.shared);
+                self.drive(slot, |session, env| {
+                    session.on_queue_timer(env, &mut registry(&shared))
+                });
+            }
             Timer::Request => {
                 self.drive(slot, Session::on_request_timer);
                 self.resume_if_unblocked(slot);

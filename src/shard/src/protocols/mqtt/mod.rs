@@ -163,6 +163,8 @@ impl MqttDriver<'_> {
             Action::Open { session_present, resumption } => {
                 let Some(session) = session_mut(self.conns, slot) else { return };
                 let key = session.key(account);
+                let conn = self.conns.conn_id(self.cx, slot);
+                registry(&self.cx.shared).on_accepted(&key, conn, self.cx.now);
                 // The ids of a session that has been discarded are taken too, and dropped.
                 let kept = registry(&self.cx.shared).take_ids(&key);
                 let mut ids =
