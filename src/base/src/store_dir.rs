@@ -1,8 +1,11 @@
 //! Where Ringmesh keeps its files below a `store_dir`.
 
 use std::fs;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
+/// The directory of JetStream below a `store_dir`.
+pub const JETSTREAM: &str = "jetstream";
 /// The directory of the storage engine, in a server's [`home`].
 pub const STORE: &str = "store";
 /// The [`home`] of a store that was converted from nats-server's, beside `<store_dir>/jetstream`.
@@ -11,12 +14,42 @@ pub const CONVERTED: &str = "jetstream-ringmesh";
 /// the store, its path.
 pub const SOURCES: &str = "imported-from";
 
+/// The directory of JetStream for a configured `store_dir`: `<store_dir>/jetstream`, unless that is
+/// unused and `store_dir` itself is the directory of an earlier run.
+///
+/// The log names `/data/jetstream` as the store directory of `-sd /data`, and operators copy that
+/// path into their configuration. nats-server then still finds its streams.
+#[must_use]
+pub fn locate(store_dir: &Path) -> PathBuf {
+    let inner = store_dir.join(JETSTREAM);
+    if is_unused(&home(&inner)) && has_store(&home(store_dir)) {
+        store_dir.components().collect()
+    } else {
+        inner
+    }
+}
+
+/// Whether a directory is absent or empty. One that cannot be read may hold anything.
+#[must_use]
+pub fn is_unused(directory: &Path) -> bool {
+    match fs::read_dir(directory) {
+        Ok(mut entries) => entries.next().is_none(),
+        Err(error) => error.kind() == ErrorKind::NotFound,
+    }
+}
+
+/// Whether a directory is the [`home`] of a Ringmesh store.
+#[must_use]
+pub fn has_store(home: &Path) -> bool {
+    home.join(STORE).join("shards").is_dir()
+}
+
 /// The directory with Ringmesh's files, given `<store_dir>/jetstream`: that one, unless a
 /// nats-server store was converted.
 #[must_use]
 pub fn home(directory: &Path) -> PathBuf {
     let converted = directory.with_file_name(CONVERTED);
-    if converted.exists() { converted } else { directory.into() }
+    if directory.ends_with(JETSTREAM) && converted.exists() { converted } else { directory.into() }
 }
 
 /// The bytes of the files below a directory.

@@ -6,6 +6,7 @@ use std::time::Duration;
 use ringmesh_base::duration::{self, quote};
 use ringmesh_base::encryption::{Algorithm, Encryption};
 use ringmesh_base::jetstream::{InboxLimits, StreamLimits};
+use ringmesh_base::store_dir::locate;
 
 use super::keys::{ConfigReader, decode};
 use super::settings::positive;
@@ -47,7 +48,7 @@ pub(super) struct JetStreamSettings {
 /// Server-level JetStream options.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JetStreamConfig {
-    /// `store_dir`, with `/jetstream` appended.
+    /// `store_dir`, as a rule with `/jetstream` appended; see [`locate`].
     pub store_dir: String,
     /// `max_memory_store`: bytes of messages in memory.
     pub max_memory: u64,
@@ -99,8 +100,10 @@ impl JetStreamSettings {
         let stream_limits = self.stream_limits();
         let limit = |number: Option<i64>| number.and_then(|number| u64::try_from(number).ok());
         let given = |text: Option<String>| text.filter(|text| !text.is_empty());
-        let root = given(self.store_dir)
-            .unwrap_or_else(|| std::env::temp_dir().join("nats").to_string_lossy().into_owned());
+        let root = given(self.store_dir).map_or_else(
+            || std::env::temp_dir().join("nats"),
+            |path| format!("{}/", path.trim_end_matches('/')).into(),
+        );
         let encryption = given(self.key).map(|key| Encryption {
             algorithm: self.cipher,
             key: key.into(),
@@ -117,7 +120,7 @@ impl JetStreamSettings {
                 bytes: positive(self.max_buffered_size)
                     .unwrap_or_else(|| default.bytes.min(budget / 2)),
             },
-            store_dir: format!("{}/jetstream", root.trim_end_matches('/')),
+            store_dir: locate(&root).to_string_lossy().into_owned(),
             max_memory,
             max_footprint: max_memory.max(default_memory),
             memory_budget,

@@ -25,7 +25,7 @@ use std::cell::Cell;
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-use ringmesh_base::store_dir::{SOURCES, home};
+use ringmesh_base::store_dir::{SOURCES, home, is_unused};
 use ringmesh_storage::Encryption;
 
 use self::blocks::Event;
@@ -237,16 +237,21 @@ pub fn at_startup(
         warn_of_originals(directory, encryption);
         return Ok(());
     }
-    let layout = Layout::read(directory)?;
+    // nats-server also finds its accounts directly in `store_dir`, as after a restart with
+    // `-sd /data/jetstream` instead of `-sd /data`, or with the volume mounted one level higher.
+    let store_dir = target::parent_of(directory);
+    let is_above = is_unused(directory) && layout::has_accounts(store_dir);
+    let source = if is_above { store_dir } else { directory };
+    let layout = Layout::read(source)?;
     if layout.is_empty() {
         return Ok(());
     }
     if is_clustered || !layout.groups.is_empty() {
-        return Err(Error::Refused(directory.into(), CLUSTERED));
+        return Err(Error::Refused(source.into(), CLUSTERED));
     }
-    tracing::info!("  Importing the nats-server store in \"{}\"", directory.display());
+    tracing::info!("  Importing the nats-server store in \"{}\"", source.display());
     let conversion = Conversion {
-        sources: &[directory.into()],
+        sources: &[source.into()],
         target: directory,
         encryption,
         accepts_loss: false,

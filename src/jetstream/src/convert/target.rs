@@ -162,7 +162,7 @@ pub(super) fn find_changed_source(target: &Path) -> Result<Option<PathBuf>> {
     Ok(None)
 }
 
-fn parent_of(directory: &Path) -> &Path {
+pub(super) fn parent_of(directory: &Path) -> &Path {
     directory
         .parent()
         .filter(|parent| !parent.as_os_str().is_empty())

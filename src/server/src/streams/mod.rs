@@ -18,7 +18,7 @@ use ringmesh_base::ids::ShardId;
 use ringmesh_base::jetstream::JetStreamOptions;
 use ringmesh_base::memory::MemoryShare;
 use ringmesh_base::secrets::Secrets;
-use ringmesh_base::store_dir::{STORE, home};
+use ringmesh_base::store_dir::{STORE, has_store, home};
 use ringmesh_jetstream::{JetStream, SharedState};
 use ringmesh_ring::Clocks;
 use ringmesh_ring::file::{Disk, LocalDisk};
@@ -188,6 +188,14 @@ impl StoreDir {
         import::at_startup(&options, encryption).map_err(cannot_start)?;
         let (path, lock) = acquire(&home(&options.store_dir), &options.domain)?;
         tracing::info!("  Store Directory: \"{}\"", path.display());
+        if let Some(other) = options.store_dir.parent().map(home).filter(|other| has_store(other)) {
+            tracing::warn!(
+                "There is another store in \"{}\", which is not used. To use it instead, stop the \
+                 server and move \"{}\" away",
+                other.display(),
+                path.display()
+            );
+        }
         if let Some(encryption) = encryption {
             tracing::info!("  Encryption:      {}", encryption.algorithm);
         }
