@@ -36,6 +36,7 @@ use super::ledger::Ledger;
 use super::margin::Margin;
 use super::operation::GatedBus;
 use super::quotas::Quotas;
+use super::shortage::Shortages;
 use super::stream::bodies::Waiting;
 use super::timers::Timers;
 
@@ -108,6 +109,7 @@ pub(crate) struct Core {
     /// The state of the shard's disk.
     pub(crate) health: Health,
     pub(crate) margin: Margin,
+    pub(crate) shortages: Shortages,
     /// The largest message that fits on that disk, in bytes.
     pub(crate) message_bytes_max: u64,
     /// Some output waits for changes that are proposed only at the end of a turn, so the event loop
@@ -196,6 +198,7 @@ impl Core {
             body: Vec::new(),
             health: Health::Ok,
             margin: Margin::default(),
+            shortages: Shortages::default(),
             message_bytes_max: u64::MAX,
             needs_turn: false,
             read_barrier: 1,

@@ -6,12 +6,13 @@
 use jiff::Timestamp;
 use ringmesh_base::jetstream::JetStreamOptions;
 use ringmesh_ring::WallTime;
-use serde::de::{DeserializeOwned, Error as _};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::{Value, json};
 
 use super::error::{ApiError, BAD_REQUEST};
 use super::lenient::Lenient;
+use crate::date::Date;
 
 /// Bytes of a request body, whatever `max_payload` allows.
 const BODY_MAX: usize = 1 << 20;
@@ -203,7 +204,8 @@ fn describe_like_go(error: &serde_json::Error) -> String {
     format!("json: {text}")
 }
 
-/// A date in the API. The Unix epoch means "no date", and serializes as Go's zero time.
+/// The date of an event in the API. The Unix epoch means "no date", and serializes as Go's
+/// zero time. A date that a client chooses is a [`Date`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Stamp(pub(super) WallTime);
 
@@ -239,11 +241,7 @@ impl Serialize for Stamp {
 
 impl<'de> Deserialize<'de> for Stamp {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let text = String::deserialize(deserializer)?;
-        let time: Timestamp = text.parse().map_err(|_| {
-            D::Error::custom(format!("parsing time \"{text}\" as \"2006-01-02T15:04:05Z07:00\""))
-        })?;
-        Ok(time.into())
+        Date::deserialize(deserializer).map(|date| Self(date.wall()))
     }
 }
 

@@ -48,6 +48,7 @@
 //! | `timers` | one timer per stream, consumer, link and job |
 //! | `backlog` | scheduling of streams that are busy with a long task |
 //! | `limits`, `ledger`, `allowance` | the limits, each account's usage, and a shard's part of it |
+//! | `shortage` | logs when messages are refused for lack of room |
 //! | `quotas`, `overload`, `margin` | per-account bounds on memory, backlog and a full disk |
 //! | `bus` | [`MessageBus`] and the kinds of internal subscriptions |
 //!
@@ -81,6 +82,7 @@ mod consumer;
 #[cfg(feature = "migrate")]
 pub mod convert;
 mod core;
+mod date;
 mod error;
 mod jobs;
 mod json;
@@ -94,6 +96,7 @@ mod operation;
 mod outbox;
 mod overload;
 mod quotas;
+mod shortage;
 mod stream;
 mod streams;
 #[cfg(test)]

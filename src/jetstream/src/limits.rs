@@ -13,6 +13,7 @@ use super::consumer::table::Consumers;
 use super::core::Core;
 use super::error::{ACCOUNT_MAX, ApiError, CONSUMERS_MAX, INSUFFICIENT, STORAGE_MAX};
 use super::quotas::{Permit, Resource, metadata_size};
+use super::shortage::{self, Refusal, Shortage};
 use super::stream::config::Storage;
 use super::stream::log::MessageLog;
 use super::stream::messages::index_bytes;
@@ -97,18 +98,7 @@ impl MessageLog {
         let uses_reserve = privilege == Some(Privilege::StorageReserve)
             && self.charged_bytes + bytes <= RESERVED_STREAM_BYTES_MAX;
         let ceiling = if uses_reserve { Ceiling::Reserve } else { Ceiling::Limit };
-        let capacity = match self.config.storage {
-            Storage::Memory => core.options.max_memory,
-            Storage::File => core.options.max_storage,
-        };
-        if core.ledger.used(self.config.storage) + bytes > ceiling.of(capacity, 1) {
-            return Err(INSUFFICIENT);
-        }
-        // Small messages need more memory for the index than for themselves. Without this check,
-        // the kernel would kill the server before the messages reached `max_memory`.
-        if self.config.storage == Storage::Memory
-            && core.options.max_footprint.is_some_and(|max| core.ledger.footprint() + bytes > max)
-        {
+        if self.exceeds_server_limit(core, ceiling, bytes) {
             return Err(INSUFFICIENT);
         }
         core.ledger.check_up_to(ceiling, self.account, &self.config, bytes)?;
@@ -117,6 +107,47 @@ impl MessageLog {
             return Err(INSUFFICIENT);
         }
         Ok(Admission { bytes })
+    }
+
+    fn exceeds_server_limit(&self, core: &Core, ceiling: Ceiling, bytes: u64) -> bool {
+        let capacity = match self.config.storage {
+            Storage::Memory => core.options.max_memory,
+            Storage::File => core.options.max_storage,
+        };
+        if core.ledger.used(self.config.storage) + bytes > ceiling.of(capacity, 1) {
+            return true;
+        }
+        // Small messages need more memory for the index than for themselves. Without this check,
+        // the kernel would kill the server before the messages reached `max_memory`.
+        self.config.storage == Storage::Memory
+            && core.options.max_footprint.is_some_and(|max| core.ledger.footprint() + bytes > max)
+    }
+
+    /// What has no room for a demand, apart from the stream's own limits.
+    pub(crate) fn shortage(&self, core: &Core, demand: Demand) -> Option<Shortage> {
+        if self.exceeds_server_limit(core, Ceiling::Limit, demand.bytes) {
+            return Some(match self.config.storage {
+                Storage::Memory => Shortage::MemoryStore,
+                Storage::File => Shortage::FileStore,
+            });
+        }
+        let of_account = self.admit(core, demand).err();
+        if of_account == Some(ACCOUNT_MAX) || of_account == Some(INSUFFICIENT) {
+            return Some(Shortage::Account(self.account));
+        }
+        if self.check_disk(core, demand.bytes) != Err(STORAGE_MAX) {
+            return None;
+        }
+        let is_own = core.health == Health::Full || demand.bytes > core.message_bytes_max;
+        Some(if is_own { Shortage::Disk } else { Shortage::ReplicaDisks })
+    }
+
+    /// Notes for the log that a demand has been refused.
+    pub(crate) fn note_shortage(&self, core: &Core, demand: Demand) {
+        if let Some(shortage) = self.shortage(core, demand) {
+            let refused = Refusal { stream: self.slot, last_seq: self.messages.last_seq(), demand };
+            shortage::note(core, shortage, Some(refused));
+        }
     }
 
     /// Checks that the disk accepts `size` bytes of messages.

@@ -30,6 +30,7 @@ use super::backlog::Backlogs;
 use super::bus::{MessageBus, Subscription};
 use super::codec::InvalidState;
 use super::consumer::acks::AckSubject;
+use super::consumer::failover::{LEADERSHIP_CHANGE, SERVER_SHUTDOWN};
 use super::core::{Core, Event, MESSAGE_VISITS, Timer};
 use super::jobs::Jobs;
 use super::operation::{Buffers, GatedBus};
@@ -155,7 +156,7 @@ impl Streams {
         if self.core.options.requires_domain_prefix != is_required {
             Arc::make_mut(&mut self.core.options).requires_domain_prefix = is_required;
             self.apply_to_all(bus, |stream, core, bus| {
-                stream.suspend(core, bus, "409 Leadership Change");
+                stream.suspend(core, bus, LEADERSHIP_CHANGE);
                 stream.open(core, bus);
             });
         }
@@ -330,8 +331,8 @@ impl Streams {
         bus.discard_queued(stream.account, Subscription::Stream(slot).id());
         let status = match reason {
             Stop::Deleted => "409 Consumer Deleted",
-            Stop::LeadershipChange => "409 Leadership Change",
-            Stop::Shutdown => "409 Server Shutdown",
+            Stop::LeadershipChange => LEADERSHIP_CHANGE,
+            Stop::Shutdown => SERVER_SHUTDOWN,
         };
         let consumers = (stream.account, &mut stream.consumers);
         stream.log.commits.deliveries.abandon(core, bus, consumers, status);

@@ -3,6 +3,7 @@
 mod ack_subjects;
 mod api;
 mod backup;
+mod dates;
 mod deletion;
 mod durability;
 mod encryption;
@@ -14,6 +15,7 @@ mod migrate;
 mod operations;
 mod options;
 mod shards;
+mod store_dir;
 mod streams;
 mod workers;
 mod workers_guide;

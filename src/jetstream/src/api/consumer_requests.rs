@@ -268,7 +268,7 @@ impl Consumer {
             _ if seq == 0 => Ok(seq),
             DeliverPolicy::All => Ok(seq),
             DeliverPolicy::ByStartTime => {
-                let time = self.config.opt_start_time.unwrap_or_default().0;
+                let time = self.config.opt_start_time.unwrap_or_default().wall();
                 let start = ringmesh_storage::blocking(|| messages.first_at(time));
                 if seq >= start { Ok(seq) } else { rejected("below start time") }
             }

@@ -13,6 +13,7 @@ use crate::consumer::config::{AckPolicy, ConsumerConfig, PriorityPolicy, is_grou
 use crate::consumer::options::Options;
 use crate::consumer::{Consumer, SequencePair, StreamRef};
 use crate::core::Core;
+use crate::date::Date;
 use crate::error::{
     ApiError, CONSUMER_EXISTS, CONSUMER_MISSING, CONSUMER_NAME_IN_USE, CONSUMER_NOT_FOUND,
     CONSUMER_REPLICAS_DIFFER, DURABLE_NOT_IN_SUBJECT, DURABLE_NOT_SET, EPHEMERAL_WITH_DURABLE,
@@ -23,7 +24,6 @@ use crate::json::{self, Stamp, is_default};
 use crate::operation::GatedBus;
 use crate::stream::Stream;
 use crate::stream::config::{Retention, require_level};
-use crate::time::nanos;
 
 #[derive(Serialize)]
 pub(crate) struct ConsumerInfo<'a> {
@@ -44,7 +44,7 @@ pub(crate) struct ConsumerInfo<'a> {
     #[serde(skip_serializing_if = "is_default")]
     paused: bool,
     #[serde(skip_serializing_if = "is_default")]
-    pause_remaining: u64,
+    pause_remaining: i64,
     ts: Stamp,
     #[serde(skip_serializing_if = "is_default")]
     priority_groups: Vec<GroupInfo<'a>>,
@@ -65,9 +65,9 @@ struct PauseAdvisory<'a> {
     #[serde(skip_serializing_if = "str::is_empty")]
     consumer: &'a str,
     paused: bool,
-    pause_until: Stamp,
+    pause_until: Date,
     #[serde(skip_serializing_if = "is_default")]
-    pause_remaining: u64,
+    pause_remaining: i64,
 }
 
 /// Whether a request may create a consumer, update an existing consumer, or both.
@@ -93,7 +93,7 @@ struct CreateRequest {
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 struct PauseRequest {
-    pause_until: Stamp,
+    pause_until: Date,
 }
 
 #[derive(Default, Deserialize)]
@@ -119,11 +119,11 @@ impl Consumer {
         core: &mut Core,
         bus: &mut GatedBus<'_>,
         parent: StreamRef<'_>,
-        pause_until: Stamp,
+        pause_until: Date,
     ) {
         let StreamRef { account, name: stream } = parent;
         let consumer = &*self.name;
-        let paused = pause_until.0 > core.date();
+        let paused = pause_until.wall() > core.date();
         let advisory = PauseAdvisory { stream, consumer, paused, pause_until, pause_remaining: 0 };
         let subject = format!("ADVISORY.CONSUMER.PAUSE.{stream}.{consumer}");
         core.send_advisory(bus, account, &subject, "advisory.v1.consumer_pause", &advisory);
@@ -162,7 +162,7 @@ impl Consumer {
             num_pending: self.state.cursor.num_pending,
             push_bound,
             paused,
-            pause_remaining: nanos(self.config.pause_until.0.since(core.date())),
+            pause_remaining: self.config.pause_until.nanos_after(core.date()),
             ts: Stamp(core.date()),
             priority_groups: self.config.priority_groups.iter().map(group).collect(),
         }
@@ -373,14 +373,14 @@ pub(super) fn pause(
 ) -> ApiResult {
     let params: PauseRequest = json::read_optional(request.body, handle.options())?;
     let (consumer, parent, core) = handle.get()?;
-    let paused = params.pause_until.0 > core.date();
-    consumer.config.pause_until = if paused { params.pause_until } else { Stamp::default() };
+    let paused = params.pause_until.wall() > core.date();
+    consumer.config.pause_until = if paused { params.pause_until } else { Date::default() };
     consumer.was_paused = paused;
     let is_level_1 = paused || consumer.config.priority_policy != PriorityPolicy::None;
     require_level(&mut consumer.config.metadata, u64::from(is_level_1));
     let pause_until = params.pause_until;
     consumer.send_pause_advisory(core, bus, parent, pause_until);
-    let pause_remaining = nanos(pause_until.0.since(core.date()));
+    let pause_remaining = pause_until.nanos_after(core.date());
     handle.wake()?;
     handle.save()?;
     json_response(&PauseAdvisory { stream: "", consumer: "", paused, pause_until, pause_remaining })

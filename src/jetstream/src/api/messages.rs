@@ -22,6 +22,7 @@ use super::handle::{ReadHandle, StreamHandle};
 use super::{ApiResult, Request, json_response, success};
 use crate::bus::{Destination, MessageBus, PublishOutcome, Subscription};
 use crate::core::{Core, MESSAGE_VISITS};
+use crate::date::Date;
 use crate::error::{ApiError, BAD_REQUEST, NO_MESSAGE, SEALED};
 use crate::json::{self, Stamp};
 use crate::operation::GatedBus;
@@ -44,13 +45,13 @@ struct GetRequest {
     seq: u64,
     last_by_subj: String,
     next_by_subj: String,
-    start_time: Stamp,
+    start_time: Option<Date>,
     no_hdr: bool,
     batch: i64,
     max_bytes: i64,
     multi_last: Vec<String>,
     up_to_seq: u64,
-    up_to_time: Option<Stamp>,
+    up_to_time: Option<Date>,
 }
 
 impl GetRequest {
@@ -65,14 +66,14 @@ impl GetRequest {
     /// Whether the request says where to start: by sequence, subject or time.
     fn has_start(&self) -> bool {
         let by_subject = !self.last_by_subj.is_empty() || !self.next_by_subj.is_empty();
-        self.seq > 0 || by_subject || self.start_time != Stamp::default()
+        self.seq > 0 || by_subject || self.start_time.is_some()
     }
 
     /// Whether its selectors can be combined.
     fn is_valid(&self) -> bool {
         let by_many = !self.multi_last.is_empty();
         let by_last = !self.last_by_subj.is_empty();
-        let by_time = self.start_time != Stamp::default();
+        let by_time = self.start_time.is_some();
         let by_next = !self.next_by_subj.is_empty();
         (self.has_start() || by_many)
             && !(by_last && (self.seq > 0 || by_next || by_time || by_many || self.batch > 0))
@@ -180,8 +181,7 @@ impl Stream {
 
     /// The lowest sequence that a request selects.
     fn start_of(&self, params: &GetRequest) -> Result<u64, Pending> {
-        let start = params.start_time;
-        if start != Stamp::default() { self.messages.first_at(start.0) } else { Ok(params.seq) }
+        params.start_time.map_or(Ok(params.seq), |start| self.messages.first_at(start.wall()))
     }
 
     /// Whether this is a follower that must not serve reads now, because it has applied only part
@@ -192,8 +192,8 @@ impl Stream {
 
     /// The highest sequence that a `multi_last` request selects.
     fn up_to(&self, params: &GetRequest) -> Result<u64, Pending> {
-        Ok(if let Some(Stamp(time)) = params.up_to_time {
-            self.messages.first_at(time)?.saturating_sub(1)
+        Ok(if let Some(time) = params.up_to_time {
+            self.messages.first_at(time.wall())?.saturating_sub(1)
         } else if params.up_to_seq > 0 {
             params.up_to_seq
         } else {
@@ -214,7 +214,7 @@ impl Stream {
         } else if !params.next_by_subj.is_empty() {
             let filters = [params.next_by_subj.as_bytes().into()];
             return messages.next_matching(self.start_of(params)?, &filters);
-        } else if params.start_time != Stamp::default() {
+        } else if params.start_time.is_some() {
             messages.next_seq(self.start_of(params)?)?
         } else {
             Some(params.seq)

@@ -7,6 +7,7 @@ use ringmesh_base::subject::{self, Name};
 use serde::{Deserialize, Serialize};
 
 use super::options::{CONFIRMATION, Options};
+use crate::date::Date;
 use crate::error::{
     ACK_WAIT_NEGATIVE, ApiError, BACKOFF_LONG, BACKOFF_NEGATIVE, CONSUMER_PATH, CONSUMER_REPLICAS,
     DELIVER_CYCLE, DELIVER_INVALID, DELIVER_WILDCARD, DIRECT_DURABLE, DIRECT_PULL, FILTER_EMPTY,
@@ -17,7 +18,7 @@ use crate::error::{
     PULL_HEARTBEAT, PULL_RATE, PULL_WORKQUEUE_ACK, PUSH_MAX_WAITING, REPLICAS_NEGATIVE,
     TWO_FILTER_FORMS, TWO_NAMES,
 };
-use crate::json::{LIST_MAX, Stamp, check_len, is_default};
+use crate::json::{LIST_MAX, check_len, is_default};
 use crate::quotas::metadata_size;
 use crate::stream::config::{
     NAME_MAX, Retention, StreamConfig, has_name_syntax, metadata_len, pedantic_error,
@@ -84,7 +85,7 @@ pub(crate) struct ConsumerConfig {
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) opt_start_seq: u64,
     #[serde(skip_serializing_if = "is_default")]
-    pub(crate) opt_start_time: Option<Stamp>,
+    pub(crate) opt_start_time: Option<Date>,
     pub(crate) ack_policy: AckPolicy,
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) ack_wait: i64,
@@ -133,7 +134,7 @@ pub(crate) struct ConsumerConfig {
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) metadata: BTreeMap<String, String>,
     #[serde(skip_serializing_if = "is_default")]
-    pub(crate) pause_until: Stamp,
+    pub(crate) pause_until: Date,
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) priority_groups: Vec<String>,
     #[serde(skip_serializing_if = "is_default")]
@@ -216,7 +217,7 @@ impl ConsumerConfig {
         self.check_rest()?;
         Options::check(&self)?;
         self.metadata.remove(CONFIRMATION);
-        let paused = self.pause_until != Stamp::default();
+        let paused = self.pause_until != Date::default();
         let level = if self.ack_policy == AckPolicy::FlowControl {
             4
         } else {

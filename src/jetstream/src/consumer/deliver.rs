@@ -646,7 +646,7 @@ impl Consumer {
         core.charge(self.pulls.waiting.len() / 8);
         if self.is_paused(core.date()) {
             self.was_paused = true;
-            let until = self.config.pause_until.0;
+            let until = self.config.pause_until.wall();
             core.calendar.schedule((stream, Some(self.slot)), until, self.timer_key(stream));
         }
         let deadlines = [

@@ -10,19 +10,34 @@
 //! - A delivery may have been recorded but not sent, and without acknowledgements nothing repeats
 //!   it. A push consumer therefore sends a heartbeat at once, from which an ordered client sees the
 //!   gap.
+//!
+//! An ordered consumer does not learn of a leader change. On nats-server it does not move with its
+//! stream's leader, so the Go client passes the 409 to the application as an error, and some
+//! applications exit. Its requests end as expired ones do, with 408 and the numbers of messages and
+//! bytes that are left. The client subtracts those from what it expects, and pulls again.
+//!
+//! A successor does not know what is left, and states the size of the largest request. With less,
+//! a client might not pull again. A huge constant would not do either: the JavaScript client adds
+//! any excess to its next request, and would be sent the whole stream at once.
 
 use std::collections::BTreeSet;
 
 use ringmesh_base::ids::AccountId;
+use serde::{Deserialize, Serialize};
 
 use super::Consumer;
 use super::config::AckPolicy;
-use super::pull::Pull;
+use super::pull::{EXPIRED, Pull, pending_headers};
 use crate::bus::Destination;
 use crate::codec;
 use crate::core::{Core, MESSAGE_VISITS};
 use crate::operation::GatedBus;
 use crate::stream::table::Key;
+
+/// The status of a request whose stream gets another leader.
+pub(crate) const LEADERSHIP_CHANGE: &str = "409 Leadership Change";
+/// The status of a request whose server shuts down.
+pub(crate) const SERVER_SHUTDOWN: &str = "409 Server Shutdown";
 
 /// The most reply subjects that a consumer records, and the longest in bytes. A client whose reply
 /// subject is not recorded notices a leader change by its missed heartbeats.
@@ -37,6 +52,14 @@ pub(super) struct Inboxes {
     subjects: BTreeSet<Box<[u8]>>,
     /// A former leader recorded the subjects, and their clients have not been notified yet.
     is_inherited: bool,
+}
+
+/// The value of [`Key::LargestPull`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct PullSize {
+    messages: u64,
+    /// 0 if the requests have no `max_bytes`.
+    bytes: u64,
 }
 
 impl Pull {
@@ -55,6 +78,10 @@ impl Consumer {
             self.inboxes.subjects.insert(subject);
             self.inboxes.is_inherited = true;
         }
+        if self.config.is_ordered() {
+            let value = persistence.table.value(&Key::LargestPull(&self.name).encode());
+            self.largest_pull = value.and_then(|value| codec::series(&value).flatten().next());
+        }
         if let Some(push) = &mut self.push {
             push.owes_heartbeat =
                 core.options.is_replicated && self.config.ack_policy == AckPolicy::None;
@@ -71,13 +98,47 @@ impl Consumer {
         if !self.inboxes.is_inherited {
             return;
         }
+        let (status, headers) = self.status_of_lost_pulls(LEADERSHIP_CHANGE);
         for subject in std::mem::take(&mut self.inboxes).subjects {
             core.charge(MESSAGE_VISITS);
             let to = Destination::response(account, &subject);
-            core.send_status_when_committed(bus, to, "409 Leadership Change", "");
+            core.send_status_when_committed(bus, to, status, &headers);
         }
         if let Some(persistence) = &self.persistence {
             persistence.table.delete(&Key::Inboxes(&self.name).encode());
+        }
+    }
+
+    /// Whether requests that would end with `status` end as expired ones instead.
+    pub(super) fn hides(&self, status: &str) -> bool {
+        // Only a replicated stream records the size, and only such a stream outlives a shutdown.
+        let is_replicated = self.largest_pull.is_some();
+        self.config.is_ordered()
+            && (status == LEADERSHIP_CHANGE || (status == SERVER_SHUTDOWN && is_replicated))
+    }
+
+    /// The status and headers that end requests of which it is unknown how much is left.
+    pub(super) fn status_of_lost_pulls<'a>(&self, status: &'a str) -> (&'a str, String) {
+        match self.largest_pull.filter(|_| self.hides(status)) {
+            Some(PullSize { messages, bytes }) => (EXPIRED, pending_headers(messages, bytes)),
+            None => (status, String::new()),
+        }
+    }
+
+    /// Records the size of a new request to an ordered consumer, if it is the largest so far.
+    pub(crate) fn record_pull_size(&mut self, pull: &Pull) {
+        let Some(persistence) = self.persistence.as_ref().filter(|_| self.config.is_ordered())
+        else {
+            return;
+        };
+        let before = self.largest_pull.unwrap_or_default();
+        let largest = PullSize {
+            messages: before.messages.max(pull.left),
+            bytes: before.bytes.max(pull.bytes_left.unwrap_or(0)),
+        };
+        if largest != before {
+            self.largest_pull = Some(largest);
+            persistence.table.put(&Key::LargestPull(&self.name).encode(), &codec::encode(&largest));
         }
     }
 

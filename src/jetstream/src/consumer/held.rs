@@ -34,7 +34,7 @@
 //! Invariant: a consumer's deliveries, and the status messages that refer to them, are sent in
 //! order. Once one of its messages is held, its later messages are held too.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use ringmesh_base::ids::AccountId;
@@ -254,10 +254,15 @@ impl HeldDeliveries {
         (account, consumers): (AccountId, &mut Consumers),
         status: &str,
     ) {
-        let mut inboxes = BTreeSet::<Box<[u8]>>::new();
+        let mut inboxes = BTreeMap::<Box<[u8]>, _>::new();
         while let Some((_, tag, message)) = self.queue.front() {
-            if tag.sender.is_pull && !inboxes.contains(message.to.subject) {
-                inboxes.insert(message.to.subject.into());
+            if tag.sender.is_pull && !inboxes.contains_key(message.to.subject) {
+                // The consumer may have been deleted since.
+                let ending = match tag.consumer(consumers) {
+                    Some(consumer) => consumer.status_of_lost_pulls(status),
+                    None => (status, String::new()),
+                };
+                inboxes.insert(message.to.subject.into(), ending);
             }
             self.queue.pop();
         }
@@ -265,12 +270,16 @@ impl HeldDeliveries {
         self.permit.resize(0);
         for consumer in consumers.iter_mut() {
             consumer.window = Window::of(consumer);
-            for pull in &consumer.pulls.waiting {
-                inboxes.remove(&pull.reply);
+            // A request that still waits gets a status of its own. If that status is 408, its
+            // counts leave out the dropped messages, which the client would go on expecting.
+            if !consumer.hides(status) {
+                for pull in &consumer.pulls.waiting {
+                    inboxes.remove(&pull.reply);
+                }
             }
         }
-        let header_len = core.encode_status(status, "");
-        for inbox in inboxes {
+        for (inbox, (status, headers)) in inboxes {
+            let header_len = core.encode_status(status, &headers);
             publish(bus, Destination::response(account, &inbox), None, header_len, &core.scratch);
         }
     }

@@ -50,7 +50,7 @@ use serde::{Deserialize, Serialize};
 
 use self::acks::Terminated;
 use self::config::ConsumerConfig;
-use self::failover::Inboxes;
+use self::failover::{Inboxes, PullSize};
 use self::held::Window;
 use self::options::Options;
 use self::pacing::Pace;
@@ -100,6 +100,8 @@ pub(crate) struct Consumer {
     terminated: Vec<Terminated>,
     pub(crate) pulls: Pulls,
     inboxes: Inboxes,
+    /// `None` unless it is an ordered consumer that has been pulled from.
+    largest_pull: Option<PullSize>,
     window: Window,
     pub(crate) announcement: Announcement,
     pub(crate) push: Option<Box<Push>>,
@@ -179,6 +181,7 @@ impl Consumer {
             terminated: Vec::new(),
             pulls: Pulls::default(),
             inboxes: Inboxes::default(),
+            largest_pull: None,
             window: Window::default(),
             announcement: Announcement::Sent,
             push: config.is_push().then(Box::default),
@@ -234,7 +237,7 @@ impl Consumer {
     }
 
     pub(crate) fn is_paused(&self, date: WallTime) -> bool {
-        self.config.pause_until.0 > date
+        self.config.pause_until.wall() > date
     }
 
     /// Handles a purge of the whole stream.

@@ -153,6 +153,9 @@ impl Consumer {
             table.delete(&Key::Consumer(&self.name).encode());
             table.delete(&progress_key);
             table.delete(&Key::Inboxes(&self.name).encode());
+            if self.largest_pull.is_some() {
+                table.delete(&Key::LargestPull(&self.name).encode());
+            }
         }
     }
 }

@@ -24,6 +24,8 @@ use crate::json;
 use crate::operation::GatedBus;
 use crate::quotas::Permit;
 
+/// The status of a request that has expired.
+pub(super) const EXPIRED: &str = "408 Request Timeout";
 /// The longest priority group or pin id in a request, in bytes. Valid names are much shorter.
 const NAME_MAX: usize = 64;
 /// The shortest heartbeat interval, so that an idle pull cannot keep a shard busy.
@@ -195,10 +197,14 @@ impl Pull {
 
     /// The `Nats-Pending-*` headers for the unfulfilled part of the request.
     pub(crate) fn pending_headers(&self) -> String {
-        let bytes = self.bytes_left.unwrap_or(0);
         let left = if self.has_default_batch { 0 } else { self.left };
-        format!("Nats-Pending-Messages: {left}\r\nNats-Pending-Bytes: {bytes}\r\n")
+        pending_headers(left, self.bytes_left.unwrap_or(0))
     }
+}
+
+/// The headers that tell a client how much of a request will not be delivered.
+pub(super) fn pending_headers(messages: u64, bytes: u64) -> String {
+    format!("Nats-Pending-Messages: {messages}\r\nNats-Pending-Bytes: {bytes}\r\n")
 }
 
 /// The client that a priority group is pinned to.
@@ -350,7 +356,7 @@ impl Pulls {
             if pull.ends_when_drained() {
                 pull.end(core, bus, outlet, "404 No Messages", "");
             } else if pull.sent > 0 {
-                pull.end(core, bus, outlet, "408 Request Timeout", &pull.pending_headers());
+                pull.end(core, bus, outlet, EXPIRED, &pull.pending_headers());
             } else {
                 return true;
             }
@@ -380,7 +386,7 @@ impl Pulls {
         self.waiting.retain_mut(|pull| {
             let outlet = (account, &mut *window);
             if pull.is_expired(core.now) {
-                pull.end(core, bus, outlet, "408 Request Timeout", &pull.pending_headers());
+                pull.end(core, bus, outlet, EXPIRED, &pull.pending_headers());
             } else if is_due && pull.ends_when_drained() {
                 pull.end(core, bus, outlet, "404 No Messages", "");
             } else if pull.next_heartbeat().is_some_and(|at| at <= core.now) {

@@ -110,7 +110,7 @@ impl Consumer {
             DeliverPolicy::All => true,
             DeliverPolicy::ByStartSequence => stored.seq >= self.config.opt_start_seq,
             DeliverPolicy::ByStartTime => {
-                stored_at(stored) >= self.config.opt_start_time.unwrap_or_default().0
+                stored_at(stored) >= self.config.opt_start_time.unwrap_or_default().wall()
             }
             DeliverPolicy::Last | DeliverPolicy::New | DeliverPolicy::LastPerSubject => {
                 stored_at(stored) >= self.created

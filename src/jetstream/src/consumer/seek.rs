@@ -160,8 +160,8 @@ impl Consumer {
                 (self.config.opt_start_seq.max(first), Goal::Count(0))
             }
             DeliverPolicy::ByStartTime => {
-                let time = self.config.opt_start_time.unwrap_or_default();
-                (messages.first_at(time.0)?.max(first), Goal::Count(0))
+                let time = self.config.opt_start_time.unwrap_or_default().wall();
+                (messages.first_at(time)?.max(first), Goal::Count(0))
             }
             DeliverPolicy::LastPerSubject => (end, Goal::LastPerSubject),
         })

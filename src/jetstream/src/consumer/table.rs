@@ -19,6 +19,7 @@ use super::Consumer;
 use super::acks::stream_tokens;
 use super::config::ConsumerConfig;
 use super::held::Window;
+use super::pull::EXPIRED;
 use super::state::Change;
 use crate::bus::{Destination, Subscription};
 use crate::core::Core;
@@ -358,8 +359,9 @@ impl Consumers {
         status: &str,
     ) {
         for consumer in self.iter_mut() {
+            let of_pulls = if consumer.hides(status) { EXPIRED } else { status };
             while !consumer.pulls.waiting.is_empty() {
-                consumer.end_pull(core, bus, log.account, 0, status);
+                consumer.end_pull(core, bus, log.account, 0, of_pulls);
             }
             if consumer.config.direct && consumer.config.sourcing {
                 // The consumer ends with this leader, so its mirror or source must request another.

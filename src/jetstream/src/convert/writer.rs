@@ -395,7 +395,7 @@ fn initial_state(config: &ConsumerConfig, created: u64, stream: &Stream) -> Cons
         DeliverPolicy::All | DeliverPolicy::Last | DeliverPolicy::LastPerSubject => 0,
         DeliverPolicy::New => first_at(WallTime::from_unix_nanos(created)),
         DeliverPolicy::ByStartSequence => config.opt_start_seq,
-        DeliverPolicy::ByStartTime => first_at(config.opt_start_time.unwrap_or_default().0),
+        DeliverPolicy::ByStartTime => first_at(config.opt_start_time.unwrap_or_default().wall()),
     };
     let mut state = ConsumerState::default();
     state.delivered.stream_seq = start.saturating_sub(1);

@@ -12,13 +12,14 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
 use crate::codec::{self, InvalidState};
+use crate::date::Date;
 use crate::error::{
     ApiError, MIRROR_ATOMIC, MIRROR_BATCHED, MIRROR_CONSUMER, MIRROR_COUNTERS, MIRROR_FILTERS,
     MIRROR_FILTERS_OVERLAP, MIRROR_FIRST_SEQ, MIRROR_MESSAGE_SIZE, MIRROR_NAME, MIRROR_SCHEDULES,
     MIRROR_SOURCES, MIRROR_SUBJECTS, SOURCE_CONSUMER, SOURCE_CONSUMER_TWICE, SOURCE_FILTERS,
     SOURCE_FILTERS_OVERLAP, SOURCE_MESSAGE_SIZE, SOURCE_NAME, SOURCE_SCHEDULES, SOURCE_TWICE,
 };
-use crate::json::{Stamp, is_default};
+use crate::json::is_default;
 use crate::quotas::Permit;
 use crate::stream::config::{NAME_MAX, StreamConfig, SubjectTransform, is_name, pedantic_error};
 use crate::stream::filters::{Budget, check_scans};
@@ -31,7 +32,7 @@ pub(crate) struct Source {
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) opt_start_seq: u64,
     #[serde(skip_serializing_if = "is_default")]
-    pub(crate) opt_start_time: Stamp,
+    pub(crate) opt_start_time: Date,
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) filter_subject: String,
     #[serde(skip_serializing_if = "is_default")]
@@ -67,7 +68,7 @@ impl SourceConsumer {
         is_name(&self.name)
             && subject::is_valid_literal(self.deliver_subject.as_bytes())
             && source.opt_start_seq == 0
-            && source.opt_start_time == Stamp::default()
+            && source.opt_start_time == Date::default()
             && source.filter_subject.is_empty()
     }
 }

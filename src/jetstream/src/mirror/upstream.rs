@@ -22,8 +22,9 @@ use crate::bus::Subscription;
 use crate::consumer::SequencePair;
 use crate::consumer::config::{AckPolicy, ConsumerConfig, DeliverPolicy};
 use crate::core::{Core, Timer};
+use crate::date::Date;
 use crate::error::{ApiError, STREAM_OFFLINE, UNAVAILABLE};
-use crate::json::{self, Stamp, is_default};
+use crate::json::{self, is_default};
 use crate::operation::GatedBus;
 use crate::quotas::{Permit, Resource};
 use crate::stream::config::SubjectTransform;
@@ -459,12 +460,12 @@ impl Upstream {
         let (deliver_policy, opt_start_seq, opt_start_time) = if self.rereads {
             (DeliverPolicy::All, 0, None)
         } else if self.starts_by_time {
-            (DeliverPolicy::ByStartTime, 0, Some(Stamp(self.latest.unwrap_or_default())))
+            (DeliverPolicy::ByStartTime, 0, Some(self.latest.unwrap_or_default().into()))
         } else if self.seq > 0 {
             (DeliverPolicy::ByStartSequence, self.seq.saturating_add(1), None)
         } else if source.opt_start_seq > 0 {
             (DeliverPolicy::ByStartSequence, source.opt_start_seq, None)
-        } else if source.opt_start_time != Stamp::default() {
+        } else if source.opt_start_time != Date::default() {
             (DeliverPolicy::ByStartTime, 0, Some(source.opt_start_time))
         } else {
             (DeliverPolicy::All, 0, None)

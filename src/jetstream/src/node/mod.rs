@@ -402,6 +402,7 @@ impl JetStream {
         ctx.alerts.set_health(&health);
         alerts::poll(ctx, bus);
         ctx.with_streams(bus, |streams, bus| streams.set_health(health, bus));
+        crate::shortage::poll(&ctx.streams.core, &ctx.streams.streams);
         gets::expire(ctx, bus);
         gets::readmit(ctx, bus);
         ctx.with_calls(Calls::expire);
@@ -540,6 +541,7 @@ impl JetStream {
             ctx.node.next_deadline(),
             ctx.streams.next_deadline(),
             ctx.alerts.next_deadline(),
+            ctx.streams.core.shortages.next_deadline(),
             ctx.gets.next_deadline(),
             ctx.streams.core.ledger.allowances.next_deadline(ctx.now),
             ctx.calls.next_deadline(),

@@ -281,7 +281,10 @@ pub(super) fn check_staged(
         return Err(SEALED);
     }
     let demand = Demand { bytes: size, ids: 0 };
-    log.admit(core, demand).inspect_err(|error| log.rejections.on_rejected(demand, error))?;
+    log.admit(core, demand).inspect_err(|error| {
+        log.note_shortage(core, demand);
+        log.rejections.on_rejected(demand, error);
+    })?;
     if usize::try_from(log.config.max_msg_size).is_ok_and(|max| len > max) {
         return Err(MESSAGE_TOO_LARGE);
     }
@@ -325,7 +328,10 @@ fn commit(
         checked.push(draft.check(core, target, message)?);
     }
     let (log, demand) = (target.log(), draft.demand());
-    let on_rejected = |error: &ApiError| log.rejections.on_rejected(demand, error);
+    let on_rejected = |error: &ApiError| {
+        log.note_shortage(core, demand);
+        log.rejections.on_rejected(demand, error);
+    };
     let mut admission = log.admit(core, demand).inspect_err(on_rejected)?;
     log.check_disk(core, draft.bytes).inspect_err(on_rejected)?;
     for Checked { message, expires, is_marker, effects } in checked {

@@ -27,6 +27,7 @@ use ringmesh_storage::{ChangeId, ErasureMark, Health};
 use super::config::PersistMode;
 use super::log::MessageLog;
 use crate::bus::MessageBus;
+use crate::consumer::failover::LEADERSHIP_CHANGE;
 use crate::consumer::held::{CONFIRMATION_TIME_MAX, HeldDeliveries, Needs, Tag};
 use crate::consumer::table::Consumers;
 use crate::core::{Core, Event};
@@ -251,7 +252,7 @@ impl MessageLog {
         let deliveries = &mut self.commits.deliveries;
         let has_sent = deliveries.release(core, bus, (self.slot, consumers), reached, doubts_stale);
         if has_failed {
-            deliveries.abandon(core, bus, (self.account, consumers), "409 Leadership Change");
+            deliveries.abandon(core, bus, (self.account, consumers), LEADERSHIP_CHANGE);
         } else if deliveries.needs_recheck(reached) {
             let read_barrier = self.request_read_barrier(core);
             self.commits.deliveries.recheck(read_barrier, core.now);

@@ -116,6 +116,9 @@ impl Stream {
         // Record the reply subject so that a new leader can end the request. Only a replicated
         // stream can get a new leader while the client stays connected.
         let is_recorded = self.log.commits.is_replicated && pull.is_recorded();
+        if self.log.commits.is_replicated {
+            consumer.record_pull_size(&pull);
+        }
         consumer.pulls.waiting.push_back(pull);
         if consumer.config.priority_policy == PriorityPolicy::Prioritized {
             // Deliver at the end of the turn, because a request with a higher priority may still

@@ -285,7 +285,11 @@ impl Appender<'_> {
         let has_interest = self.has_interest(subject);
         let (bytes, ids) = (if has_interest { size } else { 0 }, usize::from(effects.id.is_some()));
         let on_rejected = |error: &ApiError| {
-            if origin == Origin::Publisher && !is_trace_only {
+            if is_trace_only {
+                return;
+            }
+            log.note_shortage(core, Demand { bytes: size, ids });
+            if origin == Origin::Publisher {
                 log.rejections.on_rejected(Demand { bytes: size, ids }, error);
             }
         };

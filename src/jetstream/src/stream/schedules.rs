@@ -24,6 +24,7 @@ use super::publish::{Appender, Arrival, Origin};
 use super::table::Key;
 use crate::codec::{self, InvalidState};
 use crate::core::Core;
+use crate::date::Date;
 use crate::error::{
     ApiError, SCHEDULE_PATTERN, SCHEDULE_ROLLUP, SCHEDULE_SOURCE, SCHEDULE_TARGET, SCHEDULE_TTL,
     SCHEDULE_ZONE, SCHEDULER_INVALID, SCHEDULES_DISABLED, TTL_DISABLED,
@@ -92,8 +93,7 @@ impl Pattern {
             if zone.is_some() {
                 return None;
             }
-            let time: Timestamp = time.parse().ok()?;
-            return Some(Self::At(Stamp::from(time).0));
+            return Some(Self::At(time.parse::<Date>().ok()?.wall()));
         }
         if let Some(text) = text.strip_prefix("@every ") {
             let interval =

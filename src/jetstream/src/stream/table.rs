@@ -57,6 +57,8 @@ pub(crate) enum Key<'a> {
     Progress(&'a str),
     /// The reply subjects of a consumer's pull requests that have heartbeats.
     Inboxes(&'a str),
+    /// The largest pull request of an ordered consumer.
+    LargestPull(&'a str),
     /// How far a source has been copied.
     Source(&'a str),
     /// The name of a source's consumer on its origin.
@@ -88,6 +90,7 @@ impl<'a> Key<'a> {
             Self::Consumer(name) => named(b'c', name),
             Self::Progress(name) => named(b'p', name),
             Self::Inboxes(name) => named(b'w', name),
+            Self::LargestPull(name) => named(b'b', name),
             Self::Source(key) => named(b's', key),
             Self::SourceConsumer(key) => named(b'n', key),
             Self::Ids(page) => numbered(b'i', page),
@@ -110,6 +113,7 @@ impl<'a> Key<'a> {
             [b'c', rest @ ..] => Self::Consumer(name(rest)?),
             [b'p', rest @ ..] => Self::Progress(name(rest)?),
             [b'w', rest @ ..] => Self::Inboxes(name(rest)?),
+            [b'b', rest @ ..] => Self::LargestPull(name(rest)?),
             [b's', rest @ ..] => Self::Source(name(rest)?),
             [b'n', rest @ ..] => Self::SourceConsumer(name(rest)?),
             [PER_MESSAGE, b'i', rest @ ..] => Self::Ids(number(rest)?),
@@ -168,6 +172,7 @@ mod tests {
         let named = [
             Key::Consumer("a"),
             Key::Progress("a"),
+            Key::LargestPull("a"),
             Key::Source("a > >"),
             Key::SourceConsumer("a"),
         ];

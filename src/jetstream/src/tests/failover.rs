@@ -3,6 +3,7 @@
 use ringmesh_storage::Health;
 
 use super::*;
+use crate::streams::Stop;
 
 fn watcher() -> Server {
     let mut server = Server::replicated();
@@ -89,6 +90,38 @@ fn the_successor_ends_long_pull_requests() {
     let status = sent.iter().find(|sent| sent.subject == format!("in.pull.{waiting}")).unwrap();
     assert!(status.body.contains("409 Leadership Change"));
     assert_eq!(fail_over(server).take_sent("in.pull."), []);
+}
+
+/// A stream with an ordered consumer, and its request for 7 messages and 5,000 bytes.
+fn ordered_reader() -> Server {
+    let mut server = Server::replicated();
+    let config = json!({"name": "R", "ack_policy": "none", "mem_storage": true, "num_replicas": 1});
+    server.call("CONSUMER.CREATE.S.R", &json!({"stream_name": "S", "config": config}));
+    let request = json!({"batch": 7, "max_bytes": 5000, "expires": 30 * SECOND, "idle_heartbeat": 5 * SECOND});
+    server.request("CONSUMER.MSG.NEXT.S.R", &request);
+    server.run_until_idle();
+    server
+}
+
+fn assert_expired(server: &mut Server, messages: u64) -> String {
+    let sent = server.take_sent("in.pull.");
+    let status = format!("408 Request Timeout\r\nNats-Pending-Messages: {messages}\r\n");
+    assert!(sent.len() == 1 && sent[0].body.contains(&status), "{sent:?}");
+    sent[0].body.clone()
+}
+
+#[test]
+fn an_ordered_reader_sees_a_leader_change_as_the_expiry_of_its_request() {
+    for reason in [Stop::LeadershipChange, Stop::Shutdown] {
+        let mut server = ordered_reader();
+        server.publish(["s.a"; 2]);
+        assert_eq!(server.take_deliveries("in.pull.").len(), 2);
+        let Process { jetstream, bus, .. } = &mut server.process;
+        jetstream.stop(jetstream.streams[0].group, reason, bus);
+        assert_expired(&mut server, 5);
+    }
+    let mut server = fail_over(ordered_reader());
+    assert!(assert_expired(&mut server, 7).contains("Nats-Pending-Bytes: 5000\r\n"));
 }
 
 #[test]

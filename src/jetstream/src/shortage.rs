@@ -1,0 +1,118 @@
+//! Logs when a shard begins to refuse messages for lack of room, and when it has room again.
+//!
+//! Publishers get an error code, but the operator, who can make room, reads the log. A stream's own
+//! limits are not logged, because applications reach those on purpose.
+//!
+//! A store at its limit alternates between full and not full with every message that is removed. A
+//! shortage therefore ends only after [`CALM`] without a refusal, and only if the last refused
+//! message would fit then, or its stream has stored another message since.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use ringmesh_base::ids::AccountId;
+use ringmesh_ring::Time;
+use ringmesh_storage::Health;
+use slab::Slab;
+
+use crate::core::Core;
+use crate::limits::Demand;
+use crate::stream::Stream;
+
+/// The time without a refusal after which a shortage can end.
+const CALM: Duration = Duration::from_secs(2);
+
+/// What has no room for a message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Shortage {
+    Disk,
+    /// The disks of other servers, without which a stream has no quorum.
+    ReplicaDisks,
+    FileStore,
+    MemoryStore,
+    Account(AccountId),
+}
+
+/// The shortages that have been logged, and have not ended. Checks that only borrow the shard's
+/// state note them.
+#[derive(Debug, Default)]
+pub(crate) struct Shortages(RefCell<BTreeMap<Shortage, Ongoing>>);
+
+#[derive(Debug)]
+struct Ongoing {
+    check_at: Time,
+    refused: Option<Refusal>,
+}
+
+/// A message for which there was no room.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Refusal {
+    /// The slot of its stream.
+    pub(crate) stream: u32,
+    /// The stream's last sequence at that time.
+    pub(crate) last_seq: u64,
+    pub(crate) demand: Demand,
+}
+
+impl Shortages {
+    pub(crate) fn next_deadline(&self) -> Option<Time> {
+        self.0.borrow().values().map(|ongoing| ongoing.check_at).min()
+    }
+}
+
+/// Begins or prolongs a shortage.
+pub(crate) fn note(core: &Core, shortage: Shortage, refused: Option<Refusal>) {
+    let mut all = core.shortages.0.borrow_mut();
+    let refused = refused.or_else(|| all.get(&shortage)?.refused);
+    if all.insert(shortage, Ongoing { check_at: core.now + CALM, refused }).is_some() {
+        return;
+    }
+    let remedy = match shortage {
+        Shortage::Disk | Shortage::ReplicaDisks => "Remove messages or enlarge the volume",
+        Shortage::FileStore | Shortage::MemoryStore | Shortage::Account(_) => {
+            "Remove messages or raise the limit"
+        }
+    };
+    let what = shortage.describe(core);
+    tracing::error!("JetStream refuses messages: no space is left {what}. {remedy}");
+}
+
+/// Notes a full disk, which a follower has without refusing anything, and ends the shortages that
+/// are over.
+pub(crate) fn poll(core: &Core, streams: &Slab<Stream>) {
+    if core.health == Health::Full {
+        note(core, Shortage::Disk, None);
+    }
+    core.shortages.0.borrow_mut().retain(|shortage, ongoing| {
+        if core.now < ongoing.check_at {
+            return true;
+        }
+        ongoing.check_at = core.now + CALM;
+        let current = ongoing.refused.and_then(|refused| {
+            // The stream may have been deleted, or have another leader.
+            let log = &streams.get(refused.stream as usize)?.log;
+            log.shortage(core, refused.demand)
+                .filter(|_| log.messages.last_seq() == refused.last_seq)
+        });
+        if current != Some(*shortage) {
+            let what = shortage.describe(core);
+            tracing::info!("JetStream no longer refuses messages for lack of space {what}");
+        }
+        current == Some(*shortage)
+    });
+}
+
+impl Shortage {
+    fn describe(self, core: &Core) -> String {
+        match self {
+            Self::Disk => format!("on the disk of \"{}\"", core.options.store_dir.display()),
+            Self::ReplicaDisks => "on the disks of other replicas".to_owned(),
+            Self::FileStore => "within the limit max_file_store".to_owned(),
+            Self::MemoryStore => "within the limit max_memory_store".to_owned(),
+            Self::Account(account) => {
+                format!("within the limits of account {:?}", core.accounts.name(account))
+            }
+        }
+    }
+}
