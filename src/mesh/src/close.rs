@@ -245,6 +245,17 @@ impl Mesh {
             return;
         }
         let tls_name = self.attempts.remove(key).map(|attempt| attempt.tls_name);
+        // The shard has logged a TLS error. A peer that has sent INFO is a server, which gives its
+        // reason in an `-ERR`, or closes a duplicate route as a matter of course.
+        let is_explained =
+            matches!(reason, CloseReason::TlsHandshakeFailure | CloseReason::ServerShutdown);
+        if cause == CloseCause::Lost && conn.remote_id.is_empty() && !is_explained {
+            let Conn { peer, rid, .. } = conn;
+            tracing::error!(
+                "{peer} - rid:{rid} - Error soliciting route: the connection has ended ({reason}) \
+                 while waiting for INFO. Check the port, and that both sides use TLS or neither"
+            );
+        }
         // Retrying a duplicate route or a protocol violation by a known peer would fail the same
         // way, so those are left to the repair timer. An unknown server's failure may be transient.
         let is_known = key.account.is_some() || self.remotes.contains_key(&conn.remote_id);

@@ -300,6 +300,11 @@ pub(super) fn monitor(options: &Options) -> Result<Option<TcpListener>, String> 
     let port = listener.local_addr().map_or(port, |at| at.port());
     let scheme = monitor_scheme(options);
     tracing::info!("Starting {scheme} monitor on {}", address(host, port));
+    // A browser cannot open the wildcard address.
+    let is_wildcard = host.parse().map_or(host.is_empty(), |ip: IpAddr| ip.is_unspecified());
+    let at = address(if is_wildcard { "localhost" } else { host }, port);
+    let base = options.http_base_path.trim_end_matches('/');
+    tracing::info!("The dashboard is at {scheme}://{at}{base}/ui");
     Ok(Some(listener))
 }
 

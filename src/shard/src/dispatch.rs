@@ -124,7 +124,7 @@ impl Reader<'_> {
             let route::Step::Op { op: RouteOp::Message(routed), .. } = dialect.parse(line) else {
                 return Ok(());
             };
-            let frame = self.conns.frame_assembled(self.cx, slot, dialect, &routed, line, body)?;
+            let frame = self.conns.frame_assembled(self.cx, slot, &routed, line, body)?;
             match dialect {
                 Dialect::Route { .. } => self.route().on_message(slot, &frame),
                 Dialect::Gateway => self.gateway().on_message(slot, &frame),

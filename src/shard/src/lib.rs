@@ -280,6 +280,8 @@ impl Engine {
         self.sync_interest();
         self.barriers().ping_for_barriers();
         self.reader().resume_woken();
+        // Replies to gateways and redirected messages are not traced where they are queued.
+        self.conns.tracer(&self.cx).forwarded(&mut self.routing.router.forwarded);
         self.writer().flush(clock);
         let had_backlog = self.cx.mail.has_backlog();
         let is_waiting = self.cx.mail.flush();

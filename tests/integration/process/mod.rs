@@ -10,6 +10,7 @@ mod descriptors;
 mod diagnostics;
 mod doctor;
 mod examples;
+mod failures;
 mod logging;
 mod packaging;
 mod prometheus;

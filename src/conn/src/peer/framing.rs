@@ -49,11 +49,6 @@ impl Dialect {
             Self::Gateway => route::next(bytes, true),
         }
     }
-
-    /// Whether protocol tracing logs this dialect.
-    pub const fn is_traced(self) -> bool {
-        !matches!(self, Self::Route { .. })
-    }
 }
 
 /// A complete message from another server.

@@ -11,7 +11,7 @@ use ringmesh_proto::route::RoutedHead;
 use super::local_subjects::crosses_gateway;
 use super::origin::{Excluded, Provenance};
 use super::publish::{Publication, headers_for, is_replication, size_of_body, write};
-use super::{Delivery, Message, Outcome, RemoteTarget, Router, fence};
+use super::{Delivery, Forwarded, Message, Outcome, RemoteTarget, Router, fence};
 use crate::outbound::{Cargo, Closing, LinkTable, Traffic};
 use crate::sublist::Owner;
 
@@ -215,6 +215,13 @@ impl Router {
             let encode = |out: &mut Vec<u8>| {
                 if is_leaf { head.encode_for_leaf(out) } else { head.encode(out) }
             };
+            if self.trace && !is_replication(message) {
+                let mut line = Vec::new();
+                encode(&mut line);
+                let subject = subject.as_bytes().into();
+                let body = message.body[from as usize..].into();
+                self.forwarded.push(Forwarded { slot, subject, line, body, header_len });
+            }
             write(link.queue_of(account), pool, head.len_max(), encode, from, message);
             // Queue groups that do not fit one control line get another copy of the message. That
             // is safe only if the copy cannot reach plain subscribers a second time.

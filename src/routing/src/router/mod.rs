@@ -65,7 +65,7 @@ pub use origin::{Cluster, OriginClusters, Provenance, UNNAMED};
 pub use outcome::{Delivery, Outcome};
 pub use replies::Replies;
 pub use shadows::ImportingStream;
-pub use traced::{Hop, Hops, Offer, Refusal, Traced};
+pub use traced::{Forwarded, Hop, Hops, Offer, Refusal, Traced};
 
 /// A message that is being published.
 #[derive(Clone, Copy)]
@@ -405,6 +405,8 @@ pub struct Router {
     pub now: ringmesh_ring::Time,
     /// Whether to record deliveries for protocol tracing.
     pub trace: bool,
+    /// With `trace`, the messages that were queued for other servers. The shard logs and removes them.
+    pub forwarded: Vec<Forwarded>,
     /// Numbers the hops of a traced message.
     pub hops: Hops,
     /// Whether to drop messages for slow recipients (`no_fast_producer_stall`).
@@ -453,6 +455,7 @@ impl Router {
             spare: None,
             now: ringmesh_ring::Time::ZERO,
             trace: false,
+            forwarded: Vec::new(),
             hops: Hops::default(),
             drop_for_slow: false,
             dropped: 0,

@@ -30,6 +30,21 @@ pub struct Offer {
     pub imported_as: Option<Box<[u8]>>,
 }
 
+/// A message as it was queued for another server, for protocol tracing.
+#[derive(Debug)]
+pub struct Forwarded {
+    /// The route, gateway or leaf node connection.
+    pub slot: ConnSlot,
+    /// The subject.
+    pub subject: Box<[u8]>,
+    /// The control line with its line end.
+    pub line: Vec<u8>,
+    /// The headers, the payload and the trailing CRLF.
+    pub body: Box<[u8]>,
+    /// How many bytes of `body` are headers.
+    pub header_len: u32,
+}
+
 /// Why a client did not get a message that it subscribed to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refusal {

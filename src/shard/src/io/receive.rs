@@ -86,6 +86,7 @@ impl Reader<'_> {
     }
 
     fn close_ended(&mut self, slot: ConnSlot) {
+        self.closer().log_failed_dial(slot, "closed by the remote side");
         let failure = self.conns.sessions.publisher(slot).and_then(|publisher| publisher.failure);
         let reason = failure.unwrap_or(CloseReason::ClientClosed);
         if !self.keeper().on_connection_lost(slot, Loss { reason, is_orderly: failure.is_none() }) {

@@ -295,6 +295,7 @@ impl Pipeline<'_> {
         if let Some(traced) = message.traced {
             self.trace_recorder().note_recipients(traced, message, &outcome);
         }
+        self.conns.tracer(self.cx).forwarded(&mut self.routing.router.forwarded);
         if !outcome.offers.is_empty() {
             self.conns.tracer(self.cx).deliveries(
                 message,

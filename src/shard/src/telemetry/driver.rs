@@ -4,10 +4,11 @@ use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::ConnSlot;
 use ringmesh_base::report::{ReportRequest, ShardReport, Slots, SublistStats, SubscriptionReport};
 use ringmesh_base::stats::Counters;
-use ringmesh_conn::Disconnect;
+use ringmesh_conn::{ConnectionKind, Disconnect};
 use ringmesh_proto::client::ParseError;
 use ringmesh_proto::diagnostics;
 use ringmesh_routing::sublist::Owner;
+use ringmesh_transport::tls::Tls;
 
 use super::report::{Reporter, slots, sublist_stats};
 use crate::auth::rule::Rule;
@@ -34,13 +35,47 @@ impl Recorder<'_> {
 impl Closer<'_> {
     /// Logs the close reasons that need no further detail.
     pub(crate) fn log_close(&mut self, slot: ConnSlot, reason: CloseReason) {
-        let has_ended = matches!(reason, CloseReason::ClientClosed | CloseReason::ReadError);
+        let has_ended = matches!(
+            reason,
+            CloseReason::ClientClosed | CloseReason::ReadError | CloseReason::WriteError
+        );
         if has_ended && self.logins.handshakes.has(slot) {
             self.conns.log_incomplete_handshake(self.cx, slot, "EOF");
+        }
+        if matches!(reason, CloseReason::ProtocolViolation | CloseReason::ParseError) {
+            self.log_failed_dial(slot, "unexpected response");
         }
         if self.telemetry.log_throttle.admits_close(reason, self.cx.now) {
             self.conns.log(self.cx).close(slot, reason);
         }
+    }
+
+    /// Logs why a connection that this server has dialled to a hub or a gateway ends in its
+    /// handshake, and in which step. Does nothing for any other connection. Routes are logged by
+    /// the control plane, which has their handshake.
+    pub(crate) fn log_failed_dial(&self, slot: ConnSlot, cause: &str) {
+        let Some(session) = self.conns.sessions.get(slot) else { return };
+        // An interrupted session is logged once, and not for each attempt to resume it.
+        if session.is_open() || self.conns.resumptions.is_attempt(slot) {
+            return;
+        }
+        let (kind, awaited) = if let Some(outbound) = self.peers.leafs.outbound(slot) {
+            ("leafnode", outbound.awaited())
+        } else if session.kind == ConnectionKind::OutboundGateway {
+            ("gateway", "INFO")
+        } else {
+            return;
+        };
+        let awaited = if self.conns.tls_session(slot).is_some_and(Tls::is_handshaking) {
+            "the TLS handshake"
+        } else if self.logins.upgrades.has(slot) {
+            "the websocket upgrade"
+        } else {
+            awaited
+        };
+        let text =
+            format!("Error soliciting {kind} connection: {cause} while waiting for {awaited}");
+        self.conns.log(self.cx).error(slot, text);
     }
 }
 

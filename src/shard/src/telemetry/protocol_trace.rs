@@ -1,19 +1,26 @@
 //! Protocol tracing (`trace`), in nats-server's format.
 //!
 //! Tracing is for debugging only: it disables the fast path and allocates.
+//!
+//! On connections between servers, interest and messages are traced in both directions. Handshakes
+//! are left out because they carry secrets, and the heartbeats of routes and the replication of
+//! streams because they would drown everything else.
 
 use std::fmt;
 
 use ringmesh_auth::callout;
+use ringmesh_auth::permissions::namespace::Namespace;
 use ringmesh_base::close::ErrorText;
 use ringmesh_base::ids::ConnSlot;
 use ringmesh_base::subject::{self, Name, Subject};
+use ringmesh_conn::peer::Frame;
 use ringmesh_conn::{EngineOptions, Label, Session, SessionTable, TraceOptions};
 use ringmesh_proto::encode::{self, Violation};
 use ringmesh_proto::quote::{Quoted, Unquoted};
+use ringmesh_proto::route::{RouteOp, Routed};
 use ringmesh_proto::{client, redact};
 use ringmesh_routing::outbound::{Link, LinkTable};
-use ringmesh_routing::router::{InterestKey, Message, Offer, Router};
+use ringmesh_routing::router::{Forwarded, InterestKey, Message, Offer, Router};
 use ringmesh_routing::sublist::Owner;
 
 use crate::owners::{Connections, Context};
@@ -24,9 +31,9 @@ const SYSTEM: &str = "SYSTEM";
 /// The direction of an operation.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Direction {
-    /// From a client.
+    /// From a peer.
     In,
-    /// To a client.
+    /// To a peer.
     Out,
 }
 
@@ -55,7 +62,67 @@ impl Connections {
 }
 
 impl<'a> Tracer<'a> {
-    /// Logs the control line that `bytes` begin with.
+    /// Like [`Connections::tracer`], for a caller that writes to a link meanwhile.
+    pub(crate) const fn new(sessions: &'a SessionTable, options: &'a EngineOptions) -> Self {
+        Self { sessions, options }
+    }
+
+    /// The trace of a route, gateway or leaf node connection. It does not borrow the connection.
+    #[inline]
+    pub(crate) fn link(self, slot: ConnSlot) -> LinkTracer {
+        LinkTracer(self.options.trace.and_then(|options| Some((self.label_at(slot)?, options))))
+    }
+
+    #[cold]
+    fn label_at(self, slot: ConnSlot) -> Option<String> {
+        match self.sessions.route(slot) {
+            Some(route) => Some(format!("{} - rid:{}", route.peer, route.rid)),
+            None => Some(self.label(self.sessions.get(slot)?).to_string()),
+        }
+    }
+
+    /// Logs an operation of another server that is not a message. `line` is its control line.
+    #[inline]
+    pub(crate) fn operation(self, slot: ConnSlot, op: &RouteOp<'_>, line: &[u8]) {
+        let is_shown = matches!(op, RouteOp::Interest(_) | RouteOp::Err(_))
+            || (matches!(op, RouteOp::Ping | RouteOp::Pong) && !self.sessions.is_route(slot));
+        if is_shown {
+            self.link(slot).line(Direction::In, line);
+        }
+    }
+
+    /// Logs a message from another server. `line` is its control line.
+    #[inline]
+    pub(crate) fn received(self, slot: ConnSlot, line: &[u8], frame: &Frame<'_>) {
+        let Routed { subject, header_len, .. } = *frame.routed;
+        if self.options.trace.is_some() && !self.is_replication(slot, frame.routed) {
+            let body = (frame.body, header_len.unwrap_or(0));
+            self.link(slot).message(Direction::In, line, subject, body);
+        }
+    }
+
+    fn is_replication(self, slot: ConnSlot, routed: &Routed<'_>) -> bool {
+        let account = match (routed.account, self.sessions.route(slot)) {
+            (Some(name), _) => self.options.accounts.find(name),
+            (None, Some(route)) => route.account,
+            (None, None) => self.sessions.get(slot).map(|session| session.account),
+        };
+        account
+            .is_some_and(|account| Namespace::of(account, routed.subject) == Namespace::Replication)
+    }
+
+    /// Logs and removes the messages that the router has queued for other servers.
+    #[inline]
+    pub(crate) fn forwarded(self, messages: &mut Vec<Forwarded>) {
+        if messages.is_empty() {
+            return;
+        }
+        for Forwarded { slot, subject, line, body, header_len } in std::mem::take(messages) {
+            self.link(slot).message(Direction::Out, &line, &subject, (&body, header_len));
+        }
+    }
+
+    /// Logs the control line of a client that `bytes` begin with.
     pub(crate) fn line(self, slot: ConnSlot, bytes: &[u8]) {
         if self.options.trace.is_none() {
             return;
@@ -140,7 +207,7 @@ impl<'a> Tracer<'a> {
             let reply = Unquoted(message.reply.map(Subject::as_bytes).unwrap_or_default());
             let size = message.body.len() - encode::CRLF.len();
             tracing::trace!("{SYSTEM} - {} [PUB {subject} {reply} {size}]", Direction::In);
-            if !has_secrets(message) {
+            if !has_secrets(message.subject) {
                 let header_len = message.header_len.unwrap_or(0);
                 self.payload_of(&SYSTEM, Direction::In, message.body, header_len);
             }
@@ -190,7 +257,7 @@ impl<'a> Tracer<'a> {
         } else {
             self.write(client, format_args!("{out} [MSG {words} {size}]"));
         }
-        if !has_secrets(message) {
+        if !has_secrets(message.subject) {
             self.payload_of(&self.label(client), out, body, shown_len);
         }
     }
@@ -209,6 +276,39 @@ impl<'a> Tracer<'a> {
 
     fn label(self, client: &'a Session) -> Label<'a> {
         Label { client, accounts: &self.options.accounts }
+    }
+}
+
+/// Logs the operations of one connection between servers: its log prefix, if tracing is enabled.
+pub(crate) struct LinkTracer(Option<(String, TraceOptions)>);
+
+impl LinkTracer {
+    /// Logs a control line that is not part of a handshake.
+    #[inline]
+    fn line(&self, direction: Direction, line: &[u8]) {
+        if let Some((label, _)) = &self.0 {
+            tracing::trace!("{label} - {direction} [{}]", Unquoted(line.trim_ascii_end()));
+        }
+    }
+
+    /// Logs the outbound control line that `encode` appends.
+    #[inline]
+    pub(crate) fn sent(&self, encode: impl FnOnce(&mut Vec<u8>)) {
+        if self.0.is_some() {
+            let mut line = Vec::new();
+            encode(&mut line);
+            self.line(Direction::Out, &line);
+        }
+    }
+
+    fn message(&self, direction: Direction, line: &[u8], subject: &[u8], body: (&[u8], u32)) {
+        self.line(direction, line);
+        if let Some((label, options)) = &self.0
+            && !has_secrets(subject)
+            && let Some(shown) = shown_payload(*options, body.0, body.1)
+        {
+            tracing::trace!("{label} - {direction} MSG_PAYLOAD: [{shown}]");
+        }
     }
 }
 
@@ -232,8 +332,8 @@ fn shown_payload(options: TraceOptions, body: &[u8], header_len: u32) -> Option<
 }
 
 /// Whether a message is an auth callout request, which contains credentials.
-fn has_secrets(message: &Message<'_>) -> bool {
-    message.subject == callout::SUBJECT.as_bytes()
+fn has_secrets(subject: &[u8]) -> bool {
+    subject == callout::SUBJECT.as_bytes()
 }
 
 #[cfg(test)]

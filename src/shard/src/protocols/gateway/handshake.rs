@@ -127,6 +127,7 @@ impl GatewayDriver<'_> {
     pub(crate) fn on_handshake_timeout(&mut self, slot: ConnSlot) {
         let gateway = gateway_mut(&mut self.conns.sessions, slot);
         if let Some(reason) = gateway.and_then(|gateway| gateway.handshake.on_timeout()) {
+            self.closer().log_failed_dial(slot, "timeout");
             self.closer().close(slot, reason.into());
         }
     }

@@ -12,6 +12,7 @@ use ringmesh_routing::sublist::Owner;
 
 use super::gateway_mut;
 use crate::drivers::{GatewayDriver, Subscriptions};
+use crate::telemetry::protocol_trace::LinkTracer;
 
 impl GatewayDriver<'_> {
     /// Handles `RS+` or `RS-` from a gateway.
@@ -66,12 +67,13 @@ impl GatewayDriver<'_> {
             return;
         }
         let slot = ConnSlot::of(token);
+        let tracer = self.conns.tracer(self.cx).link(slot);
         let Some(gateway) = gateway_mut(&mut self.conns.sessions, slot) else { return };
         let total = &self.routing.interest.total;
         let progress =
             gateway.interest.continue_sync(total, &self.peers.gateways.interest, |update| {
                 self.telemetry.counters.interest_announced += 1;
-                write_interest(&mut self.conns.links, &self.cx.options, slot, update);
+                write_interest(&mut self.conns.links, &self.cx.options, slot, &tracer, update);
             });
         match progress {
             SyncProgress::Pending => self.peers.gateways.syncing.push_back(token),
@@ -114,6 +116,7 @@ pub(crate) fn send_interest(
         );
     }
     for slot in &subscriptions.peers.gateways.inbound {
+        let tracer = subscriptions.conns.tracer(subscriptions.cx).link(*slot);
         if let Some(gateway) = gateway_mut(&mut subscriptions.conns.sessions, *slot)
             && let Some(update) = gateway.interest.announce(key, is_subscribed)
         {
@@ -121,6 +124,7 @@ pub(crate) fn send_interest(
                 &mut subscriptions.conns.links,
                 &subscriptions.cx.options,
                 *slot,
+                &tracer,
                 update,
             );
         }
@@ -132,6 +136,7 @@ fn write_interest(
     links: &mut LinkTable,
     options: &EngineOptions,
     slot: ConnSlot,
+    tracer: &LinkTracer,
     update: Update<'_>,
 ) {
     let Update { key, is_subscribed, is_first_of_account } = update;
@@ -143,8 +148,12 @@ fn write_interest(
     }
     let account = Some(options.accounts.wire_name(key.account));
     let capacity = switch.len() + interest_len_max(None, account, key.subject, key.queue);
+    let encode = |out: &mut Vec<u8>| {
+        encode_interest(out, is_subscribed, None, account, key.subject, key.queue, 1);
+    };
+    tracer.sent(encode);
     link.queue.write(pool, capacity, |out| {
         out.extend_from_slice(&switch);
-        encode_interest(out, is_subscribed, None, account, key.subject, key.queue, 1);
+        encode(out);
     });
 }

@@ -35,14 +35,8 @@ impl GatewayDriver<'_> {
                 Err(error.into())
             }
             Step::Op { op: RouteOp::Message(message), line_len } if accepts_messages => {
-                let (frame, used) = self.conns.frame_message(
-                    self.cx,
-                    slot,
-                    Dialect::Gateway,
-                    &message,
-                    line_len,
-                    bytes,
-                )?;
+                let (frame, used) =
+                    self.conns.frame_message(self.cx, slot, &message, line_len, bytes)?;
                 if let Some(frame) = frame {
                     self.on_message(slot, &frame);
                 }
@@ -54,12 +48,11 @@ impl GatewayDriver<'_> {
             {
                 Ok(0)
             }
-            // This line has a secret, so it is not traced.
             Step::Op { op: RouteOp::Session(line), line_len } => {
                 self.keeper().on_line(slot, line).map(|()| line_len)
             }
             Step::Op { op, line_len } => {
-                self.conns.tracer(self.cx).line(slot, &bytes[..line_len]);
+                self.conns.tracer(self.cx).operation(slot, &op, &bytes[..line_len]);
                 self.on_operation(slot, &op)?;
                 Ok(line_len)
             }

@@ -80,9 +80,13 @@ impl LeafDriver<'_> {
             return;
         }
         let now = self.cx.now;
-        self.run_or_close(slot, |leafs, _, _, out| {
+        let outcome = self.run(slot, |leafs, _, _, out| {
             leafs.outbound(slot).map_or(Ok(()), |outbound| outbound.on_timeout(now, out))
         });
+        if let Err(end) = outcome {
+            self.closer().log_failed_dial(slot, "timeout");
+            self.closer().close(slot, end);
+        }
     }
 
     /// Resumes the timeout of an outbound connection whose hub has been cleared.

@@ -12,6 +12,7 @@ use ringmesh_routing::sublist::Owner;
 
 use super::InterestSource;
 use crate::drivers::{Closer, LeafDriver, Subscriptions};
+use crate::telemetry::protocol_trace::{LinkTracer, Tracer};
 
 impl LeafDriver<'_> {
     /// Registers a connection, and starts sending it interest at the end of the turn.
@@ -21,13 +22,14 @@ impl LeafDriver<'_> {
         if self.peers.leafs.advertiser.implicit().is_none() {
             refresh_imports(&mut self.subscriptions());
         }
+        let tracer = self.conns.tracer(self.cx).link(slot);
         let Some(session) = self.conns.sessions.get_mut(slot) else { return };
         let account = session.account;
         let subject = leaf::loop_subject(session, &self.cx.shared.leafs, &mut self.cx.secrets);
         let trigger = leaf::deny_list_trigger(session, &self.cx.options);
         for subject in trigger.into_iter().chain([&*subject]) {
             let key = InterestKey { account, subject, queue: None };
-            write_interest(&mut self.conns.links, slot, key, 1);
+            write_interest(&mut self.conns.links, slot, &tracer, key, 1);
         }
         self.peers.leafs.advertiser.add(account, self.conns.links.token(slot));
         self.telemetry.accounts.of(account).leafs += 1;
@@ -101,9 +103,10 @@ impl LeafDriver<'_> {
             }
             _ => None,
         };
+        let tracer = Tracer::new(sessions, &self.cx.options).link(slot);
         leafs.advertiser.continue_sync(&interest.total, recipient, |key, weight| {
             self.telemetry.counters.interest_announced +=
-                u64::from(write_interest(links, slot, key, weight));
+                u64::from(write_interest(links, slot, &tracer, key, weight));
         });
     }
 }
@@ -145,11 +148,12 @@ pub(crate) fn send_interest(
         &mut subscriptions.conns.links,
     );
     let (interest, router) = (&subscriptions.routing.interest, &subscriptions.routing.router);
+    let tracer = Tracer::new(sessions, &subscriptions.cx.options);
     leafs.advertiser.on_change(
         &InterestChange { key, from, before, after },
         |slot| Recipient::of(sessions.get(slot)?, interest, &router.origins),
         |slot, weight| {
-            write_interest(links, slot, key, weight);
+            write_interest(links, slot, &tracer.link(slot), key, weight);
         },
     );
 }
@@ -162,6 +166,7 @@ fn denied_imports(links: &mut LinkTable, slot: ConnSlot) -> Option<&mut DeniedIm
 fn write_interest(
     links: &mut LinkTable,
     slot: ConnSlot,
+    tracer: &LinkTracer,
     key: InterestKey<'_>,
     weight: u32,
 ) -> bool {
@@ -173,7 +178,8 @@ fn write_interest(
     }
     let Some((link, pool)) = links.writer(slot) else { return false };
     let capacity = interest_len_max(None, None, key.subject, key.queue);
-    link.queue
-        .write(pool, capacity, |out| encode_leaf_interest(out, key.subject, key.queue, weight));
+    let encode = |out: &mut Vec<u8>| encode_leaf_interest(out, key.subject, key.queue, weight);
+    tracer.sent(encode);
+    link.queue.write(pool, capacity, encode);
     true
 }

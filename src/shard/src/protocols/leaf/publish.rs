@@ -7,7 +7,7 @@ use ringmesh_proto::route::Routed;
 use ringmesh_routing::router::Origin;
 use ringmesh_routing::router::fence::Fencing;
 
-use super::{Dialect, Frame};
+use super::Frame;
 use crate::drivers::LeafDriver;
 
 impl LeafDriver<'_> {
@@ -24,8 +24,7 @@ impl LeafDriver<'_> {
         {
             return Err(CloseReason::MaxPayloadExceeded.into());
         }
-        let (frame, used) =
-            self.conns.frame_message(self.cx, slot, Dialect::Leaf, message, line_len, bytes)?;
+        let (frame, used) = self.conns.frame_message(self.cx, slot, message, line_len, bytes)?;
         if let Some(frame) = frame {
             self.on_message(slot, &frame)?;
         }

@@ -29,12 +29,11 @@ impl LeafDriver<'_> {
             Step::Op { op: RouteOp::Message(message), line_len } => {
                 self.read_publish(slot, &message, line_len, bytes)
             }
-            // This line has a secret, so it is not traced.
             Step::Op { op: RouteOp::Session(line), line_len } => {
                 self.keeper().on_line(slot, line).map(|()| line_len)
             }
             Step::Op { op, line_len } => {
-                self.conns.tracer(self.cx).line(slot, &bytes[..line_len]);
+                self.conns.tracer(self.cx).operation(slot, &op, &bytes[..line_len]);
                 self.on_operation(slot, &op)?;
                 Ok(line_len)
             }
@@ -52,10 +51,8 @@ impl LeafDriver<'_> {
             Step::Incomplete => Ok(0),
             Step::Failed(_) => self.feed_handshake(slot, None).map(|()| 0),
             Step::Op { op, line_len } => {
-                // The handshake of an inbound leaf node contains its credentials.
-                if kind == ConnectionKind::OutboundLeaf {
-                    self.conns.tracer(self.cx).line(slot, &bytes[..line_len]);
-                } else if let RouteOp::Connect(json) = op {
+                self.conns.tracer(self.cx).operation(slot, &op, &bytes[..line_len]);
+                if let (ConnectionKind::InboundLeaf, RouteOp::Connect(json)) = (kind, &op) {
                     self.keeper().on_connect(slot, json);
                 }
                 self.feed_handshake(slot, Some(&op)).map(|()| line_len)

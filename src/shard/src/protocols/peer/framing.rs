@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use ringmesh_base::ids::ConnSlot;
 use ringmesh_conn::Disconnect;
-use ringmesh_conn::peer::{Dialect, Frame};
+use ringmesh_conn::peer::Frame;
 use ringmesh_proto::encode::CRLF;
 use ringmesh_proto::route::Routed;
 use ringmesh_ring::Block;
@@ -22,7 +22,6 @@ impl Connections {
         &mut self,
         cx: &Context,
         slot: ConnSlot,
-        dialect: Dialect,
         routed: &'a Routed<'a>,
         line_len: usize,
         bytes: &'a [u8],
@@ -33,11 +32,10 @@ impl Connections {
         let Some(body) = rest.get(..len) else {
             return Ok((None, self.await_payload(cx, slot, line, rest, len)?));
         };
-        if dialect.is_traced() {
-            self.tracer(cx).line(slot, line);
-        }
         self.check_payload_end(cx, slot, line_len + size, &rest[size..])?;
-        Ok((Some(Frame { routed, body, block: None }), line_len + len))
+        let frame = Frame { routed, body, block: None };
+        self.tracer(cx).received(slot, line, &frame);
+        Ok((Some(frame), line_len + len))
     }
 
     /// Frames a message whose body was assembled from several reads. `routed` is its parsed `line`.
@@ -45,16 +43,14 @@ impl Connections {
         &self,
         cx: &Context,
         slot: ConnSlot,
-        dialect: Dialect,
         routed: &'a Routed<'a>,
         line: &[u8],
         body: &'a Arc<Block>,
     ) -> Result<Frame<'a>, Disconnect> {
-        if dialect.is_traced() {
-            self.tracer(cx).line(slot, line);
-        }
         let size = routed.size as usize;
         self.check_payload_end(cx, slot, line.len() + size, &body[size..])?;
-        Ok(Frame { routed, body, block: Some(body) })
+        let frame = Frame { routed, body, block: Some(body) };
+        self.tracer(cx).received(slot, line, &frame);
+        Ok(frame)
     }
 }

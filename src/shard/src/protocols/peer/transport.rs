@@ -45,7 +45,7 @@ impl Connections {
             Tls::connect(connector, &options.name).map_err(|error| error.to_string())
         });
         let tls = tls.map_err(|error| {
-            self.log(cx).error(slot, format_args!("TLS leafnode handshake error: {error}"));
+            self.log(cx).outbound_tls_error(slot, error);
             Disconnect { reason: CloseReason::TlsHandshakeFailure, error: None }
         })?;
         if let Some(link) = self.links.at_mut(slot) {

@@ -15,6 +15,7 @@ use ringmesh_routing::sublist::Owner;
 
 use crate::drivers::{RouteDriver, Subscriptions};
 use crate::owners::{Connections, Context};
+use crate::telemetry::protocol_trace::{LinkTracer, Tracer};
 
 impl RouteDriver<'_> {
     /// Handles `RS+`, `RS-`, `LS+` or `LS-` from a route.
@@ -90,7 +91,9 @@ pub(crate) fn send_interest(
             && let Some(update) = route.interest.adapt(update, &view)
             && let Some((link, pool)) = subscriptions.conns.links.writer(*slot)
         {
-            write_interest(link, pool, &subscriptions.cx.options.accounts, update);
+            let options = &subscriptions.cx.options;
+            let tracer = Tracer::new(&subscriptions.conns.sessions, options).link(*slot);
+            write_interest(link, pool, &options.accounts, &tracer, update);
         }
     }
 }
@@ -114,12 +117,15 @@ pub(super) fn write_interest(
     link: &mut Link,
     pool: &mut Pool,
     accounts: &Accounts,
+    tracer: &LinkTracer,
     update: Update<'_>,
 ) {
     let Update { leafs, key, weight } = update;
     let account = link.kind.names_accounts().then(|| accounts.wire_name(key.account));
     let capacity = interest_len_max(leafs, account, key.subject, key.queue);
-    link.control_queue().write(pool, capacity, |out| {
+    let encode = |out: &mut Vec<u8>| {
         encode_interest(out, weight > 0, leafs, account, key.subject, key.queue, weight);
-    });
+    };
+    tracer.sent(encode);
+    link.control_queue().write(pool, capacity, encode);
 }

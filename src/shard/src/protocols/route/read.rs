@@ -30,7 +30,7 @@ impl RouteDriver<'_> {
             }
             Step::Op { op: RouteOp::Message(routed), line_len } if !awaits_connect => {
                 let (frame, used) =
-                    self.conns.frame_message(self.cx, slot, dialect, &routed, line_len, bytes)?;
+                    self.conns.frame_message(self.cx, slot, &routed, line_len, bytes)?;
                 if let Some(frame) = frame {
                     self.cache_control_line(slot, &routed, &bytes[..line_len]);
                     self.on_message(slot, &frame);
@@ -44,6 +44,7 @@ impl RouteDriver<'_> {
                 Ok(0)
             }
             Step::Op { op, line_len } if !awaits_connect || matches!(op, RouteOp::Connect(_)) => {
+                self.conns.tracer(self.cx).operation(slot, &op, &bytes[..line_len]);
                 self.on_operation(slot, &op)?;
                 Ok(line_len)
             }

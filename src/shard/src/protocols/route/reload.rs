@@ -58,13 +58,14 @@ impl RouteDriver<'_> {
     /// Recomputes the accounts of a route and sends the resulting interest changes. `rule` is the
     /// previous import permission.
     fn reassign(&mut self, slot: ConnSlot, rule: &SubjectRule) {
+        let tracer = self.conns.tracer(self.cx).link(slot);
         let Some(route) = self.conns.sessions.route_mut(slot) else { return };
         let options = &self.cx.options;
         let view = interest_view(&self.routing.interest, &self.routing.router, options);
         let mut writer = self.conns.links.writer(slot);
         route.reassign(&options.accounts, options.routes.pool_size, &view, rule, |update| {
             if let Some((link, pool)) = &mut writer {
-                write_interest(link, pool, &options.accounts, update);
+                write_interest(link, pool, &options.accounts, &tracer, update);
             }
         });
     }

@@ -34,6 +34,7 @@ impl RouteDriver<'_> {
             if !self.conns.links.is_live(token) {
                 continue;
             }
+            let tracer = self.conns.tracer(self.cx).link(slot);
             let Some(route) = self.conns.sessions.route_mut(slot) else { continue };
             let view =
                 interest_view(&self.routing.interest, &self.routing.router, &self.cx.options);
@@ -41,7 +42,7 @@ impl RouteDriver<'_> {
             let progress = route.interest.continue_sync(&view, &mut remaining, |update| {
                 if let Some((link, pool)) = &mut writer {
                     self.telemetry.counters.interest_announced += 1;
-                    write_interest(link, pool, &self.cx.options.accounts, update);
+                    write_interest(link, pool, &self.cx.options.accounts, &tracer, update);
                 }
             });
             match progress {
