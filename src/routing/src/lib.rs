@@ -4,10 +4,19 @@
 //! [`Router`](router::Router), [`LinkTable`](outbound::LinkTable) and
 //! [`Mailboxes`](mailbox::Mailboxes), so matching and fan-out take no locks.
 //!
-//! The crate encodes deliveries with `proto`, seals them with `transport`, and checks them against
-//! the permissions of `auth`. It does no socket I/O and knows no sessions: the handlers in `conn`
-//! add and remove subscriptions, and the event loop in `shard` publishes messages and submits the
-//! queued bytes to the ring.
+//! Three more terms recur. A *link* is one connection's socket and outbound queue. *Interest* is
+//! the subjects and queue groups for which a shard or a server has subscribers. A *plain*
+//! subscription is a subscription outside any queue group.
+//!
+//! For example, a client of shard 0 publishes to `orders.new`. The router of shard 0 matches the
+//! subject, and finds a subscriber of its own and the interest of shard 1. The router appends a
+//! `MSG` to the subscriber's link, and the message is posted once to the mailbox of shard 1, whose
+//! router repeats the match for its own subscribers.
+//!
+//! The crate encodes deliveries with `proto`, compresses and encrypts them with `transport`, and
+//! checks them against the permissions of `auth`. It does no socket I/O and parses no input: the
+//! handlers in `conn` add and remove subscriptions, and the event loop in `shard` publishes
+//! messages and submits the queued bytes to the ring.
 //!
 //! # Modules
 //!
@@ -19,7 +28,7 @@
 //! | [`router`] | picks queue group members, applies the forwarding rules, and encodes |
 //! | [`balance`] | steers requests away from the stuck members of a queue group |
 //! | [`outbound`] | queues each connection's bytes, and detects slow recipients |
-//! | [`resume`] | keeps the bytes for another server until it has them, across connections |
+//! | [`resume`] | keeps what was sent to another server, to send it again after a reconnect |
 //! | [`mailbox`] | carries messages and interest to the other shards |
 //!
 //! Start reading at [`Router::publish`](router::Router::publish). [`router::repeat`] is the fast
@@ -28,8 +37,9 @@
 //! # Invariants
 //!
 //! - The fast path delivers the same bytes to the same recipients as `publish`.
-//! - A message from a route is not forwarded to other routes, nor one from another shard to further
-//!   shards. The exception is a queue group message that finds no member and is redirected.
+//! - A message from a route is not forwarded to other routes, and a message from another shard is
+//!   not forwarded to further shards. The exception is a queue group message that finds no member
+//!   and is redirected.
 //! - Messages, interest and barriers from one shard to another share one queue, so they arrive in
 //!   order.
 //! - Hash tables and the choice of queue group members are seeded, so simulations are reproducible.

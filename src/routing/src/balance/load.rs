@@ -1,11 +1,17 @@
-//! What a shard knows about one member: how long its requests wait, and how many there are.
+//! What a shard knows about one member of a queue group: how many of its requests are unanswered,
+//! and how long they have waited.
+//!
+//! For example, a member's fastest response took 5 ms. It has answered requests 1 to 7, and
+//! requests 8 and 9 have waited for 300 ms. The member has two outstanding requests, and a *delay*
+//! of 295 ms. `policy` decides from the delay whether the member is stuck.
 
 use std::time::Duration;
 
 use ringmesh_ring::Time;
 
-/// A skipped member gets a request once it has had none for this long, and has been skipped this
-/// often. One that has only lost a request would otherwise never show that it works.
+/// A skipped member gets one request as a probe when it has had no request for this long, and has
+/// been skipped `PROBE_AFTER_SKIPS` times. A healthy member that merely lost one request would
+/// otherwise never get the chance to respond again.
 const PROBE_AFTER: Duration = Duration::from_secs(1);
 const PROBE_AFTER_SKIPS: u32 = 16;
 
@@ -17,24 +23,26 @@ pub(super) struct Load {
     sent_at: Time,
     /// The highest number that has been answered.
     answered: u64,
-    /// Since when the requests after `answered` have waited; `None` if there are none.
+    /// Since when the requests after `answered` have waited; `None` if there are no such requests.
     ///
-    /// A request that a later one has overtaken does not count. It may need no response, or be a
-    /// long job of a member that works on several at once. Another shard or server is thus waited
-    /// for only while none of its members responds.
+    /// If request 9 is answered while request 8 is not, request 8 no longer counts. It may need no
+    /// response, or be a long job of a member that works on several jobs at once. So another shard
+    /// or server accumulates a delay only while none of the members behind it responds.
     waiting_since: Option<Time>,
     /// The requests that are neither answered nor overdue.
     outstanding: u32,
-    /// The member's lowest latency: its distance, and the least work that a request takes.
+    /// The member's lowest latency so far, which stands for its network distance plus the least
+    /// work that a request takes.
     fastest: Option<Duration>,
     rested_at: Time,
-    /// The requests that the member was spared since its last one.
+    /// How often the member has been skipped since its last request.
     skips: u32,
 }
 
 impl Load {
     /// How much longer the member's requests have waited than its fastest response took. A member
-    /// that is far away or steadily slow has no delay; one that hangs or builds a queue has.
+    /// that is far away or steadily slow has no delay. A member that hangs or builds up a queue has
+    /// a growing delay.
     #[inline]
     pub(super) fn delay(&self, now: Time) -> Duration {
         let Some(since) = self.waiting_since else { return Duration::ZERO };
@@ -47,7 +55,8 @@ impl Load {
         self.waiting_since.is_some()
     }
 
-    /// The number of outstanding requests. A member whose last request is overdue is not idle.
+    /// The number of outstanding requests. A member whose last request is overdue counts as having
+    /// one, so that it does not look idle.
     #[inline]
     pub(super) fn outstanding(&self) -> u32 {
         self.outstanding.max(self.is_waiting().into())
@@ -59,8 +68,8 @@ impl Load {
         self.rested_at - now
     }
 
-    /// Counts that the member is skipped, unless it is due for a probe. Returns whether it is
-    /// skipped.
+    /// Counts an attempt to skip the member. Returns false if the member is due for a probe, and
+    /// must get the request after all.
     pub(super) fn skip(&mut self, now: Time) -> bool {
         self.skips = self.skips.saturating_add(1);
         self.skips < PROBE_AFTER_SKIPS || now - self.sent_at < PROBE_AFTER
@@ -77,7 +86,7 @@ impl Load {
         self.sent
     }
 
-    /// Counts that a request is no longer outstanding. Call it once for each.
+    /// Counts that a request has been answered or has become overdue. Call it once per request.
     #[inline]
     pub(super) const fn settle(&mut self) {
         self.outstanding -= 1;
@@ -88,8 +97,9 @@ impl Load {
     pub(super) fn advance(&mut self, number: u64, sent_at: Time) {
         if number > self.answered {
             self.answered = number;
-            // The next request was sent while this one was pending, so the error is below one
-            // latency. The exact time would take a queue for each member.
+            // We do not know when the next request was sent: that would take a queue per member. It
+            // was sent while this request was pending, so this request's time is too early by less
+            // than one latency.
             self.waiting_since = (number < self.sent).then_some(sent_at);
         }
     }

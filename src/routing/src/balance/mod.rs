@@ -1,14 +1,20 @@
-//! Selects the queue group member for a request, by the responses to earlier ones.
+//! Steers requests away from the members of a queue group that have stopped responding.
 //!
-//! A response passes through every shard that chose a hop for its request. Each shard therefore
-//! learns from the responses that it routes and decides by itself, without any protocol. Its
-//! *members* are what a random draw selects from: its clients' subscriptions, and other shards and
-//! servers, whose weight is the number of members behind them. A stuck member among working ones is
-//! skipped by its own shard. If it has a shard or server to itself, the hop before that skips it.
+//! NATS picks a member at random. If one of four workers hangs with its connection open, a quarter
+//! of all requests time out. The balancer records the reply subject of each request, and watches
+//! for a message to that subject. When one worker's requests stay unanswered while the other three
+//! respond, it gives that worker's share to the other three.
 //!
-//! The router draws a member and lets the balancer `examine` it. If that asks
-//! for it, the router offers the alternatives to a `Comparison`. It then delivers the request and
-//! has it recorded.
+//! A response travels back through every shard that chose a hop for its request, so each shard
+//! learns and decides by itself, without any protocol. To a shard, a *member* is anything that it
+//! can pick: a subscription of one of its clients, or another shard or server, weighted by the
+//! number of workers behind it. If the hung worker shares a shard with working members, that shard
+//! skips the worker. If the worker is the only member on its shard or server, the previous hop
+//! skips that shard or server.
+//!
+//! For each request, the router draws a member at random and calls `examine`. If the verdict is
+//! `Compare`, the router offers the other members to a `Comparison`, and takes the winner. The
+//! router then delivers the request and calls `record`. `complete` handles the response.
 //!
 //! | module | responsibility |
 //! |---|---|
@@ -54,9 +60,9 @@ use services::Services;
 const SWEEP_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a request is remembered. A late response still proves that its member is alive.
 const RECORD_LIFETIME: Duration = Duration::from_secs(60);
-/// How long the return path of requests is verified after a shard or server was found stuck.
+/// How long an account stays in doubt after a shard or server was found stuck. See `is_in_doubt`.
 const DOUBT_DURATION: Duration = Duration::from_secs(10);
-/// The groups that track one reply subject. The bound keeps lookups short.
+/// The most queue groups that track the same reply subject at once. The bound keeps lookups short.
 const GROUPS_PER_REPLY_MAX: usize = 4;
 
 /// A message whose response can be recognized.
@@ -78,11 +84,11 @@ pub(crate) struct ReplyKey {
 /// What to do with a request for which a member has been drawn.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    /// The drawn member gets it, and it must not be recorded.
+    /// The drawn member gets the request, and the caller must not record it.
     Untracked,
-    /// The drawn member gets it.
+    /// The drawn member gets the request, and the caller records it.
     Keep,
-    /// The winner of a [`Comparison`] gets it, or the drawn member if there is none.
+    /// The winner of a [`Comparison`] gets the request. Without a winner, the drawn member gets it.
     Compare,
 }
 
@@ -102,8 +108,9 @@ pub(crate) enum Outcome {
 pub(crate) enum MemberKey {
     /// A subscription of this shard.
     Subscription(SubscriptionId),
-    /// An entry of the other shards' interest in an account. Its id would not do: a shard has the
-    /// same one in all groups, and may be stuck in only one of them.
+    /// A member on another shard, by its entry in the account's table of other shards' interest. A
+    /// subscription id would be too coarse: another shard has one id for all its groups, and may be
+    /// stuck in only one group.
     Shared(AccountId, u32),
 }
 
@@ -176,23 +183,28 @@ impl Balancer {
         ReplyKey { hash: self.hasher.hash_one(subject), shape: requests::shape(subject) }
     }
 
-    /// Whether a message may be a response. This test spares most other messages the hash.
+    /// Whether a message to `subject` may be the response to a pending request. This cheap test
+    /// saves hashing the subject of most other messages.
     #[inline]
     pub(crate) fn may_await(&self, account: AccountId, subject: &[u8]) -> bool {
         let requests = self.requests.get(account.index());
         requests.is_some_and(|requests| requests.has_shape(requests::shape(subject)))
     }
 
-    /// Whether a shard or server has stopped responding in this account. The cause may be that
-    /// responses bypass this shard, so the caller must verify that they do not.
+    /// Whether another shard or server has recently seemed stuck in this account. It may be
+    /// healthy, and send its responses along a path that bypasses this shard. So while this is
+    /// true, the caller checks for each request that the response will pass through this shard.
     pub(crate) fn is_in_doubt(&self, account: AccountId, now: Time) -> bool {
         self.requests.get(account.index()).is_some_and(|requests| now < requests.doubts_until)
     }
 
-    /// Judges the member that has been drawn for a request. `describe` is called if the member is
-    /// new, and `group` if it is stuck. That lists the members with their weights, also those that
-    /// are not eligible for this request: a shard with two members needs the others to tell whether
-    /// one is a minority.
+    /// Decides whether the member that was drawn for a request should get the request.
+    ///
+    /// `describe` is called if the member is new to the balancer. `group` is called if the member
+    /// is stuck, and lists the group's members with their weights. The list includes members that
+    /// are not eligible for this request, because stuck members are skipped only while they are a
+    /// minority. A shard with two members, one of them stuck, can tell that only by counting the
+    /// members elsewhere.
     #[inline]
     pub(crate) fn examine<'a, I: Iterator<Item = (MemberKey, u32)>>(
         &mut self,
@@ -228,8 +240,9 @@ impl Balancer {
         }
     }
 
-    /// Whether a request can be recorded. If its reply subject already awaits a response of this
-    /// group, responses cannot be attributed, and that subject is no longer tracked.
+    /// Whether a request can be recorded. If an earlier request to the same group still awaits a
+    /// response on the same reply subject, we could not tell which member has responded. Tracking
+    /// then stops for that reply subject.
     fn admits(&mut self, request: &Request, service: usize) -> bool {
         if self.requests.len() <= request.account.index() {
             self.requests.resize_with(request.account.index() + 1, Requests::default);
@@ -312,8 +325,8 @@ impl Balancer {
                 member.load.settle();
             }
             member.load.advance(record.number, record.sent_at);
-            // The speed of an error says nothing about the work. Beside members that fail at once,
-            // those with long jobs would look stuck.
+            // Only successes are timed. Members that fail at once would lower the usual latency,
+            // and make the members that do long jobs look stuck.
             if outcome == Outcome::Success {
                 member.load.measure(latency, now);
                 services.health_mut(member.service).measure(latency, record.may_have_queued);
@@ -341,9 +354,11 @@ impl Balancer {
         self.sweeps.front().map(|(at, _)| *at).into_iter().chain(self.services.next_check()).min()
     }
 
-    /// Counts overdue requests as unanswered and drops old ones, for one account at most so that
-    /// turns stay short. Also drops the statistics of groups that have no members any more, for
-    /// which it calls `has_members` with an account, a filter and a queue name.
+    /// Counts overdue requests as unanswered, and drops old records. One call sweeps at most one
+    /// account, so that turns stay short.
+    ///
+    /// Also drops the statistics of groups that no longer have members. To find those groups it
+    /// calls `has_members` with an account, a filter and a queue name.
     #[inline]
     pub(crate) fn sweep(
         &mut self,
@@ -387,7 +402,8 @@ impl Balancer {
         }
     }
 
-    /// Where the slots of [`report`](Self::report) end.
+    /// The number of slots for statistics: the end of the range that [`report`](Self::report)
+    /// accepts.
     #[must_use]
     pub fn report_slots(&self) -> usize {
         self.services.measured_len()
@@ -428,22 +444,22 @@ impl Balancer {
     }
 }
 
-/// Finds the best of the members that are offered to it, and draws among equals. `T` is the
-/// caller's handle of a member.
+/// Finds the best of the members that are offered to it, and picks at random among equals. `T` is
+/// the caller's handle for a member.
 pub(crate) struct Comparison<'a, T> {
     balancer: &'a Balancer,
     health: &'a Health,
     now: Time,
     random: fastrand::Rng,
-    /// The lowest rank so far, and the member that is drawn among those that have it.
+    /// The lowest rank so far, and the current random pick among the members with that rank.
     best: Option<(Rank, T)>,
-    /// The sum of their shares.
+    /// The sum of the shares of the members with that rank.
     tied: u64,
 }
 
 impl<T> Comparison<'_, T> {
-    /// Offers a member. Its `share` of a draw is its weight, or more if it was sampled from a large
-    /// group.
+    /// Offers a member. `share` is its chance in a tie: normally its weight, but more if the member
+    /// is a sample that stands for several members of a large group.
     pub(crate) fn offer(&mut self, id: MemberKey, weight: u32, share: u32, handle: T) {
         let Balancer { members, slots, policy, .. } = self.balancer;
         let idle = Load::default();
@@ -465,7 +481,7 @@ impl<T> Comparison<'_, T> {
         }
     }
 
-    /// The winner; `None` if no member may stand in for the drawn one.
+    /// The winner; `None` if no member may stand in for the drawn member.
     pub(crate) fn winner(self) -> Option<T> {
         self.best.map(|(_, handle)| handle)
     }

@@ -1,10 +1,15 @@
-//! The rules of `queue_balance`.
+//! The rules of the `queue_balance` option: when a member of a queue group is stuck, and which
+//! member gets its requests instead.
 //!
-//! By default a member is drawn at random. It is *stuck* if its [delay](Load::delay) exceeds 250 ms
-//! and four times the group's usual latency. While the stuck members are a minority, their requests
-//! go to a member that *keeps up*, whose delay is at most 25 ms or twice the usual latency. If
-//! there is none, the stuck member gets the request: it is better that some requests fail than that
-//! the working members collapse.
+//! By default a member is drawn at random. Its *delay* is how much longer its requests have waited
+//! than its fastest response took. It is *stuck* if its [delay](Load::delay) exceeds 250 ms and
+//! four times the group's usual latency. While the stuck members are a minority, their requests go
+//! to a member that *keeps up*, whose delay is at most 25 ms or twice the usual latency. If no
+//! member keeps up, the stuck member gets the request: it is better that some requests fail than
+//! that the working members collapse under the extra load.
+//!
+//! For example, a group usually responds in 100 ms. A member is then stuck at a delay of more than
+//! 400 ms, and its requests go to members whose delay is at most 200 ms.
 
 use std::time::Duration;
 
@@ -12,13 +17,14 @@ use ringmesh_ring::Time;
 
 use super::load::Load;
 
-/// The least delay of a stuck member.
+/// A member with a shorter delay is never stuck, however fast its group usually is.
 const STUCK_DELAY_MIN: Duration = Duration::from_millis(250);
-/// A delay that is harmless in any group. Twice the usual latency may be less than the jitter.
+/// A member with at most this delay always keeps up. In a fast group, twice the usual latency can
+/// be less than ordinary jitter.
 const HARMLESS_DELAY: Duration = Duration::from_millis(25);
-/// How long a count of the stuck members is reused. It takes a visit to every member.
+/// How long a count of the stuck members is reused, since counting visits every member.
 const COUNT_LIFETIME: Duration = Duration::from_millis(10);
-/// The age at which a request is unanswered: at least this, and 20 times the usual latency.
+/// A request is overdue after this time or after 20 times the usual latency, whichever is longer.
 const OVERDUE_MIN: Duration = Duration::from_secs(1);
 
 /// How the member of a queue group is selected for a request (`queue_balance`).
@@ -37,23 +43,25 @@ pub enum Policy {
 #[derive(Debug, Default)]
 pub(super) struct Health {
     /// An estimate of the median latency of requests that need not queue; `None` until a member has
-    /// responded. A group whose members never respond therefore has no stuck ones.
+    /// responded. A group whose members never respond therefore has no stuck members.
     usual: Option<Duration>,
     /// When the stuck members were last counted, and whether they were a minority.
     count: Option<(Time, bool)>,
 }
 
 impl Health {
-    /// Moves the usual latency one step towards a sample, however far away that is. It settles
-    /// where half of the samples are on either side, so a slow minority cannot raise it much.
+    /// Moves the usual latency towards a sample, by at most an eighth. The estimate settles where
+    /// half of the samples are on either side, so a slow minority cannot raise it much.
     ///
-    /// A request that may have queued behind another cannot raise it at all. Members that stand in
-    /// for a stuck one build queues, and would otherwise seem to keep up under any load.
+    /// A request that may have queued behind another request cannot raise the estimate at all.
+    /// Members that stand in for a stuck member build up queues. If that raised the usual latency,
+    /// they would seem to keep up under any load.
     #[inline]
     pub(super) fn measure(&mut self, latency: Duration, may_have_queued: bool) {
         let usual = self.usual.unwrap_or(latency);
         let latency = if may_have_queued { latency.min(usual) } else { latency };
-        // A request and its response can share a turn, and an estimate of zero must still grow.
+        // A response in the same turn as its request has a latency of zero. The extra microsecond
+        // lets an estimate of zero grow again.
         let step = usual / 8 + Duration::from_micros(1);
         self.usual = Some(latency.clamp(usual.saturating_sub(step), usual + step));
     }
@@ -69,7 +77,8 @@ impl Health {
     }
 
     /// Whether stuck members may be skipped. `members` yields the weight of each member, and its
-    /// load if it has had a request. If half of them are stuck, the fault is probably not theirs.
+    /// load if it has had a request. If half of the members are stuck, the cause is probably common
+    /// to all of them, and skipping would not help.
     pub(super) fn may_skip<'a>(
         &mut self,
         members: impl Iterator<Item = (u32, Option<&'a Load>)>,
@@ -105,8 +114,9 @@ pub(super) type Rank = (u32, Duration);
 /// The rank of a member under [`Policy::LeastRequests`]. `weight` is the number of members that it
 /// stands for.
 ///
-/// At low load every member is idle, and a slow one would get a request as soon as it has finished
-/// the last. Among equals, a member therefore first rests for as long as it has worked.
+/// At low load all members have no outstanding request, so a slow member would be as likely to win
+/// as a fast member. To break the tie, a member *rests* after a response for as long as the request
+/// took: after a job of 200 ms, rested members are preferred for 200 ms.
 pub(super) fn busyness(load: &Load, weight: u32, now: Time) -> Rank {
     let rest_left = if weight == 1 { load.rest_left(now) } else { Duration::ZERO };
     (load.outstanding() / weight.max(1), rest_left)

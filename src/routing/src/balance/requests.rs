@@ -1,4 +1,12 @@
 //! The requests of one account that await a response, by reply subject.
+//!
+//! The balancer records a request here when it gives the request to a member of a queue group. A
+//! later message to the reply subject removes the record. A periodic *sweep* finds the requests
+//! that were never answered.
+//!
+//! Every published message could be a response, and hashing every subject would be costly. So the
+//! table also keeps the *shapes* of its reply subjects, a bit mask of their lengths and first
+//! bytes, which rules out most messages at once.
 
 use hashbrown::HashTable;
 use ringmesh_ring::Time;
@@ -14,7 +22,7 @@ pub(super) struct Record {
     /// The hash of the reply subject.
     pub(super) hash: u64,
     pub(super) sent_at: Time,
-    /// The request's position among those of its member.
+    /// The request's number among the requests of its member.
     pub(super) number: u64,
     /// The member's slot in the balancer.
     pub(super) member: u32,
@@ -28,7 +36,8 @@ pub(super) enum RequestStatus {
     Waiting,
     /// The request has been counted as unanswered.
     Overdue,
-    /// Several requests have used the reply subject at once. The record only marks that subject.
+    /// Several pending requests have the same reply subject, so a response cannot be attributed.
+    /// The record stays only to keep that subject from being tracked.
     Shared,
 }
 
@@ -52,7 +61,8 @@ enum Activity {
     Recording,
 }
 
-/// Two bits that stand for a subject's length and first byte. Inboxes agree in both.
+/// A mask with one bit for a subject's length and one for its first byte. The inboxes of a client
+/// library all have the same length and first byte, so they set few bits.
 #[inline]
 pub(super) fn shape(subject: &[u8]) -> u64 {
     let first = subject.first().copied().unwrap_or_default();
@@ -69,7 +79,7 @@ impl Requests {
         self.records.len() >= RECORDS_MAX
     }
 
-    /// Whether overdue requests must make room for new ones.
+    /// Whether the table is more than half full, so that a sweep drops overdue requests early.
     pub(super) fn is_crowded(&self) -> bool {
         self.records.len() > RECORDS_MAX / 2
     }

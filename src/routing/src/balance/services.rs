@@ -1,8 +1,13 @@
-//! Services: the queue groups that get requests, by account, filter and name.
+//! The state that the balancer keeps per *service*: a queue group that gets requests, identified by
+//! account, filter and queue name.
 //!
-//! A service exists while a member refers to it. Its statistics stay for another minute or two
-//! after the group has become empty, so that they survive a restart of its members and are scraped
-//! once more.
+//! A service has the group's health (its usual latency), and may have statistics for monitoring. It
+//! exists while a tracked member refers to it. Its statistics stay for another minute or two after
+//! the group has become empty, so that they survive a restart of the members and are scraped once
+//! more.
+//!
+//! Only `SERVICES_MAX` services have statistics. When all places are taken, an account with few
+//! places takes one from the account with the most.
 
 use std::collections::BTreeMap;
 use std::hash::BuildHasher;
@@ -37,9 +42,9 @@ pub(crate) struct ServiceKey<'a> {
 
 struct Service {
     account: AccountId,
-    /// The seeded hash of the filter and the queue name. They are not stored, because each pending
-    /// request can keep a service whose members have left. A collision would only merge two groups
-    /// of one account.
+    /// The seeded hash of the filter and the queue name. Storing the strings would let a tenant use
+    /// much memory, since each pending request can keep alive a service whose members have left. A
+    /// collision would only merge two groups of one account.
     name: u64,
     /// The hash in the index.
     hash: u32,
@@ -115,7 +120,7 @@ impl Services {
         let service = &mut self.services[slot];
         service.references -= 1;
         if service.references == 0 {
-            // The next members may be of another version.
+            // Forget what we learned: the next members may run another version of the service.
             service.health = Health::default();
             service.suspension = Suspension::default();
             self.remove_if_unused(slot);
@@ -159,8 +164,9 @@ impl Services {
         self.remove_if_unused(slot);
     }
 
-    /// The position in `measured` that a service of `account` may take: that of a service without
-    /// members, or else one of the account that has most, if that has more than its share.
+    /// The position in `measured` that a service of `account` may take over. A service without
+    /// members gives way first. Otherwise the account with the most positions gives one up, if it
+    /// has at least two more than `account`.
     fn replaceable(&self, account: AccountId) -> Option<usize> {
         let services = || self.measured.iter().map(|slot| slot.map(|slot| &self.services[slot]));
         let is_unused = |service: &Service| service.references == 0;
@@ -180,8 +186,9 @@ impl Services {
 
     /// Drops the statistics of the groups that are empty now, and were at the last check.
     ///
-    /// Monitoring adds up the statistics of all shards, and would take a sum that falls for a
-    /// restart. So members on other shards count too, and all shards check at the same time.
+    /// Monitoring adds up the statistics of all shards. If one shard dropped its part alone, the
+    /// sum would fall, which a scraper reads as a restart. So a group counts as empty only if it
+    /// has no member on any shard, and all shards check at the same time.
     #[cold]
     pub(super) fn expire(
         &mut self,

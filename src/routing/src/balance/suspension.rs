@@ -2,6 +2,9 @@
 //!
 //! Some publishers set a reply subject that nobody uses. Their requests teach the balancer nothing,
 //! and would fill the table that the other groups of the account need.
+//!
+//! So after 4,096 requests in a row without any response, the group is not tracked for 500 ms. Then
+//! the count starts again. Any response ends the suspension.
 
 use std::time::Duration;
 

@@ -1,4 +1,9 @@
-//! Bounded backlogs for the control plane.
+//! Bounds what the shards can queue for the control thread.
+//!
+//! The channel to the control thread is unbounded, and clients could send it requests faster than
+//! it handles them. So each batch is wrapped in an `Inbound`, which adds the batch's size to a
+//! shared counter, the *backlog*, and subtracts the size when the batch is taken or dropped. While
+//! the backlog is at 8 MiB or more, new batches are refused.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

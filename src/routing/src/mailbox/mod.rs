@@ -1,11 +1,18 @@
-//! Message passing between shards, and from the control thread.
+//! Message passing between shards, and from the control thread to a shard.
 //!
-//! Each pair of shards has one FIFO queue per direction, shared by interest, messages and barriers.
-//! A turn's messages for a shard are batched into one block. The sender wakes the receiver with its
-//! doorbell. Messages that differ only in their bodies cross as one entry, a [`Run`].
+//! Each pair of shards has one lock-free FIFO queue per direction, a *mailbox*. Interest, published
+//! messages and barriers share that queue, so they arrive in the order of posting. A *barrier* is a
+//! marker whose acknowledgement proves that the receiver has processed all earlier entries.
 //!
-//! Above its byte limit a mailbox [is full](Mailboxes::is_full), and the publisher is paused.
-//! Entries that do not fit the queue are buffered by the sender and never dropped.
+//! The sender collects entries during a turn of its event loop. At the end of the turn, `flush`
+//! pushes them and rings the receiver's doorbell, which wakes the receiver. Consecutive published
+//! messages are serialized into one block, a `MessageBatch`, so 500 small messages take one entry
+//! of the queue. Within a batch, messages that differ only in their bodies can be stored as one
+//! [`Run`]: the subject once, and then all the bodies.
+//!
+//! Nothing is dropped. If the queue has no room, the sender keeps the entries and tries again in
+//! the next turn. Above 8 MiB of undelivered messages a mailbox [is full](Mailboxes::is_full), and
+//! the sender pauses its publishers until the receiver reports `Drained`.
 
 mod inbound;
 
@@ -33,8 +40,9 @@ pub use inbound::Inbound;
 
 /// The capacity of a queue, in entries.
 const MESSAGES_MAX: usize = 1024;
-/// Entries buffered by the sender above which interest changes wait. It is below the limit for
-/// messages, so that subscription churn does not pause the publishers of other accounts.
+/// With more than this many entries waiting at the sender, further interest changes must wait.
+/// Publishers are paused only at `MESSAGES_MAX`, so a client that subscribes and unsubscribes
+/// rapidly is stopped before it can pause the publishers of other accounts.
 const BACKLOG_MAX: usize = MESSAGES_MAX / 2;
 /// The [weight](MessageBatch::weight) of a mailbox's batches above which it is full.
 const MAILBOX_BYTES_MAX: usize = 8 << 20;
@@ -54,7 +62,8 @@ pub enum ShardMessage {
     },
     /// A new connection for a resumable session of the receiver.
     Resume(Box<Handover>),
-    /// The new weight of the interest of the sender's clients or routes; 0 removes it.
+    /// The interest of the sender's clients or routes in a key has a new weight, which for a queue
+    /// group is the number of members. A weight of 0 removes the interest.
     Interest(Side, SharedKey, u32),
     /// An interest change of one leaf node, route or gateway.
     PeerInterest {
@@ -71,11 +80,13 @@ pub enum ShardMessage {
     Evict(Token),
     /// Messages for the receiver's clients.
     Batch(MessageBatch),
-    /// The client of the JetStream API request that begins the next batch, for its advisories.
+    /// The client that sent the JetStream API request at the start of the next batch. Advisories
+    /// describe that client.
     Requester(Box<Requester>),
     /// A packet for the receiver's JetStream.
     JetStream(bytes::Bytes),
-    /// The mailbox from the receiver is half empty again, so its publishers may resume.
+    /// The sender has emptied half of the mailbox that the receiver fills, so the receiver may
+    /// resume its paused publishers.
     Drained,
     /// Requests an acknowledgement once all earlier entries are processed.
     Barrier {
@@ -90,14 +101,15 @@ pub enum ShardMessage {
     BarrierDone(Token),
     /// A request from the receiver's client had no responder.
     UnansweredRequest(UnansweredRequest),
-    /// How a publisher's recent recipients on the sending shard are doing.
+    /// Whether the sender's subscribers keep up with a publisher on the receiving shard.
     Recipients {
         /// A connection of the receiving shard.
         publisher: Token,
         /// Whether none of them keeps up.
         all_lag: bool,
     },
-    /// A publisher has added too much to a full queue of the sending shard, or may continue.
+    /// Asks the receiver to pause a publisher that has added too much to a full queue on the
+    /// sending shard, or to resume that publisher.
     Hold {
         /// A connection of the receiving shard, or the token of the server's own messages.
         publisher: Token,
@@ -126,11 +138,12 @@ pub enum ShardMessage {
 /// The queue for which a publisher is asked to wait.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum HoldCause {
-    /// The slowest of its recipients. The publisher waits only if none of the others keeps up.
+    /// The queue of the publisher's slowest recipient. The publisher waits only if none of its
+    /// other recipients keeps up.
     Slowest,
     /// An account's backlog on a link to another server. The publisher waits in any case.
     Link(ConnSlot, AccountId),
-    /// Its account's JetStream queue. A client or leaf node waits in any case.
+    /// The JetStream queue of the publisher's account. A client or leaf node waits in any case.
     JetStream,
 }
 
@@ -197,7 +210,9 @@ pub enum Side {
     Routes,
 }
 
-/// The source of interest that shards do not aggregate, because forwarding rules depend on it.
+/// A source of interest that a shard announces separately, instead of adding it to a `Side`. The
+/// forwarding rules need to know the source: for example, a message must not return to the leaf
+/// node cluster that it came from.
 #[derive(Clone, Debug)]
 pub enum PeerSide {
     /// Leaf nodes of this origin cluster, or hubs.
@@ -233,8 +248,9 @@ impl<'a> GroupLists<'a> {
 #[derive(Default)]
 pub struct MessageBatch {
     bytes: Vec<u8>,
-    /// The bytes that its messages would take as separate entries. Limits apply to this, because
-    /// each message of a run gets its own control line on delivery.
+    /// The bytes that the batch's messages would take if none were stored as a run. Limits apply to
+    /// the weight rather than to the real size, because each message of a run gets its own control
+    /// line when it is delivered.
     pub weight: usize,
     /// The number of messages.
     pub messages: u32,
@@ -332,7 +348,8 @@ impl MessageBatch {
         self.weight += self.bytes.len() - self.last;
     }
 
-    /// Turns the message that was just added into a run, with these further bodies of its length.
+    /// Turns the message that was just added into a run, by appending further `bodies`. Each has
+    /// the same length, `len`, as the first body.
     fn repeat<'a>(&mut self, len: usize, bodies: impl ExactSizeIterator<Item = &'a [u8]>) {
         let more = bodies.len();
         let count = u32::try_from(more + 1).expect("a run is no longer than a receive");
@@ -588,7 +605,7 @@ impl<C> Mailboxes<C> {
     #[must_use]
     pub fn is_full(&self, shard: ShardId) -> bool {
         self.outgoing[shard.index()].as_ref().is_some_and(|outgoing| {
-            // Relaxed: the counter synchronizes nothing.
+            // Relaxed ordering is enough, because no other data is published through the counter.
             outgoing.bytes.load(Ordering::Relaxed) + outgoing.open.weight > MAILBOX_BYTES_MAX
                 || outgoing.waiting.len() > MESSAGES_MAX
         })

@@ -1,7 +1,10 @@
 //! Fair queuing for a route: one control queue, and one message queue per account.
 //!
-//! Control traffic (PING, INFO, interest) has priority. Accounts are served round-robin by bytes,
-//! switching only at message boundaries, so that one account cannot starve the others.
+//! Accounts share a route. With a single queue, 50 MiB from account A would delay a small request
+//! of account B, and also the PINGs that keep the route alive. So each account has its own queue,
+//! and `take` fills the next batch for the socket: first with control traffic (PING, INFO,
+//! interest), then with about 64 KiB from each account in turn. It switches accounts only between
+//! messages.
 //!
 //! Invariant: `pending_bytes` is the length of everything in the queues.
 

@@ -1,9 +1,13 @@
-//! Estimates which subjects a connection's queued bytes belong to.
+//! Estimates which subjects fill a connection's outbound queue, for the reports on slow consumers.
 //!
-//! Counting by subject would cost every delivery, and parsing a whole queue would stall the shard.
-//! The queue is therefore sampled at regular byte intervals. That is possible because a segment
-//! either starts with a message (copied, or a shared run), or is the shared payload of the message
-//! that ends the one before.
+//! Counting bytes by subject would slow down every delivery, and parsing a whole queue would stall
+//! the shard. So the queue is sampled at 512 regular intervals. For a queue of 64 MiB, each sample
+//! stands for 128 KiB, which are attributed to the first few messages of the segment that the
+//! sample falls into.
+//!
+//! Parsing can start at any segment of the queue, because a segment is one of two things. Either it
+//! starts with a control line, or it is a shared payload whose control line ends the previous
+//! segment.
 
 use std::collections::BTreeMap;
 
@@ -79,7 +83,8 @@ impl<'a> Sampler<'a> {
         }
     }
 
-    /// Samples a shared segment, which is a payload if `before` ends with a control line.
+    /// Samples a shared segment. If `before`, the previous segment, ends with a control line, the
+    /// shared segment is that line's payload. Otherwise the shared segment holds whole messages.
     fn sample_shared(&mut self, before: &'a [u8], bytes: &'a [u8], samples: usize) {
         let mut end = 0;
         let mut last = None;

@@ -1,8 +1,12 @@
-//! Bandwidth estimation for routes, used to size send batches.
+//! Estimates a route's bandwidth, to choose the size of its send batches.
 //!
-//! Data that has left the account queues can no longer be reordered. On a slow network, a large
-//! batch therefore causes head-of-line blocking for other accounts. Throughput is measured only
-//! while there is a backlog, because only then does it reflect the available bandwidth.
+//! A route takes turns between its accounts, but bytes that are in a batch can no longer be
+//! overtaken. At 10 MB/s, a batch of 256 KiB from one account would delay all other accounts by 26
+//! ms. On such a *low-bandwidth* route, a batch is therefore only what the network carries in 150
+//! µs, and at least 4 KiB.
+//!
+//! Throughput is measured only while the route has a backlog. At other times it shows how much the
+//! publishers send, not how much the network can carry.
 
 use std::time::Duration;
 

@@ -3,17 +3,22 @@
 use ringmesh_auth::permissions::{Lists, Permissions, Rules};
 use ringmesh_base::subject;
 
-/// A leaf node's subscribe deny list at its hub, together with its `deny_imports`.
+/// The subjects that a leaf node may not receive from its hub: the subscribe deny list of its user
+/// at the hub, together with its own `deny_imports`.
 ///
-/// nats-server has one filter for the deliveries of any connection with such a list. It enables the
-/// filter at the first wildcard or queue subscription that overlaps the list, for as long as the
-/// connection lasts. At a leaf node those deliveries are the messages to the hub. Deployments
-/// depend on both halves: a subscription to `>` at the hub does not get the denied subjects, and a
-/// leaf node that may receive nothing still feeds the hub's literal subscriptions.
+/// In nats-server this list also affects the opposite direction, and we reproduce that. nats-server
+/// filters the deliveries on any connection that has a deny list. It turns the filter on at the
+/// first wildcard or queue subscription that overlaps the list, and never turns it off. On a leaf
+/// node, the deliveries on the hub's connection are the messages that go *to* the hub.
+///
+/// Deployments depend on both states. With `secret.>` denied, a hub client that subscribes to `>`
+/// turns the filter on, and does not get the leaf node's `secret.a`. With `>` denied, a leaf node
+/// still feeds a hub that has only literal subscriptions, because the filter stays off.
 #[derive(Debug)]
 pub struct DeniedImports {
     list: Box<Permissions>,
-    /// The filters with which a subscription must overlap; empty once one has.
+    /// A wildcard or queue subscription that overlaps one of these filters turns the filtering on.
+    /// The list is empty from then on.
     triggers: Vec<String>,
 }
 
@@ -34,7 +39,8 @@ impl DeniedImports {
 
     /// Notes a subscription that crosses the connection.
     pub fn on_subscription(&mut self, filter: &[u8], has_queue: bool) {
-        // Either side subscribes to gateway replies by itself, whatever the permissions.
+        // Both servers subscribe to gateway replies by themselves, whatever the permissions. That
+        // subscription must not turn the filtering on.
         if (has_queue || subject::has_wildcard(filter))
             && !filter.starts_with(b"_GR_.")
             && self.triggers.iter().any(|trigger| subject::overlap(trigger.as_bytes(), filter))

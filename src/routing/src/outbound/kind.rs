@@ -1,4 +1,9 @@
 //! What the router needs to know about the peer of a link to encode messages for it.
+//!
+//! For example, a route usually wants the account's name in each `RMSG`, a leaf node never does,
+//! and only some servers understand Ringmesh's protocol extensions. A *hub* is a server to which
+//! this server connects as a leaf node. A *fence group* is the queue group in which a stream's
+//! leader subscribes (see `router::fence`).
 
 use std::collections::VecDeque;
 
@@ -192,8 +197,9 @@ impl LeafLink {
         self.is_hub && !self.supports_fences
     }
 
-    /// Whether the remote is a hub that may be in the hub cluster `name`. A server without a
-    /// cluster name may be in any: nats-server does not advertise a generated one.
+    /// Whether the remote is a hub that may be in the hub cluster `name`. If either name is
+    /// unknown, the answer is yes: nats-server does not advertise a cluster name that it has
+    /// generated.
     #[must_use]
     pub(crate) fn may_belong_to_hub(&self, name: Option<&Name>) -> bool {
         let names = name.zip(self.hub_cluster.as_deref());

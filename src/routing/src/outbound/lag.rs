@@ -1,10 +1,14 @@
-//! Whether a recipient keeps up with what it is offered.
+//! Whether a recipient keeps up with its publishers.
 //!
-//! An empty queue does not prove that. While a publisher waits for its slowest recipient, the
-//! others catch up, although they could not follow the publisher either. A recipient that was
-//! behind therefore goes on *lagging*, for a multiple of the time that it was behind. One that is
-//! somewhat faster than the slowest lags throughout, and the publisher stays at the slowest one's
-//! pace. One that is many times faster soon counts as keeping up, and releases the publisher.
+//! A publisher is slowed down only while none of its recipients keeps up. An empty queue does not
+//! prove that a recipient keeps up. Say a publisher offers 100 MB/s, A reads 10 MB/s and B reads 12
+//! MB/s. While the publisher waits for A, B empties its queue. If B now counted as keeping up, the
+//! publisher would be released and A would overflow, and soon afterwards B as well.
+//!
+//! So a recipient that was *behind* (above its high-water mark) goes on *lagging* after it has
+//! caught up, for eight times as long as it was behind, and at most 10 s. B therefore lags
+//! throughout, and the publisher stays at A's pace. A recipient that is many times faster than A is
+//! behind only briefly, soon counts as keeping up, and releases the publisher.
 
 use std::time::Duration;
 
@@ -23,7 +27,7 @@ const MEMORY_MAX: Duration = Duration::from_secs(10);
 pub struct Lag {
     /// Since when the queue has been above its high-water mark.
     behind_since: Option<Time>,
-    /// The end of the lag that follows from earlier backlogs.
+    /// Until when the recipient lags because of earlier backlogs.
     until: Time,
     /// The latest report of a peer server about the recipients behind it.
     pub reported: Recipients,
@@ -48,7 +52,8 @@ impl Lag {
         self.behind_since.is_some()
     }
 
-    /// Whether the recipient does not lag.
+    /// Whether the recipient is neither behind nor lagging, and has not reported slow recipients of
+    /// its own.
     #[must_use]
     #[inline]
     pub fn keeps_up(&self, now: Time) -> bool {

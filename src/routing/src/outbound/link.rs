@@ -1,11 +1,24 @@
-//! Per-connection socket state and flow control.
+//! The socket, the outbound queue and the flow control state of each connection.
 //!
-//! A [`Link`] tracks the operations in flight on a socket, its pending output, and whether the peer
-//! keeps up. A shard's links live in a [`LinkTable`]; slot index and generation form the
-//! connection's token.
+//! A [`Link`] tracks the operations in flight on one socket, the output that waits to be sent, and
+//! whether the peer keeps up. It does no I/O itself. A shard's links live in a [`LinkTable`]. The
+//! index in that table is the connection's *slot*. The slot and a generation together are its
+//! *token*, which becomes stale when the connection is removed, so that a late completion cannot
+//! reach the slot's next user.
 //!
-//! To *seal* output is to pass it through the connection's [`Transport`]: compression, WebSocket
-//! framing and TLS.
+//! Output takes four steps:
+//!
+//! 1. The router gets the link from `LinkTable::writer` and appends to its queue. That marks the
+//!    link *dirty*, which puts it on the list to flush.
+//! 2. At the end of the turn, the shard calls `refill` for each dirty link. `refill` *seals* the
+//!    next part of the output: it passes the bytes through the connection's [`Transport`], for
+//!    compression, WebSocket framing and TLS.
+//! 3. `take_batch` returns the bytes for one send.
+//! 4. When the send completes, the queue keeps whatever the socket did not accept.
+//!
+//! A route has a queue per account in front of step 2, so that accounts take turns. A connection to
+//! another Ringmesh server may also have a *resumable session*, which keeps sent bytes until the
+//! peer acknowledges them, and sends them again on a new socket after a fault.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -55,9 +68,10 @@ pub struct OutboundLimits {
     pub write_deadline: Duration,
 }
 
-/// Watermarks on a recipient's pending bytes.
+/// Thresholds on the bytes that are queued for a recipient.
 ///
-/// The engine's backpressure policy sets them. They are compared here, once per message.
+/// The shard's backpressure policy chooses the values. The router compares a recipient's queue with
+/// them for each message.
 #[derive(Clone, Copy, Debug)]
 pub struct PendingWatermarks {
     /// Above this, a recipient is slow if its socket is full.
@@ -207,7 +221,8 @@ impl ReceiveMode {
         }
     }
 
-    /// Adapts the bulk size after a receive of `len` bytes, of which `rest` exceeded the budget.
+    /// Adapts the size of bulk receives. The last receive returned `len` bytes, and the
+    /// connection's budget for the turn ran out with `rest` of them unprocessed.
     #[must_use]
     pub fn adapted(self, len: usize, rest: usize) -> Self {
         let Self::Bulk(max) = self else { return self };
@@ -254,7 +269,8 @@ pub struct Link {
     pub estimator: Option<Box<BandwidthEstimator>>,
     /// Whether the peer keeps up.
     pub lag: Lag,
-    /// What a link to a server drops; `None` until it has had to.
+    /// The state for dropping messages on a link to a server; `None` until the link first has to
+    /// drop any.
     pub shedding: Option<Box<Shedding>>,
     /// The transport layers.
     pub wire: Wire,
@@ -264,7 +280,8 @@ pub struct Link {
     pub guard: Option<Box<Guard>>,
     /// The deliveries to report to their consumers if a client disconnects.
     pub unacked: Option<Box<Unacked>>,
-    /// The fence groups that do not take this peer's messages yet.
+    /// The fence groups that are newer than the last PING that this peer has answered. See
+    /// `router::fence`.
     pub unconfirmed_fences: Unconfirmed,
     /// The kind of peer, which decides how messages are encoded for it.
     pub kind: LinkKind,
@@ -300,7 +317,8 @@ pub struct Link {
     pub receive_mode: ReceiveMode,
     /// The state of the send operation.
     pub send: SendState,
-    /// Whether the last send was short, or a low-bandwidth route still has a backlog.
+    /// Whether the socket is the bottleneck: it did not accept all of the last send, or this is a
+    /// low-bandwidth route that still has a backlog.
     pub refused: bool,
     /// Whether the link is on the flush list.
     pub dirty: bool,
@@ -400,8 +418,9 @@ impl Link {
         self.resumable.as_deref().map_or(0, Resumable::retained_bytes)
     }
 
-    /// Forgets the oldest [retained](Self::retained_bytes) bytes until they fit `limit` together
-    /// with the pending ones. A link that is down needs them all, and overflows instead.
+    /// Forgets the oldest [retained](Self::retained_bytes) bytes, until retained and pending bytes
+    /// together fit in `limit`. A link that is down forgets nothing, because it cannot resume
+    /// without those bytes. It overflows instead.
     pub fn trim_retained(&mut self, pool: &mut Pool, limit: usize) {
         let room = limit.saturating_sub(self.pending_bytes());
         if let Some(resumable) = self.resumable.as_mut().filter(|resumable| !resumable.is_down()) {
@@ -496,8 +515,9 @@ impl Link {
         self.is_multiplexed() || self.kind.leaf().is_some()
     }
 
-    /// Whether to wait for writability before building the next batch. A batch takes long on a
-    /// low-bandwidth route, so building it late lets newer messages get ahead of the backlog.
+    /// Whether to wait until the socket is writable before building the next batch. Nothing can
+    /// overtake a batch once it is built. On a low-bandwidth route, building it at the last moment
+    /// lets newer messages of other accounts get ahead of the backlog.
     #[must_use]
     pub fn awaits_writable(&self) -> bool {
         let may_wait =
@@ -557,15 +577,17 @@ impl Link {
 
     /// Takes the batch that [`refill`](Self::refill) has prepared.
     pub fn take_batch(&mut self, pool: &mut Pool) -> Option<Batch> {
-        // A session that awaits the peer's offset frames nothing, and leaves its output in `queue`.
+        // Outside routes, `queue` holds both the framed batch and the output that is still
+        // unframed. A resumable session frames nothing while it waits to hear where the peer wants
+        // to continue, and unframed bytes must not reach the socket.
         let is_unframed = self.resumable.is_some()
             && self.account_queues.is_none()
             && !self.queue.has_partial_batch();
         if is_unframed { None } else { self.queue.take(pool) }
     }
 
-    /// Moves about `bytes` of the protocol's output to the empty `out`: as it is, or as a frame of
-    /// a resumable session.
+    /// Moves about `bytes` of queued output to `out`, which must be empty. A resumable session
+    /// wraps the bytes in a frame.
     fn dequeue(&mut self, pool: &mut Pool, bytes: usize, out: &mut Vec<Segment>) {
         if self.resumable.as_deref().is_none_or(Resumable::takes_output) {
             match (&mut self.account_queues, self.wire.transport()) {
@@ -693,8 +715,9 @@ impl Link {
         }
     }
 
-    /// Removes the output that must precede the start of a resumable session: all of it, except
-    /// the messages of a route, which may follow its control lines at any time.
+    /// Removes and returns the output that must be sent before a resumable session starts. For a
+    /// route that is only the control queue, since its messages may be sent later. For other links
+    /// it is everything.
     pub fn take_plain_lines(&mut self, pool: &mut Pool) -> Vec<u8> {
         let mut segments = pool.list();
         self.control_queue().drain_to(pool, usize::MAX, &mut segments);
@@ -721,7 +744,8 @@ impl Link {
         now: Time,
     ) -> Option<OwnedSocket> {
         debug_assert!(!self.is_sending() && !self.is_receiving(), "a completion would be misread");
-        // What was sealed for the old connection is of no use. The session has its plaintext.
+        // Bytes that were encrypted or compressed for the old connection are useless on the new
+        // connection. The session has kept their plaintext, and sends that again.
         if self.account_queues.is_some() {
             self.queue.discard(pool);
         } else {
@@ -772,7 +796,7 @@ pub struct LinkTable {
     entries: Vec<Entry>,
     free: Vec<ConnSlot>,
     dirty: Vec<ConnSlot>,
-    /// Links that are still dirty after a flush.
+    /// Links that the current flush has put off until the next turn.
     postponed: Vec<ConnSlot>,
     /// The buffer pool shared by all queues.
     pub pool: Pool,

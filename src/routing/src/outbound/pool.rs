@@ -1,7 +1,12 @@
-//! The buffer pool for outbound data.
+//! The buffer pool for outbound data, so that a warm shard delivers messages without allocating.
 //!
-//! Blocks are recycled once sent, and reused in LIFO order while they are still in the CPU cache.
-//! The free lists are bounded; surplus blocks are deallocated.
+//! There are two kinds of block. An ordinary block (2, 8 or 64 KiB) belongs to one queue, which
+//! copies messages into it. A *shared* block is reference-counted, and holds bytes that several
+//! queues send, such as one large payload for 100 subscribers.
+//!
+//! Blocks return to the pool once they are sent. The block that returned last is reused first,
+//! because it is probably still in the CPU cache. The free lists are bounded, and surplus blocks
+//! are deallocated.
 
 use std::sync::Arc;
 

@@ -1,8 +1,12 @@
 //! The outbound byte queue of one connection.
 //!
-//! A queue holds encoded protocol data as segments. Small messages are copied into a tail block;
-//! data for many subscribers references a shared block. The queue does no I/O: its owner takes a
-//! [`Batch`] and reports how much of it was sent.
+//! A queue holds encoded protocol data as a list of *segments*. Small messages are copied one after
+//! another into the last block, the *tail*. A payload of 2 KiB or more can instead be a reference
+//! to a shared block, so 100 subscribers of a 1 MiB message cost 100 control lines and no copy of
+//! the payload.
+//!
+//! The queue does no I/O. Its owner takes a [`Batch`] of segments, sends it, and reports how many
+//! bytes the socket accepted. The remainder of a short send becomes the next batch.
 //!
 //! Invariant: `pending_bytes` counts all unsent bytes, including the batch in flight.
 
@@ -37,7 +41,8 @@ pub struct Queue {
     appended: u32,
     /// Whether the last append was a shared segment.
     ends_with_shared: bool,
-    /// Selects smaller blocks for a low-bandwidth route, because blocks are dequeued whole.
+    /// Makes the queue use smaller blocks. A block is dequeued whole, and on a low-bandwidth route
+    /// a large block would delay the other accounts for too long.
     pub is_low_bandwidth: bool,
 }
 
@@ -107,8 +112,9 @@ impl Queue {
         self.write(pool, bytes.len(), |out| out.extend_from_slice(bytes));
     }
 
-    /// Appends static bytes such as PONG. An empty queue references them without allocating a
-    /// block; otherwise a copy is smaller than a segment.
+    /// Appends static bytes such as PONG. An empty queue only references the bytes, which saves
+    /// taking a block. Any other queue copies them, since a few bytes take less room than a new
+    /// segment.
     pub fn push_static(&mut self, pool: &mut Pool, bytes: &'static [u8]) {
         if self.segments.is_empty() && self.tail.capacity() == 0 {
             self.push(pool, Segment::Static(bytes));
@@ -138,7 +144,7 @@ impl Queue {
         self.appended = self.appended.saturating_add(1);
     }
 
-    /// Moves the queued payloads out of registered memory, except those of the current batch.
+    /// Moves the queued payloads out of registered memory. The current batch stays as it is.
     pub fn evict(&mut self, pool: &mut Pool, eviction: &mut Eviction) {
         let appended = std::mem::take(&mut self.appended) as usize;
         for segment in self.segments.iter_mut().rev().take(appended) {
@@ -247,7 +253,8 @@ impl Queue {
     /// Appends a whole block.
     pub fn append_block(&mut self, pool: &mut Pool, block: Vec<u8>) {
         if block.is_empty() {
-            // An empty segment would look like work.
+            // With an empty segment in the queue, `has_work` would be true although there is
+            // nothing to send.
             return pool.recycle_block(block);
         }
         self.push(pool, Segment::Own(block));

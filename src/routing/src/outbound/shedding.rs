@@ -1,8 +1,12 @@
-//! What a route, gateway or leaf node connection drops as a last resort.
+//! Dropping messages on a route, gateway or leaf node connection, as a last resort.
 //!
-//! Closing such a link would cut off everyone who shares it, so its publishers are made to wait
-//! instead. If the server reaches its memory limit all the same, the link *sheds*: it drops new
-//! messages of the accounts that have a backlog on it. Control lines do not pass through here.
+//! A slow client is closed. Closing a slow link to another server would cut off everyone who shares
+//! the link, so its publishers are made to wait instead. If this server reaches its memory limit
+//! all the same, it picks a link to *shed*: for 50 ms, the link drops new messages of the accounts
+//! that have a backlog on it. Control lines such as PING and interest are never dropped.
+//!
+//! This module holds a link's state for that. `RecipientLoad::admit_to_server` makes the decision
+//! for each message.
 
 use std::time::Duration;
 
@@ -19,7 +23,8 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 pub(crate) enum Traffic {
     /// A message from a connection, or a system event. It may be shed.
     BestEffort,
-    /// The server's own responses, deliveries and requests. JetStream waits instead of losing them.
+    /// The server's own responses, deliveries and requests. They are never shed: JetStream waits
+    /// for the link instead.
     Served,
     /// Replication has its own flow control. It neither waits nor is shed.
     Replication,

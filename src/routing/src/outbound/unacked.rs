@@ -1,8 +1,14 @@
-//! The deliveries that a client has yet to acknowledge, of consumers that redeliver on disconnect.
+//! Tracks the JetStream deliveries that a client has yet to acknowledge, for consumers that
+//! redeliver as soon as a worker disconnects.
 //!
-//! A delivery is an ordinary message, so it also reaches whoever subscribes to `>`. If such an
-//! observer counted as its holder, ending `nats sub '>'` would give the job of a connected worker
-//! to a second one. Only the connection that has asked for a delivery holds it.
+//! Such a consumer marks each delivery with the header `Ringmesh-Holder`. The worker's server
+//! remembers the delivery's ack subject until the worker publishes to that subject. If the worker
+//! disconnects first, the server sends `-GONE` to the ack subject, and the consumer need not wait
+//! for its ack wait to expire.
+//!
+//! A delivery is an ordinary message, so it also reaches a bystander that subscribes to `>`. If the
+//! bystander owed an acknowledgement too, ending `nats sub '>'` would give the job of a connected
+//! worker to a second worker. So only the connection that asked for a delivery is its *holder*.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::hash::BuildHasher;
@@ -18,22 +24,25 @@ use crate::sublist::Subscription;
 
 /// Marks a delivery whose consumer is told if the recipient disconnects without acknowledging it.
 pub const HOLDER_HEADER: &str = "Ringmesh-Holder";
-/// Its value if the holder is the connection whose pull request had the delivery's subject as its
-/// reply subject.
+/// The value of `HOLDER_HEADER` for a pull consumer. The holder is the connection whose pull
+/// request had the delivery's subject as its reply subject.
 pub const HELD_BY_PULL: &str = "pull";
-/// Its value if the holder has a subscription to exactly the delivery's subject. If that must be in
-/// a queue group, a space and the group follow.
+/// The value of `HOLDER_HEADER` for a push consumer. The holder has a subscription to exactly the
+/// delivery's subject. If the consumer delivers to a queue group, a space and the group's name
+/// follow.
 pub const HELD_BY_PUSH: &str = "push";
 /// The acknowledgement that the server sends for a client that has disconnected.
 pub const ACK_GONE: &[u8] = b"-GONE";
 
-/// The most subjects per connection. An older delivery is left to its ack wait.
+/// The most ack subjects that are remembered per connection. Older deliveries are forgotten, and
+/// are redelivered only after their ack wait.
 const SUBJECTS_MAX: usize = 4096;
-/// Longer than any ack subject of a consumer. A leaf node could send much longer ones.
+/// The longest ack subject that is remembered. A consumer's ack subjects are always shorter, but a
+/// leaf node could send much longer subjects.
 const SUBJECT_LEN_MAX: usize = 768;
 
-/// The most reply subjects of pull requests per connection. The deliveries for an older request
-/// are left to their ack wait.
+/// The most reply subjects of pull requests that are remembered per connection. The deliveries for
+/// an older request are redelivered only after their ack wait.
 const INBOXES_MAX: usize = 1024;
 
 /// Ack subjects in the order of their delivery.
@@ -42,13 +51,15 @@ pub struct Unacked {
     by_subject: BTreeMap<Rc<[u8]>, u64>,
     by_age: BTreeMap<u64, Rc<[u8]>>,
     inserted: u64,
-    /// Hashes of the reply subjects of the connection's pull requests, the latest last. Its server
-    /// does not know the consumers, so it has them for all, and they must be small.
+    /// The reply subjects of the connection's pull requests, the latest last. This server cannot
+    /// know which consumers redeliver on disconnect, so it records every pull request, and keeps
+    /// only a hash to save memory.
     inboxes: VecDeque<u64>,
 }
 
 impl Unacked {
-    /// Remembers a consumer's delivery to a subscription of `link`, if that holds it.
+    /// Records that this connection owes an acknowledgement, but only if it asked for the delivery.
+    /// A bystander on `>` owes nothing.
     pub(crate) fn on_delivery(
         link: &mut Link,
         subscription: &Subscription,
@@ -119,15 +130,16 @@ impl Unacked {
     }
 }
 
-/// The value of [`HOLDER_HEADER`]. The consumer's is the last: a worker that publishes a job to
-/// another stream with its headers has stored an earlier one.
+/// The last value of [`HOLDER_HEADER`], which is the value that the consumer added. There can be an
+/// earlier value, if a worker has published a delivery with all its headers to another stream.
 fn holder_of(block: &[u8]) -> Option<&[u8]> {
     let values = headers::lines(block)
         .filter_map(|line| line.strip_prefix(HOLDER_HEADER.as_bytes())?.strip_prefix(b":"));
     values.last().map(<[u8]>::trim_ascii)
 }
 
-/// A client gains nothing from a collision, since it could as well send the request.
+/// The hash needs no seed. A collision would make a client the holder of a delivery, which the
+/// client could also achieve by sending the pull request.
 fn hash_of(inbox: &[u8]) -> u64 {
     FixedState::default().hash_one(inbox)
 }

@@ -1,8 +1,9 @@
-//! Delivery to clients that speak another protocol than NATS.
+//! Delivery to clients that speak a protocol other than NATS, such as MQTT.
 //!
 //! The link of such a client has an [`Adapter`]. The router matches its subscriptions like any
-//! others, and then lends the adapter an [`Outlet`], through which it writes the message in its own
-//! format. The limits on pending bytes, backpressure and the statistics stay with the router.
+//! others, and then lends the adapter an [`Outlet`], through which the adapter writes the message
+//! in its own format. The limits on pending bytes, backpressure and the statistics stay with the
+//! router.
 
 use std::any::Any;
 
@@ -37,12 +38,14 @@ pub struct Outlet<'a> {
     pub subscription: &'a Subscription,
     /// The message.
     pub message: &'a Message<'a>,
-    /// The subject that the client is to see. A consumer's delivery has that of the stored message.
+    /// The subject that the client is to see. For a consumer's delivery, this is the subject of the
+    /// stored message.
     pub subject: &'a Subject,
     /// The reply subject that the client is to see.
     pub reply: Option<&'a Subject>,
-    /// The adapter has left it for the call, so its `kind` is that of a NATS client, and its
-    /// `held_bytes` are 0. Nothing that is reached from here may depend on either.
+    /// The client's link. The adapter is taken out of the link for the duration of the call, so the
+    /// link looks like a NATS client's: `kind` is `Client` and `held_bytes` is 0. Code that is
+    /// called from here must not rely on either.
     link: &'a mut Link,
     pool: &'a mut Pool,
     marks: &'a PendingWatermarks,
@@ -67,10 +70,11 @@ impl<'a> Outlet<'a> {
         &body[self.message.headers().len()..body.len() - CRLF.len()]
     }
 
-    /// Whether the client has room for the message, beside the adapter's `held_bytes`.
+    /// Whether the client has room for the message, counting the adapter's `held_bytes` as queued.
     ///
-    /// If it has and is slow, the publisher will be paused. If it has not, the client will be
-    /// closed, unless the server drops messages for slow clients and this one `may_be_dropped`.
+    /// If there is room but the client is slow, the publisher will be paused. If there is no room,
+    /// the client will be closed. With `no_fast_producer_stall`, a message that `may_be_dropped` is
+    /// dropped before it comes to that.
     pub fn admit(&mut self, held_bytes: usize, may_be_dropped: bool) -> bool {
         let slot = ConnSlot::of(self.token);
         let account = self.message.account;
@@ -128,7 +132,7 @@ impl Publication<'_> {
         }
         let token = self.links.token(slot);
         let Some((link, pool)) = self.links.writer(slot) else { return false };
-        // The adapter leaves the link for the call, so that the outlet can borrow all the rest.
+        // Take the adapter out of the link, so that the outlet can borrow the link mutably.
         let Some(mut adapter) = link.kind.take_adapter() else { return false };
         let (subject, reply) = message.subject.delivered_as(message.reply);
         let mut outlet = Outlet {

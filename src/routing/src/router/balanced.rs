@@ -1,4 +1,13 @@
-//! Connects the fan-out to the [`Balancer`]: which messages are requests, and who may get them.
+//! Connects the fan-out to the [`Balancer`], which steers requests away from stuck members of a
+//! queue group.
+//!
+//! The balancer learns by pairing each request with its response. This module decides which
+//! messages count as requests (they have a reply subject and match a balanced group), and shows the
+//! balancer every message that may be a response.
+//!
+//! Another shard or server can be judged only if its responses pass through this shard. If they
+//! take another path, a healthy server would look stuck, so such requests are not tracked for
+//! remote members.
 
 use ringmesh_base::subject::{self, API_QUEUE, Name, RESERVED_QUEUE};
 use ringmesh_proto::headers;
@@ -33,11 +42,13 @@ impl BalancedRequest {
             return None;
         }
         let unprefixed = subject::without_gateway_prefix(reply);
-        // A response leaves a cluster through the outbound gateway, which may be on any shard.
+        // A response leaves a cluster through the outbound gateway, which may be on another shard,
+        // so this shard may never see the response.
         let crossed_gateway =
             unprefixed.is_some() || message.origin.provenance() == Provenance::Gateway;
         let reply = unprefixed.unwrap_or(reply);
-        // An acknowledgement is no response: JetStream paces its own deliveries.
+        // A JetStream delivery has an ack subject as its reply subject, but is not a request: its
+        // consumer paces the deliveries itself.
         if reply.starts_with(b"$JS.") || message.traced.is_some_and(|traced| traced.is_trace_only) {
             return None;
         }
@@ -46,7 +57,7 @@ impl BalancedRequest {
     }
 }
 
-/// Whether a group is balanced. The groups of the servers themselves have their own rules.
+/// Whether a group is balanced. The groups in which the servers themselves subscribe are not.
 #[inline]
 pub(super) fn is_balanced(group: &Name) -> bool {
     !group.starts_with(b"_")
@@ -69,9 +80,11 @@ pub(super) fn service_of<'a>(
     }
 }
 
-/// Whether the subscribers of a reply subject, `inbox`, draw every response through this shard.
-/// A request may name the inbox of a client elsewhere. Other servers then respond to that directly,
-/// and would look stuck.
+/// Whether every response will pass through this shard, given `inbox`, the subscriptions that match
+/// the reply subject.
+///
+/// That is normally so, but a request may name the inbox of a client on another server. Remote
+/// members then respond to that server directly, and would look stuck from here.
 pub(super) fn draws_responses(
     inbox: &Matches,
     subscriptions: &Slab<Subscription>,

@@ -1,7 +1,13 @@
-//! A publisher's last control line and its recipients.
+//! The cache behind the fast path (`repeat`): a publisher's last control line, and the recipients
+//! of that line.
 //!
-//! Consecutive messages usually repeat their control line exactly, so one comparison replaces
-//! parsing and matching.
+//! A feed of fixed-size messages on one subject, or a benchmark, sends the same line again and
+//! again, such as `PUB ticks 64`. For such a publisher, comparing the input with the cached line
+//! replaces parsing the line and matching its subject. A line that differs in any byte, even only
+//! in the payload size, takes the ordinary path.
+//!
+//! The recipients are computed only when a line repeats, and are valid until the account's
+//! subscriptions change.
 
 use std::ops::Range;
 
@@ -20,7 +26,8 @@ pub struct CachedPublish {
     pub account: AccountId,
     /// The sublist generation for which the fields below are valid; `None` until computed.
     pub generation: Option<u64>,
-    /// Whether the line and its recipients are ordinary, so that the fast path applies.
+    /// Whether the fast path can serve this line. It cannot if, for example, a queue group or a
+    /// stream matches the subject.
     pub is_ordinary: bool,
     /// The cost of one message with this line, in the unit of [`work`](ringmesh_base::work).
     pub work: u64,
@@ -30,7 +37,7 @@ pub struct CachedPublish {
     pub(crate) groups: Vec<RecipientGroup>,
     /// The recipients on this shard, sorted so that each group is contiguous.
     pub members: Vec<Recipient>,
-    /// The subject, which may be the reply subject of a request to a queue group.
+    /// The hash of the subject. The messages may be responses, for which the balancer is waiting.
     pub(crate) subject: ReplyKey,
     /// The other shards that have recipients.
     pub shards: ShardSet,

@@ -1,8 +1,12 @@
-//! The routes and outbound gateways of all shards.
+//! A directory of the routes and outbound gateways on all shards of this server.
 //!
-//! Gateway replies name a cluster and a server, and queue groups prefer the nearest cluster. Each
-//! shard therefore keeps a replica of this directory, which the others update through its mailbox.
-//! It is empty on a server without gateways.
+//! A shard normally finds other servers only through their interest. Gateways need two more
+//! lookups. A response with the prefix `_GR_.<cluster>.<server>.` must go to the cluster and server
+//! that the prefix names, whatever their interest. And a queue group without a member in this
+//! cluster prefers the nearest other cluster. The connection in question may be on any shard, so
+//! each shard keeps a copy of this directory, which the other shards update through the mailboxes.
+//!
+//! The directory is empty on a server without gateways.
 
 use std::time::Duration;
 
@@ -53,7 +57,7 @@ struct GatewayEntry {
 
 impl Directory {
     /// Sets or removes the entry of a connection of `shard`, in the replica of shard `here`.
-    /// Returns whether the connection had or has one.
+    /// Returns whether the connection had or has an entry.
     pub fn set(
         &mut self,
         here: ShardId,

@@ -1,28 +1,32 @@
 //! Fencing of publishes to the streams of a cluster.
 //!
 //! A publisher does not address a stream's leader. Its message goes to every server with interest
-//! in the subject, and the leader is one of them. That can store a message twice:
+//! in the subject, and the leader is one of those servers. Without fencing, a stream could store a
+//! message twice:
 //!
 //! 1. Server A leads a stream on `orders`, and a client of server B subscribes to `orders` too. A
 //!    publish on server C is therefore sent to both. The route to B is stalled.
 //! 2. A stores the message and acknowledges it. Then A fails, and B is elected.
 //! 3. The route recovers. B receives its copy, which now matches the stream, and stores it again.
 //!
-//! The same happens to a copy for a deposed leader whose unsubscription is still in transit, if it
-//! is elected again, and to a message for a deleted stream if a new one takes its subject.
+//! The same can happen without B's client. B may be a former leader whose unsubscription had not
+//! yet reached C, and then be elected again. Similarly, a delayed message for a deleted stream
+//! could land in a new stream with the same subject.
 //!
 //! Each newly elected leader therefore subscribes in a queue group, the *fence group*, whose random
-//! name acts as a fencing token. A routed message lists the queue groups that its first server has
-//! chosen for it, and reaches no others. In step 1, C cannot know the name that B will choose, so
-//! in step 3 only B's client gets the copy. A leader thus accepts only messages that were routed
-//! after its election, which no earlier leader can commit.
+//! name acts as a fencing token. A routed message lists the queue groups that the publisher's
+//! server has chosen for it, and reaches no other groups. In step 1, C cannot know the name that B
+//! will choose, so in step 3 only B's client gets the copy. A leader thus accepts only messages
+//! that were routed after its election, which no earlier leader can commit.
 //!
-//! Fence groups are advertised only to Ringmesh servers: those of the cluster, and hubs, which also
-//! send a copy to each member. Everything else sees a plain subscription that delivers nothing
-//! ([`INTEREST_ONLY`]), and the first of those servers that a message reaches selects its groups.
+//! Fence groups are advertised only to Ringmesh servers that can send copies to several members of
+//! the cluster: the other members, and the hubs to which the members connect as leaf nodes. All
+//! other servers see a plain subscription, which attracts messages but delivers nothing
+//! ([`INTEREST_ONLY`]). The first server on a message's way that knows the fence group then selects
+//! it.
 //!
-//! A nats-server as a member or a hub sends several copies too, but names no groups. For it, the
-//! order of its connection takes the place of the name; see [`Unconfirmed`].
+//! A nats-server that is a member or a hub also sends several copies, but names no fence groups.
+//! Its messages are fenced by their order on the connection instead; see [`Unconfirmed`].
 
 use std::collections::BTreeMap;
 
@@ -44,9 +48,10 @@ const FIRST_PREFIX: &str = "_js_fence_first_";
 /// Which fence groups take a message from a route or a leaf node connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fencing {
-    /// Those that the message names.
+    /// The groups that the message names.
     ByName,
-    /// All but those that are [`Unconfirmed`] on this connection, and refuse it.
+    /// Every fence group, except that a group which is still [`Unconfirmed`] on this connection may
+    /// refuse the message.
     ByPing(ConnSlot),
 }
 
@@ -60,11 +65,12 @@ impl Fencing {
 
 /// The fence groups that are newer than the last PING that a peer has answered.
 ///
-/// The peer may have routed what precedes its PONG before the leader was elected, and an earlier
-/// leader may have stored another copy. What follows the PONG was routed after the election.
+/// After an election we send the peer a PING. A message that arrives before the PONG may have been
+/// routed before the election, so an earlier leader may have stored another copy. A message that
+/// arrives after the PONG was routed after the election, and is safe.
 ///
-/// Usually no other copy was stored, and nats-server would keep the message. A group therefore
-/// refuses only those that could repeat an acknowledged write.
+/// Usually no other copy was stored, and nats-server would keep the message. So an unconfirmed
+/// group refuses only the messages that could repeat an acknowledged write.
 #[derive(Debug, Default)]
 #[expect(clippy::box_collection, reason = "every connection has this field, and few use it")]
 pub struct Unconfirmed(Option<Box<BTreeMap<Box<[u8]>, Time>>>);
@@ -94,8 +100,9 @@ impl Unconfirmed {
         self.0.is_none()
     }
 
-    /// Whether `group` must not take a message. One without a reply subject is never acknowledged,
-    /// and the stream itself recognizes one with an id. The publisher of any other gets a timeout.
+    /// Whether `group` must not take a message. An unconfirmed group still takes a message without
+    /// a reply subject, which nobody can have acknowledged, and a message with a `Nats-Msg-Id`,
+    /// which the stream deduplicates. It refuses any other message, whose publisher gets a timeout.
     pub(super) fn refuses(&self, group: &[u8], message: &Message<'_>) -> bool {
         self.0.as_ref().is_some_and(|groups| groups.contains_key(group))
             && message.reply.is_some()
@@ -103,8 +110,9 @@ impl Unconfirmed {
     }
 }
 
-/// The fence group of a leader's term. Its name is secret, because groups of equal name compete for
-/// messages. `is_first` says that the stream has never stored a message.
+/// A new fence group for a leader's term. The name is unguessable, because a subscriber in a group
+/// of the same name would compete with the stream for messages. `is_first` says that the stream has
+/// never stored a message.
 #[must_use]
 pub fn group(secrets: &mut Secrets, is_first: bool) -> NameBuf {
     let (prefix, token) = (if is_first { FIRST_PREFIX } else { PREFIX }, secrets.number());
@@ -132,8 +140,9 @@ pub fn for_permissions(queue: Option<&[u8]>) -> Option<&[u8]> {
     queue.filter(|name| !is_group(name))
 }
 
-/// The fence group in the exporting account. It differs between imports, because a stream that
-/// imports a message under two subjects stores both.
+/// The fence group in which a stream subscribes in the exporting account of `import`. Each import
+/// gets its own group. A group receives a message only once, but a stream that imports the message
+/// under two subjects must store it twice.
 pub(super) fn imported_group(own: &Name, import: &StreamImport) -> NameBuf {
     let subjects = format!("{} {}", import.subject(), import.local());
     let suffix = format!("_{:08x}", crc32c::crc32c(subjects.as_bytes()));

@@ -1,5 +1,14 @@
 //! Forwarding to other servers: where a message may go, and its encoding for routes, gateways and
 //! leaf nodes.
+//!
+//! Another server gets one copy of a message, however many of its subscriptions match. The copy
+//! names the queue groups that the server must serve. For example, if a route has interest in
+//! `orders.*` and `orders.>`, and was also drawn for the group `workers`, it gets one `RMSG` that
+//! names `workers`. So the router first selects all servers, and `publish_to_servers` sends the
+//! copies at the end.
+//!
+//! A *plain* subscriber is a subscriber outside any queue group. A *hub* is a server to which this
+//! server connects as a leaf node.
 
 use ringmesh_auth::permissions::{Principal, namespace};
 use ringmesh_base::ids::ConnSlot;
@@ -20,7 +29,7 @@ use crate::sublist::Owner;
 pub(super) struct Scope {
     /// The routes' permissions deny its export.
     pub(super) skips_routes: bool,
-    /// The leaf node clusters that have it already.
+    /// The leaf node clusters that already have the message.
     pub(super) excluded: Excluded,
 }
 
@@ -34,12 +43,12 @@ pub(super) struct Audience<G> {
 /// What a copy of a message means to the plain subscribers of another server.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Plain {
-    /// They get it.
+    /// The copy is for them too.
     Included,
-    /// That server has none.
+    /// That server has no plain subscribers.
     Absent,
-    /// They have had their copy, so this one is marked as being for queue groups only. A
-    /// nats-server has no such mark, and delivers it to them again.
+    /// They have already had a copy, so this copy is marked as being for queue groups only. A
+    /// nats-server does not know the mark, and delivers the message to them again.
     Served,
 }
 
@@ -54,8 +63,9 @@ impl Plain {
 }
 
 impl Scope {
-    /// The shard or link through which a message reaches a remote subscription, which is a member
-    /// of `queue` or plain. `None` if the message must not go there, or the subscription is local.
+    /// The shard or link through which a message reaches a subscription of `owner`. `queue` is the
+    /// subscription's queue group, if it has any. Returns `None` if the message must not go there,
+    /// or if the subscriber is on this shard.
     #[inline]
     pub(super) fn target(
         self,
@@ -80,7 +90,8 @@ impl Scope {
             Owner::ShardRoutes(shard) | Owner::ShardRouteLeafs(shard, _) => {
                 return Some(RemoteTarget::ShardRoutes(shard));
             }
-            // The interest of a closed link is removed over several turns. It must not win a draw.
+            // Removing a closed link's interest takes several turns. If the link were picked for a
+            // queue group in the meantime, the message would be lost.
             Owner::Route(slot) | Owner::RouteLeafs(slot, _) => {
                 (slot, queue.is_none() || links.is_open(slot))
             }
@@ -167,8 +178,11 @@ impl Router {
         self.send(links, slot, response, audience, &mut Delivery::default());
     }
 
-    /// Queues a message on a route, gateway or leaf node connection, and counts it in `delivery`,
-    /// unless the link is closed. One that is shed counts too: it must not cause "no responders".
+    /// Queues a message on a route, gateway or leaf node connection, and counts it in `delivery`.
+    /// Does nothing if the link is closed.
+    ///
+    /// A message that the link drops because of its backlog is still counted. The subject has
+    /// subscribers, so the requester must not be told "no responders".
     pub(super) fn send<'g>(
         &mut self,
         links: &mut LinkTable,
@@ -187,7 +201,8 @@ impl Router {
         if !self.load.admit_to_server(slot, link, account, &self.route_marks, || cargo(message)) {
             return;
         }
-        // A leaf node's clients respond to the reply subject that they see.
+        // The leaf node's permissions may allow responses to the requests that it gets. Record the
+        // reply subject in the form that its clients will see and respond to.
         if let Some(guard) = &mut link.guard
             && let (_, Some(reply)) = subject.delivered_as(reply)
         {
@@ -236,7 +251,7 @@ impl Router {
     }
 }
 
-/// A message as a link with a backlog sees it.
+/// Describes a message for the decision whether a link with a backlog may drop it.
 fn cargo(message: &Message<'_>) -> Cargo {
     let traffic = match message.principal {
         _ if is_replication(message) => Traffic::Replication,
@@ -249,7 +264,8 @@ fn cargo(message: &Message<'_>) -> Cargo {
     Cargo { account: message.account, traffic, messages: 1, bytes }
 }
 
-/// Whether a gateway takes a message. The teardown of a closed one may be incomplete.
+/// Whether a message may be sent to a gateway. A closed gateway can still match, because removing
+/// its interest takes several turns.
 pub(super) fn may_cross(links: &LinkTable, slot: ConnSlot, message: &Message<'_>) -> bool {
     links.is_open(slot) && crosses_gateway(links, slot, message.account, message.subject)
 }
@@ -270,7 +286,8 @@ pub(super) fn may_go_to_leaf(
     if message.origin.excluded() == Some(slot) || excluded.contains(leaf.cluster) {
         return false;
     }
-    // The hub's own imports could send the request here again, without end.
+    // The request came from a hub through a service import. If it went back to that hub's cluster,
+    // the hub's own imports could send it here again, without end.
     if let Provenance::HubRequest(hub) = message.origin.provenance()
         && leaf.may_belong_to_hub(hub)
     {

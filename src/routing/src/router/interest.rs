@@ -1,12 +1,15 @@
 //! Adding and removing subscriptions, and the interest of other shards and servers.
 //!
-//! The interest of this shard's routes, leaf nodes and gateways is stored as one subscription per
-//! owner, account, subject and queue group.
+//! *Interest* says that an `Owner`, such as a route or another shard, has subscribers for a filter.
+//! For a queue group, its *weight* is the number of members. The interest of this shard's routes,
+//! leaf nodes and gateways is stored as one `Subscription` per owner, account, filter and queue
+//! group.
 //!
-//! That would be too costly for the interest of other shards, which all shards store. The sublists
-//! keep it in compact entries instead, and a message needs no more than their owner to find its
-//! way. So each such owner has one subscription per account, its *proxy*, which is in no sublist
-//! itself, and whose id a match reports for all the owner's entries.
+//! That would take too much memory for the interest of other shards, because every shard stores it:
+//! with 8 shards, 100,000 subjects would become 700,000 further subscriptions. The sublists keep
+//! that interest in compact entries instead. To route a message we need to know only an entry's
+//! owner. So each such owner has a single subscription per account, its *proxy*. The proxy is in no
+//! sublist, but a match reports the proxy's id for every entry of that owner.
 
 use std::sync::Arc;
 
@@ -65,7 +68,8 @@ impl<'a> InterestKey<'a> {
     }
 }
 
-/// A key that a table may have to store. A borrowed one is then copied, and a shared one is not.
+/// A key that a table may have to store. Storing an `InterestKey` copies its bytes, whereas storing
+/// a `SharedKey` only adds a reference.
 pub trait AsKey: Copy {
     /// The key, borrowed.
     fn as_key(&self) -> InterestKey<'_>;
@@ -228,7 +232,8 @@ impl Router {
         key: impl AsKey,
         update: impl FnOnce(u32) -> u32,
     ) -> (u32, u32) {
-        // A chunk of an object is routed by the filters that match it, which a proxy cannot tell.
+        // To route an object store's chunk, `is_stored_here` looks at the filters that match the
+        // chunk. A proxy does not have the filter, so such interest gets a full subscription.
         if owner.is_on_other_shard() && !key.as_key().subject.starts_with(OBJECTS) {
             self.update_shared(owner, key, update)
         } else {
@@ -357,7 +362,7 @@ impl Router {
 
     /// All interest, local and remote, with its owner and its weight.
     pub fn all_interest(&self) -> impl Iterator<Item = (Owner, InterestKey<'_>, u32)> {
-        // Only proxies have no weight.
+        // A subscription of weight 0 is a proxy, whose entries are listed below.
         let stored = self.subscriptions.iter().filter(|(_, subscription)| subscription.weight > 0);
         let stored = stored.map(|(_, own)| (own.owner, own.key(), own.weight));
         let shared = self.sublists.iter().flat_map(Sublist::shared).map(|(key, member)| {

@@ -1,4 +1,12 @@
 //! What the router observes about recipients while it delivers, for the shard's backpressure.
+//!
+//! The shard clears a `RecipientLoad`, lets one publisher's messages through the router, and then
+//! reads the result to decide whether that publisher must wait. The decision needs three facts:
+//!
+//! - whether any recipient keeps up, since one slow subscriber must not slow the others;
+//! - which lagging recipient is closest to overflowing, and how much the publisher added to it;
+//! - how much the publisher added to links to other servers that have a backlog. Such a link is
+//!   never closed for being slow, so its publishers wait even if other recipients keep up.
 
 use ringmesh_base::ids::{AccountId, ConnSlot};
 use ringmesh_proto::route::Recipients;
@@ -6,10 +14,11 @@ use ringmesh_ring::Time;
 
 use crate::outbound::{Cargo, Link, LinkTable, PendingWatermarks, Traffic};
 
-/// The recipients that keep up which are recorded at a time.
+/// The most entries of `RecipientLoad::healthy`.
 const HEALTHY_MAX: usize = 4;
-/// Backlogs are compared in steps of this size. Subscribers of one subject have nearly the same,
-/// and would otherwise take turns as the slowest with every message.
+/// Backlogs are compared in steps of this size. The subscribers of one subject have nearly equal
+/// backlogs, so an exact comparison would name another subscriber as the slowest after every
+/// message.
 const BACKLOG_STEP_BYTES: usize = 64 << 10;
 
 /// The recipients that the current publisher has reached.
@@ -19,9 +28,9 @@ pub struct RecipientLoad {
     pub now: Time,
     /// The first few recipients that [keep up](crate::outbound::Lag::keeps_up).
     pub healthy: Vec<(ConnSlot, AccountId)>,
-    /// The one among the others that is closest to overflowing.
+    /// The lagging recipient that is closest to overflowing.
     slowest: Option<Slowest>,
-    /// A lagging recipient has room for more at the moment.
+    /// Some lagging recipient has room for more messages at the moment.
     has_room: bool,
     /// A stream that keeps up has received a message.
     pub has_stored: bool,
@@ -30,8 +39,8 @@ pub struct RecipientLoad {
     /// An account whose JetStream queue the publisher's messages have filled beyond its high-water
     /// mark.
     pub congested: Option<AccountId>,
-    /// The [`work`](ringmesh_base::work) by which matching the last message exceeded its
-    /// deliveries.
+    /// How much more [`work`](ringmesh_base::work) it took to match the last message than to
+    /// deliver it.
     pub excess_work: u64,
     /// The messages that links have shed since the start. Never cleared.
     pub shed_msgs: u64,
@@ -79,8 +88,8 @@ impl RecipientLoad {
         self.to_servers.clear();
     }
 
-    /// Forgets what was added to the leaf nodes of an account, so that they count only as slow
-    /// clients would.
+    /// Forgets what was added to an account's leaf nodes. They then slow the publisher only as a
+    /// slow client would: if no other recipient keeps up.
     pub fn forget_leafs(&mut self, account: AccountId, links: &LinkTable) {
         let is_leaf = |slot| links.at(slot).is_some_and(|link| link.kind.leaf().is_some());
         self.to_servers.retain(|added| added.account != account || !is_leaf(added.slot));
@@ -129,10 +138,12 @@ impl RecipientLoad {
         let pending_bytes = link.pending_of(account);
         let urgency = match link.lag.reported {
             _ if link.has_stopped(self.now) => 0,
-            // A link to a server does not overflow, but a client behind it can.
+            // A link to a server is never closed for its backlog, so it is less urgent than a
+            // client. The arms below are for a server that reports slow clients of its own.
             Recipients::KeepUp if link.leads_to_server() => usize::from(is_slow),
             Recipients::KeepUp => pending_bytes / BACKLOG_STEP_BYTES,
-            // The client's own queue, on the other server, may hold as much again.
+            // The slow client's own queue on the other server may be as long as this queue, so
+            // count the backlog twice.
             Recipients::Lag => 2 * pending_bytes / BACKLOG_STEP_BYTES,
             Recipients::Full => usize::MAX,
         };
@@ -148,7 +159,8 @@ impl RecipientLoad {
         }
     }
 
-    /// Records a delivery to a route, gateway or leaf node. Returns false if it is shed.
+    /// Records a delivery to a route, gateway or leaf node. Returns false if the link must drop
+    /// (*shed*) the message.
     #[inline]
     pub(super) fn admit_to_server(
         &mut self,

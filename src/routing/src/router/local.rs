@@ -1,7 +1,9 @@
 //! Aggregated interest: subscriber counts per [`InterestKey`].
 //!
-//! Other shards and servers only learn whether a subject has subscribers, and how many members a
-//! queue group has.
+//! Other shards and servers need not hear of every subscription. They learn only whether a subject
+//! has subscribers, and how many members a queue group has. For example, if three clients subscribe
+//! to `orders`, only the first SUB and the last UNSUB are announced. If they subscribe in a queue
+//! group, every change of the count is announced, so that the others can weight their choice.
 //!
 //! Invariant: an entry exists exactly while its count is non-zero.
 

@@ -1,5 +1,10 @@
 //! JetStream and MQTT subjects that do not leave their domain through leaf node connections or
 //! gateways.
+//!
+//! A *domain* is a set of servers that form one JetStream. A leaf node and its hub can each have a
+//! domain, and both then serve `$JS.API.>`. If that subject crossed the connection, both sides
+//! would execute every request. The same goes for buckets of the same name, and for MQTT sessions
+//! with the same client id.
 
 use ringmesh_base::ids::{AccountId, ConnSlot};
 use ringmesh_base::subject;
@@ -46,8 +51,8 @@ pub fn is_mqtt_session_subject(subject: &[u8]) -> bool {
         && SESSIONS.iter().any(|filter| subject::covers(filter.as_bytes(), subject))
 }
 
-/// Whether a message is an object chunk that this cluster stores. It is withheld from leaf nodes
-/// and hubs, which may have a bucket of the same name.
+/// Whether a message belongs to an object store (`$O.`) that a stream of this cluster stores. Such
+/// a message is withheld from leaf nodes and hubs, which may have another bucket of the same name.
 pub(super) fn is_stored_here<'a>(
     subject: &[u8],
     mut subscribers: impl Iterator<Item = &'a Subscription>,
@@ -55,7 +60,8 @@ pub(super) fn is_stored_here<'a>(
     let is_stream = |subscription: &Subscription| {
         let may_be_stream = match subscription.owner {
             Owner::Internal(_) => true,
-            // Remote interest does not distinguish a stream from a client, except by its subjects.
+            // Remote interest does not say whether the subscriber is a stream. The stream of an
+            // object store is recognized by its filters, `$O.<bucket>.C.>` and `$O.<bucket>.M.>`.
             Owner::Route(_) | Owner::ShardRoutes(_) | Owner::Shard(_) => {
                 subscription.subject.ends_with(b".C.>") || subscription.subject.ends_with(b".M.>")
             }

@@ -1,13 +1,21 @@
 //! Subject matching and fan-out.
 //!
-//! The router knows subscriptions and links, but no sessions and no I/O. It has two equivalent
-//! paths: [`publish`](Router::publish) for one message, and [`repeat`] for messages that repeat a
-//! control line.
+//! The `Router` holds the subscriptions that one shard knows, in one *sublist* (a subject trie) per
+//! account. Given a `Message`, the router finds the matching subscriptions and appends the encoded
+//! message to the outbound queues of their connections. It does no I/O. It has two paths with the
+//! same result: [`publish`](Router::publish) for one message, and [`repeat`] for consecutive
+//! messages with the same control line.
 //!
-//! A message takes one hop in a cluster: one from a route is not forwarded to other routes.
+//! The `Origin` of a message decides where the message may go next. In a cluster a message takes
+//! one hop: if server A sends it to B, then B does not pass it on to C, because A has sent C a copy
+//! too. The same holds between the shards of a server.
 //!
-//! Invariant: a subscription is in its account's sublist exactly while it is in `subscriptions`,
-//! unless it is the proxy for the interest of another shard (see `interest`).
+//! The first shard or server also chooses who serves each queue group, and names those groups in
+//! the copy that it sends. If the group's last member there has left in the meantime, the receiver
+//! *redirects* the message: it sends the message on, for that group only.
+//!
+//! Invariant: a subscription is in its account's sublist exactly while it is in `subscriptions`.
+//! The exception is a *proxy*, which stands for the interest of another shard (see `interest`).
 
 mod adapter;
 mod balanced;
@@ -80,7 +88,8 @@ pub struct Message<'a> {
     pub header_len: Option<u32>,
     /// Headers, payload and CRLF.
     pub body: &'a [u8],
-    /// The shared block that starts with the body, if it has one.
+    /// The reference-counted block that starts with the body, if there is such a block. Recipients
+    /// of a large body share the block instead of copying the body.
     pub block: Option<&'a Arc<Block>>,
     /// Where the message came from.
     pub origin: Origin<'a>,
@@ -159,7 +168,9 @@ pub enum Origin<'a> {
         /// The [`fence`] groups that take the message.
         fencing: fence::Fencing,
     },
-    /// A hub of this shard, whose request a service import has republished in another account.
+    /// A hub connected to this shard sent a request, and a service import has republished the
+    /// request in another account. A *hub* is a server to which this server connects as a leaf
+    /// node.
     HubRequest {
         /// The slot of the connection's link.
         slot: ConnSlot,
@@ -195,7 +206,8 @@ fn is_named(groups: &[u8], group: &[u8]) -> bool {
     words(groups).any(|name| name == group)
 }
 
-/// The names in a list of queue groups. Invalid ones are skipped: no such group has a member.
+/// The names in a list of queue groups. Invalid names are skipped, since nobody can have joined
+/// such a group.
 pub fn names(groups: &[u8]) -> impl Iterator<Item = &Name> {
     words(groups).filter_map(|name| Name::new(name).ok())
 }
@@ -220,9 +232,12 @@ impl<'a> Origin<'a> {
         }
     }
 
-    /// The origin after a mapping has changed the subject. A leaf node has chosen its queue groups
-    /// for the old subject, and has served none of the new one. The first copy of a message serves
-    /// all of those, so a redirected one serves none.
+    /// The origin after a subject mapping has changed the message's subject.
+    ///
+    /// A leaf node names the queue groups that it wants served, but it chose them for the old
+    /// subject. Nobody has served the groups of the new subject, so the mapped message goes to all
+    /// of them. A redirected message is a second copy, and goes to no group: the first copy has
+    /// reached them all.
     #[must_use]
     pub const fn after_mapping(mut self) -> Self {
         if let Self::Leaf { groups, is_redirected, .. } = &mut self {
@@ -243,7 +258,7 @@ impl<'a> Origin<'a> {
         }
     }
 
-    /// Whether the message came from another server and has already been redirected.
+    /// Whether the message came over a route or a gateway and has already been redirected.
     const fn was_redirected_remotely(&self) -> bool {
         self.is_redirected() && self.provenance().is_multiplexed()
     }
@@ -267,7 +282,8 @@ impl<'a> Origin<'a> {
         !matches!(self, Self::Shard { .. })
     }
 
-    /// The client or the leaf node of this shard that is the publisher.
+    /// The publisher's slot, if the publisher is a client, leaf node or hub connected to this
+    /// shard.
     #[must_use]
     pub const fn client(&self) -> Option<ConnSlot> {
         match self {
@@ -278,7 +294,8 @@ impl<'a> Origin<'a> {
         }
     }
 
-    /// The connection that must not receive the message: a publisher without echo.
+    /// The connection that must not receive the message: a publisher that has disabled echo, or the
+    /// leaf node that sent the message.
     fn excluded(&self) -> Option<ConnSlot> {
         match *self {
             Self::Client { slot, echo } => (!echo).then_some(slot),
@@ -379,7 +396,7 @@ pub struct Router {
     sublists: Sublists,
     /// The accounts, for their names.
     accounts: Arc<Accounts>,
-    /// All subscriptions; the sublists' members are slots of this.
+    /// All subscriptions, indexed by `SubscriptionId`. The sublists store only the ids.
     pub subscriptions: Slab<Subscription>,
     /// An index of remote subscriptions by owner and key.
     remote_index: SlotIndex<SubscriptionId>,
@@ -388,9 +405,9 @@ pub struct Router {
     proxies: HashMap<(Owner, AccountId), interest::Proxy, FixedState>,
     /// Shadow subscriptions for stream imports.
     shadows: shadows::Shadows,
-    /// The watermarks of clients.
+    /// The queue sizes at which a client counts as slow, or is closed.
     pub marks: PendingWatermarks,
-    /// The watermarks of routes, gateways and leaf nodes.
+    /// The same thresholds for routes, gateways and leaf nodes.
     pub route_marks: PendingWatermarks,
     /// The recipients that the current publisher reached.
     pub load: RecipientLoad,
@@ -399,7 +416,7 @@ pub struct Router {
     pub work: u64,
     /// Links that have exceeded `max_pending`, for the caller to close.
     pub overflowed: Vec<ConnSlot>,
-    /// The buffers of an earlier message, for the next.
+    /// The `Outcome` of an earlier message, kept so that the next message can reuse its buffers.
     spare: Option<Box<Outcome>>,
     /// When this turn began.
     pub now: ringmesh_ring::Time,
@@ -419,7 +436,9 @@ pub struct Router {
     pub directory: Directory,
     /// Gateway reply mappings.
     pub replies: Replies,
-    /// Subscriptions added since [`take_new_interest`](Self::take_new_interest), once it is used.
+    /// The subscriptions added since the last call of
+    /// [`take_new_interest`](Self::take_new_interest). `None` until the first call, so that nothing
+    /// accumulates if nobody asks.
     new_interest: Option<interest::NewInterest>,
     /// Filters that route permissions deny for export.
     export_deny: Vec<String>,
@@ -475,7 +494,8 @@ impl Router {
     }
 
     /// Seeds the choice of queue members. Tenants can observe that choice, so `seed` must be
-    /// unrelated to that of the hash tables.
+    /// unrelated to the seed of the hash tables. Otherwise a tenant could work out which subjects
+    /// collide.
     pub fn seed_choices(&mut self, seed: u64) {
         self.random.seed(seed);
     }
@@ -486,12 +506,14 @@ impl Router {
         self.accounts = accounts;
     }
 
-    /// Sets the export deny list. It is checked per message, because wildcard interest can overlap
-    /// it.
+    /// Sets the subjects that route permissions deny for export. Every message is checked against
+    /// the list: filtering interest is not enough, since a peer's interest in `>` also matches a
+    /// denied `secret.>`.
     pub fn set_export_deny(&mut self, filters: &[String]) {
         if self.export_deny != filters {
             self.export_deny = filters.to_vec();
-            // Cached recipients reflect the old filters.
+            // The fast path has cached recipients under the old filters, so make it look them up
+            // again.
             self.sublists.invalidate();
         }
     }
@@ -521,7 +543,8 @@ impl Router {
         self.sublists.sweep(&self.accounts, self.now);
     }
 
-    /// The generation of an account's sublist, which changes with its interest.
+    /// A counter that changes whenever the account's subscriptions change. Recipients that were
+    /// cached at an earlier generation are stale.
     #[must_use]
     pub fn generation(&self, account: AccountId) -> u64 {
         self.sublists[account].generation()

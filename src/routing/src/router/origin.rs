@@ -1,9 +1,16 @@
-//! The provenance of messages, and the origin clusters of leaf nodes.
+//! How a message entered this server (its *provenance*), and the clusters that leaf nodes belong
+//! to.
 //!
-//! The leaf nodes of one cluster reach each other over their own routes, so neither interest nor
-//! messages may return to the cluster that they came from.
+//! Say the leaf nodes L1 and L2 form the cluster `edge`, and both connect to this server. L1 sends
+//! a message to L2 over their own route. If this server forwarded the message too, L2 would get it
+//! twice. So each leaf node connection has an *origin cluster*, here `edge`, and neither messages
+//! nor interest return to the origin cluster that they came from.
 //!
-//! Cluster ids are local to a shard. Messages and interest cross shards with the cluster's name.
+//! A *hub* is a server to which this server connects as a leaf node. All hubs count as one origin
+//! cluster.
+//!
+//! Each shard numbers the origin clusters by itself, so messages and interest cross shards with the
+//! cluster's name instead of its id.
 
 use std::collections::BTreeMap;
 
@@ -16,10 +23,13 @@ use super::LocalInterest;
 /// node of this server has it, so that interest is withheld from nobody.
 pub const UNNAMED: &Name = Name::from_static("_");
 
-/// The id of the pseudo-cluster of all hubs. Sharing it keeps this server from bridging them.
+/// The id of the origin cluster that stands for all hubs. Because the hubs share it, this server
+/// never forwards a message from one hub to another.
 const HUBS: u32 = 0;
-/// The id of the pseudo-cluster of leaf nodes in the accounts that they import streams from. A leaf
-/// cluster routes messages only within an account, so an import may lead back to it.
+/// The id of the origin cluster for the interest that leaf nodes have in other accounts, through
+/// stream imports. A leaf cluster routes a message only within one account, so an imported copy may
+/// go back to the cluster that the message came from. That interest therefore must not carry the
+/// leaf node's real origin cluster.
 const IMPORTERS: u32 = 1;
 /// The name under which other shards and servers know [`IMPORTERS`].
 const IMPORTERS_NAME: &Name = Name::from_static("_I_");
@@ -45,7 +55,8 @@ pub enum Provenance<'a> {
 }
 
 impl<'a> Provenance<'a> {
-    /// The origin cluster that routes name with the message.
+    /// The cluster of the leaf node that published the message, if a leaf node did. Routes carry
+    /// this name with the message.
     #[must_use]
     pub const fn leaf_cluster(self) -> Option<&'a Name> {
         match self {
@@ -158,7 +169,8 @@ impl OriginClusters {
         origins
     }
 
-    /// The origin of a cluster's interest in the accounts that it imports streams from.
+    /// The origin cluster for the interest that `cluster` has in other accounts through stream
+    /// imports.
     #[must_use]
     pub const fn of_shadows(cluster: u32) -> u32 {
         if cluster == HUBS { HUBS } else { IMPORTERS }
@@ -168,7 +180,8 @@ impl OriginClusters {
     #[inline]
     pub(super) fn excluded(&self, provenance: Provenance<'_>) -> Excluded {
         let origin = provenance.leaf_cluster().and_then(|name| self.id_of(name));
-        // Each member of this server's cluster has its own connection to the hub.
+        // A message from a route does not go to a hub either. Each member of this cluster has its
+        // own connection to the hub, so the message's first server has already sent it there.
         Excluded { origin, hubs: matches!(provenance, Provenance::Hub | Provenance::Route(_)) }
     }
 
@@ -183,7 +196,8 @@ impl OriginClusters {
         self.clusters.get_mut(id as usize)
     }
 
-    /// Adds a reference to an origin cluster, or to that of all hubs, and returns its id.
+    /// Adds a reference to the origin cluster `name`, and returns its id. `None` names the cluster
+    /// of all hubs.
     pub fn acquire(&mut self, name: Option<&Name>) -> u32 {
         let id = name.map_or(HUBS, |name| self.id_of(name).unwrap_or_else(|| self.insert(name)));
         self.clusters[id as usize].references += 1;
@@ -197,7 +211,8 @@ impl OriginClusters {
         id
     }
 
-    /// Makes a subscription hold a reference exactly while its weight is not zero.
+    /// Call this when the weight of a subscription from cluster `id` changes. The subscription
+    /// holds a reference to the cluster exactly while its weight is not zero.
     pub fn track(&mut self, id: u32, before: u32, after: u32) {
         match (before > 0, after > 0) {
             (false, true) => self.clusters[id as usize].references += 1,

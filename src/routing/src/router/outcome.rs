@@ -1,4 +1,9 @@
 //! What [`Router::publish`](super::Router::publish) returns.
+//!
+//! The router writes to the queues of this shard's connections itself. It has no access to the
+//! mailboxes or to JetStream, so the `Outcome` lists what the caller must still do: post the
+//! message to other shards, pass on the copies for internal subscriptions, and remove the
+//! subscriptions that have reached their limit.
 
 use ringmesh_base::ids::{ConnSlot, ShardSet, SubscriptionId};
 use ringmesh_base::subject::SharedName;

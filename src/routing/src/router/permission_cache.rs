@@ -38,7 +38,7 @@ impl Router {
         verdict
     }
 
-    /// Caches which subscribers may receive the subject that was just delivered.
+    /// Caches which subscribers may receive the subject of the message that was just delivered.
     pub(super) fn cache_permitted(&mut self, links: &LinkTable, message: &Message<'_>) {
         let Self { sublists, subscriptions, .. } = self;
         sublists[message.account].cache_permissions(|member, queue| {

@@ -1,4 +1,13 @@
 //! The publication of one message: match its subject, select the recipients, and deliver to them.
+//!
+//! 1. The account's sublist finds the *plain* subscriptions (outside any queue group) and the queue
+//!    groups that match the subject.
+//! 2. Each plain subscriber on this shard gets the message at once. For the interest of another
+//!    shard or server, the router only notes that the shard or server needs a copy.
+//! 3. Each queue group gets one member drawn (`queue_group`), which is treated in the same way.
+//! 4. Each noted server gets one copy, which names the groups that it must serve (`forward`).
+//! 5. The caller gets an `Outcome` with the rest: the other shards that need the message, and the
+//!    copies for *internal* subscriptions, which belong to JetStream and the server's own services.
 
 use ringmesh_auth::permissions::namespace::Namespace;
 use ringmesh_base::ids::{AccountId, ConnSlot, SubscriptionId};
@@ -17,7 +26,8 @@ use crate::sublist::{Matches, Member, Owner};
 
 /// One call of [`Router::publish`], after the subject has been matched.
 pub(super) struct Publication<'a> {
-    /// The router, without the account's sublist: the matches borrow from it.
+    /// The router. The account's sublist has been taken out of it, because the matches borrow the
+    /// sublist while the router changes.
     pub(super) router: &'a mut Router,
     pub(super) links: &'a mut LinkTable,
     pub(super) scope: Scope,
@@ -30,8 +40,9 @@ pub(super) struct Publication<'a> {
 
 /// The most internal subscriptions that one message is delivered to.
 const COPIES_MAX: usize = 1024;
-/// Bytes of one message's copies for the internal subscriptions of one account. Only sources that
-/// share a deliver subject need more than a few copies, and they detect the gap.
+/// The most bytes that one message's copies may take, for the internal subscriptions of one
+/// account. Only stream sources that share a deliver subject need more than a few copies, and a
+/// source notices a message that it has missed.
 const COPIED_BYTES_MAX: usize = 64 << 20;
 
 impl Router {
@@ -76,7 +87,8 @@ impl Router {
         }
         if !matches.queues.is_empty() && !is_for_servers(message) {
             for queue in &matches.queues {
-                // Each group draws a number, so the sequence does not depend on eligibility.
+                // Draw a number even for a group that will turn out not to be eligible, so that
+                // later choices do not depend on which groups were.
                 let random = publication.router.random.u64(..);
                 publication.publish_to_one(groups, queue, message, random);
             }
@@ -126,8 +138,8 @@ impl Publication<'_> {
         self.router.subscriptions.get(member.id.index()).map(|subscription| subscription.owner)
     }
 
-    /// Delivers to the plain subscriptions of this shard, and selects the shards and servers that
-    /// have others.
+    /// Delivers to the plain subscribers on this shard, and notes the other shards and servers that
+    /// have plain subscribers.
     #[inline]
     fn publish_to_plain(&mut self, matches: &Matches, message: &Message<'_>) {
         let is_for_servers = is_for_servers(message);
@@ -181,8 +193,9 @@ impl Publication<'_> {
         }
     }
 
-    /// Delivers to a client, subject to limits and permissions. Returns whether it did.
-    /// `is_permitted` means that the permission check is cached.
+    /// Queues a message for a client, unless its limits or permissions forbid that. Returns whether
+    /// the client got the message. `is_permitted` means that the cache already says the client may
+    /// receive this subject.
     #[inline(always)]
     pub(super) fn publish_to_client(
         &mut self,
@@ -205,8 +218,10 @@ impl Publication<'_> {
         if link.kind.adapter().is_some() {
             return self.publish_to_adapter(id, slot, message);
         }
-        // Clients see no gateway prefix, and a consumer's delivery has the stored subject. Both
-        // shorten the reply subject, so its length reveals them without a comparison of bytes.
+        // A client does not always see the subjects under which the message was routed. A gateway
+        // prefix is removed from the reply subject. A consumer's delivery carries the stored
+        // message's subject at the end of its reply subject, and that part becomes the subject.
+        // Both changes shorten the reply subject, so comparing lengths detects them.
         let (subject, reply) = message.subject.delivered_as(message.reply);
         let len = |reply: &Subject| reply.len();
         let is_rewritten = reply.map(len) != message.reply.map(len);
@@ -267,7 +282,8 @@ impl Publication<'_> {
 
     /// Delivers to an internal subscription. Returns whether it did.
     pub(super) fn publish_to_internal(&mut self, id: u32, message: &Message<'_>) -> bool {
-        // Only streams understand trace-only messages. Other handlers would execute the request.
+        // Only streams understand trace-only messages. Any other internal subscriber would execute
+        // the request.
         let is_for_stream = id >= WITH_CRLF && !message.subject.starts_with(b"$JS.");
         if !self.has_capacity() || (message.is_trace_only() && !is_for_stream) {
             return false;
@@ -298,13 +314,14 @@ impl Publication<'_> {
     }
 }
 
-/// Whether no client receives a message.
+/// Whether a message is only for servers, so that no client may receive it.
 #[inline]
 fn is_for_servers(message: &Message<'_>) -> bool {
     is_gateway_reply(message) || is_replication(message)
 }
 
-/// Subscribers see a gateway reply once the requester's server has removed its prefix.
+/// Whether the subject has a gateway prefix (`_GR_.`). Subscribers get such a response only after
+/// the requester's server has removed the prefix.
 #[inline]
 fn is_gateway_reply(message: &Message<'_>) -> bool {
     subject::without_gateway_prefix(message.subject).is_some()
@@ -317,7 +334,8 @@ pub(super) fn is_replication(message: &Message<'_>) -> bool {
         && Namespace::of(message.account, message.subject) == Namespace::Replication
 }
 
-/// The header length for a recipient, and the offset of the body to send.
+/// The header length to announce to a recipient, and the offset in the body at which to start
+/// sending. A recipient that does not support headers gets only the payload.
 pub(super) fn headers_for(link: &Link, message: &Message<'_>) -> (u32, u32) {
     let announced = message.header_len.unwrap_or(0);
     if link.headers { (announced, 0) } else { (0, announced) }

@@ -1,8 +1,18 @@
-//! Queue group member selection.
+//! Picks the member of a queue group that gets a message.
 //!
-//! Selection is weighted random among eligible members. Skipping ineligible ones after the draw
-//! would bias it towards their neighbours. For a request, the [balancer](crate::balance) may
-//! replace the drawn member with another of the same tier.
+//! A *member* is a subscription on this shard, or another shard or server, whose *weight* is the
+//! number of subscribers behind it. With one client here and a route that leads to three, the route
+//! is picked for three messages in four.
+//!
+//! Members are divided into *tiers* (`Rank`): this cluster's clients, then its leaf nodes, then
+//! other clusters. A tier is used only if no member of an earlier tier takes the message. Within a
+//! tier, the router makes a weighted random *draw* among the members that are eligible, given where
+//! the message came from. Drawing among all members and stepping past an ineligible member would
+//! favour that member's neighbour. If the drawn client refuses the message, for example because of
+//! its permissions, the router draws again without it.
+//!
+//! For a request, the [balancer](crate::balance) may replace the drawn member with another member
+//! of the same tier.
 
 use ringmesh_base::ids::{AccountId, ConnSlot};
 use ringmesh_base::subject::{API_QUEUE, Name, RESERVED_QUEUE};
@@ -35,7 +45,7 @@ struct Allowed {
     rank: Rank,
 }
 
-/// Member tiers, in order of preference. A tier is used only if the earlier ones have no member.
+/// Member tiers, in order of preference. A tier is used only if all earlier tiers have no member.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Rank {
     /// This server itself, for the JetStream API only. That keeps a client's requests in order, and
@@ -106,8 +116,9 @@ impl Allowed {
     fn of(message: &Message<'_>, name: &[u8], skips_routes: bool, links: &LinkTable) -> Self {
         let origin = &message.origin;
         let leaves = !skips_routes && (origin.may_leave() || origin.is_redirected());
-        // Only Ringmesh routes and hubs can name fence groups.
-        // A redirected message is a second copy, which no stream may take unless it is named.
+        // Only Ringmesh routes and hubs can name fence groups, so a message from any other server
+        // may reach a fence group without naming it. That does not hold for a redirected message,
+        // which is a second copy: the stream would store it twice.
         let is_fence = fence::is_group(name) && !origin.is_redirected();
         let is_for_group = |groups, fencing| match fencing {
             Fencing::ByPing(slot) if is_fence => {
@@ -175,11 +186,13 @@ impl Publication<'_> {
         }
     }
 
-    /// Finds a member if all the eligible ones are behind [avoided](is_avoided) links.
+    /// The last resort: finds a member when all eligible members are behind [avoided](is_avoided)
+    /// links.
     ///
-    /// Other shards and servers know only how many members this shard's links have, and so keep
-    /// sending their share. Such a message goes to a client of this shard instead, or is left to be
-    /// redirected. That happens once, because the links at its next stop may be avoided too.
+    /// Other shards and servers know only how many members this shard's links have, not that the
+    /// links are failing, so they keep sending their share. We give such a message to a client of
+    /// this shard instead, or return `None` so that the caller redirects it. A message is
+    /// redirected only once for this reason, because the links at its next stop may be avoided too.
     #[cold]
     fn draw_last(
         &mut self,
@@ -262,14 +275,15 @@ impl Publication<'_> {
                 }
                 break;
             }
-            // A closing client stays excluded. Others are restored after this message.
+            // Exclude the client that refused, and draw again. An open client becomes selectable
+            // again after this message. A closing client stays excluded.
             let Some(client) = chosen.client else { break };
             groups.set_selectable(&chosen, false);
             if self.links.is_open(client) {
                 self.router.refused.push(chosen);
             }
-            // Derive the next number from this one, so that retries do not advance the router's
-            // random sequence.
+            // Derive the next number from the current number, so that retries do not advance the
+            // router's random sequence.
             random = fastrand::Rng::with_seed(random).u64(..);
         }
         for chosen in self.router.refused.drain(..) {
@@ -294,7 +308,8 @@ impl Publication<'_> {
             return (drawn, None);
         }
         let is_visible = |chosen: &Chosen| chosen.client.is_some() || balanced.sees_remote_response;
-        // A lone shard or server has no alternative, and the member's shard keeps the statistics.
+        // If the only member is another shard or server, there is no alternative to pick. There is
+        // nothing to measure either, because the worker's own shard keeps the statistics.
         let is_lone_hop = drawn.client.is_none() && groups.members(queue).nth(1).is_none();
         if !is_visible(&drawn) || is_lone_hop {
             return (drawn, None);
@@ -380,7 +395,7 @@ impl Publication<'_> {
                     )
             }
             Owner::Gateway(slot) => may_cross(self.links, slot, message),
-            // The teardown of a closed connection may be incomplete.
+            // A closed route can still match, because removing its interest takes several turns.
             Owner::Route(slot) | Owner::RouteLeafs(slot, _) => {
                 allowed.routes && self.links.is_open(slot)
             }

@@ -1,7 +1,11 @@
 //! Redirection of a queue message whose member has left while the message was on its way.
 //!
-//! Invariant: a redirected message is for its queue group only, wherever it goes from here. The
-//! plain subscribers have had their copy; see [`Plain::Served`].
+//! Say server A picks server B for the group `workers`, and B's last worker unsubscribes before the
+//! message arrives. Instead of dropping the message, B *redirects* it to another shard or server
+//! that has a member.
+//!
+//! Invariant: a redirected message is for its queue group only, wherever it goes from here.
+//! Subscribers outside the group have already had their copy; see [`Plain::Served`].
 
 use ringmesh_base::ids::{ConnSlot, ShardSet};
 use ringmesh_base::subject::Name;
@@ -12,14 +16,16 @@ use super::{Delivery, Message, RemoteTarget, Router};
 use crate::outbound::LinkTable;
 use crate::sublist::{Eligible, Member, Owner};
 
-/// What speaks against a target, the gravest first. The least in this order is preferred.
+/// What speaks against a target. The derived order compares the fields from the top, so the gravest
+/// drawback comes first. The smallest value is preferred.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Drawbacks {
     /// The message may be lost there.
     is_avoided: bool,
-    /// It is a nats-server with plain subscribers, which would get the message again.
+    /// The target is a nats-server with subscribers outside the group, which would get the message
+    /// a second time.
     repeats: bool,
-    /// It is in another cluster.
+    /// The target is in another cluster.
     is_gateway: bool,
 }
 
@@ -47,7 +53,9 @@ impl Router {
         let scope = self.scope(message);
         let (matches, groups) = self.sublists[message.account].search(message.subject);
         let queue = matches.queues.iter().find(|queue| *queue.name == *group)?;
-        // Members that are denied the message keep their interest, so it would loop forever.
+        // This shard has members, but none took the message, for example because their permissions
+        // deny it. Their interest stays, so two such servers would pass the message back and forth
+        // for ever.
         if message.origin.was_redirected_remotely() && groups.has_clients(queue) {
             return None;
         }

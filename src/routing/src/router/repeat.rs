@@ -1,8 +1,18 @@
 //! The fast path for consecutive messages with the same control line.
 //!
-//! The recipients and their outbound control lines (*heads*) are cached until interest changes. A
-//! run of messages is encoded once per distinct head and shared among its recipients. It crosses to
-//! another shard whole, and takes the same path there.
+//! Say one receive holds 200 messages that all begin with `PUB ticks 64`. The ordinary path would
+//! parse, match and encode 200 times. Here, `prepare_repeated` finds the recipients once, and
+//! encodes the control line that each will get, its *head*, such as `MSG ticks 1 64`. The result is
+//! cached until the account's subscriptions change.
+//!
+//! `publish_repeated` then delivers the whole *run* of 200 messages. Recipients with the same head,
+//! such as clients that use the same sid, form a group. The run is encoded once per group, and the
+//! group's members share those bytes. The run also crosses to another shard in one piece, and takes
+//! the same path there.
+//!
+//! The fast path gives up, and the messages take the ordinary path, if any recipient needs a
+//! decision per message: a queue group, a stream, an import, a leaf node or an auto-unsubscribe
+//! limit.
 
 use std::sync::Arc;
 
@@ -64,7 +74,7 @@ pub struct RepeatedDelivery {
     pub gateways: u64,
 }
 
-/// The common parts of a line's messages.
+/// What all messages with one control line have in common.
 #[derive(Clone, Copy)]
 pub struct PublishTemplate<'a> {
     /// The account in which the messages are published.
@@ -78,7 +88,8 @@ pub struct PublishTemplate<'a> {
 }
 
 impl Router {
-    /// Whether the cached subject has a gateway reply mapping.
+    /// Whether the cached subject is the reply subject of a request from another cluster, so that a
+    /// response needs a gateway prefix (see `replies`).
     pub fn has_reply_mapping(&mut self, last: &CachedPublish) -> bool {
         let mut words = last.bytes.split(|byte| matches!(byte, b' ' | b'\t' | b'\r'));
         let subject = words.by_ref().filter(|word| !word.is_empty()).nth(1);
@@ -110,7 +121,7 @@ impl Router {
         last.work += each * u64::from(last.shards.len());
     }
 
-    /// Collects the recipients. Returns whether all qualify.
+    /// Collects the recipients in `last`. Returns whether the fast path can serve all of them.
     fn collect(
         &mut self,
         links: &LinkTable,
@@ -122,7 +133,9 @@ impl Router {
         let skips_routes = !origin.may_leave() || self.skips_routes(template.subject);
         let crosses = |slot| crosses_gateway(links, slot, template.account, template.subject);
         let matches = self.sublists[template.account].matches(template.subject);
-        // A message from another server may be for a fence group that it does not name.
+        // A client's message needs a member drawn for each queue group. A message from a route or
+        // another shard names no group here, so groups can be ignored, except for a stream's fence
+        // group, which may take a message that does not name it.
         if matches
             .queues
             .iter()
@@ -180,7 +193,8 @@ impl Router {
                 last.members.push(Recipient { slot, subscription: member.id, is_route });
             }
         }
-        // A request without a recipient here may need status 503.
+        // A client's request without a recipient on this shard may have to be answered with "no
+        // responders", which only the ordinary path does.
         !last.members.is_empty() || template.reply.is_none() || origin.client().is_none()
     }
 
@@ -242,7 +256,9 @@ impl Router {
     ) -> RepeatedDelivery {
         let mut delivered = RepeatedDelivery::default();
         let last = repeated.last;
-        // A requester may use one inbox for all its requests. Messages with headers never get here.
+        // These messages may be responses, since a requester can use one inbox for all its
+        // requests. They count as successes: an error code is a header, and messages with headers
+        // never get here.
         self.balancer.complete(last.account, last.subject, || Outcome::Success, self.now);
         for group in &last.groups {
             let head = &last.heads[group.head.clone()];
@@ -325,8 +341,9 @@ impl Router {
         delivered
     }
 
-    /// Queues encoded messages for one recipient. A blocked recipient gets a copy unless the block
-    /// is at least half full, so that it pins no mostly empty blocks.
+    /// Queues encoded messages for one recipient, by reference to `block` if possible. A recipient
+    /// whose socket is full gets a copy instead, unless the block is at least half full. Otherwise
+    /// its backlog could keep many nearly empty blocks allocated.
     fn repeat_encoded(
         &mut self,
         links: &mut LinkTable,
@@ -368,7 +385,8 @@ impl Router {
             // Only the messages of connections take the fast path, and never replication.
             let cargo = || Cargo { account, traffic: Traffic::BestEffort, messages: count, bytes };
             if !self.load.admit_to_server(to.slot, link, account, &self.route_marks, cargo) {
-                // The flush reports the loss.
+                // The link has dropped the messages. Put it on the flush list, because the flush
+                // reports such losses.
                 links.touch(to.slot);
                 return false;
             }

@@ -1,8 +1,13 @@
-//! Gateway reply mapping.
+//! Routing responses back across gateways.
 //!
-//! A response can overtake the interest in its reply subject. A recently subscribed reply subject
-//! therefore crosses a gateway with the prefix `_GR_.<cluster>.<server>.`, which routes the
-//! response. The responder sees the unprefixed subject; its server restores the prefix.
+//! A client in cluster A subscribes to a new inbox and at once sends a request to cluster B. The
+//! response can be ready before B has heard of the interest in the inbox, and B would drop it. So
+//! for 2 s after a subscription, a matching reply subject crosses a gateway with the prefix
+//! `_GR_.<cluster>.<server>.`, which names the requester's server. A message to such a subject is
+//! routed by the prefix, regardless of interest.
+//!
+//! The responder sees the reply subject without the prefix. Its server remembers a *mapping* from
+//! that subject to the prefixed subject, and puts the prefix back on the response.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -15,7 +20,8 @@ use ringmesh_ring::Time;
 
 /// The time after which interest is assumed to have reached all clusters.
 const KNOWN_AFTER: Duration = Duration::from_secs(2);
-/// Recent subscriptions scanned per request. Beyond this, all requests get the prefix.
+/// The most recent subscriptions that are remembered, since each request is compared with all of
+/// them. With more than that, every request gets the prefix.
 const RECENT_MAX: usize = 64;
 /// Prefixed replies that are remembered per account. Further responses are routed by interest.
 const EXPECTED_MAX: usize = 1 << 16;

@@ -1,11 +1,16 @@
 //! Shadow subscriptions, which implement stream imports.
 //!
-//! A subscription of a client, leaf node or stream has a shadow in the exporting account of each
-//! import that it overlaps. A message that matches the shadow is delivered on the original
-//! subscription, under the local subject, and counts towards its auto-unsubscribe limit.
+//! Say account B imports `orders.>` from account A under the prefix `shop`, and a client of B
+//! subscribes to `shop.orders.new`. That subscription gets a *shadow* in A's sublist, on
+//! `orders.new`. When a message in A matches the shadow, the router renames the subject to
+//! `shop.orders.new` and delivers the message on the client's own subscription, where it counts
+//! towards the auto-unsubscribe limit.
+//!
+//! A subscription of a client, leaf node or stream has one shadow for each import that it overlaps.
 //!
 //! Invariant: an imported message reaches a stream or a leaf node only on an application subject,
-//! so an exporter cannot call the importer's APIs or write its MQTT state.
+//! never on a reserved subject such as `$JS.API.>`. So an exporter cannot call the importer's APIs
+//! or write its MQTT state.
 
 use std::sync::Arc;
 
@@ -25,7 +30,7 @@ use crate::sublist::{Importer, Owner, Subscription};
 /// The links between subscriptions and their shadows.
 pub(super) struct Shadows {
     by_id: HashMap<SubscriptionId, Shadow, FixedState>,
-    /// The shadows of each subscription that has some.
+    /// The shadows of each subscription that has any.
     of: HashMap<SubscriptionId, Vec<SubscriptionId>, FixedState>,
 }
 
@@ -68,7 +73,8 @@ impl Shadows {
         Self { by_id: HashMap::with_hasher(hasher.clone()), of: HashMap::with_hasher(hasher) }
     }
 
-    /// A shadow, and the subject of a message in its account. `None` if it is not imported.
+    /// Looks up the shadow `id`, and translates the message's subject into the importing account.
+    /// Returns `None` if the message is not imported.
     fn rename(&self, id: SubscriptionId, message: &Message<'_>) -> Option<(&Shadow, SubjectBuf)> {
         // Imported service requests, recognized by their reply subject, are not exported again.
         if message.reply.is_some_and(|reply| reply.starts_with(b"_R_.")) {
@@ -217,7 +223,8 @@ impl Publication<'_> {
     ) -> bool {
         let mut queue = self.router.subscriptions[id.index()].queue.as_deref();
         if queue.is_some_and(|name| fence::is_group(name)) {
-            // The shadow's group has a suffix that the leaf node does not know.
+            // The shadow's fence group has a suffix per import, which the leaf node does not know.
+            // Name the group of the leaf node's own subscription instead.
             let shadow = self.router.shadows.by_id.get(&id);
             let own = shadow.and_then(|shadow| self.router.subscriptions.get(shadow.of.index()));
             let Some(own) = own else { return false };

@@ -1,9 +1,10 @@
-//! The sublists of all accounts on one shard.
+//! The sublists (subscription tables) of all accounts on one shard.
 //!
-//! An id is never given to another account, so a server whose accounts come and go has many ids
-//! that are no longer in use. Only an account that is active or has subscriptions keeps a sublist.
-//! Any other appears to have an empty one. Mutable access creates that, and the next
-//! [sweep](Sublists::sweep) frees it again if it is still empty.
+//! An account id is never reused, so a server whose accounts come and go has many ids that are no
+//! longer in use. To save memory, only an account that is active or has subscriptions keeps a
+//! sublist. Reading the sublist of any other account gives a shared empty sublist. Mutable access
+//! creates a real sublist, and the next [sweep](Sublists::sweep) frees it again if it is still
+//! empty.
 
 use std::ops::{Index, IndexMut};
 use std::time::Duration;
@@ -20,8 +21,9 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
 /// Sublists, indexed by account id.
 pub(super) struct Sublists {
     by_account: Vec<Option<Box<Sublist>>>,
-    /// Stands in for a missing sublist. Its generation is beyond those of all freed sublists, and a
-    /// new sublist starts from it, so an account's generation never returns to an earlier value.
+    /// Stands in for a missing sublist. Its generation is higher than the generation of every freed
+    /// sublist, and a new sublist starts from there. If an account's generation could return to an
+    /// earlier value, stale cached recipients would look valid.
     empty: Sublist,
     /// The counters of the freed sublists, without which the totals would fall.
     freed: SublistStats,
@@ -42,8 +44,8 @@ impl Sublists {
 
     /// Applies a new set of accounts, or a new cache setting.
     ///
-    /// An account that is not active never has a cache. Other servers can name any number of them,
-    /// and a single message would allocate 80 KiB for each.
+    /// An account that is not active never has a cache. Other servers can name any number of such
+    /// accounts, and a single message in each would allocate a cache of 80 KiB.
     pub(super) fn configure(&mut self, accounts: &Accounts, is_cached: bool) {
         self.by_account.resize_with(accounts.len(), || None);
         for (id, _) in accounts.iter() {

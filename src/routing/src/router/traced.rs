@@ -1,6 +1,8 @@
 //! The router's part of message tracing (`Nats-Trace-Dest`).
 //!
-//! It records each delivery attempt and why it failed. A trace-only message is matched but not
+//! For a traced message, the router records each attempt to deliver to a client (an `Offer`), and
+//! each server to which it forwards the message (a `Hop`). Hops are numbered like sections: the
+//! second server that hop `1` forwards to is hop `1.2`. A trace-only message is matched but not
 //! delivered.
 
 use ringmesh_base::ids::{ConnSlot, SubscriptionId};

@@ -1,23 +1,30 @@
-//! The match cache.
+//! The match cache: remembers the subscriptions that match a subject, so that a busy subject does
+//! not walk the trie for every message.
 //!
-//! The cache is four-way set-associative. A subject is admitted only on its second lookup, tracked
-//! by ghost entries, so one-off subjects such as inboxes evict nothing. Slots keep their buffers
-//! across evictions, so a warm cache does not allocate.
+//! **Layout.** The cache is four-way set-associative, like a CPU cache. A subject's hash selects a
+//! *set* of four *ways*, and each way points to a *slot* with one subject and its result. Slots
+//! keep their buffers when their subject is evicted, so a warm cache does not allocate.
 //!
-//! Many subjects repeat only briefly, such as the inbox of a connection or the API subjects of a
-//! consumer. If each took a new slot, a lightly loaded server would grow for hours. The cache
-//! therefore adds a slot only if none is *idle*, that is, unused since the previous
+//! **Admission.** The first lookup of a subject only leaves the subject's hash in the set, as a
+//! *ghost entry*. The second lookup finds the ghost entry and stores the result. So a subject that
+//! is used once, such as an inbox, evicts nothing.
+//!
+//! **Growth.** Many subjects repeat only briefly, such as the API subjects of a short-lived
+//! consumer. If each took a new slot, a lightly loaded server would grow for hours. So the cache
+//! adds a slot only if no slot is *idle*, that is, unused since the previous
 //! [period](Cache::begin_period) began. Idle slots are reused but not freed, so the cache keeps the
 //! size that its busiest two periods needed.
 //!
-//! A change of interest invalidates only the results that it can affect. A literal filter has one
-//! subject. The subjects of a wildcard filter are found by *class*, a hash of the first token: each
-//! class has a generation, and a result is valid while it has that of its class.
+//! **Invalidation.** A new subscription to `orders.new` invalidates only the slot of that subject.
+//! A subscription to `orders.*` invalidates a *class*: the subjects whose first token hashes like
+//! `orders`. Each of the 64 classes has a generation counter, and a result is valid while its
+//! generation equals the generation of its class.
 //!
-//! A slot also caches which users may publish to its subject. That is independent of subscriptions,
-//! so it survives invalidation.
+//! A slot also caches which users may publish to its subject. That does not depend on
+//! subscriptions, so it survives invalidation.
 //!
-//! Invariant: the slots' buffers together hold at most [`BYTES_MAX`] (and the last one stored).
+//! Invariant: the slots' buffers together hold at most [`BYTES_MAX`], apart from the slot that was
+//! stored last.
 
 use ringmesh_base::ids::PermissionsId;
 
@@ -37,7 +44,7 @@ pub(super) struct Cache {
     evictions: usize,
     /// The number of the current period.
     period: u32,
-    /// The slots before this one are not idle.
+    /// No slot with a lower index is idle, so the search for an idle slot starts here.
     idle_from: usize,
 }
 
@@ -164,7 +171,7 @@ impl Cache {
         self.generations.iter_mut().for_each(|generation| *generation += 1);
     }
 
-    /// Makes the slots idle that were not used in the period that ends now.
+    /// Starts a new period. Slots that were not used in the period that has just ended become idle.
     pub(super) fn begin_period(&mut self) {
         self.period += 1;
         self.idle_from = 0;
@@ -270,7 +277,8 @@ impl Cache {
         index
     }
 
-    /// A slot that no way points to: an idle one, whose way becomes empty, or else a new one.
+    /// Returns a slot that no way points to. An idle slot is detached from its way and reused. If
+    /// no slot is idle, a new slot is added.
     fn vacant_slot(&mut self) -> usize {
         let is_idle = |index: &usize| self.slots[*index].used_in + 1 < self.period;
         let idle = (self.idle_from..self.slots.len()).find(is_idle);
@@ -312,7 +320,7 @@ impl Slot {
     }
 }
 
-/// Never 0, which marks an empty way.
+/// The part of a hash that a set stores. It is never 0, which marks an empty way.
 fn tag(hash: u64) -> u32 {
     ((hash >> 32) as u32).max(1)
 }

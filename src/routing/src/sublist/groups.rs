@@ -1,11 +1,18 @@
-//! Queue groups: the members that share one filter and one queue name.
+//! The queue groups of a sublist, and the choice of a member.
 //!
-//! The groups of one filter form a linked list from its trie node, and are also indexed by node and
-//! name. Names are interned, so a match can merge same-named groups from different filters by
-//! stamping the name instead of searching the result.
+//! To NATS, the subscriptions `orders.* workers` and `orders.> workers` are in the same queue
+//! group: a message to `orders.new` goes to only one of them. Here, a `Group` holds the members
+//! with one filter and one name, so that example has two `Group`s, and a match merges them into one
+//! `QueueMatch`.
 //!
-//! The members on other shards are in no group. A match lists them itself, and interns their names
-//! when it first meets them, so that a group which this shard never publishes to costs it nothing.
+//! The groups of one filter form a linked list that starts at the filter's trie node, and are also
+//! indexed by node and name. Each name is stored once (interned). A match writes its unique *stamp*
+//! on each name that it meets, together with the name's position in the result. A second group with
+//! that name is then merged without searching the result.
+//!
+//! Members on other shards are not in any `Group`; they are in `shared`. A match lists them
+//! separately, and interns their names only when it first meets them. So a queue group to which
+//! this shard never publishes takes no room here.
 
 use ringmesh_base::ids::{ConnSlot, SubscriptionId};
 use ringmesh_base::slot_index::SlotIndex;
@@ -48,7 +55,7 @@ struct Name {
     result_index: usize,
 }
 
-/// A node of the trie, and its head of the list of groups.
+/// A trie node, and the node's field that points to its first group.
 type Head<'a> = (u32, &'a mut u32);
 
 /// Restricts which queue group members may be selected.
@@ -82,7 +89,8 @@ enum Place {
 }
 
 impl Chosen {
-    /// The slot of a member of another shard, whose id is only that of its owner's proxy.
+    /// For a member on another shard, its entry in the table of other shards' interest. Such a
+    /// member's `id` does not identify it, because all interest of that shard shares the id.
     pub(crate) const fn entry(&self) -> Option<u32> {
         match self.place {
             Place::Group(_) => None,
@@ -168,8 +176,9 @@ impl Groups {
         self.names[name as usize].queue_in(found, stamp).lists.shared.push(member);
     }
 
-    /// Forgets a name that a member of another shard has used, unless a group has it. If further
-    /// members use it, the next match interns it again.
+    /// Called when a member on another shard has left the group `name`. Frees the interned name,
+    /// unless a group of this shard uses it. If other remote members remain, the next match interns
+    /// the name again.
     pub(super) fn release_shared(&mut self, hashing: &Hashing, name: &[u8]) {
         if let Some(name) = self.name(hashing, name) {
             self.free_name_if_unused(hashing, name);
@@ -228,8 +237,8 @@ impl Groups {
         None
     }
 
-    /// Visits the eligible members, each with the weight that it stands for. Of many clients, only
-    /// a few are visited, which `random` selects.
+    /// Visits the eligible members, each with the weight that it stands for. In a group with many
+    /// clients it visits only a random sample of the clients, and each sample stands for several.
     #[inline]
     pub(crate) fn sample(
         &self,

@@ -1,4 +1,7 @@
-//! Seeded hashing, to resist collision attacks.
+//! The hash functions of a sublist.
+//!
+//! Clients choose their subjects, and could choose thousands that collide to make every lookup
+//! slow. So each sublist hashes with a seed that clients do not know.
 
 use std::fmt;
 use std::hash::Hasher;
@@ -27,7 +30,8 @@ impl Hashing {
         hasher.finish()
     }
 
-    /// The hash of a filter's token. A wildcard differs from the same character in a subject.
+    /// The hash of a filter's token. The wildcards get fixed values, so that they differ from a
+    /// literal `*` or `>` in a published subject.
     pub(super) fn filter_token(&self, token: &[u8]) -> u64 {
         match token {
             b"*" => Prefix::ANY_ONE,
@@ -66,7 +70,8 @@ impl Prefix {
         Self((self.0.rotate_left(32) ^ token).wrapping_mul(ODD))
     }
 
-    /// The hash as tables take it. The upper half of a product is the better mixed one.
+    /// The 32 bits that the tables use. A multiplication mixes the upper half better than the lower
+    /// half.
     pub(super) const fn hash(self) -> u32 {
         (self.0 >> 32) as u32
     }

@@ -1,12 +1,16 @@
 //! The sublist: subject matching for the subscriptions of one account on one shard.
 //!
-//! A [`Sublist`] is a trie of filter tokens behind a bounded match cache. It stores only
-//! subscription [ids](SubscriptionId); the caller maps them to clients, shards and servers. It also
-//! selects queue group members by weight.
+//! A [`Sublist`] answers one question: which subscriptions match this subject? It is a trie of
+//! filter tokens (`trie`) behind a bounded cache of results (`cache`). For `orders.new`, the
+//! `Matches` might list two *plain* subscriptions (outside any queue group), on `orders.*` and `>`,
+//! and the queue group `workers`. `Groups` then picks one member of the group by weight.
+//!
+//! The sublist stores only subscription [ids](SubscriptionId), each as a `Member`. The caller maps
+//! the ids to clients, shards and servers.
 //!
 //! The interest of other shards is not in the trie, but in a more compact table (`shared`) whose
-//! entries have no ids of their own. A match reports each with the id of its owner's *proxy*: one
-//! subscription that stands for all interest of that owner in the account.
+//! entries have no ids of their own. A match reports such an entry with the id of a *proxy*: one
+//! subscription that stands for all the interest of the entry's owner in the account.
 //!
 //! Invariant: an insertion, removal or weight change invalidates every cached result that its
 //! filter matches.
@@ -228,8 +232,8 @@ impl Sublist {
         is_set
     }
 
-    /// Updates the weight of another shard's interest, given the current one; 0 means none. `share`
-    /// is called for the key if the interest is new.
+    /// Sets the weight of another shard's interest to `update(current weight)`. A weight of 0 means
+    /// no interest. If the interest is new, `share` is called for the key to store.
     pub(crate) fn update_shared(
         &mut self,
         (filter, queue): (&Filter, Option<&Name>),
@@ -321,8 +325,8 @@ impl Sublist {
         (self.cache.matches(slot), &mut self.groups)
     }
 
-    /// The cached publish authorizations for `subject`, if it is in the cache. An immediately
-    /// following search for the same subject skips the lookup.
+    /// The users that are known to be allowed to publish to `subject`, if the subject is in the
+    /// cache. An immediately following search for the same subject skips the lookup.
     pub fn publishers(&mut self, subject: &[u8]) -> Option<&mut Publishers> {
         if !self.is_cached {
             return None;
@@ -357,7 +361,7 @@ impl Sublist {
         }
     }
 
-    /// Lets new subjects take the cache slots of those that were not used since the previous call.
+    /// Lets new subjects take over the cache slots that have not been used since the previous call.
     pub(crate) fn age_cache(&mut self) {
         self.cache.begin_period();
     }
@@ -523,7 +527,8 @@ impl Matches {
         self.work = 0;
         self.permitted = None;
         self.plain.clear();
-        // Backwards, so that the same result finds the same capacities again.
+        // Push the lists in reverse, so that a repeat of the same match pops each list for the same
+        // group, and finds it large enough.
         for mut queue in self.queues.drain(..).rev() {
             queue.lists.groups.clear();
             queue.lists.shared.clear();

@@ -1,11 +1,12 @@
-//! The interest of other shards.
+//! A compact table of the filters for which other shards have subscribers.
 //!
-//! Every shard must know the interest of all others, so whatever an entry costs is multiplied by
-//! the number of shards. An entry here takes about 40 bytes, however long its filter is: it points
-//! to a [`SharedKey`] that all shards have in common, and there is no node for each token.
+//! Every shard must know the interest of all others, so the size of an entry is multiplied by the
+//! number of shards. An entry here takes about 40 bytes, however long its filter is: the entry
+//! points to a [`SharedKey`] that all shards have in common, and there is no node for each token.
 //!
-//! The table is a trie with *lazy expansion*. A filter is filed under the hash of its shortest
-//! prefix that tells it from all other filters, and the shorter prefixes are marked as *branches*:
+//! The table is a trie with *lazy expansion*. A filter is *filed* under the hash of the shortest
+//! prefix that distinguishes it from all other filters, and the shorter prefixes are marked as
+//! *branches*:
 //!
 //! ```text
 //!  filters                  filed under     branches
@@ -14,11 +15,13 @@
 //!  orders.*.audit           orders.*
 //! ```
 //!
-//! A search follows the branches that match the subject, and compares it with each filter that it
-//! meets. Hashes only lead to candidates, so a collision can neither lose a match nor invent one.
-//! At worst it reports a member twice, which doubles its weight for that subject.
+//! A search follows the branches that match the subject, and compares the subject with each filter
+//! that it meets. For `orders.eu.17.created`, it follows the branches `orders` and `orders.eu`,
+//! meets the first and the third filter, and finds that only the first matches. Hashes only lead to
+//! candidates, so a collision can neither lose a match nor invent one. At worst it reports a member
+//! twice, which doubles its weight for that subject.
 //!
-//! Invariant: every prefix that is shorter than the one under which a filter is filed is a branch.
+//! Invariant: if a filter is filed under a prefix, every shorter prefix of that filter is a branch.
 
 use ringmesh_base::ids::SubscriptionId;
 use ringmesh_base::slot_index::SlotIndex;
@@ -35,7 +38,8 @@ pub(super) struct SharedInterest {
     entries: Slab<Entry>,
     /// The first entry of each filter, by the prefix under which it is filed.
     firsts: SlotIndex<u32>,
-    /// The further entries of the filters, by filter, queue group and proxy.
+    /// When several owners or queue groups have the same filter, all entries but the first. Indexed
+    /// by filter, queue group and proxy.
     further: SlotIndex<u32>,
     branches: SlotIndex<Branch>,
     /// The branches that a search has yet to visit, with their lengths. Kept for its capacity.
@@ -57,7 +61,8 @@ pub(super) struct Entry {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Branch {
     filters: u32,
-    /// Those whose next token is a wildcard. Without any, a search saves two lookups.
+    /// How many of those filters have a wildcard as their next token. If none has, a search skips
+    /// the lookups of `*` and `>`.
     wildcards: u32,
 }
 
@@ -196,7 +201,8 @@ impl SharedInterest {
         if let Some(other) = self.firsts.find(place.hash, |_| true) {
             let [ours, theirs] = [new, other].map(|slot| tokens(&self.entry(slot).key.subject));
             let common = ours.zip(theirs).take_while(|(ours, theirs)| ours == theirs).count();
-            // Otherwise the two have only the hash in common.
+            // With fewer tokens in common, the two prefixes differ and only their hashes collide.
+            // Both filters can then stay at this depth.
             if common >= depth {
                 depth = common + 1;
                 self.unfile(hashing, other);

@@ -1,4 +1,12 @@
 //! Subscriptions and their owners.
+//!
+//! A shard's sublists hold its own clients' subscriptions, and also the interest of everything to
+//! which it may have to forward a message: other servers, and other shards. The `Owner` says which
+//! of these a subscription belongs to.
+//!
+//! An *origin cluster* is the cluster that a leaf node belongs to. Interest records it so that a
+//! message never returns to the cluster that it came from. A *shadow* is the copy of a subscription
+//! in an account from which the subscriber imports.
 
 use std::sync::Arc;
 
@@ -135,6 +143,7 @@ pub struct OwnedKey {
     pub queue: Option<NameBuf>,
 }
 
-/// A key that is allocated once, by the shard that announces it, for the tables of all shards.
-/// Matching only reads it: the reference count changes when interest does.
+/// A key that the announcing shard allocates once, and that the tables of all shards point to.
+/// Matching only reads the key. Its reference count changes only when interest changes, so shards
+/// do not contend for it per message.
 pub type SharedKey = Arc<OwnedKey>;

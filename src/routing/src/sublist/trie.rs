@@ -4,8 +4,10 @@
 //! is therefore independent of its fan-out, and a leaf is one cache line. The `*` and `>` children
 //! have dedicated fields, so literal lookups never find them.
 //!
-//! The tokens that a filter shares with no other are not expanded into nodes. They are the *tail*
-//! of its last node, so a long filter takes no more nodes than a short one.
+//! The tokens that a filter shares with no other filter do not get a node each. They are stored as
+//! the *tail* of the filter's last node. For example, `orders.eu.17.created` alone is one node,
+//! `orders`, with the tail `eu.17.created`. Adding `orders.us` *expands* that node into `orders`
+//! with two children: `us`, and `eu` with the tail `17.created`.
 //!
 //! Invariants: every node but the root has a member, a queue group or a child below it. A node with
 //! a tail has no child.
@@ -167,8 +169,9 @@ impl Trie {
         child
     }
 
-    /// Moves the token of a node with a tail into a new parent, and returns that. The node keeps
-    /// its slot, by which its queue groups are indexed.
+    /// Splits a node that has a tail. The node's token moves into a new parent, which is returned,
+    /// and the first token of the tail becomes the node's token. The node keeps its slot, because
+    /// its queue groups are indexed by that slot.
     fn expand(&mut self, hashing: &Hashing, node: u32) -> u32 {
         let parent = self.node(node).parent;
         self.unlink(hashing, parent, node);

@@ -3,6 +3,10 @@
 //! Clients may be numerous, so their weights are in a Fenwick tree and selection is logarithmic. A
 //! client can be excluded with all its subscriptions, because it is the publisher or is closing.
 //! Other members (shards and servers) are few and are scanned linearly.
+//!
+//! A client's weight is the number of its subscriptions in the group. If the clients A, B and C
+//! have the weights 1, 2 and 1, the caller draws an offset from 0 to 3: 0 selects A, 1 and 2 select
+//! B's two subscriptions, and 3 selects C.
 
 use hashbrown::HashTable;
 use ringmesh_base::ids::{ConnSlot, SubscriptionId};
@@ -149,9 +153,9 @@ impl WeightedMembers {
         }
     }
 
-    /// Visits the client members, other than those of `except`. If there are more than
-    /// [`SAMPLE_MAX`], they are divided into that many ranges, and one member of each is visited
-    /// with the size of its range.
+    /// Visits the members that belong to clients, except for the client `except`. If there are more
+    /// than [`SAMPLE_MAX`], they are divided into that many ranges. One random member of each range
+    /// is then visited, together with the size of its range.
     #[inline]
     pub(super) fn sample_clients(
         &self,
@@ -249,7 +253,7 @@ impl MemberTree {
         is_removed
     }
 
-    /// The only member that is left.
+    /// The remaining member, if exactly one is left.
     fn last(&self) -> Option<OwnedMember> {
         match (&self.others[..], &self.clients[..]) {
             ([member], []) => Some(OwnedMember { client: None, member: *member }),
