@@ -1,9 +1,18 @@
-//! Dispatch by connection kind: the calls from the event loop into the drivers of
-//! [`protocols`].
+//! Dispatch by connection kind: the calls from the event loop into the drivers of [`protocols`].
 //!
-//! The functions follow the life of a connection. Matches have no wildcard arm, so the compiler
-//! lists the decisions that a new kind needs. Differences that are only data are in
+//! Reading, closing and timers work the same way for all connections. Wherever a client, an MQTT
+//! client, a route, a leaf node and a gateway need different treatment, the shared code calls a
+//! function of this file, which picks the protocol's driver. For example, `io::read` calls
+//! `read_operation` for each operation in the input.
+//!
+//! The functions are grouped by the driver that calls them: reading, accepting, logins and timers,
+//! reloads, and closing. The matches on the protocol have no wildcard arm, so the compiler lists
+//! the decisions that a new kind of connection needs. Differences that are only data are in
 //! [`ConnectionKind::profile`].
+//!
+//! Routes are kept apart from the other sessions, so `protocol` returns `None` for a route. An
+//! *attempt* is a new connection that is trying to resume an interrupted session between two
+//! Ringmesh servers.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -55,8 +64,9 @@ impl Reader<'_> {
         }
         let Some(client) = self.conns.sessions.get(slot) else { return Ok(0) };
         let kind = client.kind;
-        // A client can inherit a debt at its login, which ends with a PING. If that had to wait,
-        // the client would time out and never get to pay.
+        // A client that reconnects may still be over its rate limit. We answer its first PING
+        // anyway: client libraries wait for that PONG while they connect, and would otherwise time
+        // out and reconnect for ever.
         let is_limited = client.rate_limiter.is_some()
             && (client.publisher.in_msgs > 0 || !bytes.starts_with(b"PING\r\n"));
         if !client.is_open() && !self.login().screen_input(slot, bytes)? {
@@ -76,7 +86,9 @@ impl Reader<'_> {
         }
     }
 
-    /// How many bytes of `next` the incomplete operation in `waiting` needs, as far as is known.
+    /// How many more bytes the incomplete operation in `waiting` needs, as far as is known yet.
+    /// `next` is the input that has just arrived. Returns 0 if nothing more should be appended to
+    /// `waiting`.
     pub(super) fn missing(&self, slot: ConnSlot, waiting: &[u8], next: &[u8]) -> usize {
         let dialect =
             match self.conns.sessions.get(slot).map(|session| (session.kind.protocol(), session)) {
@@ -105,7 +117,7 @@ impl Reader<'_> {
             },
         };
         match message_len {
-            // To the end of the line.
+            // The control line itself is incomplete, so take the input up to the end of the line.
             None => memchr(b'\n', next).map_or(next.len(), |at| at + 1),
             // A large payload is assembled in its own block instead.
             Some(len) if len > INLINE_MESSAGE_MAX => 0,
@@ -361,7 +373,7 @@ impl Engine {
         self.gateway().continue_sync();
     }
 
-    /// Closes a connection that a newer one of the same leaf node or MQTT client has replaced.
+    /// Closes a connection because the same leaf node or MQTT client has connected again.
     pub(super) fn on_evicted(&mut self, token: Token) {
         if !self.conns.links.is_live(token) {
             return;

@@ -1,20 +1,24 @@
 //! The drivers, and which of them may call which.
 //!
-//! A *driver* carries out one kind of work on the [owners](crate::owners) that it borrows, and has
-//! no state of its own. Its methods are in the module that its entry below names.
+//! A *driver* is a struct that carries out one kind of work, such as reading input or closing
+//! connections. It has no state of its own, and only borrows some of the [owners](crate::owners),
+//! the structs that hold the shard's state. Each `driver!` entry below declares one driver, and
+//! names the module that has its methods.
 //!
-//! Each entry also lists the drivers that it calls. It gets a method of that name, which lends the
-//! other driver its owners, as in `self.pipeline().ingest(…)`. An entry can name only those above
-//! it, or it does not compile. The calls between drivers therefore form no cycle, and the order of
-//! the entries tells what a call can do:
+//! An entry also lists the drivers that its driver `calls`. For example, `client` calls `pipeline`,
+//! so `ClientDriver` gets a method `pipeline()`, which builds a `Pipeline` from the client driver's
+//! borrows: `self.pipeline().ingest(…)`. An entry can name only entries above it, or it does not
+//! compile. So the calls between drivers form no cycle, and a driver's position tells what a call
+//! to it can do:
 //!
-//! - No driver before [`Closer`] closes a connection. In particular, publishing does not. A
-//!   recipient that has overflowed is only noted, and closed once the read ends.
+//! - No driver above [`Closer`] closes a connection. In particular, a publish cannot close a
+//!   connection that its caller is still using. A recipient whose queue has overflowed is only
+//!   noted, and is closed when the read ends.
 //! - Only [`Reader`] executes a connection's input. Any other driver that ends a pause
-//!   [wakes](Connections::wake) the connection.
+//!   [wakes](Connections::wake) the connection, and the reader continues it later.
 //!
-//! A publish can touch nearly all state, so the later drivers borrow most of the owners. What
-//! restricts those is the list of their calls.
+//! A publish can touch nearly all state, so the later drivers borrow most of the owners. They are
+//! restricted by their lists of calls rather than by their borrows.
 
 use crate::Engine;
 use crate::owners::{Connections, Context, Flow, Logins, Peers, Routing, Services};

@@ -1,7 +1,13 @@
-//! A shard's event loop, which connects an I/O ring to an engine. One iteration is a *turn*.
+//! A shard's event loop, which connects the *ring* (io_uring, epoll or a simulator) to the
+//! `Engine`, which has the logic and does no I/O.
 //!
-//! The loop is generic over the ring, so that it runs unchanged in simulations. The shard that owns
-//! a listener accepts all its connections and distributes them round-robin.
+//! One iteration is a *turn*. The loop submits the queued operations and waits for completions. It
+//! passes the completions to the engine, along with the messages from other shards. Then it calls
+//! `end_turn`, and queues the operations that the engine has produced, such as sends.
+//!
+//! The loop is generic over the ring, so that it runs unchanged in simulations. It also runs the
+//! listeners: the shard that owns a listener accepts all its connections, and distributes them over
+//! the shards round-robin.
 
 use std::io;
 use std::net::SocketAddr;
@@ -16,9 +22,11 @@ use ringmesh_routing::mailbox::ListenerKind;
 
 use crate::Engine;
 
-/// The token index reserved for listeners. The generation tells them apart.
+/// The index in the tokens of listeners. No connection has this index. The token's generation tells
+/// the listeners apart.
 const LISTENERS: u32 = u32::MAX;
-/// More than there are kinds of listeners.
+/// A bound on the number of `ListenerKind`s. The second listener of a kind adds it to the
+/// generation of its token, so that all tokens differ.
 const KINDS_MAX: u32 = 16;
 /// The backoff after an accept error such as `EMFILE`.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
@@ -32,13 +40,16 @@ pub struct Shard<R> {
     engine: Engine,
     done: Vec<Completion>,
     acceptors: Vec<Acceptor>,
+    /// The previous turn queued operations, which the ring submits in this turn.
     pushed: bool,
 }
 
+/// A listening socket, and the state of its accept operation.
 struct Acceptor {
     listener: OwnedSocket,
     kind: ListenerKind,
     token: Token,
+    /// An accept operation is in flight.
     armed: bool,
     closing: bool,
     retry_at: Time,
@@ -86,8 +97,8 @@ impl<R: Ring> Shard<R> {
     /// # Errors
     /// Only when the ring is broken.
     pub fn run(&mut self) -> io::Result<()> {
-        // No other thread can trim this one's heap, so it wakes up for that. A shard that falls
-        // idle after a burst would otherwise keep that memory.
+        // Only this thread can return its heap's free pages to the kernel, so it wakes up for that
+        // even when it is idle. Otherwise a shard would keep the memory of its last burst.
         let mut trim_at = Time::ZERO;
         while !self.engine.has_ended() || !self.acceptors.is_empty() {
             self.turn(TRIM_INTERVAL)?;
@@ -96,8 +107,9 @@ impl<R: Ring> Shard<R> {
                 trim_heap(FreePages::Unused);
             }
         }
-        // The last turn has only queued its closes. A program that embeds the server would keep
-        // those sockets open, and with them the port.
+        // The last turn has queued operations that close sockets, but has not submitted them.
+        // Without this, a program that embeds the server would keep those sockets, and the port,
+        // open.
         self.ring.turn(Duration::ZERO, &mut self.done)
     }
 
@@ -122,15 +134,17 @@ impl<R: Ring> Shard<R> {
             // Only a simulated ring returns while it is asleep.
             return Ok(());
         }
-        // The arrival time used for latency measurement.
+        // Estimate when the input arrived, for latency measurement. If the ring had to wait, the
+        // input has only just arrived. Otherwise it may have been ready since before this turn.
         let waited = slept || (!wait.is_zero() && !self.pushed);
         let arrived_at = if waited { now } else { before };
         self.engine.begin_turn(self.ring.clocks(), arrived_at);
         self.engine.note_ring(&counters);
         let mut done = std::mem::take(&mut self.done);
         let mut all = done.drain(..).peekable();
-        // Handle completed sends first, so that they do not count as pending when mailbox messages
-        // are delivered.
+        // Handle completed sends first. Otherwise their bytes would still count as pending while
+        // the messages from other shards are delivered, and a recipient could look slower than it
+        // is.
         while let Some(sent) = all.next_if(|next| matches!(next.outcome, Outcome::Sent { .. })) {
             self.engine.complete(sent);
         }

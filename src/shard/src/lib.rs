@@ -1,17 +1,25 @@
 //! A shard: one thread's event loop, and the connections that it serves.
 //!
-//! [`event_loop::Shard`] drives the ring, and one iteration of its loop is a *turn*. [`Engine`] is
-//! sans-io, so it runs unchanged in simulations: a turn is [`Engine::begin_turn`], one
-//! [`Engine::complete`] per completion, and [`Engine::end_turn`], after which
-//! [`Engine::take_ops`] holds the operations to submit. The control plane sends
-//! [`ShardCommand`]s and receives [`ShardEvent`]s.
+//! A server runs one or more shards, and each connection stays on one shard. [`event_loop::Shard`]
+//! drives the *ring*, the I/O backend, and one iteration of its loop is a *turn*. [`Engine`] has
+//! all the logic but does no I/O, so it runs unchanged in simulations. To the engine, a turn is
+//! [`Engine::begin_turn`], one [`Engine::complete`] per completion, and [`Engine::end_turn`], after
+//! which [`Engine::take_ops`] holds the operations to submit. The *control plane*, a separate
+//! thread for configuration, monitoring and cluster membership, sends [`ShardCommand`]s and
+//! receives [`ShardEvent`]s.
 //!
-//! The engine only decides the order of the work. Its state belongs to a few *owners*, and the work
-//! is done by *drivers*, which borrow the owners that they need. Read `owners` and `drivers` first.
+//! For example, a completion brings a client's `PUB`. `complete` parses the message and appends a
+//! `MSG` to the outbound queue of each subscriber. Nothing is sent yet: `end_turn` creates one send
+//! per queue, so 100 messages for a subscriber in one turn cost one send.
 //!
-//! A connection is a *session*, which has its protocol state, and a *link*, which has its socket
-//! and outbound queue. Both are found by its *slot*. Slots are reused, so whatever can outlive the
-//! connection, such as a timer or a completion, carries a *token*: the slot and a generation.
+//! `Engine` itself only decides the order of the work. Its state is divided among eight structs,
+//! the *owners*. The work is done by *drivers*, which have no state and borrow the owners that they
+//! need. Read `owners` and `drivers` first.
+//!
+//! A connection has two parts: a *session* with its protocol state, and a *link* with its socket
+//! and outbound queue. Both are found by the connection's *slot*, an index. Slots are reused, so
+//! whatever can outlive the connection, such as a timer or a completion, carries a *token*: the
+//! slot and a generation.
 //!
 //! | module | responsibility |
 //! |---|---|
@@ -28,8 +36,9 @@
 //! | `mailbox`, `control` | messages from other shards and from the control plane |
 //! | `telemetry` | logs, traces and monitoring reports |
 //!
-//! In `imports`, `scheduling` and `telemetry`, decisions belong to types that return what should
-//! happen. Each has a `driver` module, which carries that out.
+//! In `imports`, `scheduling` and `telemetry`, plain types make the decisions and return what
+//! should happen. Each of the three modules has a `driver` submodule, which carries the decisions
+//! out.
 //!
 //! Without the Cargo feature `jetstream` or `mqtt`, a small `absent.rs` takes the place of the
 //! module of that name. Nothing else in the crate depends on the features.
@@ -177,12 +186,13 @@ impl Engine {
         self.cx.events.sink = Some(sink);
     }
 
-    /// Reserves file descriptors against the connections that this shard accepts.
+    /// Sets the policy that keeps accepted connections from using up the file descriptors that the
+    /// server itself needs.
     pub fn set_reserve_policy(&mut self, policy: ReservePolicy) {
         self.conns.descriptors.policy = Some(policy);
     }
 
-    /// Offloads handshake steps, which otherwise run inline.
+    /// Makes the steps of TLS handshakes run on worker threads. By default they run on the shard.
     pub fn set_handshake_offload(&mut self, offload: HandshakeOffload) {
         self.logins.handshakes.offload = Some(offload);
     }

@@ -1,4 +1,17 @@
-//! Messages between this shard and the others.
+//! Sends messages to the other shards of this server, and handles what they send here.
+//!
+//! Each pair of shards has a FIFO queue per direction, a *mailbox*. It carries changes of interest,
+//! barriers, and *batches* of published messages. At the start of a turn, `read_shard_messages`
+//! reads the mailboxes with at most half of the turn's budget. If the budget ends in the middle of
+//! a batch, the next turn continues there.
+//!
+//! The publisher's shard has already authorized each message, and has chosen which shard serves
+//! each queue group. Its knowledge can be out of date, which this module repairs in two ways:
+//!
+//! - Shard 0 picks this shard for the group `workers`, but our last worker has just left. We
+//!   *redirect* the message to another shard or server that has a member.
+//! - A request finds no subscriber here. We tell the requester's shard, which answers "no
+//!   responders" if no other shard had a subscriber either.
 
 use std::collections::BTreeMap;
 
@@ -27,18 +40,22 @@ pub(super) struct Incoming {
     has_more: bool,
     /// A batch that exceeded the turn's budget.
     partial_batch: Option<(ShardId, MessageBatch)>,
-    /// The recipients of the last run.
+    /// The cached recipients of the last *run*: a series of messages that differ only in their
+    /// bodies.
     last_run: Option<Box<CachedPublish>>,
-    /// By sender, the client of the first message in its next batch.
+    /// For each sending shard, the client that sent the JetStream API request at the start of that
+    /// shard's next batch.
     requesters: BTreeMap<ShardId, Box<Requester>>,
     /// The client of the message that is being delivered, if its shard has described it.
     pub(super) requester: Option<Box<Requester>>,
-    /// Until this time the mailboxes count as a bulk source, for which turns are not shortened.
+    /// Until this time the mailboxes count as a source of bulk traffic. Turns are kept short for
+    /// the sake of low-rate sources, but not for bulk sources.
     bulk_until: Time,
-    /// The option updates that this shard has applied. Every shard gets the same ones, in order.
+    /// How many option updates this shard has applied. Every shard gets the same updates, in the
+    /// same order.
     options_applied: u64,
-    /// The most option updates that another shard has applied. Mailboxes are not read until this
-    /// shard has caught up.
+    /// The most option updates that another shard has applied. Its messages may name an account
+    /// that the latest update added, so the mailboxes are not read until this shard has caught up.
     options_required: u64,
 }
 
@@ -65,8 +82,9 @@ const MESSAGES_PER_TURN: usize = 256;
 const BATCHES_PER_TURN: usize = 8;
 /// Mailboxes get the turn's budget divided by this.
 const BUDGET_DIVISOR: u64 = 2;
-/// Redirections of a queue message beyond one per shard, for members that leave while it is in
-/// flight. It then goes to another server, and is dropped after twice as many.
+/// A queue message may be redirected once per shard, plus this many times for members that leave
+/// while it is in flight. After that it goes to another server. After this many further
+/// redirections it is dropped.
 const SPARE_HOPS: usize = 6;
 
 impl MailboxDriver<'_> {
@@ -138,9 +156,11 @@ impl MailboxDriver<'_> {
         message.body.len()
     }
 
-    /// Redirects a message for queue groups that have no local member any more. The target shard
-    /// has already received that interest update, because mailboxes are FIFO. Returns whether the
-    /// message was redirected.
+    /// Redirects a message for each queue group that it names and that no longer has a member here.
+    /// Returns whether the message was redirected.
+    ///
+    /// Mailboxes are FIFO, so the target shard learns that our member has left before it gets the
+    /// message, and does not send the message straight back.
     fn redirect_unserved(
         &mut self,
         from: ShardId,
@@ -179,8 +199,9 @@ impl MailboxDriver<'_> {
 
     /// Picks the next target of a queue message that no local member has accepted.
     ///
-    /// Members whose permissions deny the message keep their interest, so repeated random draws can
-    /// miss the only eligible one. After the first, the message visits the shards in cyclic order.
+    /// The first redirection is a random draw. Further draws could keep missing the only member
+    /// that may receive the message, because members whose permissions deny it still count. So from
+    /// the second redirection on, the message visits the shards that have members in cyclic order.
     fn redirect_group(
         &mut self,
         batched: &BatchedMessage<'_>,
@@ -276,7 +297,8 @@ impl Engine {
 
     fn next_shard_message(&mut self) -> Option<(ShardId, ShardMessage)> {
         if self.routing.incoming.options_applied < self.routing.incoming.options_required {
-            // The command is on its way, and will wake this shard.
+            // The command with the missing option update is on its way from the control plane, and
+            // will wake this shard.
             return None;
         }
         let partial = self.routing.incoming.partial_batch.take();
@@ -332,9 +354,12 @@ impl Engine {
         }
     }
 
-    /// Closes a connection that a connection on shard `from` replaces, unless it has closed
-    /// already. That shard's next barrier covers all that the old connection has published,
-    /// including its will.
+    /// Closes a connection that a new connection on shard `from` replaces, unless it has already
+    /// closed.
+    ///
+    /// The old connection's last messages, including an MQTT will, may still be on their way to
+    /// other shards. So the next barrier from `from` is relayed to all shards, and completes only
+    /// when those messages have been delivered.
     fn evict_for(&mut self, from: ShardId, token: Token) {
         self.on_evicted(token);
         self.mqtt().finish_disconnects();
@@ -345,7 +370,8 @@ impl Engine {
 }
 
 impl Reloader<'_> {
-    /// Makes the other shards apply an option update before they read what follows from it here.
+    /// Tells the other shards that this shard has applied an option update. They apply the update
+    /// too before they read our later messages, which may depend on it.
     pub(super) fn post_options_barrier(&mut self) {
         self.routing.incoming.options_applied += 1;
         let applied = self.routing.incoming.options_applied;

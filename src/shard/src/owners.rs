@@ -1,6 +1,11 @@
-//! The state of a shard, divided among a few *owners*, which [drivers](crate::drivers) borrow.
+//! The state of a shard, divided among eight structs, the *owners*.
 //!
-//! The eighth owner is [`Telemetry`](crate::telemetry::Telemetry).
+//! With all state in one struct, every method could change everything. Instead, `Engine` has one
+//! field per owner, and each of the [drivers](crate::drivers) that do the work borrows only the
+//! owners that it needs. For example, the driver that dials other servers borrows `Context` and
+//! `Connections`, and so cannot touch subscriptions.
+//!
+//! Seven owners are defined here. The eighth is [`Telemetry`](crate::telemetry::Telemetry).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -52,7 +57,7 @@ pub(crate) struct Context {
     pub(crate) shared: Arc<Shared>,
     /// When this turn began.
     pub(crate) now: Time,
-    /// The date of `now`.
+    /// The wall-clock time at `now`.
     pub(crate) wall: WallTime,
     /// The secret key of hash tables whose keys peers choose.
     pub(crate) seed: u64,
@@ -129,7 +134,8 @@ impl Connections {
     }
 }
 
-/// What connections go through before their sessions open, in that order.
+/// The state of connections that have not logged in yet, in the order of their steps: the PROXY
+/// header, TLS, the WebSocket upgrade, and password checks.
 pub(crate) struct Logins {
     pub(crate) proxied: Proxied,
     pub(crate) handshakes: Handshakes,

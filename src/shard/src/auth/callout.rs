@@ -1,8 +1,11 @@
-//! Auth callout: a client is paused while the control plane queries the auth service.
+//! Auth callout: an external service decides whether a client may log in.
 //!
-//! The control plane completes every request within the authentication timeout, if necessary with a
-//! rejection. An unresponsive service therefore delays no other client. Only the limits on
-//! connections bound the number of requests: a lower limit would let anybody lock others out.
+//! The shard pauses the client and sends a `CalloutRequest` to the control plane, which queries the
+//! service. The control plane answers every request within the authentication timeout, with a
+//! rejection if the service is silent. An unresponsive service therefore delays no other client.
+//!
+//! The number of pending requests is bounded only by the limits on connections. With a lower limit,
+//! anybody could use up the requests and lock other clients out.
 
 use ringmesh_auth::callout::{Admission, CalloutClient, CalloutClientTls};
 use ringmesh_auth::{Identity, Login, Recheck, Verdict};

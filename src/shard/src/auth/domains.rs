@@ -1,7 +1,10 @@
-//! The JetStream domains of a server's cluster.
+//! The JetStream domains of a server's cluster, for checking permissions.
 //!
-//! A member without JetStream forwards `$JS.<domain>.API.…` to the members that have it. It needs
-//! their domain to tell a second spelling of a denied subject from a request to another JetStream.
+//! Say a user is denied `$JS.API.STREAM.DELETE.>`. If this cluster's domain is `hub`, then
+//! `$JS.hub.API.STREAM.DELETE.A` is another spelling of a denied subject, and must be refused too.
+//! `$JS.edge.API.STREAM.DELETE.A` goes to another JetStream, and may pass. A server without
+//! JetStream has no domain of its own, but forwards such requests to the members that have. So it
+//! must learn their domains from its routes.
 
 use std::collections::BTreeSet;
 use std::sync::{PoisonError, RwLock};

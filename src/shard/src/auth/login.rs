@@ -1,5 +1,12 @@
-//! Logins. Every accepted connection but a route gets its verdict from `authenticate` and its
-//! identity from `open_session`, whatever its listener and protocol.
+//! Logins: from the credentials of a connection to its identity.
+//!
+//! Every accepted connection except a route logs in here, whatever its listener and protocol.
+//! `check_credentials` gives a `Verdict`. If that is an acceptance, `open_session` binds the
+//! connection to its account and permissions.
+//!
+//! Three things can make a login wait, with the connection paused: a bcrypt check on a worker
+//! thread, an auth callout, and the lookup of an unknown account. Where no credentials are
+//! required, a client may also skip CONNECT, and is logged in anonymously.
 
 use ringmesh_auth::jwt::Invalid;
 use ringmesh_auth::{Authenticator, Credentials, HashJob, Identity, JwtRejection, Login, Verdict};
@@ -35,8 +42,8 @@ impl LoginDriver<'_> {
     ) -> Result<LoginProgress, Disconnect> {
         self.store_login(slot, connect);
         let verdict = self.check_credentials(slot);
-        // As in nats-server, an authentication failure takes precedence. No password is hashed to
-        // find out.
+        // If the credentials are wrong as well, report that instead of `refusal`, as nats-server
+        // does. But do not hash a password or ask the auth service just to find out.
         match (refusal, verdict) {
             (Some(reason), verdict) if self.callout_account(slot, &verdict).is_some() => {
                 Err(reason.into())
@@ -84,7 +91,6 @@ impl LoginDriver<'_> {
         ))
     }
 
-    /// Checks the credentials of a connection.
     pub(super) fn check_credentials(&self, slot: ConnSlot) -> Verdict {
         let Some((auth, credentials)) = self.credentials(slot) else { return Verdict::Rejected };
         let verdict = auth.check(&credentials);
@@ -121,7 +127,8 @@ impl LoginDriver<'_> {
                 self.notifier().note_connected(slot)?;
                 Ok(true)
             }
-            // A hub sends its verdict in band.
+            // On a connection that we have made to a hub, the hub authenticates us. Its answer is
+            // part of the input, which must therefore be parsed.
             (ConnectionKind::OutboundLeaf, _) | (_, Phase::Unauthenticated | Phase::Open(_)) => {
                 Ok(true)
             }
@@ -242,14 +249,15 @@ impl LoginDriver<'_> {
         Ok(LoginProgress::Accepted)
     }
 
-    /// Subscriptions made before the first CONNECT must not outlive the account and the
-    /// permissions under which they were made.
+    /// Ends the subscriptions that a client made before its first CONNECT, if the login changes its
+    /// account or permissions. They must not outlive the rights under which they were made.
     fn end_anonymous_subscriptions(
         &mut self,
         slot: ConnSlot,
         identity: &Identity,
     ) -> Result<(), Disconnect> {
-        /// More would stall the shard, whereas a closed session is torn down over several turns.
+        /// Removing more subscriptions at once would stall the shard. A client with more is closed
+        /// instead, which removes them over several turns.
         const SUBSCRIPTIONS_MAX: usize = 1024;
         let client = self.conns.sessions.get(slot).filter(|client| !client.has_rights_of(identity));
         let Some(client) = client else { return Ok(()) };
@@ -265,7 +273,8 @@ impl LoginDriver<'_> {
 
     /// Binds a session to an identity and starts to enforce its permissions and expiry.
     pub(crate) fn open_session(&mut self, slot: ConnSlot, identity: Identity) {
-        // The guard knows which existing subscriptions need their deliveries filtered.
+        // Keep the link's guard if the rights are unchanged. The guard remembers that an existing
+        // subscription needs its deliveries filtered, and a new guard would not.
         if !self.conns.sessions.get(slot).is_some_and(|client| client.has_rights_of(&identity)) {
             self.set_permissions(slot, identity.permissions.clone());
         }

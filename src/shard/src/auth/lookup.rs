@@ -1,6 +1,12 @@
 //! Connections that wait for an account which this server does not know yet.
 //!
-//! The control plane completes every request, if necessary without the account.
+//! With an account resolver, accounts are loaded on demand. That happens in two cases. A client may
+//! log in with a JWT of an unknown account, which the control plane then fetches
+//! (`AccountRequest`). Or a route or gateway may announce interest in an unknown account, which
+//! then needs an id so that the interest can be stored (`AccountReservation`).
+//!
+//! In both cases the connection is paused until the control plane answers. It answers every
+//! request, even if it could not get the account.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -88,9 +94,12 @@ impl LoginDriver<'_> {
 }
 
 impl Connections {
-    /// Pauses a route or gateway until the account of the interest update at the start of `input`
-    /// has an id. Returns whether it did. The account may arrive later, and dropped interest would
-    /// never be sent again. `named` is the account in that update, if it names one.
+    /// Pauses a route or gateway if the interest update at the start of `input` is for an account
+    /// that has no id yet. Returns whether it paused. `named` is the account in that update, if the
+    /// update names an account.
+    ///
+    /// We cannot simply drop the update. The account may be loaded later, and the peer would never
+    /// send its interest again.
     pub(crate) fn await_account(
         &mut self,
         cx: &Context,

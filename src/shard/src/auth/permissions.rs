@@ -30,8 +30,9 @@ impl Authorizer<'_> {
         false
     }
 
-    /// Whether a client may publish to a subject. The control line stays cached only if the
-    /// permission is permanent, unlike a response permission.
+    /// Whether a client may publish to a subject. If only `allow_responses` permits it, the control
+    /// line is removed from the cache: that permission runs out, and the fast path would not check
+    /// it again.
     pub(crate) fn may_publish(
         &mut self,
         slot: ConnSlot,

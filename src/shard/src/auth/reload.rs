@@ -1,9 +1,12 @@
 //! Reauthentication after a configuration reload.
 //!
-//! A client whose password needs a bcrypt check stays connected until the check fails: nearly all
-//! succeed, and pausing would stall each client until the queue ahead of it is hashed. Only one
-//! check is in flight at a time, so that logins are not starved. Its result applies to all clients
-//! with the same credentials.
+//! A reload can remove a user or change its password, account or limits. So the credentials of
+//! every open session are checked again, and the session is updated or closed.
+//!
+//! A bcrypt check takes long, and runs on a worker thread. The client stays connected and unpaused
+//! until its check fails. Nearly all checks succeed, and a pause would stall the last of 1,000
+//! clients until the other 999 are hashed. Each shard has only one such check in flight, so that
+//! new logins are not starved. The result applies to all clients with the same credentials.
 
 use std::cmp::Reverse;
 use std::net::IpAddr;
@@ -78,7 +81,8 @@ impl Reloader<'_> {
             .filter(|(_, link)| link.closing == Closing::No)
             .map(|(slot, _)| slot)
             .collect();
-        // If a connection limit was lowered, the newest clients are the ones to go.
+        // Check the newest clients first, so that they are closed if a connection limit was
+        // lowered.
         open.sort_by_key(|slot| Reverse(self.conns.sessions.get(*slot).map(|client| client.cid)));
         for slot in open {
             if let Some(client) = self.conns.sessions.get(slot)
@@ -151,7 +155,8 @@ impl Reloader<'_> {
         }
     }
 
-    /// Closes the newest clients of an account that servers have admitted beyond its limit.
+    /// Closes an account's newest clients until the account is within its connection limit. Servers
+    /// that admit clients at the same time can together exceed the limit.
     pub(crate) fn close_excess(&mut self, account: AccountId) {
         let clients = self
             .conns

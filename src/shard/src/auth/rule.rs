@@ -1,11 +1,12 @@
-//! The rules that refuse what nats-server may accept, and their remedies.
+//! The rules under which Ringmesh refuses a message or subscription that nats-server may accept,
+//! and how an operator can comply with each.
 //!
 //! Clients parse the text of a permissions violation, so the remedy goes to the log instead.
 
 /// A reason for a refusal that the configured permissions do not show.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Rule {
-    /// The subject stands for another one, which the sender may not publish to.
+    /// The subject is another spelling of a subject to which the sender may not publish.
     Alias,
     /// A reply subject leads to an API of the server.
     ApiReply,
@@ -21,7 +22,7 @@ pub(crate) enum Rule {
     UnrelatedReply,
     /// Strict: a leaf node's delivery has a stored subject that it may not publish to.
     DeniedDelivery,
-    /// Strict: a mapping turns a leaf node's subject into a denied one.
+    /// Strict: a mapping turns a leaf node's subject into a denied subject.
     DeniedMapping,
     /// Strict: a header makes a stream access a subject that the sender may not.
     StreamHeader,

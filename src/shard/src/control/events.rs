@@ -1,8 +1,13 @@
 //! Events for the control plane, batched per turn: messages for internal subscriptions, changed
 //! connection counts, and client connects and disconnects.
 //!
-//! Client events are generated only while there is interest in them; otherwise they cost one
-//! comparison. A changed account is reported once per turn.
+//! The control plane is the thread that serves `$SYS`. The shard collects the events during a turn,
+//! and `emit_events` sends them at its end. An account whose connection count changed 100 times in
+//! the turn is reported once.
+//!
+//! Describing a client is costly, so a connect or disconnect event is generated only if somebody
+//! subscribes to its `$SYS` subject. That answer is cached until the system account's subscriptions
+//! change.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -265,8 +270,9 @@ impl Context {
         }
     }
 
-    /// Requests go through the first shard, which publishes the responses, so that the requester's
-    /// interest arrives there first.
+    /// Passes requests to the control plane by way of the first shard. That shard will publish the
+    /// responses. The requester's interest in its reply subject travels in the same mailbox, so the
+    /// first shard is sure to know that interest by then.
     fn pass_to_server(&mut self, list: Inbound<Delivered>) {
         if self.mail.shard == ShardId::FIRST {
             self.emit(ShardEvent::Deliveries(list));

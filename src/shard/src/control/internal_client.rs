@@ -1,4 +1,10 @@
 //! The internal client, through which the control plane subscribes and publishes.
+//!
+//! The control plane is a thread without a router, but must answer requests such as
+//! `$SYS.REQ.SERVER.PING`. So it sends `InternalCommand`s to a shard, which subscribes and
+//! publishes on its behalf. An *internal* subscription has a number instead of a connection.
+//! `dispatch_internal` uses that number to hand each matching message to JetStream, to MQTT, to the
+//! code for service imports, or to the control plane.
 
 use ringmesh_auth::permissions::Principal;
 use ringmesh_base::ids::{AccountId, ConnSlot};
@@ -122,8 +128,8 @@ impl Pipeline<'_> {
 impl Connections {
     /// The identity of a client, for the internal request handlers of `account`.
     ///
-    /// A client of another account is anonymous. What its import discloses about it is in the
-    /// request's `Nats-Request-Info`.
+    /// A client of another account is anonymous. Whatever the service import discloses about that
+    /// client is in the request's `Nats-Request-Info`.
     pub(crate) fn requester(&self, slot: ConnSlot, account: AccountId) -> Option<Requester> {
         let client = self.sessions.get(slot)?;
         if ![client.account, AccountId::SYSTEM].contains(&account) {

@@ -33,7 +33,8 @@ pub struct Shared {
     pub leaf_nodes: AtomicUsize,
     /// Pending outbound bytes.
     pub pending_bytes: AtomicUsize,
-    /// By shard, the largest backlog of a connection, while those bytes are near their limit.
+    /// The largest backlog of a connection on each shard. It is kept up to date only while
+    /// `pending_bytes` is near its limit.
     pub(crate) largest_backlogs: Mutex<Vec<usize>>,
     /// The TLS handshake rate limiter.
     pub handshakes: HandshakeRate,
@@ -43,7 +44,8 @@ pub struct Shared {
     pub(crate) lent_descriptors: LentDescriptors,
     /// The leaf node connections.
     pub(crate) leafs: Mutex<ringmesh_conn::leaf::Registry>,
-    /// The debts of closed connections with a rate limit.
+    /// How far closed connections were over their rate limit, so that reconnecting does not clear
+    /// the debt.
     rate_debts: Mutex<ringmesh_conn::RateDebts>,
     /// The MQTT sessions.
     pub(crate) mqtt: Mutex<crate::protocols::mqtt::Registry>,

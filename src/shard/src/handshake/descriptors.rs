@@ -1,9 +1,13 @@
 //! Keeps accepted connections from taking the file descriptors that the server itself needs.
 //!
-//! The kernel gives a new socket the lowest free descriptor, so its number shows how many are in
-//! use, including those of a program that embeds the server. A connection whose descriptor is in
-//! the reserve is closed at once. It gets no `-ERR`, since it would keep the descriptor while it
-//! lingers.
+//! If clients used up all descriptors, the server could no longer open a stream's files or dial a
+//! route. So the highest descriptors are a *reserve*. The kernel gives a new socket the lowest free
+//! descriptor, so a socket with number 1,000 proves that all lower numbers are in use, whether by
+//! us or by a program that embeds the server.
+//!
+//! A client whose descriptor is in the reserve is closed at once. It gets no `-ERR`, because
+//! sending that would keep the descriptor in use. Inbound routes and gateways may borrow a limited
+//! number of reserved descriptors.
 
 use std::collections::BTreeSet;
 use std::sync::{Mutex, MutexGuard, PoisonError};

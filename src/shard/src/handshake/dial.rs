@@ -1,4 +1,11 @@
-//! Outbound connection attempts.
+//! Outbound connection attempts (*dials*) for routes, gateways and leaf node remotes.
+//!
+//! Usually the control plane decides whom to dial and when to retry. The shard submits the connect
+//! operation with a timeout, and either starts the protocol on the new socket or reports the
+//! failure. A resumable session that has lost its connection dials by itself, and gets the failure
+//! directly.
+//!
+//! A dial has no connection slot yet, so its token has an index from `DIALS` upwards.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -22,7 +29,7 @@ use crate::{NO_CONNECTION, ShardEvent};
 pub struct HubConnection {
     /// The connected socket, in blocking mode.
     pub socket: OwnedSocket,
-    /// The address to report, which is that of the proxy if there is one.
+    /// The address to report: the proxy's address if there is a proxy, and otherwise the hub's.
     pub peer: SocketAddr,
     /// What the hub has sent together with the proxy's response.
     pub received: Vec<u8>,

@@ -1,6 +1,9 @@
 //! The PROXY protocol, versions 1 and 2: an optional header with the client's real address.
 //!
-//! At most one header is buffered per connection.
+//! A load balancer sends the header before the client's first byte, for example
+//! `PROXY TCP4 192.0.2.1 10.0.0.5 51234 4222`. We then report 192.0.2.1 as the client's address. A
+//! connection that starts with anything else has no header, and its input is read as usual. At most
+//! one header is buffered per connection.
 
 use std::collections::BTreeMap;
 use std::fmt;

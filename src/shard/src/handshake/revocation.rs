@@ -1,9 +1,10 @@
 //! The revocation check that concludes a TLS handshake with `ocsp_peer`.
 //!
-//! The control plane asks the responders. Until it has answered, [`Tls`] itself withholds the data
-//! of both directions, so no protocol sees the peer's input, and a hub gets no credentials. The
-//! timeouts of the handshake are suspended meanwhile: the check has its own, and
-//! `allow_when_ca_unreachable` could otherwise never admit a peer whose responder is silent.
+//! The control plane asks the OCSP responders whether the peer's certificate is revoked. Until the
+//! control plane has answered, [`Tls`] itself withholds the data of both directions, so no protocol
+//! sees the peer's input, and a hub gets no credentials. The handshake's timeouts are suspended
+//! meanwhile, because the check has its own timeout. Otherwise the handshake could time out first,
+//! and `allow_when_ca_unreachable` would never admit a peer whose responder is silent.
 
 use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::{ConnSlot, ShardId};

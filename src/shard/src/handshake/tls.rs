@@ -395,7 +395,8 @@ impl Handshaker<'_> {
         let has_output = match &error {
             // A peer that does not use TLS gets no alert.
             Some(error) => *error != TlsError::NotTls,
-            // The last flight is sent with the session's first output.
+            // If the handshake is complete, its last records are sent later, together with the
+            // session's first output.
             None => tls.is_handshaking() && !tls.awaits_clearance(),
         };
         if has_output {
@@ -543,8 +544,10 @@ impl Connections {
 }
 
 impl Reloader<'_> {
-    /// The pin sets that apply to a connection: that of its listener, and that of a tunnelled
-    /// protocol. A remote reconnects when its pins change.
+    /// The two sets of pinned certificates that can apply to a connection: the set of its listener,
+    /// and for a protocol that is tunnelled over WebSocket, the set of that protocol's own
+    /// listener. Connections that we dial to a hub are not covered, since they reconnect when their
+    /// pins change.
     fn pins_of<'a>(&self, slot: ConnSlot, options: &'a EngineOptions) -> [&'a [String]; 2] {
         let of = |kind| options.tls_of(kind).map_or(&[][..], |tls| &tls.pins);
         match self.conns.sessions.get(slot) {

@@ -1,7 +1,12 @@
-//! The WebSocket upgrade, inbound and outbound.
+//! The WebSocket upgrade: the HTTP exchange that precedes the NATS or MQTT protocol.
 //!
-//! Invariant: at most 16 KiB and one read are buffered per connection, and
-//! only until the handshake timeout.
+//! Inbound, we buffer the request until it is complete, answer it, and add WebSocket framing to the
+//! connection's transport. The request also selects the protocol. An MQTT client or a leaf node
+//! that arrives this way is called *tunnelled*. Outbound, a leaf node sends the request to its hub
+//! and checks the response.
+//!
+//! Invariant: at most 16 KiB and one read are buffered per connection, and only until the handshake
+//! timeout.
 
 use std::sync::atomic::Ordering;
 
@@ -120,7 +125,7 @@ impl Handshaker<'_> {
     }
 
     /// Verifies the certificate of a tunnelled connection against the CAs and pins of its
-    /// protocol's own listener, which may differ from those of the WebSocket listener.
+    /// protocol's own listener, which may differ from the WebSocket listener's.
     fn verify_tunnelled_certificate(&mut self, slot: ConnSlot) {
         let client = self.conns.sessions.get(slot).filter(|client| client.is_tunnelled());
         let native = client.and_then(|client| self.cx.options.tls_of(client.kind.native()));

@@ -1,10 +1,14 @@
-//! The implicit import of the JetStream API, which other servers serve in the system account.
+//! The implicit import of the JetStream API, for a server that does not serve that API itself.
 //!
-//! A request to `$JS.API.>` is republished in the system account with a generated reply subject.
-//! Pull requests, consumer resets and direct gets stay in their account, where the servers that
-//! host the stream subscribe.
+//! Such a server republishes a request to `$JS.API.>` in the system account, with a generated reply
+//! subject, and a server with JetStream answers it there. Pull requests, consumer resets and direct
+//! gets are the exception. They stay in their own account, where the servers that host the stream
+//! subscribe.
 //!
-//! A request that arrives before the interest of its stream or consumer is retried a few times.
+//! Those requests can overtake the interest that they need. For example, a client creates a
+//! consumer and pulls at once, before this server has heard of the consumer's subscription.
+//! Answering "no responders" would be wrong, so the request is *deferred*: it is tried again every
+//! 20 ms, up to six times.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;

@@ -1,11 +1,19 @@
 //! Latency tracking of exported services.
 //!
-//! The requester's shard measures a sampled request, and marks its reply subject with the suffix
-//! `.<hash>.T`. The shard or server that delivers it reports its own measurement on
-//! `$SYS.LATENCY.M2.<hash>`, as nats-server does, and the two are merged. A responder that no
-//! server reports on, such as a stream, is missing from the metric.
+//! The metric of a request has two parts, which may be measured on different shards or servers:
 //!
-//! Bounds: beyond [`MEASUREMENTS_MAX`], or an importer's share of it, requests are not sampled.
+//! 1. The requester's shard samples the request and starts a `Measurement`. It appends `.<hash>.T`
+//!    to the reply subject, where the hash identifies this shard.
+//! 2. The shard or server that delivers the request sees the `.T`, and notes the time. When its
+//!    client responds, it sends a *report* with its own timing to `$SYS.LATENCY.M2.<hash>`, as
+//!    nats-server does.
+//! 3. When the requester's shard has both the response and the report, the metric is finished.
+//!
+//! Nobody reports for some responders, such as a stream. The metric is then finished one second
+//! after the response, without the responder's part.
+//!
+//! Bounds: a shard measures at most [`MEASUREMENTS_MAX`] requests at once, and each importer gets
+//! only a share of those. Further requests are not sampled.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -35,7 +43,8 @@ const SHARE_MAX: usize = 512;
 const SWEEP_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a response waits for the report of its responder.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
-/// The longest reply subject whose delivery is noted; those of servers have about 30 bytes.
+/// The longest reply subject whose delivery is noted. The reply subjects that servers generate have
+/// about 30 bytes.
 const REPLY_BYTES_MAX: usize = 64;
 
 /// Identifies a measured request.
@@ -62,7 +71,7 @@ pub(super) struct ServiceLatency {
 struct Measurement {
     request: Sampled,
     sent_at: Time,
-    /// The timeout of the response, and then that of the responder's report.
+    /// The deadline for the response, and after the response, for the responder's report.
     due: Time,
     responded_at: Option<Time>,
     responder: Option<Metric>,
@@ -138,7 +147,7 @@ impl ServiceLatency {
         self.next_sweep(now)
     }
 
-    /// The subject on which this shard must subscribe to reports; `None` if it was returned before.
+    /// The subject on which this shard must subscribe to reports. Only the first call returns it.
     pub(super) fn first_subscription(&mut self, server_id: &str, shard: ShardId) -> Option<String> {
         if !self.hash.is_empty() {
             return None;
@@ -147,7 +156,7 @@ impl ServiceLatency {
         Some(format!("{REPORT_PREFIX}{}", self.hash))
     }
 
-    /// Marks a reply subject, so that the responder's shard reports to this one.
+    /// Marks a reply subject, so that the responder's shard sends its report to this shard.
     pub(super) fn mark(&self, reply: SubjectBuf) -> SubjectBuf {
         SubjectBuf::new([reply.as_bytes(), b".", self.hash.as_bytes(), b".T"].concat())
             .unwrap_or(reply)
@@ -170,7 +179,8 @@ impl ServiceLatency {
         let delivered_at = self.deliveries.remove(&(account, reply.into()))?;
         let req_id = String::from_utf8_lossy(reply).into_owned();
         let hash = req_id.rsplit('.').nth(1).unwrap_or_default();
-        // A leaf node can choose the reply subject.
+        // A leaf node can choose the reply subject, and must not be able to steer our report to an
+        // arbitrary subject of the system account.
         if !hash.bytes().all(|byte| byte.is_ascii_alphanumeric()) {
             return None;
         }

@@ -1,4 +1,8 @@
 //! The `service_latency` metric, and the tracing headers that select requests for it.
+//!
+//! The metric is nats-server's JSON for one request to an exported service. It divides the `total`
+//! time into the `service`'s own time and the time in the `system`, between the servers. The
+//! requester's shard creates the metric, and adds the part that the responder's shard has measured.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -60,7 +64,7 @@ pub(super) struct Metric {
     total: i64,
 }
 
-/// What the responder's shard or server sends to the requester's, in nats-server's format.
+/// What the responder's shard or server sends to the requester's shard, in nats-server's format.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct ResponderReport {
     /// The exporting account.

@@ -1,8 +1,8 @@
-//! Messages that cross accounts: service, stream and JetStream API imports.
+//! Messages that cross accounts: imports of services, of streams, and of the JetStream API.
 //!
 //! [`Imports`] holds the requests that are in flight between accounts. Its parts decide what
-//! happens to a request or a response and return that decision. [`driver`] then
-//! publishes, subscribes and sets timers.
+//! happens to a request or a response and return that decision. [`driver`] then publishes,
+//! subscribes and sets timers.
 //!
 //! A request to an imported service is published again in the exporting account, with a generated
 //! reply subject that maps the response back. A stream import instead adds a *shadow* subscription

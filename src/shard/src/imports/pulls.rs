@@ -1,12 +1,16 @@
-//! Pull requests to the consumers of another account.
+//! Pull requests (*pulls*) to the JetStream consumers of another account.
 //!
-//! A consumer drops a pull request once its reply subject has no interest. The wildcard
-//! subscription for responses would keep an imported one alive forever, and the consumer would
-//! deliver messages that nobody receives. Each imported pull therefore has a subscription of its
-//! own in the exporting account, which ends with the requester's interest. It propagates ahead of
-//! the request, so this works wherever the consumer is.
+//! A consumer drops a pull once nobody subscribes to the pull's reply subject. But an imported
+//! request has a generated reply subject, which the shard's permanent wildcard subscription for
+//! responses would always match. The consumer would never notice that the client has gone, and
+//! would deliver messages that nobody receives.
 //!
-//! Bounds: every pull is a pending request, and counts towards those limits.
+//! So each imported pull has a subscription of its own in the exporting account, which ends when
+//! the requester's inbox has no subscriber left. That subscription is announced before the request
+//! is sent, so this works wherever the consumer is.
+//!
+//! Bounds: every pull is also a pending request in `responses`, and counts towards the limits
+//! there.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,7 +21,8 @@ use ringmesh_ring::Time;
 
 use super::responses::{ImportedRequest, Name};
 
-/// The interval of the sweep, which finds timeouts and the end of interest that is not local.
+/// The interval of the sweep. It finds the pulls that have timed out, and the pulls whose inbox has
+/// lost a subscriber on another shard or server.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
 /// Pulls that one sweep or one unsubscribe examines.
 const CHECKS_MAX: usize = 1024;
@@ -44,7 +49,8 @@ pub(super) struct ImportedPulls {
 }
 
 impl ImportedPulls {
-    /// Adds a pull with its subscription. Returns the time of a sweep to schedule, unless one is.
+    /// Adds a pull with its subscription. Returns the time at which to schedule a sweep, unless a
+    /// sweep is already scheduled.
     pub(super) fn insert(&mut self, key: Key, id: SubscriptionId, now: Time) -> Option<Time> {
         self.subscriptions.insert(key, id);
         if self.sweep_from.is_some() { None } else { self.end_sweep(Key::default(), now) }
@@ -92,7 +98,7 @@ impl ImportedPulls {
 
     /// The first few pulls that have the account and the reply subject of a request.
     pub(super) fn with_reply_of(&self, request: &ImportedRequest) -> impl Iterator<Item = Name> {
-        /// An inbox rarely serves more consumers.
+        /// One inbox rarely pulls from more consumers than this.
         const CANDIDATES_MAX: usize = 8;
         let keys = key_of(request, Name::default())..=key_of(request, [u8::MAX; 6]);
         self.subscriptions.range(keys).map(|(key, _)| key.name).take(CANDIDATES_MAX)

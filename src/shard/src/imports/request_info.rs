@@ -1,4 +1,9 @@
 //! The `Nats-Request-Info` header, which identifies a requester to a service in another account.
+//!
+//! The header holds JSON. By default it discloses little more than the requester's account
+//! (`Disclosure::Account`). If the import shares client information, it also has the address, user
+//! and client name (`Disclosure::Client`). Services trust the header, so we always overwrite
+//! whatever the client has sent.
 
 use std::net::SocketAddr;
 

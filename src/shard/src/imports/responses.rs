@@ -1,13 +1,17 @@
 //! Responses from imported services.
 //!
-//! A request that leaves its account gets a generated reply subject, `_R_.<shard>.<request>`, which
-//! maps the response back to the requester.
+//! A service cannot publish to the requester's inbox, which is in another account. So a request
+//! that leaves its account gets a generated reply subject, `_R_.<shard>.<request>`. Both tokens are
+//! random *names* of six characters. `PendingResponses` maps the request's name back to the
+//! requester's account and inbox.
 //!
-//! One wildcard subscription per shard receives the responses. Pull requests are the exception; see
-//! [`pulls`](super::pulls).
+//! Each shard receives the responses through one wildcard subscription per responding account,
+//! `_R_.<shard>.>`. JetStream pull requests are the exception; see [`pulls`](super::pulls). A
+//! request ends with its first response, unless the export allows a stream of responses.
 //!
-//! Bounds: pending requests are limited per importer and exporter. At the limit the oldest request
-//! of that pair fails with status 503; other accounts are not affected.
+//! Bounds: each pair of importer and exporter may have 16,384 pending requests per shard. At that
+//! limit, the pair's oldest request is *evicted*, and its client gets status 503. Other accounts
+//! are not affected.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -28,8 +32,9 @@ use super::pulls::ImportedPulls;
 const PENDING_MAX: usize = 16_384;
 /// Bytes of the subjects and reply subjects of those requests.
 const PENDING_BYTES_MAX: usize = 8 << 20;
-/// Nested forwards of one response. A request can name a pending request's reply subject as its
-/// own, and each link of such a chain is a level of recursion.
+/// How deeply the forwarding of a response may nest. A request can use the generated reply subject
+/// of another pending request as its own reply subject. Forwarding the response then triggers
+/// another forwarding, and a long chain would overflow the stack.
 const DEPTH_MAX: u8 = 16;
 /// The internal subscription id for responses.
 pub(crate) const RESPONSES: u32 = WITH_CRLF - 1;
@@ -50,7 +55,7 @@ pub(super) struct PendingResponses {
     waiting: HashMap<Name, Pending, FixedState>,
     /// Usage by requesting and responding account.
     quotas: BTreeMap<(AccountId, AccountId), Quota>,
-    /// The responses that are being forwarded, each from within the previous one.
+    /// How many calls that forward a response are currently nested.
     depth: u8,
     /// The pending requests that are pulls.
     pub(super) pulls: ImportedPulls,
@@ -127,8 +132,8 @@ impl PendingResponses {
     /// Drops the requests from and to the accounts that have left, and returns the wildcard
     /// subscriptions in those accounts, which the caller must remove.
     ///
-    /// A request that times out is removed only by a later one between the same accounts, so the
-    /// last requests of an account would stay forever.
+    /// A request that has timed out is removed only when a later request between the same accounts
+    /// is registered. Without this, the last requests of a removed account would stay for ever.
     pub(super) fn remove_accounts(
         &mut self,
         has_left: impl Fn(AccountId) -> bool,
@@ -168,8 +173,8 @@ impl PendingResponses {
         self.subject(b".", name)
     }
 
-    /// The reply subject of a registered pull. Its extra letter keeps the wildcard subscription
-    /// from matching.
+    /// The reply subject of a registered pull, `_R_.<shard>p.<request>`. The extra `p` keeps the
+    /// wildcard subscription from matching.
     pub(super) fn pull_reply_subject(&self, name: Name) -> SubjectBuf {
         self.subject(b"p.", name)
     }
@@ -191,10 +196,12 @@ impl PendingResponses {
     ) -> Option<Destination> {
         let name = name_of(subject)?;
         let waiting = self.waiting.get_mut(&name).filter(|waiting| waiting.from == from)?;
-        // Each response extends the deadline, so a response stream could outlive its import.
+        // Each response extends the deadline, so a stream of responses could go on after a reload
+        // has removed its import. Check the import again each time.
         let is_revoked = waiting.responses.is_streamed && !is_still_imported(&waiting.request);
-        // A consumer delivers for as long as it sees interest, so a pull lasts until that ends.
-        // Nor does an empty message end a pull.
+        // A consumer delivers for as long as the reply subject has interest, so a pull must last
+        // that long too. Neither its deadline nor an empty message, such as a heartbeat, ends it
+        // here.
         let is_pull = self.pulls.contains(&waiting.request, name);
         let is_late = (waiting.due <= now && !is_pull) || is_revoked;
         waiting.requester = None;
@@ -301,8 +308,9 @@ pub(super) fn name_of(reply: &[u8]) -> Option<Name> {
     reply.strip_prefix(PREFIX)?.split(|byte| *byte == b'.').nth(1)?.try_into().ok()
 }
 
-/// The principal of a response on the requester's reply subject. A stream may store the response
-/// only if it could have stored the original, and never as MQTT state.
+/// The principal (the authority) with which a response is published on the requester's reply
+/// subject. A stream may store the forwarded response only if a stream could have stored the
+/// original response, and never as MQTT state.
 pub(super) fn principal_of(responder: Principal, account: AccountId, reply: &[u8]) -> Principal {
     if responder.may_be_stored() && !Namespace::of(account, reply).is_mqtt() {
         Principal::Delivery
@@ -313,8 +321,8 @@ pub(super) fn principal_of(responder: Principal, account: AccountId, reply: &[u8
 
 /// The reply subject of a response, if the requester may reply to it.
 pub(super) fn next_reply(response: &Delivered) -> Option<&Subject> {
-    // Only servers generate such a reply subject. Following it could chain through every pending
-    // request.
+    // Only servers generate `_R_.` subjects. If a responder could name one as its reply subject, it
+    // could chain its response through all the pending requests.
     Subject::new(response.reply.as_deref().filter(|reply| !reply.starts_with(PREFIX))?).ok()
 }
 

@@ -51,7 +51,7 @@ impl<'a> ImportRules<'a> {
     }
 
     /// The subject that is matched against the imports of a message's account. The prefix of this
-    /// server's JetStream domain is removed, unless an import names it.
+    /// server's JetStream domain is removed, unless an import names the prefixed subject.
     pub(super) fn subject_for_imports(self, message: &Message<'_>, serves_api: bool) -> SubjectBuf {
         let Message { account, subject, .. } = *message;
         let local = self.in_own_domain(subject).filter(|local| {

@@ -1,7 +1,11 @@
-//! Service imports.
+//! Follows one message through a chain of service imports.
 //!
-//! A message that matches an import is republished in the exporting account, where it may match
-//! another import. Each import applies at most once per message, which prevents cycles.
+//! A message that matches a service import is republished in the exporting account, where it may
+//! match another import. Say B imports `price` from A, and A imports it from C. The message then
+//! makes three *hops*: B, where it was published, A and C. `ServiceChain` tracks the hops that
+//! remain to be matched.
+//!
+//! Each import applies at most once per message, so a cycle of imports ends.
 
 use std::sync::Arc;
 
@@ -54,7 +58,8 @@ impl<'a> ServiceChain<'a> {
         }
         let result =
             crossing::to_exporter(self.accounts, hop.account, service, &hop.subject, block);
-        // An account that imports its own service has this request already.
+        // An account may import its own service. If the request has reached that account through an
+        // earlier import, its subscribers already have the request, and would get it twice.
         let is_repeated = result.as_ref().is_ok_and(|crossing| {
             crossing.exporter() == hop.account
                 && hop.account != self.origin
@@ -79,7 +84,8 @@ impl<'a> ServiceChain<'a> {
 }
 
 /// The origin of a request in the exporting account. A hub sends its request to every member of
-/// this cluster, so it must not cross routes there either.
+/// this cluster, and each member imports it. So the imported copy must not cross routes either, or
+/// the service would get it several times.
 pub(super) fn origin_in_exporter<'a>(
     slot: ConnSlot,
     request: &Message<'_>,

@@ -1,4 +1,7 @@
 //! Stream imports: which subscriptions get shadows in the exporting account.
+//!
+//! A *shadow* is a second subscription, in the account from which a subscriber imports. It receives
+//! the exporter's messages on behalf of the original subscription.
 
 use ringmesh_auth::account::Accounts;
 use ringmesh_base::ids::{AccountId, SubscriptionId};
@@ -6,8 +9,9 @@ use ringmesh_conn::SessionTable;
 use ringmesh_routing::router::{OriginClusters, Router};
 use ringmesh_routing::sublist::{Importer, Owner};
 
-/// The importer behind a subscription; `None` if its kind does not import. Other servers and
-/// shards have their own shadows, and APIs must not be reachable from another account.
+/// The importer behind a subscription; `None` if this kind of subscription gets no shadows. Other
+/// servers and shards create the shadows for their own subscribers. Of the internal subscribers
+/// only streams import, because the server's APIs must not be reachable from another account.
 pub(super) fn importer(sessions: &SessionTable, owner: Owner) -> Option<Importer> {
     match owner {
         Owner::Client(slot) => sessions.get(slot).map(|_| Importer::Client(slot)),

@@ -5,8 +5,13 @@
 //!   └── socket error or slow consumer ───────────────────────────────────────▲
 //! ```
 //!
-//! Closing a socket with unread input sends a reset, which can discard the final `-ERR`. The write
-//! side is therefore shut down first, and input is discarded until EOF or the linger timeout.
+//! The diagram shows the link's `Closing` state. Closing a socket with unread input makes the
+//! kernel send a reset, and the peer may then never see our final `-ERR`. So we first flush the
+//! output (`Draining`). Then we shut down only the write side, and discard input until EOF or the
+//! linger timeout (`Lingering`).
+//!
+//! `Ending` waits for the operations that are still in flight on the socket. After that the socket
+//! is closed, and the slot is freed once the connection's subscriptions have been removed.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -28,7 +33,8 @@ use crate::subscriptions::teardown::EndedSession;
 use crate::telemetry::incidents::Recipient;
 use crate::telemetry::report::Reporter;
 
-/// A stale peer has no input in flight and will not send EOF, so only the `-ERR` needs time.
+/// The linger timeout for a peer that has missed its PINGs. Such a peer has no input in flight and
+/// will not send EOF, so we wait only long enough to send the `-ERR`.
 const STALE_LINGER: Duration = Duration::from_millis(10);
 
 impl Closer<'_> {

@@ -1,4 +1,12 @@
 //! Decoding of TLS, WebSocket and compressed input, before it is split into operations.
+//!
+//! Input passes through the connection's *transport*, which decrypts, unframes and decompresses it,
+//! and then goes to `read` like plaintext. A few compressed bytes can expand to megabytes, so the
+//! transport decodes a bounded chunk at a time, and returns `Progress::Paused` if it has more.
+//!
+//! For most connections we go on decoding until the connection is paused. A route decodes one chunk
+//! per turn, and is marked `undecoded` in between, so that its recipients' queues are flushed
+//! before the next chunk.
 
 use std::time::Duration;
 
@@ -177,7 +185,7 @@ impl Reader<'_> {
         self.receive_next(slot);
     }
 
-    /// Adapts the compression level if the RTT differs from `earlier`.
+    /// Adapts a route's compression level if its round-trip time has changed from `earlier`.
     fn choose_level(&mut self, slot: ConnSlot, earlier: Duration) {
         if let Some(route) = self.conns.sessions.route(slot).filter(|route| route.rtt != earlier)
             && let Some(link) = self.conns.links.at_mut(slot)

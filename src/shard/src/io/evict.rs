@@ -1,4 +1,9 @@
 //! Takes the registered pool back from slow consumers and slow publishers.
+//!
+//! The *registered pool* is a fixed amount of memory that is registered with io_uring, from which
+//! zero-copy sends are cheapest. Large payloads are received into it. A consumer that stops
+//! reading, or a publisher that stops in the middle of a payload, would hold its blocks
+//! indefinitely. So when the pool runs out, an *eviction* copies all such payloads to the heap.
 
 use ringmesh_base::ids::ConnSlot;
 use ringmesh_conn::SessionTable;
@@ -17,7 +22,8 @@ pub(crate) fn evict_if_exhausted(links: &mut LinkTable, sessions: &mut SessionTa
         if let Some(body) =
             partial.and_then(|partial| partial.body.as_mut()).filter(|body| body.is_registered())
         {
-            // A partial payload does not count as pending.
+            // A partial payload is set aside from the pool's count of memory in use, but
+            // `move_to_heap` expects a counted block. Count it for the duration of the move.
             links.pool.count(body);
             links.pool.move_to_heap(body);
             links.pool.set_aside(body);

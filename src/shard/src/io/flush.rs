@@ -1,4 +1,12 @@
-//! Flushing: at the end of a turn, each dirty outbound queue gets one send.
+//! Flushing: at the end of a turn, each connection with new output gets one send.
+//!
+//! Delivering a message only appends to the recipient's queue, and marks its link *dirty*. `flush`
+//! then starts one send per dirty link, so 100 messages for a subscriber in one turn cost one send.
+//! A link has at most one send in flight. When that send completes, `sent` marks the link dirty
+//! again if output remains.
+//!
+//! The flush is also where a link's backlog is examined: whether the recipient has fallen behind or
+//! overflowed, and how much it adds to the server's total of pending bytes.
 
 use std::sync::atomic::Ordering;
 
@@ -15,8 +23,9 @@ use crate::telemetry::incidents::Recipient;
 
 /// The minimum size of a zero-copy send.
 pub const ZERO_COPY_BYTES_MIN: usize = 64 << 10;
-/// The bytes and sends whose completions may go unreaped while the ring sleeps. Until reaped they
-/// hold memory and count as pending.
+/// If a turn's sends stay within these limits, the shard may go to sleep without collecting their
+/// completions, which saves a wake-up. The limits are small because a send holds its memory, and
+/// counts as pending, until its completion is collected.
 const UNREAPED_BYTES_MAX: usize = 64 << 10;
 const UNREAPED_SENDS_MAX: usize = 16;
 /// The bytes flushed per turn, beyond which large queues wait for the next turn. The kernel copies
@@ -28,7 +37,8 @@ const FLUSH_BYTES_PER_TURN: usize = 4 << 20;
 pub(crate) struct Sends {
     count: usize,
     bytes: usize,
-    /// Further work depends on the completion of these sends.
+    /// Something must happen as soon as these sends complete, such as the next send on a link with
+    /// more output.
     has_follow_up: bool,
     /// This turn's change to the server's pending bytes.
     pending_change: isize,
@@ -75,7 +85,7 @@ pub(crate) struct Sent {
 }
 
 impl Writer<'_> {
-    /// Starts a send on each dirty link that has none in flight.
+    /// Starts a send on each dirty link that has no send in flight.
     pub(crate) fn flush(&mut self, clock: &dyn Fn() -> Time) {
         self.conns.sends.begin_flush();
         evict::evict_if_exhausted(&mut self.conns.links, &mut self.conns.sessions, self.cx.now);
@@ -110,11 +120,13 @@ impl Writer<'_> {
             + in_use.cast_signed().wrapping_sub(in_use_before.cast_signed());
         if change != 0 {
             self.conns.sends.held_bytes = self.conns.sends.held_bytes.wrapping_add_signed(change);
-            // Relaxed: the counter synchronizes nothing. A negative change subtracts by wrapping.
+            // Relaxed ordering is enough, because no other data is published through the counter. A
+            // negative change subtracts by wrapping.
             self.cx.shared.pending_bytes.fetch_add(change.cast_unsigned(), Ordering::Relaxed);
         }
     }
 
+    /// Updates a dirty link's backlog statistics, and starts its next send if it can.
     fn flush_link(&mut self, slot: ConnSlot, clock: &dyn Fn() -> Time) {
         let token = self.conns.links.token(slot);
         let Some((link, pool)) = self.conns.links.with_pool(slot) else { return };
@@ -178,7 +190,8 @@ impl Writer<'_> {
         self.telemetry.counters.zero_copy_sends += u64::from(mode == SendMode::ZeroCopy);
         self.conns.sends.count += 1;
         self.conns.sends.bytes += batch.remaining();
-        // A send that waited for writability is always timed, for the bandwidth estimate.
+        // Collect the completion promptly if the link has more to send or is closing. The same goes
+        // for a send that waited for writability, because the bandwidth estimate needs its time.
         self.conns.sends.has_follow_up |=
             link.has_work() || link.closing != Closing::No || is_writable;
         self.conns.ops.push((token, Op::Send { socket: link.socket, batch, mode }));
@@ -264,7 +277,8 @@ impl Writer<'_> {
     }
 
     fn send_failed(&mut self, slot: ConnSlot, error: Errno) {
-        // The pipe breaks if the peer had closed the connection before.
+        // `EPIPE` means that the peer had already closed its end, rather than that the network
+        // failed.
         let loss =
             Loss { reason: CloseReason::WriteError, is_orderly: error == Errno::BROKEN_PIPE };
         if self.keeper().on_connection_lost(slot, loss) {
@@ -278,8 +292,9 @@ impl Writer<'_> {
             return self.closer().abort(slot);
         }
         match self.conns.sessions.publisher_mut(slot) {
-            // The peer is gone, but what it has sent before may still be buffered, here or in the
-            // kernel. The receive ends after that input, and closes the connection.
+            // The peer is gone, but its last input may still be buffered, here or in the kernel.
+            // Closing now would lose those messages. The receive ends after that input, and closes
+            // the connection then.
             Some(publisher) if error == Errno::RESET || error == Errno::BROKEN_PIPE => {
                 publisher.failure.get_or_insert(CloseReason::WriteError);
             }
@@ -290,11 +305,14 @@ impl Writer<'_> {
 
 /// Records whether a link is behind.
 fn update_lag(link: &mut Link, options: &EngineOptions, now: Time) {
-    // The lower mark of a low-bandwidth route is exceeded by a single large message.
+    // Use the ordinary high-water mark even on a low-bandwidth route. That route's own mark is so
+    // low that a single large message exceeds it.
     let is_behind = link.pending_bytes() > options.marks_of(link).high_water;
     link.lag.update(now, is_behind);
 }
 
+/// How to send a batch: without copying if it is large and the link allows that, by waiting for
+/// room if the socket is known to be full, and otherwise by a try that does not wait.
 fn send_mode(link: &Link, batch: &Batch, is_writable: bool) -> SendMode {
     if link.uses_zero_copy() && batch.remaining() >= ZERO_COPY_BYTES_MIN {
         SendMode::ZeroCopy

@@ -1,7 +1,18 @@
-//! Framing: splits input into operations.
+//! Framing: splits a connection's input into operations, and executes them.
 //!
-//! Operations borrow the receive buffer. An incomplete one is buffered until the next read. A large
-//! payload is assembled in the shared block from which it will be sent.
+//! Normally an operation is parsed and executed directly from the receive buffer, without a copy.
+//! Input is copied in three cases:
+//!
+//! - A receive ends in the middle of an operation, say after `PUB orders 5\r\nhe`. That part is
+//!   kept in the connection's input buffer. The next receive appends only the missing `llo\r\n`,
+//!   and continues from its own buffer.
+//! - A large payload is incomplete. It is assembled directly in the shared block from which it will
+//!   be sent to the subscribers.
+//! - The connection is *paused*: it has used up its share of the turn, or waits for a slow
+//!   recipient, a barrier or a login. Its remaining input is buffered until it is resumed. If much
+//!   input piles up, we stop receiving, and TCP holds the peer back.
+//!
+//! Here a `Publisher` is the input side of any connection, including a route.
 
 use std::sync::Arc;
 
@@ -75,7 +86,8 @@ impl Reader<'_> {
         }
         let is_wrapped = !matches!(link.wire, Wire::Plaintext);
         if link.receive == ReceiveState::Continuous && link.receive_mode != ReceiveMode::Light {
-            // Rearm in bulk mode.
+            // The connection has turned out to send a lot. Cancel its multishot receive, which is
+            // then armed again as a one-shot bulk receive.
             self.conns.stop_receiving(slot);
         }
         if self.logins.proxied.awaits(slot) {
@@ -103,7 +115,8 @@ impl Reader<'_> {
         }
         let is_route = self.conns.sessions.is_route(slot);
         let Some(publisher) = self.conns.sessions.publisher_mut(slot) else { return };
-        // A lone PONG does not count as activity, or it would suppress the next PING.
+        // A lone PONG from a client does not count as activity. An active client gets no keep-alive
+        // PING, so each PONG would suppress the next PING.
         if is_route || !bytes.eq_ignore_ascii_case(encode::PONG) {
             publisher.last_read_at = self.cx.now;
         }
@@ -121,8 +134,8 @@ impl Reader<'_> {
         self.finish_read(slot, outcome);
     }
 
-    /// Like [`read`](Self::read), for a resumable session. All frames of one receive share the
-    /// connection's budget.
+    /// Like [`read`](Self::read), for a resumable session with another Ringmesh server, whose input
+    /// is wrapped in frames. All frames of one receive share the connection's budget.
     fn read_frames(&mut self, slot: ConnSlot, mut input: &[u8]) {
         let mut len = 0;
         self.begin_publisher();
@@ -146,8 +159,9 @@ impl Reader<'_> {
                 break Err(end);
             }
         };
-        // Acknowledgements are no activity. They would make a link that only sends look like a
-        // low-rate source, for which the shard shortens its turns.
+        // Only data counts as activity, not frames that merely acknowledge our output. Otherwise a
+        // link on which we only send would look like a low-rate source, and the shard would shorten
+        // its turns for that link.
         if let Some(publisher) = self.conns.sessions.publisher_mut(slot).filter(|_| len > 0) {
             publisher.last_read_at = self.cx.now;
             let token = self.conns.links.token(slot);
@@ -216,7 +230,8 @@ impl Reader<'_> {
         let used = self.read_ops(slot, waiting.as_slice());
         self.put_back(slot, waiting, used.unwrap_or(0));
         used?;
-        // If the operation is still incomplete, it has absorbed all of `bytes`.
+        // If the buffered operation is still incomplete, the loop above has taken all of `bytes`,
+        // and nothing is left to read below.
         if self.conns.sessions.is_paused(slot) {
             return Ok(taken);
         }
@@ -320,8 +335,9 @@ impl Reader<'_> {
         if waiting > UNVERIFIED_MAX && !is_open {
             return self.closer().close(slot, CloseReason::AuthenticationFailure.into());
         }
-        // An unauthenticated client may buffer little more than one read. The limit leaves space
-        // for a PING, so that the receive stays armed and detects a disconnect.
+        // Before its login, a client may make us buffer little more than one read. The limit leaves
+        // room for the PING that follows CONNECT, so that we keep receiving and notice if the
+        // client disconnects.
         let limit = if is_open { WAITING_MAX } else { UNVERIFIED_BUFFERED_MAX };
         if waiting > limit {
             self.conns.stop_receiving(slot);
@@ -353,7 +369,8 @@ impl Reader<'_> {
         }
     }
 
-    /// Restores detached input, minus the first `used` bytes.
+    /// Returns the input buffer that was taken from the connection for parsing, minus the first
+    /// `used` bytes.
     fn put_back(&mut self, slot: ConnSlot, waiting: DetachedInput, used: usize) {
         let Some(publisher) = self.conns.sessions.publisher_mut(slot) else { return };
         if let Some(memory) = publisher.input.put_back(waiting, used)
@@ -361,16 +378,20 @@ impl Reader<'_> {
             && memory.capacity() == ringmesh_ring::BULK_RECEIVE_BYTES_MAX
         {
             self.conns.memory.inputs.push(memory);
-            // A small buffer for the next incomplete operation.
+            // The large buffer has gone back to the pool. Give the connection a small buffer for
+            // its next incomplete operation.
             publisher.input.move_to(self.conns.links.pool.block(0));
         }
     }
 }
 
 impl Connections {
-    /// Handles an incomplete payload: `rest` is the received part of `len` bytes, including CRLF.
-    /// Returns the bytes consumed: all for a large payload, which gets its own block, and
-    /// otherwise 0.
+    /// Handles a message whose payload is incomplete. `len` is the payload's length including the
+    /// CRLF, and `rest` is the part that has arrived.
+    ///
+    /// Returns the bytes consumed. A large payload moves into a block of its own, so the control
+    /// line and `rest` are consumed. For a small payload the result is 0, and the caller buffers
+    /// the whole operation.
     pub(crate) fn await_payload(
         &mut self,
         cx: &Context,
@@ -391,7 +412,9 @@ impl Connections {
             return Ok(0);
         }
         let mut body = self.links.pool.payload(len);
-        // A payload counts as pending only when complete: the peer controls how long that takes.
+        // Do not count the block towards the server's pending bytes until the payload is complete.
+        // A peer that never finishes its payloads could otherwise push the server to its memory
+        // limit.
         self.links.pool.set_aside(&body);
         if let Some(body) = Arc::get_mut(&mut body) {
             body.extend_from_slice(rest);

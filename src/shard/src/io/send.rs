@@ -16,7 +16,7 @@ use crate::subscriptions::cluster_barrier::BarrierWaiter;
 const RESPONSE_CAPACITY: usize = 512;
 
 impl Responder<'_> {
-    /// Sends PONG once the barrier is complete.
+    /// Sends a PONG. The caller has already waited for any barrier.
     pub(crate) fn pong(&mut self, slot: ConnSlot) {
         self.conns.tracer(self.cx).control(slot, "PONG");
         self.conns.send_static(slot, encode::PONG);
@@ -83,7 +83,7 @@ impl BarrierDriver<'_> {
         let Some(client) = self.conns.sessions.get_mut(slot) else { return };
         let mut concerned = std::mem::take(&mut client.publisher.touched_shards);
         if std::mem::take(&mut client.touched_cluster) {
-            // This shard is included for its own routes.
+            // Wait for this shard too, because its own routes must answer a PING.
             concerned = self.cx.mail.others() | ShardSet::of(self.cx.mail.shard);
             client.publisher.pause(PauseReason::Barrier(concerned));
             self.cx.mail.post_all(self.cx.mail.others(), || ShardMessage::RoutesBarrier(token));

@@ -1,12 +1,18 @@
-//! Hosts JetStream on a shard: feeds it queued messages at the end of a turn and publishes its
+//! Hosts JetStream on a shard: feeds it queued messages at the end of a turn, and publishes its
 //! output.
 //!
-//! A turn's messages are stored before any is delivered, and its responses to a client share one
-//! send. Messages that JetStream publishes to itself are handled in the next turn.
+//! JetStream is a subscriber inside the shard. A message that matches its subscriptions is not
+//! handled at once, but queued in the `Inbox`. At the end of the turn, `run_jetstream` passes the
+//! queued messages to JetStream, which subscribes and publishes through the `MessageBus` that this
+//! file implements. So if a client publishes 50 messages in one turn, all 50 are stored before any
+//! is delivered to a consumer. Messages that JetStream publishes to itself are handled in the next
+//! turn.
 //!
-//! A connection pays for JetStream's work when its message is queued, so a turn reads no more than
-//! JetStream can handle within the shard's budget. An idle JetStream runs only for its timers,
-//! and every `OVERDUE_AFTER` while the shard is awake anyway.
+//! When a message is queued, its connection is charged for the work that JetStream will do. So a
+//! turn reads no more input than JetStream can handle within the shard's budget.
+//!
+//! An idle JetStream runs only for its timers, and every `OVERDUE_AFTER` while the shard is awake
+//! anyway.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -53,7 +59,8 @@ pub(crate) struct JetStreamHost {
     ran_at: Time,
     /// Packets from other shards.
     packets: Vec<Bytes>,
-    /// By barrier number, how many shards have not passed that barrier yet.
+    /// For each barrier in progress, by number, how many shards have yet to acknowledge it. A
+    /// barrier proves that all shards and their routes know this shard's earlier subscriptions.
     barriers: BTreeMap<u32, usize>,
     phase: Phase,
     /// The ring's registered buffers, kept in case a reload enables JetStream.
@@ -66,7 +73,8 @@ enum Schedule {
     /// In the next turn: it has work left, or was changed since its last run.
     #[default]
     Busy,
-    /// In every turn, because it may wait for a full route. The shard may sleep until the deadline.
+    /// In every turn, because JetStream may be waiting for a full link to drain. The shard may
+    /// still sleep until the deadline.
     Polling(Option<Time>),
     /// At the deadline.
     Idle(Option<Time>),
@@ -111,8 +119,9 @@ fn is_audited(subject: &[u8]) -> bool {
     })
 }
 
-/// Whether an account's messages must stay queued: JetStream cannot take them now, or the account's
-/// responses and deliveries overfill a link. A small request could add a large response to it.
+/// Whether an account's messages must stay queued. Either JetStream cannot take them now, or the
+/// account's responses and deliveries have overfilled a link to another server. In that case even a
+/// small request must wait, because it could add a large response to the link.
 fn is_blocked(jetstream: &JetStream, holds: &Holds, account: AccountId) -> bool {
     jetstream.is_blocked(account) || holds.blocks_jetstream(account)
 }
@@ -146,8 +155,9 @@ impl JetStreamHost {
             || !self.is_idle(holds)
     }
 
-    /// Whether JetStream must run even in a turn that yields to core NATS traffic. On a busy
-    /// machine turns are far apart, and skipping one would double the gap between heartbeats.
+    /// Whether JetStream must run even in a turn that *yields*, that is, puts off its bulk work to
+    /// flush core NATS traffic first. On a busy machine turns are far apart, and skipping one turn
+    /// would double the gap between Raft heartbeats.
     pub(crate) fn is_overdue(&self, now: Time) -> bool {
         now.since(self.ran_at) >= OVERDUE_AFTER
             && self.jetstream.as_deref().is_some_and(JetStream::is_clustered)
@@ -363,7 +373,8 @@ impl JetStreamDriver<'_> {
         if !is_due {
             return None;
         }
-        // No connection pays for what JetStream publishes.
+        // Restore the router's count of work afterwards, or the next connection would be charged
+        // for what JetStream publishes.
         let unpaid_work = self.routing.router.work;
         let status = self.with_jetstream(|jetstream, bus| {
             bus.run_turn(jetstream);
@@ -427,8 +438,9 @@ impl JetStreamDriver<'_> {
 
     /// Passes queued messages to JetStream until the turn's budget is spent.
     fn serve_inbox(&mut self, jetstream: &mut JetStream) {
-        // Connections have paid the usual cost of their messages, so only further work counts. A
-        // backlog therefore drains faster than it can grow, unless its requests are expensive.
+        // Each connection was charged the usual cost of its message when the message was queued, so
+        // here only a small amount per message and any extra work count. A backlog therefore drains
+        // faster than it can grow, unless its requests are expensive.
         self.routing.router.work += work::take_incurred();
         let before = self.routing.router.work;
         let mut visits = 0;

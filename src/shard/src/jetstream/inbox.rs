@@ -1,17 +1,25 @@
-//! Messages that wait for JetStream: one bounded FIFO queue per account, served round-robin.
+//! The messages that wait for JetStream: one bounded FIFO queue per account.
+//!
+//! Publishers can be faster than JetStream. The accounts take turns of 32 messages, so one
+//! account's backlog does not delay the others. As an account's queue grows, its publishers are
+//! first *throttled*: their connections are not read until the queue has drained. Routes and
+//! gateways carry other accounts too, so they cannot be throttled, and their messages are rejected
+//! instead.
 //!
 //! | an account's queue holds | effect |
 //! |---|---|
-//! | half its [`InboxLimits`], 16,384 messages or up to 16 MiB | local publishers are throttled |
+//! | half its [`InboxLimits`], 16,384 messages or 16 MiB | local publishers are throttled |
 //! | its limits | messages from routes, gateways and stream imports are rejected |
 //! | [`HEADROOM`] more | all messages are rejected |
 //!
-//! The same thresholds apply to each [`StreamBacklog`], for publishes to that stream only. While
-//! a stream is stuck, a publish with a reply subject is treated like one from a route: its
-//! connection also serves other streams, and the publisher learns of a rejection.
+//! A stream that cannot take a message yet keeps it in a [`StreamBacklog`] of its own. The same
+//! thresholds apply to that backlog, but only for publishes to that stream. While a stream is
+//! stuck, a publish with a reply subject is rejected at the limit instead of throttled. Throttling
+//! would also stop the connection's publishes to healthy streams, and the publisher learns of a
+//! rejection.
 //!
-//! Routes and gateways carry other accounts too, so they are never throttled. Replication messages
-//! and rejected ones have queues of their own, which every run drains completely.
+//! Replication messages and rejected messages have separate queues, which every run of JetStream
+//! drains completely.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -24,7 +32,8 @@ use ringmesh_routing::router::Delivered;
 
 use crate::scheduling::PublisherId;
 
-/// More than one turn reads, so that publishers are not throttled while JetStream keeps up.
+/// The highest level at which throttling starts. It is more than one turn reads, so that publishers
+/// are not throttled while JetStream keeps up.
 const THROTTLE_AT: InboxLimits = InboxLimits { messages: 16_384, bytes: 16 << 20 };
 /// Bytes beyond the limit for messages that were in flight when their publishers were throttled.
 const HEADROOM: usize = 128 << 20;
@@ -66,7 +75,8 @@ struct Queue {
     bytes: usize,
     /// Messages dequeued so far.
     served: u64,
-    /// By subscription id, the value of `served` up to which its messages are discarded.
+    /// For each removed subscription, by id, the value of `served` up to which its queued messages
+    /// are discarded.
     discarded: BTreeMap<u32, u64>,
     /// The stream, if any, for which [`Inbox::push`] has last advised throttling.
     congested: Option<Congested>,
@@ -94,7 +104,7 @@ pub(crate) struct Inbox {
     replication: VecDeque<Delivered>,
     rejected: Vec<Delivered>,
     throttled: BTreeMap<PublisherId, Throttle>,
-    /// By the subscription id of their streams, as of JetStream's last run.
+    /// The streams' backlogs as of JetStream's last run, by the subscription id of the stream.
     backlogs: BTreeMap<u32, StreamBacklog>,
 }
 
@@ -272,7 +282,9 @@ impl Inbox {
         let low_water = self.high_water().halved();
         self.throttled.retain(|publisher, throttle| {
             let queue = &self.queues[throttle.account.index()];
-            // Routes can keep a queue above the low-water mark, and must not starve local clients.
+            // Release a publisher once its own last message has been served, even if the queue is
+            // still long. Routes are never throttled and can keep the queue above the low-water
+            // mark, which would starve local clients.
             let bytes_max = self.limits.bytes.saturating_add(HEADROOM / 4);
             let is_served = queue.served >= throttle.position && queue.bytes < bytes_max;
             let waits_for_stream = throttle.stream.is_some_and(|(stream, position)| {

@@ -1,8 +1,21 @@
 //! The authorization point for everything that clients, MQTT sessions and leaf nodes publish.
 //!
-//! A message can name several subjects: its own, a reply subject, and targets in headers. Each is
-//! normalized and then checked here. By default, permissions apply to its own subject, as in
-//! nats-server, and to the others only with [`Enforcement::Strict`].
+//! A message can name several subjects: its own, a reply subject, and targets in headers. By
+//! default, permissions apply only to the message's own subject, as in nats-server. With
+//! [`Enforcement::Strict`] they apply to the other subjects too.
+//!
+//! Comparing the subject with the permission lists is not enough, for two reasons:
+//!
+//! - One subject can have several spellings. In the domain `hub`, `$JS.hub.API.STREAM.DELETE.A`
+//!   does the same as `$JS.API.STREAM.DELETE.A`, so a deny rule for the short form must also stop
+//!   the long form. Gateway and `$MQTT` prefixes are similar.
+//! - A responder publishes to the reply subject with its own rights. A user who may not delete a
+//!   stream could send a request with the reply subject `$JS.API.STREAM.DELETE.A`, and have the
+//!   responder do it. So a reply subject must never lead to an API.
+//!
+//! A subject's `Namespace` says whether it is an ordinary application subject or belongs to one of
+//! the server's APIs. A sender's `Trust` says whether it is a client, a leaf node, a hub, or a peer
+//! (a route or gateway).
 
 use ringmesh_auth::permissions::namespace::{self, Namespace};
 use ringmesh_auth::permissions::stream_access::StreamAccess;
@@ -29,7 +42,8 @@ pub(crate) enum Denial<'a> {
     Permission(Violation<'a>),
     /// The subject is closed to this kind of connection, as it is in nats-server.
     Reserved(Violation<'a>),
-    /// A rule of this server forbids the message, which a well-behaved leaf node cannot know.
+    /// A rule of this server forbids the message. Even a well-behaved leaf node cannot know the
+    /// rule, so it is not disconnected for breaking it.
     Rule(Violation<'a>, Rule),
 }
 
@@ -49,7 +63,9 @@ impl Authorizer<'_> {
         if self.permissions_of(sender).is_none() {
             return Ok(());
         }
-        // Another server applies its permissions before it sends, and does not know the mappings.
+        // A client's permissions apply to the mapped subject. A leaf node checks its permissions
+        // before it sends and does not know our mappings, so it is judged by the subject that it
+        // sent.
         let checked = if sender.policy.trust == Trust::Client { subject } else { named };
         if self.is_permitted(sender, checked) {
             let is_mapped = sender.policy.trust == Trust::Leaf && named != subject;
@@ -63,15 +79,16 @@ impl Authorizer<'_> {
         {
             Err(Denial::Rule(violation, Rule::Alias))
         } else if self.cx.is_strict() && namespace::has_mqtt_prefix(checked) {
-            // A leaf node expects these subjects to need no allow entry.
+            // With nats-server, a leaf node needs no allow entry for these subjects, so it cannot
+            // foresee this refusal. Report a broken rule, which does not disconnect it.
             Err(Denial::Rule(violation, Rule::MqttStorage))
         } else {
             Err(Denial::Permission(violation))
         }
     }
 
-    /// Whether a mapping would let a leaf node evade its publish deny list. The target may be an
-    /// API that reads wildcards as a filter.
+    /// Whether a mapping would let a leaf node evade its publish deny list. The mapped subject may
+    /// be an API request that reads wildcards as a filter, so any overlap with the list counts.
     #[cold]
     fn is_mapped_to_denied(&self, sender: Sender, named: &[u8], mapped: &[u8]) -> bool {
         let Some(permissions) = self.strict_permissions_of(sender) else { return false };
@@ -83,9 +100,9 @@ impl Authorizer<'_> {
             || (subject::has_wildcard(named) && !permissions.may_publish_to_all(named))
     }
 
-    /// Translates an acknowledgement subject into the format that this server issues; `None` if it
-    /// has that format, or is no acknowledgement. Consumers accept both formats, so a client could
-    /// otherwise evade a deny rule by rewriting the subject.
+    /// Translates an acknowledgement subject into the format that this server issues; `None` if the
+    /// subject already has that format, or is not an acknowledgement. Consumers accept both
+    /// formats, so a client could otherwise evade a deny rule by rewriting the subject.
     fn as_issued_ack(&self, account: AccountId, subject: &[u8]) -> Option<Vec<u8>> {
         /// The tokens of an acknowledgement subject from the stream's name on.
         const FIELDS: usize = 7;
@@ -132,7 +149,8 @@ impl Authorizer<'_> {
                 self.is_delivered_as_denied(sender, reply).then_some(Rule::DeniedDelivery)
             }
             Namespace::FlowControl | Namespace::Snapshot if is_server => None,
-            // Any stream that it publishes to would confirm the dead letter on its behalf.
+            // A stream that stores this message sends its PubAck to the reply subject, and so would
+            // confirm a dead letter on the sender's behalf.
             Namespace::DeadLetterAck if is_server => {
                 (!self.may_confirm_dead_letters(sender)).then_some(Rule::DeadLetter)
             }
@@ -185,9 +203,12 @@ impl Authorizer<'_> {
         }
     }
 
-    /// A gateway prefix on a reply subject diverts everything that local clients publish to that
-    /// subject. Returns the unprefixed reply if the sender is not trusted with that; its responses
-    /// are then routed by interest.
+    /// Returns the reply subject without its gateway prefix, if the sender is a leaf node with
+    /// permissions. Returns `None` if the reply subject can stay as it is.
+    ///
+    /// After a request with the reply subject `_GR_.<cluster>.<server>.x`, everything that local
+    /// clients publish to `x` is diverted to that server for a while. A restricted leaf node must
+    /// not have that power. Responses to it are routed by interest instead.
     #[inline]
     pub(super) fn without_untrusted_prefix<'a>(
         &self,
@@ -203,7 +224,9 @@ impl Authorizer<'_> {
     /// Whether servers may publish trace events to `dest` on behalf of the sender.
     pub(crate) fn may_trace_to(&mut self, sender: Sender, dest: &[u8]) -> bool {
         if sender.policy.trust == Trust::Peer {
-            // No interest restricts a destination, so `import` has to apply to the message.
+            // A route's `import` permission normally works by limiting the interest that the peer
+            // sees. A trace destination needs no interest, so the permission must be checked on the
+            // message.
             return !self.conns.sessions.is_route(sender.slot)
                 || self.cx.options.routes.import.permits(dest);
         }
@@ -260,12 +283,14 @@ impl Authorizer<'_> {
         }
     }
 
-    /// Whether we believe another server that it has stored a dead letter, whose original is then
-    /// removed.
+    /// Whether we believe another server that says it has stored a dead letter. The consumer then
+    /// removes the original message, so a false confirmation loses data.
     ///
-    /// Any client of a nats-server can send such a confirmation, whereas Ringmesh passes on only
-    /// those of its streams. A leaf node can falsely claim to be Ringmesh, so that claim counts
-    /// only if no permission keeps it from acknowledging the original itself.
+    /// Any client of a nats-server can send such a confirmation, whereas a Ringmesh server passes
+    /// on only the confirmations of its streams. A leaf node can falsely claim to be Ringmesh. So
+    /// we accept that claim only from a leaf node without publish restrictions, which could as well
+    /// acknowledge the original message itself. Any other leaf node needs `$JS.DEAD.` in its allow
+    /// list.
     fn may_confirm_dead_letters(&self, sender: Sender) -> bool {
         if sender.policy.trust != Trust::Leaf {
             return true;
@@ -279,8 +304,9 @@ impl Authorizer<'_> {
         })
     }
 
-    /// MQTT session state can carry any topic, so under strict enforcement a restricted leaf node
-    /// needs an explicit grant.
+    /// Whether the sender may use the subjects of MQTT's session state. That state can carry a
+    /// message on any topic, so under strict enforcement a leaf node with publish restrictions
+    /// needs `$MQTT.` in its allow list.
     fn may_use_mqtt_internals(&self, sender: Sender) -> bool {
         self.strict_permissions_of(sender).is_none_or(|permissions| {
             let lists = &permissions.rules().publish;
@@ -289,7 +315,7 @@ impl Authorizer<'_> {
         })
     }
 
-    /// Checks the sender's publish permissions against a subject and those that it stands for.
+    /// Checks the sender's publish permissions against a subject and its other spellings.
     #[inline]
     fn is_permitted(&mut self, sender: Sender, subject: &[u8]) -> bool {
         let Sender { slot, account, .. } = sender;
@@ -367,7 +393,9 @@ impl Authorizer<'_> {
         if namespace::bucket_filter(&local).is_some() {
             return !permissions.may_publish(&local);
         }
-        // No other user is involved if the server responds, or the sender itself may.
+        // A responding service is another user, and its own permissions restrict where it can
+        // publish. There is no such check if the server itself responds, or if the sender has
+        // `allow_responses` and can answer its own request.
         let is_unassisted = Namespace::of(sender.account, subject) != Namespace::Application
             || permissions.rules().responses.is_some();
         is_unassisted
@@ -386,7 +414,8 @@ impl Authorizer<'_> {
                 || permissions.denies_publish(&namespace::normalize(shown)))
     }
 
-    /// Whether a mapping or service import turns a subject into one that the server acts on.
+    /// Whether a mapping or a service import turns `subject` into a subject of one of the server's
+    /// APIs.
     #[cold]
     fn is_api_alias(&mut self, sender: Sender, subject: &[u8]) -> bool {
         let subject = namespace::strip_gateway_prefix(subject);

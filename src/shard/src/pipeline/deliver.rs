@@ -6,9 +6,15 @@
 //!  the same line again ──▶ publish_repeated ──▶ Router::publish_repeated ───────────────┘
 //! ```
 //!
-//! A publisher that sends payloads of one size to one subject repeats its control line byte for
-//! byte. Such messages skip parsing and matching: the recipients are cached on the first
-//! repetition, until interest changes. Any other message is parsed and matched on its own.
+//! `deliver` is the last stage of the publish pipeline. The router queues the message for this
+//! shard's connections. `deliver` then does what the router cannot: it posts the message to other
+//! shards, hands copies to JetStream and the other internal subscribers, and updates the
+//! statistics.
+//!
+//! A publisher that sends payloads of one size to one subject repeats its control line, such as
+//! `PUB ticks 64`, byte for byte. The first message takes the whole pipeline, and its line is
+//! cached. At the second message the recipients are looked up and cached too, until interest
+//! changes. From then on such messages skip parsing and matching.
 //!
 //! A client's line stays cached only if its message was authorized, had no headers, and was neither
 //! mapped nor sent to an imported service, because the fast path runs none of those stages.
@@ -46,7 +52,8 @@ impl Pipeline<'_> {
         }
         let Some(publisher) = self.conns.sessions.publisher(slot) else { return 0 };
         let Some(last) = publisher.last_publish.as_deref() else { return 0 };
-        // Large messages have their own blocks, and dropping is decided per message.
+        // Leave two cases to the full pipeline: a large payload, which recipients share instead of
+        // copying, and `no_fast_producer_stall`, which decides for each message whether to drop it.
         if !last.is_ordinary
             || last.size as usize > INLINE_MESSAGE_MAX
             || self.routing.router.drop_for_slow
@@ -118,9 +125,12 @@ impl Pipeline<'_> {
         })
     }
 
-    /// Delivers the leading messages of a run from another shard, within the budget. `message` is
-    /// the first, and `last` caches the recipients of the previous run. Returns the bytes of bodies
-    /// consumed; 0 if the first message needs [`deliver`](Self::deliver).
+    /// The fast path for a *run* from another shard: messages that differ only in their bodies.
+    /// Delivers as many of them as the budget allows. `message` is the first, and `last` caches the
+    /// recipients of the previous run.
+    ///
+    /// Returns the bytes of bodies consumed, or 0 if the first message needs
+    /// [`deliver`](Self::deliver).
     pub(crate) fn deliver_run(
         &mut self,
         last: &mut CachedPublish,
@@ -137,7 +147,8 @@ impl Pipeline<'_> {
             return 0;
         }
         if !last.is(run.key) {
-            // As on the publisher's shard, the first message has the side effects of a delivery.
+            // Remember the run, but let its first message take the full path, as on the publisher's
+            // shard. Only that path has side effects such as recording a gateway reply mapping.
             let size = u32::try_from(stride - CRLF.len()).unwrap_or(u32::MAX);
             last.remember(run.key, size, account);
             return 0;
@@ -380,7 +391,7 @@ impl Connections {
     }
 
     /// Caches a control line for the fast path. Without an `account`, clears the cache instead.
-    /// Returns false if the line is known not to qualify.
+    /// Returns false if the fast path is already known not to serve this line.
     pub(crate) fn cache_line(
         &mut self,
         cx: &Context,

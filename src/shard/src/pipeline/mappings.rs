@@ -1,4 +1,6 @@
-//! Subject mappings.
+//! Subject mappings: an account's `mappings` rewrite the subject of a message as it enters the
+//! server, for example `orders.*` to `orders.v2.$1`. A weighted mapping picks one of several
+//! destinations at random for each message.
 
 use ringmesh_auth::account::mapping;
 use ringmesh_base::close::ErrorText;
@@ -16,7 +18,8 @@ impl Pipeline<'_> {
         let Sender { slot, account, .. } = sender;
         let mapping = mapping::find(&self.cx.options.accounts.get(account).mappings, subject)?;
         if let Some(publisher) = self.conns.sessions.publisher_mut(slot) {
-            // The fast path would skip the mapping, which may also be weighted.
+            // A repeat of this control line must not take the fast path, which would skip the
+            // mapping.
             publisher.invalidate_publish_cache();
         }
         mapping.apply(subject, &self.cx.options.cluster_name, &mut self.cx.random).unwrap_or_else(

@@ -1,7 +1,13 @@
 //! Distributed message tracing (`Nats-Trace-Dest`).
 //!
-//! Each server publishes its own events. A trace stays open until every shard and stream that
-//! received the message has reported.
+//! Each server that a traced message passes through publishes one report, a list of events
+//! (`Step`s), to the trace destination. Within a server the message can reach several shards and
+//! streams, so the *ingress shard*, where the message arrived, keeps the trace open until all of
+//! them have sent their events.
+//!
+//! For example, a message arrives on shard 0 and is posted to shards 1 and 2. The trace is
+//! `missing` three reports, including the report of shard 0 itself. When the last has arrived, the
+//! trace goes to the control plane, which publishes it.
 //!
 //! ```text
 //!  PUB, RMSG ─▶ open_trace ─▶ deliver ─▶ note_recipients ─▶ close_trace ─▶ control plane
@@ -53,13 +59,14 @@ struct Open {
     account: AccountId,
     listener: Listener,
     steps: Vec<Step>,
-    /// Outstanding reports, plus one while the message is being delivered.
+    /// The reports that are still to come from other shards and streams, plus one while this shard
+    /// is still delivering the message.
     missing: u32,
 }
 
 /// The receiver of a trace.
 enum Listener {
-    /// A subscriber.
+    /// The subscriber of the trace destination. This is the ingress shard's own trace.
     Subscriber { dest: Box<[u8]>, headers: Box<[u8]>, size: u32 },
     /// The ingress shard, and the trace id there.
     Shard(ShardId, u32),
@@ -127,7 +134,8 @@ impl TraceRecorder<'_> {
         traced: Traced,
         message: &Message<'_>,
     ) -> Traced {
-        // Hop ids must differ from those of other shards, on this server and on earlier ones.
+        // Each shard numbers its hops from 1, so add the shard to the id. Keep the incoming hop id
+        // in front, so that the ids also differ from the ids on earlier servers.
         let hop = headers::value(message.headers(), headers::TRACE_HOP.as_bytes());
         let prefix = match hop {
             Some(hop) if message.origin.provenance() != Provenance::Local => text(hop) + ".",
@@ -280,7 +288,8 @@ impl TraceRecorder<'_> {
                 self.cx.mail.post(shard, ShardMessage::Traced { number, steps });
             }
             Listener::Subscriber { dest, headers, size } => {
-                // Only other accounts are named.
+                // An egress event names its account only if that differs from the publisher's
+                // account.
                 let home = self.cx.options.accounts.name(account);
                 for step in &mut steps {
                     if let Step::Egress { acc, .. } = step
@@ -388,8 +397,9 @@ impl Context {
         is_own.then(|| self.service_event(AccountId::SYSTEM, message.subject, message.subject))
     }
 
-    /// Traces go through the first shard, which publishes them, so that the interest in their
-    /// destination arrives there first.
+    /// Passes finished traces to the control plane by way of the first shard. That shard will
+    /// publish them. Our interest in the trace destination travels in the same mailbox, so the
+    /// first shard is sure to know that interest by then.
     fn pass_traces(&mut self, list: Inbound<MessageTrace>) {
         if self.mail.shard == ShardId::FIRST {
             self.emit(ShardEvent::Traces(list));

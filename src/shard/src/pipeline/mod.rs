@@ -1,4 +1,4 @@
-//! The publish pipeline.
+//! The publish pipeline: the stages that a message passes between its parser and the router.
 //!
 //! ```text
 //!  connection ─▶ ingest: headers ─▶ map ─▶ authorize ─▶ import ─┐
@@ -6,12 +6,24 @@
 //!  the server ─▶ publish_internal: headers ─────────────────────┘
 //! ```
 //!
-//! Each protocol parses and validates its own framing, then calls [`Pipeline::ingest`] with its
-//! [`Policy`]. As in nats-server, a client's permissions apply to the mapped subject, and a
-//! leaf node's to the one that it has sent.
+//! | stage | what it does |
+//! |---|---|
+//! | headers | handles *directives*: headers that servers act on, such as `Nats-Trace-Dest` |
+//! | map | applies the account's subject mappings |
+//! | authorize | checks permissions, and refuses reserved subjects |
+//! | import | sends a copy to each service of another account that is imported on the subject |
+//! | principal | checks that the authority behind the message may reach its subject |
+//! | match | lets the router find the subscribers and queue the message for them |
 //!
-//! Every message takes this path, unless it repeats a control line (see [`deliver`]). A stage runs
-//! if the connection's [`Stages`] include it, or if the message names something reserved.
+//! Each protocol parses and validates its own framing, and then calls [`Pipeline::ingest`] with its
+//! [`Policy`], which says how far the sender is trusted. A message from a route or gateway skips
+//! mapping, authorization and imports, because the publisher's server has done those. As in
+//! nats-server, a client's permissions apply to the mapped subject, and a leaf node's permissions
+//! to the subject that it sent.
+//!
+//! Every message takes this path, unless it repeats a control line (see [`deliver`]). Most stages
+//! are skipped for most messages. A stage runs only if the connection's [`Stages`] say that it is
+//! needed, or if the message names a reserved subject.
 
 mod authorize;
 pub(super) mod deliver;
@@ -61,10 +73,12 @@ impl Pipeline<'_> {
         self.ingest_with(&Stages::of(self.cx, self.conns, sender), message)
     }
 
-    /// Publishes one of several consecutive messages from a client.
+    /// Like `ingest`, with `stages` that the caller has computed once for several consecutive
+    /// messages.
     ///
-    /// This function and the steps that every message takes are inlined into the client's loop,
-    /// where the sender's policy is a constant. The stages that only some messages need are not.
+    /// This function and the steps that every message takes are inlined into the client's read
+    /// loop, where the sender's policy is a constant. The stages that only some messages need are
+    /// not inlined.
     #[inline(always)]
     pub(super) fn ingest_with(&mut self, stages: &Stages, message: &Message<'_>) -> Ingested {
         debug_assert_eq!(message.principal, stages.sender.policy.principal);
@@ -115,8 +129,12 @@ impl Pipeline<'_> {
         self.map_and_authorize(stages, &message.with_body(Some(&body)), true)
     }
 
-    /// Services trust `Nats-Request-Info`, so senders cannot assert it. A leaf node's header names
-    /// an account of the leaf node, and is replaced by the identity that it has here.
+    /// Returns a new header length and body if the message has a `Nats-Request-Info` header that
+    /// its sender may not set.
+    ///
+    /// Services trust that header to identify the requester, so a client's header is removed. A
+    /// leaf node's header names an account on the leaf node, and is replaced with the identity that
+    /// the leaf node has on this server.
     fn replace_request_info(
         &self,
         sender: Sender,
@@ -139,6 +157,8 @@ impl Pipeline<'_> {
         }
     }
 
+    /// The stages after the headers: maps the subject, authorizes the message, and delivers it.
+    /// `has_directives` says that the message has headers that may need authorization too.
     #[inline(always)]
     fn map_and_authorize(
         &mut self,
@@ -193,7 +213,8 @@ impl Pipeline<'_> {
 
     #[cold]
     fn reject(&mut self, sender: Sender, message: &Message<'_>, denial: Denial<'_>) -> Ingested {
-        // A repeated control line skips the pipeline, so only authorized lines stay cached.
+        // A repeated control line skips the pipeline. If this line stayed cached, the client could
+        // get the rejected message through by sending it again.
         if let Some(publisher) = self.conns.sessions.publisher_mut(sender.slot) {
             publisher.invalidate_publish_cache();
         }
@@ -230,7 +251,8 @@ impl Pipeline<'_> {
         if is_tracked(message.subject) {
             self.report_tracked_response(slot, message);
         }
-        // Clients never see the gateway prefix of a reply subject, so it is restored here.
+        // This may be the response to a request from another cluster. The client never saw the
+        // gateway prefix of the reply subject, so put the prefix back.
         let (prefixed, rewritten);
         let mut message = message;
         if is_client && !self.routing.router.replies.is_empty() {
@@ -276,6 +298,8 @@ impl Pipeline<'_> {
         self.finish_ingest(stages.sender, shards);
     }
 
+    /// Records the `shards` that a message was posted to, and pauses its publisher if a recipient
+    /// or a mailbox cannot keep up.
     #[inline(always)]
     fn finish_ingest(&mut self, sender: Sender, shards: ShardSet) {
         self.telemetry.counters.routed_msgs += 1;
@@ -295,8 +319,9 @@ impl Pipeline<'_> {
     /// Publishes a message that originates in this server.
     pub(super) fn publish_internal(&mut self, message: &Message<'_>) -> Delivery {
         if message.header_len.is_some() && headers::requests_trace(message.headers()) {
-            // The header was copied from a stored message or from another account. Nobody has
-            // authorized its destination here, but the next server would trust it.
+            // The trace header was copied from a stored message or from another account. Nobody has
+            // authorized its destination in this account, but the next server would trust it. So
+            // disable the trace.
             let body = message.untraced_body();
             return self.deliver(NO_PUBLISHER, false, &message.with_body(Some(&body)));
         }

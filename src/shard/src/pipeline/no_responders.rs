@@ -1,18 +1,24 @@
-//! No-responders detection across shards: status 503 is sent only when every interested shard has
-//! reported that it could not deliver, for example because of permissions.
+//! Detects that a request has no responder when its possible responders are on other shards.
+//!
+//! Interest on another shard does not prove that a responder gets the request: the subscriber may
+//! just have left, or its permissions may deny the subject. Such a shard reports back to the
+//! requester's shard. If a request went to shards 1 and 2, the client gets status 503 ("no
+//! responders") only when both have reported. A shard that delivers the request reports nothing, so
+//! the request's entry never completes, and newer entries push it out.
 
 use std::collections::VecDeque;
 use std::num::NonZeroU32;
 
 use ringmesh_routing::mailbox::RequestId;
 
-/// Tracked requests. Older ones get no status.
+/// The most requests that are tracked. An older request is forgotten, and its client gets a timeout
+/// instead of status 503.
 const REQUESTS_MAX: usize = 1024;
 
 /// Requests that were posted to several shards.
 #[derive(Default)]
 pub(crate) struct Requests {
-    /// Per request, the shards that have not reported.
+    /// For each request, oldest first, the number of shards that have not reported.
     open: VecDeque<u32>,
     /// The id of the latest request.
     last: u32,

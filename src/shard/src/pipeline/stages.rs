@@ -1,4 +1,8 @@
 //! The stages of the pipeline that apply to a connection.
+//!
+//! Most connections need few of the publish pipeline's stages: their account has no mappings or
+//! imports, and their user has no permissions. `Stages` collects those facts as flags, so that a
+//! read with 100 messages looks up the session and the account once instead of 100 times.
 
 use ringmesh_base::ids::ConnSlot;
 use ringmesh_conn::{HeaderSupport, Sender, Session};
@@ -10,7 +14,8 @@ use crate::owners::{Connections, Context};
 /// What a connection's session and account ask of the pipeline, whatever it publishes.
 ///
 /// Only CONNECT, a login or a reload changes this, and none happens between consecutive messages.
-/// It is worked out for each such sequence and not stored, so it cannot be out of date.
+/// The value is computed anew for each sequence of consecutive messages and is never stored, so it
+/// cannot be out of date.
 #[expect(clippy::struct_excessive_bools, reason = "the stages are independent")]
 pub(crate) struct Stages {
     pub(crate) sender: Sender,
@@ -47,7 +52,8 @@ impl Stages {
         }
     }
 
-    /// Whether a stage responds to every message, so that none may skip the pipeline.
+    /// Whether the client may need a reply to each message (`+OK`, or a pedantic error), so that no
+    /// message may take the fast path.
     pub(crate) const fn responds(&self) -> bool {
         self.is_verbose || self.is_pedantic
     }

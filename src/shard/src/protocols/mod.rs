@@ -7,8 +7,8 @@
 //! # Adding a kind of connection
 //!
 //! 1. Add its codec to `proto`, its state machines to `conn`, and its driver here. Log in with
-//!    `LoginDriver::authenticate` and publish with `Pipeline::ingest`, so that both are checked
-//!    like those of any other kind.
+//!    `LoginDriver::authenticate` and publish with `Pipeline::ingest`, so that its logins and
+//!    messages pass the same checks as all others.
 //! 2. In `src/conn/src/kind.rs`, add variants to `ConnectionKind`, `Protocol` and, if it has state,
 //!    `ProtocolState`. Its `Profile` configures the greeting, PINGs, backpressure and reports.
 //! 3. Add a configuration block, a `ListenerKind`, and the listener and its authenticator in

@@ -1,24 +1,37 @@
-//! Which publishers wait, and for what. docs/back-pressure.md has the rule.
+//! Decides which publishers must wait for their recipients. docs/back-pressure.md has the rule for
+//! users.
 //!
-//! A paused connection is not read at all, so a pause delays everything that it sends, to anyone.
-//! That is worth it for a full link to another server, on which many clients depend. For a slow
-//! client it is worth it only if *all* recent recipients of the connection lag.
+//! The only way to slow a publisher is to *pause* its connection: to stop reading from it. That
+//! delays everything that the connection sends, to anyone. So a publisher is paused in only two
+//! cases:
+//!
+//! - It keeps filling a link to another server. Many clients depend on that link, so we cannot
+//!   close it instead.
+//! - It keeps filling a slow client's queue, and *all* its recent recipients lag. If P feeds only
+//!   the slow client S, P is slowed to the pace of S and nothing is lost. If P also feeds a client
+//!   that keeps up, P runs at full speed, and S is closed when it reaches `max_pending`.
+//!
+//! The shard of a full queue puts a *hold* on each publisher that adds to the queue too fast. The
+//! publisher's own shard then decides whether the hold pauses the connection.
 //!
 //! | module | question |
 //! |---|---|
 //! | [`queues`](super::queues) | how full is a queue? |
-//! | [`pacing`](super::pacing) | how fast may a publisher add to it? |
-//! | [`stalls`](super::stalls) | which publishers are faster than that, and so are *held*? |
+//! | [`pacing`](super::pacing) | how fast may a publisher add to a full queue? |
+//! | [`stalls`](super::stalls) | which publishers are faster than that, and so are held? |
 //! | [`feed`](super::feed) | has a publisher lately fed a recipient that keeps up? |
 //!
-//! A route or gateway is never paused for a recipient. Its holds are passed on in a
-//! [control line](ringmesh_proto::route::Backlog), and the server at its other end pauses the
-//! publishers. A leaf node connection is told about slow clients too, but paused for a link that is
-//! at its limit. JetStream's inbox holds publishers in the same way; see `jetstream::inbox`.
+//! A route or gateway carries many publishers, so it is never paused for a recipient. We pass its
+//! holds on in a [control line](ringmesh_proto::route::Backlog), and the server at the other end
+//! pauses the actual publishers. A leaf node is likewise only told about slow clients, but its
+//! connection is paused for a link that is at its limit. JetStream's inbox holds publishers in the
+//! same way; see `jetstream::inbox`.
 //!
-//! The other [reasons](PauseReason) here wait for this server, not for a peer:
-//! - The publisher has filled another shard's mailbox. It resumes when that is half empty.
-//! - The publisher has changed interest while a mailbox has a backlog.
+//! Two more [reasons](PauseReason) for a pause are handled here. In both, the publisher waits for
+//! this server rather than for a peer:
+//!
+//! - The publisher has filled another shard's mailbox, and waits until the mailbox has room again.
+//! - The publisher has subscribed or unsubscribed while a mailbox has a backlog.
 //!
 //! Invariant: a publisher that has recently fed a recipient that keeps up does not wait for a
 //! client.
@@ -42,7 +55,7 @@ use super::{PublisherId, TICK};
 pub(super) const RESUMES_PER_TURN: usize = 16;
 /// What a message takes in a queue besides its payload, roughly.
 const MESSAGE_OVERHEAD: u64 = 32;
-/// The input of a publisher between two assessments of its recipients, within one read.
+/// Within one read, a publisher's recipients are assessed again after this many bytes of its input.
 const ASSESS_BYTES: u64 = 4 << 10;
 /// How long a publisher counts as paced after it has had to wait.
 const PACED_FOR: Duration = Duration::from_secs(1);
@@ -59,7 +72,7 @@ pub(crate) struct Backpressure {
     has_progress: bool,
     /// The shards that the current publisher has posted to in this turn.
     reached_shards: ShardSet,
-    /// What the current publisher will have sent at its next assessment.
+    /// The current publisher's total of sent bytes at which its recipients are next assessed.
     next_assessment: u64,
     /// The current operation has changed interest.
     has_changed_interest: bool,
@@ -134,8 +147,8 @@ impl Backpressure {
         self.paused.len()
     }
 
-    /// Records the recipients of a publisher's latest messages, and the `shards` that they were
-    /// posted to. Charges it for what it has added to full queues.
+    /// Records the recipients of a publisher's latest messages, and the `shards` to which the
+    /// messages were posted. Charges the publisher for what it has added to full queues.
     pub(super) fn record(
         &mut self,
         (publisher, source): (PublisherId, Source),
@@ -150,7 +163,9 @@ impl Backpressure {
             }
         }
         for added in &load.to_servers {
-            // An importer must not be able to stop the exporter's streams or routes.
+            // A leaf node that imports the messages belongs to another account. If it reads slowly,
+            // it may slow the exporter's clients, but must not be able to stop the exporter's
+            // streams or routes.
             if source == Source::Client || !added.is_imported {
                 let cause = HoldCause::Link(added.slot, added.account);
                 self.stalls.charge((publisher, source), cause, added, queues);
@@ -175,7 +190,8 @@ impl Backpressure {
         })
     }
 
-    /// How a publisher's recipients are doing, if that is news to its shard or server.
+    /// The state of a publisher's recipients, if it has changed since it was last reported. The
+    /// report goes to the publisher's shard, or to the publisher itself if that is a server.
     pub(super) fn take_report(
         &mut self,
         publisher: PublisherId,
@@ -246,17 +262,20 @@ impl Backpressure {
         true
     }
 
-    /// Detaches the paused publishers, because one that is resumed may pause again at once.
+    /// Takes the list of paused publishers out, so that the caller can iterate over it. A publisher
+    /// that is resumed may pause again at once, and then joins a new list.
     pub(super) fn take_paused(&mut self) -> VecDeque<Token> {
         std::mem::take(&mut self.paused)
     }
 
     /// Takes back the publishers that stay paused, after `resumed` others were resumed.
     pub(super) fn restore_paused(&mut self, mut paused: VecDeque<Token>, resumed: usize) {
-        // Publishers that paused again go last, or the first would always take the free capacity.
+        // Publishers that paused again go to the back. Otherwise the same publisher would always be
+        // resumed first, and take all the room that the recipient has made.
         paused.append(&mut self.paused);
         self.paused = paused;
-        // At the limit, the check continues in the next turn, without sleeping.
+        // If the limit of resumes was reached, more publishers may be ready. Check again in the
+        // next turn, without sleeping.
         self.has_progress |= resumed == RESUMES_PER_TURN;
     }
 }

@@ -1,14 +1,25 @@
 //! Fair scheduling of a turn's work among connections.
 //!
-//! A turn does a bounded amount of [`work`], which bounds the latency of every
-//! connection. Input beyond a session's share stays unparsed, and the session joins the run queue.
+//! Output is sent only at the end of a turn. If one publisher's megabyte of input were always
+//! executed in full, a small request in the same turn would wait for all of it. So a turn has a
+//! *budget* of [`work`], an estimate of CPU time, and each connection gets a *share* of the budget.
+//! When a connection has used up its share, the rest of its input stays buffered, and the
+//! connection joins the *run queue*.
 //!
-//! A turn serves small reads in arrival order, each up to a quarter of the budget; then the run
-//! queue; then new bulk input. The latter two get at least half a budget. While low-rate
-//! connections are active, a [`BulkLimit`] caps each of these, and likewise teardowns, mailboxes,
-//! JetStream, pages of monitoring reports and [connection churn](super::churn).
-//! After low-rate input or deliveries, the turn flushes first and leaves the rest to the next turn,
-//! which starts immediately.
+//! A turn serves input in this order:
+//!
+//! 1. Small reads, in the order of arrival. Each may use a quarter of the budget.
+//! 2. The run queue.
+//! 3. New *bulk* input: the large reads of connections that send a lot.
+//!
+//! Steps 2 and 3 together get at least half a budget, even if step 1 has used all of it.
+//!
+//! Two more rules protect *low-rate* connections, which send little and care about latency. While
+//! any is active, a [`BulkLimit`] lowers the amounts above. It also limits the other long jobs:
+//! teardowns, mailboxes, JetStream, pages of monitoring reports and [connection
+//! churn](super::churn). And a turn that has delivered messages or seen low-rate input by the end
+//! of step 1 *yields*: it flushes at once, and leaves steps 2 and 3 to the next turn, which starts
+//! immediately and does not yield.
 //!
 //! Invariant: a session's operations run in order, and the head of the run queue advances by at
 //! least one operation.
@@ -66,11 +77,13 @@ impl Budget {
         }
     }
 
-    /// Starts a turn. Returns how many subscriptions teardown may remove first: at least as many as
-    /// the previous turn changed, so that teardown keeps up.
+    /// Starts a turn. Returns how many subscriptions of closed connections may be removed first.
+    /// That is at least as many as the previous turn added or removed, or clients that connect,
+    /// subscribe and leave could outrun the removal.
     pub(crate) fn begin_turn(&mut self, work: u64, bulk_work: u64, delivered: u64) -> u64 {
         self.has_low_rate_input = false;
-        // Simulated shards share a thread.
+        // Discard work that was incurred on this thread before the turn. In a simulation several
+        // shards share the thread, and it may be another shard's work.
         work::take_incurred();
         self.delivered_before = delivered;
         let changes = std::mem::take(&mut self.changes);
@@ -105,13 +118,13 @@ impl Budget {
         self.left == 0
     }
 
-    /// The number of messages of this cost that the current session's share allows; one at least.
+    /// How many messages that cost `work` each fit in the current session's share; at least one.
     pub(crate) fn messages(&self, work: u64) -> usize {
         let left = self.left.saturating_sub(self.stop_at);
         usize::try_from(left / work.max(1)).unwrap_or(usize::MAX).max(1)
     }
 
-    /// The number of changes of interest that the rest of the turn allows; one at least.
+    /// How many changes of interest fit in the rest of the turn; at least one.
     pub(crate) fn changes(&self) -> u64 {
         (self.left / work::CHANGE).max(1)
     }
@@ -161,7 +174,8 @@ impl Budget {
         self.bulk_limit.correct_cooldown(length);
     }
 
-    /// Returns the end of the cooldown for `work` that could not be divided, if one is due.
+    /// Charges a message whose matching took `work`. Returns the time until which its publisher
+    /// must pause, if it must. See `bulk_limit`.
     pub(super) fn start_cooldown(&mut self, now: Time, work: u64) -> Option<Time> {
         self.bulk_limit.start_cooldown(now, work)
     }

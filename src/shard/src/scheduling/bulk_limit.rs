@@ -1,15 +1,18 @@
-//! How much bulk work a turn may do before it returns to the ring.
+//! How much bulk work a turn may do before it sends its output and looks for new input.
 //!
-//! A small message waits for the turn in progress, but long turns make bulk traffic cheaper. So the
-//! limit is short only while a *low-rate* source is active: a connection, or the mailboxes, whose
-//! input has been small for a while.
+//! A small message has to wait for the turn in progress, so it needs short turns. Bulk traffic
+//! needs long turns, which spread the cost of each send over more messages. So the limit is short
+//! only while a *low-rate* source is active. A source is a connection, or the mailboxes from other
+//! shards. It is low-rate if none of its inputs in the last 100 ms had 8 KiB or more.
 //!
-//! Every socket that a turn touches costs a send or a receive, however short the turn is. The limit
-//! grows with their number, so that wide fan-out keeps its throughput, and so that many low-rate
-//! connections cannot starve a bulk one.
+//! Work is counted in estimated nanoseconds, and the short limit is 100 µs. But every socket that a
+//! turn touches costs a send or a receive, however short the turn is. So the limit grows with the
+//! number of sockets: a publisher that feeds 10 subscribers gets about 550 µs. That preserves the
+//! throughput of wide fan-out, and keeps many low-rate connections from starving a bulk connection.
 //!
-//! Matching a message is indivisible, and can take milliseconds with many overlapping filters. A
-//! *cooldown* after each such message leaves most of the time to the low-rate sources.
+//! Matching one message cannot be interrupted, and can take milliseconds with many overlapping
+//! filters. After such a message its publisher is paused for a *cooldown*. If matching takes 5 ms,
+//! the publisher gets one message per 25 ms, which leaves most of the time to the low-rate sources.
 
 use std::time::Duration;
 
@@ -22,10 +25,12 @@ pub(super) const SHORT_WORK: u64 = 100_000;
 const BULK_SOCKET_WORK: u64 = 50_000;
 /// The work allowed for each low-rate input, at about its cost with the resulting send.
 const LOW_RATE_INPUT_WORK: u64 = 10_000;
-/// A message that is expensive to match, with its cooldown, takes this many times as long.
+/// An expensive message and its cooldown together take this many times as long as the message
+/// alone.
 const COOLDOWN_FACTOR: u32 = 5;
-/// The measured time of such a message counts up to this many times its estimate. Cache misses
-/// explain that much; more is preemption.
+/// If an expensive message took longer than estimated, its cooldown follows the measured time, up
+/// to this many times the estimate. Cache misses can explain that much. Anything beyond is probably
+/// preemption, which is not the publisher's fault.
 const MISESTIMATE_MAX: u32 = 8;
 /// Input of this size makes its source a bulk source.
 const BULK_BYTES_MIN: usize = 8 << 10;
@@ -43,7 +48,7 @@ pub(super) struct BulkLimit {
     sockets: u64,
     /// The sockets that bulk work has used in this turn.
     sockets_now: u64,
-    /// When the cooldowns so far add up to end.
+    /// When all cooldowns so far will have ended, if they run one after another.
     cooled_at: Time,
     /// The estimated time of the messages that caused cooldowns in this turn.
     estimate: Duration,
@@ -73,8 +78,11 @@ impl BulkLimit {
         is_low_rate
     }
 
-    /// Returns the end of the cooldown for `work` that could not be divided, if one is due.
-    /// Cooldowns are consecutive, so that more connections get no more time.
+    /// Charges a message whose matching took `work`. Returns the time until which its publisher
+    /// must pause, if it must.
+    ///
+    /// The cooldowns of all connections run one after another, so a client gains no time by
+    /// spreading its expensive messages over more connections.
     pub(super) fn start_cooldown(&mut self, now: Time, work: u64) -> Option<Time> {
         if now >= self.short_until {
             return None;
@@ -82,11 +90,13 @@ impl BulkLimit {
         let estimate = Duration::from_nanos(work);
         self.estimate += estimate;
         self.cooled_at = self.cooled_at.max(now) + estimate * COOLDOWN_FACTOR;
-        // Timers fire up to a tick late, so shorter cooldowns accumulate.
+        // A timer can fire up to a tick late, so end the pause a tick early. A cooldown of less
+        // than a tick causes no pause, and is added to the next cooldown.
         (self.cooled_at - now).checked_sub(TICK).map(|span| now + span)
     }
 
-    /// Extends the next cooldown by as much as the estimates in a turn of this length were too low.
+    /// Compares the estimates of this turn's expensive messages with the measured length of the
+    /// turn, and adds the shortfall to the next cooldown.
     pub(super) fn correct_cooldown(&mut self, turn: Duration) {
         if !self.estimate.is_zero() {
             let estimate = std::mem::take(&mut self.estimate);

@@ -4,12 +4,13 @@
 //! hundred messages, mostly in the kernel. When a thousand clients come or go at once, these steps
 //! are spread over many turns, so that established connections are served in between.
 //!
-//! A CONNECT overtakes the sockets that wait to be greeted or closed. Its authentication timeout
-//! runs from its greeting, so it would otherwise expire behind the rest of a large storm.
+//! A waiting CONNECT overtakes the sockets that wait to be greeted or closed. A client's
+//! authentication timeout starts when we greet it with INFO. If its CONNECT then had to queue
+//! behind 10,000 other greetings, the client would time out.
 //!
 //! Invariants: CONNECTs keep their order, and so do the other steps. A turn that runs waiting steps
-//! greets or closes at least one socket, if any waits. Each waiting step belongs to a file
-//! descriptor, so the limit on open files bounds the queues.
+//! greets or closes at least one socket, if any socket is waiting. Each waiting step belongs to a
+//! file descriptor, so the limit on open files bounds the queues.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;

@@ -1,7 +1,13 @@
 //! Whether a publisher has lately fed a recipient that keeps up.
 //!
-//! What a connection will send next is unknown, so its past stands in for it. The recipients are
-//! remembered rather than their state, because one that kept up a moment ago may lag now.
+//! Pausing a publisher for one slow subscriber also delays its messages to everyone else. We cannot
+//! know whom the publisher will send to next, so we go by its last 5 seconds: its `Feed` remembers
+//! up to six recipients that kept up when they got a message. While any of them still keeps up, the
+//! publisher is not paused for a slow client.
+//!
+//! The feed stores the recipients themselves rather than a yes or no, because a recipient that kept
+//! up a moment ago may lag now. A stream counts as a recipient too. So does another shard, unless
+//! it has reported that all its recipients of this publisher lag.
 
 use std::time::Duration;
 
@@ -15,7 +21,8 @@ use super::queues::Queues;
 
 /// How long a recipient is remembered after its last message.
 const RECENT: Duration = Duration::from_secs(5);
-/// The recipients remembered per publisher. One that keeps up decides, so a few suffice.
+/// The most recipients that are remembered per publisher. A single recipient that keeps up settles
+/// the question, so a few are enough.
 const REMEMBERED_MAX: usize = 6;
 
 /// A recipient that kept up at the publisher's last message.
@@ -40,7 +47,8 @@ pub(super) struct Feed {
     recipients: [Option<Fed>; REMEMBERED_MAX],
     /// Until this time a stream counts as a recipient that keeps up.
     stores_until: Time,
-    /// By shard, until when it counts as a recipient. Only the publisher's own shard has any.
+    /// For each other shard, the time until which it counts as a recipient. Only the feed on the
+    /// publisher's own shard has entries here.
     shards_until: Vec<Time>,
     /// The shards that have reported that no recipient of theirs keeps up.
     lagging_shards: ShardSet,
@@ -57,8 +65,8 @@ impl Feed {
         for &(slot, account) in &load.healthy {
             let token = queues.links.token(slot);
             let is_own = |place: &Option<Fed>| place.is_some_and(|fed| fed.token == token);
-            // Reuse this recipient's entry. Otherwise replace one that lags or has expired, or
-            // else the oldest.
+            // Reuse this recipient's entry. Otherwise replace an entry whose recipient lags or has
+            // expired, or else the oldest entry.
             let at = self.recipients.iter().position(is_own).or_else(|| {
                 let counting = |at: &usize| self.recipients[*at].filter(|fed| fed.keeps_up(queues));
                 (0..REMEMBERED_MAX).min_by_key(|at| counting(at).map(|fed| fed.expires_at))
@@ -79,7 +87,7 @@ impl Feed {
         if all_lag { self.lagging_shards.insert(from) } else { self.lagging_shards.remove(from) }
     }
 
-    /// Whether a recent recipient keeps up, so that pausing the publisher could delay it.
+    /// Whether a recent recipient keeps up, and so would be delayed by a pause of the publisher.
     pub(super) fn keeps_up(&self, queues: &Queues<'_>) -> bool {
         let is_recent = |shard: ShardId| {
             self.shards_until.get(shard.index()).is_some_and(|until| queues.now < *until)
@@ -90,7 +98,8 @@ impl Feed {
     }
 }
 
-/// The feeds of all publishers, by their shard and slot. A feed is reused with its slot.
+/// The feeds of all publishers, by shard and slot. A feed is reset when a new connection takes its
+/// slot.
 #[derive(Default)]
 pub(super) struct Feeds(Vec<Vec<Option<Box<Feed>>>>);
 

@@ -1,4 +1,9 @@
 //! When a session gets a keep-alive PING, and when it counts as stale.
+//!
+//! Each connection has a timer that fires once per `ping_interval`. If the peer was silent for that
+//! interval, it gets a PING. With `ping_max` PINGs unanswered, the connection is closed as *stale*,
+//! unless the silence may be our doing: we have paused the connection, or the PING is still queued
+//! behind other output.
 
 use std::time::Duration;
 
@@ -22,7 +27,7 @@ pub(super) struct Liveness {
 /// What to do about a PING timer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum KeepAlive {
-    /// CONNECT has scheduled a timer that supersedes this one.
+    /// CONNECT has scheduled another timer, so this timer does nothing.
     Superseded,
     /// Restart the timer.
     Wait,

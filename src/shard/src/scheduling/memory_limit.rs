@@ -1,11 +1,18 @@
-//! `max_pending_total`: at the server's limit, the connections with the largest backlogs pay.
+//! Enforces `max_pending_total`, the limit on the output that all connections together have queued.
 //!
-//! A client is closed. A link to a server sheds while the total is above the limit, and is
-//! closed only if the total still reaches one and a half times the limit. A link that is down is
-//! closed, and one that holds mostly unacknowledged output forgets that instead.
+//! Above the limit, the connections with the largest backlogs *pay*: they give up their memory.
+//! With a limit of 1 GiB and 1.1 GiB in use, clients with backlogs of 60 and 50 MiB are closed, and
+//! a client with 1 MiB is left alone. How a connection pays depends on its kind:
 //!
-//! Each shard that holds much of the memory publishes its largest backlog, and acts only if no
-//! other shard has a larger one.
+//! - A client is closed.
+//! - A link to another server *sheds*: it drops new messages while the total is above the limit. It
+//!   is closed only if the total still reaches one and a half times the limit.
+//! - A resumable session whose connection is down is closed.
+//! - A resumable session whose backlog is mostly sent output, kept in case it must be sent again,
+//!   forgets that output.
+//!
+//! The largest backlog may be on any shard. So each shard that holds much of the memory publishes
+//! the size of its largest backlog, and acts only if no other shard has published a larger size.
 
 use std::cmp::Reverse;
 use std::sync::{Mutex, PoisonError};
@@ -21,7 +28,8 @@ use super::TICK;
 const SCAN_INTERVAL_MIN: Duration = Duration::from_millis(1);
 const SCAN_INTERVAL_PER_LINK: Duration = Duration::from_nanos(200);
 
-/// Whether so much of the limit is used that no backlog should grow if a publisher can wait.
+/// Whether more than half of the limit is used. From then on, publishers are slowed for smaller
+/// backlogs than usual.
 pub(super) const fn is_near(used: usize, limit: usize) -> bool {
     used > limit / 2
 }
@@ -31,7 +39,8 @@ pub(super) const fn is_near(used: usize, limit: usize) -> bool {
 pub(super) enum Payment {
     Close,
     Shed,
-    /// Forget what a resumable session has sent, which harms it only if its connection then fails.
+    /// Forget the sent output that a resumable session has kept. That harms the session only if its
+    /// connection fails before the peer has received that output.
     Trim,
 }
 
@@ -50,7 +59,7 @@ struct Backlog {
 #[derive(Default)]
 pub(crate) struct MemoryLimit {
     scanned_at: Time,
-    /// The largest backlog that the other shards know of.
+    /// The size of this shard's largest backlog, as last published to the other shards.
     published: usize,
 }
 
@@ -109,8 +118,9 @@ fn backlogs(links: &LinkTable, may_shed: bool) -> Vec<Backlog> {
     backlogs.collect()
 }
 
-/// The largest backlogs that together are expected to free `excess` bytes. One below half of the
-/// largest waits for a later scan, which shows what the first payments have really freed.
+/// The largest backlogs that together are expected to free `excess` bytes. A backlog of less than
+/// half the largest is spared for now: the next scan shows how much the first payments have really
+/// freed.
 fn payers(mut backlogs: Vec<Backlog>, mut excess: usize) -> Vec<(ConnSlot, Payment)> {
     let largest = backlogs.iter().map(|backlog| backlog.bytes).max().unwrap_or(0);
     backlogs.retain(|backlog| backlog.bytes >= largest / 2);
@@ -121,7 +131,8 @@ fn payers(mut backlogs: Vec<Backlog>, mut excess: usize) -> Vec<(ConnSlot, Payme
             break;
         }
         payers.extend(backlog.payment.map(|payment| (backlog.slot, payment)));
-        // Subscribers that have stalled together hold the same payloads.
+        // Subscribers that have stalled together share the same payloads, which are freed only with
+        // the last of them. So credit each with only its part of the shared bytes.
         let freed = backlog.bytes - backlog.shared_bytes + backlog.shared_bytes / backlogs.len();
         excess = excess.saturating_sub(freed);
     }

@@ -1,8 +1,16 @@
 //! How fast a publisher may add to a queue that is full.
 //!
-//! There are two rates. Each is a leaky bucket, kept as the time at which it will be empty: what a
-//! publisher adds costs time, and it waits while it owes more than a burst. One that stays below
-//! the rate never waits.
+//! Stopping every publisher of a full queue would also stop the client that sends one small message
+//! per second. So each publisher gets a rate instead, and only a publisher that exceeds the rate
+//! waits. The rate depends on the queue's `Pressure`:
+//!
+//! - *Slowed*, for a full queue: 32 KiB or one message per 5 ms, whichever is more.
+//! - A *trickle*, for a queue at its limit: 64 KiB per second by default.
+//!
+//! Each rate is a leaky bucket, stored as the time at which the bucket will be empty. Whatever the
+//! publisher adds moves that time forward; the distance from now is its *debt*. The publisher waits
+//! while its debt exceeds a *burst*. For example, a slowed publisher adds 320 KiB in small
+//! messages, which costs 50 ms. The burst is 20 ms, so it waits for 30 ms.
 
 use std::time::Duration;
 
@@ -14,13 +22,15 @@ use ringmesh_routing::router::Addition;
 /// rate to which nats-server's stalls reduce a publisher.
 const SLOWED_PERIOD: Duration = Duration::from_millis(5);
 const SLOWED_BYTES: usize = 32 << 10;
-/// Longer than a [`TICK`](super::TICK), so that resuming late does not lower the rate.
+/// The debt that a slowed publisher may have without waiting. It is longer than a
+/// [`TICK`](super::TICK), so that a publisher which is resumed a tick late can catch up.
 const SLOWED_BURST: Duration = Duration::from_millis(20);
 /// A queue at its limit takes this fraction of the high-water mark per second, 64 KiB by default.
 const TRICKLE_DIVISOR: usize = 32;
 const TRICKLE_BURST: Duration = Duration::from_secs(1);
-/// The most that a publisher can owe, in bursts. One that need not wait goes on running up a debt,
-/// which would otherwise stop it for good once it does have to.
+/// The largest debt, in bursts. A publisher that is held but not paused, because another of its
+/// recipients keeps up, goes on adding to its debt. Without a cap, it would be stopped for a very
+/// long time once it is paused.
 const BURSTS_OWED_MAX: u32 = 64;
 
 /// How urgently a queue needs its publishers to slow down.
@@ -67,8 +77,11 @@ impl Pacing {
         }
     }
 
-    /// Whether the publisher must wait. A debt is forgiven once its cause has gone, but the bucket
-    /// stays full: otherwise every publisher would get a new burst whenever the queue has room.
+    /// Whether the publisher must wait.
+    ///
+    /// When the pressure has gone, the debt is cut to one burst, so the publisher no longer waits.
+    /// It is not cut to zero, or every publisher would get a new burst each time the queue has a
+    /// little room.
     pub(super) fn must_wait(&mut self, pressure: Pressure, now: Time) -> bool {
         let owes = |until: &mut Time, burst: Duration, applies: bool| {
             *until = (*until).min(now + if applies { burst * BURSTS_OWED_MAX } else { burst });

@@ -1,4 +1,12 @@
 //! A read-only view of the queues that publishers wait for: sockets and mailboxes.
+//!
+//! Backpressure asks how urgently a queue needs a publisher to slow down: the queue's `Pressure`.
+//! The answer depends on why the publisher would wait. `of_link` is for a link to another server,
+//! which slows all who fill it. `of_slowest` is for the slowest recipient of a publisher whose
+//! recipients all lag.
+//!
+//! Both compare the queue with three *marks*, in ascending order: above `high_water` the recipient
+//! is behind, from `pause` the queue is full, and `max` is its limit.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -91,34 +99,39 @@ impl<'a> Queues<'a> {
     fn of_link(&self, link: &Link, account: AccountId, source: Source) -> Pressure {
         let marks = self.options.marks_of(link);
         let own = link.pending_of(account);
-        // JetStream waits with all the streams of the account. It does so only at 125 % of the size
-        // at which connections stop, so that their messages alone cannot cause that.
+        // When JetStream waits, all the streams of the account wait. So it waits only at 125 % of
+        // the size at which connections are stopped, and the messages of connections alone cannot
+        // make it wait.
         let discounted = |bytes| if source == Source::Internal { bytes / 5 * 4 } else { bytes };
         let is_at_limit = discounted(link.pending_bytes()) >= marks.max
             || is_near(discounted(self.memory_used()), self.options.max_pending_total);
-        // For the same reason it ignores the peer's hold, which connections alone can cause.
+        // For the same reason JetStream ignores a hold by the peer, which the messages of
+        // connections alone can cause.
         let is_held = source != Source::Internal && link.lag.held_accounts.contains(&account);
         if is_held || (is_at_limit && own > marks.high_water) {
             Pressure::AtLimit
         } else if own >= marks.pause && source == Source::Client {
             Pressure::Full
         } else {
-            // A server cannot tell which of its publishers feed this link, and would slow them all.
-            // It is asked to only if the alternative is to lose messages.
+            // If the publisher is another server, it cannot tell which of its clients feed this
+            // link, and would slow them all. So we ask it to wait only at the limit, where the
+            // alternative is to lose messages.
             Pressure::Low
         }
     }
 
-    /// The pressure of a recipient on a publisher that has no other which keeps up.
+    /// The pressure of a lagging recipient on a publisher whose other recipients also lag.
     fn of_slowest(&self, link: &Link, account: AccountId, source: Source) -> Pressure {
-        // Nobody waits for a client that has stopped, which only loses its own connection.
+        // Nobody waits for a client that has stopped reading. It overflows and is closed, which
+        // harms only that client.
         if link.has_stopped(self.now) {
             return Pressure::Low;
         }
         let marks = self.options.marks_of(link);
         let own = link.pending_of(account);
-        // What a link holds may all be for one client behind it, and arrive faster than that reads.
-        // The queues on the two sides of the link therefore get half the room each.
+        // Everything that is queued on a link between servers may be for one slow client behind the
+        // link, and will land in that client's queue on top of what is already there. So the link's
+        // queue and the client's queue each count as full at half the usual size.
         let is_shared = source == Source::Server || link.lag.reported == Recipients::Lag;
         let is_full = own >= if is_shared { marks.pause / 2 } else { marks.pause }
             || is_near(self.memory_used(), self.options.max_pending_total);
@@ -132,7 +145,7 @@ impl<'a> Queues<'a> {
     }
 
     fn memory_used(&self) -> usize {
-        // Relaxed: the counter synchronizes nothing.
+        // Relaxed ordering is enough, because no other data is published through the counter.
         self.pending_bytes.load(Ordering::Relaxed)
     }
 }

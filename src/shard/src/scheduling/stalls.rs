@@ -1,8 +1,18 @@
 //! Who adds to the full queues of this shard, and who is asked to wait for them.
 //!
-//! Only the shard of a queue sees what each publisher adds to it, so that shard keeps the
-//! [`Stalls`]. It sends each change of a verdict to the publisher's shard, which keeps the
-//! [`Holds`] and pauses the connection. Both are empty unless a queue is full.
+//! A publisher and its recipient can be on different shards. Only the recipient's shard sees what
+//! the publisher adds to the queue, and only the publisher's shard can pause it. So the state has
+//! two halves:
+//!
+//! - The queue's shard keeps a `Stall` for each publisher that adds to a full queue, in [`Stalls`].
+//!   The stall tracks the publisher's rate, and gives the *verdict* whether the publisher is
+//!   *held*: asked to wait.
+//! - Each change of a verdict goes to the publisher's shard, which stores it in [`Holds`] and
+//!   pauses the connection.
+//!
+//! For example, P on shard 0 floods a full route on shard 1. Shard 1 has a stall for P, and tells
+//! shard 0 to hold P. When P has waited off its excess, shard 1 ends the hold. Both tables are
+//! empty unless a queue has recently been full.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -17,7 +27,7 @@ use super::pacing::{Pacing, Pressure};
 use super::queues::{Queues, Source};
 use crate::pipeline::NO_PUBLISHER;
 
-/// The time without pressure after which a publisher starts afresh.
+/// A stall is forgotten after this long without pressure.
 const FORGET_AFTER: Duration = Duration::from_secs(1);
 
 /// The publishers, on any shard, that have lately added to a full queue of this shard.
@@ -28,6 +38,7 @@ pub(super) struct Stalls {
     pub(super) changes: VecDeque<(PublisherId, HoldCause, bool)>,
 }
 
+/// One publisher's rate on one full queue, and the current verdict.
 struct Stall {
     source: Source,
     queue: Token,
@@ -46,10 +57,10 @@ impl Stall {
             })
         };
         match (cause, queues.pressure(self.queue, self.account, self.source, cause)) {
-            // The publisher has been slowed, and the link is still full. Slowing it only that much
-            // would let the queue grow to its limit, which helps nobody unless another recipient
-            // keeps up. If the queue outgrows `max_pending` all the same, others are filling it,
-            // and would starve this publisher for as long as they do.
+            // We have already slowed this publisher, and the link is still full. At the slowed rate
+            // the queue would grow to its limit, so cut the publisher to a trickle. But if the
+            // queue outgrows `max_pending` even so, other publishers are filling it. This publisher
+            // then gets the slowed rate again, or they would starve it for as long as they go on.
             (HoldCause::Slowest, Pressure::Full)
                 if self.has_been_held && !is_beyond_max_pending() =>
             {
@@ -125,12 +136,13 @@ impl Stalls {
     }
 }
 
-/// The publishers of this shard that a shard has asked to wait. No list is empty.
+/// The holds on this shard's publishers: which shard has asked each to wait, and for which queue.
+/// No list is empty.
 #[derive(Default)]
 pub(crate) struct Holds(BTreeMap<Token, Vec<(ShardId, HoldCause)>>);
 
 impl Holds {
-    /// Records the verdict of a shard, which may be this one.
+    /// Records the verdict of a shard, which may be this shard.
     pub(super) fn set(&mut self, publisher: Token, hold: (ShardId, HoldCause), is_held: bool) {
         let holds = self.0.entry(publisher).or_default();
         holds.retain(|other| *other != hold);

@@ -1,6 +1,8 @@
 //! Timers, and the write deadline of a connection.
 //!
-//! Timers are never cancelled. A handler checks whether its timer is still relevant.
+//! Timers are never cancelled. Instead, each timer carries its connection's token, and the handler
+//! checks whether the timer still matters. For example, the login timeout also fires for a client
+//! that has long since logged in, and then does nothing.
 
 use std::time::Duration;
 
@@ -100,7 +102,7 @@ impl Timers {
 /// A write deadline that has passed.
 pub(super) struct MissedDeadline {
     pub(super) deadline: Duration,
-    /// The link has met the previous one.
+    /// This is the first of the deadlines that the link has missed in a row.
     pub(super) is_first: bool,
     /// The link is to be closed.
     pub(super) is_last: bool,

@@ -1,10 +1,16 @@
 //! Cluster-wide barriers (`sub_barrier: cluster`).
 //!
-//! A client's PONG waits until every route has responded to a PING that follows the client's
-//! interest. The barriers of one turn form a *round*, which costs one PING per route.
+//! A client subscribes on server A, flushes, and then tells a client of server B to publish.
+//! Normally B may not know the subscription yet, and the message is lost. With this option, A
+//! withholds the client's PONG until every route has answered a PING that A sent behind the
+//! subscription.
 //!
-//! A round stops waiting for a route that closes or times out; timeouts are counted and logged.
-//! Outstanding PINGs per route are bounded.
+//! All the clients that begin to wait in one turn form a *round*. A round costs one PING per route,
+//! however many clients wait.
+//!
+//! A round stops waiting for a route that closes or that takes more than 2 s. Such timeouts are
+//! counted and logged. A route that has too many unanswered PINGs gets no more, and counts as timed
+//! out at once.
 
 use std::time::Duration;
 
@@ -17,7 +23,6 @@ use ringmesh_routing::mailbox::ShardMessage;
 use super::shard_barrier::JETSTREAM_BARRIER;
 use crate::drivers::BarrierDriver;
 
-/// The timeout of a round.
 const ROUND_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A client that waits for this shard's routes.

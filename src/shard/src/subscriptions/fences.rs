@@ -1,8 +1,17 @@
-//! Fencing of the publishes of a nats-server, which cannot name [`fence`] groups.
+//! Keeps a stream from storing a delayed copy of a publish that came from a nats-server.
 //!
-//! Only routes and hubs need this, because they send a copy to each interested member of the
-//! cluster. The PING for a new fence group precedes the stream's interest on the connection, so no
-//! message that this interest attracts is held back.
+//! A route or a hub sends a copy of a message to each interested member of our cluster. If one copy
+//! is delayed until its server has become the stream's leader, the stream would store the message
+//! twice. So each new leader subscribes in a new queue group, its [`fence`] group, which a delayed
+//! copy cannot name. But a nats-server never names fence groups.
+//!
+//! For such a peer we use a PING instead. When a new fence group appears, we mark it as
+//! *unconfirmed* on the peer's connection and send a PING. Whatever arrives after the PONG was
+//! routed after the election, so the PONG confirms the group. Until then, the group refuses the
+//! messages that could be duplicates.
+//!
+//! The PING precedes the stream's interest on the connection. So a message that the peer sends
+//! because of that interest arrives after the PONG, and is not refused.
 
 use std::collections::{BTreeMap, VecDeque};
 

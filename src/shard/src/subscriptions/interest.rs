@@ -7,11 +7,17 @@
 //! | leaf nodes | routes, leaf nodes of other origin clusters, gateways |
 //! | gateways | leaf nodes |
 //!
+//! *Interest* says that there are subscribers for a subject, and for a queue group, how many. For
+//! example, a client of shard 0 subscribes to `orders`. Shard 0 tells its own routes, leaf nodes
+//! and gateways, and posts the change to shard 1, which tells the connections that it has. A leaf
+//! node's *origin cluster* is the cluster that it belongs to. Interest does not go back there,
+//! because that cluster's servers reach each other directly.
+//!
 //! Each protocol filters and encodes what it sends; the tables are in [`ringmesh_conn::peer`].
 //!
 //! Every shard applies every change to its own tables, wherever it originates, and notifies its own
-//! connections. The tables of all shards therefore converge. A change that several tables may
-//! store is first turned into a [`SharedKey`], so that its subject is copied once per server.
+//! connections. The tables of all shards therefore converge. A change that several tables may store
+//! is first turned into a [`SharedKey`], so that its subject is copied once per server.
 
 use ringmesh_base::ids::{ConnSlot, ShardId, ShardSet};
 use ringmesh_base::subject::Name;
@@ -42,7 +48,9 @@ impl Subscriptions<'_> {
             self.post_interest(Side::Clients, &shared, after.own);
         }
         crate::protocols::route::send_interest(self, None, key, before.all(), after.all());
-        // A barrier must reach all other shards: another client's update may still be in flight.
+        // The client's next PONG must wait for all other shards, even if nothing was posted just
+        // now. Another client may have made the first subscription to this subject, and that update
+        // may still be in a mailbox.
         others
     }
 
@@ -229,8 +237,9 @@ impl Subscriptions<'_> {
         self.update_total_interest(key, change, InterestSource::Routes(Some(cluster)));
     }
 
-    /// Builds the total interest if a reload has added the first leaf node remote. Servers
-    /// without leaf nodes or gateways do not pay for that table.
+    /// Builds the table of total interest from the router's subscriptions, if a reload has added
+    /// the first leaf node remote. A server without leaf nodes or gateways does not maintain that
+    /// table.
     pub(crate) fn retain_total_interest(&mut self, before: &EngineOptions) {
         let tables = &mut self.routing.interest;
         tables.retains_total |= before.has_leafs_or_gateways();

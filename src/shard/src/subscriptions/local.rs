@@ -1,4 +1,9 @@
-//! Subscriptions of clients and of internal subscribers.
+//! Adds and removes the subscriptions of this shard's clients, and *internal* subscriptions, which
+//! belong to the server itself, such as JetStream's.
+//!
+//! A client's subscription goes into the router and into the session's index by sid. It is
+//! *announced* to other shards and servers. It also gets a *shadow*, a copy in the exporting
+//! account, for each stream import that it overlaps. Ending the subscription undoes all four.
 
 use ringmesh_base::ids::{ConnSlot, SubscriptionId};
 use ringmesh_conn::Session;
@@ -93,7 +98,7 @@ impl Subscriptions<'_> {
         }
     }
 
-    /// Removes an internal subscription from this shard, and tells no other.
+    /// Removes an internal subscription without telling other shards or servers.
     pub(crate) fn remove_internal(&mut self, id: SubscriptionId) -> Option<Subscription> {
         let subscription = self.routing.router.unsubscribe(id)?;
         self.routing.internal_subscriptions -= 1;

@@ -1,10 +1,17 @@
-//! Barriers that follow redirected messages.
+//! Barriers between shards, and how they follow redirected messages.
 //!
-//! A queue message may be redirected to a third shard. A barrier from its source is then relayed,
-//! and acknowledged only after the third shard has acknowledged.
+//! A *barrier* is a marker in the FIFO mailbox from one shard to another. Its acknowledgement
+//! proves that all earlier messages have been delivered; a client's PONG waits for that.
 //!
-//! Two shards may redirect to each other. To avoid deadlock, a barrier has a hop count like a
-//! message: it covers the messages with the same count, and is relayed with one more.
+//! Say shard 0 posts a queue message to shard 1, whose last member has just left. Shard 1
+//! *redirects* the message to shard 2. If shard 1 acknowledged the barrier of shard 0 at once, the
+//! PONG could overtake the message. So shard 1 *relays* the barrier to shard 2, and acknowledges
+//! only after shard 2 has.
+//!
+//! Shards 1 and 2 may be redirecting to each other, and their relays must not wait for each other.
+//! So a barrier has a hop count, as a message does. A barrier with 0 hops covers the messages that
+//! arrived with 0 hops. Those messages were redirected with 1 hop, so the barrier is relayed with 1
+//! hop.
 //!
 //! Invariant: a relay waits only for barriers with a higher hop count, so there are no cycles.
 
@@ -25,7 +32,8 @@ const RELAY: u32 = u32::MAX;
 /// Redirections, and the barriers that wait for them.
 #[derive(Default)]
 pub(crate) struct Relays {
-    /// The redirection targets since each upstream's last barrier.
+    /// For each sender and hop count, the shards to which we have redirected its messages since its
+    /// last barrier.
     redirected_to: BTreeMap<Upstream, ShardSet>,
     waiting: Vec<Relay>,
     next: u32,
@@ -58,7 +66,8 @@ impl Relays {
     /// Starts a relay if one is needed. Returns its target shards and token.
     fn begin(&mut self, from: Upstream, original: Token) -> Option<(ShardSet, Token)> {
         let targets = self.redirected_to.remove(&from).unwrap_or_default();
-        // Messages that an earlier barrier still waits for also precede this one.
+        // An earlier relay may still be waiting for redirected messages. Those messages precede
+        // this barrier too, so wait for the same shards.
         let earlier = self.waiting.iter().filter(|relay| relay.from == from);
         let shards = earlier.fold(targets, |set, relay| set | relay.shards);
         if shards.is_empty() {

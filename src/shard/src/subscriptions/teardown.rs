@@ -1,7 +1,9 @@
 //! Incremental removal of the subscriptions of closed connections.
 //!
-//! Teardown runs within the turn's budget, at least as fast as subscriptions are added. Closing a
-//! client with a million subscriptions therefore stalls no other client.
+//! Removing a million subscriptions at once would stall every other client of the shard. So a
+//! closed connection's subscriptions are removed a few per turn, within the turn's budget: its
+//! *teardown*. Teardowns run at least as fast as new subscriptions are added, so they cannot pile
+//! up.
 //!
 //! Invariant: a slot is not reused until its last subscription is removed, and its last
 //! [unacknowledged delivery](super::unacked) is reported.
@@ -58,7 +60,8 @@ impl Closer<'_> {
         {
             limit = limit.saturating_sub(self.remove_some(&mut teardown, limit));
             if let EndedSession::Client(client) = &teardown.session {
-                // Some of the limit is left only if all subscriptions are removed.
+                // Any `limit` is left only if all subscriptions have been removed. So no redelivery
+                // that the report causes can match this connection.
                 limit -= self.pipeline().report_unacked(teardown.slot, client.account, limit);
             }
             if teardown.ids.is_empty() && !self.conns.has_unacked(teardown.slot) {
@@ -78,7 +81,8 @@ impl Closer<'_> {
     ) {
         let mut teardown = Teardown { slot, ids, session };
         self.remove_some(&mut teardown, self.flow.budget.changes());
-        // Deliveries are reported in the next turn, because a close can happen during a publish.
+        // Unacknowledged deliveries are not reported here. `continue_teardowns` reports them in the
+        // next turn.
         if teardown.ids.is_empty() && !self.conns.has_unacked(slot) {
             return self.finish_teardown(teardown);
         }

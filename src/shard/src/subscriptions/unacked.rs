@@ -1,9 +1,12 @@
-//! Tells consumers about the deliveries that a disconnected client has left unacknowledged.
+//! Tells JetStream consumers about the deliveries that a disconnected client has left
+//! unacknowledged, so that they can redeliver at once instead of after the ack wait.
 //!
-//! The router remembers each marked delivery in the link that has asked for it. When the client
-//! has closed and its subscriptions are removed, so that no redelivery can go to it, the shard
-//! publishes `-GONE` to the remaining ack subjects. That message takes the way of the client's own
-//! acknowledgements, to any shard, server or account.
+//! A consumer that wants this marks its deliveries with a header. The router stores the ack subject
+//! of each marked delivery in the link of the client that asked for it, and `note_ack` removes the
+//! subject when the client acknowledges. When the client has closed, the shard first removes its
+//! subscriptions, so that no redelivery can go to it. Then the shard publishes `-GONE` to each
+//! remaining ack subject. That message travels like the client's own acknowledgements, so it
+//! reaches a consumer on any shard, server or account.
 
 use ringmesh_auth::permissions::Publishing;
 use ringmesh_auth::permissions::namespace::Namespace;
@@ -60,8 +63,9 @@ impl Pipeline<'_> {
 }
 
 impl Connections {
-    /// Notes the reply subject of a client's pull request, so that it holds the deliveries.
-    /// `subject` is the one that the request has after mappings and imports.
+    /// If the message is a client's pull request, notes its reply subject. Deliveries to that
+    /// subject then count as this client's to acknowledge. `subject` is the request's subject after
+    /// mappings and imports.
     #[inline]
     pub(crate) fn note_pull(&mut self, slot: ConnSlot, subject: &[u8], message: &Message<'_>) {
         let Some(reply) = message.reply else { return };
@@ -91,7 +95,8 @@ impl Connections {
 
     /// Whether a closed connection has deliveries left to report.
     pub(super) fn has_unacked(&self, slot: ConnSlot) -> bool {
-        // In lame duck mode and at shutdown, the worker is alive and moves to another server.
+        // Report nothing in lame duck mode or at shutdown. The worker is still alive, and will
+        // acknowledge through another server.
         !self.accepting.has_stopped(ListenerKind::Clients)
             && self
                 .links

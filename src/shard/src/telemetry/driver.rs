@@ -189,7 +189,8 @@ impl Monitor<'_> {
 
     /// The counters and gauges of a report.
     fn totals(&self) -> ShardReport {
-        // The clients' own subscriptions exclude remote and internal interest.
+        // Count only the clients' own subscriptions, by subtracting remote and internal interest
+        // from the router's total.
         let foreign =
             self.routing.router.remote_len() + self.routing.teardowns.routed_subscriptions();
         let own = (self.routing.router.subscriptions.len()

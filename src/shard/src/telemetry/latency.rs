@@ -1,7 +1,19 @@
 //! Latency histograms, used only for monitoring.
 //!
-//! The exact arrival time of input is unknown, so a busy shard measures from the end of the
-//! previous turn, which overestimates.
+//! | stage | from | to |
+//! |---|---|---|
+//! | processing | the arrival of input | the end of the turn that handled it |
+//! | send | the end of that turn | the completion of the send |
+//! | delivery | the arrival of input | the completion of the send |
+//! | turn | the start of a turn | its end |
+//! | mailbox | the turn that posted a message | the turn of the other shard that reads it |
+//!
+//! The exact arrival time of input is unknown. A busy shard takes the end of the previous turn,
+//! which overestimates the latency.
+//!
+//! A shard that goes to sleep collects its send completions only when it wakes up, so those sends
+//! are *untimed*. After 16 untimed sends, the shard times one send at the cost of a system call,
+//! and counts that sample for all of them.
 
 use std::time::Duration;
 
@@ -48,7 +60,9 @@ impl Latencies {
         let (began, sends) = if arrived_at == self.last_arrived_at {
             (self.flushed_at, 1 + std::mem::take(&mut self.untimed))
         } else {
-            // A blocked send dominates its processing time, and is no sample for the untimed ones.
+            // This send was blocked, and took more than one turn. Its processing time is small in
+            // comparison, so measure from the arrival. It is not typical, so it must not stand for
+            // the untimed sends.
             (arrived_at, 1)
         };
         self.delivery.record_n(nanos(now - arrived_at), sends);

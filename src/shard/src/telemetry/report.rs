@@ -1,4 +1,4 @@
-//! Monitoring reports.
+//! Describes a shard's connections and subscriptions for monitoring, as in `/connz` and `/subsz`.
 
 use ringmesh_base::ids::{ConnSlot, SubscriptionId};
 use ringmesh_base::report::{ConnectionReport, SublistStats, SubscriptionReport};

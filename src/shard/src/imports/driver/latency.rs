@@ -1,4 +1,11 @@
 //! Publishes latency metrics, and the reports that shards and servers exchange for them.
+//!
+//! An exporter can ask for the latency of a sample of its service's requests. The requester's shard
+//! starts the measurement, and marks the request's reply subject. The responder may be on another
+//! shard or server. When it publishes to a marked subject, its shard sends a *report* with the
+//! responder's side of the timing, through the system account. The requester's shard combines both
+//! sides into one *metric*, and publishes that in the exporter's account. `imports::latency` keeps
+//! the state.
 
 use ringmesh_auth::account::crossing::Disclosure;
 use ringmesh_auth::account::imports::ServiceImport;
@@ -120,7 +127,8 @@ impl Pipeline<'_> {
             body: &[json, CRLF].concat(),
             block: None,
             origin: Origin::Internal,
-            // A tenant chooses the subject of its metrics.
+            // A tenant chooses the subject of its metrics, so publish with a principal that cannot
+            // reach the server's APIs.
             principal: Principal::Delivery,
             traced: None,
         });

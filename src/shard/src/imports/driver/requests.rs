@@ -1,4 +1,13 @@
 //! Republishes requests in the accounts that serve them.
+//!
+//! Say account B imports the service `price` from account A, and a client of B sends a request with
+//! the reply subject `_INBOX.1`. We publish a copy of the request in A. The copy's reply subject is
+//! a new subject that begins with `_R_.`, and we remember that it stands for `_INBOX.1` in B. A
+//! header tells the service who is asking. `responses` handles the way back.
+//!
+//! A may import the service from a third account in turn, so a request follows a *chain* of
+//! imports, one *hop* per account. A JetStream API request may be forwarded to the system account
+//! in a similar way.
 
 use std::sync::Arc;
 
@@ -42,7 +51,8 @@ impl Pipeline<'_> {
     ) -> Delivery {
         let may_match = message.subject.starts_with(b"$")
             || ImportRules::of(&self.cx.options).imports_service(message.account, message.subject);
-        // Like a plain subscriber, a service has had its copy of a redirected message.
+        // A redirected message is a second copy, meant only for a queue group. The service has
+        // already got the first copy.
         if !may_match || message.origin.is_redirected() {
             return Delivery::default();
         }
@@ -74,7 +84,8 @@ impl Pipeline<'_> {
             return Delivery::default();
         }
         let reply = message.reply.map(|reply| {
-            // No 503 on eviction: JetStream may have responded in the account itself.
+            // Do not name the client, so that it gets no "no responders" if this entry is evicted.
+            // JetStream may already have responded directly in the client's account.
             let forwarded = ImportedRequest { client: None, ..ImportedRequest::of(message, reply) };
             self.expect_response(AccountId::SYSTEM, ResponsePolicy::default(), forwarded)
         });
@@ -198,7 +209,7 @@ impl Pipeline<'_> {
                         if let Some(slot) = slot {
                             self.recorder().log_rule(slot, message.subject, Rule::BeyondImport);
                         }
-                        // A leaf node would disconnect on the error.
+                        // Tell a client, but not a leaf node, which would disconnect on the error.
                         if let Some(slot) = slot
                             && !self
                                 .conns
@@ -234,8 +245,11 @@ impl Pipeline<'_> {
         all
     }
 
-    /// Forwards an advisory of JetStream to the services that its account imports. Deliveries and
-    /// republished messages, whose subjects tenants choose, have a reply subject or headers.
+    /// Forwards a JetStream advisory to the services that its account imports.
+    ///
+    /// Deliveries and republished messages have the same principal, and must not be forwarded,
+    /// because tenants choose their subjects. They always have a reply subject or headers, and an
+    /// advisory has neither.
     #[cold]
     pub(crate) fn export_advisory(&mut self, message: &Message<'_>) -> Delivery {
         let is_advisory = message.principal == Principal::Delivery

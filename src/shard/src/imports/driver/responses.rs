@@ -1,4 +1,13 @@
 //! Subscribes to the responses of imported services, and forwards them to their requesters.
+//!
+//! Say account B sends a request with the reply subject `_INBOX.1` to a service of account A.
+//! `expect_response` records the request, and returns the reply subject that the service will see,
+//! `_R_.<shard>.<request>`. This shard has an internal subscription to `_R_.<shard>.>` in A. When
+//! the response arrives there, `forward_response` publishes it to `_INBOX.1` in B.
+//!
+//! A JetStream pull request (a *pull*) gets a subscription of its own, which ends when the
+//! requester unsubscribes from its inbox. That is how the consumer learns to stop delivering; see
+//! `imports::pulls`.
 
 use ringmesh_auth::account::Accounts;
 use ringmesh_auth::account::imports::ResponsePolicy;
@@ -31,14 +40,17 @@ impl Pipeline<'_> {
         else {
             return self.expect_response(exporter, responses, request);
         };
-        // Most messages of a fast batch get no response, so their eviction is not a failure.
+        // Most messages of a fast batch publish get no response, so their entries are eventually
+        // evicted. Do not name the client, or it would get "no responders" for each.
         let request = ImportedRequest { client: None, ..request };
         let reply = self.expect_response(exporter, responses, request);
         SubjectBuf::new([reply.as_bytes(), &batch].concat()).unwrap_or(reply)
     }
 
-    /// Registers a pull request. Clients repeat pulls on one inbox, and those share an entry, so
-    /// that each does not add interest to the exporter's cluster.
+    /// Registers a pull request, and returns its reply subject in the exporting account.
+    ///
+    /// A client repeats its pulls on the same inbox. Those pulls share one entry, or each would add
+    /// another subscription to the exporter's whole cluster.
     fn expect_pulled_messages(
         &mut self,
         exporter: AccountId,
@@ -161,9 +173,10 @@ impl Pipeline<'_> {
             traced: None,
         });
         if account != response.account {
-            // The requester decides how much is sent, and the responder serves other accounts too.
-            // If it waited for this requester's leaf node, one tenant could stop the service for
-            // all. The memory limit bounds that link instead.
+            // Do not let the requester's leaf node slow the responder. The requester decides how
+            // much is sent, and the responder serves other accounts too, so one tenant with a slow
+            // leaf node could stop the service for all. The server's memory limit bounds that link
+            // instead.
             self.routing.router.load.forget_leafs(account, &self.conns.links);
         }
         if is_tracked(&response.subject)
@@ -196,7 +209,8 @@ impl Pipeline<'_> {
 }
 
 impl Subscriptions<'_> {
-    /// Ends the pulls that have lost their last interest with a removed subscription.
+    /// Called when a subscription has been removed. Ends the pulls whose inbox now has no
+    /// subscriber.
     #[inline]
     pub(crate) fn end_abandoned_pulls(&mut self, removed: InterestKey<'_>) {
         let pulls = &self.routing.imports.responses.pulls;

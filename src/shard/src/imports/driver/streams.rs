@@ -1,7 +1,10 @@
 //! Stream imports: keeps shadow subscriptions in step with subscriptions and reloads, and passes
 //! imported messages to JetStream.
 //!
-//! A shadow's interest propagates in the exporting account as its original's does in its own.
+//! Say account B imports `orders.>` from account A, and a client of B subscribes to `orders.new`.
+//! That subscription gets a *shadow*: a second subscription in A, whose messages go to the same
+//! client. The shadow is announced to other shards and servers like any subscription in A, so they
+//! forward the matching messages here.
 
 use std::sync::Arc;
 
@@ -62,8 +65,8 @@ impl Subscriptions<'_> {
         before
     }
 
-    /// Rebuilds shadows after the imports have changed. New ones are added before old ones are
-    /// removed, so unchanged interest never lapses.
+    /// Rebuilds shadows after the imports have changed. The new shadows are added before the old
+    /// shadows are removed, so that interest which has not changed never lapses.
     pub(crate) fn renew_shadows(&mut self, before: &EngineOptions) {
         for of in
             affected_by_reload(&self.routing.router, &before.accounts, &self.cx.options.accounts)

@@ -49,8 +49,9 @@ impl ClientDriver<'_> {
         Ok(())
     }
 
-    /// Removes the existing subscriptions before a repeated CONNECT, over several turns if necessary.
-    /// Returns whether the CONNECT can proceed.
+    /// Whether a CONNECT can be handled now. A client may send CONNECT again, and that first
+    /// removes all its subscriptions. If the turn's budget does not cover them all, returns false,
+    /// and the CONNECT is read again in a later turn.
     pub(super) fn may_connect(&mut self, slot: ConnSlot) -> bool {
         let Some(client) = self.conns.sessions.get(slot) else { return false };
         if !client.has_connected() {

@@ -1,4 +1,12 @@
-//! PUB and HPUB. The publish pipeline, entered through `ingest_with`, authorizes each message.
+//! PUB and HPUB: where a client's message enters the server.
+//!
+//! `on_publish` gets a parsed control line. It checks the size against `max_payload`, waits for the
+//! rest of the payload if necessary, and passes the message to the publish pipeline
+//! (`ingest_with`), which authorizes and delivers it.
+//!
+//! Clients often send many publishes in a row, so `on_publish` loops over them, and looks up the
+//! client's settings only once. If two consecutive control lines are identical, it caches the line
+//! and returns. The caller then handles further repeats on the fast path (`publish_repeated`).
 
 use std::sync::Arc;
 
@@ -19,7 +27,8 @@ struct Publisher {
     stages: Stages,
     limits: PublishLimits,
     echo: bool,
-    /// Its rate limit is checked before each operation.
+    /// The client has a rate limit. That is checked before each operation, so the loop in
+    /// `on_publish` must return after each message.
     is_rate_limited: bool,
 }
 
@@ -56,8 +65,9 @@ impl ClientDriver<'_> {
                 self.conns.tracer(self.cx).line(slot, line);
             }
             self.conns.check_payload_end(self.cx, slot, line_len + size, &rest[size..])?;
-            // A line that repeats may qualify for the fast path. It is cached before the pipeline
-            // runs, because a stage that must see every such message removes it again.
+            // A line that repeats may qualify for the fast path. Cache it before the pipeline runs,
+            // not after: a stage that must see every such message, such as a mapping, removes the
+            // line from the cache.
             let is_cached = line == previous_line
                 && may_cache
                 && publish.header_len.is_none()

@@ -70,7 +70,8 @@ impl ClientDriver<'_> {
             let subscription = &mut self.routing.router.subscriptions[id.index()];
             if max > subscription.delivered {
                 subscription.max = max;
-                // The fast path does not count deliveries, so cached recipients are now invalid.
+                // The fast path does not check auto-unsubscribe limits. Invalidate the cached
+                // recipients, so that messages for this subscription take the ordinary path.
                 self.routing.router.invalidate(account);
             } else {
                 self.subscriptions().end_subscription(slot, id);

@@ -9,8 +9,11 @@ use crate::ShardEvent;
 use crate::drivers::Closer;
 use crate::owners::{Connections, Context};
 
-/// Returns whether the shard has fewer than `max` gateway connections, if necessary after closing
-/// the oldest that has not authenticated. Refusing the new one would let anybody lock gateways out.
+/// Makes room for a new gateway connection. If the shard already has `max`, closes the oldest
+/// connection that has not authenticated. Returns false if there is no such connection.
+///
+/// Simply refusing the new connection would let anybody lock the real gateways out, by opening
+/// `max` connections and staying silent.
 pub(crate) fn make_room(closer: &mut Closer<'_>, max: usize) -> bool {
     let slots = slots(closer.cx, closer.conns);
     if slots.len() < max {

@@ -1,4 +1,11 @@
-//! Connection setup of gateways, as their [`Handshake`] directs it.
+//! Connection setup of gateways.
+//!
+//! Two clusters are connected by a pair of one-way connections. An *outbound* gateway, which we
+//! dial, carries our messages to the other cluster and brings back its interest. An *inbound*
+//! gateway brings the other cluster's messages, and we send it our interest.
+//!
+//! The [`Handshake`] state machine of each connection decides what to do with a CONNECT or INFO,
+//! and returns `Action`s. This module feeds the machine, and carries out the actions.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -41,8 +48,8 @@ impl GatewayDriver<'_> {
         }
     }
 
-    /// Creates the session of an outbound gateway, which then waits for the peer's INFO. `resumes`
-    /// is the link that it was dialled for, if any.
+    /// Creates the session of an outbound gateway, which then waits for the peer's INFO. If the
+    /// connection was dialled to resume an interrupted session, `resumes` is that session's token.
     pub(crate) fn on_connected(
         &mut self,
         socket: OwnedSocket,
@@ -132,8 +139,8 @@ impl GatewayDriver<'_> {
         }
     }
 
-    /// Lists an outbound gateway in the directory. The nearest cluster serves queue groups without a
-    /// local member.
+    /// Lists an outbound gateway in every shard's directory, with its round-trip time. A queue
+    /// group without a member in this cluster is served by the nearest cluster that has a member.
     pub(super) fn set_rtt(&mut self, slot: ConnSlot, rtt: Duration) {
         let gateway = gateway_mut(&mut self.conns.sessions, slot);
         if let Some(peer) = gateway.and_then(|gateway| gateway.handshake.directory_entry(rtt)) {
@@ -166,7 +173,8 @@ impl GatewayDriver<'_> {
             }
             Action::Log(text) => self.conns.log(self.cx).notice(slot, &text),
             Action::Report(event) => self.cx.emit(ShardEvent::Gateway(event)),
-            // The peer decides how often it gossips, so its URLs take the bounded queue.
+            // The peer decides how often it announces URLs, so they go through the bounded queue to
+            // the control plane.
             Action::Discover(urls) => {
                 self.notifier().emit_inbound(
                     AccountId::SYSTEM,

@@ -1,4 +1,9 @@
 //! Interest updates sent and received over gateways.
+//!
+//! On an outbound gateway we receive the other cluster's interest (`RS+`, `RS-`), and store it in
+//! the router. On an inbound gateway we send this cluster's interest. A new inbound gateway first
+//! gets a *sync*: all existing interest, one batch per turn, so that a million subjects do not
+//! stall the shard. After that it gets each change.
 
 use ringmesh_base::close::{CloseReason, ErrorText};
 use ringmesh_base::ids::ConnSlot;
@@ -83,7 +88,6 @@ impl GatewayDriver<'_> {
         }
     }
 
-    /// Handles PING.
     pub(super) fn on_ping(&mut self, slot: ConnSlot) -> Result<(), Disconnect> {
         let Some(gateway) = gateway_mut(&mut self.conns.sessions, slot) else { return Ok(()) };
         match gateway.interest.on_ping()? {

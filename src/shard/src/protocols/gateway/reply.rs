@@ -1,7 +1,13 @@
 //! Reply routing across gateways.
 //!
-//! A request that crosses a gateway gets the reply prefix `_GR_.<cluster>.<server>.`, so that the
-//! reply reaches the requester even if its subscription has not propagated yet.
+//! A reply can be ready before the requester's subscription to its inbox has reached the other
+//! cluster. So a request that crosses a gateway may get the prefix `_GR_.<cluster>.<server>.` on
+//! its reply subject. The two hashes name the requester's cluster and server, and the reply is
+//! routed by them instead of by interest.
+//!
+//! The reply enters the requester's cluster at whichever server the other cluster's gateway is
+//! connected to. If that is not the requester's server, the reply takes a route, which may belong
+//! to another shard. The requester's server then removes the prefix and publishes the reply.
 
 use ringmesh_base::ids::{ConnSlot, ShardSet};
 use ringmesh_base::subject::{self, Subject};
@@ -24,7 +30,8 @@ pub(crate) fn route_reply(
     let Ok(subject) = Subject::new(subject) else { return false };
     let Some(rules) = &pipeline.cx.options.gateways else { return false };
     if name_hash(&rules.info.gateway).as_bytes() != cluster {
-        // Only a local client or leaf node may reply to another cluster.
+        // The reply is for another cluster. If it came from a gateway or a route, drop it: it has
+        // already taken its one hop.
         return matches!(message.origin, Origin::Gateway { .. } | Origin::Route { .. });
     }
     if matches!(message.origin, Origin::Gateway { .. }) {
@@ -42,13 +49,14 @@ pub(crate) fn route_reply(
             return true;
         }
     }
-    // The reply may match interest anywhere, including its origin cluster.
+    // Publish the reply as the server's own message, so that it can match interest anywhere, even
+    // in the cluster that it came from.
     let unprefixed = Message { subject, origin: Origin::Internal, ..*message };
     let interested = pipeline.deliver(pipeline.conns.links.token(slot), false, &unprefixed).shards;
     pipeline.telemetry.counters.routed_msgs += 1;
     pipeline.flow.backpressure.note_shards(interested);
-    // The request left through another shard, so the reply can overtake the requester's interest
-    // on its way to this one.
+    // The requester may be on another shard, whose interest in the inbox has not reached this shard
+    // yet. So post the reply to the remaining shards too.
     let others = pipeline.cx.mail.others();
     post_reply(pipeline, slot, others.without(interested), &unprefixed);
     pipeline.conns.touch_shards(slot, others);
@@ -65,8 +73,9 @@ fn post_reply(pipeline: &mut Pipeline<'_>, slot: ConnSlot, shards: ShardSet, rep
     pipeline.flow_control().pause_if_slow(slot);
 }
 
-/// Forwards a reply that [`route_reply`] has posted to the shards with routes to the requesting
-/// server. Only one of those routes carries its account. Returns whether it is such a reply.
+/// Handles a reply that [`route_reply`] on another shard has posted here, because this shard has a
+/// route to the requester's server. Several shards may get the reply, but only one of their routes
+/// carries its account. Returns false if the message is not such a reply.
 #[inline]
 pub(crate) fn forward_reply(pipeline: &mut Pipeline<'_>, message: &Message<'_>) -> bool {
     if message.origin.provenance() != Provenance::Gateway {

@@ -1,4 +1,9 @@
 //! Runs one step of a leaf node state machine, and applies its actions.
+//!
+//! The state machines in `ringmesh_conn::leaf` do no I/O. A *step* gets the connection's session
+//! and a read-only `View` of the server, and pushes `Action`s such as "send these bytes", "start
+//! TLS" or "check these credentials". `run` calls the step, and then carries out its actions in
+//! order.
 
 use ringmesh_base::ids::{ConnId, ConnSlot};
 use ringmesh_base::subject::Name;

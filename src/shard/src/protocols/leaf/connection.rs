@@ -1,4 +1,8 @@
 //! The events in the life of a leaf node connection, other than its input.
+//!
+//! An *inbound* connection comes from a leaf node. An *outbound* connection goes to a *hub*, to
+//! which this server is the leaf node. Each function here passes one event, such as a new socket, a
+//! timeout or a finished login, to the connection's state machine.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -22,8 +26,9 @@ use crate::resume::Destination;
 use ringmesh_conn::Disconnect;
 
 impl LeafDriver<'_> {
-    /// Creates the session of an outbound connection, and starts its handshake. `resumes` is the
-    /// link that it was dialled for, if any. Returns the new link, unless the server is stopping.
+    /// Creates the session of an outbound connection, and starts its handshake. If the connection
+    /// was dialled to resume an interrupted session, `resumes` is that session's token. Returns the
+    /// new connection's token, unless the server is stopping.
     pub(crate) fn on_connected(
         &mut self,
         socket: OwnedSocket,
@@ -37,7 +42,8 @@ impl LeafDriver<'_> {
         }
         let (token, mut session) = self.conns.new_outbound(self.cx, socket, peer);
         let slot = ConnSlot::of(token);
-        // Closing releases the count, as for the connections that a listener has counted.
+        // Count this connection like an accepted leaf node, because closing it decrements the
+        // counter in either case.
         self.cx.shared.leaf_nodes.fetch_add(1, Ordering::Relaxed);
         self.telemetry.counters.total_connections += 1;
         session.kind = ConnectionKind::OutboundLeaf;
@@ -89,7 +95,8 @@ impl LeafDriver<'_> {
         }
     }
 
-    /// Resumes the timeout of an outbound connection whose hub has been cleared.
+    /// Restarts the handshake timeout of an outbound connection, after the hub's certificate has
+    /// passed its revocation check.
     pub(crate) fn restart_handshake_timeout(&mut self, slot: ConnSlot) {
         let now = self.cx.now;
         self.run_or_close(slot, |leafs, _, _, out| {

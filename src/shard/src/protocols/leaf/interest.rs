@@ -1,4 +1,12 @@
 //! Interest to and from leaf node connections.
+//!
+//! Each side tells the other which subjects it has subscribers for, with `LS+` and `LS-`. For a
+//! queue group the line has a *weight*, the number of members. A new connection first gets a
+//! *sync*: all existing interest of its account, one batch per turn. After that it gets each
+//! change.
+//!
+//! We also advertise *implicit* interest in the subjects of mappings and service imports. They have
+//! no subscription, but their messages must come here to be mapped or imported.
 
 use ringmesh_base::close::{CloseReason, ErrorText};
 use ringmesh_base::ids::{AccountId, ConnId, ConnSlot, SubscriptionId};
@@ -17,8 +25,8 @@ use crate::telemetry::protocol_trace::{LinkTracer, Tracer};
 impl LeafDriver<'_> {
     /// Registers a connection, and starts sending it interest at the end of the turn.
     pub(super) fn register(&mut self, slot: ConnSlot) {
-        // Every reload refreshes the implicit interest, so only that of the first options can be
-        // missing.
+        // Every reload computes the implicit interest. It can be missing only if there has been no
+        // reload since startup.
         if self.peers.leafs.advertiser.implicit().is_none() {
             refresh_imports(&mut self.subscriptions());
         }
@@ -70,7 +78,8 @@ impl LeafDriver<'_> {
         if weight > 0
             && let Some(denied) = denied_imports(&mut self.conns.links, slot)
         {
-            // A stream's fence is a queue group only between Ringmesh servers.
+            // A stream's fence group does not count as a queue group here: a nats-server would see
+            // a plain subscription in its place.
             denied.on_subscription(key.subject, key.queue.is_some() && !key.is_fence());
         }
         let before = self.subscriptions().set_leaf_interest(slot, key, weight);

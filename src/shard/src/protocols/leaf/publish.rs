@@ -1,4 +1,8 @@
 //! Messages from leaf nodes and hubs.
+//!
+//! A *hub* is a server to which this server connects as a leaf node. Both send `LMSG`, but they are
+//! trusted differently, which the message's `Policy` expresses. A leaf node that violates its
+//! publish permissions is disconnected.
 
 use ringmesh_base::close::{CloseReason, ErrorText};
 use ringmesh_base::ids::ConnSlot;
@@ -51,7 +55,8 @@ impl LeafDriver<'_> {
             return Ok(());
         };
         let cluster = leaf.cluster_name.clone();
-        // A hub is the peer without an origin cluster.
+        // Only a hub names fence groups in its messages. A hub is the peer that has no origin
+        // cluster.
         let fencing = Fencing::of(slot, leaf.supports_fences && cluster.is_none());
         let groups = Some(routed.queues.raw());
         let is_redirected = routed.queues_only;

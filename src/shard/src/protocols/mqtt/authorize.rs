@@ -1,7 +1,7 @@
 //! Authorization of MQTT operations.
 //!
 //! MQTT clients have the same permissions as NATS clients, applied to the subject that a topic
-//! translates to. MQTT 3.1.1 cannot reject a PUBLISH, so a denied one is logged and dropped.
+//! translates to. MQTT 3.1.1 cannot reject a PUBLISH, so a denied PUBLISH is logged and dropped.
 
 use ringmesh_base::ids::ConnSlot;
 use ringmesh_base::subject;
@@ -13,7 +13,8 @@ use super::account_at;
 use crate::drivers::{Authorizer, MqttDriver};
 use crate::owners::{Connections, Context};
 
-/// Maps and authorizes a will while its connection, and so its permissions, still exist.
+/// Maps and authorizes a will. The will is published later, when its connection and that
+/// connection's permissions no longer exist, so the check must happen now.
 pub(super) fn authorize_will(
     authorizer: &mut Authorizer<'_>,
     slot: ConnSlot,
@@ -30,8 +31,9 @@ pub(super) fn authorize_will(
 }
 
 impl MqttDriver<'_> {
-    /// Authorizes a QoS 2 message before it is stored. Another user with the same client id could
-    /// otherwise release it with its own permissions.
+    /// Authorizes a QoS 2 message before it is stored to await its PUBREL. A check at the PUBREL
+    /// alone is not enough: another user could take over the session with the same client id, and
+    /// release the message with greater permissions.
     pub(super) fn authorize_qos2(&mut self, slot: ConnSlot, subject: &str) -> bool {
         let Some(account) = account_at(self.conns, slot) else { return false };
         let mapped = self.cx.map_in(account, subject.as_bytes());
@@ -78,7 +80,8 @@ impl MqttDriver<'_> {
     }
 }
 
-/// The configured user on whose permission a retained message depends.
+/// The configured user to record with a retained message, if that user may publish to `subject`.
+/// The message is no longer delivered if a reload takes that permission away.
 pub(super) fn retaining_user(
     cx: &Context,
     conns: &Connections,

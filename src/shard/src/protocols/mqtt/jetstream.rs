@@ -1,4 +1,13 @@
-//! Carries requests to the streams that back MQTT. Responses are handled at the end of a turn.
+//! Carries MQTT's requests to JetStream, and the responses back.
+//!
+//! MQTT keeps its sessions, retained messages and QoS 1 and 2 messages in streams. It uses them as
+//! a client would, by publishing requests, so the streams may be on any shard or server. A request
+//! belongs either to a connection's session or to a *job*. A job is a request that no connection
+//! waits for, such as storing the will of a client that has gone. The shard repeats a job until
+//! JetStream answers or the job is abandoned.
+//!
+//! Responses arrive on internal subscriptions, possibly in the middle of a publish. They are
+//! queued, and `process_responses` handles them at the end of the turn.
 
 use ringmesh_auth::account::imports::ResponsePolicy;
 use ringmesh_auth::permissions::Principal;
@@ -50,7 +59,8 @@ pub(super) fn listen(pipeline: &mut Pipeline<'_>, account: AccountId, id: u32, s
 
 /// Sends a job's request at once, which keeps it in order with the client's other messages.
 pub(super) fn submit(pipeline: &mut Pipeline<'_>, account: AccountId, job: Job) {
-    // An account that imports a message may have no session on this shard.
+    // Make sure that we subscribe to responses in this account. If the message came through an
+    // import, the account may have no MQTT session on this shard.
     let mut actions = Vec::new();
     pipeline.services.mqtt.node.listen(pipeline.cx.mail.shard, account, &mut actions);
     for action in actions {
@@ -100,8 +110,9 @@ fn call_api(
     let Some(message) = internal_message(account, subject.as_bytes(), reply, &body) else { return };
     let mapped = publish_mapped(pipeline, &message);
     let message = Message { subject: mapped.as_deref().unwrap_or(message.subject), ..message };
-    // The account's mappings choose the subject, so it may be one that only the system account may
-    // call.
+    // A standalone JetStream has already got the request. Otherwise forward it only if it is a
+    // tenant's request: the account's mappings may have turned the subject into an operation that
+    // only the system account may call.
     if pipeline.cx.options.has_standalone_jetstream() || !is_imported(message.subject) {
         return;
     }
@@ -169,7 +180,8 @@ fn nak_delivery(pipeline: &mut Pipeline<'_>, account: AccountId, subject: Box<[u
 /// Returns a stored message to its consumer if the client disconnected while the message was
 /// crossing shards. It would otherwise be redelivered only after `ack_wait`.
 pub(crate) fn on_undelivered(pipeline: &mut Pipeline<'_>, message: &Message<'_>) {
-    // With interest left, the consumer would redeliver the message at once, in a loop.
+    // Do so only if the subscription is gone. If it still exists, the consumer would redeliver the
+    // message at once, fail again, and loop.
     if message.subject.starts_with(b"$MQTT.")
         && let (_, Some(ack)) = message.subject.delivered_as(message.reply)
         && !pipeline.routing.router.has_subscription_to(message.account, message.subject, None)

@@ -72,7 +72,7 @@ impl MqttDriver<'_> {
         }
     }
 
-    /// Closes a connection because another one holds its client id.
+    /// Closes a connection because another connection holds its client id.
     fn close_duplicate(&mut self, slot: ConnSlot) {
         self.closer()
             .close(slot, Disconnect { reason: CloseReason::DuplicateClientId, error: None });
@@ -121,8 +121,8 @@ pub(crate) fn reject_connect(conns: &mut Connections, slot: ConnSlot, text: Erro
     }
 }
 
-/// Detaches the session from a closing connection. A close can happen during a publish, so
-/// everything that publishes is left to [`MqttDriver::finish_disconnects`].
+/// Detaches the MQTT session from a closing connection. The `Closer` cannot call the MQTT driver,
+/// so the will and everything else that publishes is left to [`MqttDriver::finish_disconnects`].
 pub(crate) fn detach_session(closer: &mut Closer<'_>, slot: ConnSlot) {
     let Some(client) = closer.conns.sessions.get_mut(slot) else { return };
     let account = client.account;

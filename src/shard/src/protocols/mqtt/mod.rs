@@ -11,8 +11,10 @@
 //! The rest of the crate uses only what this file defines or exports. `absent.rs` has the same
 //! items, for a build without the `mqtt` feature.
 //!
-//! Publishing can close any connection, including the one being served. A session is therefore
-//! borrowed only within the closure of [`MqttDriver::drive`], and looked up again for each action.
+//! A `Session` is a state machine without I/O. [`MqttDriver::drive`] calls it with one event, such
+//! as a SUBSCRIBE, and the session pushes `Action`s: send this packet, add this subscription, make
+//! this JetStream request. An action can close the connection, so the session is borrowed only
+//! during the call, and is looked up again for each action.
 
 mod authorize;
 mod jetstream;
@@ -50,7 +52,7 @@ pub(crate) struct MqttState {
     /// The connection whose packet is being handled. Backpressure from the messages that the
     /// server publishes on its behalf applies to it.
     publisher: Option<ConnSlot>,
-    /// What the deliveries of this turn call for.
+    /// The acknowledgements and other follow-up work that this turn's deliveries have queued.
     follow_ups: FollowUps,
     /// Responses received in this turn.
     responses: Vec<Delivered>,
@@ -123,7 +125,8 @@ impl MqttDriver<'_> {
     }
 
     fn apply(&mut self, slot: ConnSlot, account: AccountId, action: Action) {
-        // After an earlier action has closed the connection, only what outlives it is still done.
+        // An earlier action may have closed the connection. JetStream requests must still go out
+        // then, but nothing that needs the session.
         let outlives = matches!(action, Action::Request { .. } | Action::Listen { .. });
         if !outlives && session_mut(self.conns, slot).is_none() {
             return;
@@ -165,7 +168,8 @@ impl MqttDriver<'_> {
                 let key = session.key(account);
                 let conn = self.conns.conn_id(self.cx, slot);
                 registry(&self.cx.shared).on_accepted(&key, conn, self.cx.now);
-                // The ids of a session that has been discarded are taken too, and dropped.
+                // Take the packet ids that the client's previous connection has left. If its
+                // session was discarded, take them all the same, so that they are freed.
                 let kept = registry(&self.cx.shared).take_ids(&key);
                 let mut ids =
                     if session_present { kept.unwrap_or_default() } else { Box::default() };

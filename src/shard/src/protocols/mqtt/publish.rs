@@ -1,4 +1,13 @@
 //! The path of a PUBLISH or a will, and the delivery of retained messages.
+//!
+//! A message first goes through the ordinary publish pipeline, which maps and authorizes it, and
+//! delivers it to NATS subscribers and QoS 0 subscriptions. With QoS 1 or 2 it is then stored in a
+//! stream, from which the subscriptions of those levels receive it. With the retain flag it is also
+//! stored as the topic's retained message. A QoS 2 message does all this only after its PUBREL;
+//! until then it is *staged* in another stream.
+//!
+//! A *birth* and a *death* are the Sparkplug B messages with which a device announces that it is
+//! online or offline. A birth is also retained under another topic, as its *certificate*.
 
 use std::rc::Rc;
 
@@ -100,8 +109,9 @@ impl MqttDriver<'_> {
         }
     }
 
-    /// Submits a message to the publish pipeline, which maps, authorizes and delivers it. Only then is
-    /// it stored or retained. Returns whether it was published. A QoS 2 message has been `released`.
+    /// Submits a message to the publish pipeline, which maps, authorizes and delivers it. Only then
+    /// is it stored or retained. Returns whether it was published. `released` is set for a QoS 2
+    /// message, which is published after its PUBREL.
     fn publish_packet(
         &mut self,
         slot: ConnSlot,
@@ -191,8 +201,11 @@ impl MqttDriver<'_> {
         }
     }
 
-    /// Updates a retained message. Without a `reply` subject of a session, that is a job. With an
-    /// `id`, a message that is released again does not replace one that was retained in between.
+    /// Stores or deletes a topic's retained message.
+    ///
+    /// With a `reply` subject, a session waits for the result. Without, the write becomes a job,
+    /// which the shard repeats by itself. `id` lets the stream recognize a QoS 2 message that is
+    /// released a second time, which would otherwise replace a newer retained message.
     fn retain(&mut self, message: Outgoing<'_>, reply: Option<&str>, id: Option<&str>) {
         let Outgoing { account, subject, packet, user } = message;
         let origin = Rc::clone(self.services.mqtt.node.origin());
@@ -290,7 +303,8 @@ pub(crate) fn store_imported(pipeline: &mut Pipeline<'_>, message: &Message<'_>)
     // Message ids take memory in the stream, and QoS 1 allows duplicates.
     let id = (qos == Qos::ExactlyOnce).then(|| random_message_id(pipeline));
     let Some(request) = Request::store(subject, packet, id.as_deref()) else { return };
-    // Most exporters have no MQTT streams, and would never respond.
+    // Most exporters have no MQTT streams, so nothing would answer, and a job would be repeated in
+    // vain. Without a sign of those streams, send the request only once.
     let account = message.account;
     let has_streams = pipeline.services.mqtt.node.is_listening(account)
         || pipeline.routing.router.has_subscription_to(account, b"$MQTT.msgs.>", None);
@@ -306,8 +320,8 @@ fn random_message_id(pipeline: &mut Pipeline<'_>) -> String {
     format!("{:032x}", pipeline.cx.random.u128(..))
 }
 
-/// Whether a message is a Sparkplug B birth. An empty one is not, or it would delete the
-/// certificate.
+/// Whether a message is a Sparkplug B birth. An empty message does not count, because retaining it
+/// would delete the certificate.
 fn is_birth(subject: &str, payload: &[u8]) -> bool {
     sparkplug::is_birth(subject.as_bytes()) && !payload.is_empty()
 }

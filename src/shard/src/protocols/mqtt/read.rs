@@ -27,7 +27,8 @@ impl MqttDriver<'_> {
         slot: ConnSlot,
         bytes: &[u8],
     ) -> Result<usize, Disconnect> {
-        // Another pause reason may have replaced the wait for JetStream.
+        // A connection has only one pause reason, so another reason may have replaced the wait for
+        // JetStream, and then ended. Pause again if the session is still waiting.
         self.pause_if_blocked(slot);
         let client = self.conns.sessions.get(slot).filter(|client| !client.is_paused());
         let Some(client) = client else { return Ok(0) };

@@ -12,10 +12,12 @@ use ringmesh_ring::Block;
 use crate::owners::{Connections, Context};
 
 impl Connections {
-    /// Frames the message at the start of `bytes`. `routed` is its control line, of `line_len` bytes.
+    /// Frames the message at the start of `bytes`. `routed` is its control line, of `line_len`
+    /// bytes.
     ///
-    /// Returns the message if it is complete, and the bytes consumed. An incomplete message consumes
-    /// none, unless it is large enough for a buffer of its own; that one is completed by
+    /// Returns the message if it is complete, and the bytes consumed. A small incomplete message
+    /// consumes nothing, and is parsed again when more input has arrived. A large incomplete
+    /// message moves to a buffer of its own, and is later completed by
     /// [`frame_assembled`](Self::frame_assembled).
     #[inline]
     pub(crate) fn frame_message<'a>(

@@ -74,7 +74,8 @@ impl Connections {
         transport.choose_level(compression, rtt);
         publisher.input.append(&decoded);
         self.links.touch(slot);
-        // The remainder of a single read never pauses the decoder.
+        // The buffered input is at most the rest of one read, which the decoder handles in one go.
+        // Treat any other result as an error.
         if !matches!(opened, Ok(Progress::Done)) {
             return Err(CloseReason::ReadError.into());
         }

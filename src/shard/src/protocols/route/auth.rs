@@ -28,8 +28,9 @@ impl RouteDriver<'_> {
         Ok(())
     }
 
-    /// Hands an INFO to the control plane, or reports with `None` that the peer has omitted it.
-    /// Pausing after registration too applies backpressure to an INFO flood.
+    /// Hands an INFO to the control plane, or reports with `None` that the peer has omitted its
+    /// INFO. The route is paused until the control plane responds, even after its registration. A
+    /// peer that floods us with INFO therefore cannot fill the control plane's queue.
     pub(super) fn on_info(&mut self, slot: ConnSlot, json: Option<&[u8]>) {
         if let Some(route) = self.conns.sessions.route_mut(slot) {
             route.awaits_info = false;

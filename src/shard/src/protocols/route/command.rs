@@ -1,4 +1,8 @@
 //! Route commands from the control plane.
+//!
+//! The shard owns a route's socket, but the control plane (the crate `mesh`) runs the handshake and
+//! decides which routes to keep. The shard reports `RouteEvent`s, and carries out the
+//! `RouteCommand`s that come back.
 
 use ringmesh_base::ids::ConnSlot;
 use ringmesh_conn::Disconnect;
@@ -12,9 +16,10 @@ use crate::drivers::RouteDriver;
 use crate::owners::Connections;
 
 impl RouteDriver<'_> {
-    /// Carries out a command. One for a connection that has closed meanwhile is ignored.
+    /// Carries out a command. A command for a connection that has closed in the meantime is
+    /// ignored.
     ///
-    /// Fails with the route that the caller has to close.
+    /// An error names a route that the caller must close.
     pub(crate) fn on_command(
         &mut self,
         command: RouteCommand,
@@ -36,7 +41,9 @@ impl RouteDriver<'_> {
             RouteCommand::Continue { token } => {
                 if self.conns.links.is_live(token) {
                     let slot = ConnSlot::of(token);
-                    // The first such command confirms the credentials in CONNECT.
+                    // The first `Continue` means that the credentials in CONNECT were accepted.
+                    // Only now may a connection that asks to resume a session be given to that
+                    // session.
                     self.conns.hand_over(slot).map_err(|end| (slot, end))?;
                     self.resume_parsing(slot);
                 }

@@ -1,4 +1,9 @@
 //! Route setup: TLS, compression and registration.
+//!
+//! `on_connected` creates the route's link and session, starts TLS, and tells the control plane,
+//! which runs the exchange of CONNECT and INFO. If the control plane keeps the route, it
+//! *registers* it. From then on the route carries messages, and `register` starts sending it this
+//! server's interest.
 
 use std::net::SocketAddr;
 

@@ -1,4 +1,9 @@
 //! Messages from routes.
+//!
+//! The publisher's server has already authorized the message, and has chosen the queue groups that
+//! this server must serve. `on_message` turns the fields of the `RMSG` or `LMSG` line into a
+//! `Message`, whose `Origin` names those groups and keeps the message from being forwarded to
+//! another route.
 
 use ringmesh_auth::permissions::namespace::Namespace;
 use ringmesh_base::ids::ConnSlot;

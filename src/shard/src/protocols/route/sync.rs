@@ -1,4 +1,8 @@
-//! The incremental transfer of all local interest to a route.
+//! Sends all of this server's interest to a newly registered route: the *sync*.
+//!
+//! There may be a million subjects, so each turn sends one batch, and routes take turns. The peer
+//! takes our PONG as proof that it has all our earlier interest, and a barrier takes the answer to
+//! our PING as the same proof. So both the PONG and that PING wait until the sync is complete.
 
 use ringmesh_base::ids::ConnSlot;
 use ringmesh_conn::peer::SYNC_BATCH_SIZE;

@@ -1,5 +1,19 @@
 //! Pauses and resumes publishers, passes their holds on to their shards and servers, and closes
 //! slow consumers.
+//!
+//! `scheduling::backpressure` has the rules; this module applies them. A *hold* is a shard's
+//! request that a publisher wait for one of the shard's queues. For example, client P on shard 0
+//! floods a slow client S on shard 1:
+//!
+//! 1. Shard 1 delivers P's messages, and `report_load` charges P for what it added to the queue of
+//!    S. It tells shard 0 that none of P's recipients there keeps up, and once P is too fast, sends
+//!    a hold.
+//! 2. Shard 0 stores the hold (`on_hold`). After one of P's next messages, `assess_recipients`
+//!    pauses P, unless P also has a recipient that keeps up.
+//! 3. When P has waited long enough or S has caught up, shard 1 ends the hold (`revise_holds`), and
+//!    shard 0 resumes P (`resume_paused`).
+//!
+//! The token `NO_PUBLISHER` stands for this server's own messages, which are mostly JetStream's.
 
 use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::{ConnSlot, ShardId, ShardSet};
@@ -55,8 +69,9 @@ impl FlowControl<'_> {
         PublisherId { shard: self.cx.mail.shard, token: self.conns.links.token(slot) }
     }
 
-    /// Records the current publisher's latest recipients. It waits if it is held, or is told how
-    /// they are doing if it is a server.
+    /// Records the current publisher's latest recipients, and pauses the publisher if a hold
+    /// requires that. If the publisher is another server, also tells that server how the recipients
+    /// are doing.
     fn assess_recipients(&mut self, slot: ConnSlot) {
         let publisher = self.publisher_id(slot);
         let source = if self.is_server(slot) { Source::Server } else { Source::Client };
@@ -113,7 +128,8 @@ impl FlowControl<'_> {
         let PublisherId { shard, token } = publisher;
         let message = || ShardMessage::Hold { publisher: token, cause, is_held };
         if token == NO_PUBLISHER && cause != HoldCause::JetStream {
-            // An account's JetStream runs on every shard.
+            // JetStream sends for this account from every shard, so all shards must learn of the
+            // hold.
             self.cx.mail.post_all(self.cx.mail.others(), message);
         }
         if shard == self.cx.mail.shard {
@@ -123,8 +139,9 @@ impl FlowControl<'_> {
         }
     }
 
-    /// Handles a shard's verdict about a publisher of this shard. A client is paused after its next
-    /// message, and a route or gateway passes the verdict on.
+    /// Handles the start or end of a hold that shard `from` has put on a publisher of this shard. A
+    /// client is paused only after its next message. A route or gateway is not paused, and we pass
+    /// the hold on to its server instead.
     pub(crate) fn on_hold(&mut self, from: ShardId, token: Token, cause: HoldCause, is_held: bool) {
         self.flow.backpressure.holds.set(token, (from, cause), is_held);
         if !is_held {
@@ -135,7 +152,8 @@ impl FlowControl<'_> {
         let is_gateway =
             self.conns.sessions.get(slot).is_some_and(|session| session.kind.is_gateway());
         if self.conns.links.is_live(token) && (is_gateway || self.conns.sessions.is_route(slot)) {
-            // Another link may still hold the account.
+            // One hold has ended or begun, but another full link may hold the same account. Report
+            // the combined state.
             let is_held = self.flow.backpressure.holds.has_account(token, account);
             let account = self.cx.options.accounts.wire_name(account).as_bytes();
             self.conns.send(slot, |out| encode_backlog(out, Backlog::Hold { account, is_held }));
@@ -169,8 +187,9 @@ impl FlowControl<'_> {
         }
     }
 
-    /// Pauses a connection that has filled a mailbox. Shards always drain their mailboxes, so it
-    /// waits only for CPU time, as it would for deliveries on its own shard.
+    /// Pauses a connection that has filled another shard's mailbox. A shard always drains its
+    /// mailboxes, whatever its clients do. So the connection waits only for CPU time, as it would
+    /// if the recipients were on its own shard.
     pub(crate) fn pause_if_mailbox_full(&mut self, slot: ConnSlot) {
         let full = Queues::new(self.cx, self.conns)
             .full_mailboxes(self.flow.backpressure.reached_shards());
@@ -179,7 +198,8 @@ impl FlowControl<'_> {
         }
     }
 
-    /// Pauses a connection whose last operation has added interest changes to a backlog.
+    /// Pauses a connection whose last operation has changed interest while a mailbox has a backlog.
+    /// Otherwise a flood of SUBs could grow that backlog without limit.
     #[inline]
     pub(crate) fn pause_if_interest_backlog(&mut self, slot: ConnSlot) {
         if self.flow.backpressure.take_interest_change()
@@ -199,8 +219,9 @@ impl FlowControl<'_> {
         self.telemetry.counters.stalled_clients += 1;
     }
 
-    /// Records the recipients of messages from another shard, and reports a change to it. The flag
-    /// says whether they came from another server.
+    /// Records the recipients of messages that came from another shard, and tells the publisher's
+    /// shard if their state has changed. The flag in `from` says whether the messages entered this
+    /// server from another server.
     pub(crate) fn report_load(&mut self, from: Option<(MessageSource, bool)>) {
         if let Some((source, is_relayed)) = from {
             let publisher = PublisherId { shard: source.home, token: source.publisher };

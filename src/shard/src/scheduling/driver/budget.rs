@@ -1,4 +1,11 @@
 //! Serves the run queue and bulk input within the turn's budget.
+//!
+//! Each connection gets a *share* of a turn's work. A connection with input left after its share
+//! waits in the *run queue*. *Bulk* input is a large read of a connection that sends a lot; it is
+//! put aside when it arrives, so that small reads go first. At the end of the turn, `serve_waiting`
+//! divides the remaining budget among the run queue, and then among the bulk input. If
+//! `should_yield` finds that output is waiting, both are left to the next turn instead.
+//! `scheduling::budget` has the reasons.
 
 use ringmesh_base::ids::{AccountId, ConnSlot};
 use ringmesh_base::work;
@@ -19,8 +26,11 @@ impl FlowControl<'_> {
         self.flow.budget.is_share_used()
     }
 
-    /// Whether turns are kept short for a connection while its rate is low. Connects come in
-    /// storms, and the heartbeats and acknowledgements of replication never cease.
+    /// Whether a connection can count as a low-rate source, for which turns are kept short.
+    ///
+    /// A client that has not sent CONNECT cannot, because a storm of new connections would keep the
+    /// turns short for its whole duration. Nor can the route of the system account, where the
+    /// heartbeats and acknowledgements of replication never stop.
     fn may_shorten_turns(&self, slot: ConnSlot) -> bool {
         if let Some(session) = self.conns.sessions.get(slot) {
             return session.has_connected();

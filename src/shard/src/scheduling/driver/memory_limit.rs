@@ -1,4 +1,9 @@
-//! Makes the connections with the largest backlogs pay for the server's memory limit.
+//! Enforces `max_pending_total`, the limit on the output that all connections together have queued.
+//!
+//! `scheduling::memory_limit` picks the connections with the largest backlogs, and says how each
+//! must *pay*, that is, give up memory. This module carries that out: it closes the connection,
+//! makes a link to a server drop new messages (`Shed`), or forgets what a resumable session has
+//! kept for retransmission (`Trim`).
 
 use std::sync::atomic::Ordering;
 
@@ -11,8 +16,9 @@ use crate::scheduling::memory_limit::Payment;
 
 impl Watchdog<'_> {
     pub(crate) fn enforce_memory_limit(&mut self) {
-        // All shards write the counter, so it is read only if necessary. Relaxed: it synchronizes
-        // nothing.
+        // All shards write this counter, so reading it costs a cache miss. Read it only if this
+        // shard holds much memory. Relaxed ordering is enough, because no other data is published
+        // through the counter.
         let total = &self.cx.shared.pending_bytes;
         let used =
             if self.conns.holds_much_memory(self.cx) { total.load(Ordering::Relaxed) } else { 0 };
@@ -50,8 +56,8 @@ impl Watchdog<'_> {
 }
 
 impl Connections {
-    /// Whether this shard has to watch the memory limit. Those that do not hold at most a quarter
-    /// of it together.
+    /// Whether this shard holds enough queued output that it must watch the memory limit. All the
+    /// shards for which this is false together hold at most a quarter of the limit.
     pub(crate) fn holds_much_memory(&self, cx: &Context) -> bool {
         let held = self.sends.held_bytes();
         held.saturating_mul(4 * cx.mail.shards()) > cx.options.max_pending_total

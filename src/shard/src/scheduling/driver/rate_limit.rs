@@ -1,8 +1,13 @@
 //! Pauses connections that exceed their publish rate limit.
 //!
-//! The debt is checked before each operation, not after the message that caused it. A connection
-//! with nothing more to say is therefore never paused, and another reason for a pause cannot
-//! replace this one: the check is repeated whenever the connection resumes.
+//! A message is never refused for the limit. It is delivered and charged, which can put the
+//! connection in *debt*. At 100 messages per second, a connection that is 10 messages over its
+//! limit has a debt of 100 ms, and is not read for that long.
+//!
+//! The debt is checked before the next operation, not after the message that caused it. So a
+//! connection with nothing more to send is never paused. And a connection that is paused for
+//! another reason cannot escape its debt, because the check runs again whenever the connection
+//! resumes.
 
 use std::time::Duration;
 

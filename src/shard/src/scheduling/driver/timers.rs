@@ -1,4 +1,8 @@
-//! The timers that watch over a connection.
+//! The timers that watch over a connection: keep-alive PINGs, the write deadline for a peer that
+//! does not read, and the linger timeout of a closing connection.
+//!
+//! A resumable session between Ringmesh servers can *excuse* a missed PONG or write deadline, so
+//! that a fault of its connection does not end the session.
 
 use std::time::Duration;
 
@@ -19,8 +23,10 @@ impl Watchdog<'_> {
         let slot = ConnSlot::of(token);
         let Some(client) = self.conns.sessions.get_mut(slot) else { return };
         let interval = self.cx.options.ping_interval_of(client);
-        // The first PING only measures the RTT, and can wait. If a paced client has closed its
-        // socket, the PING would make its kernel discard the messages that it has yet to send.
+        // The first PING only measures the round-trip time, so postpone it while we are slowing the
+        // client down. Such a client may have published everything and closed its socket, with
+        // messages still in its kernel's send buffer. Our PING would make that kernel reset the
+        // connection and discard those messages.
         let is_limited =
             matches!(client.publisher.pause_reason(), Some(PauseReason::RateLimit { .. }));
         if after_connect
@@ -63,7 +69,8 @@ impl Watchdog<'_> {
         }
     }
 
-    /// Counts and logs a missed write deadline as nats-server does, and closes at the last one.
+    /// Handles the write deadline timer. Counts and logs each missed deadline as nats-server does,
+    /// and closes the connection when it has missed as many as it may.
     pub(crate) fn on_write_deadline(&mut self, token: Token) {
         let slot = ConnSlot::of(token);
         let Some(link) = self.conns.links.get_mut(token) else { return };
