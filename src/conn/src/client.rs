@@ -21,7 +21,8 @@ pub enum Verdict {
     Valid,
     /// The connection closes before its credentials are checked.
     Reject(CloseReason),
-    /// The connection closes even if its credentials are valid. Invalid ones are reported instead.
+    /// The connection closes for this reason if its credentials are valid. If they are invalid, it
+    /// closes with an authentication error instead.
     RejectAfterLogin(CloseReason),
 }
 

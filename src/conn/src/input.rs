@@ -1,13 +1,22 @@
-//! Buffered input: an incomplete operation, or the unparsed bytes of a paused connection.
+//! The input of a connection that has been received but not yet executed.
 //!
-//! Invariant: unless the connection is paused, `carry` holds at most one incomplete operation.
+//! Most input is parsed directly from the receive buffer, and never comes here. `Input` keeps the
+//! rest: an operation that a receive has cut in half, or everything that arrives while the
+//! connection is paused. A large message whose payload spans several receives is instead assembled
+//! in a `PartialPayload`.
+//!
+//! To parse the buffer, the shard takes it out as a `DetachedInput`, so that the handlers can
+//! borrow the connection mutably, and puts it back afterwards.
+//!
+//! Invariant: unless the connection is paused, the buffer (`carry`) holds at most one incomplete
+//! operation.
 
 use std::sync::Arc;
 
 use ringmesh_ring::Block;
 
 /// The largest incomplete message, control line included, that is kept in the input buffer. A
-/// larger one is assembled in a shared block and sent from there without another copy.
+/// larger message is assembled in a shared block and sent from there without another copy.
 pub const INLINE_MESSAGE_MAX: usize = 8 << 10;
 
 /// The input buffer of a connection.

@@ -18,11 +18,11 @@ pub enum ConnectionKind {
     Mqtt,
     /// An MQTT client over WebSocket.
     MqttWebSocket,
-    /// A leaf node connection that this server solicited.
+    /// A leaf node connection that this server has dialled.
     OutboundLeaf,
     /// An accepted gateway connection, on which this server receives messages.
     InboundGateway,
-    /// A solicited gateway connection, on which this server sends messages.
+    /// A gateway connection that this server has dialled, and on which it sends messages.
     OutboundGateway,
 }
 
@@ -126,7 +126,8 @@ impl ConnectionKind {
         }
     }
 
-    /// The listener whose configuration block governs this kind of connection.
+    /// The kind whose configuration block applies to this kind of connection. For example, the
+    /// `mqtt` block applies to MQTT over WebSocket.
     #[must_use]
     pub const fn native(self) -> Self {
         match self {

@@ -1,11 +1,16 @@
 //! Connection state, and the state machines of the NATS protocols.
 //!
+//! A *shard* is a thread that serves some of the server's connections. This crate has what a shard
+//! knows about each connection's protocol: its `Session`, with the identity, the subscriptions and
+//! the buffered input. The socket and the outbound queue are in the crate `routing`.
+//!
 //! [`client`], [`route`], [`leaf`] and [`gateway`] hold the decisions of one connection kind each,
 //! and [`peer`] what the last three share. MQTT has its own crate, `mqtt`. The files at this level
 //! hold the state that all kinds have in common.
 //!
-//! The state machines are sans-io. They take parsed input, the time and a read-only view of what
-//! they need, and return actions, so their tests need no shard. A driver per kind, in
+//! The state machines do no I/O. They take parsed input, the time and a read-only view of the
+//! server, and return actions. For example, given a leaf node's CONNECT, the machine returns "check
+//! these credentials". Their tests therefore need no shard. A driver per kind, in
 //! `src/shard/src/protocols`, feeds them and carries out the actions. Messages bypass the machines:
 //! the drivers pass them directly to the publish pipeline.
 //!
@@ -65,8 +70,8 @@ pub fn round_trip(span: Duration) -> Duration {
     if span < Duration::from_millis(1) { span - Duration::from_nanos(nanos.into()) } else { span }
 }
 
-/// Updates the count of subjects that a remote server has interest in, given the previous and the
-/// current weight of one subject.
+/// Keeps `count` equal to the number of subjects in which a remote server has interest. Call it
+/// when the weight of one subject changes from `before` to `now`; a weight of 0 means no interest.
 pub const fn note_interest(count: &mut u32, before: u32, now: u32) {
     match (before > 0, now > 0) {
         (false, true) => *count += 1,

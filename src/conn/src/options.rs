@@ -103,7 +103,7 @@ pub struct EngineOptions {
     pub gateways: Option<Arc<GatewayRules>>,
     /// Whether leaf node remotes are configured.
     pub has_hubs: bool,
-    /// The write deadline of leaf node connections; `None` uses that of clients.
+    /// The write deadline of leaf node connections; with `None`, the clients' deadline applies.
     pub leaf_write_limit: Option<WriteLimit>,
     /// Route options.
     pub routes: RouteOptions,
@@ -111,8 +111,8 @@ pub struct EngineOptions {
     pub jetstream: Option<Arc<JetStreamOptions>>,
 }
 
-/// A standalone server without authentication. A real one derives its options from its
-/// configuration, so these serve as a base for tests.
+/// A standalone server without authentication, as a base for tests. A real server derives its
+/// options from its configuration.
 impl Default for EngineOptions {
     fn default() -> Self {
         let auth = AuthConfig {
@@ -221,8 +221,9 @@ impl EngineOptions {
             && !self.maps_mqtt_store_away(account)
     }
 
-    /// Whether a mapping sends the request for an account's stream of MQTT sessions to another
-    /// domain. The sessions must then be able to follow it over a leaf node connection.
+    /// Whether a mapping sends the request that creates an account's stream of MQTT sessions to
+    /// another domain. The sessions are then stored there, so their subjects must be allowed to
+    /// cross a leaf node connection.
     fn maps_mqtt_store_away(&self, account: AccountId) -> bool {
         const REQUEST: &[u8] = b"$JS.API.STREAM.CREATE.$MQTT_sess";
         let is_elsewhere = |to: WeightedDestination| {
@@ -326,7 +327,7 @@ pub struct MqttRules {
     pub auth: Arc<Authenticator>,
     /// TLS, if enabled.
     pub tls: Option<Arc<ClientTls>>,
-    /// The JetStream domain of accounts without a default one; empty for the local domain.
+    /// The JetStream domain for accounts without a `default_js_domain`; empty for the local domain.
     pub js_domain: String,
     /// The options of the listener's sessions.
     pub sessions: ringmesh_base::mqtt::Options,

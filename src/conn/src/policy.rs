@@ -1,4 +1,8 @@
 //! How the publish pipeline differs between connection kinds.
+//!
+//! All connections publish through one pipeline, which maps, authorizes and delivers each message.
+//! The connection's `Policy` says how far it is trusted. For example, a client's message is checked
+//! in full, whereas a route's message was already checked by the server that it came from.
 
 use ringmesh_auth::permissions::Principal;
 use ringmesh_base::ids::{AccountId, ConnSlot};
@@ -7,7 +11,8 @@ use ringmesh_base::subject::SubjectBuf;
 /// The pipeline settings of one connection kind.
 #[derive(Clone, Copy, Debug)]
 pub struct Policy {
-    /// The principal of the connection's messages.
+    /// The authority that the connection's messages carry, which limits the reserved subjects that
+    /// they may reach.
     pub principal: Principal,
     /// What the connection is trusted with.
     pub trust: Trust,
@@ -20,9 +25,9 @@ pub struct Policy {
 pub enum Trust {
     /// Nothing. A violation drops the message, and a NATS client gets `-ERR`.
     Client,
-    /// The peer may relay subjects and replies that only servers create. It was sent its
-    /// permissions, so a violation closes the connection. They apply to the subject before
-    /// mappings.
+    /// The peer is a leaf node, and may relay subjects and replies that only servers create. We
+    /// have sent it its permissions, so a violation closes the connection. The permissions apply to
+    /// the subject before mappings.
     Leaf,
     /// Like a leaf node, but it may assert `Nats-Request-Info`, and a violation only drops the
     /// message.
@@ -41,14 +46,16 @@ impl Policy {
     /// A hub that this server has connected to.
     pub const HUB: Self =
         Self { principal: Principal::Leaf, trust: Trust::Hub, has_backpressure: true };
-    /// Pausing a route stalls every account that shares it, so only a full mailbox does.
+    /// A route. Pausing it would stall every account that shares it, so it is paused only when a
+    /// mailbox to another shard is full.
     pub const ROUTE: Self =
         Self { principal: Principal::Server, trust: Trust::Peer, has_backpressure: false };
     /// An inbound gateway.
     pub const GATEWAY: Self =
         Self { principal: Principal::Server, trust: Trust::Peer, has_backpressure: true };
-    /// Replication messages, and no others, on a leaf node connection that extends JetStream. They
-    /// have end-to-end flow control, and a pause for one slow server would stop all heartbeats.
+    /// Replication messages, and only those, on a leaf node connection that extends JetStream. They
+    /// have their own flow control, and pausing the connection for one slow server would stop the
+    /// heartbeats of all Raft groups.
     pub const EXTENSION: Self = Self::ROUTE;
 }
 

@@ -1,4 +1,8 @@
 //! The inbound side of a connection, common to all kinds.
+//!
+//! A `Publisher` holds a connection's buffered input, and says whether that input may be executed
+//! now. While a connection is *paused*, its input is only buffered, and after a while the shard
+//! stops receiving from it. `PauseReason` lists everything that a connection can wait for.
 
 use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::{ShardId, ShardSet};
@@ -23,13 +27,15 @@ pub struct Publisher {
     pub last_read_at: Time,
     /// The time of the last message or interest change.
     pub active_at: Time,
-    /// Until this time the connection counts as bulk, so turns are not shortened for it.
+    /// Until this time the connection counts as a source of bulk traffic. The shard keeps its turns
+    /// short only for the sake of connections that are not.
     pub bulk_until: Time,
     /// Messages received.
     pub in_msgs: u64,
     /// Header and payload bytes received.
     pub in_bytes: u64,
-    /// Other shards affected by its operations since its last PING.
+    /// The other shards that the connection's operations have affected since its last PING. Its
+    /// next PONG waits for them.
     pub touched_shards: ShardSet,
 }
 
@@ -48,7 +54,8 @@ pub enum ReadState {
 /// Why a connection is paused.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PauseReason {
-    /// It adds too much to a full queue: a link's, JetStream's, or that of a slow client.
+    /// The connection adds too much to a full queue: the queue of a link to another server, of
+    /// JetStream, or of a slow client.
     Held,
     /// The mailboxes of these other shards are full.
     FullMailboxes(ShardSet),

@@ -1,10 +1,12 @@
 //! The token buckets that enforce a connection's [`RateLimit`].
 //!
-//! A message is charged after it has been published, so one that is larger than the bucket still
-//! passes. The bucket is then in debt, and the connection waits until that is paid.
+//! A message is charged after it has been published, so even a message that is larger than the
+//! bucket passes. The bucket is then in *debt*, and the connection waits until the debt is paid.
+//! For example, at 1 MB per second with an empty bucket, a message of 3 MB is delivered at once,
+//! and the connection then waits for 3 s.
 //!
-//! Reconnecting must gain nothing. A new bucket is therefore empty, and a connection that closes
-//! in debt leaves its buckets to the next one of its user; see [`RateDebts`].
+//! Reconnecting must gain nothing. So a new bucket starts empty, and a connection that closes in
+//! debt leaves its buckets to the same user's next connection; see [`RateDebts`].
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -15,8 +17,8 @@ use ringmesh_auth::RateLimit;
 use ringmesh_base::ids::AccountId;
 use ringmesh_ring::Time;
 
-/// The units of one token. A bucket gains as many units per nanosecond as tokens per second, so
-/// nothing is rounded.
+/// The units in one token. With 10^9 units per token, a rate of N tokens per second adds exactly N
+/// units per nanosecond, so nothing is rounded.
 const UNITS: i128 = 1_000_000_000;
 
 /// The buckets of one connection. Each holds one second's worth, and starts empty.
@@ -36,8 +38,8 @@ struct Bucket {
 }
 
 impl Bucket {
-    /// A bucket for `rate`, with the balance of the one that it replaces. Otherwise every reload
-    /// would cancel a debt.
+    /// A bucket for `rate`, which keeps the balance of the `earlier` bucket that it replaces.
+    /// Otherwise every reload would cancel the debt.
     fn new(rate: NonZeroU64, earlier: Option<Self>) -> Self {
         let rate = i128::from(rate.get());
         let full = rate * UNITS;
@@ -58,7 +60,8 @@ impl Bucket {
 }
 
 impl RateLimiter {
-    /// The limiter for `limit`, which succeeds `earlier`. `None` if nothing is limited.
+    /// The limiter for `limit`, with the balances of the `earlier` limiter. `None` if nothing is
+    /// limited.
     pub(crate) fn new(
         limit: RateLimit,
         earlier: Option<Box<Self>>,
@@ -102,7 +105,8 @@ impl RateLimiter {
 /// The limiters of a server's connections that have closed in debt, by account and user.
 ///
 /// A publisher could otherwise send one large message per connection, and never wait. Each debt
-/// passes to one successor, so users that share credentials do not share a rate.
+/// passes to only one new connection, so clients that share credentials still each have their own
+/// rate.
 #[derive(Debug, Default)]
 pub struct RateDebts {
     by_user: BTreeMap<(AccountId, Box<str>), Vec<RateLimiter>>,
@@ -111,7 +115,8 @@ pub struct RateDebts {
     pruned_len: usize,
 }
 
-/// The most debts that are kept. Each has taken a login of a user that has not returned.
+/// The most debts that are kept. Each debt takes a login by a user who then does not return, so the
+/// limit is hard to reach.
 const DEBTS_MAX: usize = 65_536;
 
 impl RateDebts {
@@ -120,7 +125,8 @@ impl RateDebts {
         if limiter.time_in_debt(now).is_none() {
             return;
         }
-        // Doubling keeps the cost per debt constant.
+        // Drop the paid debts only when the table has doubled, so that the scan costs a constant
+        // amount per debt.
         if self.len >= 2 * self.pruned_len {
             self.by_user.retain(|_, limiters| {
                 limiters.retain_mut(|limiter| limiter.time_in_debt(now).is_some());
@@ -129,7 +135,8 @@ impl RateDebts {
             self.len = self.by_user.values().map(Vec::len).sum();
             self.pruned_len = self.len.min(DEBTS_MAX / 2);
         }
-        // Forgiving half of them at once keeps it constant at the limit too.
+        // At the limit, forgive half of the debts at once. Forgiving only one would repeat the scan
+        // above for every new debt.
         if self.len >= DEBTS_MAX {
             while self.len > DEBTS_MAX / 2
                 && let Some((_, limiters)) = self.by_user.pop_first()

@@ -192,7 +192,8 @@ pub struct Session {
     pub permissions: Option<Arc<Permissions>>,
     /// User and account limits, which apply in addition to the server's.
     pub limits: SessionLimits,
-    /// The limits of its identity alone, to which a reload applies those of the account again.
+    /// The limits of the identity alone. After a reload they are combined with the account's limits
+    /// again.
     pub identity_limits: SessionLimits,
     /// Enforces the publish rate in `limits`, if there is one.
     pub rate_limiter: Option<Box<RateLimiter>>,
@@ -287,7 +288,8 @@ impl Session {
         self.publisher.invalidate_publish_cache();
     }
 
-    /// Continues with the debt that an earlier connection of the user has left, if there is one.
+    /// Takes over the rate limit debt that an earlier connection of the same user has left, if
+    /// there is any.
     pub fn inherit_rate_debt(&mut self, debts: &mut RateDebts, now: Time) {
         let user = self.metadata.as_ref().map_or("", |metadata| &metadata.user);
         if let Some(earlier) = debts.take(self.account, user) {
@@ -295,7 +297,7 @@ impl Session {
         }
     }
 
-    /// Leaves the debt of a closed connection to the user's next one.
+    /// Leaves the rate limit debt of a closed connection to the same user's next connection.
     pub fn leave_rate_debt(&mut self, debts: &mut RateDebts, now: Time) {
         let user = self.metadata.as_ref().map_or("", |metadata| &metadata.user);
         if let Some(limiter) = self.rate_limiter.take() {

@@ -1,7 +1,10 @@
 //! The sessions of one shard, indexed by connection slot.
 //!
-//! A session stays in the table while its handlers run, so re-entrant calls can find it. A vacant
-//! slot is unused or belongs to a closing connection.
+//! A *session* is a connection's protocol state. Routes have a session type of their own, `Route`,
+//! and all other connections use `Session`. Both contain a `Publisher`, the input side.
+//!
+//! A session stays in the table while its handlers run, so that any code that they call can look it
+//! up. A vacant slot is unused or belongs to a closing connection.
 
 use ringmesh_base::ids::ConnSlot;
 

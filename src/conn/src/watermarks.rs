@@ -1,6 +1,15 @@
-//! The thresholds at which an outbound queue counts as behind, nearly full or overflowed.
+//! The thresholds at which an outbound queue counts as behind, full or overflowed.
 //!
-//! They follow from `max_pending` and `write_deadline`, which differ by the kind of connection.
+//! They follow from `max_pending` and `write_deadline`, which differ by the kind of connection. For
+//! a client with the default `max_pending` of 64 MiB:
+//!
+//! | mark | size | above it |
+//! |---|---|---|
+//! | `high_water` | 2 MiB | the client is slow if its socket is full |
+//! | `hard_high_water` | 24 MiB | the client is slow in any case |
+//! | `pause` | 48 MiB | the queue is full, and may slow its publishers |
+//! | `drop` | 48 MiB | `no_fast_producer_stall` drops messages |
+//! | `max` | 64 MiB | the client is closed |
 
 use std::time::Duration;
 
@@ -17,11 +26,13 @@ const HIGH_WATER_MAX: usize = 2 << 20;
 const LOW_BANDWIDTH_MILLIS: u64 = 20;
 /// The minimum high-water mark of a low-bandwidth route.
 const LOW_BANDWIDTH_MIN: usize = 256 << 10;
-/// The cap on the hard mark, which is more than one turn can queue.
+/// The cap on the hard high-water mark. It is more than one turn can queue, so a burst alone does
+/// not make a recipient slow.
 const HARD_HIGH_WATER_MAX: usize = 24 << 20;
 
-/// The room above the pause mark for messages in flight, unless that is more than half the limit.
-/// One mailbox holds as much.
+/// The least room between the pause mark and the limit, unless that would be more than half the
+/// limit. The room is for messages that are already on their way when their publisher is paused,
+/// and one mailbox between shards can hold this much.
 const HEADROOM_MIN: usize = 8 << 20;
 
 /// The write deadlines without progress after which a link to a server is closed. nats-server gives
@@ -87,9 +98,11 @@ impl EngineOptions {
         is_bounded && link.queue.pending_bytes() > self.outbound.max_pending
     }
 
-    /// When the write deadline of a link began, and how many in a row it has to miss to be closed.
+    /// When the write deadline of a link began, and how many deadlines in a row the link must miss
+    /// to be closed.
     ///
-    /// Under `write_timeout: close` it begins with each batch, and otherwise with each progress.
+    /// With `write_timeout: close`, the deadline begins when a batch is first submitted. Otherwise
+    /// it begins anew whenever the socket accepts any bytes.
     pub fn write_patience(&self, link: &Link) -> (Time, u32) {
         let closes_on_deadline = match self.leaf_write_limit {
             Some(own) if link.kind.leaf().is_some() => own.closes_on_deadline,

@@ -1,4 +1,9 @@
 //! Gateway events for the control plane, including discovered URLs.
+//!
+//! The shards own the gateway connections, but the control plane, a separate thread, decides which
+//! clusters to dial and when to retry. These events tell it how each connection has fared, and
+//! which other clusters the peers have announced. An *outbound* gateway is a connection that this
+//! server has dialled. A gateway is *registered* once its handshake is complete.
 
 use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::ConnId;
@@ -25,7 +30,7 @@ pub enum GatewayEvent {
     OutboundRegistered {
         /// The name of the remote cluster.
         name: String,
-        /// The remote server has JetStream, and shares it with this one.
+        /// The remote server has JetStream, and shares it with this server.
         is_member: bool,
     },
     /// An outbound gateway closed.

@@ -1,4 +1,16 @@
 //! The state machine of the gateway handshake, in both directions.
+//!
+//! ```text
+//!  inbound    AwaitingConnect ── CONNECT ──▶ Authenticating ──▶ AwaitingInfo ── INFO ──▶ Inbound
+//!  outbound   Dialled ── INFO, to which we answer CONNECT, INFO and PING ──▶ Outbound
+//! ```
+//!
+//! A gateway that has reached the last state is *registered*. An inbound gateway then brings us the
+//! other cluster's messages, and an outbound gateway carries ours. Later INFO messages are
+//! *gossip*: they announce the URLs of clusters.
+//!
+//! The machine does no I/O. It returns `Action`s for the shard to carry out, or a `Rejection` that
+//! closes the connection.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +30,8 @@ use super::options::RemoteCluster;
 use crate::Disconnect;
 use crate::peer::name_hash;
 
-/// The handshake of one gateway connection. The default is that of an accepted connection.
+/// The handshake of one gateway connection. The default value is the initial state of an accepted
+/// connection.
 #[derive(Debug, Default)]
 pub struct Handshake {
     phase: Phase,
@@ -51,7 +64,7 @@ pub struct LocalServer<'a> {
     pub info: &'a GatewayInfo,
     /// Whether JetStream is enabled.
     pub has_jetstream: bool,
-    /// Whether this server or another member of its cluster has a name.
+    /// Whether this server or another member of its cluster has the given name.
     pub is_member: &'a dyn Fn(&str) -> bool,
 }
 

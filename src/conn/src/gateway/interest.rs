@@ -1,7 +1,12 @@
-//! The state machines of interest propagation over gateways, in interest-only mode.
+//! Decides which interest is exchanged over gateways.
 //!
-//! Interest is received on outbound gateways and sent on inbound ones. The interest of one remote
-//! cluster is never forwarded to another, because a message crosses at most one gateway.
+//! *Interest* says that a cluster has subscribers for a subject. We always use *interest-only
+//! mode*, in which a cluster sends a message only if the other cluster has announced interest with
+//! `RS+`. We receive interest on outbound gateways, and send ours on inbound gateways. A new
+//! inbound gateway first gets a *sync* of all existing interest, in batches.
+//!
+//! The interest of one remote cluster is never passed on to another. If B subscribes to `orders`, A
+//! does not tell C, because a message crosses at most one gateway and C sends to B directly.
 
 use std::collections::BTreeMap;
 
@@ -30,7 +35,8 @@ fn is_advertised(key: &InterestKey<'_>) -> bool {
 
 /// Selects the part of a shard's total interest that other clusters are told about.
 pub struct ClusterInterest {
-    /// Interest that is not sent to gateways: their own, and that meant only for leaf nodes.
+    /// The part of the total interest that gateways must not see: the interest that came from
+    /// gateways, and the interest that is meant only for leaf nodes.
     hidden: LocalInterest,
 }
 

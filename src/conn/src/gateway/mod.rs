@@ -5,8 +5,8 @@
 //!  inbound    CONNECT ─▶ INFO ─────────────▶ registered: sends interest, receives messages
 //! ```
 //!
-//! Each server has one outbound gateway to every other cluster. The router's directory lists those
-//! of all shards.
+//! Each server has one outbound gateway to every other cluster. The router's directory lists the
+//! outbound gateways of all shards.
 //!
 //! A [`Handshake`] registers the connection, and its [`GatewayInterest`] then decides which
 //! interest is exchanged.

@@ -26,12 +26,13 @@ pub struct GatewayRules {
     pub known: Option<Vec<String>>,
 }
 
-/// The PING interval of gateways, given that of clients.
+/// The PING interval of gateways, given the interval for clients.
 pub(crate) fn ping_interval(client_interval: Duration) -> Duration {
     client_interval.min(PING_INTERVAL_MAX)
 }
 
-/// Caps the PING interval, because the RTT selects the nearest cluster.
+/// The longest PING interval of a gateway. PINGs measure the round-trip time, by which queue groups
+/// choose the nearest cluster, so the measurement must stay fresh.
 const PING_INTERVAL_MAX: Duration = Duration::from_secs(15);
 
 /// A remote cluster to which this server keeps an outbound gateway.

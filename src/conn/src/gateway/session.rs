@@ -3,7 +3,8 @@
 use super::handshake::Handshake;
 use super::interest::GatewayInterest;
 
-/// The session state that is specific to gateways. The default is that of an accepted connection.
+/// The session state that is specific to gateways. The default value is the initial state of an
+/// accepted connection.
 #[derive(Debug, Default)]
 pub struct Gateway {
     /// The progress of the handshake, and the identity of the peer.

@@ -1,4 +1,9 @@
 //! What the leaf node state machines ask of their shard.
+//!
+//! The state machines do no I/O. They push `Action`s, and the shard that owns the connection
+//! carries them out. A *hub* is a server to which this server connects as a leaf node. A leaf
+//! node's *origin cluster* is the cluster that it belongs to; messages and interest never return
+//! there.
 
 use ringmesh_auth::Identity;
 use ringmesh_base::close::CloseReason;
@@ -31,7 +36,8 @@ pub enum Action {
     /// Stop parsing, because the rest of the input is compressed, and then call
     /// [`Inbound::on_input_paused`](super::Inbound::on_input_paused).
     PauseInput,
-    /// Encode the queued output now, so that a following [`Compress`](Self::Compress) spares it.
+    /// Pass the queued output through the transport now, so that a following
+    /// [`Compress`](Self::Compress) does not apply to it.
     SealOutput,
     /// Compress both directions, including the buffered input.
     Compress(Compression),
@@ -57,7 +63,7 @@ pub enum Action {
     Advertise,
     /// Let more subjects cross, and send the interest that was withheld.
     Extend(Extended),
-    /// Tell JetStream that a hub lets this server extend its own.
+    /// Tell JetStream that a hub has agreed to let this server extend the hub's JetStream.
     NotifyJetStream,
     /// Send an event of the remote with this [index](super::Hub::index) to the control plane.
     Report(usize, HubEvent),

@@ -48,7 +48,8 @@ pub(super) fn negotiate_with_hub(
     Ok(Compression { mode, thresholds: own.thresholds.clone() })
 }
 
-/// Whether the hub is on this host and not behind a tunnel, so that S2 framing is pure overhead.
+/// Whether the hub is on this host, so that compression would only cost time. A loopback address
+/// can also be a tunnel, so the handshake must have been fast as well.
 fn is_same_host(own: &Compression, session: &Session, now: Time) -> bool {
     session.peer.ip().is_loopback() && own.level(now - session.start) == Level::Uncompressed
 }

@@ -1,19 +1,27 @@
-//! Connections over which a leaf node extends the JetStream of its hub.
+//! Connections over which a leaf node *extends* the JetStream of its hub: it joins the hub's
+//! JetStream cluster, instead of running a JetStream of its own.
 //!
 //! ```text
 //!  leaf ── CONNECT with a request ──▶ hub ── INFO with a verdict ──▶ leaf      accepted
 //!  leaf ── INFO with a proof ───────▶ hub ── INFO with a proof ────▶ leaf      active
 //! ```
 //!
-//! The system account's connection carries replication, and so the data of all accounts. Both ends
-//! accept it only if nothing restricts it. The leaf node activates it once it is an observer, so
-//! a server that has a catalog of its own sends the hub no heartbeats or Raft messages.
+//! A leaf node has one connection per account, and each goes through these two steps. Only an
+//! *active* connection lets JetStream's subjects cross.
 //!
-//! The connection of any other account then carries that account's JetStream subjects. Its
-//! credentials say nothing about the server, so each end proves that it knows the id of the
-//! JetStream cluster, which it can have learnt only through replication. A leaf node makes its
-//! request only on remotes with the addresses of the system account's: any other hub could pass on
-//! the real hub's challenge, and present the proof as its own.
+//! **The system account's connection** carries replication, and so the data of all accounts. Both
+//! ends accept it only if no permission or deny list restricts it. The leaf node activates it only
+//! once it is an *observer*: a member of the hub's metadata group that never votes. So a leaf node
+//! that already has a catalog of streams of its own sends the hub no heartbeats or Raft messages.
+//!
+//! **The connection of any other account** carries that account's JetStream subjects. Its
+//! credentials belong to the account, and do not show that the server is part of the JetStream
+//! cluster. So each end sends a *proof*: a hash of the JetStream cluster's id and a challenge that
+//! is unique to the connection. A server can have learnt that id only through replication.
+//!
+//! A leaf node makes the request only on remotes that have the same addresses as its system
+//! account's remote. Any other hub could relay the real hub's challenge to the leaf node, and
+//! present the leaf node's proof as its own.
 
 use data_encoding::HEXLOWER;
 use ringmesh_auth::permissions::{Permissions, Rules};
@@ -66,8 +74,9 @@ impl Extension {
         Box::new(Self { end, phase: Phase::Accepted, challenge, sent: None, received: None })
     }
 
-    /// The proof that one end sends; `None` without a cluster. The system account needs an empty
-    /// one, because the leaf node learns the cluster's id over that connection.
+    /// The proof that `end` must send; `None` while this server knows no JetStream cluster. On the
+    /// system account's connection the proof is empty, because the leaf node learns the cluster's
+    /// id only over that connection.
     fn proof(&self, end: End, view: &View<'_>) -> Option<String> {
         if view.is_system() {
             return Some(String::new());
@@ -92,7 +101,8 @@ impl Extension {
         let next = if is_valid { Phase::Active } else { Phase::Accepted };
         let was_active = std::mem::replace(&mut self.phase, next) == Phase::Active;
         if was_active && !is_valid {
-            // Closing withdraws the interest that the peer may no longer have.
+            // The peer is no longer entitled to JetStream's subjects. Closing is the simplest way
+            // to withdraw the interest that has been exchanged.
             return Err(CloseReason::ClientClosed.into());
         }
         // A hub reveals its proof only to a leaf node that has proven itself.
@@ -107,8 +117,8 @@ impl Extension {
     }
 }
 
-/// Whether a message has been through the service imports of the other end, which lead to the same
-/// JetStream as those of this server.
+/// Whether the other end has already applied the service imports to a JetStream request. Both ends
+/// belong to one JetStream, so importing the request here too would execute it twice.
 pub fn is_imported_by_peer(leaf: &Leaf, account: AccountId, subject: &[u8]) -> bool {
     leaf.extension.as_ref().is_some_and(|extension| extension.phase == Phase::Active)
         && is_jetstream_subject(account, subject)
@@ -160,7 +170,8 @@ pub(super) fn on_verdict(
     }
 }
 
-/// The conditions that each end checks, given the domain and the account of the other.
+/// The conditions that both ends check. `domain` is the other end's JetStream domain, and
+/// `is_system` says whether that end has bound the connection to its system account.
 fn decide(
     connect: &LeafConnect,
     permissions: Option<&Permissions>,

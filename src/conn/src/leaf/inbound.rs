@@ -6,6 +6,9 @@
 //!     └────────────── CONNECT ─────────────┴──▶ Authenticating ── accepted ──▶ Joined
 //! ```
 //!
+//! The leaf node's INFO is optional, and negotiates compression. `Switching` is the moment between
+//! that INFO and the start of compression.
+//!
 //! The shard completes TLS and the WebSocket upgrade, and checks the credentials, as it does for
 //! all listeners.
 

@@ -1,8 +1,13 @@
-//! Interest propagation over leaf node connections.
+//! Decides which interest is exchanged over leaf node connections.
 //!
-//! A leaf node receives the total interest of its account, minus that of its own origin cluster.
-//! [`Advertiser`] decides what is sent, and [`judge_interest`] what is accepted. Both run for every
-//! subscription, so they report their decisions without an action list.
+//! *Interest* says that there are subscribers for a subject, and its *weight* says how many. A leaf
+//! node is sent the total interest of its account, minus the interest of its *origin cluster*, the
+//! cluster that the leaf node belongs to. Say L1 and L2 form a cluster, and both connect here. If a
+//! client of L1 subscribes to `orders`, we do not tell L2, which reaches L1 over its own route.
+//!
+//! [`Advertiser`] decides what is sent, and [`judge_interest`] what is accepted. A new connection
+//! first gets a *sync* of all existing interest, in batches. Both run for every subscription, so
+//! they return their decisions directly instead of building a list of actions.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Mutex;
@@ -28,7 +33,7 @@ const WEIGHT_MAX: u32 = 1 << 12;
 /// Decides which interest the leaf node connections of a shard are sent.
 #[derive(Default)]
 pub struct Advertiser {
-    /// The connections by account, so that a change costs nothing for those of other accounts.
+    /// The connections by account, so that a change visits only the connections of its own account.
     accounts: BTreeMap<AccountId, Vec<ConnSlot>>,
     len: usize,
     /// The connections that have yet to receive part of the existing interest.
@@ -79,8 +84,11 @@ impl<'a> Recipient<'a> {
         })
     }
 
-    /// Whether the peer may learn of this interest. Only a hub needs fences: a leaf node sends one
-    /// copy of a message, and a hub sends one to each member of this cluster.
+    /// Whether the peer may learn of this interest.
+    ///
+    /// The fence groups of streams guard against delayed copies of a message, and only a hub needs
+    /// to know them. A hub sends a copy to each member of this cluster, whereas a leaf node sends
+    /// only one copy.
     fn may_see(&self, key: &InterestKey<'_>) -> bool {
         key.account == self.account
             && (!key.is_fence() || (self.is_hub && self.leaf.connect.ringmesh_fences))
@@ -197,7 +205,7 @@ impl Advertiser {
     }
 
     /// Replaces the implicit interest, and returns the changes to apply to the total. Additions
-    /// come first, so that interest which stays never lapses.
+    /// come first, so that a subject which is in both lists is never withdrawn in between.
     pub fn set_implicit(
         &mut self,
         current: Vec<(AccountId, FilterBuf)>,
@@ -262,7 +270,8 @@ pub fn judge_interest<'a>(
     let Ok(key) = InterestKey::new(session.account, interest.subject, interest.queue) else {
         return InterestVerdict::Invalid;
     };
-    // The clients of a nats-server must not compete with a stream for its messages.
+    // A peer that has not negotiated fence groups could let any client join such a group, and that
+    // client would take messages away from the stream.
     if key.is_fence() && !leaf.connect.ringmesh_fences {
         return InterestVerdict::Ignore;
     }
@@ -292,15 +301,17 @@ fn refusal(
         return is_own.then_some(InterestVerdict::Loop);
     }
     let permissions = session.permissions.as_ref()?;
-    // Wildcards, and all subscriptions of a hub, are filtered on delivery instead.
+    // Accept a wildcard subscription, and any subscription of a hub. The permissions are then
+    // applied to each message on delivery.
     if session.kind == ConnectionKind::OutboundLeaf
         || subject::has_wildcard(subject)
         || permissions.may_subscribe_as_leaf(subject, fence::for_permissions(queue))
     {
         return None;
     }
-    // Not every leaf node applies rules for queue groups, and one client's subscription must not
-    // disconnect all others.
+    // A leaf node may not understand a permission that names a queue group, and so may pass on a
+    // subscription that the permission forbids. Ignore that subscription: closing the connection
+    // would cut off all the leaf node's other clients.
     let is_excused = has_queue_rule(&permissions.rules().subscribe, subject);
     Some(if is_excused { InterestVerdict::Ignore } else { InterestVerdict::Denied })
 }
@@ -315,7 +326,8 @@ pub fn record_interest(
 ) {
     let Some(leaf) = session.state.leaf_mut() else { return };
     note_interest(&mut leaf.subscriptions, before, after);
-    // Only the first subscription takes the lock. It decides between two mutual connections.
+    // Record only the first subscription, which saves taking the lock again. If two servers dial
+    // each other, the registry prefers the connection that already has subscriptions.
     if after > 0 && !std::mem::replace(&mut leaf.has_subscribed, true) {
         lock(registry).of(session.account).note_subscribed(conn, &leaf.connect);
     }

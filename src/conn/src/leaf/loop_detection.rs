@@ -1,7 +1,9 @@
 //! Loop detection.
 //!
-//! Each account advertises a random `$LDS.` subject to its leaf nodes. A server that receives its
-//! own subject is part of a loop.
+//! If A is a leaf node of B, B of C and C of A, messages would circulate for ever. So each server
+//! advertises interest in a random `$LDS.` subject per account on its leaf node connections. The
+//! other servers pass that interest on like any other. A server that receives its own subject is
+//! part of a loop, and closes the connection on which the subject arrived.
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -22,8 +24,9 @@ pub(super) const LOOP_RECONNECT_DELAY: Duration = Duration::from_secs(30);
 /// The suffix of the loop error, which states the reconnect delay.
 const LOOP_DELAY: &str = "Delaying attempt to reconnect for 30s";
 
-/// The loop detection subject to advertise over a connection, which from now on treats the peer's
-/// interest in it as a loop. All connections of an account share the subject.
+/// Returns the subject to advertise over a connection, and remembers it in the session, so that the
+/// peer's interest in that subject is recognized as a loop. All connections of an account share the
+/// subject.
 pub fn loop_subject(
     session: &mut Session,
     registry: &Mutex<Registry>,

@@ -10,8 +10,9 @@
 //! do, and which interest each peer is sent. `extension` lets JetStream's subjects cross. Messages
 //! pass through no state machine: the shard publishes them directly.
 //!
-//! Leaf node connections run on any shard. Each shard has all interest, by origin cluster, and the
-//! [`Registry`] makes the decisions that concern several connections.
+//! Leaf node connections run on any shard. Each shard knows the interest of all leaf nodes, grouped
+//! by the cluster that each belongs to (its *origin cluster*), and the [`Registry`] makes the
+//! decisions that concern several connections.
 
 mod action;
 mod compression;

@@ -17,7 +17,7 @@ use crate::peer::OutboundTls;
 pub struct LeafnodeRules {
     /// Authenticates inbound connections.
     pub auth: Arc<Authenticator>,
-    /// The account to bind leaf nodes to, overriding that of their identity.
+    /// The account to bind leaf nodes to, instead of the account of their user.
     pub account: Option<AccountId>,
     /// Interest is not propagated between leaf nodes.
     pub are_isolated: bool,

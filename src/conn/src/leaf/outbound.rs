@@ -7,8 +7,8 @@
 //! TLS starts before the first INFO with `handshake_first`, and otherwise after it if either side
 //! requires TLS. A WebSocket upgrade precedes the first INFO.
 //!
-//! The last INFO carries this server's permissions at the hub. They are enforced locally too,
-//! because the hub closes the connection on a violation.
+//! The last INFO carries this server's permissions at the hub. We enforce them here too, because
+//! the hub closes the connection on a violation.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -239,7 +239,8 @@ impl Outbound {
     ) -> Result<(), Disconnect> {
         match op {
             Some(RouteOp::Info(json)) => self.on_info(json, session, view, out),
-            // Anyone could have sent plaintext, so it may not even set the reconnect delay.
+            // TLS is required but has not started, so anyone could have sent this line. Do not act
+            // on it, not even on an `-ERR` that would set the reconnect delay.
             _ if self.hub.tls.is_required && !self.has_tls && !self.has_joined() => {
                 Err(PROTOCOL_VIOLATION)
             }
@@ -309,7 +310,8 @@ impl Outbound {
     fn learn_urls(&mut self, info: &HubInfo) {
         let is_websocket = self.hub.websocket.is_some();
         let urls = if is_websocket { &info.ws_connect_urls } else { &info.leafnode_urls };
-        // Credentials are sent to discovered URLs, so the INFO that precedes TLS may not add any.
+        // We will send our credentials to these URLs. So do not accept them from an INFO that
+        // precedes TLS, which an attacker could have forged.
         let requires_tls = self.hub.tls.is_required || (info.tls_required && !is_websocket);
         if !urls.is_empty() && (self.has_tls || !requires_tls) {
             self.urls = urls.iter().take(URLS_MAX).cloned().collect();
@@ -330,7 +332,8 @@ impl Outbound {
             return Err(close_silently(CloseReason::IncorrectPort));
         }
         if !info.info_on_connect && !info.connect_info {
-            // The handshake would wait for that INFO until it times out.
+            // An older hub never sends the INFO that confirms CONNECT, and the handshake would wait
+            // for it until the timeout.
             let text = "The hub does not confirm CONNECT, which requires version 2.3 or later";
             out.push(Action::log_error(text));
             return Err(close_silently(CloseReason::MinimumVersionRequired));
@@ -348,7 +351,8 @@ impl Outbound {
             self.send_connect(mode, info, session, view, out);
             Phase::Connecting { deadline }
         } else if matches!(self.request, Some(Request::Resume(_))) {
-            // The session brings its compression along.
+            // A resumed session keeps the compression that it had, so there is nothing to
+            // negotiate.
             self.send_connect(Mode::Off, info, session, view, out);
             Phase::Connecting { deadline }
         } else {
@@ -388,7 +392,8 @@ impl Outbound {
         let connect = HubConnect {
             sig: self.hub.key.as_ref().and_then(|key| key.sign(&info.nonce)),
             compress_mode: mode.as_str(),
-            // A hub that sees JetStream here keeps MQTT sessions from crossing.
+            // If the hub sees JetStream here, it keeps the subjects of MQTT sessions from crossing.
+            // So claim JetStream only if this server stores the account's MQTT sessions itself.
             jetstream: view.account.has_local_mqtt_store,
             ringmesh_session: self.request.map(Request::encode).unwrap_or_default(),
             ..self.hub.connect.clone()

@@ -1,4 +1,13 @@
 //! The subjects that may cross a leaf node connection.
+//!
+//! Three things restrict them:
+//!
+//! - **Permissions.** The accepting server, the *hub*, sends the leaf node the permissions of its
+//!   user, and both ends enforce them.
+//! - **The leaf node's own lists**, `deny_imports` and `deny_exports`.
+//! - **Local subjects.** If both ends run their own JetStream, a request to `$JS.API.>` that
+//!   crossed would be executed twice. So JetStream's subjects and MQTT's session state normally
+//!   stay on their side.
 
 use std::sync::Arc;
 
@@ -103,8 +112,9 @@ pub(super) fn may_publish_to(
         && leaf.granted.as_deref().is_none_or(is_granted)
 }
 
-/// The hub's local permissions, which mirror those that it grants: the hub may publish what this
-/// server may subscribe to. `None` if unrestricted.
+/// The permissions that this server applies to its hub; `None` if there are no restrictions. They
+/// mirror the permissions that the hub has granted: the hub may publish what this server may
+/// subscribe to, and subscribe to what this server may publish.
 pub(super) fn hub_permissions(info: &HubInfo, hub: &Hub) -> Option<Arc<Permissions>> {
     let lists = |rules: &SubjectRules, denied: &[String]| Lists {
         allow: rules.allow.clone(),
@@ -125,11 +135,14 @@ pub(super) fn denied_imports(info: &HubInfo, hub: &Hub, leaf: &Leaf) -> Option<D
     DeniedImports::new(entries, implicit.into_iter().flatten())
 }
 
-/// The subscription that makes a newly accepted leaf node keep its [`DeniedImports`] to itself.
+/// A subscription to send to a newly accepted leaf node, only to switch on its [`DeniedImports`]
+/// filter.
 ///
-/// A nats-server with JetStream subscribes to the API in every account but the system account, so
-/// its leaf nodes hold these subjects back from the start. Replacing that hub must not let them
-/// cross. The subscription gets no messages, so a leaf node without a deny list is spared it.
+/// A leaf node with a subscribe deny list also stops *sending* the denied subjects, but only after
+/// it has seen a wildcard subscription that overlaps the list. A nats-server hub with JetStream
+/// always sends such a subscription, `$JS.API.>`, in every account but the system account. If we
+/// did not, replacing that hub with Ringmesh would let those subjects cross. The subscription gets
+/// no messages, so a leaf node without a deny list is not sent it.
 pub fn deny_list_trigger(session: &Session, options: &EngineOptions) -> Option<&'static Filter> {
     let leaf = session.state.leaf()?;
     let granted = session.permissions.as_ref().map(|permissions| permissions.rules());
@@ -144,7 +157,8 @@ pub fn deny_list_trigger(session: &Session, options: &EngineOptions) -> Option<&
     is_needed.then(|| Filter::parse(b"$JS.API.>").expect("the filter is valid"))
 }
 
-/// The subjects that a subscription in at least one queue group may receive.
+/// The lists without their queue groups: the subjects that a subscription in at least one queue
+/// group may receive.
 fn without_queues(lists: &Lists) -> Lists {
     Lists {
         allow: lists.allow.iter().map(|entry| Entry::parse(entry).filter.to_owned()).collect(),

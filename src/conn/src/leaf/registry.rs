@@ -1,8 +1,9 @@
 //! The leaf node connections of all shards.
 //!
-//! Duplicates, account limits and mutual connections need one decision for the whole server, so
-//! the shards share this table under a lock. It is used when connections open and close, never for
-//! a message.
+//! Three decisions concern connections that may be on different shards: whether a leaf node has
+//! reconnected while its old connection still exists, whether an account has reached its limit of
+//! leaf nodes, and which connection survives if two servers dial each other. So the shards share
+//! this table under a lock. It is used when connections open and close, never for a message.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -31,7 +32,8 @@ struct LeafId {
     name: String,
     cluster: String,
     remote_account: String,
-    /// Peers without a name cannot be recognised, so each connection is a different one.
+    /// Set for a peer without a name. Such a peer cannot be recognised, so each of its connections
+    /// counts as a different leaf node.
     unnamed: Option<ConnId>,
 }
 
@@ -89,7 +91,7 @@ impl Connections {
         self.outbound.iter().any(|(_, other)| other == hub)
     }
 
-    /// Removes a connection, unless a newer one has replaced it.
+    /// Removes a connection, unless a newer connection of the same leaf node has replaced it.
     pub(super) fn remove(&mut self, conn: ConnId, connect: &LeafConnect) {
         self.outbound.retain(|(other, _)| *other != conn);
         let id = LeafId::of(conn, connect);
@@ -105,8 +107,11 @@ impl Connections {
         }
     }
 
-    /// Whether `hub` is also connected as a leaf node of the cluster `own`, and that connection
-    /// wins. After a simultaneous connect neither has interest yet, and the names break the tie.
+    /// Whether the cluster `hub`, which we are dialling, has already connected to us as a leaf
+    /// node, and that connection should be kept instead of ours. `own` is the name of this cluster.
+    ///
+    /// The existing connection wins if it has sent subscriptions. If both sides have dialled at the
+    /// same moment it has not, and the cluster names break the tie.
     pub(super) fn is_dialled_by(&self, hub: &str, own: &str) -> bool {
         let wins = |(id, inbound): (&LeafId, &Inbound)| {
             id.cluster == hub && (inbound.has_subscribed || own >= hub)

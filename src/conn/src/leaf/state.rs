@@ -24,7 +24,8 @@ use crate::{Disconnect, Session};
 pub struct Leafs {
     /// An inbound connection gets its entry with its first operation.
     inbound: BTreeMap<ConnSlot, Inbound>,
-    /// A configured remote has at most one, and one more while that is being resumed.
+    /// The connections to hubs. A configured remote has at most one, plus a second while its
+    /// session is being resumed.
     outbound: BTreeMap<ConnSlot, Outbound>,
     /// Sends interest to the connections that have completed their handshake.
     pub advertiser: Advertiser,
@@ -84,8 +85,8 @@ impl Leafs {
         }
     }
 
-    /// Forgets a closing connection. For an outbound one, returns the index of its remote and the
-    /// event for the control plane.
+    /// Forgets a closing connection. For an outbound connection, returns the index of its remote
+    /// and the event for the control plane.
     pub fn on_closing(
         &mut self,
         conn: ConnId,

@@ -1,4 +1,8 @@
 //! What the leaf node state machines know of their server.
+//!
+//! The state machines get no access to the shard. For each input, the shard builds a `View`: the
+//! few options and facts that a handshake needs, for one connection and its account. Tests can
+//! build a `View` without a server.
 
 use std::sync::Mutex;
 

@@ -12,7 +12,7 @@ use crate::{Disconnect, Policy, SessionTable};
 /// A variant of the server-to-server wire protocol.
 #[derive(Clone, Copy, Debug)]
 pub enum Dialect {
-    /// A route. One that is dedicated to an account omits the account from control lines.
+    /// A route. A route that is dedicated to one account omits the account from control lines.
     Route {
         /// Whether control lines include the account.
         names_accounts: bool,

@@ -1,9 +1,12 @@
 //! The interest that is exchanged with other servers.
 //!
-//! Peers receive aggregates: whether a subject has subscribers, and the weight of a queue group. A
-//! new peer receives the existing table in batches, so that a million subjects do not stall the
-//! shard. Changes are sent immediately meanwhile. The peer may therefore see a subscription twice,
-//! or the removal of one that it never received; both are harmless.
+//! A peer does not hear of each subscription. It learns only whether a subject has subscribers, and
+//! the number of members of a queue group, its *weight*.
+//!
+//! A new peer needs all existing interest. This *sync* sends the table in batches of 4,096 entries
+//! per turn, so that a million subjects do not stall the shard. Changes that happen in the meantime
+//! are sent at once. So the peer may get a subscription twice, or the removal of a subscription
+//! that it never received. Both are harmless.
 
 use std::collections::BTreeSet;
 use std::ops::{Range, RangeInclusive};
@@ -24,10 +27,10 @@ pub struct InterestTables {
     pub local: LocalInterest,
     /// The interest of the clients behind this shard's routes, which is advertised to other shards.
     pub routed: LocalInterest,
-    /// All local and remote interest, from which that for leaf nodes and gateways is derived.
-    /// The table is maintained only once either has been configured.
+    /// All local and remote interest. What leaf nodes and gateways are sent is derived from this
+    /// table, which is maintained only once either has been configured.
     pub total: LocalInterest,
-    /// Earlier options have needed `total`, so it stays maintained.
+    /// A configuration before a reload needed `total`, so the table is still maintained.
     pub retains_total: bool,
     /// The ids of internal subscriptions whose interest is not propagated.
     pub unannounced: BTreeSet<u32>,
@@ -92,8 +95,9 @@ pub fn weight_of(interest: &Interest<'_>, bounds: RangeInclusive<u32>) -> u32 {
 
 /// The accounts that need an id for the interest updates at the start of `input`.
 ///
-/// Reserving ids takes a round trip to the control plane and a copy of the account table. A peer
-/// that has gained thousands of accounts would stall its route if each were reserved separately.
+/// Reserving ids takes a round trip to the control plane and a copy of the account table. If a peer
+/// sends interest in thousands of new accounts, reserving each separately would stall its route. So
+/// we look ahead, and reserve them all at once.
 pub fn accounts_to_reserve(
     dialect: Dialect,
     mut input: &[u8],

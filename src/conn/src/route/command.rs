@@ -1,4 +1,8 @@
 //! Route commands from the control plane.
+//!
+//! The control plane is a separate thread. It runs the route handshake and decides which routes to
+//! keep, but the sockets belong to the shards. It sends these commands in response to
+//! `RouteEvent`s.
 
 use std::net::SocketAddr;
 use std::time::Duration;

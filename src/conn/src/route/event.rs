@@ -1,4 +1,7 @@
 //! Route events for the control plane.
+//!
+//! A shard owns a route's socket, but the control plane, a separate thread, runs the handshake. The
+//! shard reports what happens on the socket with these events, and gets `RouteCommand`s back.
 
 use std::net::SocketAddr;
 use std::time::Duration;

@@ -1,5 +1,10 @@
 //! The state machine that decides which interest a route sends and accepts.
 //!
+//! *Interest* says that a server has subscribers for a subject, and its *weight* says how many. A
+//! route carries only the accounts of its *lane*: its share of the route pool, or one pinned
+//! account. A newly registered route first gets a *sync* of all existing interest in those
+//! accounts, in batches. After that it gets only changes.
+//!
 //! ```text
 //!  closed ── open ──▶ current ── start_sync ──▶ syncing
 //!                        ▲──── the last batch ─────┘
@@ -10,14 +15,16 @@
 //! # Peers that merge origins
 //!
 //! Servers normally advertise the interest of their clients (`RS+`) and of each leaf node cluster
-//! (`LS+`) separately. nats-server up to 2.10.22 has only one entry for a subject and queue group,
-//! in both directions. It sends `LS+` or `RS+` according to who subscribed first, and `LS-` or
-//! `RS-` according to who left last, so the origin says nothing about the present subscribers.
-//! Likewise, any unsubscription from us would remove the entry although others still need it.
+//! (`LS+`) separately. These are the interest's *origins*. nats-server up to 2.10.22 has only one
+//! entry for a subject and queue group, in both directions. It sends `LS+` or `RS+` according to
+//! who subscribed first, and `LS-` or `RS-` according to who left last, so the origin says nothing
+//! about the present subscribers. Likewise, if one of our clients and one of our leaf nodes both
+//! subscribe to `orders`, our `RS-` for the client would remove the peer's only entry, although the
+//! leaf node still needs it.
 //!
-//! With such a peer, all interest counts as that of clients, and we send the sum over all origins.
-//! A leaf node cluster that is connected to both servers then sees its own interest again. That
-//! duplicates nothing, because messages still name their origin, and never return to it.
+//! With such a peer, we treat all interest as clients' interest, and we send the sum over all
+//! origins. A leaf node cluster that is connected to both servers then sees its own interest again.
+//! That duplicates nothing, because messages still name their origin, and never return to it.
 
 use std::collections::VecDeque;
 
@@ -124,8 +131,8 @@ pub struct RouteInterest {
 /// Which kinds of interest two servers exchange.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Exchange {
-    /// The fence groups of streams. The clients of a server that does not know them must not
-    /// compete with a stream for its messages.
+    /// Whether to exchange the fence groups of streams. A server that does not know fence groups
+    /// would let its clients join them, and so take messages away from a stream.
     pub(super) has_fences: bool,
     /// The interest of the system account. With `no_system_account` it exists only for the traffic
     /// between Ringmesh servers. A nats-server with that option would log an error about it.
@@ -192,9 +199,10 @@ impl RouteInterest {
         if self.exchange.keeps_origins {
             return Some(update);
         }
-        // If another origin has the same plain interest, the peer knows of it already, and would
-        // count a second `RS+` twice towards its leaf nodes. But a sync may not have reached that
-        // origin yet.
+        // The peer has one entry for all origins. If another origin has the same plain interest,
+        // the peer already knows of it, and would count a second `RS+` twice towards its leaf
+        // nodes. During a sync we send the update anyway, because the sync may not have reached
+        // that other origin yet.
         let weight = view.merged_weight(key);
         let is_needed = key.queue.is_some() || weight == update.weight || self.is_syncing();
         is_needed.then_some(Update { leafs: None, key, weight })
@@ -327,8 +335,8 @@ impl RouteInterest {
         rounds
     }
 
-    /// Changes the lane, and passes to `send` the interest that the peer gains or loses by that and
-    /// by the change from the `previous` import permission.
+    /// Changes the accounts that the route carries, and passes to `send` the interest that the peer
+    /// gains or loses. That includes the effect of a change from the `previous` import permission.
     pub(super) fn reassign(
         &mut self,
         carried: Box<[bool]>,
@@ -361,7 +369,7 @@ impl RouteInterest {
     }
 }
 
-/// An account that was added after the lane was computed is not in it.
+/// Whether `account` is in the lane. An account that was added after the lane was computed is not.
 fn is_set(carried: &[bool], account: AccountId) -> bool {
     carried.get(account.index()).copied().unwrap_or(false)
 }

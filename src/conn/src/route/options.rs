@@ -43,7 +43,8 @@ pub struct RouteOptions {
     pub enabled: bool,
     /// The outbound buffer limits of one route.
     pub outbound: OutboundLimits,
-    /// The same as for clients: `cluster.write_timeout: close`.
+    /// Close a route if one batch exceeds the write deadline despite progress
+    /// (`cluster.write_timeout: close`).
     pub closes_on_deadline: bool,
     /// The timeout for the CONNECT of an inbound route, if authentication is required.
     pub auth_timeout: Option<Duration>,
@@ -59,7 +60,8 @@ pub struct RouteOptions {
     pub import: SubjectRule,
     /// Filters the interest that is accepted.
     pub export: SubjectRule,
-    /// The mode for compressed routes. A mode that does not compress keeps the negotiated one.
+    /// The mode for routes that are already compressed. If this mode does not compress, those
+    /// routes keep the mode that they have negotiated.
     pub compression: Mode,
     /// The RTT thresholds of `s2_auto`.
     pub thresholds: Vec<Duration>,

@@ -5,7 +5,10 @@
 //!                        outbound ───────▲
 //! ```
 //!
-//! Parsing is paused while the control plane checks a CONNECT or INFO.
+//! The control plane, a separate thread, checks each CONNECT and INFO, and parsing is paused until
+//! it has answered. Two servers have several routes between them, and each route carries the
+//! accounts of its *lane*. An account is hashed to one route of the *pool*, unless it is *pinned*
+//! to a dedicated route.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -74,7 +77,8 @@ impl SubjectRule {
 pub enum Redial {
     /// This server has dialled the route with this CONNECT, and repeats that at the same address.
     Resume(Box<RouteConnect>),
-    /// The peer has dialled the route. Its listener tells whether it is still running.
+    /// The peer has dialled the route, and will dial again. We connect to its listener only to
+    /// learn whether it is still running.
     Probe {
         /// The address of that listener.
         address: SocketAddr,
@@ -151,7 +155,8 @@ pub struct PingSent {
     pub at: Time,
     /// The barrier round that waits for the PONG; `None` for a keepalive.
     pub round: Option<Token>,
-    /// The PING is a heartbeat, or for monitoring or a fence group. `ping_max` does not count it.
+    /// The PING is a heartbeat, or was sent for monitoring or for a fence group. It does not count
+    /// towards `ping_max`.
     pub is_probe: bool,
 }
 
@@ -179,8 +184,8 @@ pub struct Route {
     pub account: Option<AccountId>,
     /// Outstanding PINGs, oldest first.
     pub pings: VecDeque<PingSent>,
-    /// Deferred PONGs, oldest first, each with the shards whose barrier is pending. All of them
-    /// also wait for the end of an interest sync.
+    /// The PONGs that we owe the peer, oldest first, each with the shards that have yet to process
+    /// the peer's earlier operations. All of them also wait for the end of an interest sync.
     pub pongs: VecDeque<ShardSet>,
     /// PONGs queued since the control queue was last empty.
     pub pongs_unread: u32,
