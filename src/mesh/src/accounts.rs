@@ -1,8 +1,9 @@
 //! Pinned accounts: accounts with a dedicated route.
 //!
-//! An account is pinned by the local configuration, or by a peer that pinned it during a
-//! configuration reload. That peer first sends a request on the pooled route that carried the
-//! account:
+//! Most accounts share the *pool* of routes to a peer. A *pinned* account has a route of its own,
+//! so that the traffic of other accounts cannot delay it. Both servers must agree on that. An
+//! account is pinned by the local configuration, or by a peer that pinned it during a configuration
+//! reload. That peer first sends a request on the pooled route that carried the account:
 //!
 //! ```text
 //! request  INFO route_account=A route_acc_add_reqid=r ─▶  drops A's interest from the pool and
@@ -10,7 +11,8 @@
 //! dial     CONNECT, INFO route_account=A ─────────────▶
 //! ```
 //!
-//! A dedicated route needs only the name of its account, which may arrive on either server later.
+//! A dedicated route needs only the name of its account, so either server may load the account
+//! itself later.
 //!
 //! Invariant: an account's interest reaches each peer over either its dedicated route or the pool,
 //! never both. The pool is the fallback while the peer's consent is pending or refused.
@@ -36,8 +38,9 @@ impl Mesh {
         self.options.accounts.contains(account) || self.peer_pinned.contains(account)
     }
 
-    /// The accounts that should have a dedicated route to `remote`. Locally pinned accounts are
-    /// always included, even if refused; accounts pinned by peers only once confirmed.
+    /// The accounts that should have a dedicated route to `remote`. An account that is pinned
+    /// locally is always included, even if `remote` has refused it. An account that a peer has
+    /// pinned is included only once `remote` has confirmed it.
     pub(super) fn expected_accounts(&self, remote: &Remote) -> BTreeSet<String> {
         if remote.pool_size.is_none() {
             return BTreeSet::new();
@@ -162,7 +165,7 @@ impl Mesh {
             );
             return;
         }
-        // The requester should dial now. This server dials only if it does not.
+        // The requester should dial now. Schedule our own dial a little later, in case it does not.
         let soon = step.now + REDIAL_JITTER + jitter(&mut self.rng, REDIAL_JITTER);
         if !self.is_dedicated(&account) {
             self.peer_pinned.insert(account.clone());

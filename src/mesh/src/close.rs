@@ -1,4 +1,13 @@
-//! Route teardown and reconnect scheduling.
+//! What happens when a route closes: removing it, and scheduling its replacement.
+//!
+//! Normally the server that dialled (*solicited*) a route also redials it. The other server only
+//! starts a *repair timer*, and dials whatever is still missing when that fires, in case its peer
+//! cannot reach it. So the two servers rarely dial at the same time, which would create a
+//! duplicate.
+//!
+//! When a peer's last route closes, the peer is removed, but its addresses (*targets*) are kept and
+//! redialled. A route that lasted less than a second counts as a failed dial, so a peer that
+//! accepts routes and closes them at once cannot cause a tight loop.
 
 use std::time::Duration;
 
@@ -159,8 +168,8 @@ impl Mesh {
         self.schedule_repair(&conn.remote_id, step.now);
     }
 
-    /// Updates the backoff after the loss of a route. Returns how long its replacement must wait
-    /// even if there is no backoff.
+    /// Updates the target's backoff after the loss of a route. Returns an additional delay before
+    /// the replacement is dialled, which applies even if there is no backoff.
     fn record_loss(&mut self, conn: &Conn, lifetime: Duration, now: Time) -> Duration {
         if conn.is_confirmed() && lifetime >= STABLE_LIFETIME {
             let targets = self.targets.values_mut();
@@ -174,13 +183,15 @@ impl Mesh {
             }
             self.back_off(&key.target, now);
         }
-        // A Ringmesh server redials its own routes at once, whereas nats-server waits.
+        // The peer dialled this route. If it is a Ringmesh server, it redials at once, so give it a
+        // head start. nats-server waits before it redials, so there is no need.
         let is_ringmesh = self.remotes.get(&conn.remote_id).is_some_and(|peer| peer.is_ringmesh);
         if conn.is_acceptor() && is_ringmesh { self.head_start() } else { Duration::ZERO }
     }
 
-    /// How long a dial waits for another that is more likely to replace a lost route. If both
-    /// succeeded, one of the two routes would be closed with the messages that it carries.
+    /// How long to hold back a dial, when another dial is more likely to replace a lost route. If
+    /// both succeeded, one of the two routes would be closed as a duplicate, and the messages in it
+    /// lost.
     fn head_start(&mut self) -> Duration {
         HEAD_START + jitter(&mut self.rng, REDIAL_JITTER)
     }
@@ -273,8 +284,9 @@ impl Mesh {
         self.attempt_failed(key.clone(), step.now);
     }
 
-    /// Selects the other [`TlsName`] for the next dial. Returns whether that changes the name from
-    /// the first choice to the second.
+    /// After a failed TLS handshake, selects the other [`TlsName`] for the next dial. Returns true
+    /// if the first choice has failed and the second is a different name, so that the target has
+    /// not really refused us yet.
     fn switch_tls_name(&mut self, id: &TargetId, failed: TlsName) -> bool {
         let next = match failed {
             TlsName::Seed => TlsName::Address,
@@ -341,7 +353,7 @@ impl RouteError {
 /// A route that closes sooner counts as a failed dial.
 const STABLE_LIFETIME: Duration = Duration::from_secs(1);
 
-/// Enough for a handshake within one region.
+/// The head start is long enough for a handshake within one region.
 const HEAD_START: Duration = Duration::from_millis(200);
 
 /// The gossip mode of a route that must not be announced to other servers.

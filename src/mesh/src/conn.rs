@@ -1,4 +1,9 @@
 //! State of a route connection and of the peer at its other end.
+//!
+//! A `Conn` is one connection. A `Remote` is a peer server with all its routes: a *pool* of routes
+//! that accounts share, and a dedicated route for each *pinned* account. A route is *registered*
+//! once its handshake is complete, and its `Lane` then says which of these it is. To *solicit* a
+//! route is to dial it.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -96,8 +101,9 @@ impl Conn {
         matches!(self.stage, Stage::Registered { .. })
     }
 
-    /// Whether both servers have accepted this registered route. One that this server dialled is
-    /// registered on the peer's INFO, which the peer sends before it checks the credentials.
+    /// Whether both servers have accepted this registered route. We register a route that we
+    /// dialled when the peer's INFO arrives, but the peer sends that INFO before it checks our
+    /// credentials. Only its first PONG confirms the route.
     pub(super) fn is_confirmed(&self) -> bool {
         self.is_acceptor() || self.rtt.is_some()
     }

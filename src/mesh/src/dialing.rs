@@ -1,4 +1,14 @@
 //! Outbound dials: scheduling, retries and backoff.
+//!
+//! A *target* is an address that may be dialled, from the configuration or from gossip. An
+//! *attempt* is one dial of a target, either for a route of the pool or for the dedicated route of
+//! a pinned account. An attempt waits for its time, resolves the hostname if necessary, connects,
+//! and ends with the handshake. A failure puts the target into backoff and schedules the next
+//! attempt.
+//!
+//! Many events schedule attempts, and it does no harm to schedule too many: `is_needed` checks at
+//! the last moment whether the route is still missing. The routes of a pool are dialled one after
+//! another, each when the previous route has received its first PONG.
 
 use std::cmp::Reverse;
 use std::net::SocketAddr;
@@ -20,8 +30,8 @@ use super::target::{
 };
 
 impl Mesh {
-    /// Schedules a dial for `until` or the end of the target's backoff, whichever is later, unless
-    /// one is in flight or scheduled earlier.
+    /// Schedules a dial for `until` or the end of the target's backoff, whichever is later. Does
+    /// nothing if the same dial is in flight or is scheduled earlier.
     pub(super) fn schedule(&mut self, key: DialKey, until: Time) {
         let Some(target) = self.targets.get(&key.target) else { return };
         let until = until.max(target.retry.not_before());
@@ -91,7 +101,8 @@ impl Mesh {
         let probed = std::mem::take(&mut conn.is_probing);
         let id = conn.remote_id.clone();
         let lane = conn.lane.clone();
-        // The peer's INFO precedes its check of our credentials, but a PONG follows it.
+        // The peer sends its INFO before it checks our credentials, so only a PONG shows that this
+        // target works.
         if let Some(target) = conn.key().and_then(|key| self.targets.get_mut(&key.target)) {
             target.is_working = true;
         }
@@ -140,8 +151,11 @@ impl Mesh {
         best.map(|(target_id, _)| target_id.clone())
     }
 
-    /// Records a dial target for a connected peer, whichever side dialled. A configured route to
-    /// its address is not assigned to it: that is still being dialled, and may lead elsewhere.
+    /// Makes sure that we have an address at which to dial a connected peer, whichever side dialled
+    /// the existing route.
+    ///
+    /// If a configured route has the peer's address, no target is added. Nor is that route assumed
+    /// to lead to this peer: it is still being dialled, and may reach another server.
     fn ensure_target(&mut self, id: &str, now: Time) {
         let Some(remote) = self.remotes.get(id) else { return };
         if remote.endpoint.port == 0 || self.target_of(id).is_some() || self.is_listed(&remote.info)
@@ -373,8 +387,9 @@ impl Mesh {
         } else if id.is_configured() {
             Persistence::Forever
         } else {
-            // nats-server then abandons a gossiped peer, so a partition between just two members
-            // would never heal. Keep retrying slowly until the target expires.
+            // After `connect_retries`, nats-server gives up on a gossiped peer, so a partition
+            // between just two members would never heal. We keep retrying, more and more slowly,
+            // until the target expires.
             Persistence::Retries(self.options.connect_retries)
         };
         if let Some(target) = self.targets.get_mut(id) {
@@ -405,7 +420,7 @@ impl Mesh {
         self.attempts.retain(|key, _| key.target != *id);
     }
 
-    /// Removes the gossiped targets that match `is_stale`, except those of connected peers.
+    /// Removes the gossiped targets that match `is_stale`, unless they lead to a connected peer.
     pub(super) fn prune_targets(&mut self, is_stale: impl Fn(&Target) -> bool) {
         let gossiped = self.targets.iter().filter(|(id, _)| !id.is_configured());
         let stale =

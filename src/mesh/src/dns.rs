@@ -1,7 +1,9 @@
 //! Configured routes and DNS resolution of their hostnames.
 //!
-//! A hostname may resolve to many servers. It is resolved repeatedly until the result is stable,
-//! and each address is dialled as a configured route. A failed dial restarts resolution.
+//! A configured URL is a *seed*, and each address that it resolves to becomes a *target* to dial. A
+//! hostname may resolve to many servers, and its records may appear one by one, as when the pods of
+//! a Kubernetes service start. So the hostname is resolved again until the result has been the same
+//! three more times. A failed dial restarts the lookups, because the server may have moved.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -133,9 +135,13 @@ impl Mesh {
         }
     }
 
-    /// Whether a configured target is presumably an address without a listener, such as the IPv6
-    /// address of a host whose server listens on IPv4. No server has been lost there, and its
-    /// hostname leads to a connected peer or, in the other address family, to this server.
+    /// Whether a configured target is presumably an address on which nobody listens, such as `::1`
+    /// for a `localhost` whose server listens only on IPv4. Such an address is not reported as a
+    /// missing server.
+    ///
+    /// We presume so if no server is missing from this address, and the same hostname has another
+    /// address that works: it leads to a connected peer or, in the other address family, to this
+    /// server.
     pub(super) fn is_spare_address(&self, id: &TargetId, target: &Target) -> bool {
         let Some(name) = id.seed.as_ref().and_then(|seed| self.names.get(seed)) else {
             return false;

@@ -1,4 +1,8 @@
 //! Inputs ([`Event`]) and outputs ([`Action`]) of the membership state machine.
+//!
+//! The mesh does no I/O. Its caller reports what has happened on the route connections and in DNS,
+//! and carries out the actions. A route is *registered* when its handshake is complete. It then
+//! belongs to the *pool* of routes that accounts share, or is dedicated to one *pinned* account.
 
 use std::net::SocketAddr;
 

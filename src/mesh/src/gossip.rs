@@ -1,7 +1,13 @@
 //! Peer discovery by gossip, and other INFO updates on registered routes.
 //!
-//! A server forwards each new peer's INFO to its existing peers, which then dial the new one. A
-//! route's gossip mode controls whether the other side forwards the INFO in turn.
+//! A new server N needs to be configured with only one member, S. When N's route registers, S
+//! forwards N's INFO to its other peers, and each of them dials N.
+//!
+//! If every server that gains a route announced N again, a cluster would exchange a quadratic
+//! number of announcements. So a route has a *gossip mode*, which is sent in INFO as in
+//! nats-server. By default, both ends of a new route announce the other end, except that a server
+//! does not announce a peer which it has dialled because of gossip. `GOSSIP_OVERRIDE` lifts that
+//! exception. `GOSSIP_DISABLED` tells the accepting end not to announce the dialling end.
 
 use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::ConnId;
@@ -54,8 +60,8 @@ impl Mesh {
         }
     }
 
-    /// Gossips a reconnected peer to the servers that joined during its absence. They would not
-    /// learn of it otherwise.
+    /// Announces a peer that has reconnected to the servers that joined during its absence. They
+    /// would not learn of that peer otherwise.
     fn gossip_reconnected(&mut self, info: &RouteInfo, step: &mut Step<'_>) {
         let found = self.targets.values_mut().find(|target| {
             target.remote.as_deref() == Some(&*info.server_id) && target.lost_at.is_some()

@@ -1,4 +1,18 @@
-//! The route handshake, for accepted and solicited connections, up to registration.
+//! The route handshake, up to the point at which the route is *registered* and carries messages.
+//!
+//! The server that dials is the *solicitor*, and the other is the *acceptor*:
+//!
+//! ```text
+//!  solicitor                        acceptor
+//!     ├── CONNECT ─────────────────────▶│   checks the credentials and the cluster name
+//!     ◀── INFO ─────────────────────────┤   sent on accept, without waiting for CONNECT
+//!     │   registers the route           │
+//!     ├── INFO ────────────────────────▶│   registers the route
+//! ```
+//!
+//! If the two agree on compression, they exchange another pair of INFO lines, the second one
+//! compressed, before either registers. The shard pauses a connection after each line, until the
+//! mesh tells it to continue, registers the route, or closes it.
 
 use std::net::SocketAddr;
 
@@ -258,8 +272,9 @@ impl Mesh {
             );
             return Err(Refusal::with(CloseReason::WrongGateway, text));
         }
-        // The shard now passes the connection to a route that is registered already. The CONNECT
-        // is a copy of that route's, whose generated cluster name may have been replaced since.
+        // This connection resumes a route that is already registered, and the shard will pass it to
+        // that route. Skip the check of the cluster name: the CONNECT is a copy of the original,
+        // and a generated name may have changed since.
         if matches!(Request::parse(&connect.ringmesh_session), Some(Request::Resume(_))) {
             return Ok(Next::Continue);
         }
@@ -369,8 +384,8 @@ impl Mesh {
         let is_acceptor = conn.is_acceptor();
         let mut response = self.first_info(mode);
         response.route_account = account.unwrap_or_default();
-        // The solicitor's INFO is the last uncompressed line of its direction, the acceptor's the
-        // first compressed one.
+        // The solicitor sends its INFO uncompressed, and compresses from there on. The acceptor
+        // starts to compress first, so its INFO is the first compressed line.
         if is_acceptor {
             step.out.push(Action::Compress { conn: id, mode });
             step.send_info(id, &response);
@@ -383,8 +398,9 @@ impl Mesh {
 
     /// Sends the INFO that lets the acceptor register a solicited route.
     ///
-    /// It waits until this server has registered the route. Another URL may lead to a peer that is
-    /// already connected, and that peer would give up its working route for the duplicate.
+    /// We send it only after we have registered the route ourselves. The URL may have led to a peer
+    /// that is already connected. If that peer got our INFO, it would give up its working route for
+    /// a duplicate that we are about to close.
     pub(super) fn send_registering_info(
         &mut self,
         conn: &Conn,
@@ -448,7 +464,8 @@ fn mismatch(theirs: &str, own: &str) -> String {
     format!("Rejecting connection, cluster name \"{theirs}\" does not match \"{own}\"")
 }
 
-/// Refuses a server that is too old. One that states no version is judged by its capabilities.
+/// Refuses a server that is too old. A server that states no version is accepted, and is treated
+/// according to the capabilities in its INFO.
 fn check_version(info: &RouteInfo) -> Result<(), Refusal> {
     match Version::parse(&info.version) {
         Some(version) if version < VERSION_MIN => {

@@ -1,5 +1,8 @@
-//! Reports the cluster's JetStream servers. The metadata group bootstraps from this view, and takes
-//! a lost route as a hint that a server has failed.
+//! Tells JetStream which servers of the cluster also run it.
+//!
+//! JetStream's *metadata group*, the Raft group that keeps the catalog of streams, uses this list
+//! to find its first members. It also takes the loss of a server's routes as a hint that the server
+//! has failed. Only servers in the same JetStream domain count.
 
 use ringmesh_base::jetstream::Peers;
 
@@ -37,8 +40,8 @@ impl Mesh {
         }
     }
 
-    /// nats-server serves the unprefixed API in any domain, so it competes with a server that has
-    /// no domain.
+    /// Whether a peer's JetStream serves the same API as ours. A nats-server answers `$JS.API.>`
+    /// whatever its domain, so it competes with us if we have no domain.
     fn shares_domain(&self, remote: &Remote) -> bool {
         let domain = &self.options.domain;
         remote.info.domain == *domain || (domain.is_empty() && !remote.is_ringmesh)

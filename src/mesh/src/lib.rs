@@ -1,5 +1,10 @@
 //! Cluster membership, as a sans-I/O state machine.
 //!
+//! Every pair of servers in a cluster is connected by *routes*. A pair normally has a *pool* of
+//! routes, over which the accounts are hashed, and a dedicated route for each *pinned* account. A
+//! server learns of its peers from the configured `routes`, and by *gossip*: a server tells its
+//! existing peers about each new peer, and they then dial it.
+//!
 //! A [`Mesh`] consumes [`Event`]s and emits [`Action`]s. It runs route handshakes, resolves
 //! duplicate routes, schedules dials, gossips peers and tracks the URLs advertised to clients. It
 //! has no sockets or clock and never sees a message: shards do the I/O and hold each route's
@@ -15,8 +20,8 @@
 //!                                └ INFO, then S2 ▶ await INFO ──▶ registered ─ INFO, interest ▶
 //! ```
 //!
-//! Pooled routes are opened sequentially: the first PONG on one triggers the next dial. Dedicated
-//! routes for pinned accounts are dialled in parallel.
+//! Pooled routes are opened one after another: the first PONG on a route triggers the next dial.
+//! Dedicated routes for pinned accounts are dialled in parallel.
 //!
 //! `server` drives a mesh on the control thread, and the simulations drive one in the same way:
 //! they call [`Mesh::step`] and execute the [`Task`] of each action. The route events and commands
@@ -37,8 +42,9 @@
 //! # Invariants
 //!
 //! - Two servers have at most one registered route per [`Lane`].
-//! - A peer is identified by its server id. An address never decides that a configured route need
-//!   not be dialled, unless it is this server's own.
+//! - A peer is identified by its server id. A configured route is dialled even if a connected peer
+//!   has the same address, because a proxy can put many servers behind one address. Only this
+//!   server's own address is skipped.
 //! - All tables stay bounded regardless of peer input.
 
 #![forbid(unsafe_code)]

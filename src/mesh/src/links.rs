@@ -26,7 +26,7 @@ pub struct ServerLink {
     pub url: String,
     /// How well the server is connected, and since when.
     pub status: LinkStatus,
-    /// Whether the local server dials this one.
+    /// Whether the local server dials this server.
     pub solicited: bool,
     /// Whether the server is a configured route.
     pub configured: bool,
@@ -133,8 +133,10 @@ impl Mesh {
         if !id.is_configured() {
             return !target.has_shut_down;
         }
-        // The server may have dialled this one, and a firewall may keep us from dialling it. An
-        // address that several hostnames share does not tell which of them that server has.
+        // A configured address that we cannot reach may belong to a server that has dialled us
+        // instead, for example through a one-way firewall. That server is not absent. But if
+        // several hostnames share the address, the address alone does not tell which of them the
+        // connected server is.
         let is_shared =
             |other: &TargetId| other.endpoint == id.endpoint && other.named() != id.named();
         let has_dialled_us = self.is_claimed(id.named())
@@ -142,7 +144,7 @@ impl Mesh {
         !has_dialled_us && !self.is_spare_address(id, target)
     }
 
-    /// Whether a connected peer has this name or address, by its own account.
+    /// Whether a connected peer's INFO says that it has this name or address.
     fn is_claimed(&self, endpoint: &Endpoint) -> bool {
         self.remotes.values().any(|remote| Endpoint::claimed_by(&remote.info).contains(endpoint))
     }
@@ -193,8 +195,8 @@ impl Mesh {
         }
     }
 
-    /// `None` while the peer may still reject all routes. Otherwise a wrong password would look
-    /// like a link that comes and goes every second.
+    /// How well a peer is connected; `None` until it has accepted one of our routes. Otherwise a
+    /// wrong password would look like a peer that comes and goes every second.
     fn state_of(&self, remote: &Remote) -> Option<LinkState> {
         let mut conns = remote.conns().filter_map(|id| self.conns.get(&id));
         if remote.status.is_none() && !conns.any(Conn::is_confirmed) {

@@ -1,11 +1,16 @@
 //! Cluster name negotiation.
+//!
+//! All members of a cluster must have the same cluster name. A server without a configured name
+//! generates one, a *dynamic* name, and gives it up when it meets a better one. A configured name
+//! beats a dynamic name, and of two dynamic names the greater wins, so all members converge. Two
+//! different configured names mean two different clusters, and the route is rejected.
 
 /// The outcome of comparing a peer's cluster name with ours.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum NameVerdict {
     /// The names are the same.
     Same,
-    /// Adopt the peer's name and close the routes established under the old one.
+    /// Adopt the peer's name, and close the routes that were established under our old name.
     Adopt,
     /// The peer belongs to a different cluster.
     Reject,

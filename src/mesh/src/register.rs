@@ -1,4 +1,13 @@
-//! Route registration: pool slot assignment and duplicate resolution.
+//! Route registration: gives a route that has completed its handshake its place among the peer's
+//! routes, and resolves duplicates.
+//!
+//! The place is the route's *lane*: a slot in the *pool* of routes that accounts share, or the
+//! dedicated route of a *pinned* account. The server that dialled (*solicited*) a pooled route
+//! picks a free slot, and tells the acceptor in its INFO.
+//!
+//! A lane holds only one route. If A and B dial each other at the same moment, each finds the lane
+//! taken when the second route arrives. Both must then close the same route, or they would lose
+//! both; see `newer_survives`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -139,12 +148,14 @@ impl Mesh {
         Err(Refusal::silent(CloseReason::DuplicateRoute))
     }
 
-    /// Whether a newly accepted route replaces the one that occupies its slot.
+    /// Whether a newly accepted route replaces the route that occupies its slot.
     ///
-    /// nats-server always keeps the older route, so simultaneous dials can lose both. Between
-    /// Ringmesh servers, both sides keep the route dialled by the smaller server id. A peer only
-    /// dials for a slot that it considers free, so unless the dials were simultaneous, the older
-    /// route must be half-open.
+    /// nats-server always keeps the older route. After simultaneous dials each side may consider a
+    /// different route the older, and both routes are lost. Between Ringmesh servers, both sides
+    /// keep the route that the server with the smaller id has dialled.
+    ///
+    /// If the dials were not simultaneous, the newer route wins. A peer dials only for a slot that
+    /// it considers free, so the older route must already be dead at the peer's end.
     fn newer_survives(&self, occupant: ConnId, info: &RouteInfo, step: &Step<'_>) -> bool {
         let Some(older) = self.conns.get(&occupant) else { return true };
         let Stage::Registered { since } = older.stage else { return true };
@@ -283,7 +294,8 @@ impl Mesh {
             pinned_accounts: self.pinned_accounts(remote),
             headers: self.options.headers && info.headers,
             proto: info.proto,
-            // Without `ln`, a peer takes `_` for the name of a cluster, which has the same effect.
+            // A peer without the capability `ln` does not know that `_` stands for leaf nodes
+            // without a cluster. It takes `_` for a cluster's name, which has the same effect.
             keeps_origins: info.lnocu,
             jetstream: info.jetstream,
             import: info.import.clone(),

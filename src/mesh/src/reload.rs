@@ -1,4 +1,9 @@
 //! Configuration reload for the cluster.
+//!
+//! A reload closes as few routes as it can. A changed list of routes affects only the servers that
+//! were added or removed, and new permissions are announced in an INFO. New credentials close the
+//! routes that we have accepted. Only a change of the cluster name, the pool size, TLS or the kind
+//! of compression closes all routes, which are then redialled.
 
 use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::ConnId;

@@ -1,8 +1,9 @@
-//! When a target may be dialled again.
+//! When a *target*, the address of another server, may be dialled again.
 //!
-//! Most routes are lost to a single reset, and messages are dropped or delayed until the next one
-//! is up, so the first dial after a loss does not wait. Five quick retries fill the next second.
-//! Later ones follow nats-server's pace of one per second, and may back off from there.
+//! Most routes are lost to a single reset, and messages are dropped or delayed until the next route
+//! is up. So the first dial after a loss does not wait. If it fails, five quick retries follow,
+//! after about 31, 62, 125, 250 and 500 ms. Later retries follow nats-server's pace of one per
+//! second, and may back off from there up to 30 s.
 
 use std::time::Duration;
 
@@ -74,7 +75,8 @@ pub(super) fn jitter(rng: &mut Rng, max: Duration) -> Duration {
     Duration::from_nanos(rng.u64(..=nanos))
 }
 
-/// The retries that come sooner than [`RETRY_DELAY`]. Each waits twice as long as the one before.
+/// The retries that come sooner than [`RETRY_DELAY`]. Each waits twice as long as the previous
+/// retry.
 const QUICK_RETRIES: u32 = 5;
 
 /// The delay after a failed dial or lookup, as in nats-server.

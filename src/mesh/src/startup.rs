@@ -3,7 +3,7 @@
 //! A client that connects before the routes have brought the other servers' interest is told that
 //! its requests have no responders, and its messages reach nobody. So the server first waits for
 //! every peer that it can reach. A route has delivered its interest when the first PONG arrives on
-//! it, because both kinds of server send that PONG behind their existing subscriptions.
+//! it, because both Ringmesh and nats-server send that PONG behind their existing subscriptions.
 
 use std::time::Duration;
 

@@ -1,4 +1,9 @@
 //! The membership state machine: its state and event dispatch.
+//!
+//! `Mesh` has four main tables. `conns` has every route connection, and `remotes` every peer that
+//! has a working route. `targets` has the addresses that may be dialled, and `attempts` the dials
+//! that are scheduled or in flight. `handle` passes each event to the module for its topic, which
+//! updates the tables and pushes `Action`s. The mesh does no I/O itself.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -281,7 +286,7 @@ pub(super) fn authenticator(options: &MeshOptions) -> Authenticator {
 /// The version of the `ringmesh` extension in INFO.
 const EXTENSION_VERSION: i64 = 1;
 
-/// Capability: of two simultaneous dials, the one from the smaller server id wins.
+/// Capability: of two simultaneous dials, the dial by the server with the smaller id wins.
 const CAP_PICK: &str = "pick";
 
 /// Capability: messages can be flagged for queue groups only.

@@ -93,7 +93,8 @@ pub(super) struct Seed {
 /// Identifies a target.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct TargetId {
-    /// The address to dial. Only a gossiped one can be a hostname.
+    /// The address to dial. Only a gossiped address can be a hostname; a configured hostname has
+    /// one target per resolved address.
     pub(super) endpoint: Endpoint,
     /// The configured route that has this address, or resolves to it. `None` if the address comes
     /// from gossip, or from the INFO of an inbound route.
@@ -208,7 +209,8 @@ pub(super) struct Attempt {
     pub(super) stage: AttemptStage,
     /// Whether the target has never been reached. Selects the error reporting interval.
     pub(super) is_first: bool,
-    /// The target's choice when the dial began, which a parallel dial may have changed since.
+    /// The name that the target had selected when this dial began. A parallel dial may have changed
+    /// the target's selection since.
     pub(super) tls_name: TlsName,
 }
 

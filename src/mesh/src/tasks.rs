@@ -117,7 +117,8 @@ impl Action {
             Self::JetStreamPeers(peers) => Some(Task::JetStreamPeers(peers)),
             Self::RemoteJoined { .. } => Some(Task::Joined),
             Self::RemoteLeft { id } => Some(Task::Left(id)),
-            // Resend all interest: the peer filters it, and has discarded what it denied before.
+            // The peer has discarded the interest that its old permissions denied, and may now
+            // accept more. So send all our interest again.
             Self::PeerPermissions { conn, .. } => {
                 command(conn, RouteCommand::Announce { token: conn.token })
             }

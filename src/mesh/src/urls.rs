@@ -1,4 +1,9 @@
 //! The URLs that this server and its peers advertise.
+//!
+//! INFO tells clients where else they can connect, so that they can fail over. Each server sends
+//! its own URLs to its peers, and `KnownUrls` merges them. Several servers may advertise the same
+//! URL, for example a load balancer's, so a URL is reference-counted and disappears only with its
+//! last server.
 
 use std::collections::BTreeMap;
 
