@@ -12,8 +12,9 @@ use super::redact;
 /// The length of the input excerpt.
 const SNIPPET_LEN: usize = 32;
 
-/// nats-server's parser state after the first letter of each verb; each further letter adds one. A
-/// prefix shared with an earlier verb has that verb's states.
+/// nats-server logs the number of its parser's state, so we reproduce that number. This is the
+/// state after the first letter of each verb; each further letter adds one. A prefix that is shared
+/// with an earlier verb in this table has that verb's states.
 const STATES: [(&[u8], usize); 10] = [
     (b"PUB", 29),
     (b"HPUB", 18),

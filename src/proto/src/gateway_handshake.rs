@@ -1,6 +1,9 @@
-//! The INFO of the gateway protocol.
+//! The INFO of the gateway protocol. A gateway's CONNECT has the same format as a route's, and also
+//! names the sender's cluster.
 //!
-//! The CONNECT is that of a route, with the name of the gateway.
+//! After the handshake, INFO also carries *commands*. One announces the URLs of another cluster.
+//! Two more switch an account to *interest-only mode*, in which a cluster is sent only the messages
+//! that it has subscribed to.
 
 use data_encoding::BASE64;
 use serde::{Deserialize, Serialize};

@@ -3,9 +3,10 @@
 //! A block is `NATS/1.0[ status[ text]]`, `Key: value` lines and an empty line, each ending in
 //! CRLF. The broker forwards malformed blocks unchanged, so these functions never fail.
 //!
-//! Parse headers only here: a header that one reader sees and another misses escapes
-//! authorization. It is as lenient as any client. A bare LF ends a line, and so does the end of the
-//! block.
+//! Parse headers only with this module. If authorization missed a header that a later stage acts
+//! on, such as a trace destination, that header would escape the permissions. For the same reason
+//! the parser is as lenient as any client library. A bare LF ends a line, and so does the end of
+//! the block.
 
 const VERSION_LINE: &[u8] = b"NATS/1.0";
 
@@ -29,8 +30,8 @@ pub const TRACE_ORIGIN_ACCOUNT: &str = "Nats-Trace-Origin-Account";
 /// The header that identifies the requester to a service in another account.
 pub const REQUEST_INFO: &str = "Nats-Request-Info";
 
-/// Whether a block may have a header that needs authorization or starts a trace. Most have none,
-/// so this is the only scan that they pay for.
+/// Whether a block may have a *directive*: a header that needs authorization or starts a trace.
+/// Most blocks have none, and for them this is the only scan.
 pub fn has_directives(block: &[u8]) -> bool {
     has_line_with(block, |start| is_nats_directive(start) || start.eq_ignore_ascii_case(b"tracepa"))
 }
@@ -60,7 +61,8 @@ pub fn contains(block: &[u8], name: &str) -> bool {
     lines(block).any(|line| is_named(line, name))
 }
 
-/// Every trace destination in a block. Servers need not agree on which duplicate counts.
+/// Every trace destination in a block. If the header occurs twice, servers may disagree on which
+/// value counts, so all values must be authorized.
 pub fn trace_dests(block: &[u8]) -> impl Iterator<Item = &[u8]> {
     lines(block)
         .filter_map(|line| line.strip_prefix(TRACE_DEST.as_bytes())?.strip_prefix(b":"))
@@ -104,7 +106,7 @@ pub fn pairs(block: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
     })
 }
 
-/// Replaces all headers of this name by one, or appends it.
+/// Replaces all headers of this name with a single header, or appends the header if there is none.
 pub fn set(block: &mut Vec<u8>, name: &str, value: &[u8]) {
     let mut out = Vec::with_capacity(block.len() + name.len() + value.len() + 4);
     rewrite(&mut out, block, name, Some(value));

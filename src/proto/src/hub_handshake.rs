@@ -1,4 +1,5 @@
-//! The handshake of an outbound leaf node connection.
+//! The messages of an outbound leaf node connection, on which this server is the leaf node and the
+//! other server is its *hub*: the INFO that we read, and the CONNECT that we send.
 
 use serde::{Deserialize, Serialize};
 
@@ -6,7 +7,8 @@ use super::info::COMPATIBLE_VERSION;
 use super::leaf_handshake::{ExtensionRequest, ExtensionVerdict};
 use super::route_info::{MESSAGE_TRACES, SubjectRules, is_default, lenient, line};
 
-/// The relevant fields of a hub's INFO. A leaf node also sends one to negotiate compression.
+/// The relevant fields of a hub's INFO. A leaf node also sends such an INFO, to negotiate
+/// compression.
 #[derive(Debug, Default, Deserialize, PartialEq, Eq)]
 #[serde(default)]
 pub struct HubInfo {

@@ -10,8 +10,8 @@ use serde::de::IgnoredAny;
 
 use super::encode::decimal;
 
-/// The advertised version. Clients gate features on it, so it is that of the compatible
-/// nats-server.
+/// The version that INFO advertises. Clients enable features by version, so this is the version of
+/// the nats-server with which we are compatible.
 pub const COMPATIBLE_VERSION: &str = "2.15.1";
 
 /// This server's own version.

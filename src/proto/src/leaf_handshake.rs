@@ -1,4 +1,10 @@
-//! The handshake of an inbound leaf node connection.
+//! The messages of an inbound leaf node connection, on which this server is the *hub*: the CONNECT
+//! that we read, and the INFO that we send.
+//!
+//! We send INFO twice. The first opens the handshake. The second follows a successful CONNECT, and
+//! has the leaf node's account and permissions. Fields that begin with `ringmesh_` are extensions,
+//! which nats-server ignores. With one of them, a leaf node asks to *extend* the hub's JetStream,
+//! that is, to join it.
 
 use std::fmt;
 

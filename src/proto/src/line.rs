@@ -1,9 +1,11 @@
 //! Control line tokenizing, shared by the client and server protocols.
 //!
-//! Functions on the publish path are inlined, because returning the next offset through memory cost
-//! a quarter of the parse time.
+//! The `canonical_` functions serve the fast parsers, which accept only lines with single spaces
+//! and CRLF. They are inlined. Otherwise they return their offsets through memory, which measurably
+//! cost a quarter of the parse time.
 //!
-//! Invariant: a result for a prefix of a line also holds for the complete line.
+//! Invariant: if a function gives a result for the first part of a line, it gives the same result
+//! for the complete line. So it does not matter where the network splits the input.
 
 use memchr::memchr;
 use ringmesh_base::limits::SIZE_DIGITS_MAX;

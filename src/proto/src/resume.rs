@@ -1,4 +1,8 @@
-//! The handshakes of resumable sessions, an extension of the route, leaf node and gateway protocols.
+//! The handshakes of resumable sessions, an extension of the route, leaf node and gateway
+//! protocols.
+//!
+//! A *resumable session* survives the failure of its TCP connection: both servers keep what they
+//! have sent until it is acknowledged, and continue on a new connection.
 //!
 //! The server that dials asks for a session in its CONNECT. nats-server ignores the field. A
 //! Ringmesh server that agrees says so at the end of the protocol's own handshake:
@@ -53,7 +57,7 @@ pub struct Secret(pub [u8; 16]);
 pub struct Claim {
     /// The session.
     pub ticket: Ticket,
-    /// Numbers the attempts, so that one that was delayed cannot displace a later one.
+    /// Numbers the attempts, so that a delayed attempt cannot displace a later attempt.
     pub attempt: u64,
 }
 

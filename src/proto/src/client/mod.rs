@@ -1,13 +1,16 @@
 //! The parser for the client protocol.
 //!
-//! [`next`] parses one control line and is stateless: an incomplete line is parsed again when more
-//! input arrives. After a [`ClientOp::Publish`] the caller consumes [`Publish::size`] bytes and
-//! calls [`payload_end`].
+//! [`next`] parses one control line, such as `PUB orders.new 5`, and is stateless: an incomplete
+//! line is parsed again when more input arrives. After a [`ClientOp::Publish`] the caller consumes
+//! [`Publish::size`] bytes and calls [`payload_end`].
+//!
+//! Nearly all lines are a PUB or HPUB in *canonical* form, with single spaces and CRLF, so `next`
+//! first tries a fast parser for that form. Anything else goes to the general parser.
 //!
 //! Session limits are checked separately, by [`Publish::check`].
 //!
 //! Invariant: the result does not depend on how the input is fragmented. An unknown verb fails at
-//! its first wrong byte, as port probes expect.
+//! its first wrong byte, so a peer that speaks another protocol gets its error at once.
 
 use std::fmt;
 
@@ -227,9 +230,9 @@ pub const fn may_be_connect(bytes: &[u8]) -> bool {
 
 /// The fast path: a complete PUB or HPUB line in *canonical* form, with single spaces and CRLF.
 ///
-/// Returns `None` for anything else, including errors, which [`any_line`] handles. It is inlined
-/// with its helpers, because returning the next offset through memory cost a quarter of the parse
-/// time.
+/// Returns `None` for anything else, including errors, which [`any_line`] handles. The function and
+/// its helpers are inlined. Otherwise the helpers return their offsets through memory, which
+/// measurably cost a quarter of the parse time.
 #[inline(always)]
 fn canonical_publish(bytes: &[u8], max_control_line: usize) -> Option<(Publish<'_>, usize)> {
     const PUB: u32 = u32::from_le_bytes(*b"pub ");

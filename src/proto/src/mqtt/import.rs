@@ -20,15 +20,15 @@ struct Retained {
     source: String,
 }
 
-/// The subjects that an imported stream needs instead of its own, if any. nats-server narrows the
-/// subject of the session stream to its domain.
+/// The subjects that an imported stream must have instead of its own, if they differ. nats-server
+/// limits the subject of the session stream to its JetStream domain, and we do not.
 #[must_use]
 pub fn subjects_of(stream: &str) -> Option<Vec<String>> {
     (stream == SESSIONS).then(|| vec!["$MQTT.sess.>".into()])
 }
 
-/// The header length and the body that replace those of a message in an imported stream, if any.
-/// Both bodies end with CR LF.
+/// The new header length and body for a message in an imported stream, if it needs converting. Both
+/// the old and the new body end with CR LF.
 #[must_use]
 pub fn convert_message(stream: &str, header_len: u32, body: &[u8]) -> Option<(u32, Vec<u8>)> {
     if stream == RETAINED && header_len == 0 { convert_retained(body) } else { None }

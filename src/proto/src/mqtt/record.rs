@@ -1,5 +1,8 @@
-//! The JSON format of sessions in the `$MQTT_sess` stream, compatible with nats-server, and the ids
-//! of released messages.
+//! The JSON format of MQTT sessions in the `$MQTT_sess` stream, which is compatible with
+//! nats-server.
+//!
+//! This module also has the id of a QoS 2 message. Such a message is *staged* in a stream until the
+//! client sends PUBREL, and is then *released*: published to its subscribers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -76,8 +79,8 @@ impl Record {
 pub struct StagedId {
     /// The stream sequence.
     pub seq: u64,
-    /// The timestamp, in nanoseconds of the Unix epoch. It tells apart the sequences of a staging
-    /// stream that has restarted empty.
+    /// The timestamp, in nanoseconds of the Unix epoch. A staging stream that restarts empty uses
+    /// the same sequences again, and the timestamp tells those messages apart.
     pub time: u64,
 }
 

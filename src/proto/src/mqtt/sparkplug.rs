@@ -2,6 +2,10 @@
 //!
 //! Topics have the form `spBv1.0/<group>/<type>/<node>[/<device>]`. The functions here take the
 //! NATS subject that a topic maps to.
+//!
+//! A *birth* (NBIRTH, DBIRTH) announces that a node or device is online, and a *death* (NDEATH,
+//! DDEATH) that it is offline. The server retains a copy of each birth, its *certificate*, and sets
+//! the timestamp of each death.
 
 use ringmesh_base::varint;
 

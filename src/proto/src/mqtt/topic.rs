@@ -2,6 +2,8 @@
 //!
 //! Levels become tokens. A level cannot contain a slash, so slashes serve as escapes: an empty
 //! level is `/`, and a dot is `//`.
+//!
+//! For example, the topic `a/b.c//d` becomes the subject `a.b//c./.d`.
 
 use std::fmt;
 
@@ -78,8 +80,9 @@ pub fn subject(topic: &str) -> Result<String, TopicError> {
     Ok(tokens(topic))
 }
 
-/// Converts a topic filter. In MQTT, a result that ends in `.>` also matches its parent. No topic
-/// has a level `*` or `>`, so in a filter they are wildcards, as in nats-server.
+/// Converts a topic filter. Unlike `a.>` in NATS, `a/#` in MQTT also matches `a`, which the caller
+/// must handle. No topic has a level `*` or `>`, so in a filter they are wildcards, as in
+/// nats-server.
 ///
 /// # Errors
 /// If the filter is invalid.

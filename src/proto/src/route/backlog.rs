@@ -1,8 +1,12 @@
 //! The lines by which a server asks a peer to slow down its publishers.
 //!
+//! Say a client of server A floods a slow subscriber on server B. B cannot simply stop reading the
+//! route, which other publishers share. Instead B reports the state of its recipients, and A pauses
+//! the client. A recipient *lags* if it does not keep up with its messages.
+//!
 //! ```text
 //! +OK BACKLOG lag     all recent recipients of this connection's messages lag
-//! +OK BACKLOG full    so they do, and one is about to overflow
+//! +OK BACKLOG full    all of them lag, and one is about to overflow
 //! +OK BACKLOG -       one of them keeps up
 //! +OK HOLD ACC        the messages of account ACC go on to a link that is at its limit
 //! +OK RELEASE ACC     that link has room again
@@ -12,7 +16,7 @@
 
 use super::RouteOp;
 
-/// What a server tells a peer about the messages that it gets from it.
+/// What a server tells a peer about the messages that the peer sends it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Backlog<'a> {
     /// How the recipients of the whole connection are doing.

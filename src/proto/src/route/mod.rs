@@ -3,7 +3,10 @@
 //! [`next`] parses one control line and is stateless. After a [`RouteOp::Message`] the caller
 //! consumes [`Routed::size`] bytes and calls [`payload_end`].
 //!
-//! The caller specifies whether lines include an account; on a dedicated route they do not.
+//! For example, `RMSG ACC orders.new + _INBOX.1 workers 5` is a message of 5 bytes in the account
+//! `ACC`. The *indicator* `+` says that a reply subject and a list of queue groups follow; `|`
+//! introduces a list without a reply subject. A route that is dedicated to one account omits the
+//! account, and the caller says which form to expect.
 //!
 //! Invariant: the result does not depend on how the input is fragmented. Parsed names contain no
 //! whitespace.
@@ -189,8 +192,8 @@ pub fn next(bytes: &[u8], accounts_in_lines: bool) -> Step<'_> {
     }
 }
 
-/// Like [`next`], for a route without the capability `lnocu`: nats-server up to 2.10.22. Its `LS-`
-/// names no origin cluster, and so is parsed as `RS-`.
+/// Like [`next`], for a route to nats-server up to 2.10.22, which lacks the capability `lnocu`.
+/// Such a server's `LS-` names no origin cluster, and so is parsed as `RS-`.
 pub fn next_of_merged_route(bytes: &[u8], accounts_in_lines: bool) -> Step<'_> {
     const UNSUBSCRIBE: VerbName<Verb> = (b"LS-", Verb::Interest { add: false, leaf: false }, true);
     if bytes.get(..3).is_some_and(|verb| verb.eq_ignore_ascii_case(UNSUBSCRIBE.0)) {
@@ -310,7 +313,8 @@ impl<'a> Target<'a> {
         Self { reply: Some(reply), ..Self::default() }
     }
 
-    /// The word count selects the form, because a lone indicator is a reply subject.
+    /// Parses the words between the subject and the sizes. A single word is always a reply subject,
+    /// even if it is `+` or `|`. With more words, the first must be an indicator.
     fn parse(mut words: &'a [u8]) -> Result<Self, RouteError> {
         let Some(first) = take_word(&mut words) else { return Ok(Self::default()) };
         let Some(second) = take_word(&mut { words }) else { return Ok(Self::reply(first)) };

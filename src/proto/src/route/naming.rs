@@ -1,4 +1,6 @@
-//! Name hashes, which must be identical on all servers of a cluster.
+//! Hashes of names. All servers of a cluster, including nats-server, must compute the same values,
+//! or they would disagree on which route carries an account, or on the subjects that address a
+//! server.
 
 use sha2::{Digest, Sha256};
 

@@ -1,4 +1,6 @@
-//! The queue list of a control line.
+//! The list of queue groups in a message from another server, such as `workers auditors` in
+//! `RMSG ACC orders | workers auditors 5`. The receiving server delivers the message to one member
+//! of each listed group.
 
 /// A borrowed list of queue groups, split lazily.
 #[derive(Clone, Copy, Debug, Default)]
