@@ -25,7 +25,7 @@ mod migrate {
 mod migrate {
     use ringmesh_config::{Feature, Manual};
 
-    pub(crate) fn run(program: &str, _: impl Iterator) -> u8 {
+    pub(crate) fn run(program: &str, _: Vec<std::ffi::OsString>) -> u8 {
         super::exit_code(program, Err(Feature::Migrate.missing("`migrate`")))
     }
 
@@ -36,11 +36,14 @@ mod migrate {
 
 fn main() -> ExitCode {
     ALLOCATOR.enable_trim();
+    if cfg!(target_feature = "crt-static") {
+        ringmesh_ring::use_builtin_name_lookup();
+    }
     let program = program();
     let commit = option_env!("RINGMESH_COMMIT").filter(|commit| !commit.is_empty());
     // The tool is a client, and shares neither options nor threads with the server.
     if std::env::args_os().nth(1).is_some_and(|word| word == "migrate") {
-        return ExitCode::from(migrate::run(&program, std::env::args_os().skip(2)));
+        return ExitCode::from(migrate::run(&program, std::env::args_os().skip(2).collect()));
     }
     ExitCode::from(match ringmesh_config::command_line(std::env::args_os()) {
         Invocation::Run(loaded) => {

@@ -90,7 +90,9 @@ pub fn command() -> clap::Command {
 /// Runs the command with the arguments that follow `migrate`, and returns its exit code.
 ///
 /// This starts an async runtime on the calling thread, and blocks until the run has ended.
-pub fn run(program: &str, args: impl Iterator<Item = OsString>) -> u8 {
+// Not generic over the arguments: the caller's crate would then compile all the async code below,
+// again after every change to the server.
+pub fn run(program: &str, args: Vec<OsString>) -> u8 {
     let name = format!("{program} migrate");
     let options = match Options::try_parse_from(std::iter::once((&name).into()).chain(args)) {
         Ok(options) => options,
