@@ -211,14 +211,15 @@ pub fn command_line(args: impl Iterator<Item = OsString>) -> Invocation {
             code: 0,
         },
         CommandLine::Version => Invocation::Version,
-        CommandLine::Help => help(program, String::new()),
+        CommandLine::Help => {
+            Invocation::Exit { stdout: flags::usage(program), stderr: String::new(), code: 0 }
+        }
         CommandLine::Print(stdout) => Invocation::Exit { stdout, stderr: String::new(), code: 0 },
         CommandLine::Manual(manual) => Invocation::Manual(manual),
         CommandLine::Doctor(flags, config) => match run(program, *flags, config, false) {
             Invocation::Run(loaded) => Invocation::Doctor(Box::new(loaded.options)),
             failed => failed,
         },
-        CommandLine::UsageError(text) => help(program, format!("{text}\n")),
         CommandLine::Failed(text) => failed(program, &text),
     }
 }
@@ -436,10 +437,6 @@ impl File {
         let errors = self.reader.errors.iter().map(ToString::to_string);
         self.warnings().into_iter().chain(errors).map(|line| line + "\n").collect()
     }
-}
-
-fn help(program: &'static str, stderr: String) -> Invocation {
-    Invocation::Exit { stdout: flags::usage(program), stderr, code: 0 }
 }
 
 fn failed(program: &str, text: &str) -> Invocation {

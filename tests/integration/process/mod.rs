@@ -104,21 +104,6 @@ fn flags_that_exit_behave_like_nats_server() {
             &["help"],
             &["bogus"],
             &["-p", "4222", "bogus"],
-            &["-nosuch"],
-            &["--nosuch"],
-            &["--nosuch=1"],
-            &["---p"],
-            &["-p"],
-            &["-p", "abc"],
-            &["--port=abc"],
-            &["-p", "99999999999999999999"],
-            &["-m", "x"],
-            &["-T=maybe"],
-            &["-D=2x"],
-            &["--max_traced_msg_len", "x"],
-            &["--log_size_limit", "x"],
-            &["-c"],
-            &["-signal"],
             &["-t"],
             &["-c", "missing.conf"],
             &["-t", "-c", "missing.conf"],
@@ -126,6 +111,37 @@ fn flags_that_exit_behave_like_nats_server() {
         ],
         |_| {},
     );
+}
+
+/// nats-server prints the same error, but adds its whole help and exits with 0.
+#[test]
+fn a_mistyped_flag_fails_with_the_error_of_nats_server() {
+    let dir = tempfile::tempdir().unwrap();
+    for args in [
+        &["-nosuch"][..],
+        &["--nosuch"],
+        &["--nosuch=1"],
+        &["---p"],
+        &["-p"],
+        &["-p", "abc"],
+        &["--port=abc"],
+        &["-p", "99999999999999999999"],
+        &["-m", "x"],
+        &["-T=maybe"],
+        &["-D=2x"],
+        &["--max_traced_msg_len", "x"],
+        &["--log_size_limit", "x"],
+        &["-c"],
+        &["-signal"],
+    ] {
+        let reference =
+            ringmesh_test_support::run(&Kind::NatsServer.binary(), args, dir.path()).stderr;
+        let reference = String::from_utf8(reference).unwrap();
+        let ours = ringmesh_test_support::run(&RINGMESH.binary(), args, dir.path());
+        let line = format!("ringmesh: {} (see ringmesh --help)\n", reference.trim_end());
+        assert_eq!(String::from_utf8(ours.stderr).unwrap(), line);
+        assert_eq!((ours.status.code(), ours.stdout.len()), (Some(1), 0), "{args:?}");
+    }
 }
 
 #[test]

@@ -186,9 +186,7 @@ pub(super) enum CommandLine {
     Manual(Manual),
     /// `--doctor`, with the flags and the file of the server that the host is checked for.
     Doctor(Box<Flags>, Option<String>),
-    /// A flag syntax error: print it with the usage and exit with 0, as nats-server does.
-    UsageError(String),
-    /// Any other error: print it and exit with 1.
+    /// An error: print it and exit with 1.
     Failed(String),
 }
 
@@ -196,7 +194,9 @@ pub(super) enum CommandLine {
 pub(super) fn parse(program: &'static str, args: &[String]) -> CommandLine {
     let (matches, word) = match go_syntax::parse(Cli::command(), args) {
         Ok(parsed) => parsed,
-        Err(text) => return CommandLine::UsageError(text),
+        // nats-server prints its whole help and exits with 0. That pushes the error off the screen,
+        // and a service manager takes it for success.
+        Err(text) => return CommandLine::Failed(format!("{text} (see {program} --help)")),
     };
     let cli = Cli::from_arg_matches(&matches).expect("the matches come from the same definition");
     if cli.version {

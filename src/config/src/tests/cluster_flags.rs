@@ -108,12 +108,4 @@ fn cluster_flag_errors_match_nats_server() {
     ] {
         assert_eq!(started(&args, None).map(|_| ()), Err(error.into()), "{args:?}");
     }
-    assert_eq!(
-        ended(&["--connect_retries", "x"]),
-        ("invalid value \"x\" for flag -connect_retries: parse error|+ usage".into(), 0)
-    );
-    assert_eq!(
-        ended(&["--no_advertise=x"]),
-        ("invalid boolean value \"x\" for -no_advertise: parse error|+ usage".into(), 0)
-    );
 }

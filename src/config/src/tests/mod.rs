@@ -483,30 +483,42 @@ fn ended(args: &[&str]) -> (String, u8) {
 }
 
 #[test]
-fn flag_errors_match_go() {
-    for (args, text, code) in [
-        (&["-nosuch"][..], "flag provided but not defined: -nosuch|+ usage", 0),
-        (&["-p", "abc"], "invalid value \"abc\" for flag -p: parse error|+ usage", 0),
-        (&["-p=08"], "invalid value \"08\" for flag -p: parse error|+ usage", 0),
+fn a_mistyped_flag_fails_with_one_line_in_the_words_of_go() {
+    for (args, text) in [
+        (&["-nosuch"][..], "flag provided but not defined: -nosuch"),
+        (&["-p", "abc"], "invalid value \"abc\" for flag -p: parse error"),
+        (&["-p=08"], "invalid value \"08\" for flag -p: parse error"),
         (
             &["--port", "99999999999999999999"],
-            "invalid value \"99999999999999999999\" for flag -port: value out of range|+ usage",
-            0,
+            "invalid value \"99999999999999999999\" for flag -port: value out of range",
         ),
-        (&["-signal"], "flag needs an argument: -signal|+ usage", 0),
-        (&["-D=maybe"], "invalid boolean value \"maybe\" for -D: parse error|+ usage", 0),
-        (&["---x"], "bad flag syntax: ---x|+ usage", 0),
-        (&["-=5"], "bad flag syntax: -=5|+ usage", 0),
-        (&["-Dt"], "flag provided but not defined: -Dt|+ usage", 0),
-        (&["-p=x", "-p=1"], "invalid value \"x\" for flag -p: parse error|+ usage", 0),
-        (&["-t="], "invalid boolean value \"\" for -t: parse error|+ usage", 0),
+        (&["-signal"], "flag needs an argument: -signal"),
+        (&["-D=maybe"], "invalid boolean value \"maybe\" for -D: parse error"),
+        (&["---x"], "bad flag syntax: ---x"),
+        (&["-=5"], "bad flag syntax: -=5"),
+        (&["-Dt"], "flag provided but not defined: -Dt"),
+        (&["-p=x", "-p=1"], "invalid value \"x\" for flag -p: parse error"),
+        (&["-t="], "invalid boolean value \"\" for -t: parse error"),
+        (&["--connect_retries", "x"], "invalid value \"x\" for flag -connect_retries: parse error"),
+        (&["--no_advertise=x"], "invalid boolean value \"x\" for -no_advertise: parse error"),
         (
             &["--completions", "csh"],
-            "invalid value \"csh\" for flag -completions: use bash, elvish, fish, powershell, \
-             zsh|+ usage",
-            0,
+            "invalid value \"csh\" for flag -completions: use bash, elvish, fish, powershell, zsh",
         ),
-        (&["-h"], "+ usage", 0),
+        (
+            &["--shards", "65"],
+            "invalid value \"65\" for flag -shards: shards must be 'auto' or a number from 1 to 64",
+        ),
+    ] {
+        let line = format!("nats-server: {text} (see nats-server --help)|");
+        assert_eq!(ended(args), (line, 1), "{args:?}");
+    }
+}
+
+#[test]
+fn commands_that_exit_match_go() {
+    for (args, text, code) in [
+        (&["-h"][..], "+ usage", 0),
         (&["help"], "+ usage", 0),
         (&["-v"], "nats-server: v2.15.1", 0),
         // Not Go's: a container's command may begin with the program's name.
@@ -526,12 +538,6 @@ fn flag_errors_match_go() {
         (&["--signal", "foo=1"], "nats-server: unknown signal \"foo\"|", 1),
         (&["--signal", "reload=abc"], "nats-server: invalid pid: abc|", 1),
         (&["-sl=ldm=1=2=3"], "nats-server: invalid signal parameters: [2 3]|", 1),
-        (
-            &["--shards", "65"],
-            "invalid value \"65\" for flag -shards: shards must be 'auto' or a number from 1 to \
-             64|+ usage",
-            0,
-        ),
     ] {
         assert_eq!(ended(args), (text.into(), code), "{args:?}");
     }
