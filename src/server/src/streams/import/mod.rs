@@ -1,5 +1,6 @@
 //! Imports the store of a nats-server, at startup or by `ringmesh store import`.
 
+mod owner;
 mod store_users;
 
 use std::path::{Path, PathBuf};
@@ -10,6 +11,7 @@ use ringmesh_base::store_dir::home;
 use ringmesh_jetstream::convert::{self, Conversion, Progress};
 use ringmesh_storage::Encryption;
 
+use self::owner::Owner;
 use super::commands::{advance, jetstream_directory, print, printable};
 
 /// Imports a nats-server store in the server's `store_dir`, unless that was done before.
@@ -48,6 +50,22 @@ pub(super) fn run(
         let count = conversion.dry_run(&mut report).map_err(failed)?;
         return Ok(format!("{count} streams can be imported. Nothing was written"));
     }
+    let Some(owner) = Owner::of(target) else {
+        let count = conversion.run(&mut report).map_err(failed)?;
+        return Ok(format!("Imported {count} streams into {}", home(target).display()));
+    };
+    let user = owner.user;
+    owner.create_store_dir(target).map_err(|error| {
+        format!("cannot create the store_dir of {} for user {user}: {error}", target.display())
+    })?;
     let count = conversion.run(&mut report).map_err(failed)?;
-    Ok(format!("Imported {count} streams into {}", home(target).display()))
+    let home = home(target);
+    let summary = format!("Imported {count} streams into {}", home.display());
+    match owner.give(&home) {
+        Ok(()) => Ok(format!("{summary}, for user {user}")),
+        Err(error) => Err(format!(
+            "{summary}, but cannot give them to user {user}: {error}. Run `chown -R {user}` on \
+             that directory"
+        )),
+    }
 }
