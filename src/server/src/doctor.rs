@@ -24,7 +24,7 @@ pub fn examine(options: &Options) -> (String, bool) {
     let root = Path::new("/");
     let mut machine = Machine::probe(options, cores::governor(root, options));
     machine.failure = machine.failure.or_else(|| cores::try_options(options).err());
-    let mut findings = Vec::from(machine.findings());
+    let mut findings = machine.findings();
     findings.extend(cores::findings(root, options));
     match options.jetstream.as_ref().map(|config| Trial::run(Path::new(&config.store_dir))) {
         None => findings.push(ok("JetStream is off, so no store was tried.".to_owned())),
@@ -51,8 +51,6 @@ struct Machine {
     io_uring: Result<(), String>,
     /// The error, if no I/O backend works or the host cannot honour an option.
     failure: Option<String>,
-    /// Whether a seccomp filter is active.
-    is_filtered: bool,
     /// Bytes of memory that may be locked; `None` without a limit.
     locked_bytes_max: Option<u64>,
     /// The result of registering the buffer pool of a server with one shard.
@@ -83,8 +81,6 @@ struct Finding {
 
 impl Machine {
     fn probe(options: &Options, governor: Option<String>) -> Self {
-        let read = |path: &str| fs::read_to_string(path).ok().map(|text| text.trim().to_owned());
-        let status = read("/proc/self/status").unwrap_or_default();
         let io_uring = uring::probe().map_err(|error| error.to_string());
         let epoll = || Epoll::new(BusyPoll::Off).err().map(|error| error.to_string());
         // The server does not raise this limit, unlike that of open files.
@@ -96,7 +92,6 @@ impl Machine {
             kernel: uname().release().to_string_lossy().into_owned(),
             failure: if io_uring.is_ok() { None } else { epoll() },
             io_uring,
-            is_filtered: status.lines().any(|line| line.starts_with("Seccomp:\t2")),
             locked_bytes_max,
             pool: pool.unwrap_or_default(),
             wants_epoll: options.io == Io::Epoll,
@@ -110,42 +105,33 @@ impl Machine {
         }
     }
 
-    fn findings(&self) -> [Finding; 9] {
-        [
-            self.sockets(),
-            self.filter(),
-            self.locked_memory(),
-            self.registered_buffers(),
-            self.zero_copy(),
-            self.memory(),
-            self.descriptors(),
-            self.cpu_time(),
-            self.frequency(),
-        ]
+    fn findings(&self) -> Vec<Finding> {
+        let mut findings = vec![self.sockets()];
+        // These matter only with io_uring. On epoll they would repeat one cause, with remedies that
+        // do not help.
+        if self.io_uring.is_ok() && !self.wants_epoll {
+            findings.extend([self.locked_memory(), self.registered_buffers(), self.zero_copy()]);
+        }
+        findings.extend([self.memory(), self.descriptors(), self.cpu_time(), self.frequency()]);
+        findings
     }
 
     fn sockets(&self) -> Finding {
+        const COST: &str = "Latency is about the same, but messages take more CPU time, and there \
+                            are no zero-copy sends or registered buffers.";
         let kernel = &self.kernel;
         match &self.io_uring {
+            Ok(()) if self.wants_epoll => warning(
+                format!("Linux {kernel} allows io_uring, but io is set to epoll. {COST}"),
+                "Remove that option.",
+            ),
             Ok(()) => ok(format!("Linux {kernel} allows io_uring.")),
+            // The error names the cause: a seccomp profile, a sysctl, a limit or an old kernel.
             Err(error) => warning(
                 format!(
-                    "Linux {kernel} does not allow io_uring, so epoll serves: latency is about the same, but small \
-                     messages take more CPU time."
+                    "io_uring is not available on this Linux {kernel}, so epoll serves. {COST}"
                 ),
                 &format!("{error}."),
-            ),
-        }
-    }
-
-    fn filter(&self) -> Finding {
-        match (self.is_filtered, &self.io_uring) {
-            (false, _) => ok("No seccomp filter restricts system calls.".to_owned()),
-            (true, Ok(())) => ok("The seccomp filter allows all that is needed.".to_owned()),
-            (true, Err(_)) => warning(
-                "A seccomp filter restricts system calls; it costs io_uring, and nothing else."
-                    .to_owned(),
-                "Docker: --security-opt seccomp=PROFILE; Kubernetes: securityContext.seccompProfile.",
             ),
         }
     }
@@ -172,19 +158,13 @@ impl Machine {
             let cost = "Large messages are sent from ordinary memory, for a little more CPU time";
             warning(format!("Registered buffers are not used: {reason}. {cost}."), remedy)
         };
-        if self.wants_epoll {
-            return unused("io is set to epoll", "Remove that option.");
-        }
         match self.pool {
             PoolState::Registered | PoolState::Idle => ok(format!(
                 "Registered buffers work: a server with one shard has a pool of {} KiB. \
                  registered_buffers in /varz counts its zero-copy, copied and fallback sends.",
                 RegisteredPool::size_for(self.locked_bytes_max, 1) >> 10
             )),
-            PoolState::Unsupported => unused(
-                "they need io_uring and Linux 6.15",
-                "Upgrade the kernel, and allow io_uring.",
-            ),
+            PoolState::Unsupported => unused("they need Linux 6.15", "Upgrade the kernel."),
             PoolState::LimitTooLow => unused("the locked memory limit is too low", RAISE_MEMLOCK),
             PoolState::Refused => {
                 unused("this user's processes have locked too much memory", RAISE_MEMLOCK)
@@ -194,16 +174,10 @@ impl Machine {
 
     /// Every kernel that passes the probe of io_uring has zero-copy sends. They lock their memory.
     fn zero_copy(&self) -> Finding {
-        let unused = |reason: &str, remedy| {
-            let cost = "The kernel copies large messages, for a little more CPU time";
-            warning(format!("Zero-copy sends are not used: {reason}. {cost}."), remedy)
-        };
-        if self.wants_epoll {
-            unused("io is set to epoll", "Remove that option.")
-        } else if self.io_uring.is_err() {
-            unused("they need io_uring and Linux 6.1", "Upgrade the kernel, and allow io_uring.")
-        } else if self.locked_bytes_max.is_some_and(|bytes| bytes <= ZERO_COPY_BYTES_MIN as u64) {
-            unused("the locked memory limit is too low", RAISE_MEMLOCK)
+        if self.locked_bytes_max.is_some_and(|bytes| bytes <= ZERO_COPY_BYTES_MIN as u64) {
+            let text = "Zero-copy sends are not used: the locked memory limit is too low. The \
+                        kernel copies large messages, for a little more CPU time.";
+            warning(text.to_owned(), RAISE_MEMLOCK)
         } else {
             ok(format!(
                 "Zero-copy sends are available, for {} KiB and more to another host. A connection \
@@ -300,7 +274,6 @@ mod tests {
             kernel: "6.12.0".to_owned(),
             io_uring: Ok(()),
             failure: None,
-            is_filtered: false,
             locked_bytes_max: None,
             pool: PoolState::Registered,
             wants_epoll: false,
@@ -328,10 +301,10 @@ mod tests {
     fn each_restriction_is_a_finding_with_a_remedy() {
         check(&good(), &[]);
         let forbidden = Err("forbidden".to_owned());
-        let docker = Machine { io_uring: forbidden, is_filtered: true, ..good() };
-        check(&docker, &["epoll serves", "seccomp filter", "Zero-copy"]);
+        let docker = Machine { io_uring: forbidden, pool: PoolState::Unsupported, ..good() };
+        check(&docker, &["epoll serves"]);
         check(&Machine { locked_bytes_max: Some(64 << 10), ..good() }, &["64 KiB", "Zero-copy"]);
-        check(&Machine { wants_epoll: true, ..good() }, &["Registered buffers", "Zero-copy"]);
+        check(&Machine { wants_epoll: true, ..good() }, &["io is set to epoll"]);
         check(&Machine { memory_bytes_max: Some(2 << 30), ..good() }, &[]);
         check(&Machine { memory_bytes_max: Some(256 << 20), ..good() }, &["limit is 256 MiB"]);
         check(&Machine { pool: PoolState::Unsupported, ..good() }, &["Linux 6.15"]);

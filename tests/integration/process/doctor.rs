@@ -25,8 +25,12 @@ fn a_new_store_is_tried_and_nothing_is_left() {
     let dir = tempfile::tempdir().unwrap();
     let (code, report) = examine(&dir.path().join("new/store"));
     assert_eq!(code, Some(0), "{report}");
-    for part in ["is writable", "fsync takes", "memory limit", "Registered buffers", "Zero-copy"] {
+    for part in ["is writable", "fsync takes", "memory limit"] {
         assert!(report.contains(part), "{part}: {report}");
+    }
+    let is_epoll = report.contains("epoll serves") || report.contains("io is set to epoll");
+    for part in ["Registered buffers", "Zero-copy"] {
+        assert_eq!(report.contains(part), !is_epoll, "{part}: {report}");
     }
     assert!(entries(dir.path()).is_empty());
 }

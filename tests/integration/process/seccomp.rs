@@ -55,6 +55,7 @@ fn the_doctor_names_a_filter_and_its_remedy() {
     refuse(IO_URING, libc::EPERM);
     let filtered = examine();
     assert!(filtered.contains("so epoll serves") && filtered.contains("seccomp="), "{filtered}");
+    assert!(!filtered.contains("Upgrade the kernel"), "{filtered}");
     assert!(filtered.ends_with("can serve here.\n"), "{filtered}");
 }
 
