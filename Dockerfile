@@ -1,9 +1,9 @@
-# A minimal image with the paths, ports and entry point of the official nats image.
+# An image that takes the place of the official `nats` and `nats:alpine` images.
 #
 #   docker build -t ringmesh .
 #   docker run -p 4222:4222 -p 8222:8222 ringmesh
 
-FROM rust:1-bookworm AS build
+FROM docker.io/library/rust:1-bookworm AS build
 WORKDIR /source
 COPY . .
 # For `ringmesh -v` and INFO: --build-arg RINGMESH_COMMIT=$(git rev-parse HEAD)
@@ -12,10 +12,10 @@ RUN scripts/build-static /nats-server \
  && scripts/packaging/image-root /nats-server /image \
  && scripts/package --licences /image/usr/share/doc/ringmesh/THIRD-PARTY-LICENSES
 
-FROM scratch
+# scripts/packaging/image builds this stage alone, also for other architectures, so it has no RUN.
+# Like the official images, it runs as root: volumes and configuration files often belong to root.
+FROM docker.io/library/alpine:3.22
 COPY --from=build /image/ /
-ENV PATH=/usr/local/bin:/
 EXPOSE 4222 6222 8222
-USER 1000:1000
-ENTRYPOINT ["/nats-server"]
-CMD ["--config", "/etc/nats/nats-server.conf"]
+ENTRYPOINT ["docker-entrypoint.sh"]
+CMD ["nats-server", "--config", "/etc/nats/nats-server.conf"]

@@ -18,8 +18,8 @@ jobs:
       fail-fast: false
       matrix:
         step:
-          [full, epoll, older, features, simulations, mutants, differential, fuzz, soak, asan,
-           loom, msrv, deny]
+          [full, epoll, older, features, simulations, mutants, differential, fuzz, soak, package,
+           image, asan, loom, msrv, deny]
     runs-on: ubuntu-24.04
     timeout-minutes: 240
     steps:
@@ -32,6 +32,8 @@ jobs:
       - uses: ./.github/actions/tools
       - if: matrix.step == 'deny'
         uses: taiki-e/install-action@cargo-deny
+      - if: matrix.step == 'package'
+        run: sudo apt-get install -y debian-archive-keyring debootstrap systemd-container
       - run: .ci/nightly ${{ matrix.step }}
         env:
           NIGHTLY_SEED: ${{ inputs.seed }}

@@ -29,10 +29,11 @@ jobs:
         if: github.event_name == 'push'
         run: scripts/release-notes "${GITHUB_REF_NAME#v}"
       - run: scripts/check-fixtures
-      - name: Install the cross toolchain
+      - name: Install the cross toolchain, and the tools that try the packages
         run: |
           sudo apt-get update
-          sudo apt-get install -y gcc-aarch64-linux-gnu libc6-dev-arm64-cross qemu-user skopeo
+          sudo apt-get install -y gcc-aarch64-linux-gnu libc6-dev-arm64-cross qemu-user podman skopeo \
+            debian-archive-keyring debootstrap systemd-container
           rustup target add aarch64-unknown-linux-gnu
       - run: scripts/package
         env:
@@ -42,6 +43,8 @@ jobs:
           sudo apt-get install -y ./target/package/ringmesh_*_amd64.deb
           RINGMESH_BIN=/usr/bin/ringmesh cargo test --locked --test integration -- \
             protocol::transcripts:: upgrades::the_stores process::packaging::a_stream_survives_a_kill
+      - name: Try the amd64 package as a service, on another distribution
+        run: sudo scripts/check-deb target/package/ringmesh_*_amd64.deb "$(scripts/tools server)"
       - name: Try the arm64 binary
         run: scripts/check-arm64 target/package/ringmesh-*-linux-aarch64
       - name: Try the image
@@ -49,8 +52,7 @@ jobs:
           skopeo copy "oci-archive:$(echo target/package/*.oci.tar)" \
             "docker-archive:$RUNNER_TEMP/image.tar:ringmesh:candidate"
           docker load --input "$RUNNER_TEMP/image.tar"
-          docker run --detach --publish 127.0.0.1:8222:8222 ringmesh:candidate
-          curl --fail --retry 10 --retry-all-errors http://127.0.0.1:8222/healthz
+          scripts/check-image ringmesh:candidate
       - uses: actions/upload-artifact@v4
         with:
           name: release

@@ -1,16 +1,17 @@
-# Ringmesh in the official NATS chart. A single JetStream server imports the volume that
-# nats-server created. A JetStream cluster must not be upgraded in place: see docs/migration.md.
+# Three servers with JetStream, in the official NATS chart:
 #
-#   helm install nats nats/nats -f helm-values.yaml
+#   helm install ringmesh nats/nats -f helm-values.yaml
+#
+# Do not apply this to a JetStream cluster of nats-server. docs/kubernetes.md says how to move one.
 container:
   image:
     # Build the image, and push it to your own registry.
     repository: registry.example.com/ringmesh
-    tag: latest
-# The image runs as user 1000, which must be able to write to the JetStream volume. `fsGroup`
-# also makes the files that nats-server created as root readable.
-podTemplate:
-  merge:
-    spec:
-      securityContext:
-        fsGroup: 1000
+    # Name a version. With `latest`, `helm upgrade` sees no change and replaces no pod.
+    tag: 0.1.0
+config:
+  cluster:
+    enabled: true
+    replicas: 3
+  jetstream:
+    enabled: true

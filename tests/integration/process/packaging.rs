@@ -15,6 +15,8 @@ fn a_release_has_a_tarball_a_package_a_list_of_dependencies_and_right_checksums(
     let dir = tempfile::tempdir().unwrap();
     let mut package = Command::new(root().join("scripts/package"));
     package.arg("--binary").arg(RINGMESH.binary()).arg("--out").arg(dir.path());
+    // The image needs a registry. `.ci/nightly image` builds and starts it.
+    package.arg("--no-image");
     // Compressing a debug binary with xz would dominate the test.
     package.env("DPKG_DEB_COMPRESSOR_TYPE", "none");
     let made = succeed(&mut package);
@@ -49,21 +51,13 @@ fn a_release_has_a_tarball_a_package_a_list_of_dependencies_and_right_checksums(
     assert!(has("tokio") && has("ringmesh-ring") && !has("proptest"));
     let symbols = find(dir.path(), ".debug").expect("debug symbols");
     assert!(succeed(Command::new("nm").arg(symbols)).contains(" main\n"));
-    let image = find(dir.path(), ".oci.tar").expect("an image");
-    let read = |path: &str| -> serde_json::Value {
-        serde_json::from_str(&succeed(Command::new("tar").arg("-xOf").arg(&image).arg(path)))
-            .unwrap()
-    };
-    let follow = |descriptor: &serde_json::Value| {
-        read(&format!("blobs/{}", descriptor["digest"].as_str().unwrap().replace(':', "/")))
-    };
-    let manifest = follow(&follow(&read("index.json")["manifests"][0])["manifests"][0]);
-    assert_eq!(follow(&manifest["config"])["config"]["Entrypoint"][0], "/nats-server");
     if has_program("dpkg-deb") {
         let package = find(dir.path(), ".deb").unwrap();
-        let entries = succeed(Command::new("dpkg-deb").arg("--contents").arg(package));
+        let entries = succeed(Command::new("dpkg-deb").arg("--contents").arg(&package));
         assert!(entries.contains("./usr/bin/ringmesh\n"), "{entries}");
         assert!(generated.iter().all(|path| entries.contains(path)), "{entries}");
+        let script = succeed(Command::new("dpkg-deb").arg("--info").arg(package).arg("postinst"));
+        assert!(script.contains("useradd"), "{script}");
     }
 }
 
@@ -92,14 +86,14 @@ fn the_image_serves_as_another_user_under_the_paths_of_the_official_one() {
             .arg(RINGMESH.binary())
             .arg(&image),
     );
-    add_libraries(&image);
+    add_base(&image);
     // The runtime of the container adds this file.
     std::fs::write(image.join("etc/hosts"), "127.0.0.1 localhost\n").unwrap();
     succeed(Command::new("chmod").arg("755").arg(dir.path()));
     let inside = || {
         let mut command = Command::new("chroot");
         command.arg("--userspec=1000:1000").arg(&image).stdin(Stdio::null());
-        command.env_clear().env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin");
+        command.env_clear().env("PATH", "/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin");
         command
     };
     if !inside()
@@ -110,7 +104,7 @@ fn the_image_serves_as_another_user_under_the_paths_of_the_official_one() {
         return skipped("the container image: chroot is not allowed here");
     }
     let mut command = inside();
-    command.args(["/usr/local/bin/nats-server", "--config", "/etc/nats/nats-server.conf"]);
+    command.args(["docker-entrypoint.sh", "--config", "/etc/nats/nats-server.conf"]);
     command.args(["-a", "127.0.0.1", "-p", "-1", "-m", "-1", "-P", "/var/run/nats/nats.pid"]);
     command.args(["--cluster", "nats://127.0.0.1:-1", "--routes", "nats://localhost:1"]);
     let mut server = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
@@ -121,26 +115,31 @@ fn the_image_serves_as_another_user_under_the_paths_of_the_official_one() {
     let port: u16 = port.lines().next().unwrap().parse().unwrap();
     drop(Client::login(TcpStream::connect(("127.0.0.1", port)).unwrap(), ""));
     // Stop the server as the Helm chart does, by bare command name.
-    succeed(
-        inside().args(["nats-server", "-sl=term=/var/run/nats/nats.pid"]).env("PATH", PATH_INSIDE),
-    );
+    succeed(inside().args([
+        "docker-entrypoint.sh",
+        "nats-server",
+        "-sl=term=/var/run/nats/nats.pid",
+    ]));
     assert!(wait_exit(&mut server).is_some_and(|status| status.success()), "{}", log.text());
     // Name resolution works: the dial is refused rather than unresolved.
     assert!(log.text().contains("dial tcp 127.0.0.1:1: connect"), "{}", log.text());
 }
 
-/// The search path of the image, and that of `chroot` itself.
-const PATH_INSIDE: &str = "/usr/local/bin:/:/usr/sbin:/usr/bin";
-
-/// Test binaries are dynamically linked, so copy their libraries too.
-fn add_libraries(image: &Path) {
-    let text = Command::new("ldd").arg(RINGMESH.binary()).output().unwrap();
+/// Stands in for the image's base: a shell and `/var/run`. Also copies the libraries of the shell
+/// and of the server, because test binaries are linked dynamically.
+fn add_base(image: &Path) {
+    let text = Command::new("ldd").arg("/bin/sh").arg(RINGMESH.binary()).output().unwrap();
     let text = String::from_utf8(text.stdout).unwrap();
-    for library in text.split_whitespace().filter(|word| word.starts_with('/')) {
-        let target = image.join(library.trim_start_matches('/'));
+    let libraries =
+        text.split_whitespace().filter(|word| word.starts_with('/') && !word.ends_with(':'));
+    for file in libraries.chain(["/bin/sh"]) {
+        let target = image.join(file.trim_start_matches('/'));
         std::fs::create_dir_all(target.parent().unwrap()).unwrap();
-        std::fs::copy(library, target).unwrap();
+        std::fs::copy(file, target).unwrap();
     }
+    std::fs::create_dir(image.join("var")).unwrap();
+    std::os::unix::fs::symlink("../run", image.join("var/run")).unwrap();
+    std::fs::write(image.join("etc/nsswitch.conf"), "hosts: files dns\n").unwrap();
 }
 
 #[test]
