@@ -4,7 +4,6 @@ mod cores;
 mod store;
 
 use std::fmt::Write;
-use std::fs;
 use std::path::Path;
 
 use ringmesh_config::{Io, Options, usable_memory_bytes};
