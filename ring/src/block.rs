@@ -110,7 +110,7 @@ impl Deref for Block {
 /// The segments of one vectored send, with the progress of earlier short writes.
 ///
 /// Invariant: `sent <= len`.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Batch {
     segments: Vec<Segment>,
     len: usize,
@@ -155,6 +155,16 @@ impl Batch {
     #[must_use]
     pub fn segments(&self) -> usize {
         self.segments.len()
+    }
+
+    /// Replaces each owned segment with a shared one. `share` must keep the bytes as they are.
+    pub fn share_owned(&mut self, mut share: impl FnMut(Vec<u8>) -> Arc<Block>) {
+        for segment in &mut self.segments {
+            if let Segment::Own(bytes) = segment {
+                let end = u32::try_from(bytes.len()).expect("a block is smaller than 4 GiB");
+                *segment = Segment::Shared { block: share(std::mem::take(bytes)), start: 0, end };
+            }
+        }
     }
 
     /// Returns the segments for recycling.

@@ -12,8 +12,9 @@
 //! - an operation owns its buffers until its final completion.
 //!
 //! The caller must have at most one send in flight per socket, and must not close a socket that has
-//! operations in flight. A handle that is used after its close fails with [`Errno::BAD_FILE`], even
-//! if the kernel has reused the descriptor.
+//! operations in flight. A send that only awaits its [`Outcome::Released`] does not count for either
+//! rule. A handle that is used after its close fails with [`Errno::BAD_FILE`], even if the kernel
+//! has reused the descriptor.
 
 #![cfg_attr(not(test), warn(missing_docs))]
 
@@ -270,7 +271,8 @@ pub enum Op {
     CancelConnect,
     /// Shuts the socket down. With [`Direction::Both`], a pending receive ends with
     /// [`EndReason::Eof`] or an error, a pending send fails, and a wait for writability ends. If a
-    /// zero-copy send still awaits its acknowledgement, the connection is reset. Has no completion.
+    /// zero-copy send still awaits its [`Outcome::Released`], the connection is reset, which frees
+    /// that memory. Has no completion.
     Shutdown {
         /// A connected socket.
         socket: Socket,
@@ -325,7 +327,8 @@ impl Op {
             }
             Self::Send { batch, .. } => {
                 let error = Some(error);
-                Some(Outcome::Sent { batch, bytes: 0, error, copied: false, timely: true })
+                let zero_copy = ZeroCopy::Unused;
+                Some(Outcome::Sent { batch, bytes: 0, error, zero_copy, timely: true })
             }
             Self::AwaitWritable { .. } => Some(Outcome::Writable),
             Self::Connect { .. } => Some(Outcome::ConnectFailed { error }),
@@ -357,10 +360,24 @@ pub enum SendMode {
     Try,
     /// Waits until at least one byte is written.
     Wait,
-    /// Like `Wait`, but zero-copy where possible. [`Outcome::Sent`] is delivered once the kernel
-    /// releases the buffers. A batch that is mostly in the ring's [`RegisteredPool`] is sent from
-    /// the fixed buffer, which spares pinning its pages.
+    /// Like `Wait`, but zero-copy where possible. The kernel reads the memory until the peer has
+    /// acknowledged it, so the ring sends from a clone of the batch, and returns that clone with
+    /// [`Outcome::Released`]. Cloning copies [owned](Segment::Own) segments: share them instead.
+    ///
+    /// A batch that is mostly in the ring's [`RegisteredPool`] is sent from the fixed buffer, which
+    /// spares pinning its pages.
     ZeroCopy,
+}
+
+/// What became of a send's request for [`SendMode::ZeroCopy`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ZeroCopy {
+    /// The send had another mode, or wrote nothing.
+    Unused,
+    /// The backend is epoll, or the send would exceed the limit of locked memory.
+    Unavailable,
+    /// The kernel refers to the bytes that were written. [`Outcome::Released`] follows.
+    Pending,
 }
 
 /// An operation's token and result.
@@ -397,7 +414,7 @@ pub enum Outcome {
         /// Why the receive ended.
         reason: EndReason,
     },
-    /// A send completed.
+    /// The socket has taken bytes, or the send has failed. The next send may start.
     Sent {
         /// The batch that was pushed; [`Batch::advance`] has not been called.
         batch: Batch,
@@ -405,10 +422,22 @@ pub enum Outcome {
         bytes: usize,
         /// A fatal connection error. A full send buffer is not an error.
         error: Option<Errno>,
-        /// For [`SendMode::ZeroCopy`]: whether the kernel fell back to copying.
-        copied: bool,
+        /// Whether the kernel still refers to the bytes.
+        zero_copy: ZeroCopy,
         /// Whether the completion was delivered promptly, rather than after the ring slept.
         timely: bool,
+    },
+    /// The kernel no longer refers to the memory of a zero-copy send. That takes a round trip, or
+    /// as long as the peer does not read. The socket may have been closed meanwhile.
+    Released {
+        /// The ring's clone of the batch.
+        batch: Batch,
+        /// The bytes that [`Outcome::Sent`] has reported.
+        bytes: usize,
+        /// Whether the kernel copied the bytes after all. This is reliable only if no earlier send
+        /// of the socket awaited its release: Linux also reports a copy for a send that has joined
+        /// the packet of its predecessor.
+        copied: bool,
     },
     /// The socket is writable or has hung up. The next send reports any error.
     Writable,
@@ -430,7 +459,12 @@ impl Outcome {
     /// Whether this is the operation's last completion.
     #[must_use]
     pub const fn is_final(&self) -> bool {
-        !matches!(self, Self::Accepted { .. } | Self::Received { .. })
+        !matches!(
+            self,
+            Self::Accepted { .. }
+                | Self::Received { .. }
+                | Self::Sent { zero_copy: ZeroCopy::Pending, .. }
+        )
     }
 }
 

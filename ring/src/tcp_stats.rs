@@ -9,6 +9,8 @@ use crate::{Socket, socket};
 pub struct TcpStats {
     /// The smoothed round-trip time.
     pub rtt: Duration,
+    /// The shortest round-trip time of the last minutes, which excludes the time in queues.
+    pub rtt_min: Duration,
     /// The peer's receive window in bytes; `None` before Linux 5.4.
     pub peer_window: Option<u32>,
     /// The maximum segment size in bytes.
@@ -47,6 +49,7 @@ impl TcpStats {
         let has_window = len > std::mem::offset_of!(libc::tcp_info, tcpi_snd_wnd);
         Some(Self {
             rtt: Duration::from_micros(info.tcpi_rtt.into()),
+            rtt_min: Duration::from_micros(info.tcpi_min_rtt.into()),
             peer_window: has_window.then_some(info.tcpi_snd_wnd),
             mss: info.tcpi_snd_mss,
             unacked_bytes: queued.saturating_sub(info.tcpi_notsent_bytes),

@@ -7,7 +7,7 @@
 mod support;
 
 use ringmesh_ring::{
-    Batch, Direction, EndReason, Errno, Op, Ring, Segment, SendMode, Socket, Token,
+    Batch, Direction, EndReason, Errno, Op, Ring, Segment, SendMode, Socket, Token, ZeroCopy,
 };
 use std::sync::Arc;
 use std::time::Duration;
@@ -74,6 +74,7 @@ suite! {
     registered_blocks_arrive_between_their_control_lines
     a_registered_block_is_not_reused_during_its_send
     shutdown_ends_a_send_that_the_peer_never_acknowledges
+    zero_copy_sends_follow_each_other_and_outlive_their_socket
     an_empty_batch_is_sent_at_once
     tokens_come_back_unchanged
     the_clock_does_not_go_backwards
@@ -700,17 +701,25 @@ fn zero_copy_send_reports_fallback<W: World>(mut harness: Harness<W>) {
     while at < sent.len() {
         let batch = own(&sent[at..]);
         let send = harness.push(Op::Send { socket, batch, mode: SendMode::ZeroCopy });
-        let (batch, bytes, copied) = harness.until(|harness| {
+        let (batch, bytes, zero_copy) = harness.until(|harness| {
             peer.read(&mut output);
-            assert!(harness.count(send) <= 1, "an operation ends once");
             harness.take(send, |seen| match seen {
-                Seen::Sent { batch, bytes, error: None, copied } => {
-                    Some((batch.slices().collect::<Vec<_>>().concat(), *bytes, *copied))
+                Seen::Sent { batch, bytes, error: None, zero_copy } => {
+                    Some((batch.slices().collect::<Vec<_>>().concat(), *bytes, *zero_copy))
                 }
                 _ => None,
             })
         });
         assert!(bytes > 0 && batch == sent[at..], "the batch comes back as it was");
+        let copied = zero_copy == ZeroCopy::Unavailable
+            || harness.until(|harness| {
+                peer.read(&mut output);
+                harness.take(send, |seen| match seen {
+                    Seen::Released { copied } => Some(*copied),
+                    _ => None,
+                })
+            });
+        assert_eq!(harness.count(send), 0, "an operation ends once");
         assert!(harness.world.copies().is_none_or(|copies| copies == copied));
         at += bytes;
     }

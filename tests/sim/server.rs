@@ -288,11 +288,18 @@ impl Server {
             }
             assert!(sim.step().unwrap(), "the server does not end: {sockets:?} sockets are open");
         }
+        let spent = self.sim.world().now() - began;
+        // The kernel keeps the memory of a zero-copy send to a silent peer until it gives up.
+        self.sim.run_until(|sim| sim.world().unreleased_sends() == 0, STEPS_MAX).unwrap();
         self.check_no_leaks();
         // Half of this is for clients that do not read their final output, the rest for late
         // completions.
-        let spent = self.sim.world().now() - began;
         assert!(spent < Duration::from_secs(2), "the server took {spent:?} to end");
+    }
+
+    /// The memory for output that counts towards `max_pending_total`.
+    pub fn pending_bytes(&self) -> usize {
+        self.shared.pending_bytes.load(Ordering::Relaxed)
     }
 
     #[track_caller]

@@ -26,6 +26,7 @@ use crate::socket::{self, close};
 use crate::{
     Batch, BusyPoll, Clocks, Completion, Counters, Doorbell, EndReason, Errno, Op, Outcome,
     OwnedSocket, RECEIVE_BYTES_MAX, RecvBuffer, Ring, SendMode, Socket, TcpStats, Time, Token,
+    ZeroCopy,
 };
 use calls::{ENDED, Poller, READABLE, SLICES_MAX, URGENT, WRITABLE};
 use sockets::{PendingRead, PendingWrite, ReadKind, Sockets};
@@ -135,17 +136,18 @@ impl Epoll {
     fn push_send(&mut self, token: Token, socket: Socket, batch: Batch, mode: SendMode) {
         let (bytes, error) = self.send(socket, &batch);
         let is_complete = bytes == batch.remaining();
-        let copied = mode == SendMode::ZeroCopy;
-        self.counters.fallback_sends += u64::from(copied);
+        let wants_zero_copy = mode == SendMode::ZeroCopy;
+        self.counters.fallback_sends += u64::from(wants_zero_copy);
+        let zero_copy = if wants_zero_copy { ZeroCopy::Unavailable } else { ZeroCopy::Unused };
         if mode == SendMode::Try && is_complete && error.is_none() {
-            let outcome = Outcome::Sent { batch, bytes, error, copied, timely: true };
+            let outcome = Outcome::Sent { batch, bytes, error, zero_copy, timely: true };
             return self.early.push(Completion { token, outcome });
         }
         if mode != SendMode::Try && bytes == 0 && !is_complete && error.is_none() {
-            let writing = PendingWrite::Send { token, batch, copies: copied };
+            let writing = PendingWrite::Send { token, batch, zero_copy };
             return self.push_writing(token, socket, writing);
         }
-        self.finish(token, Outcome::Sent { batch, bytes, error, copied, timely: true });
+        self.finish(token, Outcome::Sent { batch, bytes, error, zero_copy, timely: true });
     }
 
     fn push_writing(&mut self, token: Token, socket: Socket, writing: PendingWrite) {
@@ -153,9 +155,13 @@ impl Epoll {
             Ok(()) => self.sockets.at(socket).writing = Some(writing),
             Err(error) => {
                 let outcome = match writing {
-                    PendingWrite::Send { batch, copies: copied, .. } => {
-                        Outcome::Sent { batch, bytes: 0, error: Some(error), copied, timely: true }
-                    }
+                    PendingWrite::Send { batch, zero_copy, .. } => Outcome::Sent {
+                        batch,
+                        bytes: 0,
+                        error: Some(error),
+                        zero_copy,
+                        timely: true,
+                    },
                     PendingWrite::Writable { .. } => Outcome::Writable,
                     PendingWrite::Connect { dialled, .. } => {
                         close(dialled);
@@ -254,14 +260,14 @@ impl Epoll {
         let (token, outcome) = match writing {
             PendingWrite::Writable { token } => (token, Outcome::Writable),
             PendingWrite::Connect { token, dialled } => (token, self.connected(dialled)),
-            PendingWrite::Send { token, batch, copies: copied } => {
+            PendingWrite::Send { token, batch, zero_copy } => {
                 let (bytes, error) = self.send(socket, &batch);
                 if bytes == 0 && error.is_none() && batch.remaining() > 0 {
-                    let writing = PendingWrite::Send { token, batch, copies: copied };
+                    let writing = PendingWrite::Send { token, batch, zero_copy };
                     self.sockets.at(socket).writing = Some(writing);
                     return;
                 }
-                (token, Outcome::Sent { batch, bytes, error, copied, timely: true })
+                (token, Outcome::Sent { batch, bytes, error, zero_copy, timely: true })
             }
         };
         done.push(Completion { token, outcome });

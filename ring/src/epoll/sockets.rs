@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use crate::{Batch, OwnedSocket, Socket, Token};
+use crate::{Batch, OwnedSocket, Socket, Token, ZeroCopy};
 
 /// Socket states, indexed by file descriptor, and the ready queue.
 ///
@@ -45,7 +45,7 @@ pub(super) enum ReadKind {
 
 /// An operation that waits for writability.
 pub(super) enum PendingWrite {
-    Send { token: Token, batch: Batch, copies: bool },
+    Send { token: Token, batch: Batch, zero_copy: ZeroCopy },
     Writable { token: Token },
     Connect { token: Token, dialled: OwnedSocket },
 }

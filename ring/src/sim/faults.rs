@@ -26,7 +26,7 @@ pub struct Faults {
     /// A [`SendMode::Try`](crate::SendMode::Try) writes nothing despite free buffer space; other
     /// sends are delayed by a turn.
     pub refuse_send: u32,
-    /// The notification of a zero-copy send comes late, by at most
+    /// The notification of a zero-copy send takes longer than a round trip, by at most
     /// [`zero_copy_late_max`](Self::zero_copy_late_max).
     pub zero_copy_late: u32,
     /// See [`zero_copy_late`](Self::zero_copy_late).

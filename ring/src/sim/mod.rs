@@ -27,6 +27,7 @@ mod server;
 mod trace;
 mod turn;
 mod world;
+mod zero_copy;
 
 #[cfg(test)]
 mod tests;

@@ -76,7 +76,7 @@ pub(super) struct End {
     flight: VecDeque<(Time, Packet)>,
     flight_bytes: usize,
     /// The arrival time of the last packet, which keeps delivery in order.
-    arrival_last: Time,
+    pub(super) arrival_last: Time,
     /// Whether a retransmission timeout is scheduled for the packets in flight.
     pub(super) is_timeout_armed: bool,
     waiting: VecDeque<u8>,

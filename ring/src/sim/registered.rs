@@ -1,17 +1,21 @@
 //! The registered pool of a simulated ring. The memory is real; only the kernel's table is not.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
 
 use super::SimOptions;
 use crate::registered::registration::{BufferTable, FixedSend, Registration};
-use crate::{Completion, Counters, FileOp, Op, Outcome, RegisteredPool, SendMode, Time, Token};
+use crate::{
+    Completion, Counters, FileOp, Op, Outcome, RegisteredPool, SendMode, Time, Token, ZeroCopy,
+};
 
 pub(super) struct FixedBuffers {
     registration: Registration,
     table: Table,
     /// The fixed-buffer sends in flight.
     sends: BTreeMap<Token, FixedSend>,
+    /// The zero-copy sends that await their notification; `None` for those from ordinary memory.
+    unreleased: VecDeque<(Token, Option<FixedSend>)>,
     pub(super) counters: Counters,
 }
 
@@ -21,6 +25,7 @@ impl FixedBuffers {
             registration: Registration::new(RegisteredPool::new(options.pool_bytes)),
             table: Table { refuses: options.refuses_pool },
             sends: BTreeMap::new(),
+            unreleased: VecDeque::new(),
             counters: Counters::default(),
         }
     }
@@ -43,10 +48,16 @@ impl FixedBuffers {
 
     /// Releases what the turn's completions held. The ring does not wake for idle checks.
     pub(super) fn end_turn(&mut self, now: Time, done: &[Completion]) {
-        for sent in
-            done.iter().filter(|completion| matches!(completion.outcome, Outcome::Sent { .. }))
-        {
-            self.sends.remove(&sent.token);
+        for Completion { token, outcome } in done {
+            if let Outcome::Sent { zero_copy, .. } = outcome {
+                let send = self.sends.remove(token);
+                if *zero_copy == ZeroCopy::Pending {
+                    self.unreleased.push_back((*token, send));
+                }
+            } else if let Outcome::Released { .. } = outcome {
+                let at = self.unreleased.iter().position(|(of, _)| of == token);
+                self.unreleased.remove(at.expect("a release follows its send"));
+            }
         }
         self.registration.release_if_idle(&mut self.table, now);
     }

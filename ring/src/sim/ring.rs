@@ -46,6 +46,7 @@ impl SimRing {
             rung: false,
             pushed: Vec::new(),
             deferred: Vec::new(),
+            released: Vec::new(),
             dialed: VecDeque::new(),
             file_results: VecDeque::new(),
             touched: BTreeSet::new(),
@@ -197,6 +198,7 @@ impl Drop for SimRing {
         let state = &mut world.rings[self.id.0];
         state.is_dropped = true;
         drop(mem::take(&mut state.pushed));
+        state.released.clear();
         let is_last = world.rings.iter().all(|ring| ring.server != self.server || ring.is_dropped);
         if is_last && world.servers[self.server].is_up {
             world.bring_down(self.server, false);

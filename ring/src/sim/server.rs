@@ -78,8 +78,6 @@ pub(super) struct Sending {
     pub(super) ring: usize,
     pub(super) token: Token,
     pub(super) op: SendOp,
-    /// The pending zero-copy notification.
-    pub(super) notification: Option<Notification>,
 }
 
 /// The pending operation on a socket's write side.
@@ -87,13 +85,6 @@ pub(super) enum SendOp {
     Batch(Batch, SendMode),
     /// A wait for writability.
     AwaitWritable,
-}
-
-#[derive(Clone, Copy)]
-pub(super) struct Notification {
-    pub(super) at: Time,
-    pub(super) bytes: usize,
-    pub(super) copied: bool,
 }
 
 /// The state that the world keeps about a ring.
@@ -105,6 +96,8 @@ pub(super) struct RingState {
     pub(super) pushed: Vec<(Token, Op)>,
     /// Send completions deferred until after a sleep.
     pub(super) deferred: Vec<Completion>,
+    /// The notifications of zero-copy sends that have come since the last turn.
+    pub(super) released: Vec<Completion>,
     pub(super) dialed: VecDeque<(Token, Result<EndId, Errno>)>,
     /// Completed file operations.
     pub(super) file_results: VecDeque<(Token, FileOutcome)>,
@@ -407,6 +400,7 @@ impl World {
         let rings = self.rings.iter_mut().filter(|ring| ring.server == server);
         for ring in rings {
             ring.pushed.clear();
+            ring.released.clear();
             ends.extend(ring.dialed.drain(..).filter_map(|(_, dialed)| dialed.ok()));
         }
         for end in ends {

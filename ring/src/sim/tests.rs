@@ -78,6 +78,7 @@ impl Echo {
                 rest.append(&mut connection.pending);
                 connection.pending = rest;
             }
+            Outcome::Released { .. } => {}
             Outcome::Writable
             | Outcome::Connected { .. }
             | Outcome::ConnectFailed { .. }
@@ -201,6 +202,7 @@ fn echo_run(seed: u64, faults: Faults) -> (u64, Counts) {
     let closed =
         |simulation: &mut Simulation<Echo>| simulation.node(id).unwrap().ring.sockets_open() == 1;
     simulation.run_until(closed, STEPS_MAX).unwrap();
+    simulation.run_until(|_| world.unreleased_sends() == 0, STEPS_MAX).unwrap();
     let echo = simulation.node(id).unwrap();
     assert_eq!(echo.ring.buffers_held(), 0);
     assert!(echo.ring.in_flight() <= 1, "the accept, or nothing");
@@ -430,16 +432,31 @@ fn deferred_send_completions_are_delivered_first() {
 }
 
 #[test]
-fn a_zero_copy_send_keeps_its_batch_until_the_late_notice() {
-    let late = Faults { zero_copy_late: 10_000, ..Faults::NONE };
-    let (mut ring, socket, peer) = pair(SimOptions { faults: late, ..SimOptions::default() });
-    ring.push(Token::new(1, 1), send(socket, b"hello", SendMode::ZeroCopy));
-    assert!(turn(&mut ring).is_empty());
-    assert_eq!(peer.received(), b"hello", "the bytes have left long since");
+fn a_zero_copy_send_is_released_by_its_acknowledgement() {
+    let (mut ring, socket, peer) = pair(SimOptions::default());
+    let world = ring.world().clone();
+    let one_way = Duration::from_millis(10);
+    world.set_faults(Faults { latency_min: one_way, latency_max: one_way, ..Faults::NONE });
+    let send_hello = |ring: &mut SimRing| {
+        ring.push(Token::new(1, 1), send(socket, b"hello", SendMode::ZeroCopy));
+        let done = turn(ring);
+        assert!(matches!(done[0].outcome, Outcome::Sent { bytes: 5, .. }), "{done:?}");
+    };
+    let is_released_after = |ring: &mut SimRing, span| {
+        world.advance(span);
+        turn(ring).iter().any(|done| matches!(done.outcome, Outcome::Released { bytes: 5, .. }))
+    };
+    send_hello(&mut ring);
+    assert!(!is_released_after(&mut ring, one_way));
+    assert_eq!(peer.received(), b"hello");
     assert_eq!(ring.in_flight(), 2, "the accept and the send");
-    ring.world().advance(Duration::from_secs(1));
-    let done = turn(&mut ring);
-    assert!(matches!(done[0].outcome, Outcome::Sent { bytes: 5, error: None, .. }), "{done:?}");
+    assert!(is_released_after(&mut ring, one_way));
+
+    world.partition(ring.ip(), peer.address().ip());
+    send_hello(&mut ring);
+    assert!(!is_released_after(&mut ring, Duration::from_secs(60)));
+    world.heal_all();
+    assert!(is_released_after(&mut ring, Duration::from_secs(1)));
 }
 
 #[test]

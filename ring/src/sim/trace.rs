@@ -35,10 +35,11 @@ impl Trace {
                 self.bytes(bytes);
             }
             Outcome::ReceiveEnded { reason } => self.reason(*reason),
-            Outcome::Sent { batch: _, bytes, error, copied, timely: _ } => {
-                self.tagged(if *copied { 6 } else { 5 }, number(*error));
+            Outcome::Sent { batch: _, bytes, error, zero_copy: _, timely: _ } => {
+                self.tagged(5, number(*error));
                 self.fold(*bytes as u64);
             }
+            Outcome::Released { batch: _, bytes: _, copied } => self.tagged(6, i32::from(*copied)),
             Outcome::Writable => self.tagged(9, 0),
             Outcome::File(outcome) => self.tagged(15, number(outcome.error())),
             Outcome::Connected { socket } => self.tagged(7, socket.id().fd),

@@ -10,11 +10,11 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use super::network::{EndId, Packet};
-use super::server::{Accept, BufferCount, Notification, Receive, SendOp, Sending, Stream, number};
-use super::world::{Dialer, Event, World};
+use super::server::{Accept, BufferCount, Receive, SendOp, Sending, Stream, number};
+use super::world::{Dialer, World};
 use crate::{
     Batch, Completion, Direction, EndReason, Errno, Op, Outcome, OwnedSocket, RECEIVE_BYTES_MAX,
-    RecvBuffer, SendMode, Time, Token, WallTime,
+    RecvBuffer, SendMode, Time, Token, WallTime, ZeroCopy,
 };
 
 /// A turn's completions, grouped by the source within which they are ordered.
@@ -27,6 +27,8 @@ struct Completions {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Source {
     Socket(usize),
+    /// The notifications of zero-copy sends.
+    Releases,
     Unordered(usize),
 }
 
@@ -39,7 +41,9 @@ impl Completions {
     /// Whether the queue holds exactly `sends` fully successful sends and nothing else.
     fn has_only_full_sends(&self, sends: usize) -> bool {
         let is_full_send = |completion: &Completion| match &completion.outcome {
-            Outcome::Sent { batch, bytes, error: None, .. } => *bytes == batch.remaining(),
+            Outcome::Sent { batch, bytes, error: None, zero_copy: ZeroCopy::Unused, .. } => {
+                *bytes == batch.remaining()
+            }
             _ => false,
         };
         let all = || self.by_source.values().flatten();
@@ -113,6 +117,9 @@ impl World {
         self.complete_dials(ring, &mut completions);
         while let Some((token, outcome)) = self.rings[ring].file_results.pop_front() {
             completions.unordered(token, Outcome::File(outcome));
+        }
+        for released in mem::take(&mut self.rings[ring].released) {
+            completions.by_source.entry(Source::Releases).or_default().push_back(released);
         }
         self.poll_sockets(ring, &mut completions);
         if may_sleep && completions.has_only_full_sends(tries) {
@@ -194,6 +201,7 @@ impl World {
             Outcome::Accepted { .. }
             | Outcome::AcceptEnded { .. }
             | Outcome::ReceiveEnded { .. }
+            | Outcome::Released { .. }
             | Outcome::Writable
             | Outcome::Connected { .. }
             | Outcome::ConnectFailed { .. }
@@ -209,6 +217,7 @@ impl World {
         by_time
             || !state.pushed.is_empty()
             || !state.dialed.is_empty()
+            || !state.released.is_empty()
             || !state.file_results.is_empty()
             || self.is_rung(ring)
             || self.has_ready_socket(ring)
@@ -249,13 +258,10 @@ impl World {
         let receives = |receive: Receive| {
             receive.fresh || receive.cancelled || self.end_ref(end).is_readable()
         };
-        let sends = |sending: &Sending| match sending.notification {
-            Some(notification) => notification.at <= self.now,
-            None => match &sending.op {
-                SendOp::Batch(batch, _) if batch.remaining() == 0 => true,
-                SendOp::Batch(..) => self.is_writable(end),
-                SendOp::AwaitWritable => self.polls_writable(end),
-            },
+        let sends = |sending: &Sending| match &sending.op {
+            SendOp::Batch(batch, _) if batch.remaining() == 0 => true,
+            SendOp::Batch(..) => self.is_writable(end),
+            SendOp::AwaitWritable => self.polls_writable(end),
         };
         receive.is_some_and(receives) || send.is_some_and(sends)
     }
@@ -326,7 +332,7 @@ impl World {
 
     fn start_sending(&mut self, ring: usize, token: Token, number: usize, op: SendOp) {
         let server = self.rings[ring].server;
-        let send = Sending { ring, token, op, notification: None };
+        let send = Sending { ring, token, op };
         self.stream(server, number).send = Some(send);
         self.touch_socket(server, number);
     }
@@ -354,6 +360,7 @@ impl World {
         self.shut_sending(end);
         if how == Direction::Both {
             self.end(end).receive_shut = true;
+            self.reset_if_unreleased(end);
         }
     }
 }
@@ -550,50 +557,38 @@ impl World {
         let server = self.rings[ring].server;
         let stream = self.stream(server, number);
         let end = stream.end;
-        let Some(mut send) = stream.send.take_if(|send| send.ring == ring) else { return };
-        let token = send.token;
-        match self.send_some(end, &mut send) {
-            Some((bytes, error, copied)) => {
-                self.stream(server, number).sending = false;
-                let outcome = match send.op {
-                    SendOp::Batch(batch, _) => {
-                        Outcome::Sent { batch, bytes, error, copied, timely: true }
-                    }
-                    SendOp::AwaitWritable => Outcome::Writable,
-                };
-                completions.of_socket(number, token, outcome);
+        let Some(send) = stream.send.take_if(|send| send.ring == ring) else { return };
+        let Some((bytes, error)) = self.send_some(end, &send.op) else {
+            self.stream(server, number).send = Some(send);
+            return;
+        };
+        self.stream(server, number).sending = false;
+        let outcome = match send.op {
+            SendOp::Batch(batch, mode) => {
+                let mut zero_copy = ZeroCopy::Unused;
+                if mode == SendMode::ZeroCopy && bytes > 0 {
+                    self.await_notification((ring, send.token), end, &batch, bytes);
+                    zero_copy = ZeroCopy::Pending;
+                }
+                Outcome::Sent { batch, bytes, error, zero_copy, timely: true }
             }
-            None => self.stream(server, number).send = Some(send),
-        }
+            SendOp::AwaitWritable => Outcome::Writable,
+        };
+        completions.of_socket(number, send.token, outcome);
     }
 
     /// The result of a send, or `None` if it is still pending.
-    fn send_some(
-        &mut self,
-        end: EndId,
-        send: &mut Sending,
-    ) -> Option<(usize, Option<Errno>, bool)> {
-        let SendOp::Batch(batch, mode) = &send.op else {
-            return self.polls_writable(end).then_some((0, None, false));
+    fn send_some(&mut self, end: EndId, op: &SendOp) -> Option<(usize, Option<Errno>)> {
+        let SendOp::Batch(batch, mode) = op else {
+            return self.polls_writable(end).then_some((0, None));
         };
-        if let Some(Notification { at, bytes, copied }) = send.notification {
-            return (at <= self.now).then_some((bytes, None, copied));
-        }
         if self.end_ref(end).send_shut {
             let error = self.end(end).error.take().unwrap_or(Errno::BROKEN_PIPE);
-            return Some((0, Some(error), false));
+            return Some((0, Some(error)));
         }
         let taken = self.take_bytes(end, batch);
-        match mode {
-            SendMode::Try => Some((taken, None, false)),
-            SendMode::Wait | SendMode::ZeroCopy if taken == 0 && batch.remaining() > 0 => None,
-            SendMode::Wait => Some((taken, None, false)),
-            SendMode::ZeroCopy => {
-                let notification = self.zero_copy_notification(end, taken);
-                send.notification = Some(notification);
-                (notification.at <= self.now).then_some((taken, None, notification.copied))
-            }
-        }
+        let waits = *mode != SendMode::Try && taken == 0 && batch.remaining() > 0;
+        (!waits).then_some((taken, None))
     }
 
     /// Transmits as much of a batch as the socket accepts, and returns the byte count.
@@ -614,19 +609,6 @@ impl World {
             self.break_connection(end);
         }
         count
-    }
-
-    /// Schedules the zero-copy notification, which follows the acknowledgement.
-    fn zero_copy_notification(&mut self, end: EndId, bytes: usize) -> Notification {
-        let mut at = self.now + self.latency();
-        if self.network.happens(self.options.faults.zero_copy_late) {
-            at = at + self.random_span(self.options.faults.zero_copy_late_max);
-        }
-        if at > self.now {
-            self.schedule(at, Event::Notification(end));
-        }
-        let copied = self.network.happens(self.options.faults.zero_copy_copied);
-        Notification { at, bytes, copied }
     }
 }
 

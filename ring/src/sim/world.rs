@@ -16,6 +16,7 @@ use super::network::{Arrival, Conn, End, EndId, Owner, Packet};
 use super::rng::Rng;
 use super::server::{RingState, Server};
 use super::trace::Trace;
+use super::zero_copy::Unreleased;
 use crate::{Errno, Time, Token};
 
 pub(super) struct World {
@@ -30,6 +31,8 @@ pub(super) struct World {
     /// The RNG for scheduling order.
     pub(super) order: Rng,
     conns: Vec<Conn>,
+    /// The zero-copy sends of each end that await their notification, oldest first.
+    pub(super) unreleased: BTreeMap<EndId, VecDeque<Unreleased>>,
     dials: Vec<Dial>,
     pub(super) listeners: BTreeMap<SocketAddr, ListenerOwner>,
     /// The sources and destinations between which no packet gets through.
@@ -123,6 +126,7 @@ impl World {
             order: root.fork("order"),
             options,
             conns: Vec::new(),
+            unreleased: BTreeMap::new(),
             dials: Vec::new(),
             listeners: BTreeMap::new(),
             partitions: BTreeSet::new(),
@@ -179,7 +183,7 @@ impl World {
             Event::Syn(dial) => self.on_syn(dial),
             Event::DialResponse(dial, error) => self.on_dial_response(dial, error),
             Event::Heal(a, b) => self.heal(a, b),
-            Event::Notification(end) => self.touch(end),
+            Event::Notification(end) => self.on_notification(end),
             Event::File(number) => self.finish_file_op(number),
             Event::Due => {}
         }
@@ -236,7 +240,7 @@ impl World {
     }
 
     /// Whether the packets to an end are being dropped.
-    fn is_blocked(&self, to: EndId) -> bool {
+    pub(super) fn is_blocked(&self, to: EndId) -> bool {
         let path = (self.end_ref(to.other()).address.ip(), self.end_ref(to).address.ip());
         self.conns[to.conn].vanished || self.partitions.contains(&path)
     }

@@ -217,7 +217,8 @@ impl Uring {
             self.counters.count_zero_copy(fixed.is_some());
         }
         let (slot, entry) = self.sends.prepare(token, socket, batch, mode, fixed);
-        // SAFETY: `sends` holds the batch until its completion, and the header until submission.
+        // SAFETY: `sends` holds the memory until the last completion, and the header until
+        // submission.
         unsafe { self.push_entry(&entry.user_data(user_data(Kind::Send, slot, 0))) };
     }
 
@@ -241,7 +242,7 @@ impl Uring {
     fn shut_down(&self, socket: Socket, how: Direction) {
         socket::shutdown(socket, how);
         // A shutdown keeps the send queue, so a peer that never reads again would withhold the
-        // notification, and with it the buffers and the socket, for ever.
+        // notification, and with it the buffers, until the kernel gives up on the peer.
         if how == Direction::Both && self.sends.is_unacknowledged(socket) {
             socket::reset(socket);
         }

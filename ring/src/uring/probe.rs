@@ -136,6 +136,7 @@ fn trial(ring: &mut Uring) -> io::Result<()> {
                 Outcome::ReceiveEnded { .. }
                 | Outcome::AcceptEnded { .. }
                 | Outcome::Sent { .. }
+                | Outcome::Released { .. }
                 | Outcome::Writable
                 | Outcome::File(_) => {}
             }

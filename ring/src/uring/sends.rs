@@ -1,9 +1,14 @@
 //! Sends in flight: their buffers and results.
+//!
+//! A zero-copy send has two completion entries. The first says how much the socket has taken. The
+//! second, the *notification*, comes when the peer has acknowledged those bytes.
+
+use std::collections::BTreeMap;
 
 use io_uring::{cqueue, opcode, squeue, types};
 
 use crate::registered::registration::FixedSend;
-use crate::{Batch, Completion, Errno, Outcome, SendMode, Socket, Token};
+use crate::{Batch, Completion, Errno, Outcome, SendMode, Socket, Token, ZeroCopy};
 
 /// The `msghdr` and `iovec` capacity between two submissions. The kernel copies both on submission,
 /// so they can be reused immediately.
@@ -19,14 +24,16 @@ const SEND_FLAGS: i32 = libc::MSG_NOSIGNAL;
 /// Executes inline. `MSG_WAITALL` makes a short write count as a failure, so it posts a completion.
 const TRY_FLAGS: i32 = SEND_FLAGS | libc::MSG_DONTWAIT | libc::MSG_WAITALL;
 
-/// Invariant: a slot's batch is here from `prepare` until the completion that gives it back.
+/// Invariant: the memory that the kernel reads is in a slot from `prepare` until the send's last
+/// completion entry.
 pub(super) struct Sends {
     slots: Vec<Slot>,
     free: Vec<u32>,
     /// Silent sends: those that post no completion on success.
     silent: Vec<u32>,
-    /// By descriptor: whether a zero-copy send has queued data and awaits its notification.
-    unacknowledged: Vec<bool>,
+    /// How many zero-copy sends have queued data and await their notification. A notification can
+    /// outlast its socket, so the descriptor alone would not do as the key.
+    unacknowledged: BTreeMap<Socket, usize>,
     headers: Vec<libc::msghdr>,
     slices: Vec<libc::iovec>,
 }
@@ -34,23 +41,17 @@ pub(super) struct Sends {
 struct Slot {
     token: Token,
     socket: Socket,
+    /// The caller's batch, until [`Outcome::Sent`] returns it.
     batch: Option<Batch>,
-    /// Held as long as the batch.
+    /// The clone from which a zero-copy send reads, until the notification.
+    clone: Option<Batch>,
+    /// Held as long as the clone.
     fixed: Option<FixedSend>,
     /// Bytes of the batch that this send carries.
     offered: usize,
     /// The result, if it arrived before the send can be completed.
     result: Option<i32>,
     silent: bool,
-    zero_copy: bool,
-}
-
-/// How a send ended.
-struct Ended {
-    /// The byte count, or a negative errno.
-    result: i32,
-    copied: bool,
-    timely: bool,
 }
 
 impl Default for Sends {
@@ -59,7 +60,7 @@ impl Default for Sends {
             slots: Vec::new(),
             free: Vec::new(),
             silent: Vec::new(),
-            unacknowledged: Vec::new(),
+            unacknowledged: BTreeMap::new(),
             headers: Vec::with_capacity(HEADERS),
             slices: Vec::with_capacity(SLICES),
         }
@@ -83,15 +84,7 @@ impl Sends {
 
     /// Whether the socket's send queue refers to the memory of a zero-copy send.
     pub(super) fn is_unacknowledged(&self, socket: Socket) -> bool {
-        usize::try_from(socket.fd).is_ok_and(|fd| self.unacknowledged.get(fd) == Some(&true))
-    }
-
-    fn set_unacknowledged(&mut self, socket: Socket, value: bool) {
-        let Ok(fd) = usize::try_from(socket.fd) else { return };
-        if fd >= self.unacknowledged.len() {
-            self.unacknowledged.resize(fd + 1, false);
-        }
-        self.unacknowledged[fd] = value;
+        self.unacknowledged.contains_key(&socket)
     }
 
     /// Stores the batch and builds its submission entry. `fixed` was prepared from the batch's
@@ -106,7 +99,8 @@ impl Sends {
     ) -> (u32, squeue::Entry) {
         let from = self.slices.len();
         assert!(from + SLICES_PER_SEND <= SLICES, "is_full was not checked: addresses would move");
-        let slices = batch.slices().take(SLICES_PER_SEND);
+        let clone = (mode == SendMode::ZeroCopy).then(|| batch.clone());
+        let slices = clone.as_ref().unwrap_or(&batch).slices().take(SLICES_PER_SEND);
         match &fixed {
             Some(fixed) => self.slices.extend(fixed.slices(slices).map(iovec)),
             None => self.slices.extend(slices.map(iovec)),
@@ -114,18 +108,9 @@ impl Sends {
         let offered = self.slices[from..].iter().map(|slice| slice.iov_len).sum();
         let entry = self.entry(socket, from, mode, fixed.is_some());
         let silent = mode == SendMode::Try;
-        let zero_copy = mode == SendMode::ZeroCopy;
         let batch = Some(batch);
-        let slot = self.insert(Slot {
-            token,
-            socket,
-            batch,
-            fixed,
-            offered,
-            result: None,
-            silent,
-            zero_copy,
-        });
+        let slot =
+            self.insert(Slot { token, socket, batch, clone, fixed, offered, result: None, silent });
         if silent {
             self.silent.push(slot);
             return (slot, entry.flags(squeue::Flags::SKIP_SUCCESS));
@@ -192,22 +177,45 @@ impl Sends {
         done: &mut Vec<Completion>,
     ) {
         let slot = &mut self.slots[at as usize];
-        let socket = slot.socket;
         if slot.silent {
             // A silent send completes in `conclude`, in order with those that succeeded.
             slot.result = Some(result);
         } else if cqueue::more(flags) {
-            // A notification follows, even if the send has failed or was cancelled.
+            // A notification follows, even if the send has failed or was cancelled. The caller is
+            // told of such a failure only then, and gets a single completion for it.
             slot.result = Some(result);
-            self.set_unacknowledged(socket, result > 0);
+            if let Ok(bytes @ 1..) = usize::try_from(result) {
+                *self.unacknowledged.entry(slot.socket).or_default() += 1;
+                let batch = slot.batch.take().expect("a send has one result");
+                let zero_copy = ZeroCopy::Pending;
+                let outcome = Outcome::Sent { batch, bytes, error: None, zero_copy, timely: true };
+                done.push(Completion { token: slot.token, outcome });
+            }
         } else if cqueue::notif(flags) {
             let copied = result.cast_unsigned() & NOTIFICATION_COPIED != 0;
-            let result = slot.result.take().unwrap_or(0);
-            self.set_unacknowledged(socket, false);
-            self.finish(at, Ended { result, copied, timely: true }, done);
+            let result = slot.result.expect("the result precedes the notification");
+            match usize::try_from(result) {
+                Ok(bytes @ 1..) => self.release(at, bytes, copied, done),
+                Ok(0) | Err(_) => self.finish(at, result, true, done),
+            }
         } else {
-            self.finish(at, Ended { result, copied: false, timely: true }, done);
+            self.finish(at, result, true, done);
         }
+    }
+
+    /// Returns the clone of a zero-copy send whose `bytes` the kernel no longer refers to.
+    fn release(&mut self, at: u32, bytes: usize, copied: bool, done: &mut Vec<Completion>) {
+        let slot = &mut self.slots[at as usize];
+        let batch = slot.clone.take().expect("a zero-copy send has one notification");
+        slot.fixed = None;
+        self.free.push(at);
+        let count = self.unacknowledged.get_mut(&slot.socket).expect("the send was counted");
+        *count -= 1;
+        if *count == 0 {
+            self.unacknowledged.remove(&slot.socket);
+        }
+        let outcome = Outcome::Released { batch, bytes, copied };
+        done.push(Completion { token: slot.token, outcome });
     }
 
     /// Completes the silent sends after a submission. `timely` is false if the call slept.
@@ -219,30 +227,31 @@ impl Sends {
             let slot = &self.slots[at as usize];
             let offered = i32::try_from(slot.offered).unwrap_or(i32::MAX);
             let result = slot.result.unwrap_or(offered);
-            let ended = Ended { result, copied: false, timely };
-            self.finish(at, ended, done);
+            self.finish(at, result, timely, done);
         }
         self.silent = silent;
     }
 
-    fn finish(&mut self, at: u32, ended: Ended, done: &mut Vec<Completion>) {
-        let Ended { result, copied, timely } = ended;
+    /// Ends a send that leaves no memory with the kernel. `result` is the byte count, or a negative
+    /// errno.
+    fn finish(&mut self, at: u32, result: i32, timely: bool, done: &mut Vec<Completion>) {
         let slot = &mut self.slots[at as usize];
         let Some(batch) = slot.batch.take() else { return };
+        let is_zero_copy = slot.clone.take().is_some();
         slot.fixed = None;
         self.free.push(at);
         let (bytes, error) = match usize::try_from(result) {
             Ok(bytes) => (bytes, None),
             Err(_) => (0, Some(Errno(-result)).filter(|error| !error.is_retryable())),
         };
-        // Zero-copy hit the locked memory limit. Report it as copied, so that the caller falls
-        // back.
-        let no_lock = |error: Errno| matches!(error.0, libc::ENOMEM | libc::ENOBUFS);
-        let (error, copied) = match error {
-            Some(error) if slot.zero_copy && no_lock(error) => (None, true),
-            error => (error, copied),
+        // The limit of locked memory is no failure of the connection. The caller copies instead.
+        let (error, zero_copy) = match error {
+            Some(Errno(libc::ENOMEM | libc::ENOBUFS)) if is_zero_copy => {
+                (None, ZeroCopy::Unavailable)
+            }
+            error => (error, ZeroCopy::Unused),
         };
-        let outcome = Outcome::Sent { batch, bytes, error, copied, timely };
+        let outcome = Outcome::Sent { batch, bytes, error, zero_copy, timely };
         done.push(Completion { token: slot.token, outcome });
     }
 }

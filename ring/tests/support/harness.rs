@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use ringmesh_ring::{
     Batch, Completion, EndReason, Errno, FileOutcome, Op, Outcome, OwnedSocket, RecvBuffer, Ring,
-    Segment, SendMode, Socket, Token,
+    Segment, SendMode, Socket, Token, ZeroCopy,
 };
 
 use super::{Peer, World};
@@ -17,7 +17,8 @@ pub(crate) enum Seen {
     AcceptEnded(Option<Errno>),
     Bytes(Vec<u8>),
     Ended(EndReason),
-    Sent { batch: Batch, bytes: usize, error: Option<Errno>, copied: bool },
+    Sent { batch: Batch, bytes: usize, error: Option<Errno>, zero_copy: ZeroCopy },
+    Released { copied: bool },
     Writable,
     Connected(Socket),
     ConnectFailed(Errno),
@@ -32,6 +33,8 @@ pub(crate) struct Harness<W: World> {
     /// Receive buffers that a test holds on purpose.
     pub(crate) held: Vec<RecvBuffer>,
     pub(crate) holding: bool,
+    /// The bytes of the zero-copy sends that await their release.
+    unreleased_bytes: usize,
     done: Vec<Completion>,
     tokens: u32,
 }
@@ -42,7 +45,16 @@ impl<W: World> Harness<W> {
         let sockets = Vec::new();
         let held = Vec::new();
         let done = Vec::new();
-        Self { world: W::new(run), log, sockets, held, holding: false, done, tokens: 0 }
+        Self {
+            world: W::new(run),
+            log,
+            sockets,
+            held,
+            holding: false,
+            unreleased_bytes: 0,
+            done,
+            tokens: 0,
+        }
     }
 
     /// A token that no operation has had.
@@ -85,8 +97,16 @@ impl<W: World> Harness<W> {
                 Seen::Bytes(copy)
             }
             Outcome::ReceiveEnded { reason } => Seen::Ended(reason),
-            Outcome::Sent { batch, bytes, error, copied, .. } => {
-                Seen::Sent { batch, bytes, error, copied }
+            Outcome::Sent { batch, bytes, error, zero_copy, .. } => {
+                if zero_copy == ZeroCopy::Pending {
+                    self.unreleased_bytes += bytes;
+                }
+                Seen::Sent { batch, bytes, error, zero_copy }
+            }
+            Outcome::Released { bytes, copied, .. } => {
+                let left = self.unreleased_bytes.checked_sub(bytes);
+                self.unreleased_bytes = left.expect("a release follows its send");
+                Seen::Released { copied }
             }
             Outcome::Writable => Seen::Writable,
             Outcome::Connected { socket } => Seen::Connected(self.own(socket)),
@@ -186,6 +206,12 @@ impl<W: World> Harness<W> {
             Seen::Sent { batch, bytes, error, .. } => Some((batch, bytes, error)),
             other => panic!("a send ended as {other:?}"),
         }
+    }
+
+    /// Waits until the kernel refers to the memory of no send.
+    #[track_caller]
+    pub(crate) fn await_releases(&mut self) {
+        self.until(|harness| (harness.unreleased_bytes == 0).then_some(()));
     }
 
     /// Takes a writability completion from the log.

@@ -52,6 +52,7 @@ pub(crate) fn registered_blocks_arrive_between_their_control_lines<W: World>(
     let counters = harness.world.ring().counters();
     assert_eq!(counters.fixed_sends > 0, harness.has_registered());
     assert!(counters.fixed_sends + counters.fallback_sends > 0);
+    harness.await_releases();
     assert_eq!(harness.pool().usage().used, 0);
 }
 
@@ -75,6 +76,7 @@ pub(crate) fn a_registered_block_is_not_reused_during_its_send<W: World>(mut har
         sent.filter(|bytes| output.len() >= *bytes)
     });
     assert!(bytes > 0 && output == expected[..bytes], "the bytes differ");
+    harness.await_releases();
     assert_eq!(pool.usage().used, 0);
 }
 
@@ -90,7 +92,40 @@ pub(crate) fn shutdown_ends_a_send_that_the_peer_never_acknowledges<W: World>(
     harness.push(Op::Shutdown { socket, how: Direction::Both });
     harness.sent(send);
     harness.end_of(receive);
+    harness.await_releases();
     assert_eq!(harness.pool().usage().used, 0);
+}
+
+pub(crate) fn zero_copy_sends_follow_each_other_and_outlive_their_socket<W: World>(
+    mut harness: Harness<W>,
+) {
+    let (mut peer, socket) = harness.connection();
+    let pool = harness.pool();
+    let mut output = Vec::new();
+    peer.read(&mut output);
+    // The peer does not read, so a kernel cannot transmit the later sends, and keeps their memory.
+    let expected = pattern(200_000);
+    let mut total = 0;
+    for chunk in expected.chunks(50_000) {
+        let end = chunk.len().try_into().unwrap();
+        let (line, payload) = (Segment::Own(chunk[..100].to_vec()), block(&pool, chunk));
+        let batch = Batch::new(vec![line, Segment::Shared { block: payload, start: 100, end }]);
+        let send = harness.push(Op::Send { socket, batch, mode: SendMode::ZeroCopy });
+        let (_, bytes, error) = harness.sent(send);
+        assert_eq!(error, None);
+        total += bytes;
+        if bytes < chunk.len() {
+            break;
+        }
+    }
+    harness.push_close(socket);
+    harness.until(|_| {
+        overwrite_free_memory(&pool);
+        (peer.read(&mut output) == super::Reading::Eof).then_some(())
+    });
+    assert!(output == expected[..total], "the bytes differ");
+    harness.await_releases();
+    assert_eq!(pool.usage().used, 0);
 }
 
 /// Not a conformance test: a simulated kernel has no memory to refer to.

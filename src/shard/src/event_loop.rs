@@ -154,6 +154,7 @@ impl<R: Ring> Shard<R> {
         }
         self.done = done;
         let ring = &self.ring;
+        self.engine.writer().sample_round_trips(|socket| ring.tcp_stats(socket));
         self.engine.end_turn(&|| ring.clock());
         self.engine.telemetry.incidents.sample_sockets(|socket| self.ring.tcp_stats(socket));
         let ops = self.engine.take_ops();
@@ -182,6 +183,7 @@ impl<R: Ring> Shard<R> {
             Outcome::Received { .. }
             | Outcome::ReceiveEnded { .. }
             | Outcome::Sent { .. }
+            | Outcome::Released { .. }
             | Outcome::Writable
             | Outcome::Connected { .. }
             | Outcome::ConnectFailed { .. }

@@ -243,8 +243,12 @@ impl Engine {
             }
             Outcome::Received { bytes } => self.reader().received(token, &bytes),
             Outcome::ReceiveEnded { reason } => self.reader().receive_ended(token, reason),
-            Outcome::Sent { batch, bytes, error, copied, timely } => {
-                self.writer().sent(token, io::flush::Sent { batch, bytes, error, copied, timely });
+            Outcome::Sent { batch, bytes, error, zero_copy, timely } => {
+                let sent = io::flush::Sent { batch, bytes, error, zero_copy, timely };
+                self.writer().sent(token, sent);
+            }
+            Outcome::Released { batch, bytes, copied } => {
+                self.writer().released(token, batch, bytes, copied);
             }
             Outcome::Writable => self.writer().on_writable(token),
             Outcome::Connected { socket } => self.handshaker().connected(token, Ok(socket)),

@@ -11,6 +11,7 @@ mod diagnostics;
 mod doctor;
 mod examples;
 mod failures;
+mod imitated_client;
 mod logging;
 mod packaging;
 mod prometheus;

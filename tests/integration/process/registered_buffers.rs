@@ -1,6 +1,7 @@
 //! The registered buffer pool, between network namespaces.
 //!
 //! The kernel copies on a veth pair and reports it, so each connection makes one zero-copy send.
+//! An [`ImitatedClient`] shows what happens on a network card.
 
 use std::net::TcpStream;
 use std::os::unix::process::CommandExt;
@@ -11,6 +12,8 @@ use ringmesh_test_support::client::{await_interest, encode_pub};
 use ringmesh_test_support::netns::{Namespace, Veth, available};
 use ringmesh_test_support::{Broker, Client, Kind, TIMEOUT, eventually, skipped};
 use serde_json::{Value, json};
+
+use super::imitated_client::ImitatedClient;
 
 const RINGMESH: Kind = Kind::Ringmesh { shards: 1 };
 const ADDRESSES: [&str; 2] = ["10.96.0.1", "10.96.0.2"];
@@ -80,16 +83,59 @@ fn a_buffer_is_not_reused_before_its_notification() {
 #[test]
 fn a_peer_that_never_reads_holds_its_buffer_only_until_it_is_closed() {
     let Some(network) = Network::with_pool().filter(Network::narrow_the_window) else { return };
-    for write_deadline in ["100ms", "1h"] {
-        let mut server = network.start(0, &format!("write_deadline: {write_deadline}"));
+    for is_closed in [true, false] {
+        let mut server = network.start(0, "write_deadline: 100ms");
         let _stalled = subscriber(network.remote_client(&server));
         let mut publisher = server.client();
         publisher.publish("big", payload(0));
         eventually("a zero-copy send", || server.buffers()["zero_copy_sends"] != 0);
-        if write_deadline == "100ms" {
+        if is_closed {
+            // A client is slow only once its socket is full.
+            (1..30).for_each(|number| publisher.publish("big", payload(number)));
             server.await_empty_pool();
         }
         assert!(server.broker.stop().success());
+    }
+}
+
+#[test]
+fn a_slow_reader_gets_its_unreleased_output_after_a_shutdown() {
+    let Some(network) = Network::with_pool().filter(Network::narrow_the_window) else { return };
+    let mut server = network.start(0, "");
+    let mut stalled = subscriber(network.remote_client(&server));
+    let mut publisher = server.client();
+    (0..2).for_each(|number| publisher.publish("big", payload(number)));
+    publisher.flush();
+    assert_eq!(server.buffers()["zero_copy_sends"], 1);
+    assert!(server.broker.stop().success());
+    (0..2).for_each(|number| assert!(stalled.message().payload == payload(number)));
+}
+
+#[test]
+fn sends_through_a_device_that_does_not_copy_never_wait_for_an_acknowledgement() {
+    if !(available("a device that does not copy") && has_pool()) {
+        return;
+    }
+    let space = Namespace::new();
+    let Some(mut remote) = ImitatedClient::new(&space) else { return };
+    let broker = space.enter(|| Broker::with_args(RINGMESH, "write_deadline: 1h", &ARGS));
+    let server = Server { broker, space };
+    remote.subscribe(server.broker.port, "big");
+    let mut publisher = server.client();
+    // The first send shows that the device does not copy, and then the sends overlap.
+    for zero_copy_sends in [1, 4] {
+        for len in [PAYLOAD_LEN, 10].repeat(3) {
+            publisher.publish("big", &payload(0)[..len]);
+            remote.await_transmitted(format!("MSG big 1 {len}\r\n\r\n").len() + len);
+        }
+        let Some(buffers) = server.registered_buffers() else { return };
+        assert!(buffers["used"].as_u64().unwrap() > PAYLOAD_LEN as u64, "{buffers}");
+        remote.acknowledge();
+        server.await_empty_pool();
+        let counts = ["zero_copy_sends", "fixed_buffer_sends", "copied_sends"];
+        let buffers = server.buffers();
+        let counts = counts.map(|name| buffers[name].as_u64().unwrap());
+        assert_eq!(counts, [zero_copy_sends, zero_copy_sends, 0]);
     }
 }
 

@@ -285,6 +285,8 @@ impl Cluster {
             })
         };
         self.sim.run_until(has_ended, STEPS_MAX).unwrap();
+        // The kernel keeps the memory of a zero-copy send to a silent peer until it gives up.
+        self.sim.run_until(|sim| sim.world().unreleased_sends() == 0, STEPS_MAX).unwrap();
         for node in 0..self.shape.nodes {
             self.check_no_leaks(node);
         }

@@ -215,7 +215,9 @@ fn outlast_faults(seed: u64) -> u64 {
         const BURSTS: u32 = 12;
         for _ in 0..BURSTS {
             let client = rng.below(world.clients.len());
-            let (count, len) = [(1, 0), (30, 10), (5, 700), (3, 3_000), (1, 70_000)][rng.below(5)];
+            // The last kind of burst makes zero-copy sends overlap.
+            let bursts = [(1, 0), (30, 10), (5, 700), (3, 3_000), (1, 70_000), (3, 70_000)];
+            let (count, len) = bursts[rng.below(bursts.len())];
             (0..count).for_each(|_| world.publish(client, len));
             world.run_for(Duration::from_millis(millis as u64) / BURSTS);
         }

@@ -668,6 +668,55 @@ fn zero_copy_is_disabled_when_the_kernel_copies() {
 }
 
 #[test]
+fn no_message_waits_for_the_release_of_a_zero_copy_send() {
+    let one_way = Duration::from_millis(100);
+    let (buffer_bytes, window) = (64 << 10, 64 << 20);
+    let world = SimOptions { buffer_bytes, window, ..SimOptions::default() };
+    let mut scenario = Scenario::new(&Config { world, ..Config::default() }, 2);
+    let sub = scenario.subscribe(0, "far");
+    let distant = Faults { latency_min: one_way, latency_max: one_way, ..Faults::NONE };
+    scenario.server.sim.world().set_faults(distant);
+    // The sends of the second round overlap, and the simulated kernel reports copies for some.
+    for (round, zero_copy_sends) in [(1, 1), (2, 11)] {
+        for len in [100_000, 100].repeat(10) {
+            scenario.publish(1, "far", len);
+            scenario.run_for(Duration::from_millis(1));
+        }
+        scenario.run_for(2 * one_way);
+        assert_eq!(scenario.got(sub), 20 * round);
+        let counters = scenario.server.counters();
+        assert_eq!((counters.zero_copy_sends, counters.zero_copy_copied), (zero_copy_sends, 0));
+        assert!(scenario.server.pending_bytes() >= 100_000, "unreleased memory counts");
+        scenario.run_for(2 * one_way);
+        assert_eq!(scenario.server.pending_bytes(), 0);
+    }
+    scenario.server.end();
+}
+
+#[test]
+fn unreleased_sends_stay_within_the_limits_and_close_no_client() {
+    const LIMIT: usize = 2 << 20;
+    for (max_pending, max_pending_total) in [(LIMIT / 2, 1 << 30), (64 << 20, LIMIT)] {
+        // The socket takes everything, and the peer acknowledges nothing.
+        let world = SimOptions { window: 64 << 20, ..SimOptions::default() };
+        let config = Config { world, max_pending, max_pending_total, ..Config::default() };
+        let mut scenario = Scenario::new(&config, 2);
+        scenario.subscribe(0, "big");
+        for number in 0..60 {
+            if number == 1 {
+                scenario.clients[0].peer.vanish();
+            }
+            scenario.publish(1, "big", 100_000);
+            scenario.run_for(Duration::from_millis(1));
+            assert!(scenario.server.pending_bytes() < LIMIT);
+        }
+        assert!(scenario.server.counters().zero_copy_sends > 2);
+        assert!(scenario.reasons().is_empty());
+        scenario.server.end();
+    }
+}
+
+#[test]
 fn client_that_only_sends_pongs_is_pinged_every_interval() {
     let ping_interval = Duration::from_millis(500);
     let mut scenario = Scenario::new(&Config { ping_interval, ..Config::default() }, 1);

@@ -27,7 +27,8 @@ use ringmesh_auth::permissions::Guard;
 use ringmesh_base::ids::{AccountId, ConnSlot};
 use ringmesh_proto::resume::SessionLine;
 use ringmesh_ring::{
-    BULK_RECEIVE_BYTES_MAX, Batch, Op, OwnedSocket, RECEIVE_BYTES_MAX, Segment, Socket, Time, Token,
+    BULK_RECEIVE_BYTES_MAX, Batch, Op, OwnedSocket, RECEIVE_BYTES_MAX, Segment, Socket, Time,
+    Token, ZeroCopy,
 };
 use ringmesh_transport::Transport;
 
@@ -40,6 +41,7 @@ use super::queue::Queue;
 use super::registered::Eviction;
 use super::shedding::Shedding;
 use super::unacked::Unacked;
+use super::zero_copy::ZeroCopySends;
 use crate::resume::{Connection, Resumable};
 use crate::router::Adapter;
 use crate::router::fence::Unconfirmed;
@@ -324,8 +326,8 @@ pub struct Link {
     pub dirty: bool,
     /// Whether a write-deadline timer is running.
     pub timed: bool,
-    /// Whether the peer is remote, so that zero-copy sends may pay off.
-    zero_copy: bool,
+    /// Whether large batches are sent without copying, and the memory that such sends hold.
+    pub zero_copy: ZeroCopySends,
 }
 
 impl Link {
@@ -338,7 +340,7 @@ impl Link {
 
     /// Creates the link of a new connection.
     #[must_use]
-    pub fn new(socket: OwnedSocket, now: Time, zero_copy: bool) -> Self {
+    pub fn new(socket: OwnedSocket, now: Time, is_remote: bool) -> Self {
         Self {
             socket: socket.id(),
             owned: Some(socket),
@@ -372,7 +374,7 @@ impl Link {
             refused: false,
             dirty: false,
             timed: false,
-            zero_copy,
+            zero_copy: ZeroCopySends::new(is_remote),
         }
     }
 
@@ -388,15 +390,19 @@ impl Link {
         self.send == SendState::InFlight
     }
 
-    /// Whether large batches should be sent without copying.
-    #[must_use]
-    pub const fn uses_zero_copy(&self) -> bool {
-        self.zero_copy
+    /// Records what became of a send's request for zero-copy. Returns whether the link copies from
+    /// now on.
+    pub fn record_zero_copy(&mut self, pool: &mut Pool, bytes: usize, outcome: ZeroCopy) -> bool {
+        let gives_up = self.zero_copy.on_sent(bytes, outcome);
+        pool.registered.zero_copy_links -= usize::from(gives_up);
+        gives_up
     }
 
-    /// Stops zero-copy sends for good.
-    pub fn disable_zero_copy(&mut self, pool: &mut Pool) {
-        pool.registered.zero_copy_links -= usize::from(std::mem::take(&mut self.zero_copy));
+    /// Records the release of a zero-copy send. Returns whether the link copies from now on.
+    pub fn record_release(&mut self, pool: &mut Pool, bytes: usize, copied: bool) -> bool {
+        let gives_up = self.zero_copy.on_released(bytes, copied);
+        pool.registered.zero_copy_links -= usize::from(gives_up);
+        gives_up
     }
 
     /// Takes the socket, to be closed.
@@ -771,6 +777,8 @@ impl Link {
         self.send = SendState::Idle;
         self.receive_mode = ReceiveMode::Light;
         self.refused = false;
+        // The new connection may take another path.
+        self.zero_copy.stop_overlapping();
         self.progress_at = now;
         self.batch_at = now;
         self.socket = connection.socket.id();
@@ -815,7 +823,7 @@ impl LinkTable {
             self.entries.push(Entry::default());
             ConnSlot::at(self.entries.len() - 1)
         });
-        self.pool.registered.zero_copy_links += usize::from(link.zero_copy);
+        self.pool.registered.zero_copy_links += usize::from(link.zero_copy.is_enabled());
         let entry = &mut self.entries[slot.index()];
         entry.link = Some(Box::new(link));
         slot.token(entry.generation)
@@ -825,7 +833,7 @@ impl LinkTable {
     pub fn remove(&mut self, slot: ConnSlot) -> Option<Box<Link>> {
         let entry = self.entries.get_mut(slot.index())?;
         let link = entry.link.take()?;
-        self.pool.registered.zero_copy_links -= usize::from(link.zero_copy);
+        self.pool.registered.zero_copy_links -= usize::from(link.zero_copy.is_enabled());
         // The ring keeps only 24 bits of a token's generation.
         entry.generation = (entry.generation + 1) & 0x00ff_ffff;
         self.free.push(slot);

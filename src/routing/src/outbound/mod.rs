@@ -12,6 +12,7 @@ mod queue;
 mod registered;
 mod shedding;
 mod unacked;
+mod zero_copy;
 
 pub use account_queues::AccountQueues;
 pub use backlog::{Destination, Frame, heaviest_subjects};
@@ -30,3 +31,4 @@ pub use registered::{Eviction, RegisteredBlocks, RegisteredCounters};
 pub use shedding::Shedding;
 pub(crate) use shedding::{Cargo, Traffic};
 pub use unacked::{ACK_GONE, HELD_BY_PULL, HELD_BY_PUSH, HOLDER_HEADER, Unacked};
+pub use zero_copy::ZeroCopySends;

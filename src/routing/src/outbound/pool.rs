@@ -179,6 +179,22 @@ impl Pool {
         shared
     }
 
+    /// Drops the references that a zero-copy send has held until the kernel released it.
+    pub fn release(&mut self, batch: Batch) {
+        for segment in batch.into_segments() {
+            match segment {
+                // Most blocks of this size are a queue's own, which were frozen for the send.
+                Segment::Shared { block, .. }
+                    if !block.is_registered() && block.capacity() <= LARGE_BYTES =>
+                {
+                    self.thaw(block);
+                }
+                Segment::Shared { block, .. } => self.recycle_shared(block),
+                Segment::Static(_) | Segment::Own(_) => {}
+            }
+        }
+    }
+
     /// Recycles a block.
     pub fn recycle_block(&mut self, mut block: Vec<u8>) {
         let (free_list, max) = match block.capacity() {

@@ -274,6 +274,15 @@ impl Queue {
         self.rest = Some(Box::new(batch));
     }
 
+    /// Makes the blocks of a batch that was [taken](Self::take) shared, so that a zero-copy send can
+    /// outlast the batch. The pool counts their memory until the send is [released](Pool::release).
+    pub fn freeze(&mut self, pool: &mut Pool, batch: &mut Batch) {
+        batch.share_owned(|bytes| {
+            self.shared_bytes += bytes.len();
+            pool.freeze(bytes)
+        });
+    }
+
     /// Records that `bytes` of `batch` were sent, and keeps any remainder.
     pub fn complete(&mut self, pool: &mut Pool, mut batch: Batch, bytes: usize) {
         self.pending_bytes -= bytes;

@@ -5,7 +5,7 @@
 //! other. Nothing ever waits for the pool: without space, a payload goes to the heap.
 //!
 //! Slow connections would come to hold the whole pool. Exhaustion therefore triggers an
-//! [`Eviction`], after which only the batches in flight hold any of it.
+//! [`Eviction`], after which only the batches in flight and the unreleased sends hold any of it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -184,12 +184,29 @@ impl Closer<'_> {
             return;
         };
         link.closing = Closing::Ending;
-        if link.is_sending() || link.is_receiving() {
+        // The shutdown also makes the kernel release the memory of zero-copy sends.
+        if link.is_sending() || link.is_receiving() || link.zero_copy.unreleased_bytes() > 0 {
             self.conns
                 .ops
                 .push((token, Op::Shutdown { socket: link.socket, how: Direction::Both }));
         }
         self.advance_closing(slot, false);
+    }
+
+    /// Ends a closing connection whose peer has not closed its side in time.
+    pub(crate) fn stop_lingering(&mut self, slot: ConnSlot) {
+        match self.conns.links.at_mut(slot) {
+            // The socket has all output, and the kernel delivers it after the close. With unreleased
+            // sends an abort would reset the connection instead, and a slow reader would lose it.
+            Some(link)
+                if link.closing == Closing::Lingering && link.zero_copy.unreleased_bytes() > 0 =>
+            {
+                link.closing = Closing::Ending;
+                self.conns.stop_receiving(slot);
+                self.advance_closing(slot, false);
+            }
+            Some(_) | None => self.abort(slot),
+        }
     }
 
     /// Closes clients until the shared counter `left` reaches zero. Routes and gateways stay open,

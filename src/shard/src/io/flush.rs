@@ -13,7 +13,7 @@ use std::sync::atomic::Ordering;
 use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::ConnSlot;
 use ringmesh_conn::EngineOptions;
-use ringmesh_ring::{Batch, Errno, Op, SendMode, Time, Token};
+use ringmesh_ring::{Batch, Errno, Op, SendMode, Socket, TcpStats, Time, Token, ZeroCopy};
 use ringmesh_routing::outbound::{Closing, Link, SendState};
 use ringmesh_routing::resume::Loss;
 
@@ -46,6 +46,8 @@ pub(crate) struct Sends {
     shared_bytes_in_use: usize,
     /// This shard's part of the server's total.
     held_bytes: usize,
+    /// The links of which this turn has seen a zero-copy send released.
+    released: Vec<Token>,
 }
 
 impl Sends {
@@ -78,8 +80,7 @@ pub(crate) struct Sent {
     /// The bytes written.
     pub(crate) bytes: usize,
     pub(crate) error: Option<Errno>,
-    /// A zero-copy send fell back to copying.
-    pub(crate) copied: bool,
+    pub(crate) zero_copy: ZeroCopy,
     /// The completion was reported immediately, so it can be timed.
     pub(crate) timely: bool,
 }
@@ -154,6 +155,7 @@ impl Writer<'_> {
             incidents.on_shed(&recipient, self.cx.now, account, messages);
             self.closer().count_slow_consumer(slot);
         }
+        let is_memory_scarce = self.conns.holds_much_memory(self.cx);
         let Some((link, pool)) = self.conns.links.with_pool(slot) else { return };
         if link.is_sending() {
             return;
@@ -173,13 +175,21 @@ impl Writer<'_> {
         if !is_rest {
             link.batch_at = self.cx.now;
         }
-        let Some(batch) = link.take_batch(pool) else {
+        let Some(mut batch) = link.take_batch(pool) else {
             if link.closing != Closing::No {
                 self.closer().advance_closing(slot, false);
             }
             return;
         };
-        let mode = send_mode(link, &batch, is_writable);
+        let mode = if !is_memory_scarce && suits_zero_copy(link, &batch, &self.cx.options) {
+            link.queue.freeze(pool, &mut batch);
+            self.conns.sends.count_pending(link);
+            SendMode::ZeroCopy
+        } else if link.refused && !is_writable {
+            SendMode::Wait
+        } else {
+            SendMode::Try
+        };
         if !link.refused {
             link.progress_at = self.cx.now;
         }
@@ -228,7 +238,7 @@ impl Writer<'_> {
     /// Handles a send completion.
     pub(crate) fn sent(&mut self, token: Token, sent: Sent) {
         let slot = ConnSlot::of(token);
-        let Sent { batch, bytes, error, copied, timely } = sent;
+        let Sent { batch, bytes, error, zero_copy, timely } = sent;
         let now = self.cx.now;
         if !self.conns.links.is_live(token) {
             return;
@@ -236,9 +246,8 @@ impl Writer<'_> {
         let Some((link, pool)) = self.conns.links.with_pool(slot) else { return };
         debug_assert!(link.is_sending(), "completion without a pending operation");
         link.send = SendState::Idle;
-        if copied {
-            link.disable_zero_copy(pool);
-        }
+        let gives_up = link.record_zero_copy(pool, bytes, zero_copy);
+        self.telemetry.counters.zero_copy_copied += u64::from(gives_up);
         let whole = bytes == batch.remaining();
         if bytes > 0 && (link.refused || link.lag.is_behind()) {
             self.flow.backpressure.note_progress();
@@ -263,7 +272,6 @@ impl Writer<'_> {
         }
         self.telemetry.counters.sends += 1;
         self.telemetry.counters.short_sends += u64::from(!whole && error.is_none());
-        self.telemetry.counters.zero_copy_copied += u64::from(copied);
         if let Some(error) = error {
             return self.send_failed(slot, error);
         }
@@ -273,6 +281,29 @@ impl Writer<'_> {
         }
         if has_more {
             self.conns.links.touch(slot);
+        }
+    }
+
+    /// Handles the release of a zero-copy send, whose link may be gone by now.
+    pub(crate) fn released(&mut self, token: Token, batch: Batch, bytes: usize, copied: bool) {
+        self.conns.links.pool.release(batch);
+        if self.conns.links.is_live(token)
+            && let Some((link, pool)) = self.conns.links.with_pool(ConnSlot::of(token))
+        {
+            let gives_up = link.record_release(pool, bytes, copied);
+            self.telemetry.counters.zero_copy_copied += u64::from(gives_up);
+            self.conns.sends.released.push(token);
+        }
+    }
+
+    /// Lets the zero-copy sends of the links that this turn has released overlap, if their peers are
+    /// near. A simulated socket has no sample, and counts as near.
+    pub(crate) fn sample_round_trips(&mut self, sample: impl Fn(Socket) -> Option<TcpStats>) {
+        while let Some(token) = self.conns.sends.released.pop() {
+            if let Some(link) = self.conns.links.get_mut(token) {
+                let socket = link.socket;
+                link.zero_copy.consider_overlapping(|| sample(socket).unwrap_or_default().rtt_min);
+            }
         }
     }
 
@@ -311,14 +342,12 @@ fn update_lag(link: &mut Link, options: &EngineOptions, now: Time) {
     link.lag.update(now, is_behind);
 }
 
-/// How to send a batch: without copying if it is large and the link allows that, by waiting for
-/// room if the socket is known to be full, and otherwise by a try that does not wait.
-fn send_mode(link: &Link, batch: &Batch, is_writable: bool) -> SendMode {
-    if link.uses_zero_copy() && batch.remaining() >= ZERO_COPY_BYTES_MIN {
-        SendMode::ZeroCopy
-    } else if link.refused && !is_writable {
-        SendMode::Wait
-    } else {
-        SendMode::Try
-    }
+/// Whether a batch is worth a zero-copy send, and its link can afford one.
+///
+/// A copied batch is the kernel's burden, whereas an unreleased one stays in the server's memory.
+/// Near a limit the link therefore copies, so that zero-copy sends make no client a slow consumer.
+fn suits_zero_copy(link: &Link, batch: &Batch, options: &EngineOptions) -> bool {
+    batch.remaining() >= ZERO_COPY_BYTES_MIN
+        && link.zero_copy.is_allowed()
+        && link.pending_bytes() + link.zero_copy.unreleased_bytes() <= options.marks_of(link).max
 }

@@ -96,11 +96,15 @@ impl MemoryLimit {
 }
 
 fn backlogs(links: &LinkTable, may_shed: bool) -> Vec<Backlog> {
-    let bytes_of = |link: &Link| link.pending_bytes() + link.held_bytes() + link.retained_bytes();
+    // A resumable session retains the same blocks that its zero-copy sends refer to.
+    let sent_bytes_of = |link: &Link| link.retained_bytes().max(link.zero_copy.unreleased_bytes());
+    let bytes_of = |link: &Link| link.pending_bytes() + link.held_bytes() + sent_bytes_of(link);
     let pending = links.iter().filter(|(_, link)| bytes_of(link) > 0);
     let backlogs = pending.map(|(slot, link)| {
         let bytes = bytes_of(link);
-        let is_blocked = link.refused || link.is_sending() || link.held_bytes() > 0;
+        let is_unreleased = link.zero_copy.unreleased_bytes() > 0;
+        let is_blocked =
+            link.refused || link.is_sending() || link.held_bytes() > 0 || is_unreleased;
         let payment = match link.closing {
             Closing::No if link.is_down() => Some(Payment::Close),
             Closing::No if link.retained_bytes() > link.pending_bytes() => Some(Payment::Trim),

@@ -97,7 +97,7 @@ impl Watchdog<'_> {
 
     pub(crate) fn on_linger_timeout(&mut self, token: Token) {
         if self.conns.links.get_mut(token).is_some_and(|link| link.closing != Closing::No) {
-            self.closer().abort(ConnSlot::of(token));
+            self.closer().stop_lingering(ConnSlot::of(token));
         }
     }
 }
