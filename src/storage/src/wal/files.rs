@@ -24,13 +24,15 @@ pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 const READY_FILES: usize = 2;
 /// A file that fills faster makes the next ones larger.
 const GROWTH_PERIOD: Duration = Duration::from_secs(2);
-/// The mean block size above which zero-filling costs more than the metadata updates it saves.
-const BULK_BLOCK_BYTES: u64 = 32 << 10;
-/// The mean block size below which blocks are small: mostly those of lone publishes.
+/// The mean block size below which blocks are small: mostly those of lone publishes. Only their
+/// files are zero-filled. With larger blocks, writing each file twice delays other work by more
+/// than the fsyncs gain.
 const SMALL_BLOCK_BYTES: u64 = 2 * PAGE as u64;
-/// A zero-filled file is at most this fraction of what the burst has written. The files that are
-/// ready when it ends were filled in vain.
-const ZERO_FILL_DIVISOR: u64 = 4;
+/// The mean block size from which files grow as fast as they are filled.
+const BULK_BLOCK_BYTES: u64 = 32 << 10;
+/// With smaller blocks, a file is at most this fraction of what the burst has written. The files
+/// that are ready when the burst ends were prepared in vain.
+const BURST_DIVISOR: u64 = 4;
 /// The size of a direct write of zeros. A larger one would delay the blocks that share the disk.
 const ZERO_FILL_BYTES: usize = 32 << 10;
 const TEMPORARY: &str = "new";
@@ -73,7 +75,9 @@ pub(super) struct Files {
     /// A lower limit for a small disk.
     pub(super) size_limit: u64,
     preallocation: Preallocation,
-    /// Whether the last file was filled with small blocks.
+    /// Whether each block is synced, which is the case unless there is a `sync_interval`.
+    syncs_blocks: bool,
+    /// Whether the last file was filled with small blocks, and each of them was synced.
     pub(super) has_small_blocks: bool,
     rotated_at: Time,
     /// The bytes of the files that were filled since the last renewal.
@@ -209,7 +213,8 @@ impl Files {
             size_min: options.wal_file_bytes_min,
             size_max: options.wal_file_bytes_max,
             size_limit: u64::MAX,
-            preallocation: Preallocation::Written,
+            preallocation: preallocation(options.sync_interval.is_none()),
+            syncs_blocks: options.sync_interval.is_none(),
             has_small_blocks: false,
             rotated_at: Time::ZERO,
             filled_bytes: 0,
@@ -256,14 +261,16 @@ impl Files {
         if !self.is_renewing() {
             let is_fast = now.since(self.rotated_at) < GROWTH_PERIOD;
             let block_bytes = filled / blocks.max(1);
-            let is_bulk = block_bytes >= BULK_BLOCK_BYTES;
-            self.has_small_blocks = block_bytes < SMALL_BLOCK_BYTES;
+            self.has_small_blocks = self.syncs_blocks && block_bytes < SMALL_BLOCK_BYTES;
             self.filled_bytes += filled;
             let size = if is_fast { self.size * 4 } else { self.size / 2 };
-            let limit = if is_bulk { size } else { self.filled_bytes / ZERO_FILL_DIVISOR };
+            let limit = if block_bytes >= BULK_BLOCK_BYTES {
+                size
+            } else {
+                self.filled_bytes / BURST_DIVISOR
+            };
             self.size = size.min(limit).clamp(self.size_min, self.size_max);
-            self.preallocation =
-                if is_bulk { Preallocation::Reserved } else { Preallocation::Written };
+            self.preallocation = preallocation(self.has_small_blocks);
         }
         self.rotated_at = now;
         self.used.extend(self.ready.drain(..=position));
@@ -274,7 +281,7 @@ impl Files {
     pub(super) fn renew(&mut self) {
         self.boundary = self.last_number + 1 + u64::from(self.preparing.is_some());
         self.size = self.size_min;
-        self.preallocation = Preallocation::Written;
+        self.preallocation = preallocation(self.syncs_blocks);
         self.filled_bytes = 0;
         let pool = std::mem::take(&mut self.pool);
         self.remove(pool);
@@ -384,6 +391,12 @@ impl Files {
             fs.sync_directory(&directory)
         }));
     }
+}
+
+/// How to allocate a file. Zeros spare the fsync of each block an update of the file's metadata,
+/// which is much of the time of a small block.
+pub(super) const fn preallocation(expects_small_synced_blocks: bool) -> Preallocation {
+    if expects_small_synced_blocks { Preallocation::Written } else { Preallocation::Reserved }
 }
 
 /// Opens a file for direct I/O, unless its file system does not support that in units of a page.

@@ -25,7 +25,6 @@ use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ringmesh_ring::file::Preallocation;
 use ringmesh_ring::{RegisteredPool, Time};
 
 use self::files::{FIRST_BLOCK, Files};
@@ -78,7 +77,7 @@ impl Wal {
             io.fs(),
             1,
             options.wal_file_bytes_min,
-            Preallocation::Written,
+            files::preallocation(options.sync_interval.is_none()),
             options.wal_file_access(),
         )?;
         let files = Files::new(io.clone(), location, options, vec![file], Vec::new());
@@ -309,7 +308,8 @@ impl Wal {
         self.0.active.borrow().len() as u64
     }
 
-    /// Whether recent blocks were only a page or two long, which is typical of a lone publisher.
+    /// Whether recent blocks were each synced and only a page or two long, which is typical of a
+    /// lone publisher.
     pub(crate) fn has_small_blocks(&self) -> bool {
         self.0.writer.borrow().files.has_small_blocks
     }
