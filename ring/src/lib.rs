@@ -21,6 +21,7 @@
 mod block;
 mod buffer_pool;
 mod busy_poll;
+mod busy_time;
 mod clock;
 pub mod cpus;
 mod doorbell;
@@ -117,6 +118,9 @@ pub trait Ring {
 /// Cumulative counters of a ring.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counters {
+    /// The CPU time of the ring's thread, in user space and in the kernel, without busy polling. It
+    /// lags by up to 10 ms, and is zero in a simulation.
+    pub busy: Duration,
     /// Waits satisfied by busy polling.
     pub spins: u64,
     /// Waits that slept.

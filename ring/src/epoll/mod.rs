@@ -19,6 +19,7 @@ use std::time::Duration;
 use crate::block::RecvPool;
 use crate::buffer_pool::{self, BufferPool};
 use crate::busy_poll::PollPolicy;
+use crate::busy_time::BusyTime;
 use crate::clock::{clock, clocks_at};
 use crate::file::{FileOp, FileOutcome, ThreadPool, Worker, read_cached};
 use crate::send_buffer::SendBuffers;
@@ -49,6 +50,7 @@ pub struct Epoll {
     has_early_event: bool,
     files: Worker,
     policy: PollPolicy,
+    busy: BusyTime,
     send_buffers: SendBuffers,
     counters: Counters,
     doorbell: Doorbell,
@@ -79,6 +81,7 @@ impl Epoll {
             has_early_event: false,
             files: Worker::new(doorbell.clone()),
             policy: PollPolicy::new(busy_poll),
+            busy: BusyTime::default(),
             send_buffers: SendBuffers::default(),
             counters: Counters::default(),
             doorbell,
@@ -380,6 +383,7 @@ impl Epoll {
     fn poll(&mut self, deadline: Time, done: &mut Vec<Completion>) -> io::Result<bool> {
         let Some(until) = self.policy.poll_until(self.now) else { return Ok(false) };
         let until = until.min(deadline);
+        let mut polled_at = self.now;
         loop {
             self.poll_events(Duration::ZERO, done)?;
             self.rung = self.doorbell.take();
@@ -388,6 +392,7 @@ impl Epoll {
                 return Ok(true);
             }
             let now = clock();
+            self.busy.add_polling(now - std::mem::replace(&mut polled_at, now));
             if now >= until {
                 return Ok(now >= deadline);
             }
@@ -422,7 +427,7 @@ impl Ring for Epoll {
     }
 
     fn counters(&self) -> Counters {
-        self.counters
+        Counters { busy: self.busy.total(), ..self.counters }
     }
 
     fn push(&mut self, token: Token, op: Op) {
@@ -493,6 +498,7 @@ impl Ring for Epoll {
         }
         self.files.take(done);
         self.now = clock();
+        self.busy.end_turn(self.now);
         self.policy.end_turn(self.now, std::mem::take(&mut self.rung), done);
         Ok(())
     }

@@ -24,6 +24,7 @@ use std::time::Duration;
 use io_uring::{IoUring, cqueue, opcode, squeue, types};
 
 use crate::busy_poll::PollPolicy;
+use crate::busy_time::BusyTime;
 use crate::clock::{clock, clocks_at};
 use crate::file::ThreadPool;
 use crate::generation::Generation;
@@ -70,6 +71,7 @@ pub struct Uring {
     /// The fatal error of a flush during `push`. Every later turn returns it.
     failure: Option<Errno>,
     policy: PollPolicy,
+    busy: BusyTime,
     send_buffers: SendBuffers,
     counters: Counters,
     doorbell: Doorbell,
@@ -128,6 +130,7 @@ impl Uring {
             early: Vec::with_capacity(TURN_COMPLETIONS),
             failure: None,
             policy: PollPolicy::new(options.busy_poll),
+            busy: BusyTime::default(),
             send_buffers: SendBuffers::default(),
             counters: Counters::default(),
             doorbell,
@@ -383,6 +386,7 @@ impl Uring {
     fn poll(&mut self, deadline: Time, done: &mut Vec<Completion>) -> io::Result<bool> {
         let Some(until) = self.policy.poll_until(self.now) else { return Ok(false) };
         let until = until.min(deadline);
+        let mut polled_at = self.now;
         loop {
             self.exchange(done)?;
             if !done.is_empty() {
@@ -395,6 +399,7 @@ impl Uring {
                 return Ok(true);
             }
             let now = self.clock();
+            self.busy.add_polling(now - std::mem::replace(&mut polled_at, now));
             if now >= until {
                 return Ok(now >= deadline);
             }
@@ -449,7 +454,7 @@ impl Ring for Uring {
     }
 
     fn counters(&self) -> Counters {
-        Counters { enters: self.queues.enters, ..self.counters }
+        Counters { enters: self.queues.enters, busy: self.busy.total(), ..self.counters }
     }
 
     fn push(&mut self, token: Token, op: Op) {
@@ -552,6 +557,7 @@ impl Ring for Uring {
             }
         }
         self.files.take_from_worker(done);
+        self.busy.end_turn(self.now);
         self.policy.end_turn(self.now, std::mem::take(&mut self.rung), done);
         Ok(())
     }

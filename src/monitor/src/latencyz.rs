@@ -46,13 +46,19 @@ pub(super) struct Latencyz {
 #[derive(Debug, Serialize)]
 struct ShardLatency {
     shard: u16,
+    /// The CPU time since the start, without busy polling.
+    busy_seconds: f64,
     stages: Vec<Latency>,
 }
 
 impl ShardLatency {
     fn new(report: &ShardReport) -> Self {
         let stages = report.latency.iter().map(|(stage, hist)| Latency::new(*stage, hist));
-        Self { shard: report.shard.0, stages: stages.collect() }
+        Self {
+            shard: report.shard.0,
+            busy_seconds: report.busy.as_secs_f64(),
+            stages: stages.collect(),
+        }
     }
 }
 

@@ -367,6 +367,7 @@ impl Engine {
 
     /// Copies the ring's counters.
     pub(crate) fn note_ring(&mut self, ring: &ringmesh_ring::Counters) {
+        self.telemetry.busy = ring.busy;
         self.telemetry.counters.spins = ring.spins;
         self.telemetry.counters.sleeps = ring.sleeps;
         self.telemetry.counters.enters = ring.enters;

@@ -64,6 +64,37 @@ fn the_server_polls_only_when_told_to() {
 }
 
 #[test]
+fn the_busy_time_of_each_shard_leaves_out_polling() {
+    for io in ["auto", "epoll"] {
+        let config = format!("http: \"127.0.0.1:-1\"\nio: {io}\nbusy_poll: always");
+        let broker = Broker::with_config(Kind::Ringmesh { shards: 2 }, &config);
+        // The scheduler's own account of the shards' CPU time, in nanoseconds.
+        let cpu_time = || -> f64 {
+            let tasks = fs::read_dir(format!("/proc/{}/task", broker.pid())).unwrap();
+            let read = |task: &Path, name| fs::read_to_string(task.join(name));
+            let paths = tasks.map(|task| task.unwrap().path());
+            let shards =
+                paths.filter(|task| read(task, "comm").is_ok_and(|name| name.starts_with("shard")));
+            let stats = shards.map(|task| read(&task, "schedstat").unwrap());
+            stats.map(|stat| stat.split(' ').next().unwrap().parse::<f64>().unwrap()).sum()
+        };
+        let busy = || {
+            let metrics = http::text(broker.dial(Listener::Monitor), "/metrics").unwrap();
+            let metrics = String::from_utf8(metrics).unwrap();
+            [0, 1].map(|shard| {
+                let label = format!("ringmesh_shard_busy_seconds_total{{shard=\"{shard}\"}} ");
+                let value = metrics.lines().find_map(|line| line.strip_prefix(&label));
+                value.unwrap().parse::<f64>().unwrap()
+            })
+        };
+        eventually("the shards poll", || cpu_time() > 2e8);
+        let seconds = busy();
+        assert!(seconds.iter().all(|seconds| *seconds > 0.0), "{io}: {seconds:?}");
+        assert!(seconds.iter().sum::<f64>() * 1e9 < cpu_time() / 2.0, "{io}: {seconds:?}");
+    }
+}
+
+#[test]
 fn cpus_that_cannot_be_used_fail_the_start() {
     for (config, error) in [
         ("shard_cpus: \"1022-1023\"", "cannot run on CPU"),

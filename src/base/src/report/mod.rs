@@ -113,6 +113,8 @@ pub struct ShardReport {
     pub registered_pool: PoolUsage,
     /// Publishers currently paused by backpressure.
     pub paused_publishers: u64,
+    /// The CPU time of the shard's thread since its start, without busy polling.
+    pub busy: Duration,
     /// Statistics of the subscription table.
     pub sublist: SublistStats,
     /// One past the last slot in use by a connection; where [`ReportRequest::connections`] ends.

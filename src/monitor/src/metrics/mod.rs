@@ -281,6 +281,11 @@ impl Scrape<'_> {
                 family.sample(&shard_labels(report), of(report));
             }
         }
+        let name = MetricName::new("ringmesh_shard_busy_seconds_total");
+        let mut family = text.family(name, "CPU time of a shard, without polling.", Kind::Counter);
+        for report in self.reports {
+            family.sample(&shard_labels(report), report.busy.as_secs_f64());
+        }
         for (index, (name, help)) in counter_names().into_iter().enumerate() {
             let name = MetricName::new(&format!("ringmesh_{name}_total"));
             let mut family = text.family(name, help, Kind::Counter);

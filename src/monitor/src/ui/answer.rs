@@ -49,7 +49,9 @@ impl Monitor {
             Topic::Slowz => body(Body::Slowz, Value::Null).await?,
             Topic::Latencyz => {
                 let mut all = self.dispatch(Params::Latencyz { buckets: true }, JsonRenderer).await;
-                json!({ "now": all["now"].take(), "stages": all["stages"].take() })
+                let shards = all["shards"].as_array().into_iter().flatten();
+                let busy: Value = shards.map(|shard| shard["busy_seconds"].clone()).collect();
+                json!({ "now": all["now"].take(), "stages": all["stages"].take(), "busy": busy })
             }
             Topic::Stream => stream(source, question).await,
             Topic::Catalog => {

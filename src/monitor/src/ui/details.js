@@ -1,13 +1,13 @@
 // The views of one server, connection, stream or consumer.
 
 import { chart, record } from "./charts.js";
-import { isLedBy, sum } from "./model.js";
+import { isLedBy, rate, sum } from "./model.js";
 import { more, trafficCharts } from "./pages.js";
 import {
   clientName, connectionTable, consumerTable, diskMeter, incidentTable, routeTable, secondsBetween, streamTable, version,
 } from "./tables.js";
 import {
-  age, badge, bytes, card, count, dateTime, duration, element, empty, exact, facts, link, name, note, parseDuration, perSecond, percent, plural, table, tiles,
+  age, badge, bytes, card, count, dateTime, duration, element, empty, exact, facts, link, meter, name, note, parseDuration, perSecond, percent, plural, table, tiles,
 } from "./view.js";
 
 const EXCERPT = 10;
@@ -31,6 +31,13 @@ function configuration(config) {
     return /_bytes$|_size$/.test(key) ? bytes(value) : exact(value);
   };
   return facts(Object.entries(config ?? {}).filter(isSet).map(([key, value]) => [key, format(key, value)]));
+}
+
+// The share of the time since the previous poll in which each shard has worked.
+function shardLoads(answer) {
+  const shares = (answer?.data?.busy ?? []).map((seconds, shard) => rate(answer, answer.before?.data.busy?.[shard], seconds));
+  return shares.length > 0 && card({ id: "shards", title: "Busy time of each shard" },
+    facts(shares.map((share, shard) => [`Shard ${shard}`, meter(share || 0, 1, percent(100 * share))])));
 }
 
 export function server({ cluster, streams, params }, serverName = "") {
@@ -58,6 +65,7 @@ export function server({ cluster, streams, params }, serverName = "") {
     trafficCharts(serverName, params),
     card({ title: "CPU", half: true }, chart(`cpu ${serverName}`, ["of one core"], percent)),
     card({ title: "Memory", half: true }, chart(`memory ${serverName}`, ["resident"], bytes)),
+    shardLoads(found.latency),
     card({ id: "facts", title: "Server", half: true }, facts([
       ["Version", version(found)], ["Id", varz.server_id], ["Cluster", varz.cluster?.name], ["Tags", varz.tags?.join(", ")],
       ["I/O", varz.io && `${varz.io}, ${plural(varz.gomaxprocs, "shard")}`],

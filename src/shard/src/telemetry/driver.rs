@@ -230,6 +230,7 @@ impl Monitor<'_> {
                 .map(|(_, link)| link.pending_bytes() as u64)
                 .sum(),
             registered_pool: self.conns.links.pool.registered.usage(),
+            busy: self.telemetry.busy,
             paused_publishers: self.flow.backpressure.paused() as u64,
             sublist: SublistStats {
                 subscriptions: own + routed,

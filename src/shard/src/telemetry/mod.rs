@@ -13,6 +13,7 @@ pub(super) mod protocol_trace;
 pub(super) mod report;
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
 use ringmesh_base::report::ConnectionReport;
 use ringmesh_base::stats::Counters;
@@ -23,6 +24,8 @@ use crate::pipeline::message_trace::MessageTraces;
 #[derive(Default)]
 pub(crate) struct Telemetry {
     pub(crate) counters: Counters,
+    /// The ring's [busy time](ringmesh_ring::Counters::busy).
+    pub(crate) busy: Duration,
     pub(crate) accounts: account_stats::AccountCounters,
     pub(crate) traces: MessageTraces,
     pub(crate) latency: latency::Latencies,
