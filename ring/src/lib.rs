@@ -15,6 +15,9 @@
 //! operations in flight. A send that only awaits its [`Outcome::Released`] does not count for either
 //! rule. A handle that is used after its close fails with [`Errno::BAD_FILE`], even if the kernel
 //! has reused the descriptor.
+//!
+//! A connection belongs to the first ring that uses it. Another ring may use or close it only after
+//! [`Op::Detach`].
 
 #![cfg_attr(not(test), warn(missing_docs))]
 
@@ -291,6 +294,15 @@ pub enum Op {
         /// The bandwidth in bytes per second. `None` restores kernel autotuning.
         rate: Option<u64>,
     },
+    /// Removes a connection from this ring, so that another ring may use it. Nothing else may be in
+    /// flight on it. Completes with [`Outcome::Detached`].
+    ///
+    /// A ring keeps state by descriptor number. If another ring closed the socket without this
+    /// step, the next socket with that number would inherit the state and never be polled.
+    Detach {
+        /// A connected socket; it comes back with the completion.
+        socket: OwnedSocket,
+    },
     /// Closes the socket; nothing else may be in flight on it. It has no completion.
     Close {
         /// Any socket.
@@ -315,6 +327,7 @@ impl Op {
             // A cancellation finds its target by token, and an owner cannot be stale.
             Self::CancelReceive { .. }
             | Self::CancelConnect
+            | Self::Detach { .. }
             | Self::Close { .. }
             | Self::Connect { .. }
             | Self::File(_) => false,
@@ -335,6 +348,7 @@ impl Op {
                 Some(Outcome::Sent { batch, bytes: 0, error, zero_copy, timely: true })
             }
             Self::AwaitWritable { .. } => Some(Outcome::Writable),
+            Self::Detach { socket } => Some(Outcome::Detached { socket }),
             Self::Connect { .. } => Some(Outcome::ConnectFailed { error }),
             Self::File(op) => Some(Outcome::File(op.refused(error))),
             Self::CancelReceive { .. }
@@ -445,6 +459,11 @@ pub enum Outcome {
     },
     /// The socket is writable or has hung up. The next send reports any error.
     Writable,
+    /// The ring has forgotten the connection.
+    Detached {
+        /// The socket of the [`Op::Detach`], still open.
+        socket: OwnedSocket,
+    },
     /// The dial succeeded.
     Connected {
         /// The new connection.

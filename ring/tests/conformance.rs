@@ -67,6 +67,7 @@ suite! {
     dial_to_a_closed_port_is_refused
     cancelled_dial_completes
     closed_socket_has_no_completions
+    a_detached_socket_moves_to_another_ring_and_leaves_nothing_behind
     a_batch_of_many_segments_arrives_byte_for_byte
     zero_copy_send_reports_fallback
     blocked_zero_copy_send_resumes
@@ -662,6 +663,32 @@ fn closed_socket_has_no_completions<W: World>(mut harness: Harness<W>) {
     let mut nothing = Vec::new();
     harness.until(|_| (peer.read(&mut nothing) != Reading::Open).then_some(()));
     assert_eq!(nothing, b"");
+}
+
+fn a_detached_socket_moves_to_another_ring_and_leaves_nothing_behind<W: World>(
+    mut harness: Harness<W>,
+) {
+    let (listener, address) = harness.listen();
+    let accept = harness.push(Op::Accept { listener });
+    let mut other = harness.world.sibling();
+    // The second connection usually gets the descriptor that the other ring has closed.
+    for _ in 0..3 {
+        let mut peer = harness.world.dial(address);
+        let socket = harness.until(|harness| harness.take_accepted(accept));
+        let receive = harness.push(Op::ReceiveOnce { socket, max: 1 });
+        harness.write_all(&mut peer, b"ab");
+        assert_eq!(harness.receive(receive, 1), b"a");
+        harness.end_of(receive);
+        harness.detach(socket);
+
+        std::mem::swap(harness.world.ring(), &mut other);
+        let receive = harness.push(Op::Receive { socket });
+        harness.write_all(&mut peer, b"c");
+        assert_eq!(harness.receive(receive, 2), b"bc");
+        harness.close(socket, Some(receive));
+        peer.close();
+        std::mem::swap(harness.world.ring(), &mut other);
+    }
 }
 
 fn a_batch_of_many_segments_arrives_byte_for_byte<W: World>(mut harness: Harness<W>) {

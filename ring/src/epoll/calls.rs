@@ -55,6 +55,15 @@ impl Poller {
         check(added).map(|_| ()).map_err(|error| errno(&error))
     }
 
+    /// Stops the events of a registered descriptor that stays open.
+    pub(super) fn remove(&self, fd: i32) {
+        let none = std::ptr::null_mut();
+        // SAFETY: a removal does not read the event.
+        let removed =
+            unsafe { libc::epoll_ctl(self.epoll.as_raw_fd(), libc::EPOLL_CTL_DEL, fd, none) };
+        debug_assert_eq!(removed, 0, "the descriptor is registered");
+    }
+
     /// Sets the instance's NAPI busy polling.
     pub(super) fn enable_napi(&self, micros: u32) -> io::Result<()> {
         /// `EPIOCSPARAMS` and its `struct epoll_params`, which `libc` lacks for musl.

@@ -1,7 +1,8 @@
 //! The epoll backend, for hosts where io_uring is unavailable.
 //!
 //! Non-blocking sends execute as soon as they are pushed. Sockets are registered edge-triggered
-//! from first use until close, so a message costs three system calls: wait, receive and send.
+//! from first use until they are closed or detached, so a message costs three system calls: wait,
+//! receive and send.
 //! Readable sockets are served round-robin, one buffer each, up to a cache-sized limit per turn.
 //!
 //! Invariant: a socket is either marked readable, or was drained by its last receive, so that the
@@ -458,6 +459,15 @@ impl Ring for Epoll {
             Op::CancelConnect => self.cancel_connect(token),
             Op::Shutdown { socket, how } => socket::shutdown(socket, how),
             Op::TuneSendBuffer { socket, rate } => self.send_buffers.tune(socket.fd, rate),
+            Op::Detach { socket } => {
+                let id = socket.id();
+                if self.sockets.at(id).is_watched {
+                    self.poller.remove(id.fd);
+                }
+                self.send_buffers.remove(id.fd);
+                self.sockets.remove(id);
+                self.finish(token, Outcome::Detached { socket });
+            }
             Op::Close { socket } => {
                 self.send_buffers.remove(socket.id().fd);
                 self.sockets.remove(socket.id());

@@ -87,7 +87,7 @@ impl Sockets {
         }
     }
 
-    /// Resets the state of a closed socket, before its descriptor is reused.
+    /// Resets the state of a closed or detached socket, before its descriptor is reused.
     pub(super) fn remove(&mut self, socket: Socket) {
         let state = self.at(socket);
         *state = SocketState { is_queued: state.is_queued, ..SocketState::default() };

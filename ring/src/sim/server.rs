@@ -60,6 +60,8 @@ pub(super) struct Stream {
     pub(super) send: Option<Sending>,
     /// A send was pushed and has not ended.
     pub(super) sending: bool,
+    /// The ring that has used the connection, until that ring detaches it.
+    owner: Option<usize>,
     closing: bool,
 }
 
@@ -243,7 +245,7 @@ impl Server {
     ///
     /// # Panics
     /// If the operation breaks the contract, which a kernel would turn into corruption.
-    pub(super) fn claim(&mut self, op: &Op) {
+    pub(super) fn claim(&mut self, ring: usize, op: &Op) {
         match op {
             Op::Connect { .. } | Op::CancelConnect | Op::File(_) => {}
             Op::Accept { listener } => {
@@ -252,40 +254,52 @@ impl Server {
                 listener.expect("an accept on something that is no open listener").busy += 1;
             }
             Op::Receive { socket } | Op::ReceiveOnce { socket, .. } => {
-                let stream = self.open_stream(*socket, "a receive");
+                let stream = self.open_stream(ring, *socket, "a receive");
                 assert!(!stream.receiving, "two receives in flight on {socket:?}");
                 stream.receiving = true;
             }
             Op::Send { socket, .. } | Op::AwaitWritable { socket } => {
-                let stream = self.open_stream(*socket, "a send");
+                let stream = self.open_stream(ring, *socket, "a send");
                 assert!(!stream.sending, "two sends in flight on {socket:?}");
                 stream.sending = true;
             }
-            Op::CancelReceive { socket } => self.assert_open(*socket),
-            Op::TuneSendBuffer { socket, .. } => self.assert_open(*socket),
+            Op::CancelReceive { socket } => self.assert_open(ring, *socket),
+            Op::TuneSendBuffer { socket, .. } => self.assert_open(ring, *socket),
             Op::Shutdown { socket, .. } => {
-                self.open_stream(*socket, "a shutdown");
+                self.open_stream(ring, *socket, "a shutdown");
             }
-            Op::Close { socket } => self.claim_close(socket.id()),
+            Op::Detach { socket } => {
+                let stream = self.open_stream(ring, socket.id(), "a detach");
+                assert!(!stream.receiving && !stream.sending, "{socket:?} is detached while busy");
+                stream.owner = None;
+            }
+            Op::Close { socket } => self.claim_close(ring, socket.id()),
         }
     }
 
-    fn open_stream(&mut self, socket: Socket, op: &str) -> &mut Stream {
+    fn open_stream(&mut self, ring: usize, socket: Socket, op: &str) -> &mut Stream {
         let stream = self.stream(number(socket)).filter(|stream| !stream.closing);
-        stream.unwrap_or_else(|| panic!("{op} on {socket:?}, which is no open connection"))
+        let stream =
+            stream.unwrap_or_else(|| panic!("{op} on {socket:?}, which is no open connection"));
+        let owner = *stream.owner.get_or_insert(ring);
+        assert!(owner == ring, "{op} on {socket:?}, which another ring has not detached");
+        stream
     }
 
-    fn assert_open(&self, socket: Socket) {
+    fn assert_open(&mut self, ring: usize, socket: Socket) {
         let is_open = match self.table.get(number(socket)).and_then(Option::as_ref) {
             Some(Descriptor::Listener(listener)) => !listener.closing,
             Some(Descriptor::Stream(stream)) => !stream.closing,
             None => false,
         };
         assert!(is_open, "an operation on {socket:?}, which is not open");
+        if self.stream(number(socket)).is_some() {
+            self.open_stream(ring, socket, "an operation");
+        }
     }
 
-    fn claim_close(&mut self, socket: Socket) {
-        self.assert_open(socket);
+    fn claim_close(&mut self, ring: usize, socket: Socket) {
+        self.assert_open(ring, socket);
         match self.table[number(socket)].as_mut() {
             Some(Descriptor::Listener(listener)) => {
                 assert!(listener.busy == 0, "{socket:?} is closed with an accept in flight");
@@ -305,7 +319,7 @@ impl Stream {
     const fn new(end: EndId) -> Self {
         let receive = None;
         let send = None;
-        Self { end, receive, receiving: false, send, sending: false, closing: false }
+        Self { end, receive, receiving: false, send, sending: false, owner: None, closing: false }
     }
 }
 

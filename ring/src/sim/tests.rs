@@ -80,6 +80,7 @@ impl Echo {
             }
             Outcome::Released { .. } => {}
             Outcome::Writable
+            | Outcome::Detached { .. }
             | Outcome::Connected { .. }
             | Outcome::ConnectFailed { .. }
             | Outcome::File(_) => {
@@ -359,6 +360,11 @@ fn contract_violations_panic_immediately() {
         ring.push(token, Op::Receive { socket: socket.id() });
         turn(ring);
         ring.push(token, Op::Receive { socket: socket.id() });
+    });
+    check_violation("another ring has not detached", |ring, socket| {
+        ring.push(token, send(socket.id(), b"a", SendMode::Try));
+        turn(ring);
+        ring.sibling().push(token, Op::Close { socket });
     });
     check_violation("closed with a receive in flight", |ring, socket| {
         ring.push(token, Op::Receive { socket: socket.id() });

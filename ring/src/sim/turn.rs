@@ -76,7 +76,7 @@ impl World {
         if !self.servers[server].is_up {
             return;
         }
-        self.servers[server].claim(&op);
+        self.servers[server].claim(ring, &op);
         if let Op::File(op) = &op {
             self.claim_file(ring, op);
         }
@@ -203,6 +203,7 @@ impl World {
             | Outcome::ReceiveEnded { .. }
             | Outcome::Released { .. }
             | Outcome::Writable
+            | Outcome::Detached { .. }
             | Outcome::Connected { .. }
             | Outcome::ConnectFailed { .. }
             | Outcome::File(_) => {}
@@ -319,6 +320,7 @@ impl World {
             }
             // Send buffer sizing is not modelled.
             Op::TuneSendBuffer { .. } => {}
+            Op::Detach { socket } => completions.unordered(token, Outcome::Detached { socket }),
             Op::Close { socket } => self.close(server, number(socket.id())),
         }
     }
@@ -637,6 +639,7 @@ const fn has_completion(op: &Op) -> bool {
         | Op::ReceiveOnce { .. }
         | Op::Send { .. }
         | Op::AwaitWritable { .. }
+        | Op::Detach { .. }
         | Op::Connect { .. }
         | Op::File(_) => true,
         Op::CancelReceive { .. }

@@ -513,6 +513,10 @@ impl Ring for Uring {
             Op::CancelConnect => self.cancel_connect(token),
             Op::Shutdown { socket, how } => self.shut_down(socket, how),
             Op::TuneSendBuffer { socket, rate } => self.send_buffers.tune(socket.fd, rate),
+            Op::Detach { socket } => {
+                self.send_buffers.remove(socket.id().fd);
+                self.early.push(Completion { token, outcome: Outcome::Detached { socket } });
+            }
             Op::Close { socket } => {
                 let fd = socket.id().fd;
                 self.listeners.cancel(|_, listener| listener.fd == fd, &mut self.early);

@@ -138,6 +138,7 @@ fn trial(ring: &mut Uring) -> io::Result<()> {
                 | Outcome::Sent { .. }
                 | Outcome::Released { .. }
                 | Outcome::Writable
+                | Outcome::Detached { .. }
                 | Outcome::File(_) => {}
             }
         }

@@ -20,6 +20,7 @@ pub(crate) enum Seen {
     Sent { batch: Batch, bytes: usize, error: Option<Errno>, zero_copy: ZeroCopy },
     Released { copied: bool },
     Writable,
+    Detached(Socket),
     Connected(Socket),
     ConnectFailed(Errno),
     File(FileOutcome),
@@ -109,6 +110,7 @@ impl<W: World> Harness<W> {
                 Seen::Released { copied }
             }
             Outcome::Writable => Seen::Writable,
+            Outcome::Detached { socket } => Seen::Detached(self.own(socket)),
             Outcome::Connected { socket } => Seen::Connected(self.own(socket)),
             Outcome::ConnectFailed { error } => Seen::ConnectFailed(error),
             Outcome::File(outcome) => Seen::File(outcome),
@@ -124,10 +126,23 @@ impl<W: World> Harness<W> {
     /// Closes a socket that the ring has given out.
     #[track_caller]
     pub(crate) fn push_close(&mut self, socket: Socket) {
+        let socket = self.disown(socket);
+        self.push(Op::Close { socket });
+    }
+
+    /// Removes an idle socket from the ring.
+    pub(crate) fn detach(&mut self, socket: Socket) {
+        let owned = self.disown(socket);
+        let token = self.push(Op::Detach { socket: owned });
+        let is_it = |seen: &Seen| matches!(seen, Seen::Detached(id) if *id == socket).then_some(());
+        self.until(|harness| harness.take(token, is_it));
+    }
+
+    #[track_caller]
+    fn disown(&mut self, socket: Socket) -> OwnedSocket {
         let at =
             self.sockets.iter().position(|owned| owned.id() == socket).expect("an open socket");
-        let socket = self.sockets.swap_remove(at);
-        self.push(Op::Close { socket });
+        self.sockets.swap_remove(at)
     }
 
     /// Listens where the world's peers can dial.

@@ -65,6 +65,10 @@ impl<R: KernelRing> World for Kernel<R> {
         &mut self.ring
     }
 
+    fn sibling(&mut self) -> R {
+        R::open()
+    }
+
     fn listen(&mut self) -> (OwnedSocket, SocketAddr) {
         socket::listen(SocketAddr::from(([127, 0, 0, 1], 0))).unwrap()
     }

@@ -29,6 +29,9 @@ pub(crate) trait World: Sized {
 
     fn ring(&mut self) -> &mut Self::Ring;
 
+    /// Another ring of the same process.
+    fn sibling(&mut self) -> Self::Ring;
+
     /// A listening socket of the ring's.
     fn listen(&mut self) -> (OwnedSocket, SocketAddr);
 

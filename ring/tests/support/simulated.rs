@@ -43,6 +43,10 @@ impl World for Simulated {
         &mut self.ring
     }
 
+    fn sibling(&mut self) -> SimRing {
+        self.ring.sibling()
+    }
+
     fn listen(&mut self) -> (OwnedSocket, SocketAddr) {
         self.ring.listen(SocketAddr::from(([127, 0, 0, 1], 0))).unwrap()
     }

@@ -185,6 +185,7 @@ impl<R: Ring> Shard<R> {
             | Outcome::Sent { .. }
             | Outcome::Released { .. }
             | Outcome::Writable
+            | Outcome::Detached { .. }
             | Outcome::Connected { .. }
             | Outcome::ConnectFailed { .. }
             | Outcome::File(_) => {}

@@ -251,6 +251,7 @@ impl Engine {
                 self.writer().released(token, batch, bytes, copied);
             }
             Outcome::Writable => self.writer().on_writable(token),
+            Outcome::Detached { socket } => self.resumer().on_detached(socket),
             Outcome::Connected { socket } => self.handshaker().connected(token, Ok(socket)),
             Outcome::ConnectFailed { error } => self.handshaker().connected(token, Err(error)),
             Outcome::File(outcome) => self.jetstream().file_completed(token, outcome),
@@ -355,6 +356,7 @@ impl Engine {
     pub fn has_ended(&self) -> bool {
         self.conns.accepting.is_shutting_down()
             && self.conns.links.is_empty()
+            && !self.conns.resumptions.has_handovers()
             && self.flow.churn.is_empty()
             && self.services.jetstream_host.has_ended()
     }

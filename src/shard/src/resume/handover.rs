@@ -2,19 +2,21 @@
 //!
 //! Completions find their link by its token, so nothing may be in flight on a socket when it
 //! changes links. The new connection first *leaves* its own link, which takes until its receive is
-//! cancelled. It then *arrives* at the session's, and waits there until the old socket is idle.
+//! cancelled. The ring then *detaches* its socket, because the session may be on another shard. At
+//! last it *arrives* at the session's link, and waits there until the old socket is idle.
 
 use ringmesh_base::close::CloseReason;
 use ringmesh_base::ids::{AccountId, ConnSlot, ShardId};
 use ringmesh_conn::{Disconnect, Timer};
 use ringmesh_proto::resume::Request;
-use ringmesh_ring::{Direction, Op};
+use ringmesh_ring::{Direction, Op, OwnedSocket};
 use ringmesh_routing::mailbox::{ListenerKind, ShardMessage};
 use ringmesh_routing::outbound::{Closing, Link};
 use ringmesh_routing::resume::{Connection, Handover, Loss, PeerIdentity, Refusal};
 
 use super::session_of;
 use super::state::{Arriving, Attempt, Leaving, Purpose, Stage};
+use crate::NO_CONNECTION;
 use crate::drivers::Resumer;
 use crate::owners::{Connections, Context};
 use crate::scheduling::timers::LINGER;
@@ -96,9 +98,10 @@ impl Resumer<'_> {
             let link = self.conns.links.get_mut(leaving.token);
             match link.filter(|link| link.closing == Closing::Leaving) {
                 Some(link) => match link.take_connection(leaving.peer) {
-                    Some(connection) => {
+                    Some(Connection { socket, wire, .. }) => {
                         self.closer().abort(ConnSlot::of(leaving.token));
-                        self.deliver(connection, leaving.purpose);
+                        self.conns.resumptions.detaching.insert(socket.id(), (leaving, wire));
+                        self.conns.ops.push((NO_CONNECTION, Op::Detach { socket }));
                     }
                     None => self.conns.resumptions.leaving.push(leaving),
                 },
@@ -124,7 +127,11 @@ impl Resumer<'_> {
         }
     }
 
-    fn deliver(&mut self, connection: Connection, purpose: Purpose) {
+    /// Sends a connection that the ring has detached on to its session.
+    pub(crate) fn on_detached(&mut self, socket: OwnedSocket) {
+        let detaching = self.conns.resumptions.detaching.remove(&socket.id());
+        let (Leaving { peer, purpose, .. }, wire) = detaching.expect("only handovers detach");
+        let connection = Connection { socket, peer, wire };
         match purpose {
             Purpose::Dialled { session, offset } if self.conns.links.is_live(session) => {
                 self.arrive(ConnSlot::of(session), Arriving { connection, offset: Some(offset) });

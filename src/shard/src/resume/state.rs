@@ -5,7 +5,8 @@ use std::net::SocketAddr;
 
 use ringmesh_base::ids::ConnSlot;
 use ringmesh_proto::resume::{Claim, Request};
-use ringmesh_ring::Token;
+use ringmesh_ring::{Socket, Token};
+use ringmesh_routing::outbound::Wire;
 use ringmesh_routing::resume::{Connection, PeerIdentity};
 
 use crate::handshake::dial::Target;
@@ -21,6 +22,8 @@ pub(crate) struct Resumptions {
     pub(super) attempts: BTreeMap<ConnSlot, Attempt>,
     /// The connections that have completed that handshake, until nothing is in flight on them.
     pub(super) leaving: Vec<Leaving>,
+    /// The connections that have left their links, until the ring has detached their sockets.
+    pub(super) detaching: BTreeMap<Socket, (Leaving, Wire)>,
     /// The new connection of a session, until nothing is in flight on its old one.
     pub(super) arriving: BTreeMap<ConnSlot, Arriving>,
 }
@@ -33,7 +36,7 @@ impl Resumptions {
 
     /// Whether a connection is on its way to a session.
     pub(crate) fn has_handovers(&self) -> bool {
-        !self.leaving.is_empty() || !self.arriving.is_empty()
+        !self.leaving.is_empty() || !self.detaching.is_empty() || !self.arriving.is_empty()
     }
 }
 
